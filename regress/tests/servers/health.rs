@@ -51,17 +51,25 @@ fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
     two.run("COMMENT ON TABLE t IS NULL")?;
     two.run("RESET shardman.sync_schema")?;
 
-    two.run("CREATE PUBLICATION shardman_move_1_1")?;
-    fails(&one, "nothing is left over", "shardman_move_1_1")?;
-    two.run("DROP PUBLICATION shardman_move_1_1")?;
+    // The node clears it away by itself now and then.
+    eventually("the publication is found", BOUND, || {
+        two.run("CREATE PUBLICATION shardman_move_1_1")?;
+        let found = fails(&one, "nothing is left over", "shardman_move_1_1");
+        two.run("DROP PUBLICATION IF EXISTS shardman_move_1_1")?;
+        found.map(Some)
+    })?;
 
     two.run("INSERT INTO shardman.ddl_failure VALUES (7, now(), 'no room')")?;
     fails(&one, "schema changes are applied", "node 2 stands at entry 7: no room")?;
     two.run("DELETE FROM shardman.ddl_failure")?;
 
-    two.run("UPDATE shardman.log_position SET applied_index = applied_index - 1000 WHERE queue = 'nodes'")?;
-    fails(&one, "metadata log is applied", "node 2 is at -")?;
-    two.run("UPDATE shardman.log_position SET applied_index = applied_index + 1000 WHERE queue = 'nodes'")?;
+    // The next entry of the log puts it right.
+    eventually("the position is found", BOUND, || {
+        two.run("UPDATE shardman.log_position SET applied_index = applied_index - 1000 WHERE queue = 'nodes'")?;
+        let found = fails(&one, "metadata log is applied", "node 2 is at -");
+        two.run("UPDATE shardman.log_position SET applied_index = applied_index + 1000 WHERE applied_index < 0")?;
+        found.map(Some)
+    })?;
 
     // What is prepared and forgotten.
     two.run("BEGIN; CREATE TABLE forgotten (); PREPARE TRANSACTION 'sc_99_1_1_1_2'")?;
