@@ -1,0 +1,174 @@
+//! What a replica costs, what reading it gains, and how soon it takes over. Prints a table in Markdown;
+//! nothing is asserted.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use clap::Parser;
+use regress::{Session, TestCluster, eventually, pg_config};
+
+const BOUND: Duration = Duration::from_secs(180);
+const TABLE: &str = "t (id bigint PRIMARY KEY, v bigint DEFAULT 0, note text)";
+
+/// Measures three nodes with replicas beside three without.
+#[derive(Parser)]
+#[command(name = "replicas")]
+struct Options {
+    /// Rows of the table, and of a COPY
+    #[arg(long, default_value_t = 500_000)]
+    rows: u32,
+    /// Of each run of pgbench
+    #[arg(long, default_value_t = 4)]
+    seconds: u32,
+    /// How often each is run
+    #[arg(long, default_value_t = 3)]
+    repetitions: usize,
+    /// How often a node is killed, and how often one is drained
+    #[arg(long, default_value_t = 6)]
+    losses: u16,
+}
+
+fn main() -> anyhow::Result<()> {
+    let options = Options::parse();
+    // Two clusters: a node with replicas has all its commits wait for them.
+    let (with, without) = (TestCluster::up(3)?, TestCluster::up(3)?);
+    for (cluster, replicas) in [(&with, 1), (&without, 0)] {
+        cluster.session(1)?.run(&format!(
+            "CREATE TABLE {TABLE} WITH (distributed_by = 'id', num_parts = 6, replicas = {replicas})"
+        ))?;
+    }
+    let session = with.session(1)?;
+    wait_for_replicas(&session)?;
+    println!("| what | median | least | most |\n| --- | --- | --- | --- |");
+    options.repeat("COPY, with one replica / without", || {
+        Ok(options.copy(&without)? / options.copy(&with)?)
+    })?;
+    for (what, statement) in [
+        ("UPDATE", "UPDATE t SET v = v + 1 WHERE id = :id"),
+        ("INSERT", "INSERT INTO t (id) VALUES (:new)"),
+    ] {
+        options.repeat(&format!("single-row {what}, with one replica / without"), || {
+            Ok(options.rate(&with, statement, "off")? / options.rate(&without, statement, "off")?)
+        })?;
+    }
+    drop(without);
+
+    // Node 1 has a partition or a replica for each key.
+    session.run(&format!("CREATE TABLE plain_{TABLE}; INSERT INTO plain_t TABLE t"))?;
+    session.run("SELECT shardman.set_replevel('t', 2)")?;
+    wait_for_replicas(&session)?;
+    for setting in ["off", "on"] {
+        let rate =
+            |table| options.rate(&with, &format!("SELECT v FROM {table} WHERE id = :id"), setting);
+        options.repeat(
+            &format!("point SELECT, `read_replicas = {setting}` / ordinary table"),
+            || Ok(rate("t")? / rate("plain_t")?),
+        )?;
+    }
+
+    session.run("TRUNCATE t; INSERT INTO t SELECT generate_series(1, 100)")?;
+    session.run("SELECT shardman.set_replevel('t', 1)")?;
+    let nodes = || (0..options.losses).map(|round| round % 3 + 1);
+    print("seconds of `drain_node(promote => true)`", nodes().map(|node| drain(&with, node)))?;
+    print("seconds from SIGKILL to writes in all partitions", nodes().map(|node| kill(&with, node)))
+}
+
+impl Options {
+    fn repeat(
+        &self,
+        what: &str,
+        measure: impl FnMut() -> anyhow::Result<f64>,
+    ) -> anyhow::Result<()> {
+        print(what, std::iter::repeat_with(measure).take(self.repetitions))
+    }
+
+    /// Seconds that it takes to fill the table.
+    fn copy(&self, cluster: &TestCluster) -> anyhow::Result<f64> {
+        let (session, file) = (cluster.session(1)?, cluster.dir().join("rows"));
+        let rows = (1..=self.rows).map(|id| format!("{id}\t0\tnote {id}\n"));
+        std::fs::write(&file, rows.collect::<String>())?;
+        session.run("TRUNCATE t")?;
+        let begun = Instant::now();
+        session.run(&format!("COPY t FROM '{}'", file.display()))?;
+        let took = begun.elapsed();
+        // What is measured next has the machine to itself.
+        let is_at_work = "SELECT count(*) FROM pg_stat_activity WHERE application_name ~ '^replicas of' AND backend_xid IS NOT NULL";
+        for node in 1..=3 {
+            let holder = cluster.session(node)?;
+            eventually("replicas have the rows", BOUND, || {
+                Ok((holder.integer(is_at_work)? == 0).then_some(()))
+            })?;
+        }
+        wait_for_replicas(&session)?;
+        Ok(took.as_secs_f64())
+    }
+
+    /// Statements a second, of 8 clients of node 1.
+    fn rate(
+        &self,
+        cluster: &TestCluster,
+        statement: &str,
+        read_replicas: &str,
+    ) -> anyhow::Result<f64> {
+        let (script, rows) = (cluster.dir().join("script"), self.rows);
+        let drawn =
+            format!("\\set id random(1, {rows})\n\\set new random({rows} + 1, {})", i64::MAX / 2);
+        std::fs::write(&script, format!("{drawn}\n{statement}"))?;
+        let output = Command::new(pg_config("--bindir")?.join("pgbench"))
+            .env("PGOPTIONS", format!("-c shardman.read_replicas={read_replicas}"))
+            .args(["--no-vacuum", "--client=8", "--protocol=prepared", "--time"])
+            .args([&self.seconds.to_string(), "--file"])
+            .arg(script)
+            .arg(cluster.connstr(1))
+            .output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let printed = String::from_utf8(output.stdout)?;
+        let rate = printed.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
+        Ok(rate.context("pgbench printed no rate")?.parse()?)
+    }
+}
+
+fn drain(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
+    let session = balanced(cluster, node)?;
+    let begun = Instant::now();
+    session
+        .run(&format!("SELECT shardman.wait_cmd(shardman.drain_node({node}, promote => true))"))?;
+    Ok(begun.elapsed().as_secs_f64())
+}
+
+fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
+    let session = balanced(cluster, node)?;
+    let begun = Instant::now();
+    cluster.on_node("kill", node)?;
+    eventually("replicas take over", BOUND, || session.run("UPDATE t SET v = v + 1").map(Some))?;
+    let took = begun.elapsed();
+    cluster.on_node("start", node)?;
+    Ok(took.as_secs_f64())
+}
+
+/// A session on another node than this one, when all have partitions and replicas.
+fn balanced(cluster: &TestCluster, node: u16) -> anyhow::Result<Session> {
+    let session = cluster.session(node % 3 + 1)?;
+    wait_for_replicas(&session)?;
+    session.run("SELECT shardman.wait_cmd(shardman.rebalance())")?;
+    wait_for_replicas(&session)?;
+    Ok(session)
+}
+
+fn wait_for_replicas(session: &Session) -> anyhow::Result<()> {
+    eventually("all is well", BOUND, || {
+        let troubles = session.rows("SELECT detail FROM shardman.health() WHERE NOT ok")?;
+        ensure!(troubles.is_empty(), "{troubles:?}");
+        Ok(Some(()))
+    })
+}
+
+fn print(what: &str, figures: impl Iterator<Item = anyhow::Result<f64>>) -> anyhow::Result<()> {
+    let mut figures = figures.collect::<anyhow::Result<Vec<_>>>()?;
+    figures.sort_unstable_by(f64::total_cmp);
+    if let (Some(least), Some(most)) = (figures.first(), figures.last()) {
+        println!("| {what} | {:.2} | {least:.2} | {most:.2} |", figures[figures.len() / 2]);
+    }
+    Ok(())
+}
