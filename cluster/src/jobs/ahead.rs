@@ -181,6 +181,7 @@ mod tests {
             replicas: None,
         });
         let replica = JobKind::CreateReplica {
+            is_by_hand: false,
             part_name: String::new(),
             group: TableId(1),
             partition: PartitionNumber(0),

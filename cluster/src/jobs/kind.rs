@@ -69,6 +69,9 @@ pub enum JobKind {
         source: NodeId,
         /// Where the replica goes.
         destination: NodeId,
+        /// Whether a user has asked for this one: it is made also if the table is to have none.
+        #[serde(default)]
+        is_by_hand: bool,
     },
     /// Has the partitions of a node that is down go on from their replicas.
     ReplaceNode {

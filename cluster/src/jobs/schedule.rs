@@ -56,7 +56,14 @@ mod tests {
         assert!(is_due(&jobs, 0) && room_for_replicas(&jobs) == REPLICAS_AT_ONCE);
         let (source, destination, home) = (NodeId(1), NodeId(2), NodeId(1));
         let part_name = "shard_1_t_0".to_owned();
-        let kind = JobKind::CreateReplica { part_name, group, partition, source, destination };
+        let kind = JobKind::CreateReplica {
+            part_name,
+            group,
+            partition,
+            source,
+            destination,
+            is_by_hand: false,
+        };
         let (key, owner) = ("k".to_owned(), "postgres".to_owned());
         let job = JobId(1);
         for command in [

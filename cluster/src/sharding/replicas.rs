@@ -75,7 +75,7 @@ pub fn missing(all: &[Replicated], active: &[NodeId]) -> Vec<Place> {
 }
 
 /// Replicas that are more than wanted: those on nodes that are gone, then the oldest. A partition
-/// whose node is down may have to go on from any of them.
+/// whose node is down may have to go on from any of them. Where none are wanted, a user has made them.
 pub fn surplus(all: &[Replicated], active: &[NodeId]) -> Vec<Place> {
     let of = |one: &Replicated| {
         let (present, gone): (Vec<NodeId>, Vec<NodeId>) =
@@ -83,7 +83,7 @@ pub fn surplus(all: &[Replicated], active: &[NodeId]) -> Vec<Place> {
         let places = present.into_iter().chain(gone).skip(usize::from(one.wanted));
         places.map(|node| one.place(node)).collect::<Vec<_>>()
     };
-    all.iter().filter(|one| active.contains(&one.node)).flat_map(of).collect()
+    all.iter().filter(|one| one.wanted > 0 && active.contains(&one.node)).flat_map(of).collect()
 }
 
 #[cfg(test)]
@@ -124,7 +124,7 @@ mod tests {
         assert!(surplus(&[2, 3], 2).is_empty());
         assert_eq!(surplus(&[2, 3], 1), [3]);
         assert_eq!(surplus(&[4, 2, 3], 1), [3, 4]);
-        assert_eq!(surplus(&[4], 0), [4]);
+        assert!(surplus(&[2], 0).is_empty());
     }
 
     #[test]

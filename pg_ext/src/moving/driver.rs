@@ -81,8 +81,8 @@ impl<'a> Driver<'a> {
 
     /// Takes steps until the partition is there and nothing is left of the move.
     /// What was done before an error stays, and is found by the next attempt. An error
-    /// because of locks names those who have them.
-    pub fn run(&mut self) -> Result<(), Report> {
+    /// because of locks names those who have them. False if it is to be called again.
+    pub fn run(&mut self) -> Result<bool, Report> {
         self.take_steps().map_err(|report| match report.code {
             PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => match self.holders_of_locks() {
                 Some(holders) => report.detail(holders),
@@ -92,7 +92,7 @@ impl<'a> Driver<'a> {
         })
     }
 
-    fn take_steps(&mut self) -> Result<(), Report> {
+    fn take_steps(&mut self) -> Result<bool, Report> {
         let mut last = None;
         loop {
             let observed = self.observe()?;
@@ -106,13 +106,13 @@ impl<'a> Driver<'a> {
             }
             last = Some(step);
             match step {
-                Step::Register => {
-                    if self.relocation.stays {
-                        // A change of the schema may have ended an earlier attempt.
-                        self.clean_up()?;
-                    }
+                // A change of the schema may have ended an earlier attempt, and the wish for a replica.
+                Step::Register if self.relocation.stays => {
+                    self.clean_up()?;
                     self.register()?;
+                    return Ok(false);
                 }
+                Step::Register => self.register()?,
                 Step::Publish => self.at_source(&MoveWork::Publish(self.relocation))?,
                 Step::MakeSlot => self.make_slot()?,
                 Step::MakeLeaves => {
@@ -127,7 +127,7 @@ impl<'a> Driver<'a> {
                 }
                 Step::CatchUp => self.catch_up_and_switch()?,
                 Step::CleanUp => self.clean_up()?,
-                Step::Finish => return Ok(()),
+                Step::Finish => return Ok(true),
             }
         }
     }

@@ -321,8 +321,15 @@ pub fn sweep() -> Result<(), Report> {
 }
 
 /// Clears away what is here of copies that nobody makes any more: this node was away when the job
-/// ended.
+/// ended, or the table was dropped meanwhile.
 fn sweep_moving() -> Result<(), Report> {
+    run_generated(&format!(
+        "SELECT pg_catalog.format('DROP TABLE {MOVING_SCHEMA}.%I', relname) FROM pg_catalog.pg_class
+         WHERE relkind OPERATOR(pg_catalog.=) 'r'
+           AND relnamespace OPERATOR(pg_catalog.=) '{MOVING_SCHEMA}'::pg_catalog.regnamespace
+           AND NOT EXISTS (SELECT FROM shardman.sharded_table
+                           WHERE pg_catalog.starts_with(relname::pg_catalog.text, pg_catalog.concat('shard_', table_id, '_')))"
+    ))?;
     Spi::run(&format!(
         "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
          WHERE pg_catalog.starts_with(slot_name::pg_catalog.text, '{0}') AND NOT active

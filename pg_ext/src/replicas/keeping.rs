@@ -76,7 +76,14 @@ impl Keeper {
         let room = room_for_replicas(jobs);
         for (place, part_name) in due.missing.into_iter().filter(may).take(room) {
             let Place { group, partition, source, destination } = place;
-            let kind = JobKind::CreateReplica { part_name, group, partition, source, destination };
+            let kind = JobKind::CreateReplica {
+                part_name,
+                group,
+                partition,
+                source,
+                destination,
+                is_by_hand: false,
+            };
             let (key, owner) = (random_hex(16)?, owner.clone());
             outside(|| submit_as(kind, key, owner, destination))?;
         }

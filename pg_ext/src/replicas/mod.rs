@@ -39,7 +39,7 @@ pub use publishing::{
     wait_for_holders,
 };
 pub use reading::replicas;
-pub use sql::{before_change, keep, set_level};
+pub use sql::{before_change, is_wanted, keep, set_level};
 
 use crate::membership::my_identity;
 use crate::recovery::timeline;

@@ -8,9 +8,9 @@ use cluster::{NodeId, TableId};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
-use super::keeping::{may_have_replicas, want};
+use super::keeping::{levels, may_have_replicas, want};
 use super::let_go;
-use crate::catalog::{printed_name, registry};
+use crate::catalog::{plans, printed_name, registry};
 use crate::copies::partition_of;
 use crate::ddl::lock_ddl;
 use crate::jobs;
@@ -43,16 +43,46 @@ pub fn set_level(rel: pg_sys::Oid, level: i32) -> Result<(), Report> {
         .hint("Replicated tables are on every node anyway."));
     };
     subparts::refuse_replicas(group)?;
-    if count == 0 && may_have_replicas(group)? {
-        drop_everywhere(DroppedReplicas { group, partition: None, node: None })?;
-    }
     keep(group, count)
 }
 
 /// Has all nodes know how many replicas there are to be. The transaction changes the schema.
 pub fn keep(group: TableId, count: u16) -> Result<(), Report> {
+    // A table cannot be written without the values of its unique keys.
+    let of_keys = plans::look_up::<Vec<i64>>(
+        "SELECT ARRAY(
+             SELECT v.group_id FROM shardman.sharded_table AS t
+                  JOIN shardman.unique_keys AS k ON k.rel::pg_catalog.oid OPERATOR(pg_catalog.=) t.rel
+                  JOIN shardman.sharded_table AS v
+                       ON v.rel OPERATOR(pg_catalog.=) pg_catalog.to_regclass(pg_catalog.format('shardman_unique.%I', k.kept_in))
+             WHERE t.group_id OPERATOR(pg_catalog.=) $1)",
+        &[(group.0 as i64).into()],
+    )?;
+    let of_keys = of_keys.into_iter().flatten().map(|id| TableId(id as u64));
+    of_keys.chain([group]).try_for_each(|group| {
+        if count == 0 {
+            before_change(group)?;
+        }
+        want_everywhere(group, count)
+    })
+}
+
+fn want_everywhere(group: TableId, count: u16) -> Result<(), Report> {
     want(group, count)?;
     peers::tell_all(&NodeCommand::WantReplicas { group, count })
+}
+
+/// Whether a job is to go on that makes a replica. One by hand may be the group's first, of which all nodes
+/// are told.
+pub fn is_wanted(group: TableId, is_by_hand: bool) -> Result<bool, Report> {
+    if registry()?.placement(group).is_none() {
+        return Ok(false);
+    }
+    if is_by_hand && !may_have_replicas(group)? {
+        lock_ddl()?;
+        want_everywhere(group, levels()?.get(&group).copied().unwrap_or(0))?;
+    }
+    Ok(is_by_hand || levels()?.get(&group).is_some_and(|count| *count > 0))
 }
 
 #[pg_extern(sql = false)]
@@ -69,15 +99,16 @@ fn create(part_name: &str, node: i32) -> Result<i64, Report> {
             format!("partition \"{part_name}\" itself is on node {node}"),
         ));
     }
-    if !may_have_replicas(group)? {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the table is one without replicas",
-        )
-        .hint("Have it keep some with shardman.set_replevel(table, 1)."));
-    }
+    subparts::refuse_replicas(group)?;
     let part_name = part_name.to_owned();
-    let kind = JobKind::CreateReplica { part_name, group, partition, source, destination };
+    let kind = JobKind::CreateReplica {
+        part_name,
+        group,
+        partition,
+        source,
+        destination,
+        is_by_hand: true,
+    };
     Ok(jobs::submit(kind)?.0 as i64)
 }
 

@@ -1,5 +1,6 @@
 //! Moving a partition of a colocation group, or making a replica of it.
 
+use cluster::jobs::JobKind;
 use cluster::rebalance::Relocation;
 use cluster::{NodeId, PartitionNumber, TableId};
 use pgrx::prelude::*;
@@ -9,6 +10,7 @@ use crate::jobs::driving::Driving;
 use crate::jobs::in_transaction;
 use crate::jobs::kind::{Kind, Next};
 use crate::moving::{Driver, abandon};
+use crate::replicas;
 use crate::report::Report;
 
 /// One move. Everything else about it is found out where the partition is and
@@ -65,6 +67,11 @@ impl Kind for MovePartition {
         driving.wait_for_older_jobs()?;
         if self.stays {
             self.check_nodes(driving)?;
+            let is_by_hand =
+                matches!(driving.job().kind, JobKind::CreateReplica { is_by_hand: true, .. });
+            if !in_transaction(|| replicas::is_wanted(self.group, is_by_hand))? {
+                return self.clean_up(driving);
+            }
         }
         let relocation = self.relocation(driving);
         match self.promoted_on(driving)? {
@@ -75,7 +82,11 @@ impl Kind for MovePartition {
                     format!("the partition has gone on from its replica on node {at}"),
                 ));
             }
-            None => Driver::begin(relocation, &mut |word| driving.tell(word))?.run()?,
+            None => {
+                if !Driver::begin(relocation, &mut |word| driving.tell(word))?.run()? {
+                    return Ok(Next::Again);
+                }
+            }
         }
         Ok(Next::Finished(String::new()))
     }

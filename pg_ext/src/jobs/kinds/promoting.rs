@@ -10,6 +10,7 @@ use crate::catalog::registry;
 use crate::membership::Dialog;
 use crate::moving::apply_promotion;
 use crate::peers;
+use crate::replicas::levels;
 use crate::report::Report;
 
 /// A replica: colocation group, partition, and the node that has it.
@@ -31,8 +32,23 @@ pub fn finish(
         let held = session.value(&format!("SELECT shardman.finish_replicas({source}, {life})"))?;
         let held: Vec<(u64, u16)> = serde_json::from_str(&held).unwrap_or_default();
         replicas.extend(held.into_iter().map(|(group, number)| (group, number, *holder)));
+        // The node's last commit may have reached one holder and not another. It is whole or not there at
+        // all if one of them goes on with all partitions, and answers for what the node has decided.
+        if lost.is_some() && are_all(source, &replicas)? {
+            break;
+        }
     }
     Ok(replicas)
+}
+
+/// Whether there is one of each of the node's partitions that are to have some.
+fn are_all(source: NodeId, replicas: &[Replica]) -> Result<bool, Report> {
+    let registry = registry()?;
+    Ok(levels()?.into_keys().all(|group| {
+        let is_there = |number| replicas.iter().any(|(of, at, _)| (*of, *at) == (group.0, number));
+        let placement = registry.placement(group).unwrap_or_default();
+        (0u16..).zip(placement).all(|(number, node)| *node != source || is_there(number))
+    }))
 }
 
 /// For each partition of the node the replica that takes its place.

@@ -14,6 +14,8 @@ use client::{ACCOUNTS, BALANCE, Client, KEYS, read_list};
 use regress::history::{Anomaly, Level, Outcome, Transaction, anomalies, violations};
 use regress::{TestCluster, eventually};
 
+use crate::operations::lost_disk::lose_disks;
+
 const NODES: u16 = 3;
 const CLIENTS: u64 = 5;
 const RECOVERY_BOUND: Duration = Duration::from_secs(20);
@@ -111,8 +113,16 @@ impl Run {
 }
 
 fn under_faults(level: Level, seed: u64, rounds: usize) -> anyhow::Result<()> {
+    holds(level, seed, |run| faults::strike(run, seed, rounds))
+}
+
+fn holds(
+    level: Level,
+    seed: u64,
+    during: impl FnOnce(&Run) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let run = Run::set_up(level)?;
-    let history = run.history(seed, || faults::strike(&run, seed, rounds))?;
+    let history = run.history(seed, || during(&run))?;
     let found = violations(run.check(&history)?, level);
     ensure!(found.is_empty(), "{}", explain(&found, &history));
     Ok(())
@@ -155,6 +165,20 @@ fn a_snapshot_of_the_cluster_holds_under_kills() -> anyhow::Result<()> {
 #[ignore = "takes minutes"]
 fn a_snapshot_of_the_cluster_holds_under_many_kills() -> anyhow::Result<()> {
     under_faults(Level::Snapshot, 4200, 40)
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn read_committed_holds_with_replicas_when_disks_are_lost() -> anyhow::Result<()> {
+    holds(Level::ReadCommitted, 21, |run| {
+        lose_disks(&run.cluster, 3, || run.wait_for_progress(100))
+    })
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn a_snapshot_holds_with_replicas_when_disks_are_lost() -> anyhow::Result<()> {
+    holds(Level::Snapshot, 12, |run| lose_disks(&run.cluster, 3, || run.wait_for_progress(100)))
 }
 
 #[test]

@@ -17,6 +17,8 @@ use regress::linearizability::{Model, Operation, Verdict, check};
 use regress::{TestCluster, eventually};
 use tables::{KEYS, Kind};
 
+use crate::operations::lost_disk::lose_disks;
+
 const NODES: u16 = 3;
 const CLIENTS: u64 = 6;
 const RECOVERY_BOUND: Duration = Duration::from_secs(30);
@@ -166,8 +168,16 @@ fn explain<M: Model>(
 }
 
 fn under_faults(kind: Kind, seed: u64, rounds: usize) -> anyhow::Result<()> {
+    holds(kind, seed, |run| faults::strike(run, seed, rounds))
+}
+
+fn holds(
+    kind: Kind,
+    seed: u64,
+    during: impl FnOnce(&Run) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let run = Run::set_up(kind)?;
-    let history = run.history(seed, || faults::strike(&run, seed, rounds))?;
+    let history = run.history(seed, || during(&run))?;
     if kind == Kind::Logged {
         run.await_equal_copies()?;
     }
@@ -197,4 +207,10 @@ fn tables_of_a_log_are_linearizable_under_many_faults() -> anyhow::Result<()> {
 #[ignore = "takes minutes"]
 fn rows_of_sharded_tables_are_linearizable_under_many_faults() -> anyhow::Result<()> {
     under_faults(Kind::Sharded, 900, 40)
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn rows_are_linearizable_with_replicas_when_disks_are_lost() -> anyhow::Result<()> {
+    holds(Kind::Sharded, 21, |run| lose_disks(&run.cluster, 3, || run.wait_for_progress(100)))
 }

@@ -6,6 +6,7 @@ mod copies;
 mod credential;
 mod failover;
 mod few_workers;
+pub mod lost_disk;
 mod newcomers;
 mod old_servers;
 mod pins;

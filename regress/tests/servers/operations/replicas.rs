@@ -1,31 +1,10 @@
 //! Replicas of partitions: nodes that go on without one that is lost.
 
-use std::path::PathBuf;
-use std::time::Instant;
-
 use anyhow::{Context, ensure};
-use regress::{PausedProcess, Session, Shape, TestCluster, eventually};
+use regress::{PausedProcess, Session, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank};
-use super::server::Erased;
-
-/// Waits until each partition of the tables that are to have replicas has as many, in sync.
-fn have_replicas(sessions: &[&Session]) -> anyhow::Result<()> {
-    eventually("all partitions have their replicas", BOUND, || {
-        let wanted = sessions[0].integer(
-            "SELECT coalesce(sum(replicas), 0) FROM shardman.placement JOIN shardman.replica_level USING (group_id)",
-        )?;
-        let (mut held, mut sources) = (0, 0);
-        for session in sessions {
-            held +=
-                session.integer("SELECT count(*) FROM shardman.held_replica WHERE is_complete")?;
-            sources +=
-                session.integer("SELECT count(DISTINCT source) FROM shardman.held_replica")?;
-        }
-        let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
-        Ok((held == wanted && sessions[0].integer(in_sync)? == sources).then_some(()))
-    })
-}
+use super::lost_disk::{LostDisk, have_replicas, keep_replicas};
 
 /// Waits until all replicas are equal to their partitions.
 fn are_equal(sessions: &[&Session]) -> anyhow::Result<()> {
@@ -71,57 +50,28 @@ fn replicas_take_over_again_and_again() -> anyhow::Result<()> {
 
 /// In each round a server is lost with its disk, and an empty one comes in its place.
 fn lose_disks(rounds: u16) -> anyhow::Result<()> {
-    // Replicas of a node that is gone are not waited for.
-    let config = &["shardman.replica_timeout=5s"];
-    let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config })?;
-    let keep = "SELECT shardman.set_replevel('account', 1), shardman.set_replevel('done', 1)";
-    bank(&cluster)?.run(keep)?;
-    let sessions = || {
-        let all = (1..=3).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;
-        have_replicas(&all.iter().collect::<Vec<_>>())?;
-        Ok::<_, anyhow::Error>(all)
-    };
+    let cluster = TestCluster::up(3)?;
+    bank(&cluster)?.run(
+        "CREATE TABLE person (id int PRIMARY KEY, name text UNIQUE) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO person SELECT i, i FROM generate_series(1, 30) AS i",
+    )?;
     for round in 0..rounds {
-        let all = sessions()?;
+        keep_replicas(&cluster, 1)?;
         let [victim, one, other] = [2, 0, 1].map(|place| (round + place) % 3 + 1);
-        let lost = &all[usize::from(victim) - 1];
-        let id = lost.integer("SELECT shardman.my_id()")?;
-        let directory = PathBuf::from(lost.value("SHOW data_directory")?);
-        drop(all);
         let through = [one, other].map(|node| cluster.connstr(node));
-        let (empty, erased) = amid_transfers(&through, || {
-            let (session, begun) = (cluster.session(one)?, Instant::now());
-            cluster.on_node("kill", victim)?;
-            let erased = Erased::erase(&directory)?;
-            eventually("others go on with its partitions", BOUND, || {
-                session.run("UPDATE account SET balance = balance + 0").map(Some)
-            })?;
-            Ok((begun.elapsed(), erased))
-        })?;
-        eprintln!("round {round}: partitions of node {victim} were away for {empty:?}");
+        let lost = amid_transfers(&through, || LostDisk::of(&cluster, victim))?;
         let (one, other) = (cluster.session(one)?, cluster.session(other)?);
-        let left = format!("SELECT count(*) FROM shardman.parts WHERE node_id = {id}");
-        ensure!(one.integer(&left)? == 0);
+        // The values of a unique key have gone on, too.
+        for name in 1..=30 {
+            let refused = one.failure(&format!("INSERT INTO person VALUES (0, '{name}')"))?;
+            ensure!(refused.code().code() == "23505", "{refused:?}");
+        }
         // Those that are missing now are made anew.
         have_replicas(&[&one, &other])?;
         are_equal(&[&one, &other])?;
-        amid_transfers(&through, || {
-            let removed =
-                format!("SELECT shardman.wait_cmd(shardman.rm_node({id}, force => true))");
-            ensure!(one.value(&removed)? == "done");
-            erased.make_anew()?;
-            cluster.on_node("start", victim)?;
-            cluster.session(victim)?.run("CREATE EXTENSION shardman")?;
-            let address = cluster.connstr(victim);
-            one.run(&format!("SELECT shardman.add_node('{address}')"))?;
-            // The last time may not be over.
-            eventually("partitions are moved there", BOUND, || {
-                let moved = one.value("SELECT shardman.wait_cmd(shardman.rebalance())");
-                Ok(moved.is_ok_and(|moved| moved == "success").then_some(()))
-            })
-        })?;
+        amid_transfers(&through, || lost.replace())?;
     }
-    are_equal(&sessions()?.iter().collect::<Vec<_>>())
+    are_equal(&keep_replicas(&cluster, 1)?.iter().collect::<Vec<_>>())
 }
 
 #[test]

@@ -44,18 +44,18 @@ pub fn stop(directory: &Path) -> anyhow::Result<()> {
 }
 
 /// A data directory of which nothing is left but how its server is configured.
-pub struct Erased<'a> {
-    directory: &'a Path,
+pub struct Erased {
+    directory: PathBuf,
     configuration: Vec<(&'static str, Vec<u8>)>,
 }
 
-impl<'a> Erased<'a> {
+impl Erased {
     /// Deletes what a node that was killed has on its disk.
-    pub fn erase(directory: &'a Path) -> anyhow::Result<Self> {
+    pub fn erase(directory: PathBuf) -> anyhow::Result<Self> {
         let files = ["postgresql.conf", "pg_hba.conf", "shardman-dev.conf"];
         let read = |name| Ok((name, fs::read(directory.join(name))?));
         let configuration = files.into_iter().map(read).collect::<anyhow::Result<_>>()?;
-        for entry in fs::read_dir(directory)? {
+        for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
             if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
         }
@@ -64,9 +64,9 @@ impl<'a> Erased<'a> {
 
     /// Makes an empty server there.
     pub fn make_anew(self) -> anyhow::Result<()> {
-        let mut make = program("initdb", self.directory)?;
+        let mut make = program("initdb", &self.directory)?;
         make.args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8"]);
-        make.args(["--no-sync", "--no-instructions", "--pgdata"]).arg(self.directory);
+        make.args(["--no-sync", "--no-instructions", "--pgdata"]).arg(&self.directory);
         run(make)?;
         for (name, content) in self.configuration {
             fs::write(self.directory.join(name), content)?;

@@ -1,0 +1,104 @@
+//! A server that is lost with its disk, and an empty one that comes in its place.
+
+use std::path::PathBuf;
+
+use anyhow::ensure;
+use regress::{Session, TestCluster, eventually};
+
+use super::bank::BOUND;
+use super::server::Erased;
+
+const NODES: u16 = 3;
+
+/// Waits until each partition of the tables that are to have replicas has as many, in sync.
+pub fn have_replicas(sessions: &[&Session]) -> anyhow::Result<()> {
+    eventually("all partitions have their replicas", BOUND, || {
+        let wanted = sessions[0].integer(
+            "SELECT coalesce(sum(replicas), 0) FROM shardman.placement JOIN shardman.replica_level USING (group_id)",
+        )?;
+        let (mut held, mut sources) = (0, 0);
+        for session in sessions {
+            held +=
+                session.integer("SELECT count(*) FROM shardman.held_replica WHERE is_complete")?;
+            sources +=
+                session.integer("SELECT count(DISTINCT source) FROM shardman.held_replica")?;
+        }
+        let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
+        Ok((held == wanted && sessions[0].integer(in_sync)? == sources).then_some(()))
+    })
+}
+
+/// Gives all tables so many replicas, and waits for them. Those on a node that is gone are soon made anew.
+pub fn keep_replicas(cluster: &TestCluster, count: u16) -> anyhow::Result<Vec<Session>> {
+    let all = (1..=NODES).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;
+    for session in &all {
+        session.run("ALTER SYSTEM SET shardman.replica_timeout = '5s'")?;
+        session.run("SELECT pg_reload_conf(); SET lock_timeout = 0")?;
+    }
+    all[0].run(&format!(
+        "SELECT shardman.set_replevel(rel, {count}) FROM shardman.sharded_tables WHERE nspname = 'public'"
+    ))?;
+    have_replicas(&all.iter().collect::<Vec<_>>())?;
+    Ok(all)
+}
+
+/// A node whose server and disk are gone.
+pub struct LostDisk<'a> {
+    cluster: &'a TestCluster,
+    node: u16,
+    id: i64,
+    erased: Erased,
+}
+
+impl<'a> LostDisk<'a> {
+    /// Kills a server and deletes its directory. Returns when others have its partitions.
+    pub fn of(cluster: &'a TestCluster, node: u16) -> anyhow::Result<Self> {
+        let lost = cluster.session(node)?;
+        let id = lost.integer("SELECT shardman.my_id()")?;
+        let directory = PathBuf::from(lost.value("SHOW data_directory")?);
+        cluster.on_node("kill", node)?;
+        let erased = Erased::erase(directory)?;
+        let other = cluster.session(node % NODES + 1)?;
+        let left = format!("SELECT count(*) FROM shardman.placement WHERE node_id = {id}");
+        eventually("others go on with its partitions", BOUND, || {
+            Ok((other.integer(&left)? == 0).then_some(()))
+        })?;
+        Ok(LostDisk { cluster, node, id, erased })
+    }
+
+    /// Takes the node out of the cluster, and has an empty server join and get partitions.
+    pub fn replace(self) -> anyhow::Result<()> {
+        let LostDisk { cluster, node, id, erased } = self;
+        let other = cluster.session(node % NODES + 1)?;
+        other.run("SET lock_timeout = 0")?;
+        let address =
+            other.value(&format!("SELECT connstring FROM shardman.nodes WHERE id = {id}"))?;
+        let removed = format!("SELECT shardman.wait_cmd(shardman.rm_node({id}, force => true))");
+        ensure!(other.value(&removed)? == "done");
+        erased.make_anew()?;
+        cluster.on_node("start", node)?;
+        cluster.session(node)?.run("CREATE EXTENSION shardman")?;
+        other.run(&format!("SELECT shardman.add_node($${address} user=postgres$$)"))?;
+        // The last time may not be over.
+        eventually("partitions are moved there", BOUND, || {
+            let moved = other.value("SELECT shardman.wait_cmd(shardman.rebalance())")?;
+            Ok((moved == "success").then_some(()))
+        })
+    }
+}
+
+/// Has the nodes lose their disks in turns, with one replica and with two. Clients get `work` done in between.
+pub fn lose_disks(
+    cluster: &TestCluster,
+    rounds: u16,
+    work: impl Fn() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    for round in 0..rounds {
+        keep_replicas(cluster, 1 + round % 2)?;
+        work()?;
+        let lost = LostDisk::of(cluster, 1 + round % NODES)?;
+        work()?;
+        lost.replace()?;
+    }
+    work()
+}
