@@ -107,6 +107,11 @@ pub trait ClusterMap: Sync {
         Ok(Vec::new())
     }
 
+    /// Whether the running INSERT looks for rows that it has inserted: none may wait for a batch.
+    fn looks_at_inserted_rows(&self) -> bool {
+        false
+    }
+
     /// Whether a table has the same rows on every node.
     fn is_replicated(&self, _relid: pg_sys::Oid) -> Result<bool, Refusal> {
         Ok(false)

@@ -96,6 +96,10 @@ impl ClusterMap for Catalogs {
         Ok(registry.table_of(parent).map(|table| table.group_id))
     }
 
+    fn looks_at_inserted_rows(&self) -> bool {
+        unique::is_arbitrating()
+    }
+
     fn unique_keys(&self, parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Refusal> {
         unique::to_look_up(parent).map_err(Refusal::from)
     }

@@ -275,6 +275,7 @@ pub unsafe fn batch_size(info: *mut pg_sys::ResultRelInfo) -> usize {
         let triggers = (*info).ri_TrigDesc.as_ref();
         let per_row = !(*info).ri_projectReturning.is_null()
             || !(*info).ri_WithCheckOptions.is_null()
+            || crate::cluster_map::map().is_some_and(|map| map.looks_at_inserted_rows())
             || triggers.is_some_and(|t| {
                 t.trig_insert_before_row || t.trig_insert_after_row && !sees_batches
             });

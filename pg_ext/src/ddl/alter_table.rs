@@ -5,7 +5,7 @@ use cluster::ddl::ForeignLeaves;
 use pgrx::prelude::*;
 
 use super::fences::relation_of;
-use super::one_partition::key_columns;
+use super::keyless::key_columns;
 use super::unique_keys::check_unique_key;
 use crate::catalog::{printed_name, registry};
 use crate::compat;

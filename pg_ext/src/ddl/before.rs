@@ -12,8 +12,8 @@ use super::meaning::set as set_setting;
 use super::step::{Finish, Received, Step};
 use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
-    distribute, drop, fences, foreign_keys, guards, maintenance, major_upgrade, named_together,
-    node_role, one_partition, own_extension, reach, receive, restoring, sequence_options,
+    distribute, drop, fences, foreign_keys, guards, keyless, maintenance, major_upgrade,
+    named_together, node_role, own_extension, reach, receive, restoring, sequence_options,
     sequences, storage, tablespace, truncate,
 };
 use crate::coming_from::polarx_server;
@@ -43,7 +43,7 @@ pub unsafe fn before_utility(
         let needs_no_catalogue = pg_sys::IsAbortedTransactionBlockState()
             || major_upgrade::is_going_on()
             || !crate::in_cluster_database();
-        if needs_no_catalogue { Ok(step) } else { one_partition::around(pstmt, context, step) }
+        if needs_no_catalogue { Ok(step) } else { keyless::around(pstmt, context, step) }
     }
 }
 
@@ -58,7 +58,7 @@ unsafe fn decide(
             return Ok(Step::Pass);
         }
         // SAFETY: the caller's.
-        return unsafe { one_partition::around_restored(pstmt, || major_upgrade::before(pstmt)) };
+        return unsafe { keyless::around_restored(pstmt, || major_upgrade::before(pstmt)) };
     }
     // SAFETY: reads backend state.
     let aborted = unsafe { pg_sys::IsAbortedTransactionBlockState() };

@@ -10,7 +10,7 @@ use super::concurrently;
 use super::fences::relation_of;
 use super::hide::Hidden;
 use super::keep_off::keep_off;
-use super::one_partition::key_columns;
+use super::keyless::key_columns;
 use super::schema_rights::SchemaRights;
 use super::step::{Finish, Step};
 use super::unique_keys::check_unique_index;

@@ -18,7 +18,6 @@ use super::hide::Hidden;
 use super::step::{Finish, Step};
 use crate::catalog::ActingAs;
 use crate::lists::{elements, text};
-use crate::references::Lent;
 use crate::report::Report;
 
 /// As `catalog_sql` does it, once both are there.
@@ -47,8 +46,8 @@ pub enum Restored {
     ForeignKey {
         /// The table.
         rel: pg_sys::Oid,
-        /// What was hidden, if it is a parent, and the unique keys that it may reference.
-        hidden: Cell<Option<(Hidden, Hidden, Lent)>>,
+        /// What was hidden, if it is a parent.
+        hidden: Cell<Option<(Hidden, Hidden)>>,
     },
     /// A planner support function.
     Support,
@@ -111,10 +110,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         if let Some(constraint) = foreign_key {
             let hidden = match relation_of((*constraint).pktable) {
                 Some(referenced) if is_sharded(rel)? => {
-                    let hidden = (Hidden::hide_all(rel)?, Hidden::hide_all(referenced)?);
-                    let lent = Lent::by(referenced)?;
-                    pg_sys::CommandCounterIncrement();
-                    Some((hidden.0, hidden.1, lent))
+                    Some((Hidden::hide_all(rel)?, Hidden::hide_all(referenced)?))
                 }
                 _ => None,
             };
@@ -137,8 +133,7 @@ impl Restored {
         match self {
             Restored::Part(hidden) => hidden.take().map_or(Ok(()), |hidden| hidden.show()),
             Restored::ForeignKey { rel, hidden } => {
-                if let Some((own, referenced, lent)) = hidden.take() {
-                    lent.back()?;
+                if let Some((own, referenced)) = hidden.take() {
                     own.show()?;
                     referenced.show()?;
                     foreign_keys::take_triggers(*rel)?;

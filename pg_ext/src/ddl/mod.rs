@@ -28,6 +28,7 @@ mod guards;
 mod hide;
 mod keep_off;
 mod key_types;
+mod keyless;
 mod leaves;
 mod maintenance;
 mod major_upgrade;
@@ -38,7 +39,6 @@ mod needed;
 mod node_query;
 mod node_role;
 mod one_node;
-mod one_partition;
 mod own_extension;
 mod own_work;
 mod reach;
@@ -67,7 +67,7 @@ pub use before::before_utility;
 pub use broadcast::is_broadcasting;
 pub use deferral::{check_deferred, defer_constraints};
 pub use distribute::{Change, check_session, put_aside, storage_of};
-pub use fences::{is_leaf_schema, leaf_by_hand, relation_of};
+pub use fences::{is_leaf_schema, leaf_by_hand, relation_of, table_of_index};
 pub use flip::Flip;
 pub use foreign_keys::{
     enforce_from_now_on, fence_referenced, refuse_moves, refuse_reference_from_outside,
@@ -75,6 +75,7 @@ pub use foreign_keys::{
 pub use generated::run_generated;
 pub use keep_off::keep_off;
 pub use key_types::check_key_type;
+pub use keyless::{key_columns, possible_columns};
 pub use leaves::{attach, create_from_definition};
 pub use major_upgrade::is_going_on as is_major_upgrade;
 pub use meaning::set as set_setting;
@@ -82,7 +83,6 @@ pub use needed::{
     ForNewcomer, LIST_OF_OBJECTS, is_about_one_of, needed_for, note_everywhere, objects_everywhere,
     schema_everywhere,
 };
-pub use one_partition::{key_columns, possible_columns};
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};
 pub use redistribute::{ForeignKey, Online, is_redistributing, watch_here};

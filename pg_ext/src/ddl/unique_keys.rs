@@ -1,10 +1,11 @@
-//! Keys of a sharded table must contain its distribution columns.
+//! Where keys of a sharded table must contain its distribution columns: `crate::unique` does not keep them.
 #![allow(unsafe_code)]
 
 use pgrx::prelude::*;
 
 use crate::lists::{elements, text};
 use crate::report::Report;
+use crate::unique::can_be_kept;
 
 /// Refuses a PRIMARY KEY or UNIQUE over `keys` that lacks a distribution
 /// column; any other constraint passes.
@@ -32,7 +33,7 @@ pub unsafe fn check_unique_key(
         .detail("PostgreSQL has it for tables without partitions only.")
         .hint("Add the constraint with its columns, and drop the index."));
     }
-    must_include(kind, keys, distribution)
+    if can_be_kept() { Ok(()) } else { must_include(kind, keys, distribution) }
 }
 
 /// The same for an index.
@@ -45,7 +46,7 @@ pub unsafe fn check_unique_index(
 ) -> Result<(), Report> {
     // SAFETY: the caller's; a list of IndexElem, without a name for expressions.
     unsafe {
-        if !(*statement).unique {
+        if !(*statement).unique || can_be_kept() && !(*statement).concurrent {
             return Ok(());
         }
         let keys = elements::<pg_sys::IndexElem>((*statement).indexParams);
@@ -67,5 +68,5 @@ fn must_include(kind: &str, keys: &[String], distribution: &[String]) -> Result<
         format!("{kind} constraint on a sharded table must include all distribution columns"),
     )
     .detail(format!("{lacking} lacks column \"{missing}\"."))
-    .hint("Add the column to the key. Keys of other columns are possible too, as a constraint or index of plain columns, in a statement of its own."))
+    .hint("Add the column to the key. Other keys are made without CONCURRENTLY, and while shardman.sync_schema is on."))
 }

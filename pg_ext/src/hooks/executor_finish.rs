@@ -24,6 +24,7 @@ unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
             Some(previous) => previous(statement),
             None => raw::standard_ExecutorFinish(statement),
         }
+        unique::end_statement((*(*statement).estate).es_query_cxt);
         if unique::are_noted() {
             fdw::callback(|| Ok(unique::write_down()?));
         }

@@ -141,7 +141,11 @@ unsafe fn prepare(query: *mut pg_sys::Query) -> Result<*mut pg_sys::Query, fdw::
         if compat::GROUPS_ARE_ENTRIES && reads_sharded(query)? {
             compat::spell_groups_out(query);
         }
-        Ok(sequence::replace_identity_values(query)?)
+        let query = sequence::replace_identity_values(query)?;
+        if !is_node_session() {
+            unique::arbitrate_inserts(query)?;
+        }
+        Ok(query)
     }
 }
 

@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 
 use super::{copy, truncate};
 use crate::ddl::{self, Finish, Reach, Received, Step};
-use crate::unique::{self, Later, Taken};
+use crate::unique::{self, Later};
 use crate::{advisory, references};
 
 /// The hook that was there before us.
@@ -128,7 +128,10 @@ unsafe extern "C-unwind" fn process_utility(
             after(decision.finish);
         }
         if !decision.later.is_null() {
-            fdw::callback(|| Ok((*decision.later).run()?));
+            fdw::callback(|| {
+                let _uncompiled = Uncompiled::begin();
+                Ok((*decision.later).run()?)
+            });
         }
     }
 }
@@ -158,21 +161,13 @@ unsafe fn before(
             fdw::node_statement::roll_back();
         }
         // SAFETY: as below.
-        let (pstmt, untouched) = match unsafe { unique::take(pstmt) }? {
-            Taken::Nothing => (pstmt, untouched),
-            Taken::All(tag) => {
-                return Ok(Decision { statement: ptr::null_mut(), tag, ..untouched });
-            }
-            Taken::Part(rest, later) => {
-                let later = PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(later);
-                let is_original = rest.is_null();
-                let pstmt = if is_original { pstmt } else { rest };
-                (pstmt, Decision { statement: pstmt, is_original, later, ..untouched })
-            }
-        };
+        let later = unsafe { unique::before((*pstmt).utilityStmt) }?;
+        let later = later.map_or(ptr::null_mut(), |later| {
+            PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(later)
+        });
         // SAFETY: pstmt is a valid utility statement for the duration of the call.
         let step = unsafe { ddl::before_utility(pstmt, query_string, context) }?;
-        let untouched = Decision { reach: step.reach(), ..untouched };
+        let untouched = Decision { reach: step.reach(), later, ..untouched };
         Ok(match step {
             Step::Pass => untouched,
             Step::Receive(received) => Decision { received: Some(received), ..untouched },
@@ -184,7 +179,7 @@ unsafe fn before(
             }
             Step::DoneAs(tag) => Decision { statement: ptr::null_mut(), tag, ..untouched },
             Step::Run { statement, finish } => {
-                let is_original = statement.is_null() && untouched.is_original;
+                let is_original = statement.is_null();
                 let statement = if statement.is_null() { pstmt } else { statement };
                 let finish = finish.map_or(ptr::null_mut(), |finish| {
                     PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(finish)

@@ -12,7 +12,6 @@
 
 mod acting;
 mod key;
-mod lending;
 mod looking;
 mod making;
 mod memory;
@@ -23,7 +22,6 @@ mod settling;
 mod trigger;
 mod violation;
 
-pub use lending::Lent;
 pub use making::{align, align_all, check_new, keep};
 pub use memory::init;
 pub use noted::{are_noted, at_subtransaction, at_transaction};

@@ -2,7 +2,7 @@
 //!
 //! Its tables are sharded ones with one partition, in a colocation group that is the schema's own
 //! (`home.rs`). So whatever a statement does with them, one node does it, with the keys, constraints
-//! and actions that PostgreSQL has there (`crate::ddl::one_partition`), and a move takes them all.
+//! and actions that PostgreSQL has there (`crate::ddl::keyless`), and a move takes them all.
 //! `shardman.distributed_schema` says which schemas are distributed. New tables get their group by
 //! themselves (`new_tables.rs`), and what else is made in such a schema is made on every node
 //! (`reach.rs`). Tables that are there already become such ones together (`convert.rs`),

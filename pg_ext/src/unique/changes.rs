@@ -7,74 +7,21 @@ use std::collections::HashSet;
 use std::ffi::c_void;
 use std::rc::Rc;
 
-use pgrx::pg_sys::{self, Datum, SubTransactionId, SubXactEvent, XactEvent};
+use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
-use super::key::{Column, Key};
+use super::claims;
+use super::entry::Entry;
+use super::key::Key;
 use super::writing::write_down;
-
-/// A value that outlives the row it was in. Equal ones are the same byte for byte.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Value {
-    /// NULL.
-    Null,
-    /// One that is no pointer.
-    Word(usize),
-    /// Others, in memory that is aligned for all of them.
-    Bytes(Rc<[u64]>),
-}
-
-impl Value {
-    /// A copy, out of any other table that PostgreSQL keeps parts of it in.
-    ///
-    /// # Safety
-    /// A value of this column, unless it is null.
-    pub unsafe fn copy(column: &Column, value: Datum, is_null: bool) -> Value {
-        if is_null {
-            return Value::Null;
-        }
-        if column.is_by_value {
-            return Value::Word(value.value());
-        }
-        // SAFETY: per the contract; guarded; as many bytes as the type or the value says.
-        unsafe {
-            let (start, size) = match column.length {
-                -1 => {
-                    let whole = pg_sys::pg_detoast_datum(value.cast_mut_ptr());
-                    (whole.cast::<u8>().cast_const(), pgrx::varlena::varsize_any(whole))
-                }
-                -2 => {
-                    let text = std::ffi::CStr::from_ptr(value.cast_mut_ptr());
-                    (text.as_ptr().cast(), text.to_bytes_with_nul().len())
-                }
-                length => (value.cast_mut_ptr::<u8>().cast_const(), length as usize),
-            };
-            let mut words = vec![0u64; size.div_ceil(size_of::<u64>())];
-            words.as_mut_ptr().cast::<u8>().copy_from_nonoverlapping(start, size);
-            Value::Bytes(words.into())
-        }
-    }
-
-    /// As PostgreSQL takes it; valid as long as this value.
-    pub fn datum(&self) -> Datum {
-        match self {
-            Value::Null => Datum::null(),
-            Value::Word(word) => Datum::from(*word),
-            Value::Bytes(words) => Datum::from(words.as_ptr()),
-        }
-    }
-}
-
-/// The columns of a key, then the distribution columns.
-pub type Row = Vec<Value>;
 
 /// What a row's change means for a key.
 pub struct Change {
     /// The key.
     pub key: Rc<Key>,
     /// What is gone.
-    pub old: Option<Row>,
+    pub old: Option<Entry>,
     /// What is there instead.
-    pub new: Option<Row>,
+    pub new: Option<Entry>,
 }
 
 struct Noted {
@@ -132,7 +79,7 @@ fn forget_settled(noted: &mut Vec<Noted>) {
 }
 
 /// What is to be deleted and what inserted: a row that comes and goes is neither.
-pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Row>, Vec<&'a Row>) {
+pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
     let (mut gone, mut come) = (Vec::new(), HashSet::new());
     let mut order = Vec::new();
     for change in changes {
@@ -163,6 +110,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
     }
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
         NOTED.with(|noted| drop(noted.take()));
+        claims::forget_since(0);
     }
 }
 
@@ -173,6 +121,9 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     parent: SubTransactionId,
     _argument: *mut c_void,
 ) {
+    if event == SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
+        claims::forget_since(mine);
+    }
     NOTED.with_borrow_mut(|noted| match event {
         SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
             noted.retain(|it| it.noted_in < mine);

@@ -2,16 +2,15 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
-use std::ffi::{CStr, c_char};
+use std::ffi::c_char;
 
 use fdw::UniqueKey;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
 use pgrx::prelude::*;
 
-use super::key::{damaged, equality_of};
+use super::key::{equality_of, function, keys_of};
 use super::queries::{self, Sees};
-use crate::catalog::{plans, qualified_name};
-use crate::lists::text;
+use crate::catalog::qualified_name;
 use crate::report::Report;
 
 thread_local! {
@@ -40,51 +39,13 @@ pub fn to_look_up(rel: Oid) -> Result<Vec<UniqueKey>, Report> {
     if !MAY_FIND.get() {
         return Ok(Vec::new());
     }
-    // SAFETY: guarded; the statement has locked the table; its triggers are read while it is open.
-    unsafe {
-        let table = pg_sys::RelationIdGetRelation(rel);
-        let Some(triggers) = (*table).trigdesc.as_ref() else {
-            pg_sys::RelationClose(table);
-            return Ok(Vec::new());
-        };
-        let all = std::slice::from_raw_parts(triggers.triggers, triggers.numtriggers as usize);
-        let keys = all.iter().filter_map(|trigger| key_of(trigger)).collect::<Vec<_>>();
-        pg_sys::RelationClose(table);
-        let Some((namespace, _, _)) = keys.first() else { return Ok(Vec::new()) };
-        let finder = plans::look_up::<Oid>(
-            "SELECT oid FROM pg_catalog.pg_proc
-             WHERE proname OPERATOR(pg_catalog.=) 'find_by_unique_key' AND pronamespace OPERATOR(pg_catalog.=) $1",
-            &[(*namespace).into()],
-        )?;
-        let finder = finder.ok_or_else(|| damaged("The function that finds its rows is gone."))?;
-        let found = |(_, columns, kept_in)| UniqueKey { columns, kept_in, finder };
-        Ok(keys.into_iter().map(found).collect())
-    }
-}
-
-/// The schema of our functions, the columns, and the table with the values, if a trigger is one that keeps
-/// a key.
-///
-/// SAFETY: a trigger of an open relation.
-unsafe fn key_of(trigger: &pg_sys::Trigger) -> Option<(Oid, Vec<i16>, Oid)> {
-    // SAFETY: the caller's; there are as many arguments and columns as it says; syscache look-ups.
-    unsafe {
-        if trigger.tgnargs < 2 || trigger.tgnattr == 0 {
-            return None;
-        }
-        let namespace = pg_sys::get_func_namespace(trigger.tgfoid);
-        if text(pg_sys::get_func_name(trigger.tgfoid)) != "keep_unique"
-            || text(pg_sys::get_namespace_name(namespace)) != "shardman"
-        {
-            return None;
-        }
-        let width: usize = CStr::from_ptr(*trigger.tgargs.add(1)).to_str().ok()?.parse().ok()?;
-        let columns = std::slice::from_raw_parts(trigger.tgattr, trigger.tgnattr as usize);
-        let schema = pg_sys::get_namespace_oid(c"shardman_unique".as_ptr(), true);
-        let kept_in = pg_sys::get_relname_relid(*trigger.tgargs, schema);
-        (kept_in != pg_sys::InvalidOid)
-            .then(|| (namespace, columns.iter().take(width).copied().collect(), kept_in))
-    }
+    let plain = keys_of(rel)?.into_iter().filter(|key| !key.is_computed);
+    plain
+        .map(|key| {
+            let columns = key.columns[..key.width].iter().map(|column| column.number).collect();
+            Ok(UniqueKey { columns, kept_in: key.entries, finder: function("find_by_unique_key")? })
+        })
+        .collect()
 }
 
 #[allow(missing_docs)]
@@ -167,7 +128,8 @@ fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {
     Ok(format!("SELECT d{place} FROM {table} WHERE {conditions}"))
 }
 
-fn for_plans_only() -> Report {
+/// For a call by hand.
+pub fn for_plans_only() -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
         "this function is for the plans of shardman only",

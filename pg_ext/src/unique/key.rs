@@ -1,39 +1,50 @@
-//! A key as its trigger describes it.
+//! A key as its index and its trigger describe it.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
 use std::rc::Rc;
 
+use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
-use crate::catalog::{plans, registry};
-use crate::lists::text;
+use crate::catalog::{plans, qualified_name, registry};
+use crate::copies::find;
+use crate::lists::{elements, text};
 use crate::report::Report;
+
+/// Of the tables that hold the values of keys.
+pub const SCHEMA: &str = "shardman_unique";
 
 /// A unique key without the distribution columns.
 #[derive(Debug)]
 pub struct Key {
-    /// As the user calls it.
-    pub name: String,
     /// The table that it is a key of.
-    pub rel: pg_sys::Oid,
-    /// The one that holds its values, as SQL.
+    pub rel: Oid,
+    /// The unique index of that table.
+    pub index: Oid,
+    /// The table that holds its values.
+    pub entries: Oid,
+    /// The same as SQL.
     pub kept_in: String,
-    /// Columns of `rel`: those of the key, then the distribution columns.
+    /// Those of the key, then the distribution columns.
     pub columns: Vec<Column>,
     /// How many of them are the key's.
     pub width: usize,
+    /// Whether it has expressions or a condition.
+    pub is_computed: bool,
 }
 
 /// A column, as values of it are handled.
 #[derive(Clone, Debug)]
 pub struct Column {
-    /// In the table.
+    /// In the table; 0 for an expression.
     pub number: i16,
-    /// Its type, which may be a domain.
-    pub type_oid: pg_sys::Oid,
+    /// Values are compared, not checked again: a domain's type stands for it.
+    pub type_oid: Oid,
+    /// What they are compared by; invalid for types without collations.
+    pub collation: Oid,
     /// As PostgreSQL has it of types.
     pub length: i16,
     /// Whether a value is no pointer.
@@ -43,98 +54,130 @@ pub struct Column {
 }
 
 thread_local! {
-    /// By the OIDs of triggers: what they say never changes but for their names.
-    static KNOWN: RefCell<HashMap<pg_sys::Oid, Rc<Key>>> = RefCell::default();
+    /// By the OIDs of the index and of the table with the values.
+    static KNOWN: RefCell<HashMap<(Oid, Oid), Rc<Key>>> = RefCell::default();
     /// By types.
-    static EQUALITIES: RefCell<HashMap<pg_sys::Oid, String>> = RefCell::default();
+    static EQUALITIES: RefCell<HashMap<Oid, String>> = RefCell::default();
 }
 
-/// The key whose trigger of the name `trigger` is one of `table`.
+/// The keys of a table that is locked.
+pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
+    // SAFETY: guarded; the triggers are copied while the table is open, and there are as many as it says.
+    unsafe {
+        let table = pg_sys::relation_open(rel, pg_sys::NoLock as i32);
+        let triggers = pg_sys::CopyTriggerDesc((*table).trigdesc);
+        pg_sys::relation_close(table, pg_sys::NoLock as i32);
+        let is_ours = |trigger: &&pg_sys::Trigger| {
+            trigger.tgtype as u32 & pg_sys::TRIGGER_TYPE_ROW != 0
+                && text(pg_sys::get_func_name(trigger.tgfoid)) == "keep_unique"
+                && text(pg_sys::get_namespace_name(pg_sys::get_func_namespace(trigger.tgfoid)))
+                    == "shardman"
+        };
+        let all = triggers
+            .as_ref()
+            .map(|it| std::slice::from_raw_parts(it.triggers, it.numtriggers as usize));
+        all.unwrap_or_default().iter().filter(is_ours).map(|it| key_of(rel, it)).collect()
+    }
+}
+
+/// The key that a trigger keeps.
 ///
 /// # Safety
-/// An open relation and a C string.
-pub unsafe fn key_of(
-    table: pg_sys::Relation,
-    trigger: *const std::ffi::c_char,
-) -> Result<Rc<Key>, Report> {
-    // SAFETY: per the contract; the description has as many triggers as it says.
-    let found = unsafe {
-        let name = CStr::from_ptr(trigger);
-        (*table).trigdesc.as_ref().and_then(|triggers| {
-            std::slice::from_raw_parts(triggers.triggers, triggers.numtriggers as usize)
-                .iter()
-                .find(|it| CStr::from_ptr(it.tgname) == name)
-        })
+/// A trigger of the table, or its copy on a partition.
+pub unsafe fn key_of(rel: Oid, trigger: &pg_sys::Trigger) -> Result<Rc<Key>, Report> {
+    // SAFETY: syscache look-ups by the trigger's name.
+    let index =
+        unsafe { pg_sys::get_relname_relid(trigger.tgname, pg_sys::get_rel_namespace(rel)) };
+    // SAFETY: there are as many arguments as it says.
+    let entries = (trigger.tgnargs > 0).then(|| unsafe { text(*trigger.tgargs) });
+    let entries = entries.and_then(|name| find(SCHEMA, &name));
+    let Some(entries) = entries.filter(|_| index != pg_sys::InvalidOid) else {
+        return Err(damaged("Its index or the table with its values is gone."));
     };
-    let found = found.ok_or_else(|| damaged("The trigger is not one of the table."))?;
-    let known = KNOWN.with_borrow(|known| known.get(&found.tgoid).cloned());
-    // SAFETY: per the contract.
-    if let Some(known) = known.filter(|it| it.name == unsafe { text(trigger) }) {
+    if let Some(known) = KNOWN.with_borrow(|known| known.get(&(index, entries)).cloned()) {
         return Ok(known);
     }
-    // SAFETY: as above.
-    let key = Rc::new(unsafe { read(table, found) }?);
-    KNOWN.with_borrow_mut(|known| known.insert(found.tgoid, key.clone()));
+    let key = Rc::new(Key { entries, kept_in: qualified_name(entries), ..Key::of_index(index)? });
+    KNOWN.with_borrow_mut(|known| known.insert((index, entries), key.clone()));
     Ok(key)
 }
 
-/// SAFETY: an open relation and a trigger of it.
-unsafe fn read(table: pg_sys::Relation, trigger: &pg_sys::Trigger) -> Result<Key, Report> {
-    // SAFETY: the caller's; there are as many arguments and columns as it says.
-    unsafe {
-        let arguments = match trigger.tgnargs {
-            0 => &[],
-            count => std::slice::from_raw_parts(trigger.tgargs, count as usize),
-        };
-        let arguments: Vec<_> = arguments.iter().map(|it| text(*it)).collect();
-        let (Some(kept_in), Some(width)) =
-            (arguments.first(), arguments.get(1).and_then(|width| width.parse::<usize>().ok()))
-        else {
-            return Err(damaged("The trigger lacks arguments."));
-        };
-        let numbers = match trigger.tgnattr {
-            0 => &[],
-            count => std::slice::from_raw_parts(trigger.tgattr, count as usize),
-        };
-        let distribution = distribution_columns((*table).rd_id)?;
-        let key = numbers.iter().take(width).copied();
-        let columns = key.chain(distribution).map(|number| column((*table).rd_id, number));
-        Ok(Key {
-            name: text(trigger.tgname),
-            rel: (*table).rd_id,
-            kept_in: format!("shardman_unique.{}", cluster::sharding::quote_identifier(kept_in)),
-            columns: columns.collect::<Result<_, _>>()?,
-            width,
-        })
+impl Key {
+    /// One that has no table for its values yet.
+    pub fn of_index(index: Oid) -> Result<Key, Report> {
+        // SAFETY: guarded; the index has a collation for each column of its key, and an expression for each
+        // without a number. An error leaves it to the transaction's end to close it.
+        unsafe {
+            let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
+            let (rel, info) = ((*(*opened).rd_index).indrelid, &*pg_sys::BuildIndexInfo(opened));
+            let width = info.ii_NumIndexKeyAttrs as usize;
+            let mut expressions = elements::<pg_sys::Node>(info.ii_Expressions);
+            let mut columns = Vec::new();
+            for (at, number) in info.ii_IndexAttrNumbers[..width].iter().enumerate() {
+                let type_oid = match number {
+                    0 => pg_sys::exprType(expressions.next().unwrap_or_default()),
+                    number => pg_sys::get_atttype(rel, *number),
+                };
+                columns.push(Column::new(*number, type_oid, *(*opened).rd_indcollation.add(at))?);
+            }
+            pg_sys::index_close(opened, pg_sys::NoLock as i32);
+            columns.extend(distribution_columns(rel)?);
+            let is_computed = !info.ii_Expressions.is_null() || !info.ii_Predicate.is_null();
+            let (entries, kept_in) = (pg_sys::InvalidOid, String::new());
+            Ok(Key { rel, index, entries, kept_in, columns, width, is_computed })
+        }
+    }
+
+    /// As the user calls it.
+    pub fn name(&self) -> String {
+        // SAFETY: a syscache look-up; a palloc'd name or null.
+        unsafe { text(pg_sys::get_rel_name(self.index)) }
     }
 }
 
-/// Those of a sharded table, by number.
-fn distribution_columns(rel: pg_sys::Oid) -> Result<Vec<i16>, Report> {
+fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {
     let registry = registry()?;
     let table = registry.table_of(rel).ok_or_else(|| damaged("The table is not sharded."))?;
-    let number = |column: &String| {
-        let name = CString::new(column.as_str()).unwrap_or_default();
-        // SAFETY: a syscache look-up.
-        unsafe { pg_sys::get_attnum(rel, name.as_ptr()) }
+    let column = |name: &String| {
+        let name = CString::new(name.as_str()).unwrap_or_default();
+        let (mut type_oid, mut typmod, mut collation) = Default::default();
+        // SAFETY: syscache look-ups of a column that exists.
+        let number = unsafe {
+            let number = pg_sys::get_attnum(rel, name.as_ptr());
+            pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
+            number
+        };
+        Column::new(number, type_oid, collation)
     };
-    Ok(table.distribution_columns.iter().map(number).collect())
+    table.distribution_columns.iter().map(column).collect()
 }
 
-fn column(rel: pg_sys::Oid, number: i16) -> Result<Column, Report> {
-    let (mut length, mut is_by_value) = (0, false);
-    // SAFETY: guarded look-ups.
-    let type_oid = unsafe {
-        let type_oid = pg_sys::get_atttype(rel, number);
-        pg_sys::get_typlenbyval(type_oid, &mut length, &mut is_by_value);
-        type_oid
-    };
-    let equals = equality_of(type_oid)?;
-    Ok(Column { number, type_oid, length, is_by_value, equals })
+impl Column {
+    fn new(number: i16, type_oid: Oid, collation: Oid) -> Result<Column, Report> {
+        let (mut length, mut is_by_value) = (0, false);
+        // SAFETY: guarded look-ups.
+        let type_oid = unsafe {
+            pg_sys::get_typlenbyval(type_oid, &mut length, &mut is_by_value);
+            pg_sys::getBaseType(type_oid)
+        };
+        let equals = equality_of(type_oid)?;
+        Ok(Column { number, type_oid, collation, length, is_by_value, equals })
+    }
+}
+
+/// A function of ours that plans call.
+pub fn function(name: &str) -> Result<Oid, Report> {
+    let found = plans::look_up::<Oid>(
+        "SELECT oid FROM pg_catalog.pg_proc
+         WHERE proname OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND pronamespace OPERATOR(pg_catalog.=) 'shardman'::pg_catalog.regnamespace",
+        &[name.into()],
+    )?;
+    found.ok_or_else(|| damaged(&format!("The function shardman.{name}() is gone.")))
 }
 
 /// The operator that compares values of a type for equality, as SQL.
-pub fn equality_of(type_oid: pg_sys::Oid) -> Result<String, Report> {
+pub fn equality_of(type_oid: Oid) -> Result<String, Report> {
     if let Some(known) = EQUALITIES.with_borrow(|known| known.get(&type_oid).cloned()) {
         return Ok(known);
     }

@@ -1,235 +1,122 @@
-//! Making keys and dropping them, by ordinary statements about the tables that hold their values and the
-//! triggers that keep them.
+//! Giving unique indexes their tables and triggers, and taking these away, by ordinary statements.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString};
+use std::cell::Cell;
 
-use cluster::sharding::quote_identifier;
+use cluster::sharding::{TableDefinition, quote_identifier};
+use pgrx::PgRelation;
+use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
-use super::named::{KeyNamed, keys};
-use super::writing::{Names, Written};
-use crate::catalog::{ActingAs, check_owner, plans, qualified_name};
-use crate::ddl::{check_key_type, lock_ddl};
+use super::entry::{Entry, entry_of, row_of};
+use super::key::{Column, Key, SCHEMA};
+use super::writing::{self, Names, Written};
+use crate::catalog::{ActingAs, owner_of, plans, qualified_name, registry};
+use crate::copies::find;
+use crate::ddl::check_key_type;
 use crate::lists::text;
 use crate::report::Report;
-use crate::schema_change;
+use crate::{replicas, schema_change};
 
-/// A key that is asked for.
-#[derive(Debug)]
-pub struct Wanted {
-    /// Chosen as PostgreSQL does it if there is none.
-    pub name: Option<String>,
-    /// In the key's order.
-    pub columns: Vec<String>,
-    /// How it is asked for.
-    pub kind: Kind,
-    /// IF NOT EXISTS.
-    pub may_exist: bool,
+/// Rows that are read at a time when a key is made.
+const TOGETHER: i64 = 8192;
+
+thread_local! {
+    static IS_MAKING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What a key is called, and whether its columns may be null.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// PRIMARY KEY.
-    PrimaryKey,
-    /// UNIQUE.
-    Constraint,
-    /// CREATE UNIQUE INDEX.
-    Index,
+/// Whether the statement that runs is one of this file.
+pub fn is_making() -> bool {
+    IS_MAKING.get()
 }
 
-impl Kind {
-    /// What PostgreSQL puts at the end of names that it chooses.
-    fn label(self) -> &'static CStr {
-        match self {
-            Kind::PrimaryKey => c"pkey",
-            Kind::Constraint => c"key",
-            Kind::Index => c"idx",
-        }
-    }
+/// What keeps a key, as the catalogues have it.
+pub struct Keeper {
+    rel: Oid,
+    /// Of the trigger for rows.
+    pub name: String,
+    /// Invalid if it is gone.
+    pub index: Oid,
+    /// The table with the values.
+    kept_in: String,
+    /// The columns of UPDATE OF.
+    pub watched: Vec<i16>,
+    /// Whether a trigger of the user's may change other columns than a statement names.
+    misses_changes: bool,
+    is_enabled: bool,
 }
 
-impl Wanted {
-    /// As PostgreSQL would name it.
-    fn chosen_name(&self, rel: pg_sys::Oid) -> Result<String, Report> {
-        let c_string = |text: &str| CString::new(text).unwrap_or_default();
-        let columns = c_string(&self.columns.join("_"));
-        // SAFETY: syscache look-ups; guarded; palloc'd names.
-        unsafe {
-            let namespace = pg_sys::get_rel_namespace(rel);
-            let table = pg_sys::get_rel_name(rel);
-            for number in 0.. {
-                let label = match number {
-                    0 => self.kind.label().to_owned(),
-                    number => c_string(&format!("{}{number}", self.kind.label().to_string_lossy())),
-                };
-                let second = match self.kind {
-                    Kind::PrimaryKey => std::ptr::null(),
-                    _ => columns.as_ptr(),
-                };
-                let name = pg_sys::ChooseRelationName(
-                    table,
-                    second,
-                    label.as_ptr(),
-                    namespace,
-                    self.kind != Kind::Index,
-                );
-                let name = text(name);
-                if !has_trigger(rel, &name)? {
-                    return Ok(name);
-                }
-            }
-        }
-        unreachable!("numbers do not end")
-    }
-
-    fn check(&self, rel: pg_sys::Oid) -> Result<(), Report> {
-        check_owner(rel)?;
-        for (at, column) in self.columns.iter().enumerate() {
-            let name = CString::new(column.as_str()).unwrap_or_default();
-            // SAFETY: a syscache look-up.
-            let number = unsafe { pg_sys::get_attnum(rel, name.as_ptr()) };
-            if number <= 0 {
-                return Err(Report::new(
-                    PgSqlErrorCode::ERRCODE_UNDEFINED_COLUMN,
-                    format!("column \"{column}\" named in key does not exist"),
-                ));
-            }
-            if self.columns[..at].contains(column) {
-                return Err(Report::new(
-                    PgSqlErrorCode::ERRCODE_DUPLICATE_COLUMN,
-                    format!("column \"{column}\" appears twice in unique constraint"),
-                ));
-            }
-        }
-        self.check_types(rel)?;
-        if self.kind == Kind::PrimaryKey && has_primary_key(rel)? {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_INVALID_TABLE_DEFINITION,
-                format!("multiple primary keys for table \"{}\" are not allowed", name_of(rel)),
-            ));
-        }
-        Ok(())
-    }
-}
-
-impl Wanted {
-    /// Values are distributed by their hash, which has to be the same on every node.
-    fn check_types(&self, rel: pg_sys::Oid) -> Result<(), Report> {
-        for column in &self.columns {
-            let name = CString::new(column.as_str()).unwrap_or_default();
-            // SAFETY: syscache look-ups of a column that exists.
-            let kind = unsafe { pg_sys::get_atttype(rel, pg_sys::get_attnum(rel, name.as_ptr())) };
-            check_key_type(column, kind).map_err(|mut report| {
-                report.message = format!(
-                    "column \"{column}\" cannot be in a unique key without the distribution columns"
-                );
-                report.hint("Add the distribution columns to the key.")
-            })?;
-        }
-        Ok(())
-    }
-}
-
-fn has_trigger(rel: pg_sys::Oid, name: &str) -> Result<bool, Report> {
-    let found = plans::look_up::<bool>(
-        "SELECT true FROM pg_catalog.pg_trigger
-         WHERE tgrelid OPERATOR(pg_catalog.=) $1 AND tgname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
-        &[rel.into(), name.into()],
-    )?;
-    Ok(found.is_some())
-}
-
-fn has_primary_key(rel: pg_sys::Oid) -> Result<bool, Report> {
-    let found = plans::look_up::<bool>(
-        "SELECT true WHERE EXISTS (SELECT FROM pg_catalog.pg_index
-                                   WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary)
-                        OR EXISTS (SELECT FROM shardman.unique_keys
-                                   WHERE rel::pg_catalog.oid OPERATOR(pg_catalog.=) $1 AND is_primary)",
+/// Those of a table; for none, those of all tables whose index is gone.
+pub fn keepers(rel: Option<Oid>) -> Result<Vec<Keeper>, Report> {
+    let rows = plans::read_latest(
+        pg_sys::TriggerRelationId,
+        "SELECT t.tgrelid, k.name, k.index::pg_catalog.oid, k.kept_in, t.tgattr, o.changes_rows, o.is_enabled
+         FROM shardman.unique_keys AS k
+              JOIN pg_catalog.pg_trigger AS t ON t.tgrelid OPERATOR(pg_catalog.=) k.rel::pg_catalog.oid AND t.tgname OPERATOR(pg_catalog.=) k.name,
+              LATERAL (SELECT pg_catalog.bool_or((tgtype OPERATOR(pg_catalog.&) 19) OPERATOR(pg_catalog.=) 19),
+                              pg_catalog.bool_and(tgfoid OPERATOR(pg_catalog.<>) t.tgfoid OR tgenabled OPERATOR(pg_catalog.=) 'A')
+                       FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) t.tgrelid) AS o(changes_rows, is_enabled)
+         WHERE coalesce(t.tgrelid OPERATOR(pg_catalog.=) $1, k.index IS NULL)",
         &[rel.into()],
     )?;
-    Ok(found.is_some())
-}
-
-/// Whether something of this name is in the way: the index in the table's schema, or the trigger.
-fn is_taken(rel: pg_sys::Oid, name: &str) -> Result<bool, Report> {
-    let c_name = CString::new(name).unwrap_or_default();
-    // SAFETY: syscache look-ups.
-    let found =
-        unsafe { pg_sys::get_relname_relid(c_name.as_ptr(), pg_sys::get_rel_namespace(rel)) };
-    Ok(found != pg_sys::InvalidOid || has_trigger(rel, name)?)
-}
-
-/// Without its schema.
-fn name_of(rel: pg_sys::Oid) -> String {
-    // SAFETY: a syscache look-up; a palloc'd name or null.
-    unsafe { text(pg_sys::get_rel_name(rel)) }
-}
-
-fn already_exists(name: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_DUPLICATE_TABLE,
-        format!("relation \"{name}\" already exists"),
-    )
-}
-
-/// Makes the table that holds its values, fills it, and has it kept.
-pub fn make(rel: pg_sys::Oid, wanted: &Wanted) -> Result<(), Report> {
-    wanted.check(rel)?;
-    lock_ddl()?;
-    let name = match &wanted.name {
-        Some(name) if is_taken(rel, name)? => {
-            if wanted.may_exist {
-                pgrx::notice!("relation \"{name}\" already exists, skipping");
-                return Ok(());
-            }
-            return Err(already_exists(name));
+    let read = |row: &Vec<Option<String>>| {
+        let text = |at: usize| row[at].as_deref().unwrap_or_default();
+        let oid = |at| Oid::from(text(at).parse::<u32>().unwrap_or_default());
+        let watched: Vec<_> = text(4).split(' ').filter_map(|number| number.parse().ok()).collect();
+        Keeper {
+            rel: oid(0),
+            name: text(1).to_owned(),
+            index: oid(2),
+            kept_in: text(3).to_owned(),
+            misses_changes: text(5) == "t" && !watched.is_empty(),
+            is_enabled: text(6) == "t",
+            watched,
         }
-        Some(name) => name.clone(),
-        None => wanted.chosen_name(rel)?,
     };
-    let is_primary = wanted.kind == Kind::PrimaryKey;
-    let statements = plans::look_up::<Vec<String>>(
-        "SELECT shardman.unique_key_statements($1, $2, $3, $4)",
-        &[rel.into(), name.as_str().into(), wanted.columns.clone().into(), is_primary.into()],
-    )?;
-    // Rows are copied, which other nodes could not do again by themselves.
-    schema_change::note_other_work();
-    let names = Names::of_new(rel, &name, &wanted.columns);
-    let _written = Written::begin(&names);
-    run_all(&statements.unwrap_or_default())
+    Ok(rows.iter().map(read).collect())
 }
 
-/// Each as a statement of its own. They name everything with its schema, and compare values by
-/// operators that superusers have made: no expression of a user runs.
-fn run_all(statements: &[String]) -> Result<(), Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(statements.iter().try_for_each(|sql| Spi::run(sql))?)
-}
+impl Keeper {
+    /// The names of the trigger for rows, and of that for TRUNCATE.
+    pub fn triggers(&self) -> [String; 2] {
+        [self.name.clone(), format!("truncate_{}", self.kept_in)]
+    }
 
-/// Drops a key.
-pub fn drop_key(key: &KeyNamed) -> Result<(), Report> {
-    check_owner(key.rel)?;
-    let table = qualified_name(key.rel);
-    run_all(&[
-        format!("DROP TRIGGER {} ON {table}", quote_identifier(&key.name)),
-        format!("DROP TRIGGER {} ON {table}", quote_identifier(&emptying(&key.kept_in))),
-        format!("DROP INDEX {}", index_of(key)),
-        format!("DROP TABLE shardman_unique.{}", quote_identifier(&key.kept_in)),
-    ])
-}
+    /// Drops the triggers and the table.
+    pub fn remove(&self) -> Result<(), Report> {
+        self.triggers().iter().try_for_each(|name| self.drop_trigger(name))?;
+        run(&format!("DROP TABLE {SCHEMA}.{}", self.kept_in))
+    }
 
-/// The plain one that finds rows by the key's columns in each partition, as SQL.
-fn index_of(key: &KeyNamed) -> String {
-    // SAFETY: syscache look-ups; a palloc'd name.
-    let schema = unsafe { text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(key.rel))) };
-    format!("{}.{}", quote_identifier(&schema), quote_identifier(&key.name))
-}
+    /// After a statement that may have dropped or renamed the index.
+    pub fn follow_index(&self) -> Result<(), Report> {
+        // SAFETY: a syscache look-up; a palloc'd name or null.
+        match unsafe { text(pg_sys::get_rel_name(self.index)) } {
+            name if name.is_empty() => self.remove(),
+            name if name == self.name => Ok(()),
+            name => {
+                let (old, new) = (quote_identifier(&self.name), quote_identifier(&name));
+                run(&format!("ALTER TRIGGER {old} ON {} RENAME TO {new}", qualified_name(self.rel)))
+            }
+        }
+    }
 
-/// The trigger that empties the table with the user's.
-pub fn emptying(kept_in: &str) -> String {
-    format!("truncate_{kept_in}")
+    /// After a statement that may have made triggers or switched some off: a unique index cannot be.
+    pub fn follow_triggers(&self) -> Result<(), Report> {
+        if self.misses_changes {
+            self.drop_trigger(&self.name)?;
+            watch(self.index, &self.kept_in)?;
+        } else if self.is_enabled {
+            return Ok(());
+        }
+        let enable =
+            self.triggers().map(|it| format!("ENABLE ALWAYS TRIGGER {}", quote_identifier(&it)));
+        run(&format!("ALTER TABLE {} {}", qualified_name(self.rel), enable.join(", ")))
+    }
+
+    fn drop_trigger(&self, name: &str) -> Result<(), Report> {
+        run(&format!("DROP TRIGGER {} ON {}", quote_identifier(name), qualified_name(self.rel)))
+    }
 }
 
 /// Whether the schema of the keys' tables is there: the extension makes it, from release 0.2.0 on.
@@ -239,12 +126,160 @@ pub fn has_schema() -> bool {
     schema != pg_sys::InvalidOid
 }
 
-/// Drops what is left of keys whose tables are gone.
+/// Whether a sharded table has unique indexes without the distribution columns.
+pub fn has_keys(rel: Oid) -> Result<bool, Report> {
+    const ANY: &str =
+        "SELECT true FROM shardman.spanning_index WHERE rel OPERATOR(pg_catalog.=) $1 LIMIT 1";
+    Ok(has_schema() && plans::look_up::<bool>(ANY, &[rel.into()])?.is_some())
+}
+
+/// Has those of them kept that are not. The transaction has made them, and keeps writers off the table.
+pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
+    if !has_keys(rel)? {
+        return Ok(());
+    }
+    let new = plans::read_latest(
+        pg_sys::IndexRelationId,
+        "SELECT s.index, s.obstacle FROM shardman.spanning_index AS s
+         WHERE s.rel OPERATOR(pg_catalog.=) $1
+           AND NOT EXISTS (SELECT FROM shardman.unique_keys AS k WHERE k.index::pg_catalog.oid OPERATOR(pg_catalog.=) s.index)
+         ORDER BY s.index",
+        &[rel.into()],
+    )?;
+    for row in new {
+        let index = row[0].as_deref().and_then(|index| index.parse::<u32>().ok());
+        let key = Key::of_index(index.unwrap_or_default().into())?;
+        check(&key, row[1].clone())?;
+        make(key)?;
+    }
+    keepers(Some(rel))?.iter().try_for_each(Keeper::follow_triggers)
+}
+
+fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
+    // Values are distributed by their hash, which has to be the same on every node.
+    let mut types = key.columns[..key.width].iter().map(|column| column.type_oid);
+    let unfit = types.find(|it| check_key_type("", *it).is_err()).map(|it| {
+        // SAFETY: a palloc'd name of a type that exists.
+        let name = unsafe { text(pg_sys::format_type_be(it)) };
+        format!("Values of type {name} have no hash that is the same on every node.")
+    });
+    let Some(why) = obstacle.or(unfit) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("unique key \"{}\" must include all distribution columns", key.name()),
+    )
+    .detail(why)
+    .hint("Add the distribution columns to the key."))
+}
+
+fn make(mut key: Key) -> Result<(), Report> {
+    let registry = registry()?;
+    let Some(table) = registry.table_of(key.rel) else { return Ok(()) };
+    // Rows are copied, which other nodes could not do again by themselves.
+    schema_change::note_other_work();
+    let name = free_name(&key.name(), table.table_id.0);
+    key.kept_in = format!("{SCHEMA}.{name}");
+    let own: Vec<_> = (1..=key.width).map(|place| format!("k{place}")).collect();
+    let names = own.iter().cloned().chain((1..).map(|place| format!("d{place}")));
+    let columns: Vec<_> =
+        key.columns.iter().zip(names).map(|(it, name)| clause(&name, it)).collect();
+    let (columns, own) = (columns.join(", "), own.join(", "));
+    let parts = registry.placement(table.group_id).unwrap_or_default().len();
+    let replicas = replicas::levels()?.get(&table.group_id).map(|it| format!(", replicas = {it}"));
+    run(&format!(
+        "CREATE TABLE {} ({columns}, PRIMARY KEY ({own})) WITH (distributed_by = '{own}', num_parts = {parts}{})",
+        key.kept_in,
+        replicas.unwrap_or_default()
+    ))?;
+    watch(key.index, &name)?;
+    run(&format!(
+        "CREATE TRIGGER truncate_{name} AFTER TRUNCATE ON {} FOR EACH STATEMENT EXECUTE FUNCTION shardman.keep_unique('{name}')",
+        qualified_name(key.rel)
+    ))?;
+    fill(&key)
+}
+
+/// For the table of a key; it needs no quotes.
+fn free_name(key: &str, table: u64) -> String {
+    let is_plain = key.len() <= 40 && pgrx::spi::quote_identifier(key) == key;
+    let first = format!("{}_{table}", if is_plain { key } else { "key" });
+    let mut names =
+        std::iter::once(first.clone()).chain((1..).map(|number| format!("{first}_{number}")));
+    names.find(|name| find(SCHEMA, name).is_none()).unwrap_or_default()
+}
+
+fn clause(name: &str, column: &Column) -> String {
+    let flags = (pg_sys::FORMAT_TYPE_TYPEMOD_GIVEN | pg_sys::FORMAT_TYPE_FORCE_QUALIFY) as u16;
+    // SAFETY: palloc'd names of a type and a collation that exist.
+    unsafe {
+        let kind = text(pg_sys::format_type_extended(column.type_oid, -1, flags));
+        match column.collation {
+            pg_sys::InvalidOid => format!("{name} {kind}"),
+            collation => format!(
+                "{name} {kind} COLLATE {}",
+                text(pg_sys::generate_collation_name(collation))
+            ),
+        }
+    }
+}
+
+fn watch(index: Oid, kept_in: &str) -> Result<(), Report> {
+    let print = "SELECT shardman.unique_key_trigger($1, $2)";
+    run(&plans::look_up::<String>(print, &[index.into(), kept_in.into()])?.unwrap_or_default())
+}
+
+/// Writes the entries of the rows that are there. The table's owner reads them and computes their keys, as for
+/// an index.
+fn fill(key: &Key) -> Result<(), Report> {
+    let (names, owner) = (Names::of_new(key), owner_of(key.rel));
+    let _written = Written::begin(&names);
+    // SAFETY: the transaction has locked the table.
+    let table = unsafe { PgRelation::open(key.rel) };
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::XactIsoLevel } as u32 >= pg_sys::XACT_REPEATABLE_READ
+        && table.rd_createSubid == 0
+    {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
+            "cannot make a unique key without the distribution columns under REPEATABLE READ or SERIALIZABLE",
+        )
+        .detail("Rows that were committed since the transaction began would not be compared.")
+        .hint("Use READ COMMITTED."));
+    }
+    let rows = format!("SELECT t.*::{0} FROM {0} AS t", qualified_name(key.rel));
+    let _without_policies = ActingAs::keeping_keys(owner);
+    let mut cursor = Some(Spi::connect_mut(|client| {
+        client.try_open_cursor_mut(&rows, &[]).map(|it| it.detach_into_name())
+    })?);
+    while let Some(name) = cursor.take() {
+        let entries = Spi::connect(|client| -> Result<Vec<Entry>, Report> {
+            let mut open = client.find_cursor(&name)?;
+            let rows = open.fetch(TOGETHER)?;
+            let is_last = (rows.len() as i64) < TOGETHER;
+            let _acting = ActingAs::restricted(owner);
+            let mut entries = Vec::new();
+            for row in rows {
+                let value = row.get::<pgrx::AnyElement>(1)?;
+                // SAFETY: a row of the table.
+                entries.extend(value.and_then(|it| unsafe {
+                    entry_of(key, table.rd_att, &mut row_of(it.datum()))
+                }));
+            }
+            cursor = (!is_last).then(|| open.detach_into_name());
+            Ok(entries)
+        })?;
+        writing::insert(key, &entries.iter().collect::<Vec<_>>())?;
+    }
+    Ok(())
+}
+
+/// Drops what is left of keys whose indexes or tables are gone.
 pub fn drop_lost() -> Result<(), Report> {
     // DROP EXTENSION takes it.
     if !has_schema() {
         return Ok(());
     }
+    keepers(None)?.iter().try_for_each(Keeper::remove)?;
     let statements = plans::look_up::<Vec<String>>(
         "SELECT pg_catalog.array_agg(pg_catalog.format('DROP TABLE shardman_unique.%I', c.relname))
          FROM pg_catalog.pg_class AS c
@@ -253,47 +288,29 @@ pub fn drop_lost() -> Result<(), Report> {
            AND NOT EXISTS (SELECT FROM shardman.unique_keys AS k WHERE k.kept_in OPERATOR(pg_catalog.=) c.relname)",
         &[],
     )?;
-    run_all(&statements.unwrap_or_default())
+    statements.iter().flatten().try_for_each(|sql| run(sql))
 }
 
-/// Switches the triggers of a table's keys on: PostgreSQL's unique indexes cannot be switched off,
-/// either.
-pub fn keep_enabled(rel: pg_sys::Oid) -> Result<(), Report> {
-    let table = qualified_name(rel);
-    let enable = |name: &str| {
-        format!("ALTER TABLE {table} ENABLE ALWAYS TRIGGER {}", quote_identifier(name))
-    };
-    let keys = keys(rel)?;
-    let statements =
-        keys.iter().flat_map(|key| [enable(&key.name), enable(&emptying(&key.kept_in))]);
-    run_all(&statements.collect::<Vec<_>>())
-}
-
-/// Has the triggers of a table's keys fire for all columns, if other triggers may change any of them.
-pub fn watch_all(rel: pg_sys::Oid) -> Result<(), Report> {
-    let statements = plans::look_up::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(s ORDER BY k.name, o)
-         FROM shardman.unique_keys AS k,
-              LATERAL (VALUES (1, pg_catalog.format('DROP TRIGGER %I ON %s', k.name, $2)),
-                              (2, shardman.unique_key_trigger(k.rel, k.name, k.columns::pg_catalog.text[], k.kept_in, k.is_primary))) AS v(o, s)
-         WHERE k.rel::pg_catalog.oid OPERATOR(pg_catalog.=) $1 AND shardman.changes_rows_before_update(k.rel)",
-        &[rel.into(), qualified_name(rel).into()],
-    )?;
-    let Some(statements) = statements else { return Ok(()) };
-    run_all(&statements)?;
-    keep_enabled(rel)
-}
-
-/// Gives a key another name.
-pub fn rename(key: &KeyNamed, new: &str) -> Result<(), Report> {
-    check_owner(key.rel)?;
-    if is_taken(key.rel, new)? {
-        return Err(already_exists(new));
+/// Takes the triggers of its keys out of a table's definition: another table gets its own.
+pub fn leave_out_triggers(rel: Oid, definition: &mut TableDefinition) -> Result<(), Report> {
+    for name in keepers(Some(rel))?.iter().flat_map(Keeper::triggers) {
+        let trigger = format!(" TRIGGER {}", pgrx::spi::quote_identifier(name));
+        let is_its =
+            |sql: &str| sql.starts_with(&format!("CREATE{trigger} ")) || sql.ends_with(&trigger);
+        definition.attachments.retain(|sql| !is_its(sql));
     }
-    let (old, table) = (quote_identifier(&key.name), qualified_name(key.rel));
-    let (index, new) = (index_of(key), quote_identifier(new));
-    run_all(&[
-        format!("ALTER TRIGGER {old} ON {table} RENAME TO {new}"),
-        format!("ALTER INDEX {index} RENAME TO {new}"),
-    ])
+    Ok(())
+}
+
+/// A statement that names everything with its schema, and runs no expression of a user.
+fn run(statement: &str) -> Result<(), Report> {
+    struct Making(bool);
+    impl Drop for Making {
+        fn drop(&mut self) {
+            IS_MAKING.set(self.0);
+        }
+    }
+    let _making = Making(IS_MAKING.replace(true));
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run(statement)?)
 }

@@ -8,6 +8,8 @@ use std::ffi::{CString, c_char};
 use pgrx::pg_sys::{self, Datum, Oid, SPIPlanPtr};
 use pgrx::prelude::*;
 
+use super::entry::Value;
+use super::key::Column;
 use crate::catalog::ActingAs;
 use crate::report::Report;
 
@@ -45,6 +47,26 @@ pub unsafe fn run<R>(
     let acting = ActingAs::owner_of_the_catalogs();
     // SAFETY: the caller's.
     unsafe { run_as(acting, statement, types, values, nulls, sees, take) }
+}
+
+/// Runs a statement whose parameters are values of columns.
+pub fn run_with<'a, R>(
+    acting: ActingAs,
+    statement: String,
+    values: impl Iterator<Item = (&'a Column, &'a Value)>,
+    take: impl FnOnce() -> R,
+) -> Result<R, Report> {
+    let null = |value: &Value| if *value == Value::Null { b'n' } else { b' ' } as c_char;
+    let (types, mut datums, nulls): (Vec<_>, Vec<_>, Vec<_>) =
+        values.map(|(column, value)| (column.type_oid, value.datum(), null(value))).collect();
+    // SAFETY: a type, a value and a letter for each.
+    unsafe { run_as(acting, statement, types, &mut datums, &nulls, Sees::All, take) }
+}
+
+/// How many rows the last statement has found or changed.
+pub fn count() -> u64 {
+    // SAFETY: reads a variable of the backend.
+    unsafe { pg_sys::SPI_processed }
 }
 
 /// Runs a statement and has `take` look at what has come of it, while SPI is connected. Everything in its

@@ -1,110 +1,31 @@
-//! What utility statements mean for keys that PostgreSQL cannot keep: it is done beside them, and
-//! the statement runs without it.
+//! What utility statements mean for keys: PostgreSQL makes, renames and drops their indexes, and what keeps
+//! them follows.
 #![allow(unsafe_code)]
 
+use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
-use super::creating::{of_create, take_from_added};
-use super::making::{
-    Kind, Wanted, drop_key, drop_lost, emptying, has_schema, keep_enabled, make, rename, watch_all,
-};
-use super::named::{KeyNamed, key_named, key_of_constraint, keys, keys_with_column};
-use crate::catalog::{ActingAs, printed_name, registry};
-use crate::ddl::{OwnWork, key_columns, relation_of};
+use super::making::{Keeper, drop_lost, has_keys, has_schema, is_making, keep_new_keys, keepers};
+use crate::catalog::{check_owner, printed_name, registry};
+use crate::ddl::{OwnWork, relation_of, table_of_index};
 use crate::lists::{elements, list_of, text};
 use crate::node_session::is_node_session;
 use crate::report::Report;
-
-/// What is left to be done of a statement.
-pub enum Taken {
-    /// All of it.
-    Nothing,
-    /// Nothing: it is announced as this.
-    All(pg_sys::CommandTag::Type),
-    /// This statement, or the same if null, and then something more.
-    Part(*mut pg_sys::PlannedStmt, Later),
-}
+use crate::settings;
 
 /// What is done when the statement is done.
 pub enum Later {
-    /// Keys of a table that it creates.
-    OfNewTable(*mut pg_sys::RangeVar, Vec<Wanted>),
-    /// Keys whose columns it has changed or added.
-    Again(pg_sys::Oid, Vec<Wanted>),
-    /// It may have taken tables, and their keys are to follow.
+    /// It creates this table.
+    NewTable(*mut pg_sys::RangeVar),
+    /// It changes a sharded table, which had these keys.
+    Table(Oid, Vec<Keeper>),
+    /// It may take tables or indexes.
     DropLost,
-    /// It may have switched triggers of the table.
-    KeepEnabled(pg_sys::Oid),
-    /// The table has another column, or another trigger.
-    WatchAll(pg_sys::Oid),
 }
 
-/// Looks at a statement.
-///
-/// # Safety
-/// A valid utility statement.
-pub unsafe fn take(pstmt: *mut pg_sys::PlannedStmt) -> Result<Taken, Report> {
-    use pg_sys::CommandTag::*;
-    use pg_sys::NodeTag::*;
-    // SAFETY: the caller's; the tags name the structs.
-    unsafe {
-        let statement = (*pstmt).utilityStmt;
-        let tag = (*statement).type_;
-        let is_of_interest = matches!(
-            tag,
-            T_IndexStmt
-                | T_AlterTableStmt
-                | T_CreateStmt
-                | T_DropStmt
-                | T_DropOwnedStmt
-                | T_RenameStmt
-                | T_CreateTrigStmt
-        );
-        if !is_of_interest || !is_users() {
-            return Ok(Taken::Nothing);
-        }
-        match tag {
-            T_IndexStmt => match of_index(statement.cast())? {
-                Some((rel, wanted)) => make(rel, &wanted).map(|()| Taken::All(CMDTAG_CREATE_INDEX)),
-                None => Ok(Taken::Nothing),
-            },
-            T_AlterTableStmt => of_alter(pstmt),
-            T_CreateStmt => of_create(pstmt, statement.cast()),
-            T_DropStmt => of_drop(statement.cast()),
-            T_CreateTrigStmt => {
-                let rel = relation_of((*statement.cast::<pg_sys::CreateTrigStmt>()).relation);
-                let registry = registry()?;
-                let later =
-                    rel.filter(|rel| registry.table_of(*rel).is_some()).map(Later::WatchAll);
-                Ok(later.map_or(Taken::Nothing, |it| Taken::Part(std::ptr::null_mut(), it)))
-            }
-            T_DropOwnedStmt => Ok(Taken::Part(std::ptr::null_mut(), Later::DropLost)),
-            _ => of_rename(statement.cast()),
-        }
-    }
-}
-
-impl Later {
-    /// Does it.
-    pub fn run(&self) -> Result<(), Report> {
-        match self {
-            Later::OfNewTable(name, wanted) => {
-                // SAFETY: the statement's own, which lives as long as it runs.
-                let rel = unsafe {
-                    pg_sys::CommandCounterIncrement();
-                    relation_of(*name)
-                };
-                rel.map_or(Ok(()), |rel| wanted.iter().try_for_each(|it| make(rel, it)))
-            }
-            Later::Again(rel, wanted) => {
-                wanted.iter().try_for_each(|it| make(*rel, it))?;
-                watch_all(*rel)
-            }
-            Later::DropLost => drop_lost(),
-            Later::KeepEnabled(rel) => keep_enabled(*rel),
-            Later::WatchAll(rel) => watch_all(*rel),
-        }
-    }
+/// Whether the statement that begins may make such keys: this session will give them their tables.
+pub fn can_be_kept() -> bool {
+    is_users() && settings::sync_schema()
 }
 
 /// Whether a statement of now is a user's.
@@ -117,247 +38,132 @@ fn is_users() -> bool {
     };
     !is_otherwise
         && !OwnWork::is_going_on()
-        && !ActingAs::is_anyone()
+        && !is_making()
         && crate::in_cluster_database()
         && !is_node_session()
         && has_schema()
 }
 
-/// Whether PostgreSQL cannot keep a key of `columns`: the table has several partitions, and the key
-/// does not say in which one a row is.
-fn is_ours(rel: pg_sys::Oid, columns: &[String]) -> Result<bool, Report> {
-    let registry = registry()?;
-    let Some(table) = registry.table_of(rel) else { return Ok(false) };
-    Ok(key_columns(table)?.iter().any(|column| !columns.contains(column)))
-}
-
-/// SAFETY: a valid IndexStmt.
-unsafe fn of_index(
-    statement: *mut pg_sys::IndexStmt,
-) -> Result<Option<(pg_sys::Oid, Wanted)>, Report> {
-    // SAFETY: the caller's; a list of IndexElem.
-    unsafe {
-        let statement = &*statement;
-        let is_plain = elements::<pg_sys::IndexElem>(statement.indexParams)
-            .all(|it| (*it).expr.is_null() && (*it).collation.is_null() && (*it).opclass.is_null());
-        if !statement.unique
-            || !is_plain
-            || !statement.whereClause.is_null()
-            || !statement.indexIncludingParams.is_null()
-            || statement.nulls_not_distinct
-            || statement.concurrent
-            || !(*statement.relation).inh
-        {
-            return Ok(None);
-        }
-        let Some(rel) = relation_of(statement.relation) else { return Ok(None) };
-        let columns = elements::<pg_sys::IndexElem>(statement.indexParams);
-        let columns: Vec<_> = columns.map(|it| text((*it).name)).collect();
-        if !is_ours(rel, &columns)? {
-            return Ok(None);
-        }
-        let name = (!statement.idxname.is_null()).then(|| text(statement.idxname));
-        let may_exist = statement.if_not_exists;
-        Ok(Some((rel, Wanted { name, columns, kind: Kind::Index, may_exist })))
-    }
-}
-
-/// What a constraint asks for, if it is a key without anything that is PostgreSQL's alone.
+/// Looks at a statement before it runs.
 ///
 /// # Safety
-/// A valid Constraint; `column` is the one that it is written at.
-pub unsafe fn of_constraint(
-    constraint: *mut pg_sys::Constraint,
-    column: Option<String>,
-) -> Option<Wanted> {
-    use pg_sys::ConstrType::{CONSTR_PRIMARY, CONSTR_UNIQUE};
-    // SAFETY: the caller's; a list of strings.
+/// A valid utility statement.
+pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Report> {
+    use pg_sys::NodeTag::*;
+    // SAFETY: the caller's; the tags name the structs.
     unsafe {
-        let constraint = &*constraint;
-        let kind = match constraint.contype {
-            CONSTR_PRIMARY => Kind::PrimaryKey,
-            CONSTR_UNIQUE => Kind::Constraint,
-            _ => return None,
-        };
-        if !constraint.indexname.is_null()
-            || !constraint.including.is_null()
-            || constraint.nulls_not_distinct
-            || constraint.deferrable
-        {
-            return None;
-        }
-        let columns = elements::<pg_sys::String>(constraint.keys).map(|it| text((*it).sval));
-        let columns = column.into_iter().chain(columns).collect();
-        let name = (!constraint.conname.is_null()).then(|| text(constraint.conname));
-        Some(Wanted { name, columns, kind, may_exist: false })
-    }
-}
-
-/// SAFETY: a valid ALTER TABLE.
-#[allow(non_upper_case_globals)]
-unsafe fn of_alter(pstmt: *mut pg_sys::PlannedStmt) -> Result<Taken, Report> {
-    use pg_sys::AlterTableType::*;
-    let all = Ok(Taken::All(pg_sys::CommandTag::CMDTAG_ALTER_TABLE));
-    // SAFETY: the caller's; the grammar's node types.
-    unsafe {
-        let statement: *mut pg_sys::AlterTableStmt = (*pstmt).utilityStmt.cast();
-        let Some(rel) = relation_of((*statement).relation) else { return Ok(Taken::Nothing) };
-        if registry()?.table_of(rel).is_none() {
-            return Ok(Taken::Nothing);
-        }
-        let commands: Vec<_> = elements::<pg_sys::AlterTableCmd>((*statement).cmds).collect();
-        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
-        let added = take_from_added((*copy).utilityStmt.cast())?;
-        let rest = if added.is_some() { copy } else { std::ptr::null_mut() };
-        let mut later = added.map(|(rel, wanted)| Later::Again(rel, wanted));
-        for command in &commands {
-            match (**command).subtype {
-                AT_AddConstraint => {
-                    let wanted = of_constraint((**command).def.cast(), None);
-                    let Some(wanted) = wanted else { continue };
-                    if is_ours(rel, &wanted.columns)? {
-                        only(&commands)?;
-                        make(rel, &wanted)?;
-                        return all;
-                    }
-                }
-                AT_DropConstraint => {
-                    let name = text((**command).name);
-                    if let Some(key) = key_of_constraint(rel, &name)? {
-                        only(&commands)?;
-                        drop_key(&key)?;
-                        return all;
-                    }
-                }
-                // PostgreSQL does the same with its own.
-                AT_DropColumn => {
-                    let keys = keys_with_column(rel, &text((**command).name))?;
-                    keys.iter().try_for_each(drop_key)?;
-                }
-                AT_AlterColumnType => {
-                    let keys = keys_with_column(rel, &text((**command).name))?;
-                    let wanted = keys.iter().map(KeyNamed::wanted);
-                    match &mut later {
-                        Some(Later::Again(_, all)) => all.extend(wanted),
-                        _ if keys.is_empty() => {}
-                        _ => later = Some(Later::Again(rel, wanted.collect())),
-                    }
-                    keys.iter().try_for_each(drop_key)?;
-                }
-                AT_EnableTrig | AT_EnableAlwaysTrig | AT_EnableReplicaTrig | AT_DisableTrig
-                | AT_EnableTrigAll | AT_DisableTrigAll | AT_EnableTrigUser | AT_DisableTrigUser => {
-                    later = later.or(Some(Later::KeepEnabled(rel)));
-                }
-                AT_AddColumn => later = later.or(Some(Later::WatchAll(rel))),
-                _ => {}
+        let named = match (*statement).type_ {
+            T_IndexStmt => (*statement.cast::<pg_sys::IndexStmt>()).relation,
+            T_AlterTableStmt => (*statement.cast::<pg_sys::AlterTableStmt>()).relation,
+            T_RenameStmt => (*statement.cast::<pg_sys::RenameStmt>()).relation,
+            T_CreateTrigStmt => (*statement.cast::<pg_sys::CreateTrigStmt>()).relation,
+            T_CreateStmt if is_users() => {
+                return Ok(Some(Later::NewTable(
+                    (*statement.cast::<pg_sys::CreateStmt>()).relation,
+                )));
             }
+            T_DropStmt if is_users() => return before_drop(statement.cast()).map(Some),
+            T_DropOwnedStmt if is_users() => return Ok(Some(Later::DropLost)),
+            _ => return Ok(None),
+        };
+        let rel = if is_users() { relation_of(named).map(table_of_index) } else { None };
+        let Some(rel) = sharded(rel)? else { return Ok(None) };
+        let mut kept = if has_keys(rel)? { keepers(Some(rel))? } else { Vec::new() };
+        match (*statement).type_ {
+            T_AlterTableStmt => kept = release_columns(statement.cast(), rel, kept)?,
+            T_RenameStmt => {
+                let rename = &*statement.cast::<pg_sys::RenameStmt>();
+                if rename.renameType == pg_sys::ObjectType::OBJECT_TRIGGER {
+                    leave_alone(rel, &text(rename.subname), "rename")?;
+                }
+            }
+            _ => {}
         }
-        Ok(later.map_or(Taken::Nothing, |later| Taken::Part(rest, later)))
+        Ok(Some(Later::Table(rel, kept)))
     }
 }
 
-/// Other nodes get the text of an ALTER TABLE, which has to mean the same there.
-fn only(commands: &[*mut pg_sys::AlterTableCmd]) -> Result<(), Report> {
-    if commands.len() == 1 {
-        return Ok(());
+impl Later {
+    /// Does it.
+    pub fn run(&self) -> Result<(), Report> {
+        // SAFETY: makes visible what the statement did.
+        unsafe { pg_sys::CommandCounterIncrement() };
+        let (rel, kept) = match self {
+            // SAFETY: the statement's own, which lives as long as it runs.
+            Later::NewTable(name) => (unsafe { relation_of(*name) }, &[][..]),
+            Later::Table(rel, kept) => (Some(*rel), &kept[..]),
+            Later::DropLost => return drop_lost(),
+        };
+        // Another table may have taken its place.
+        let Some(rel) = sharded(rel)? else { return Ok(()) };
+        // Other transactions may have changed keys while the statement waited for its turn.
+        for now in if matches!(self, Later::Table(..)) { keepers(Some(rel))? } else { Vec::new() } {
+            kept.iter()
+                .find(|it| it.triggers() == now.triggers())
+                .unwrap_or(&now)
+                .follow_index()?;
+        }
+        keep_new_keys(rel)
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot add or drop a unique key without the distribution columns together with other things",
-    )
-    .hint("Give it a statement of its own."))
+}
+
+fn sharded(rel: Option<Oid>) -> Result<Option<Oid>, Report> {
+    let Some(rel) = rel else { return Ok(None) };
+    Ok(registry()?.table_of(rel).map(|table| table.rel))
+}
+
+/// PostgreSQL neither drops nor changes a column that a trigger names. So what keeps such keys goes, and is
+/// made anew if their indexes are. Returns the others.
+///
+/// SAFETY: a valid ALTER TABLE of `rel`.
+unsafe fn release_columns(
+    statement: *mut pg_sys::AlterTableStmt,
+    rel: Oid,
+    kept: Vec<Keeper>,
+) -> Result<Vec<Keeper>, Report> {
+    use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn};
+    // SAFETY: the caller's; these commands name a column.
+    let changed: Vec<_> = unsafe {
+        elements::<pg_sys::AlterTableCmd>((*statement).cmds)
+            .filter(|command| [AT_DropColumn, AT_AlterColumnType].contains(&(**command).subtype))
+            .map(|command| pg_sys::get_attnum(rel, (*command).name))
+            .collect()
+    };
+    let (gone, others): (Vec<_>, _) =
+        kept.into_iter().partition(|it| changed.iter().any(|column| it.watched.contains(column)));
+    for keeper in gone {
+        check_owner(rel)?;
+        keeper.remove()?;
+    }
+    Ok(others)
 }
 
 /// SAFETY: a valid DropStmt.
-unsafe fn of_drop(statement: *mut pg_sys::DropStmt) -> Result<Taken, Report> {
-    use pg_sys::ObjectType::*;
-    // SAFETY: the caller's; indexes are named by lists of strings.
+unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<Later, Report> {
+    // SAFETY: the caller's; a trigger is named by a list of strings: its table's name, then its own.
     unsafe {
-        match (*statement).removeType {
-            OBJECT_INDEX => {
-                let names: Vec<_> = elements::<pg_sys::List>((*statement).objects).collect();
-                let keys =
-                    names.iter().map(|names| key_named(pg_sys::makeRangeVarFromNameList(*names)));
-                let keys: Vec<_> =
-                    keys.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect();
-                if keys.is_empty() {
-                    return Ok(Taken::Nothing);
-                }
-                if keys.len() < names.len() {
-                    return Err(Report::new(
-                        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                        "cannot drop unique keys without the distribution columns together with other indexes",
-                    )
-                    .hint("Drop them in statements of their own."));
-                }
-                keys.iter().try_for_each(drop_key)?;
-                Ok(Taken::All(pg_sys::CommandTag::CMDTAG_DROP_INDEX))
+        if (*statement).removeType != pg_sys::ObjectType::OBJECT_TRIGGER {
+            return Ok(Later::DropLost);
+        }
+        for names in elements::<pg_sys::List>((*statement).objects) {
+            let mut names: Vec<_> = elements::<pg_sys::String>(names).collect();
+            let Some(trigger) = names.pop() else { continue };
+            if let Some(rel) = relation_of(pg_sys::makeRangeVarFromNameList(list_of(names))) {
+                leave_alone(rel, &text((*trigger).sval), "drop")?;
             }
-            OBJECT_TRIGGER => {
-                elements::<pg_sys::List>((*statement).objects)
-                    .try_for_each(|it| keep_trigger(it))?;
-                Ok(Taken::Nothing)
-            }
-            _ => Ok(Taken::Part(std::ptr::null_mut(), Later::DropLost)),
         }
     }
+    Ok(Later::DropLost)
 }
 
 /// A key without its triggers would be none.
-///
-/// SAFETY: the name of a table, and then that of a trigger.
-unsafe fn keep_trigger(names: *mut pg_sys::List) -> Result<(), Report> {
-    // SAFETY: the caller's: a list of strings; the copy is ours to shorten.
-    unsafe {
-        let names: Vec<_> = elements::<pg_sys::String>(names).collect();
-        let Some((trigger, table)) = names.split_last() else { return Ok(()) };
-        let table = list_of(table.iter().copied());
-        if table.is_null() {
-            return Ok(());
-        }
-        let Some(rel) = relation_of(pg_sys::makeRangeVarFromNameList(table)) else { return Ok(()) };
-        let trigger = text((**trigger).sval);
-        let keys = keys(rel)?;
-        let key = keys.iter().find(|key| [&key.name, &emptying(&key.kept_in)].contains(&&trigger));
-        key.map_or(Ok(()), |key| {
-            Err(Report::new(
-                PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-                format!("cannot drop trigger {trigger} on table {}", printed_name(rel)),
-            )
-            .detail(format!("It keeps the unique key \"{}\".", key.name))
-            .hint("Drop the key with DROP INDEX or ALTER TABLE … DROP CONSTRAINT."))
-        })
-    }
-}
-
-/// SAFETY: a valid RenameStmt.
-unsafe fn of_rename(statement: *mut pg_sys::RenameStmt) -> Result<Taken, Report> {
-    use pg_sys::ObjectType::*;
-    // SAFETY: the caller's.
-    unsafe {
-        let new = text((*statement).newname);
-        let (key, tag) = match (*statement).renameType {
-            OBJECT_TABCONSTRAINT => {
-                let Some(rel) = relation_of((*statement).relation) else {
-                    return Ok(Taken::Nothing);
-                };
-                let key = key_of_constraint(rel, &text((*statement).subname))?;
-                (key, pg_sys::CommandTag::CMDTAG_ALTER_TABLE)
-            }
-            OBJECT_TRIGGER => {
-                let Some(rel) = relation_of((*statement).relation) else {
-                    return Ok(Taken::Nothing);
-                };
-                let key = key_of_constraint(rel, &text((*statement).subname))?;
-                (key, pg_sys::CommandTag::CMDTAG_ALTER_TRIGGER)
-            }
-            OBJECT_INDEX => {
-                (key_named((*statement).relation)?, pg_sys::CommandTag::CMDTAG_ALTER_INDEX)
-            }
-            _ => return Ok(Taken::Nothing),
-        };
-        let Some(key) = key else { return Ok(Taken::Nothing) };
-        rename(&key, &new)?;
-        Ok(Taken::All(tag))
-    }
+fn leave_alone(rel: Oid, trigger: &String, verb: &str) -> Result<(), Report> {
+    let all = keepers(Some(rel))?;
+    let Some(keeper) = all.iter().find(|it| it.triggers().contains(trigger)) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+        format!("cannot {verb} trigger {trigger} on table {}", printed_name(rel)),
+    )
+    .detail(format!("It keeps the unique key \"{}\".", keeper.name))
+    .hint("It follows the key's index or constraint."))
 }

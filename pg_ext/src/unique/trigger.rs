@@ -1,14 +1,13 @@
 //! `shardman.keep_unique()`: the trigger that notes changes.
 #![allow(unsafe_code)]
 
-use std::rc::Rc;
-
 use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
 use pgrx::prelude::*;
 
-use super::changes::{Change, Row, Value, note};
-use super::key::{Key, key_of};
-use super::writing;
+use super::changes::{Change, note};
+use super::entry::entry_of;
+use super::key::key_of;
+use super::{claims, writing};
 use crate::catalog::ActingAs;
 use crate::lists::text;
 use crate::report::Report;
@@ -51,42 +50,21 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
             let _acting = ActingAs::owner_of_the_catalogs();
             return Ok(Spi::run(&format!("TRUNCATE shardman_unique.{kept_in}"))?);
         }
-        let key = key_of(data.tg_relation, (*data.tg_trigger).tgname)?;
+        let key = key_of((*data.tg_relation).rd_id, &*data.tg_trigger)?;
         let (before, after) = match event {
             pg_sys::TRIGGER_EVENT_INSERT => (None, Some(data.tg_trigtuple)),
             pg_sys::TRIGGER_EVENT_DELETE => (Some(data.tg_trigtuple), None),
             _ => (Some(data.tg_trigtuple), Some(data.tg_newtuple)),
         };
-        let read = |row: HeapTuple| row_of(&key, data.tg_relation, row);
-        let (old, new) = (before.map(read), after.map(read));
+        let read = |row: HeapTuple| entry_of(&key, (*data.tg_relation).rd_att, row);
+        let (old, new) = (before.and_then(read), after.and_then(read));
         if old == new {
             return Ok(());
         }
-        // NULLs are different from each other: such rows are in nobody's way.
-        let counts = |row: &Row| !row[..key.width].contains(&Value::Null);
-        let change =
-            Change { old: old.filter(counts), new: new.filter(counts), key: Rc::clone(&key) };
-        if (change.old.is_some() || change.new.is_some()) && note(change) >= MANY {
+        let new = new.filter(|entry| !claims::take(&key, entry));
+        if (old.is_some() || new.is_some()) && note(Change { key, old, new }) >= MANY {
             writing::write_down_arrivals()?;
         }
         Ok(())
-    }
-}
-
-/// SAFETY: an open relation and a row of it.
-unsafe fn row_of(key: &Key, table: pg_sys::Relation, row: HeapTuple) -> Row {
-    // SAFETY: the caller's; guarded; room for all columns.
-    unsafe {
-        let descriptor = (*table).rd_att;
-        let count = (*descriptor).natts as usize;
-        let (mut values, mut nulls) = (vec![Datum::null(); count], vec![true; count]);
-        pg_sys::heap_deform_tuple(row, descriptor, values.as_mut_ptr(), nulls.as_mut_ptr());
-        key.columns
-            .iter()
-            .map(|column| {
-                let at = column.number as usize - 1;
-                Value::copy(column, values[at], nulls[at])
-            })
-            .collect()
     }
 }

@@ -6,11 +6,14 @@ use std::ffi::{CStr, CString, c_char, c_int};
 use std::rc::Rc;
 
 use fdw::compat::raw;
-use pgrx::pg_sys::{self, Datum, ErrorData, Oid};
+use pgrx::pg_sys::{self, ErrorData};
 
-use super::changes::{self, Change, Row, Value, settle};
+use super::changes::{self, Change, settle};
+use super::claims;
+use super::entry::Entry;
 use super::key::Key;
-use super::queries::{self, Sees};
+use super::queries;
+use crate::catalog::ActingAs;
 use crate::lists::text;
 use crate::report::Report;
 
@@ -25,10 +28,12 @@ const MOST_CONDITIONS: usize = 32;
 
 /// What is done with rows of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Deed {
+pub enum Deed {
+    /// Fails if it is there.
     Insert,
     /// Unless it is there; waits for a transaction that is writing the same.
     InsertUnlessThere,
+    /// By the key alone.
     Delete,
 }
 
@@ -53,6 +58,14 @@ thread_local! {
 /// Whether the statements that run write a key.
 pub fn is_writing() -> bool {
     !WRITTEN.get().is_null()
+}
+
+/// A statement with this memory has fired its triggers: entries go that it has claimed for rows which did
+/// not come. Raises nothing.
+pub fn end_statement(statement: pg_sys::MemoryContext) {
+    for (key, entry) in claims::take_all_of(statement) {
+        changes::note(Change { key, old: Some(entry), new: None });
+    }
 }
 
 /// Writes down what was noted.
@@ -83,15 +96,19 @@ fn write(changes: &[Rc<Change>]) -> Result<(), Report> {
         let names = Names::of(key);
         let _written = Written::begin(&names);
         delete(key, &gone)?;
-        let most = MOST_VALUES / key.columns.len();
-        in_parts(&come, most, |rows| run(key, Deed::Insert, rows).map(drop))?;
+        insert(key, &come)?;
     }
     Ok(())
 }
 
+/// Fails if another row has one of the values.
+pub fn insert(key: &Key, come: &[&Entry]) -> Result<(), Report> {
+    in_parts(come, MOST_VALUES / key.columns.len(), |rows| run(key, Deed::Insert, rows).map(drop))
+}
+
 /// A row that another transaction has written may be visible while what it means for the key is
 /// not, for a moment: the two are on different nodes. So what is not found is waited for.
-fn delete(key: &Key, gone: &[&Row]) -> Result<(), Report> {
+fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
     let most = if key.width == 1 { MOST_VALUES } else { MOST_CONDITIONS };
     in_parts(gone, most, |rows| {
         if run(key, Deed::Delete, rows)? == rows.len() as u64 {
@@ -106,9 +123,9 @@ fn delete(key: &Key, gone: &[&Row]) -> Result<(), Report> {
 
 /// Up to `most` at a time, in few different numbers: each has a plan.
 fn in_parts(
-    rows: &[&Row],
+    rows: &[&Entry],
     most: usize,
-    mut run: impl FnMut(&[&Row]) -> Result<(), Report>,
+    mut run: impl FnMut(&[&Entry]) -> Result<(), Report>,
 ) -> Result<(), Report> {
     let mut rest = rows;
     for count in TOGETHER.into_iter().filter(|count| *count <= most) {
@@ -121,17 +138,11 @@ fn in_parts(
 }
 
 /// Returns how many rows it has changed.
-fn run(key: &Key, deed: Deed, rows: &[&Row]) -> Result<u64, Report> {
+pub fn run(key: &Key, deed: Deed, rows: &[&Entry]) -> Result<u64, Report> {
     let width = if deed == Deed::Delete { key.width } else { key.columns.len() };
-    let values: Vec<&Value> = rows.iter().flat_map(|row| &row[..width]).collect();
-    let mut datums: Vec<Datum> = values.iter().map(|value| value.datum()).collect();
-    let null = |value: &&Value| if **value == Value::Null { b'n' } else { b' ' } as c_char;
-    let nulls: Vec<_> = values.iter().map(null).collect();
-    let types = key.columns[..width].iter().map(|column| column.type_oid);
-    let types = types.cycle().take(values.len()).collect();
-    let text = statement(key, deed, rows.len());
-    // SAFETY: a type, a value and a letter for each column of each row; reads a variable of the backend.
-    unsafe { queries::run(text, types, &mut datums, &nulls, Sees::All, || pg_sys::SPI_processed) }
+    let values = rows.iter().flat_map(|row| key.columns.iter().zip(&row[..width]));
+    let acting = ActingAs::owner_of_the_catalogs();
+    queries::run_with(acting, statement(key, deed, rows.len()), values, queries::count)
 }
 
 fn statement(key: &Key, deed: Deed, count: usize) -> String {
@@ -174,37 +185,28 @@ fn statement(key: &Key, deed: Deed, count: usize) -> String {
 
 impl Names {
     fn of(key: &Key) -> Names {
-        let columns = key.columns[..key.width].iter().map(|column| {
-            // SAFETY: a syscache look-up; a palloc'd name or null.
-            unsafe { text(pg_sys::get_attname(key.rel, column.number, true)) }
-        });
-        Names::new(key.rel, &key.name, &columns.collect::<Vec<_>>())
-    }
-
-    /// Those of a key that is being made.
-    pub fn of_new(rel: Oid, key: &str, columns: &[String]) -> Names {
-        let failure = format!("could not create unique index \"{key}\"");
-        let failure = CString::new(failure).unwrap_or_default();
-        Names { failure, ..Names::new(rel, key, columns) }
-    }
-
-    fn new(rel: Oid, key: &str, columns: &[String]) -> Names {
-        // SAFETY: syscache look-ups; palloc'd names or null.
-        let (schema, table) = unsafe {
-            let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
-            (text(schema), text(pg_sys::get_rel_name(rel)))
+        // SAFETY: syscache look-ups; palloc'd texts or null.
+        let (schema, table, columns) = unsafe {
+            let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(key.rel));
+            let columns = pg_sys::pg_get_indexdef_columns(key.index, true);
+            (text(schema), text(pg_sys::get_rel_name(key.rel)), text(columns))
         };
-        let own: Vec<_> = (1..=columns.len()).map(|place| format!("k{place}")).collect();
-        let printed = |names: &[String]| format!("({})=", names.join(", "));
+        let own: Vec<_> = (1..=key.width).map(|place| format!("k{place}")).collect();
         let c_string = |text: String| CString::new(text).unwrap_or_default();
         Names {
             schema: c_string(schema),
             table: c_string(table),
-            key: c_string(key.to_owned()),
-            columns: c_string(printed(columns)),
-            own_columns: c_string(printed(&own)),
+            key: c_string(key.name()),
+            columns: c_string(format!("({columns})=")),
+            own_columns: c_string(format!("({})=", own.join(", "))),
             failure: CString::default(),
         }
+    }
+
+    /// Those of a key that is being made.
+    pub fn of_new(key: &Key) -> Names {
+        let failure = format!("could not create unique index \"{}\"", key.name());
+        Names { failure: CString::new(failure).unwrap_or_default(), ..Names::of(key) }
     }
 }
 

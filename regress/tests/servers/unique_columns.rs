@@ -70,16 +70,121 @@ const STATEMENTS: &[&str] = &[
     "ALTER TABLE {t} ADD e int DEFAULT 5 UNIQUE",
 ];
 
+/// Keys with conditions and expressions, and statements that do several things.
+const COMPUTED: &[&str] = &[
+    "INSERT INTO {t} SELECT i, 'M' || i, i % 2, i FROM generate_series(1, 9000) AS i",
+    "INSERT INTO {t} VALUES (0, 'm8500')",
+    "CREATE UNIQUE INDEX {t}_lower ON {t} (lower(email))",
+    "DELETE FROM {t} WHERE id = 0 OR id > 20; CREATE UNIQUE INDEX {t}_lower ON {t} (lower(email))",
+    "INSERT INTO {t} VALUES (21, 'm1')",
+    "UPDATE {t} SET email = 'm3' WHERE id = 2",
+    "UPDATE {t} SET email = 'm2' WHERE id = 2",
+    "CREATE UNIQUE INDEX {t}_odd ON {t} (b) INCLUDE (email) WHERE a = 1",
+    "ALTER TABLE {t} DROP CONSTRAINT {t}_a_b_key, DROP CONSTRAINT {t}_email_key, ADD c int, ADD UNIQUE (c)",
+    "INSERT INTO {t} VALUES (22, NULL, 0, 1), (23, NULL, 0, 1)",
+    "UPDATE {t} SET a = 1 WHERE id = 22",
+    "UPDATE {t} SET a = 0 WHERE id = 1; UPDATE {t} SET a = 1 WHERE id = 22",
+    "UPDATE {t} SET c = id WHERE b = 1",
+    "UPDATE {t} SET c = 1 WHERE id = 5",
+    "INSERT INTO {t} VALUES (24, 'm4') ON CONFLICT (lower(email)) DO UPDATE SET email = excluded.email",
+    "INSERT INTO {t} VALUES (25, 'x', 1, 3), (26, 'y', 0, 3) ON CONFLICT (b) WHERE a = 1 DO UPDATE SET c = -1",
+    "ALTER INDEX {t}_lower RENAME TO {t}_other; ALTER TABLE {t} ALTER b TYPE bigint",
+    "INSERT INTO {t} VALUES (27, 'm5')",
+    "INSERT INTO {t} VALUES (27, NULL, 1, 5)",
+    "DROP INDEX CONCURRENTLY {t}_other",
+    "ALTER TABLE {t} DROP a; INSERT INTO {t} VALUES (27, 'm5', 5)",
+];
+
+const CONFLICTS: &[&str] = &[
+    "INSERT INTO {t} SELECT i, 'm' || i % 10, 0, i FROM generate_series(1, 30) AS i ON CONFLICT (email) DO NOTHING",
+    "INSERT INTO {t} VALUES (40, 'm1') ON CONFLICT DO NOTHING",
+    "INSERT INTO {t} VALUES (1, 'new') ON CONFLICT (email) DO NOTHING",
+    "INSERT INTO {t} VALUES (40, 'new', 0, 3) ON CONFLICT (email) DO NOTHING",
+    // Rows that another key keeps out are in no other row's way.
+    "INSERT INTO {t} VALUES (1, 'n', 1, 1), (41, 'n', 0, 2), (42, 'n', 1, 1), (43, 'n', 2, 2), (2, 'o', 3, 3)
+     ON CONFLICT DO NOTHING",
+    "INSERT INTO {t} VALUES (44, 'o', 3, 3)",
+    "INSERT INTO {t} SELECT i + 100, 'm' || i, 5, i FROM generate_series(5, 15) AS i
+     ON CONFLICT ON CONSTRAINT {t}_email_key DO UPDATE SET a = {t}.a + excluded.a WHERE excluded.b <> 6",
+    "INSERT INTO {t} VALUES (50, 'p'), (51, 'p') ON CONFLICT (email) DO UPDATE SET a = 9",
+    "INSERT INTO {t} VALUES (50, 'm1'), (51, 'm1') ON CONFLICT (email) DO UPDATE SET a = 9",
+    "INSERT INTO {t} VALUES (52, 'q', 0, 1) ON CONFLICT (b, a) DO UPDATE SET email = excluded.email",
+    "INSERT INTO {t} VALUES (53, 'm1'), (54, NULL), (55, NULL) ON CONFLICT (email) DO UPDATE SET a = 9",
+    "WITH s AS MATERIALIZED (SELECT 60 AS id), done AS (
+         INSERT INTO {t} VALUES ((SELECT id FROM s), 'q') ON CONFLICT (email) DO UPDATE SET a = (SELECT id FROM s) RETURNING *)
+     INSERT INTO {t} SELECT s.id, 'r', done.a, -done.id FROM s, done ON CONFLICT DO NOTHING",
+    "PREPARE {t}(int, text) AS INSERT INTO {t} VALUES ($1, $2) ON CONFLICT (email) DO UPDATE SET b = $1;
+     SET LOCAL plan_cache_mode = force_generic_plan; EXECUTE {t}(70, 's'); EXECUTE {t}(71, 's')",
+    "DO $$ BEGIN
+         BEGIN INSERT INTO {t} VALUES (80, 't'), (1, 'u') ON CONFLICT (email) DO NOTHING;
+         EXCEPTION WHEN unique_violation THEN INSERT INTO {t} VALUES (80, 't'); END;
+     END $$",
+    "INSERT INTO {t} VALUES (81, 't')",
+    "INSERT INTO {t} VALUES (81, 'v') ON CONFLICT (a) DO NOTHING",
+];
+
 #[test]
 fn keys_hold_as_those_of_a_plain_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
+    compare(&cluster, STATEMENTS)?;
+    rows_are_found_by_them(&cluster)?;
+    rows_change_in_other_ways(&cluster)?;
+    waits_for_who_was_first(&cluster)?;
+    stays_right_under_load(&cluster)
+}
+
+#[test]
+fn keys_may_be_computed_and_are_arbiters() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    compare(&cluster, CONFLICTS)?;
+    compare(&cluster, COMPUTED)?;
+    upserts_of_all_nodes_are_counted(&cluster)
+}
+
+/// Each is an INSERT or an UPDATE of one row, whatever other sessions do.
+fn upserts_of_all_nodes_are_counted(cluster: &TestCluster) -> anyhow::Result<()> {
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE hit (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, page int UNIQUE, n int DEFAULT 1)
+             WITH (distributed_by = 'id', num_parts = 6)",
+    )?;
+    let count = |node| {
+        let session = cluster.session(node)?;
+        (0..60).try_for_each(|at| {
+            let page = at / 2;
+            session.run(&format!("INSERT INTO hit (page) VALUES ({page}) ON CONFLICT (page) DO UPDATE SET n = hit.n + 1"))
+        })
+    };
+    thread::scope(|scope| {
+        let writers = [1, 2, 3].map(|node| scope.spawn(move || count(node)));
+        writers.into_iter().try_for_each(|it| it.join().expect("the session's thread"))
+    })?;
+    assert_eq!(session.value("SELECT (count(*), min(n), max(n)) FROM hit")?, "(30,6,6)");
+    for (statement, code) in [
+        (
+            "INSERT INTO hit (page) VALUES (1) ON CONFLICT (page) DO UPDATE SET n = excluded.id",
+            "0A000",
+        ),
+        ("ALTER TABLE hit ADD UNIQUE (page, n) DEFERRABLE", "0A000"),
+        ("ALTER TABLE hit ADD UNIQUE NULLS NOT DISTINCT (page, n)", "0A000"),
+        ("ALTER TABLE hit ALTER id TYPE bigint", "42P16"),
+        ("BEGIN ISOLATION LEVEL REPEATABLE READ; ALTER TABLE hit ADD UNIQUE (page, n)", "25001"),
+    ] {
+        assert_eq!(session.failure(statement)?.code().code(), code, "{statement}");
+    }
+    session.run("ROLLBACK")?;
+    assert_same(&session, "hit", "page, id")
+}
+
+/// Runs statements on a sharded table and on a plain one.
+fn compare(cluster: &TestCluster, statements: &[&str]) -> anyhow::Result<()> {
     let session = cluster.session(1)?;
     let columns = "(id int PRIMARY KEY, email text UNIQUE, a int, b int, UNIQUE (a, b))";
     session.run(&format!("CREATE TABLE plain {columns}"))?;
     let options = "WITH (distributed_by = 'id', num_parts = 6)";
     session.run(&format!("CREATE TABLE kept {columns} {options}"))?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
-    for (at, statement) in STATEMENTS.iter().enumerate() {
+    for (at, statement) in statements.iter().enumerate() {
         let plain = failure(&session, &statement.replace("{t}", "plain"))?;
         let kept = failure(&nodes[at % 3], &statement.replace("{t}", "kept"))?;
         assert_eq!(kept, plain, "{statement}");
@@ -87,19 +192,18 @@ fn keys_hold_as_those_of_a_plain_table() -> anyhow::Result<()> {
             session.run("ROLLBACK")?;
             nodes[at % 3].run("ROLLBACK")?;
         }
-        let all = "SELECT array_agg(t::text ORDER BY id) FROM {t} AS t";
+        let all = "SELECT array_agg(t::text ORDER BY id),
+                          ARRAY(SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = '{t}'::regclass ORDER BY 1)
+                   FROM {t} AS t";
         assert_eq!(
             nodes[(at + 1) % 3].rows(&all.replace("{t}", "kept"))?,
             session.rows(&all.replace("{t}", "plain"))?,
             "{statement}"
         );
     }
-    session.run("DROP TABLE kept")?;
+    session.run("DROP TABLE kept, plain")?;
     assert_eq!(session.integer("SELECT count(*) FROM shardman.sharded_tables")?, 0);
-    rows_are_found_by_them(&cluster)?;
-    rows_change_in_other_ways(&cluster)?;
-    waits_for_who_was_first(&cluster)?;
-    stays_right_under_load(&cluster)
+    Ok(())
 }
 
 /// Of one partition, whatever the types compared, and also those that the transaction has written.
@@ -193,7 +297,7 @@ fn rows_change_in_other_ways(cluster: &TestCluster) -> anyhow::Result<()> {
     assert_eq!(check.value("SELECT id FROM person WHERE email = 'v600'")?, "3");
     let dump = cluster.ctl_output(&["dump", &cluster.connstr(2)])?;
     let dump = String::from_utf8_lossy(&dump.stdout).into_owned();
-    assert!(dump.contains("CREATE UNIQUE INDEX person_email_key ON public.person"), "{dump}");
+    assert!(dump.contains("ADD CONSTRAINT person_email_key UNIQUE (email)"), "{dump}");
     assert!(!dump.contains("keep_unique"), "{dump}");
     owner.run("DROP TABLE person, line")
 }

@@ -87,7 +87,7 @@ impl Programs<'_> {
         let mut schema = Vec::new();
         self.pg_dump(section, &mut schema)?;
         let schema = String::from_utf8(schema).context("the dump is not UTF-8")?;
-        Ok(unique::ask_for_keys(&schema))
+        Ok(unique::without_triggers(&schema))
     }
 
     fn pg_dump(&self, section: &str, out: &mut dyn Write) -> anyhow::Result<()> {

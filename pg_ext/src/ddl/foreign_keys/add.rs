@@ -17,7 +17,7 @@ use crate::ddl::hide::Hidden;
 use crate::ddl::keep_off;
 use crate::lists::list_of;
 use crate::peers;
-use crate::references::{self, Lent};
+use crate::references;
 use crate::report::Report;
 use crate::subparts;
 
@@ -130,16 +130,12 @@ fn add_to_parent(
     let before = constraint_oids(rel)?;
     let own = Hidden::hide_all(rel)?;
     let other = (referenced != rel).then(|| Hidden::hide_all(referenced)).transpose()?;
-    let lent = Lent::by(referenced)?;
     {
         let _own_work = OwnWork::begin();
-        // SAFETY: makes the unique indexes visible.
-        unsafe { pg_sys::CommandCounterIncrement() };
         run()?;
     }
     // SAFETY: makes visible what the statement did.
     unsafe { pg_sys::CommandCounterIncrement() };
-    lent.back()?;
     own.show()?;
     other.map_or(Ok(()), |other| other.show())?;
     for constraint in constraint_oids(rel)?.into_iter().filter(|oid| !before.contains(oid)) {

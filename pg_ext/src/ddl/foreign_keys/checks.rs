@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 use super::taken::referenced_name;
 use crate::catalog::{ActingAs, printed_name, registry};
 use crate::ddl::fences::relation_of;
-use crate::ddl::one_partition::{is_whole, is_whole_table};
+use crate::ddl::keyless::{is_whole, is_whole_table};
 use crate::lists::{elements, text};
 use crate::report::Report;
 use crate::{replicated, row_log, subparts};

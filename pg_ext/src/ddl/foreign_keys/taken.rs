@@ -8,7 +8,6 @@ use pgrx::prelude::*;
 use crate::compat;
 use crate::lists::{elements, list_of, text};
 use crate::report::Report;
-use crate::unique;
 
 /// The clauses, in order, as table constraints. The nodes live as long as the
 /// statement's copy.
@@ -64,10 +63,6 @@ pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<
     let mut taken = Taken::default();
     // SAFETY: the caller's; the grammar's node types.
     unsafe {
-        if LEFT_OUT.get() {
-            // Unique keys that PostgreSQL cannot keep are made by statements of their own.
-            unique::take_from_added(statement)?;
-        }
         let mut kept = Vec::new();
         for command in elements::<pg_sys::AlterTableCmd>((*statement).cmds) {
             match (*command).subtype {

@@ -20,7 +20,7 @@ use crate::ddl::{OwnWork, keep_off};
 use crate::peers;
 use crate::replicas;
 use crate::report::Report;
-use crate::schemas;
+use crate::{schemas, unique};
 
 /// Tables of one owner that are made anew together.
 pub struct Anew {
@@ -92,16 +92,13 @@ impl Anew {
                     "Create another table, and copy the rows with INSERT … SELECT.",
                 ));
             }
-            let new = format!("{}.{}", self.schema, quote_identifier(&definition.name));
-            let keys = without_other_unique_keys(table.rel, &mut definition, &new)?;
+            unique::leave_out_triggers(table.rel, &mut definition)?;
             let wanted = wanted(&definition)?;
-            let mut remaking = remake(&definition, wanted, &self.schema, |sequence| {
+            remake(&definition, wanted, &self.schema, |sequence| {
                 let name = quote_literal(sequence.qualified_name());
                 let unused = format!("SELECT shardman.unused_value({name}::pg_catalog.regclass)");
                 Ok::<_, Report>(Spi::get_one::<i64>(&unused)?.unwrap_or(sequence.first))
-            })?;
-            remaking.indexes.extend(keys);
-            Ok(remaking)
+            })
         };
         self.tables.iter().map(describe).collect()
     }
@@ -238,42 +235,6 @@ fn is_in_distributed_schema(table: &ShardedTable) -> Result<bool, Report> {
     // SAFETY: a syscache look-up.
     let schema = unsafe { pg_sys::get_rel_namespace(table.rel) };
     Ok(schemas::find_home(schema)?.is_some())
-}
-
-/// Takes unique keys without the distribution columns out of a definition: their triggers know of these
-/// columns. Returns what gives them to the new table.
-fn without_other_unique_keys(
-    rel: pg_sys::Oid,
-    definition: &mut TableDefinition,
-    new: &str,
-) -> Result<Vec<String>, Report> {
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT pg_catalog.quote_ident(name), pg_catalog.quote_ident('truncate_' OPERATOR(pg_catalog.||) kept_in),
-                    CASE WHEN is_primary THEN 'PRIMARY KEY' ELSE 'UNIQUE' END,
-                    (SELECT pg_catalog.string_agg(pg_catalog.quote_ident(c), ', ') FROM pg_catalog.unnest(columns) AS c)
-             FROM shardman.unique_keys WHERE rel OPERATOR(pg_catalog.=) $1",
-            None,
-            &[rel.into()],
-        )?;
-        let mut keys = Vec::new();
-        for row in rows {
-            let text = |at| Ok::<_, Report>(row.get::<String>(at)?.unwrap_or_default());
-            let (name, truncate) = (text(1)?, text(2)?);
-            keys.push(format!(
-                "ALTER TABLE {new} ADD CONSTRAINT {name} {} ({})",
-                text(3)?,
-                text(4)?
-            ));
-            definition.indexes.retain(|it| !it.starts_with(&format!("CREATE INDEX {name} ON ")));
-            definition.attachments.retain(|it| {
-                !it.contains(" EXECUTE FUNCTION shardman.keep_unique(")
-                    && !it.ends_with(&format!(" TRIGGER {name}"))
-                    && !it.ends_with(&format!(" TRIGGER {truncate}"))
-            });
-        }
-        Ok(keys)
-    })
 }
 
 /// Without a lock: the session may wait for a job that needs the table.

@@ -74,10 +74,7 @@ pub fn key_of(rel: pg_sys::Oid) -> Result<Option<Vec<String>>, Report> {
                                     WHERE c.place OPERATOR(pg_catalog.<=) i.indnkeyatts) AS columns
                        FROM pg_catalog.pg_index AS i
                        WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisunique AND i.indimmediate
-                         AND i.indpred IS NULL AND i.indexprs IS NULL
-                       UNION ALL
-                       SELECT NOT u.is_primary, u.columns::pg_catalog.text[]
-                       FROM shardman.unique_keys AS u WHERE u.rel::pg_catalog.oid OPERATOR(pg_catalog.=) $1) AS k
+                         AND i.indpred IS NULL AND i.indexprs IS NULL) AS k
                  WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_attribute AS a
                                    WHERE a.attrelid OPERATOR(pg_catalog.=) $1 AND NOT a.attnotnull
                                      AND a.attname::pg_catalog.text OPERATOR(pg_catalog.=) ANY (k.columns))

@@ -61,13 +61,20 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     // Without the witness the two go on, and say what is wrong.
     witness.on_node("stop", 1)?;
     let two = standby.session()?;
+    // The witness may have led.
+    for session in [&one, &two] {
+        eventually("the two have a leader", BOUND, || {
+            session.run("COMMENT ON TABLE late IS 'changed without the witness'").map(Some)
+        })?;
+    }
     for session in [&one, &two] {
         session.run("UPDATE account SET balance = balance + 0; INSERT INTO copied SELECT max(id) + 1 FROM copied")?;
         session.run("CREATE TABLE more (id integer PRIMARY KEY) WITH (distributed_by = 'id'); DROP TABLE more")?;
     }
     let transaction = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM account; COMMIT";
     eventually("snapshots of both nodes", Duration::from_secs(20), || {
-        one.run(transaction).map(Some)
+        // A failure leaves its session in the transaction.
+        cluster.session(1)?.run(transaction).map(Some)
     })?;
     let silent =
         one.value("SELECT detail FROM shardman.health() WHERE \"check\" = 'nodes answer'")?;

@@ -1,9 +1,10 @@
-//! Tables with one partition: any unique key will do, and any column can change or go.
+//! Statements that run over a parent without its partition key.
 //!
 //! PostgreSQL wants the columns of the partition key in every unique key, since it checks each
-//! partition by itself, and keeps these columns as they are. With one partition there is nothing to
-//! keep apart. So the parent has no partition key while such a statement runs, and gets one back in
-//! the same transaction: the same columns, or another if they are gone.
+//! partition by itself, and keeps these columns as they are. But `crate::unique` keeps other keys, and with one
+//! partition there is nothing to keep apart: there any column can change or go, too. So the parent has no
+//! partition key while such a statement runs, and gets one back in the same transaction: the same columns, or
+//! another if they are gone.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -18,14 +19,14 @@ use super::{OwnWork, major_upgrade};
 use crate::catalog::{ShardedTable, plans, printed_name, registry};
 use crate::lists::{elements, text};
 use crate::report::Report;
-use crate::settings;
+use crate::{settings, unique};
 
 /// The collation of a database, which every table may rely on.
 const DEFAULT_COLLATION: pg_sys::Oid = pg_sys::Oid::from_u32(100);
 
 thread_local! {
-    /// Whether a table with one partition is being created.
-    static IS_MAKING_ONE: Cell<bool> = const { Cell::new(false) };
+    /// Whether a table is being created that can have any key.
+    static IS_MAKING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whether a table has one partition.
@@ -48,25 +49,32 @@ pub fn key_columns(table: &ShardedTable) -> Result<Vec<String>, Report> {
 pub struct Keyless {
     parent: pg_sys::Oid,
     key: Vec<i16>,
+    /// Whether its columns can change meanwhile.
+    is_whole: bool,
 }
 
 impl Keyless {
     fn begin(parent: pg_sys::Oid) -> Result<Self, Report> {
+        let is_whole = is_whole_table(parent)?;
+        let lock = if is_whole { pg_sys::AccessExclusiveLock } else { pg_sys::ShareLock };
         // SAFETY: takes a lock, answering to cancel.
-        unsafe { pg_sys::LockRelationOid(parent, pg_sys::AccessExclusiveLock as i32) };
+        unsafe { pg_sys::LockRelationOid(parent, lock as i32) };
         let key = plans::look_up::<Vec<i16>>(
             "SELECT ARRAY(SELECT pg_catalog.unnest(partattrs::pg_catalog.int2[]))
              FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
             &[parent.into()],
         )?;
-        write_key(parent, &[])?;
-        Ok(Keyless { parent, key: key.unwrap_or_default() })
+        if is_whole { write_key(parent, &[]) } else { write_width(parent, 0) }?;
+        Ok(Keyless { parent, key: key.unwrap_or_default(), is_whole })
     }
 
     /// Gives it a key again.
     pub fn back(&self) -> Result<(), Report> {
         // SAFETY: makes visible what the statement did.
         unsafe { pg_sys::CommandCounterIncrement() };
+        if !self.is_whole {
+            return write_width(self.parent, self.key.len() as i16);
+        }
         let columns = possible_keys(self.parent)?;
         let kept = self.key.iter().filter_map(|old| columns.iter().find(|it| it.number == *old));
         let mut key: Vec<_> = kept.copied().collect();
@@ -129,6 +137,15 @@ impl KeyColumn {
         check_key_type("", type_oid).ok()?;
         (class != pg_sys::InvalidOid).then_some(KeyColumn { number, class, collation })
     }
+}
+
+/// Has PostgreSQL look at so many columns of a partition key.
+fn write_width(parent: pg_sys::Oid, width: i16) -> Result<(), Report> {
+    plans::write(
+        "UPDATE pg_catalog.pg_partitioned_table SET partnatts = $2 WHERE partrelid OPERATOR(pg_catalog.=) $1",
+        &[parent.into(), width.into()],
+    )?;
+    forget_key(parent)
 }
 
 /// Writes a partition key as PostgreSQL does when it creates the table.
@@ -260,7 +277,7 @@ pub unsafe fn around(
             Step::Run { finish, .. } => finish.as_ref(),
             _ => None,
         };
-        IS_MAKING_ONE.set(matches!(finish, Some(Finish::CreateTable(it)) if it.is_whole()));
+        IS_MAKING.set(matches!(finish, Some(Finish::CreateTable(it)) if it.is_whole() || unique::can_be_kept()));
     }
     if !matches!(step, Step::Pass | Step::Run { .. }) {
         return Ok(step);
@@ -272,8 +289,8 @@ pub unsafe fn around(
     }
 }
 
-/// The table with one partition that a statement gives a key without its distribution column, or of
-/// which it may take or change that column.
+/// The table that a statement gives a key without its distribution columns, or the table with one partition of
+/// which it may take or change such a column.
 ///
 /// SAFETY: a valid utility statement.
 unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::Oid>, Report> {
@@ -294,10 +311,10 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
                     return Ok(None);
                 }
                 // One that is being made has its keys checked where the statement is taken.
-                let is_new = || OwnWork::is_going_on() || IS_MAKING_ONE.get();
+                let is_new = || OwnWork::is_going_on() || IS_MAKING.get();
                 let may = match registry()?.table_of(rel) {
-                    Some(table) => is_whole(table)?,
-                    None => is_new() || is_restored_whole(rel)?,
+                    Some(table) => is_whole(table)? || can_have_any_key(),
+                    None => is_new() || is_restored(rel)?,
                 };
                 let names = elements::<pg_sys::IndexElem>((*index).indexParams);
                 let names: Vec<_> = names.map(|column| text((*column).name)).collect();
@@ -313,23 +330,74 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
                     return Ok(None);
                 }
                 let Some(rel) = relation_of((*alter).relation) else { return Ok(None) };
-                Ok(if is_whole_table(rel)? || is_restored_whole(rel)? { Some(rel) } else { None })
+                let may = match registry()?.table_of(rel) {
+                    Some(table) => {
+                        is_whole(table)? || can_have_any_key() && makes_other_keys(alter, table)?
+                    }
+                    None => is_restored(rel)?,
+                };
+                Ok(may.then_some(rel))
             }
             _ => Ok(None),
         }
     }
 }
 
-/// Whether a table that is unknown to the cluster has one partition, which pg_dump took from a node:
+/// This session has the key kept, or the session of another node that it works for.
+fn can_have_any_key() -> bool {
+    OwnWork::is_going_on() || unique::can_be_kept()
+}
+
+/// Whether an ALTER TABLE builds unique indexes without the distribution columns, and does nothing that
+/// PostgreSQL needs the partition key to refuse.
+///
+/// SAFETY: a valid AlterTableStmt of the table.
+unsafe fn makes_other_keys(
+    alter: *mut pg_sys::AlterTableStmt,
+    table: &ShardedTable,
+) -> Result<bool, Report> {
+    use pg_sys::{AlterTableType as Alter, ConstrType};
+    let (mut makes, mut constraints) = (false, Vec::new());
+    // SAFETY: the caller's; the grammar's node types.
+    unsafe {
+        for command in elements::<pg_sys::AlterTableCmd>((*alter).cmds) {
+            let is_placing = table.distribution_columns.contains(&text((*command).name));
+            match (*command).subtype {
+                Alter::AT_DropColumn | Alter::AT_AlterColumnType if is_placing => return Ok(false),
+                Alter::AT_AlterColumnType => makes |= unique::has_keys(table.rel)?,
+                Alter::AT_AddConstraint => {
+                    constraints.push((*command).def.cast::<pg_sys::Constraint>())
+                }
+                Alter::AT_AddColumn => {
+                    constraints.extend(elements::<pg_sys::Constraint>(
+                        (*(*command).def.cast::<pg_sys::ColumnDef>()).constraints,
+                    ));
+                }
+                _ => {}
+            }
+        }
+        for constraint in constraints {
+            let columns = elements::<pg_sys::String>((*constraint).keys).map(|it| text((*it).sval));
+            match (*constraint).contype {
+                ConstrType::CONSTR_EXCLUSION => return Ok(false),
+                ConstrType::CONSTR_PRIMARY | ConstrType::CONSTR_UNIQUE => {
+                    makes |= lacks_key(table.rel, columns.collect())?
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(makes)
+}
+
+/// Whether a table that is unknown to the cluster is a sharded one that pg_dump took from a node:
 /// `pg_upgrade` makes it anew, or a user restores a dump.
-fn is_restored_whole(rel: pg_sys::Oid) -> Result<bool, Report> {
+fn is_restored(rel: pg_sys::Oid) -> Result<bool, Report> {
     if !major_upgrade::is_going_on() && !settings::restoring() {
         return Ok(false);
     }
     let found = plans::look_up::<bool>(
-        "SELECT pg_catalog.bool_and(
-                    pg_catalog.pg_get_expr(c.relpartbound, c.oid) OPERATOR(pg_catalog.~~) 'FOR VALUES WITH (modulus 1,%'
-                    AND c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))
+        "SELECT pg_catalog.bool_and(c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))
          FROM pg_catalog.pg_inherits AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
          WHERE i.inhparent OPERATOR(pg_catalog.=) $1",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
@@ -337,15 +405,15 @@ fn is_restored_whole(rel: pg_sys::Oid) -> Result<bool, Report> {
     Ok(found.unwrap_or_default())
 }
 
-/// Whether a column of the partition key is not among these.
+/// Whether a part of the partition key is not among these columns.
 fn lacks_key(rel: pg_sys::Oid, columns: Vec<String>) -> Result<bool, Report> {
     let lacks = plans::look_up::<bool>(
         "SELECT EXISTS (
              SELECT FROM pg_catalog.pg_partitioned_table AS p
-                  JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) p.partrelid
+                  LEFT JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) p.partrelid
                        AND a.attnum OPERATOR(pg_catalog.=) ANY (p.partattrs::pg_catalog.int2[])
              WHERE p.partrelid OPERATOR(pg_catalog.=) $1
-               AND a.attname::pg_catalog.text OPERATOR(pg_catalog.<>) ALL ($2))",
+               AND (p.partexprs IS NOT NULL OR a.attname::pg_catalog.text OPERATOR(pg_catalog.<>) ALL ($2)))",
         &[rel.into(), columns.into()],
     )?;
     Ok(lacks.unwrap_or_default())

@@ -1,0 +1,260 @@
+//! Keys as arbiters of ON CONFLICT: each row passes `shardman.arbitrate()` before it is inserted.
+//!
+//! ```sql
+//! INSERT INTO t SELECT (r).* FROM (SELECT arbitrate(ROW(…)::t, …) AS r FROM source) AS s
+//! WHERE r IS DISTINCT FROM NULL ON CONFLICT …
+//! ```
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+use std::ptr::null_mut;
+use std::rc::Rc;
+
+use fdw::compat::attributes;
+use pgrx::PgRelation;
+use pgrx::pg_sys::{InvalidOid, Node, NodeTag, Oid, Query, RangeTblEntry, TargetEntry};
+use pgrx::prelude::*;
+
+use super::conflict::Action;
+use super::key::{Key, function, keys_of};
+use crate::lists::{elements, list_of, oids};
+use crate::report::Report;
+
+/// Changes the INSERTs of a statement that have such arbiters.
+///
+/// # Safety
+/// A query that the planner is about to be given.
+pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
+    // SAFETY: the caller's; only the top level and its CTEs can write; the statement has locked its table.
+    unsafe {
+        for cte in elements::<pg_sys::CommonTableExpr>((*query).cteList) {
+            arbitrate_inserts((*cte).ctequery.cast())?;
+        }
+        if (*query).onConflict.is_null() {
+            return Ok(());
+        }
+        let target = entry_at(query, (*query).resultRelation);
+        let is_parent = (*target).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
+            && !pg_sys::get_rel_relispartition((*target).relid);
+        let keys = if is_parent { arbiters(query, keys_of((*target).relid)?) } else { Vec::new() };
+        let Some(first) = keys.first() else { return Ok(()) };
+        let table = PgRelation::open(first.rel);
+        check(query, &table, &keys)?;
+        let numbers = [first.rel.to_u32(), action_of(query, first) as u32];
+        let numbers = numbers.into_iter().chain(keys.iter().map(|key| key.index.to_u32()));
+        let constant =
+            |it: u32| pg_sys::makeConst(pg_sys::OIDOID, -1, InvalidOid, 4, it.into(), false, true);
+        let arguments =
+            pg_sys::lcons(proposed_row(query, &table).cast(), list_of(numbers.map(constant)));
+        let (function, row_type) = (function("arbitrate")?, (*table.rd_rel).reltype);
+        let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
+        let call =
+            pg_sys::makeFuncExpr(function, row_type, arguments, InvalidOid, InvalidOid, form);
+        insert_from(query, &table, wrap_source(query, call.cast()));
+    }
+    Ok(())
+}
+
+/// Those of the table's keys that the statement means.
+///
+/// SAFETY: an INSERT with ON CONFLICT.
+unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
+    // SAFETY: the caller's; the clause is copied, and gets the form in which the planner looks at it.
+    unsafe {
+        let clause = (*query).onConflict;
+        if keys.is_empty() || (*clause).arbiterElems.is_null() && (*clause).constraint == InvalidOid
+        {
+            return keys;
+        }
+        let clause = &mut *pg_sys::copyObjectImpl(clause.cast()).cast::<pg_sys::OnConflictExpr>();
+        clause.arbiterElems =
+            pg_sys::eval_const_expressions(null_mut(), clause.arbiterElems.cast()).cast();
+        let condition = pg_sys::eval_const_expressions(null_mut(), clause.arbiterWhere);
+        clause.arbiterWhere =
+            pg_sys::make_ands_implicit(pg_sys::canonicalize_qual(condition.cast(), false)).cast();
+        let mut parse = Query { onConflict: clause, ..*query };
+        let mut root = pg_sys::PlannerInfo { parse: &raw mut parse, ..Default::default() };
+        let named: Vec<Oid> =
+            oids(pg_sys::infer_arbiter_indexes(&raw mut root)).into_iter().collect();
+        keys.retain(|key| named.contains(&key.index));
+        keys
+    }
+}
+
+/// The values of the keys have to be known before the row is in a partition.
+///
+/// SAFETY: an INSERT into the table.
+unsafe fn check(query: *mut Query, table: &PgRelation, keys: &[Rc<Key>]) -> Result<(), Report> {
+    // SAFETY: the caller's; the parser puts references to the range table into an INSERT's FROM.
+    let why = unsafe {
+        let columns = attributes(table.rd_att);
+        let is_generated = |key: &Rc<Key>| {
+            let is_read =
+                |number| key.is_computed || key.columns.iter().any(|it| it.number == number);
+            columns.iter().any(|column| column.attgenerated != 0 && is_read(column.attnum))
+        };
+        let sources: Vec<_> =
+            elements::<pg_sys::RangeTblRef>((*(*query).jointree).fromlist).collect();
+        let is_as_written = match sources[..] {
+            [] => true,
+            [one] if (*one).type_ == NodeTag::T_RangeTblRef => {
+                [pg_sys::RTEKind::RTE_SUBQUERY, pg_sys::RTEKind::RTE_VALUES]
+                    .contains(&(*entry_at(query, (*one).rtindex)).rtekind)
+            }
+            _ => false,
+        };
+        if table.trigdesc.as_ref().is_some_and(|triggers| triggers.trig_insert_before_row) {
+            "A trigger BEFORE INSERT may change the key."
+        } else if keys.iter().any(is_generated) {
+            "The key may depend on a generated column."
+        } else if !is_as_written {
+            "The statement is the action of a rule."
+        } else {
+            return Ok(());
+        }
+    };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!(
+            "ON CONFLICT cannot use \"{}\", which lacks the distribution columns",
+            keys[0].name()
+        ),
+    )
+    .detail(why)
+    .hint("Name a key that has the distribution columns."))
+}
+
+/// SAFETY: an INSERT with ON CONFLICT into the key's table.
+unsafe fn action_of(query: *mut Query, key: &Key) -> Action {
+    // SAFETY: the caller's; guarded.
+    unsafe {
+        let clause = &*(*query).onConflict;
+        if clause.action == pg_sys::OnConflictAction::ONCONFLICT_NOTHING {
+            return Action::Nothing;
+        }
+        let parts = list_of([clause.onConflictSet.cast(), clause.onConflictWhere]);
+        let is_placing =
+            |number| number == 0 || key.columns[key.width..].iter().any(|it| it.number == number);
+        let mut read = elements::<pg_sys::Var>(pg_sys::pull_vars_of_level(parts.cast(), 0));
+        match read.any(|it| (*it).varno == clause.exclRelIndex && is_placing((*it).varattno)) {
+            true => Action::UpdateInPlace,
+            false => Action::Update,
+        }
+    }
+}
+
+/// SAFETY: an INSERT into the table, with defaults among its values.
+unsafe fn proposed_row(query: *mut Query, table: &PgRelation) -> *mut pg_sys::RowExpr {
+    // SAFETY: the caller's; guarded calls that make nodes.
+    unsafe {
+        let value = |column: &pg_sys::FormData_pg_attribute| {
+            let kind = if column.attisdropped { pg_sys::INT4OID } else { column.atttypid };
+            let given = pg_sys::get_tle_by_resno((*query).targetList, column.attnum).as_ref();
+            given.map_or_else(
+                || pg_sys::makeNullConst(kind, -1, column.attcollation).cast(),
+                |it| it.expr,
+            )
+        };
+        let mut row = PgBox::<pg_sys::RowExpr>::alloc_node(NodeTag::T_RowExpr);
+        row.args = list_of(attributes(table.rd_att).iter().map(value));
+        row.row_typeid = (*table.rd_rel).reltype;
+        row.row_format = pg_sys::CoercionForm::COERCE_EXPLICIT_CAST;
+        row.location = -1;
+        row.into_pg()
+    }
+}
+
+/// Puts a subquery that computes `value` for each row into the place of the statement's source. Returns that
+/// place in the range table.
+///
+/// SAFETY: an INSERT that [`check`] has passed, and an expression over its source.
+unsafe fn wrap_source(query: *mut Query, value: *mut pg_sys::Expr) -> i32 {
+    // SAFETY: the caller's; guarded calls that make nodes.
+    unsafe {
+        let name = || pg_sys::pstrdup(c"proposed".as_ptr());
+        let inner = PgBox::<Query>::alloc_node(NodeTag::T_Query).into_pg();
+        (*inner).commandType = pg_sys::CmdType::CMD_SELECT;
+        (*inner).canSetTag = true;
+        (*inner).hasSubLinks = (*query).hasSubLinks;
+        (*inner).hasTargetSRFs = std::mem::take(&mut (*query).hasTargetSRFs);
+        (*inner).targetList = list_of([pg_sys::makeTargetEntry(value, 1, name(), false)]);
+        (*inner).jointree = (*query).jointree;
+        let source = elements::<pg_sys::RangeTblRef>((*(*query).jointree).fromlist).next();
+        let mut entries: Vec<_> = elements::<RangeTblEntry>((*query).rtable).collect();
+        let place = source.map_or(entries.len() as i32 + 1, |source| (*source).rtindex);
+        if source.is_some() {
+            (*inner).rtable = list_of([entries.remove(place as usize - 1)]);
+            pg_sys::ChangeVarNodes(inner.cast(), place, 1, 0);
+        }
+        lower(inner.cast(), null_mut());
+        let mut entry = PgBox::<RangeTblEntry>::alloc_node(NodeTag::T_RangeTblEntry);
+        entry.rtekind = pg_sys::RTEKind::RTE_SUBQUERY;
+        entry.subquery = inner;
+        entry.eref = pg_sys::makeAlias(name(), list_of([pg_sys::makeString(name())]));
+        entries.insert(place as usize - 1, entry.into_pg());
+        (*query).rtable = list_of(entries);
+        place
+    }
+}
+
+/// Has a query that is one level further down find the CTEs above it. The context is the number of queries that
+/// were entered.
+#[pg_guard]
+unsafe extern "C-unwind" fn lower(node: *mut Node, depth: *mut c_void) -> bool {
+    // SAFETY: null or a valid node; casts follow the tag.
+    unsafe {
+        match node.as_ref().map(|node| node.type_) {
+            None => false,
+            Some(NodeTag::T_Query) => {
+                for entry in elements::<RangeTblEntry>((*node.cast::<Query>()).rtable) {
+                    if (*entry).rtekind == pg_sys::RTEKind::RTE_CTE
+                        && (*entry).ctelevelsup as usize >= depth.addr()
+                    {
+                        (*entry).ctelevelsup += 1;
+                    }
+                }
+                pg_sys::query_tree_walker(node.cast(), Some(lower), depth.wrapping_byte_add(1), 0)
+            }
+            Some(_) => pg_sys::expression_tree_walker(node, Some(lower), depth),
+        }
+    }
+}
+
+/// Has the statement insert the rows of the subquery at a place of its range table.
+///
+/// SAFETY: an INSERT into the table; the subquery has one column, of the table's row type.
+unsafe fn insert_from(query: *mut Query, table: &PgRelation, place: i32) {
+    // SAFETY: the caller's; guarded calls that make nodes.
+    unsafe {
+        let row = || pg_sys::makeVar(place, 1, (*table.rd_rel).reltype, -1, InvalidOid, 0).cast();
+        // PostgreSQL checks the domain of a column that is left out.
+        let is_given = |column: &&pg_sys::FormData_pg_attribute| {
+            !pg_sys::get_tle_by_resno((*query).targetList, column.attnum).is_null()
+                || pg_sys::getBaseType(column.atttypid) == column.atttypid
+        };
+        let field = |column: &pg_sys::FormData_pg_attribute| -> *mut TargetEntry {
+            let mut field = PgBox::<pg_sys::FieldSelect>::alloc_node(NodeTag::T_FieldSelect);
+            (field.arg, field.fieldnum) = (row(), column.attnum);
+            (field.resulttype, field.resulttypmod) = (column.atttypid, column.atttypmod);
+            field.resultcollid = column.attcollation;
+            let name = pg_sys::pstrdup(column.attname.data.as_ptr());
+            pg_sys::makeTargetEntry(field.into_pg().cast(), column.attnum, name, false)
+        };
+        let stored =
+            attributes(table.rd_att).iter().filter(|it| !it.attisdropped && it.attgenerated == 0);
+        (*query).targetList = list_of(stored.filter(is_given).map(field));
+        let mut is_there = PgBox::<pg_sys::NullTest>::alloc_node(NodeTag::T_NullTest);
+        (is_there.arg, is_there.location) = (row(), -1);
+        is_there.nulltesttype = pg_sys::NullTestType::IS_NOT_NULL;
+        let mut source = PgBox::<pg_sys::RangeTblRef>::alloc_node(NodeTag::T_RangeTblRef);
+        source.rtindex = place;
+        (*query).jointree =
+            pg_sys::makeFromExpr(list_of([source.into_pg()]), is_there.into_pg().cast());
+    }
+}
+
+/// SAFETY: a place in the query's range table, which begins with 1.
+unsafe fn entry_at(query: *mut Query, place: i32) -> *mut RangeTblEntry {
+    // SAFETY: the caller's.
+    unsafe { pg_sys::list_nth((*query).rtable, place - 1).cast() }
+}

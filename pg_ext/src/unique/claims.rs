@@ -1,0 +1,76 @@
+//! Entries that ON CONFLICT has written ahead of their rows.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use pgrx::pg_sys::{self, MemoryContext, Oid, SubTransactionId};
+
+use super::entry::Entry;
+use super::key::Key;
+
+/// Those of one running statement.
+struct Claims {
+    /// The statement's memory tells it from others.
+    statement: MemoryContext,
+    made_in: SubTransactionId,
+    /// By the index of the key.
+    entries: HashMap<(Oid, Entry), Rc<Key>>,
+}
+
+thread_local! {
+    /// Statements run within each other: the innermost one is the last.
+    static CLAIMS: RefCell<Vec<Claims>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A statement may make some from now on.
+pub fn begin(statement: MemoryContext) {
+    // SAFETY: reads a variable of the backend.
+    let made_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    CLAIMS.with_borrow_mut(|all| {
+        if all.last().is_none_or(|it| it.statement != statement) {
+            all.push(Claims { statement, made_in, entries: HashMap::new() });
+        }
+    });
+}
+
+/// Whether such a statement runs.
+pub fn is_arbitrating() -> bool {
+    CLAIMS.with_borrow(|all| !all.is_empty())
+}
+
+/// It has written an entry.
+pub fn note(key: &Rc<Key>, entry: Entry) {
+    CLAIMS.with_borrow_mut(|all| all.last_mut()?.entries.insert((key.index, entry), key.clone()));
+}
+
+/// Whether there are any.
+pub fn are_there() -> bool {
+    CLAIMS.with_borrow(|all| all.iter().any(|it| !it.entries.is_empty()))
+}
+
+/// Whether an entry is one.
+pub fn has(key: &Key, entry: &Entry) -> bool {
+    CLAIMS.with_borrow(|all| {
+        all.iter().any(|it| it.entries.contains_key(&(key.index, entry.clone())))
+    })
+}
+
+/// The same; it is none from now on.
+pub fn take(key: &Key, entry: &Entry) -> bool {
+    CLAIMS.with_borrow_mut(|all| {
+        all.iter_mut().any(|it| it.entries.remove(&(key.index, entry.clone())).is_some())
+    })
+}
+
+/// Those that are left of a statement.
+pub fn take_all_of(statement: MemoryContext) -> impl Iterator<Item = (Rc<Key>, Entry)> {
+    let own = CLAIMS.with_borrow_mut(|all| all.pop_if(|it| it.statement == statement));
+    own.into_iter().flat_map(|own| own.entries).map(|((_, entry), key)| (key, entry))
+}
+
+/// A subtransaction is rolled back.
+pub fn forget_since(first: SubTransactionId) {
+    CLAIMS.with_borrow_mut(|all| all.retain(|it| it.made_in < first));
+}

@@ -1,0 +1,127 @@
+//! What the table of a key holds of a row.
+#![allow(unsafe_code)]
+
+use std::rc::Rc;
+
+use pgrx::pg_sys::{self, Datum, HeapTuple, TupleDesc, TupleTableSlot};
+
+use super::key::{Column, Key};
+
+/// A value that outlives the row it was in. Equal ones are the same byte for byte.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Value {
+    /// NULL.
+    Null,
+    /// One that is no pointer.
+    Word(usize),
+    /// Others, in memory that is aligned for all of them.
+    Bytes(Rc<[u64]>),
+}
+
+impl Value {
+    /// A copy, out of any other table that PostgreSQL keeps parts of it in.
+    ///
+    /// # Safety
+    /// A value of this column, unless it is null.
+    pub unsafe fn copy(column: &Column, value: Datum, is_null: bool) -> Value {
+        if is_null {
+            return Value::Null;
+        }
+        if column.is_by_value {
+            return Value::Word(value.value());
+        }
+        // SAFETY: per the contract; guarded; as many bytes as the type or the value says.
+        unsafe {
+            let (start, size) = match column.length {
+                -1 => {
+                    let whole = pg_sys::pg_detoast_datum(value.cast_mut_ptr());
+                    (whole.cast::<u8>().cast_const(), pgrx::varlena::varsize_any(whole))
+                }
+                -2 => {
+                    let text = std::ffi::CStr::from_ptr(value.cast_mut_ptr());
+                    (text.as_ptr().cast(), text.to_bytes_with_nul().len())
+                }
+                length => (value.cast_mut_ptr::<u8>().cast_const(), length as usize),
+            };
+            let mut words = vec![0u64; size.div_ceil(size_of::<u64>())];
+            words.as_mut_ptr().cast::<u8>().copy_from_nonoverlapping(start, size);
+            Value::Bytes(words.into())
+        }
+    }
+
+    /// As PostgreSQL takes it; valid as long as this value.
+    pub fn datum(&self) -> Datum {
+        match self {
+            Value::Null => Datum::null(),
+            Value::Word(word) => Datum::from(*word),
+            Value::Bytes(words) => Datum::from(words.as_ptr()),
+        }
+    }
+}
+
+/// The columns of a key, then the distribution columns.
+pub type Entry = Vec<Value>;
+
+/// The entry of a row. One with a NULL in the key has none, nor one that a partial index leaves out: such rows
+/// are in no other one's way.
+///
+/// # Safety
+/// A row of the key's table, and its descriptor.
+pub unsafe fn entry_of(key: &Key, descriptor: TupleDesc, row: HeapTuple) -> Option<Entry> {
+    // SAFETY: the caller's; guarded; the slot has all columns, and is dropped after they are copied.
+    let entry = unsafe {
+        let slot = pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsHeapTuple);
+        pg_sys::ExecStoreHeapTuple(row, slot, false);
+        pg_sys::slot_getallattrs(slot);
+        let stored = |column: &Column| {
+            let at = column.number as usize - 1;
+            Value::copy(column, *(*slot).tts_values.add(at), *(*slot).tts_isnull.add(at))
+        };
+        let mut entry = if key.is_computed { compute(key, slot) } else { Some(Vec::new()) };
+        if let Some(entry) = &mut entry {
+            entry.extend(key.columns[entry.len()..].iter().map(stored));
+        }
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        entry
+    };
+    entry.filter(|entry| !entry[..key.width].contains(&Value::Null))
+}
+
+/// What the index has of a row.
+///
+/// SAFETY: the slot holds a row of the key's table.
+unsafe fn compute(key: &Key, slot: *mut TupleTableSlot) -> Option<Entry> {
+    const MOST: usize = pg_sys::INDEX_MAX_KEYS as usize;
+    let (mut values, mut nulls) = ([Datum::null(); MOST], [true; MOST]);
+    // SAFETY: the caller's; guarded; all lives in the executor's state, out of which the values are copied.
+    unsafe {
+        let estate = pg_sys::CreateExecutorState();
+        let outer = pg_sys::MemoryContextSwitchTo((*estate).es_query_cxt);
+        let index = pg_sys::index_open(key.index, pg_sys::AccessShareLock as i32);
+        let info = pg_sys::BuildIndexInfo(index);
+        pg_sys::index_close(index, pg_sys::NoLock as i32);
+        let context = pg_sys::MakePerTupleExprContext(estate);
+        (*context).ecxt_scantuple = slot;
+        let condition = pg_sys::ExecPrepareQual((*info).ii_Predicate, estate);
+        let entry = pg_sys::ExecQual(condition, context).then(|| {
+            pg_sys::FormIndexDatum(info, slot, estate, values.as_mut_ptr(), nulls.as_mut_ptr());
+            (0..key.width).map(|at| Value::copy(&key.columns[at], values[at], nulls[at])).collect()
+        });
+        pg_sys::MemoryContextSwitchTo(outer);
+        pg_sys::FreeExecutorState(estate);
+        entry
+    }
+}
+
+/// A value of a table's row type as a row.
+///
+/// # Safety
+/// Such a value, which is not null.
+pub unsafe fn row_of(value: Datum) -> pg_sys::HeapTupleData {
+    // SAFETY: the caller's; guarded.
+    unsafe {
+        let whole = pg_sys::pg_detoast_datum(value.cast_mut_ptr());
+        let t_len = pgrx::varlena::varsize_any(whole) as u32;
+        pg_sys::HeapTupleData { t_len, t_data: whole.cast(), ..Default::default() }
+    }
+}
