@@ -1,13 +1,12 @@
 -- The words of pg_shardman. There is no shardlord: every node takes every command.
 CREATE VIEW shardman.tables AS
     SELECT t.rel::regclass::text AS relation,
-           (SELECT pg_catalog.string_agg(pg_catalog.quote_ident(c), ', ' ORDER BY place)
-            FROM pg_catalog.unnest(t.distribution_columns) WITH ORDINALITY AS u(c, place)) AS expr,
+           pg_catalog.substring(pg_catalog.pg_get_partkeydef(t.rel), '^HASH [(](.*)[)]$') AS expr,
            t.num_parts AS partitions_count
     FROM shardman.sharded_table AS t;
 COMMENT ON VIEW shardman.tables IS 'sharded tables, as pg_shardman shows them';
 COMMENT ON COLUMN shardman.tables.relation IS 'name of the table';
-COMMENT ON COLUMN shardman.tables.expr IS 'its distribution columns';
+COMMENT ON COLUMN shardman.tables.expr IS 'its distribution columns, or the expression that it is sharded by';
 COMMENT ON COLUMN shardman.tables.partitions_count IS 'number of its partitions';
 
 CREATE VIEW shardman.partitions AS
@@ -148,20 +147,20 @@ CREATE FUNCTION shardman.create_hash_partitions(rel_name name, expr text, part_c
         DECLARE
             rel regclass := pg_catalog.quote_ident(rel_name)::pg_catalog.regclass;
         BEGIN
-            PERFORM shardman.distribute_table(rel, expr, part_count);
+            PERFORM shardman.distribute_on(shardman.my_id(), rel::text, expr, part_count, false, true);
             IF redundancy OPERATOR(pg_catalog.<>) 0 THEN
                 PERFORM shardman.set_replevel(pg_catalog.quote_ident(rel_name)::pg_catalog.regclass, redundancy);
             END IF;
         END
     $$;
-COMMENT ON FUNCTION shardman.create_hash_partitions(name, text, integer, integer) IS 'distribute_table() as pg_shardman spelled it; expr is a column or a list of columns, redundancy the number of replicas';
+COMMENT ON FUNCTION shardman.create_hash_partitions(name, text, integer, integer) IS 'distribute_table() as pg_shardman spelled it; expr is a column, a list of columns or an expression, redundancy the number of replicas';
 
-CREATE FUNCTION shardman.distribute_on(node integer, relation text, columns text, num_parts integer, stays boolean) RETURNS void
+CREATE FUNCTION shardman.distribute_on(node integer, relation text, columns text, num_parts integer, stays boolean, waits boolean) RETURNS bigint
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_on_wrapper';
-COMMENT ON FUNCTION shardman.distribute_on(integer, text, text, integer, boolean) IS 'internal: create_hash_partitions() once the name of the table is known';
+COMMENT ON FUNCTION shardman.distribute_on(integer, text, text, integer, boolean, boolean) IS 'internal: create_hash_partitions() once the name of the table is known';
 
-CREATE FUNCTION shardman.create_hash_partitions(node_id integer, relation text, expr text, partitions_count integer, rebalance boolean DEFAULT true)
-    RETURNS void
+CREATE FUNCTION shardman.create_hash_partitions(node_id integer, relation text, expr text, partitions_count integer, rebalance boolean, wait boolean)
+    RETURNS bigint
     LANGUAGE plpgsql VOLATILE PARALLEL UNSAFE
     AS $$
         DECLARE
@@ -180,9 +179,15 @@ CREATE FUNCTION shardman.create_hash_partitions(node_id integer, relation text, 
                 RAISE EXCEPTION 'table "%" is sharded already', relation
                     USING ERRCODE = 'object_not_in_prerequisite_state', HINT = 'shardman.redistribute_table() gives it other partitions.';
             END IF;
-            PERFORM shardman.distribute_on(node_id, found_name, expr, partitions_count, rebalance IS FALSE);
+            RETURN shardman.distribute_on(node_id, found_name, expr, partitions_count, rebalance IS FALSE, wait IS NOT FALSE);
         END
     $$;
+COMMENT ON FUNCTION shardman.create_hash_partitions(integer, text, text, integer, boolean, boolean) IS 'with wait => false it returns the id of a job at once, as pg_shardman did; else null when it is done';
+
+CREATE FUNCTION shardman.create_hash_partitions(node_id integer, relation text, expr text, partitions_count integer, rebalance boolean DEFAULT true)
+    RETURNS void
+    LANGUAGE sql VOLATILE PARALLEL UNSAFE
+    AS $$ SELECT shardman.create_hash_partitions(node_id, relation, expr, partitions_count, rebalance, wait => true) $$;
 COMMENT ON FUNCTION shardman.create_hash_partitions(integer, text, text, integer, boolean) IS 'makes a table of any node, with its rows, a sharded one; without rebalance all partitions stay on that node at first';
 
 -- Arguments as they are called there. By their types PostgreSQL tells these functions from ours.

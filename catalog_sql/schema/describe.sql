@@ -76,7 +76,7 @@ CREATE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
             FROM pg_statistic_ext AS x WHERE x.stxrelid = rel
             UNION ALL
             SELECT 2, tgname, pg_get_triggerdef(oid)
-            FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal
+            FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal AND tgparentid = 0
             UNION ALL
             SELECT 3, tgname, format('ALTER TABLE %s %s TRIGGER %I', rel::regclass, CASE tgenabled
                        WHEN 'D' THEN 'DISABLE' WHEN 'R' THEN 'ENABLE REPLICA' ELSE 'ENABLE ALWAYS' END, tgname)
@@ -193,7 +193,13 @@ CREATE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
             'name', c.relname,
             -- The name of partition 0's leaf, which a renamed table keeps.
             'leaf', (SELECT lc.relname FROM pg_inherits AS li JOIN pg_class AS lc ON lc.oid = li.inhrelid
-                     WHERE li.inhparent = c.oid AND lc.relname LIKE '%\_0'),
+                     WHERE li.inhparent = c.oid AND lc.relname LIKE '%\_0' LIMIT 1),
+            'partition_key', (SELECT pg_get_partkeydef(c.oid) FROM pg_partitioned_table AS p
+                              WHERE p.partrelid = c.oid
+                                AND (p.partexprs IS NOT NULL OR c.oid IN (SELECT r.rel FROM shardman.replicated_table AS r))),
+            'attaching', (SELECT format('ALTER TABLE %s ATTACH PARTITION %s %s', i.inhparent::regclass, c.oid::regclass,
+                                        pg_get_expr(c.relpartbound, c.oid))
+                          FROM pg_inherits AS i WHERE i.inhrelid = c.oid AND c.relispartition),
             'columns', (
                 SELECT jsonb_agg(jsonb_build_object(
                            'name', a.attname,
@@ -221,7 +227,7 @@ CREATE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
                 SELECT jsonb_agg(shardman.describe_index(i.indexrelid) ORDER BY ic.relname)
                 FROM pg_index AS i JOIN pg_class AS ic ON ic.oid = i.indexrelid
                 WHERE i.indrelid = c.oid
-                  AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conindid = i.indexrelid AND k.conrelid = c.oid)),
+                  AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conindid = i.indexrelid AND k.conrelid = c.oid AND k.contype <> 'f')),
                 '[]'),
             'sequences', coalesce((
                 SELECT jsonb_agg(shardman.describe_sequence(q.rel) ORDER BY q.n) FROM shardman.owned_sequences(c.oid) WITH ORDINALITY AS q(rel, n)), '[]'),
@@ -243,7 +249,7 @@ CREATE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
                 FROM pg_constraint AS k
                      JOIN (SELECT table_id, rel FROM shardman.sharded_table
                            UNION ALL SELECT table_id, rel FROM shardman.replicated_table) AS r ON r.rel = k.confrelid
-                WHERE k.conrelid = c.oid AND k.contype = 'f'), '[]'),
+                WHERE k.conrelid = c.oid AND k.contype = 'f' AND k.conparentid = 0), '[]'),
             'column_settings', (
                 SELECT coalesce(jsonb_agg(format('ALTER TABLE %s ALTER COLUMN %I SET %s', c.oid::regclass, a.attname, s.clause)
                                           ORDER BY a.attnum, s.clause), '[]')

@@ -58,6 +58,10 @@ CREATE FUNCTION shardman.distribute_table(rel regclass, distributed_by text, num
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_table_wrapper';
 COMMENT ON FUNCTION shardman.distribute_table(regclass, text, integer, text) IS 'makes a table of this node, with its rows, a sharded one; it cannot be written to meanwhile';
 
+CREATE FUNCTION shardman.distribute_tables(rels regclass[], num_parts integer DEFAULT NULL) RETURNS void
+    LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_tables_wrapper';
+COMMENT ON FUNCTION shardman.distribute_tables(regclass[], integer) IS 'makes tables of this node sharded ones together, with the foreign keys among them, each by the first column of its primary key; they cannot be written to meanwhile';
+
 CREATE FUNCTION shardman.redistribute_table(relation regclass, distributed_by text DEFAULT NULL, num_parts integer DEFAULT NULL, colocate_with text DEFAULT NULL)
     RETURNS void
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'redistribute_table_wrapper';

@@ -16,6 +16,7 @@ CREATE TABLE shardman.subpart (
     lower       text,
     upper       text,
     is_detached boolean NOT NULL DEFAULT false,
+    name        text,
     PRIMARY KEY (table_id, snum)
 );
 COMMENT ON TABLE shardman.subpart IS 'ranges below each partition of a sharded table, the same on every node';
@@ -27,7 +28,7 @@ GRANT SELECT ON shardman.second_level, shardman.subpart TO PUBLIC;
 
 CREATE VIEW shardman.subparts AS
     SELECT t.rel::pg_catalog.regclass AS rel, s.snum, a.attname AS partition_by,
-           coalesce(s.lower, 'minvalue') AS lower_bound, coalesce(s.upper, 'maxvalue') AS upper_bound, s.is_detached
+           coalesce(s.lower, 'minvalue') AS lower_bound, coalesce(s.upper, 'maxvalue') AS upper_bound, s.is_detached, s.name
     FROM shardman.subpart AS s
          JOIN shardman.second_level AS l ON l.table_id = s.table_id
          JOIN shardman.sharded_table AS t ON t.table_id = s.table_id
@@ -39,6 +40,7 @@ COMMENT ON COLUMN shardman.subparts.partition_by IS 'column of the ranges';
 COMMENT ON COLUMN shardman.subparts.lower_bound IS 'the range begins with this value';
 COMMENT ON COLUMN shardman.subparts.upper_bound IS 'the range ends before this value';
 COMMENT ON COLUMN shardman.subparts.is_detached IS 'whether the rows are in tables of their own, see shardman.detach_subpart()';
+COMMENT ON COLUMN shardman.subparts.name IS 'what CREATE TABLE ... PARTITION OF has called it';
 GRANT SELECT ON shardman.subparts TO PUBLIC;
 
 -- The value is read as the session reads it, and printed so that every session reads it alike.

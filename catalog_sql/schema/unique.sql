@@ -44,6 +44,13 @@ CREATE VIEW shardman.spanning_index AS
                                       AND (k.collated = d.collated OR (SELECT collisdeterministic FROM pg_collation WHERE oid = k.collated))));
 COMMENT ON VIEW shardman.spanning_index IS 'internal: unique indexes whose equal values may be in several partitions, and why some cannot be kept';
 
+-- UPDATE OF looks at what a statement assigns, and a trigger BEFORE each row may change more.
+CREATE FUNCTION shardman.changes_rows_before_update(rel regclass) RETURNS boolean
+    LANGUAGE sql STABLE STRICT SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal AND tgtype & 19 = 19) $$;
+COMMENT ON FUNCTION shardman.changes_rows_before_update(regclass) IS 'internal: whether a table has triggers BEFORE UPDATE for each row';
+REVOKE ALL ON FUNCTION shardman.changes_rows_before_update(regclass) FROM PUBLIC;
+
 CREATE FUNCTION shardman.unique_key_trigger(index regclass, kept_in text) RETURNS text
     LANGUAGE sql STABLE STRICT SET search_path = pg_catalog, pg_temp
     AS $$
@@ -56,10 +63,9 @@ CREATE FUNCTION shardman.unique_key_trigger(index regclass, kept_in text) RETURN
                  WHERE a.attrelid = i.indrelid
                    AND (a.attnum = ANY (i.indkey::int2[]) OR a.attname = ANY (s.distribution_columns)
                         OR concat(i.indexprs, i.indpred) LIKE '%:varattno ' || a.attnum || ' %')
-                   -- UPDATE OF looks at what a statement assigns. An expression may take the whole row, and a trigger
-                   -- BEFORE each row may change more.
+                   -- An expression may take the whole row.
                    AND concat(i.indexprs, i.indpred) NOT LIKE '%:varattno 0 %'
-                   AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = i.indrelid AND tgtype & 19 = 19)) AS w(columns)
+                   AND NOT shardman.changes_rows_before_update(i.indrelid)) AS w(columns)
         WHERE i.indexrelid = index
     $$;
 COMMENT ON FUNCTION shardman.unique_key_trigger(regclass, text) IS 'internal: what keeps a unique key without the distribution columns';

@@ -159,7 +159,7 @@ CREATE OR REPLACE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
             FROM pg_statistic_ext AS x WHERE x.stxrelid = rel
             UNION ALL
             SELECT 2, tgname, pg_get_triggerdef(oid)
-            FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal
+            FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal AND tgparentid = 0
             UNION ALL
             SELECT 3, tgname, format('ALTER TABLE %s %s TRIGGER %I', rel::regclass, CASE tgenabled
                        WHEN 'D' THEN 'DISABLE' WHEN 'R' THEN 'ENABLE REPLICA' ELSE 'ENABLE ALWAYS' END, tgname)
@@ -270,7 +270,13 @@ CREATE OR REPLACE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
             'name', c.relname,
             -- The name of partition 0's leaf, which a renamed table keeps.
             'leaf', (SELECT lc.relname FROM pg_inherits AS li JOIN pg_class AS lc ON lc.oid = li.inhrelid
-                     WHERE li.inhparent = c.oid AND lc.relname LIKE '%\_0'),
+                     WHERE li.inhparent = c.oid AND lc.relname LIKE '%\_0' LIMIT 1),
+            'partition_key', (SELECT pg_get_partkeydef(c.oid) FROM pg_partitioned_table AS p
+                              WHERE p.partrelid = c.oid
+                                AND (p.partexprs IS NOT NULL OR c.oid IN (SELECT r.rel FROM shardman.replicated_table AS r))),
+            'attaching', (SELECT format('ALTER TABLE %s ATTACH PARTITION %s %s', i.inhparent::regclass, c.oid::regclass,
+                                        pg_get_expr(c.relpartbound, c.oid))
+                          FROM pg_inherits AS i WHERE i.inhrelid = c.oid AND c.relispartition),
             'columns', (
                 SELECT jsonb_agg(jsonb_build_object(
                            'name', a.attname,
@@ -298,7 +304,7 @@ CREATE OR REPLACE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
                 SELECT jsonb_agg(shardman.describe_index(i.indexrelid) ORDER BY ic.relname)
                 FROM pg_index AS i JOIN pg_class AS ic ON ic.oid = i.indexrelid
                 WHERE i.indrelid = c.oid
-                  AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conindid = i.indexrelid AND k.conrelid = c.oid)),
+                  AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conindid = i.indexrelid AND k.conrelid = c.oid AND k.contype <> 'f')),
                 '[]'),
             'sequences', coalesce((
                 SELECT jsonb_agg(shardman.describe_sequence(q.rel) ORDER BY q.n) FROM shardman.owned_sequences(c.oid) WITH ORDINALITY AS q(rel, n)), '[]'),
@@ -320,7 +326,7 @@ CREATE OR REPLACE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
                 FROM pg_constraint AS k
                      JOIN (SELECT table_id, rel FROM shardman.sharded_table
                            UNION ALL SELECT table_id, rel FROM shardman.replicated_table) AS r ON r.rel = k.confrelid
-                WHERE k.conrelid = c.oid AND k.contype = 'f'), '[]'),
+                WHERE k.conrelid = c.oid AND k.contype = 'f' AND k.conparentid = 0), '[]'),
             'column_settings', (
                 SELECT coalesce(jsonb_agg(format('ALTER TABLE %s ALTER COLUMN %I SET %s', c.oid::regclass, a.attname, s.clause)
                                           ORDER BY a.attnum, s.clause), '[]')
@@ -1848,13 +1854,12 @@ GRANT SELECT ON shardman.repgroups TO PUBLIC;
 -- The words of pg_shardman. There is no shardlord: every node takes every command.
 CREATE VIEW shardman.tables AS
     SELECT t.rel::regclass::text AS relation,
-           (SELECT pg_catalog.string_agg(pg_catalog.quote_ident(c), ', ' ORDER BY place)
-            FROM pg_catalog.unnest(t.distribution_columns) WITH ORDINALITY AS u(c, place)) AS expr,
+           pg_catalog.substring(pg_catalog.pg_get_partkeydef(t.rel), '^HASH [(](.*)[)]$') AS expr,
            t.num_parts AS partitions_count
     FROM shardman.sharded_table AS t;
 COMMENT ON VIEW shardman.tables IS 'sharded tables, as pg_shardman shows them';
 COMMENT ON COLUMN shardman.tables.relation IS 'name of the table';
-COMMENT ON COLUMN shardman.tables.expr IS 'its distribution columns';
+COMMENT ON COLUMN shardman.tables.expr IS 'its distribution columns, or the expression that it is sharded by';
 COMMENT ON COLUMN shardman.tables.partitions_count IS 'number of its partitions';
 
 CREATE VIEW shardman.partitions AS
@@ -2075,6 +2080,10 @@ CREATE FUNCTION shardman.lease_replicas(holder integer) RETURNS boolean
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'lease_replicas_wrapper';
 COMMENT ON FUNCTION shardman.lease_replicas(integer) IS 'internal: has this node wait with each commit for a node with replicas of its partitions, which may answer readers that long';
 
+CREATE FUNCTION shardman.distribute_tables(rels regclass[], num_parts integer DEFAULT NULL) RETURNS void
+    LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_tables_wrapper';
+COMMENT ON FUNCTION shardman.distribute_tables(regclass[], integer) IS 'makes tables of this node sharded ones together, with the foreign keys among them, each by the first column of its primary key; they cannot be written to meanwhile';
+
 CREATE FUNCTION shardman.redistribute_table(relation regclass, distributed_by text DEFAULT NULL, num_parts integer DEFAULT NULL, colocate_with text DEFAULT NULL)
     RETURNS void
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'redistribute_table_wrapper';
@@ -2230,6 +2239,7 @@ CREATE TABLE shardman.subpart (
     lower       text,
     upper       text,
     is_detached boolean NOT NULL DEFAULT false,
+    name        text,
     PRIMARY KEY (table_id, snum)
 );
 COMMENT ON TABLE shardman.subpart IS 'ranges below each partition of a sharded table, the same on every node';
@@ -2241,7 +2251,7 @@ GRANT SELECT ON shardman.second_level, shardman.subpart TO PUBLIC;
 
 CREATE VIEW shardman.subparts AS
     SELECT t.rel::pg_catalog.regclass AS rel, s.snum, a.attname AS partition_by,
-           coalesce(s.lower, 'minvalue') AS lower_bound, coalesce(s.upper, 'maxvalue') AS upper_bound, s.is_detached
+           coalesce(s.lower, 'minvalue') AS lower_bound, coalesce(s.upper, 'maxvalue') AS upper_bound, s.is_detached, s.name
     FROM shardman.subpart AS s
          JOIN shardman.second_level AS l ON l.table_id = s.table_id
          JOIN shardman.sharded_table AS t ON t.table_id = s.table_id
@@ -2253,6 +2263,7 @@ COMMENT ON COLUMN shardman.subparts.partition_by IS 'column of the ranges';
 COMMENT ON COLUMN shardman.subparts.lower_bound IS 'the range begins with this value';
 COMMENT ON COLUMN shardman.subparts.upper_bound IS 'the range ends before this value';
 COMMENT ON COLUMN shardman.subparts.is_detached IS 'whether the rows are in tables of their own, see shardman.detach_subpart()';
+COMMENT ON COLUMN shardman.subparts.name IS 'what CREATE TABLE ... PARTITION OF has called it';
 GRANT SELECT ON shardman.subparts TO PUBLIC;
 
 -- The value is read as the session reads it, and printed so that every session reads it alike.
@@ -2423,6 +2434,13 @@ CREATE VIEW shardman.spanning_index AS
                                       AND (k.collated = d.collated OR (SELECT collisdeterministic FROM pg_collation WHERE oid = k.collated))));
 COMMENT ON VIEW shardman.spanning_index IS 'internal: unique indexes whose equal values may be in several partitions, and why some cannot be kept';
 
+-- UPDATE OF looks at what a statement assigns, and a trigger BEFORE each row may change more.
+CREATE FUNCTION shardman.changes_rows_before_update(rel regclass) RETURNS boolean
+    LANGUAGE sql STABLE STRICT SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal AND tgtype & 19 = 19) $$;
+COMMENT ON FUNCTION shardman.changes_rows_before_update(regclass) IS 'internal: whether a table has triggers BEFORE UPDATE for each row';
+REVOKE ALL ON FUNCTION shardman.changes_rows_before_update(regclass) FROM PUBLIC;
+
 CREATE FUNCTION shardman.unique_key_trigger(index regclass, kept_in text) RETURNS text
     LANGUAGE sql STABLE STRICT SET search_path = pg_catalog, pg_temp
     AS $$
@@ -2435,10 +2453,9 @@ CREATE FUNCTION shardman.unique_key_trigger(index regclass, kept_in text) RETURN
                  WHERE a.attrelid = i.indrelid
                    AND (a.attnum = ANY (i.indkey::int2[]) OR a.attname = ANY (s.distribution_columns)
                         OR concat(i.indexprs, i.indpred) LIKE '%:varattno ' || a.attnum || ' %')
-                   -- UPDATE OF looks at what a statement assigns. An expression may take the whole row, and a trigger
-                   -- BEFORE each row may change more.
+                   -- An expression may take the whole row.
                    AND concat(i.indexprs, i.indpred) NOT LIKE '%:varattno 0 %'
-                   AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = i.indrelid AND tgtype & 19 = 19)) AS w(columns)
+                   AND NOT shardman.changes_rows_before_update(i.indrelid)) AS w(columns)
         WHERE i.indexrelid = index
     $$;
 COMMENT ON FUNCTION shardman.unique_key_trigger(regclass, text) IS 'internal: what keeps a unique key without the distribution columns';
@@ -2466,19 +2483,19 @@ CREATE OR REPLACE FUNCTION shardman.create_hash_partitions(rel_name name, expr t
         DECLARE
             rel regclass := pg_catalog.quote_ident(rel_name)::pg_catalog.regclass;
         BEGIN
-            PERFORM shardman.distribute_table(rel, expr, part_count);
+            PERFORM shardman.distribute_on(shardman.my_id(), rel::text, expr, part_count, false, true);
             IF redundancy OPERATOR(pg_catalog.<>) 0 THEN
                 PERFORM shardman.set_replevel(pg_catalog.quote_ident(rel_name)::pg_catalog.regclass, redundancy);
             END IF;
         END
     $$;
 
-CREATE FUNCTION shardman.distribute_on(node integer, relation text, columns text, num_parts integer, stays boolean) RETURNS void
+CREATE FUNCTION shardman.distribute_on(node integer, relation text, columns text, num_parts integer, stays boolean, waits boolean) RETURNS bigint
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_on_wrapper';
-COMMENT ON FUNCTION shardman.distribute_on(integer, text, text, integer, boolean) IS 'internal: create_hash_partitions() once the name of the table is known';
+COMMENT ON FUNCTION shardman.distribute_on(integer, text, text, integer, boolean, boolean) IS 'internal: create_hash_partitions() once the name of the table is known';
 
-CREATE OR REPLACE FUNCTION shardman.create_hash_partitions(node_id integer, relation text, expr text, partitions_count integer, rebalance boolean DEFAULT true)
-    RETURNS void
+CREATE FUNCTION shardman.create_hash_partitions(node_id integer, relation text, expr text, partitions_count integer, rebalance boolean, wait boolean)
+    RETURNS bigint
     LANGUAGE plpgsql VOLATILE PARALLEL UNSAFE
     AS $$
         DECLARE
@@ -2497,10 +2514,16 @@ CREATE OR REPLACE FUNCTION shardman.create_hash_partitions(node_id integer, rela
                 RAISE EXCEPTION 'table "%" is sharded already', relation
                     USING ERRCODE = 'object_not_in_prerequisite_state', HINT = 'shardman.redistribute_table() gives it other partitions.';
             END IF;
-            PERFORM shardman.distribute_on(node_id, found_name, expr, partitions_count, rebalance IS FALSE);
+            RETURN shardman.distribute_on(node_id, found_name, expr, partitions_count, rebalance IS FALSE, wait IS NOT FALSE);
         END
     $$;
-COMMENT ON FUNCTION shardman.create_hash_partitions(name, text, integer, integer) IS 'distribute_table() as pg_shardman spelled it; expr is a column or a list of columns, redundancy the number of replicas';
+COMMENT ON FUNCTION shardman.create_hash_partitions(integer, text, text, integer, boolean, boolean) IS 'with wait => false it returns the id of a job at once, as pg_shardman did; else null when it is done';
+
+CREATE OR REPLACE FUNCTION shardman.create_hash_partitions(node_id integer, relation text, expr text, partitions_count integer, rebalance boolean DEFAULT true)
+    RETURNS void
+    LANGUAGE sql VOLATILE PARALLEL UNSAFE
+    AS $$ SELECT shardman.create_hash_partitions(node_id, relation, expr, partitions_count, rebalance, wait => true) $$;
+COMMENT ON FUNCTION shardman.create_hash_partitions(name, text, integer, integer) IS 'distribute_table() as pg_shardman spelled it; expr is a column, a list of columns or an expression, redundancy the number of replicas';
 COMMENT ON FUNCTION shardman.create_hash_partitions(integer, text, text, integer, boolean) IS 'makes a table of any node, with its rows, a sharded one; without rebalance all partitions stay on that node at first';
 
 CREATE FUNCTION shardman.add_node(connstring varchar, rebalance boolean DEFAULT false) RETURNS integer

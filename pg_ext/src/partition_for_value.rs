@@ -11,6 +11,7 @@ use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use crate::catalog::{ShardedTable, printed_name, registry};
+use crate::ddl::type_of_key_expression;
 use crate::lists::text;
 use crate::report::Report;
 
@@ -133,23 +134,28 @@ pub unsafe fn partition_of_key(
 /// Values of the distribution columns as more arguments of `satisfies_hash_partition()`.
 fn typed(table: &ShardedTable, printed: &[Option<String>]) -> Result<String, Report> {
     let columns = &table.distribution_columns;
-    if columns.len() != printed.len() {
+    let types = match type_of_key_expression(table.rel)? {
+        Some(own) => vec![own],
+        None => columns.iter().map(|column| type_of(table.rel, column)).collect(),
+    };
+    if types.len() != printed.len() {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
             format!(
                 "table {} has {} distribution columns, not {}",
                 printed_name(table.rel),
-                columns.len(),
+                types.len(),
                 printed.len()
             ),
         )
         .detail(format!("They are: {}.", columns.join(", "))));
     }
-    let value = |(column, printed): (&String, &Option<String>)| {
+    let value = |(type_oid, printed): (pg_sys::Oid, &Option<String>)| {
         let printed = printed.as_ref().map_or("NULL".to_owned(), quote_literal);
-        format!(", {printed}::{}", type_of(table.rel, column))
+        // SAFETY: a palloc'd name, qualified, of a type that exists.
+        format!(", {printed}::{}", unsafe { text(pg_sys::format_type_be_qualified(type_oid)) })
     };
-    Ok(columns.iter().zip(printed).map(value).collect())
+    Ok(types.into_iter().zip(printed).map(value).collect())
 }
 
 unsafe fn type_of_argument(
@@ -176,16 +182,10 @@ unsafe fn print(type_oid: pg_sys::Oid, value: pg_sys::Datum) -> Result<String, R
     }
 }
 
-fn type_of(rel: pg_sys::Oid, column: &str) -> String {
+fn type_of(rel: pg_sys::Oid, column: &str) -> pg_sys::Oid {
     let column = CString::new(column).unwrap_or_default();
-    // SAFETY: syscache look-ups; a palloc'd name, qualified.
-    unsafe {
-        let number = pg_sys::get_attnum(rel, column.as_ptr());
-        let (mut type_oid, mut typmod, mut collation) =
-            (pg_sys::InvalidOid, -1, pg_sys::InvalidOid);
-        pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
-        text(pg_sys::format_type_be_qualified(type_oid))
-    }
+    // SAFETY: syscache look-ups.
+    unsafe { pg_sys::get_atttype(rel, pg_sys::get_attnum(rel, column.as_ptr())) }
 }
 
 /// The one value of a query, in the memory of the caller.

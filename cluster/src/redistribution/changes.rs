@@ -63,12 +63,11 @@ impl<'a> Changes<'a> {
             let name = quote_identifier(&column.name);
             format!("{name} {}{}", column.type_name, collation.unwrap_or_default())
         });
-        let keys = self.table.distribution_columns.iter().map(|name| quote_identifier(name));
         format!(
             "CREATE TABLE {} ({}) WITH (distributed_by = {}, colocate_with = {})",
             self.qualified_name(),
             columns.collect::<Vec<_>>().join(", "),
-            literal(&keys.collect::<Vec<_>>().join(", ")),
+            literal(&self.table.distributed_by()),
             literal(&self.table.qualified_name()),
         )
     }

@@ -96,6 +96,7 @@ pub fn remake<E>(
         schema: schema.to_owned(),
         // The WITH list says it.
         distribution_columns: Vec::new(),
+        partition_key: None,
         leaf_options: present.leaf_options.iter().cloned().chain(options).collect(),
         indexes: Vec::new(),
         sequences: present.sequences.iter().filter(is_identity).cloned().collect(),
@@ -229,6 +230,8 @@ mod tests {
             tablespace: None,
             column_settings: vec![],
             second_level: None,
+            partition_key: None,
+            attaching: None,
             attachments: vec!["ALTER TABLE s.t FORCE ROW LEVEL SECURITY".into()],
         }
     }

@@ -100,6 +100,13 @@ pub struct TableDefinition {
     pub indexes: Vec<String>,
     /// In order; empty for a replicated table.
     pub distribution_columns: Vec<String>,
+    /// What follows PARTITION BY, if that is not the hash of those columns: of a table that is sharded by an
+    /// expression over them, or of a replicated one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition_key: Option<String>,
+    /// `ALTER TABLE … ATTACH PARTITION …`, of a replicated table that is a partition of another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attaching: Option<String>,
     /// The group that the table founded or entered.
     pub group_id: TableId,
     /// The node of each partition, by number; its length is num_parts.
@@ -144,20 +151,31 @@ impl TableDefinition {
             format!("CONSTRAINT {} {}", quote_identifier(&constraint.name), constraint.definition)
         });
         let elements: Vec<_> = columns.chain(constraints).collect();
-        let keys: Vec<_> = self.distribution_columns.iter().map(|c| quote_identifier(c)).collect();
-        let ending = match self.is_replicated() {
-            true => self.storage_clause() + &self.tablespace_clause(),
-            false => {
-                format!(" PARTITION BY HASH ({}){}", keys.join(", "), self.tablespace_clause())
-            }
-        };
+        let ending = match &self.partition_key {
+            Some(key) => format!(" PARTITION BY {key}"),
+            None if self.is_replicated() => self.storage_clause(),
+            None => format!(" PARTITION BY HASH ({})", self.distributed_by()),
+        } + &self.tablespace_clause();
         let create =
             format!("CREATE TABLE {} ({}){ending}", self.qualified_name(), elements.join(", "));
         let serial = || self.sequences.iter().filter(|s| s.identity.is_none());
         let sequences = serial().map(SequenceDefinition::create_statement);
         let owned = serial().filter_map(SequenceDefinition::owned_by_statement);
         let indexes = self.indexes.iter().cloned();
-        sequences.chain([create]).chain(owned).chain(indexes).collect()
+        sequences
+            .chain([create])
+            .chain(owned)
+            .chain(indexes)
+            .chain(self.attaching.clone())
+            .collect()
+    }
+
+    /// The key of a sharded table, as the option `distributed_by` takes it.
+    pub fn distributed_by(&self) -> String {
+        let key = self.partition_key.as_ref();
+        let expression = key.and_then(|key| key.strip_prefix("HASH (")?.strip_suffix(')'));
+        let columns = self.distribution_columns.iter().map(|column| quote_identifier(column));
+        expression.map_or_else(|| columns.collect::<Vec<_>>().join(", "), str::to_owned)
     }
 
     /// The real leaves of node `me`, with their subpartitions.
@@ -304,6 +322,8 @@ mod tests {
             tablespace: None,
             column_settings: vec![],
             second_level: None,
+            partition_key: None,
+            attaching: None,
             attachments: vec![],
         }
     }
@@ -369,7 +389,7 @@ mod tests {
     #[test]
     fn subpartitions_have_the_storage() {
         let range = Range { lower: None, upper: Some("2026-01-01".into()) };
-        let subpart = Subpart { number: 4, range, is_detached: false };
+        let subpart = Subpart { number: 4, name: None, range, is_detached: false };
         let detached = Subpart { number: 5, is_detached: true, ..subpart.clone() };
         let subparts = vec![subpart, detached];
         let second_level = Some(SecondLevel { column: "At".into(), subparts, retention: None });

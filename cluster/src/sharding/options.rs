@@ -49,10 +49,12 @@ impl StorageParameter {
 }
 
 /// What the options of a sharded table ask for.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestedDistribution {
     /// Distribution columns, in order, no name twice; none if the table's own key is to decide.
     pub columns: Vec<String>,
+    /// An expression instead of columns, as written: a call of a function, or anything in parentheses.
+    pub expression: Option<String>,
     /// 1 to [`MAX_PARTITIONS`]; the setting or the group decides if absent.
     pub num_parts: Option<u16>,
     /// Schema, if given, and name of the table to stay with.
@@ -61,6 +63,13 @@ pub struct RequestedDistribution {
     pub replicas: Option<u16>,
     /// A second level below each partition.
     pub ranges: Option<RequestedRanges>,
+}
+
+impl RequestedDistribution {
+    /// Whether the table's own key is to decide.
+    pub fn lacks_key(&self) -> bool {
+        self.columns.is_empty() && self.expression.is_none()
+    }
 }
 
 /// What `partition_by` and `partition_bounds` ask for.
@@ -205,11 +214,14 @@ pub fn separate_options(
     if is_replicated {
         return Err(OptionError::Both);
     }
+    let expression =
+        distributed_by.take_if(|it| it.contains('(') && parse_identifiers(it).is_err());
     let distribution = Some(RequestedDistribution {
-        columns: match by_own_key {
+        columns: match by_own_key || expression.is_some() {
             true => Vec::new(),
             false => parse_columns(distributed_by.as_deref().unwrap_or_default())?,
         },
+        expression,
         num_parts: num_parts.map(parse_num_parts).transpose()?,
         colocate_with: colocate_with.map(parse_table).transpose()?,
         replicas: replicas.map(parse_replicas).transpose()?,
@@ -329,6 +341,7 @@ mod tests {
             colocate_with: Some((Some("s".into()), "root".into())),
             replicas: Some(2),
             ranges: None,
+            expression: None,
         });
         assert_eq!(
             requested,

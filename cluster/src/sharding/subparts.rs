@@ -22,6 +22,9 @@ pub struct Range {
 pub struct Subpart {
     /// What the user calls it.
     pub number: u32,
+    /// What `CREATE TABLE … PARTITION OF` has called it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// Its rows.
     pub range: Range,
     /// Its tables are there, and are no part of the sharded table.

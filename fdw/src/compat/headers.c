@@ -61,6 +61,7 @@ extern void ExecAsyncRequestDone(AsyncRequest *, TupleTableSlot *);
 extern void ExecAsyncRequestPending(AsyncRequest *);
 extern void ExecAsyncResponse(AsyncRequest *);
 extern void ExecComputeStoredGenerated(ResultRelInfo *, EState *, TupleTableSlot *, CmdType);
+extern void ExecCleanupTupleRouting(ModifyTableState *, PartitionTupleRouting *);
 extern ResultRelInfo *ExecFindPartition(ModifyTableState *, ResultRelInfo *, PartitionTupleRouting *,
 										TupleTableSlot *, EState *);
 extern PartitionTupleRouting *ExecSetupPartitionTupleRouting(EState *, Relation);

@@ -332,6 +332,10 @@ unsafe extern "C-unwind" {
     pub fn ExecAsyncRequestDone(request: *mut AsyncRequest, result: *mut TupleTableSlot);
     pub fn ExecAsyncRequestPending(request: *mut AsyncRequest);
     pub fn ExecAsyncResponse(request: *mut AsyncRequest);
+    pub fn ExecCleanupTupleRouting(
+        node: *mut ModifyTableState,
+        routing: *mut PartitionTupleRouting,
+    );
     pub fn ExecComputeStoredGenerated(
         info: *mut ResultRelInfo,
         estate: *mut EState,

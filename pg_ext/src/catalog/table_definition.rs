@@ -32,6 +32,8 @@ struct Described {
     column_settings: Vec<String>,
     storage: Vec<String>,
     tablespace: Option<String>,
+    partition_key: Option<String>,
+    attaching: Option<String>,
     attachments: Vec<String>,
 }
 
@@ -66,6 +68,8 @@ pub fn read_definition(
         leaf_options,
         tablespace: described.tablespace,
         column_settings: described.column_settings,
+        partition_key: described.partition_key,
+        attaching: described.attaching,
         second_level: None,
         attachments: described.attachments,
     })

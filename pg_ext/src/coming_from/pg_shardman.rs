@@ -1,7 +1,7 @@
 //! pg_shardman: a command that another node may have to carry out, and what users may not do by hand.
 
 use cluster::jobs::JobKind;
-use cluster::sharding::{StorageParameter, separate_options};
+use cluster::sharding::{StorageParameter, parse_identifiers, separate_options};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, registry};
@@ -13,17 +13,30 @@ use crate::peers::active;
 use crate::report::{OrRaise, Report};
 use crate::schema_change;
 
-/// Makes a table of any node a sharded one. Another node does it as a job, for which this waits.
+/// Makes a table of any node a sharded one. Another node does it as a job, and so does this one unless the
+/// caller `waits`: then the job's id is returned.
 #[pg_extern(sql = false)]
-fn distribute_on(node: i32, relation: &str, columns: &str, num_parts: Option<i32>, stays: bool) {
-    let distributed = || -> Result<(), Report> {
+fn distribute_on(
+    node: i32,
+    relation: &str,
+    columns: &str,
+    num_parts: Option<i32>,
+    stays: bool,
+    waits: bool,
+) -> Option<i64> {
+    // There an expression needs no parentheses.
+    let key =
+        parse_identifiers(columns).map_or_else(|_| format!("({columns})"), |_| columns.to_owned());
+    let columns = key.as_str();
+    let distributed = || -> Result<Option<i64>, Report> {
         let node = active(&*registry()?, node)?.id;
-        if node == my_identity()?.node_id {
+        if waits && node == my_identity()?.node_id {
             let _here = stays.then(NewPartitionsHere::begin);
-            return Ok(Spi::run_with_args(
+            Spi::run_with_args(
                 "SELECT shardman.distribute_table($1::pg_catalog.regclass, $2, $3)",
                 &[relation.into(), columns.into(), num_parts.into()],
-            )?);
+            )?;
+            return Ok(None);
         }
         // What is wrong with them is said now rather than by the job.
         let option = |name: &str, value: String| StorageParameter {
@@ -34,7 +47,7 @@ fn distribute_on(node: i32, relation: &str, columns: &str, num_parts: Option<i32
         let number = num_parts.map(|number| option("num_parts", number.to_string()));
         separate_options([option("distributed_by", columns.into())].into_iter().chain(number))?;
         // The job needs what this transaction may have locked.
-        const WHAT: &str = "create_hash_partitions() of another node's table";
+        const WHAT: &str = "create_hash_partitions() as a job";
         not_in_a_block(WHAT)?;
         if schema_change::is_going_on() {
             return Err(Report::new(
@@ -44,9 +57,14 @@ fn distribute_on(node: i32, relation: &str, columns: &str, num_parts: Option<i32
             .hint("Call it in a statement of its own."));
         }
         let (relation, columns) = (relation.to_owned(), columns.to_owned());
-        jobs::run(JobKind::DistributeTable { node, relation, columns, num_parts, stays })
+        let job = JobKind::DistributeTable { node, relation, columns, num_parts, stays };
+        if waits {
+            jobs::run(job).map(|()| None)
+        } else {
+            jobs::submit(job).map(|id| Some(id.0 as i64))
+        }
     };
-    distributed().or_raise();
+    distributed().or_raise()
 }
 
 /// For `wipe_state()`: drops a table that a move has filled half-way, or has a partition send again

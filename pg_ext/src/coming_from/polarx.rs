@@ -29,13 +29,21 @@ pub unsafe fn by_default(
             && !pg_sys::creating_extension
     };
     let is_member = || my_identity_if_any().is_ok_and(|identity| identity.is_some());
-    (is_permanent && is_member()).then(|| RequestedDistribution {
-        columns: Vec::new(),
-        num_parts: None,
-        colocate_with: None,
-        replicas: None,
-        ranges: None,
-    })
+    (is_permanent && is_member()).then(RequestedDistribution::default)
+}
+
+/// Whether a temporary table has options of polarx that distribute it. Only its session can see where its rows
+/// are: they stay on that session's node.
+///
+/// # Safety
+/// A valid RangeVar and a list of DefElem, of a table that is being created.
+pub unsafe fn is_temporary(relation: *mut pg_sys::RangeVar, options: *mut pg_sys::List) -> bool {
+    // SAFETY: the caller's.
+    unsafe {
+        (*relation).relpersistence as u8 == pg_sys::RELPERSISTENCE_TEMP
+            && elements::<pg_sys::DefElem>(options)
+                .any(|it| text((*it).defname).starts_with("dist_"))
+    }
 }
 
 /// Whether a table is a partition, has some, or inherits.

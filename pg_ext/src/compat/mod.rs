@@ -77,20 +77,24 @@ pub fn hash_partition_spec(columns: &[CString]) -> *mut pg_sys::PartitionSpec {
     }
 }
 
-/// Whether a partition spec is by hash.
+/// `hash`, `range` or `list`.
 ///
 /// # Safety
 /// `spec` is a valid PartitionSpec.
-pub unsafe fn is_hash(spec: *mut pg_sys::PartitionSpec) -> bool {
+pub unsafe fn strategy_of(spec: *mut pg_sys::PartitionSpec) -> String {
     // SAFETY: the caller's.
     unsafe {
         #[cfg(feature = "pg15")]
         {
-            text((*spec).strategy).eq_ignore_ascii_case("hash")
+            text((*spec).strategy).to_ascii_lowercase()
         }
         #[cfg(not(feature = "pg15"))]
         {
-            (*spec).strategy == pg_sys::PartitionStrategy::PARTITION_STRATEGY_HASH
+            String::from(match (*spec).strategy {
+                pg_sys::PartitionStrategy::PARTITION_STRATEGY_HASH => "hash",
+                pg_sys::PartitionStrategy::PARTITION_STRATEGY_RANGE => "range",
+                _ => "list",
+            })
         }
     }
 }

@@ -42,7 +42,11 @@ pub fn align(only: Option<pg_sys::Oid>) -> Result<(), Report> {
         "WITH keys AS (
              SELECT k.partrelid, pg_catalog.array_agg(a.attname ORDER BY e.n) AS columns
              FROM pg_catalog.pg_partitioned_table AS k
-                  CROSS JOIN LATERAL pg_catalog.unnest(k.partattrs::pg_catalog.int2[]) WITH ORDINALITY AS e(attnum, n)
+                  CROSS JOIN LATERAL (
+                      SELECT * FROM pg_catalog.unnest(k.partattrs::pg_catalog.int2[]) WITH ORDINALITY
+                      UNION
+                      SELECT m[1]::pg_catalog.int2, m[1]::pg_catalog.int8
+                      FROM pg_catalog.regexp_matches(k.partexprs::pg_catalog.text, ':varattno ([0-9]+) ', 'g') AS m) AS e(attnum, n)
                   JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) k.partrelid
                        AND a.attnum OPERATOR(pg_catalog.=) e.attnum {}
              GROUP BY k.partrelid),

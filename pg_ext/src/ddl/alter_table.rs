@@ -8,9 +8,9 @@ use super::fences::relation_of;
 use super::keyless::key_columns;
 use super::unique_keys::check_unique_key;
 use crate::catalog::{printed_name, registry};
-use crate::compat;
 use crate::lists::{elements, text};
 use crate::report::Report;
+use crate::{compat, settings};
 
 /// Checks an ALTER TABLE (or ALTER INDEX) of a sharded table, and tells what
 /// becomes of foreign leaves.
@@ -101,6 +101,10 @@ pub unsafe fn refuse_managed_partition(
         for command in elements::<pg_sys::AlterTableCmd>((*statement).cmds) {
             let (range, what) = match (*command).subtype {
                 Alter::AT_AttachPartition => {
+                    let parent = relation_of((*statement).relation).unwrap_or_default();
+                    if settings::sync_schema() && registry()?.replicated_of(parent).is_some() {
+                        continue;
+                    }
                     let partition: *mut pg_sys::PartitionCmd = (*command).def.cast();
                     ((*partition).name, "attach a sharded or replicated table as a partition")
                 }

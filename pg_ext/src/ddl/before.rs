@@ -25,7 +25,8 @@ use crate::recovery;
 use crate::replicated;
 use crate::report::Report;
 use crate::{
-    gate, row_log, schema_change, schemas, sequence, settings, snapshot, standby, told_time,
+    gate, row_log, schema_change, schemas, sequence, settings, snapshot, standby, subparts,
+    told_time,
 };
 
 /// Decides how a utility statement runs.
@@ -171,6 +172,12 @@ unsafe fn step_for(
                 let step = create_table::before(pstmt, statement.cast())?;
                 let step = or_carry(step, pstmt, query, context)?;
                 Ok(create_table::leave_out_options(pstmt, step))
+            }
+            NodeTag::T_AlterTableStmt if subparts::alter_partition(statement.cast())? => {
+                Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_ALTER_TABLE))
+            }
+            NodeTag::T_DropStmt if subparts::drop_partitions(statement.cast())? => {
+                Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_DROP_TABLE))
             }
             NodeTag::T_AlterTableStmt => {
                 alter_table::refuse_managed_partition(statement.cast())?;

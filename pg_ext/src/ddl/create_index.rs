@@ -28,6 +28,8 @@ use crate::{schema_change, settings};
 pub struct CreatedIndex {
     parent: pg_sys::Oid,
     is_unique: bool,
+    /// ON ONLY of a replicated table: its partitions get theirs by statements of their own.
+    is_only: bool,
     hidden: Option<Hidden>,
     rights: SchemaRights,
     indexes_before: Vec<pg_sys::Oid>,
@@ -70,7 +72,10 @@ pub unsafe fn before(
     let hidden = hides.then(|| Hidden::hide(parent)).transpose()?;
     let indexes_before = indexes_of(parent)?;
     let rights = SchemaRights::borrow()?;
-    let created = CreatedIndex { parent, is_unique, hidden, rights, indexes_before };
+    // SAFETY: the caller's.
+    let is_only =
+        unsafe { !(*(*statement).relation).inh } && registry.replicated_of(parent).is_some();
+    let created = CreatedIndex { parent, is_unique, is_only, hidden, rights, indexes_before };
     Ok(Step::Run { statement: std::ptr::null_mut(), finish: Some(Finish::CreateIndex(created)) })
 }
 
@@ -92,7 +97,16 @@ impl CreatedIndex {
         let new = indexes.into_iter().find(|index| !self.indexes_before.contains(index));
         // None under IF NOT EXISTS.
         let Some(index) = new else { return Ok(()) };
-        let statement = describe_index(index)?;
+        let mut statement = describe_index(index)?;
+        if self.is_only {
+            // SAFETY: a syscache look-up; a palloc'd name.
+            let name = pgrx::spi::quote_identifier(unsafe { text(pg_sys::get_rel_name(index)) });
+            statement = statement.replacen(
+                &format!("INDEX {name} ON "),
+                &format!("INDEX {name} ON ONLY "),
+                1,
+            );
+        }
         // SAFETY: syscache look-ups; palloc'd names or null.
         let (schema, table) = unsafe {
             let namespace = pg_sys::get_rel_namespace(self.parent);

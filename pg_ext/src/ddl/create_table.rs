@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 
 use super::fences::{not_in_leaf_schemas, relation_of};
 use super::foreign_keys::{self, Taken};
+use super::key_expression::{self, KeyExpression};
 use super::key_types::check_key_type;
 use super::requested::{print_parameter, read_options, read_parameter};
 use super::step::{Finish, Step};
@@ -32,6 +33,8 @@ pub struct CreatedTable {
     namespace: pg_sys::Oid,
     name: CString,
     columns: Vec<String>,
+    /// Instead of columns.
+    expression: Option<String>,
     num_parts: u16,
     /// The table whose group it enters.
     root: Option<Root>,
@@ -66,7 +69,15 @@ pub unsafe fn before(
     unsafe {
         not_in_leaf_schemas((*statement).relation)?;
         let requested = read_options((*statement).options)?;
-        if requested.is_replicated {
+        if polarx::is_temporary((*statement).relation, (*statement).options) {
+            return Ok(Step::Pass);
+        }
+        if subparts::create_partition(statement)? {
+            return Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_CREATE_TABLE));
+        }
+        if requested.is_replicated
+            || requested.distribution.is_none() && replicated::parent_in(statement)?.is_some()
+        {
             return replicated::before_create(pstmt, statement, requested.log.as_deref());
         }
         let stays = requested.is_local || polarx::is_bound(statement);
@@ -80,9 +91,10 @@ pub unsafe fn before(
             foreign_keys::refuse_reference_from_outside(statement.cast())?;
             return Ok(Step::Pass);
         };
-        if distribution.columns.is_empty() {
+        if distribution.lacks_key() {
             distribution.columns.push(polarx::own_key(statement)?);
         }
+        take_partition_key((*statement).partspec, &mut distribution)?;
         check_shape(statement, &distribution)?;
         membership::my_identity()?;
 
@@ -111,11 +123,15 @@ pub unsafe fn before(
             not_while_moving(root.group_id, &message)?;
         }
         let num_parts = num_parts(&distribution, root.as_ref())?;
-        (*create).partspec = compat::hash_partition_spec(&c_strings(&distribution.columns));
+        (*create).partspec = match &distribution.expression {
+            Some(written) => key_expression::parse(written)?,
+            None => compat::hash_partition_spec(&c_strings(&distribution.columns)),
+        };
         let created = CreatedTable {
             namespace,
             name: std::ffi::CStr::from_ptr((*(*statement).relation).relname).to_owned(),
             columns: distribution.columns,
+            expression: distribution.expression,
             num_parts,
             root,
             leaf_options: requested.storage.iter().map(print_parameter).collect(),
@@ -194,11 +210,12 @@ impl CreatedTable {
         // SAFETY: a syscache look-up.
         let namespace = unsafe { pg_sys::get_rel_namespace(rel) };
         let (name, foreign_keys) = (CString::default(), Taken::default());
-        let RequestedDistribution { columns, replicas, ranges, .. } = distribution;
+        let RequestedDistribution { columns, expression, replicas, ranges, .. } = distribution;
         Ok(CreatedTable {
             namespace,
             name,
             columns,
+            expression,
             num_parts,
             root,
             leaf_options,
@@ -208,16 +225,10 @@ impl CreatedTable {
         })
     }
 
-    /// The definition of the table `rel`, sharded so.
-    pub fn checked_definition(&self, rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
-        self.check_key(rel)?;
-        self.definition(rel)
-    }
-
-    fn check_key(&self, rel: pg_sys::Oid) -> Result<(), Report> {
-        let key = self.columns.iter().map(|column| key_column(rel, column));
+    fn check_key(&self, rel: pg_sys::Oid, columns: &[String]) -> Result<(), Report> {
+        let key = columns.iter().map(|column| key_column(rel, column));
         let key = key.collect::<Result<Vec<_>, _>>()?;
-        for (column, (type_oid, _)) in self.columns.iter().zip(&key) {
+        for (column, (type_oid, _)) in columns.iter().zip(&key) {
             check_key_type(column, *type_oid)?;
         }
         self.root.as_ref().map_or(Ok(()), |root| root.check_key(&key))
@@ -231,7 +242,6 @@ impl CreatedTable {
             pg_sys::CommandCounterIncrement();
             pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
         };
-        self.check_key(rel)?;
         sequences::register_owned(rel)?;
         share_used_sequences(rel)?;
         let definition = self.definition(rel)?;
@@ -258,7 +268,15 @@ impl CreatedTable {
         }
     }
 
-    fn definition(&self, rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
+    /// The definition of the table `rel`, sharded so.
+    pub fn definition(&self, rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
+        let (columns, partition_key) = match &self.expression {
+            Some(written) => {
+                KeyExpression::of(rel, written).map(|it| (it.columns, Some(it.partition_key)))?
+            }
+            None => (self.columns.clone(), None),
+        };
+        self.check_key(rel, &columns)?;
         let table_id = next_table_id()?;
         let registry = registry()?;
         let (group_id, placement) = match &self.root {
@@ -279,9 +297,9 @@ impl CreatedTable {
             )
             .hint("Look at shardman.nodes and at the server log."));
         }
-        let (columns, options) = (self.columns.clone(), self.leaf_options.clone());
+        let options = self.leaf_options.clone();
         let definition = read_definition(rel, table_id, group_id, columns, placement, options)?;
-        Ok(TableDefinition { second_level: self.second_level(rel)?, ..definition })
+        Ok(TableDefinition { partition_key, second_level: self.second_level(rel)?, ..definition })
     }
 
     fn second_level(&self, rel: pg_sys::Oid) -> Result<Option<SecondLevel>, Report> {
@@ -408,15 +426,7 @@ unsafe fn check_shape(
 ) -> Result<(), Report> {
     // SAFETY: the caller's; the grammar's node types.
     unsafe {
-        SHARDED.check(statement)?;
-        let spec = (*statement).partspec;
-        if !spec.is_null() && !same_key(spec, &distribution.columns) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                "PARTITION BY of a sharded table must be HASH over its distribution columns",
-            )
-            .hint("Leave out PARTITION BY: distributed_by implies it. The option partition_by adds ranges."));
-        }
+        SHARDED.check(statement, false)?;
         let has_all_columns = elements::<pg_sys::Node>((*statement).tableElts).all(|element| {
             matches!((*element).type_, pg_sys::NodeTag::T_ColumnDef | pg_sys::NodeTag::T_Constraint)
         });
@@ -515,19 +525,39 @@ unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Result
     Ok(())
 }
 
-unsafe fn same_key(spec: *mut pg_sys::PartitionSpec, columns: &[String]) -> bool {
-    // SAFETY: partParams holds PartitionElems.
-    unsafe {
-        let named = elements::<pg_sys::PartitionElem>((*spec).partParams);
-        let plain = |element: *mut pg_sys::PartitionElem| {
-            (*element).expr.is_null()
-                && (*element).opclass.is_null()
-                && (*element).collation.is_null()
+/// PARTITION BY may repeat the distribution columns, or ask for ranges as the option `partition_by` does.
+///
+/// SAFETY: null or a valid PartitionSpec.
+unsafe fn take_partition_key(
+    spec: *mut pg_sys::PartitionSpec,
+    distribution: &mut RequestedDistribution,
+) -> Result<(), Report> {
+    if spec.is_null() {
+        return Ok(());
+    }
+    // SAFETY: the caller's; partParams holds PartitionElems.
+    let (strategy, columns) = unsafe {
+        let column = |it: *mut pg_sys::PartitionElem| {
+            let is_plain =
+                (*it).expr.is_null() && (*it).opclass.is_null() && (*it).collation.is_null();
+            is_plain.then(|| text((*it).name))
         };
-        let named: Vec<_> = named.map(|element| (plain(element), text((*element).name))).collect();
-        compat::is_hash(spec)
-            && named.iter().all(|(plain, _)| *plain)
-            && named.iter().map(|(_, name)| name).eq(columns)
+        (
+            compat::strategy_of(spec),
+            elements((*spec).partParams).map(column).collect::<Option<Vec<_>>>(),
+        )
+    };
+    match (strategy.as_str(), columns.as_deref()) {
+        ("hash", Some(columns)) if columns == distribution.columns => Ok(()),
+        ("range", Some([column])) if distribution.ranges.is_none() => {
+            distribution.ranges = Some(RequestedRanges { column: column.clone(), ranges: Vec::new() });
+            Ok(())
+        }
+        _ => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "PARTITION BY of a sharded table must be RANGE of one column, or HASH of its distribution columns",
+        )
+        .hint("Take ranges, or leave out PARTITION BY.")),
     }
 }
 

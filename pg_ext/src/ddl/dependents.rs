@@ -17,9 +17,8 @@ pub struct Referencing {
 
 /// Refuses tables that something refers to which would be lost. Views may be taken along to other tables, if
 /// they can be replaced: they are no session's own, and no type of a column goes with the table.
-pub fn refuse(tables: &[ShardedTable], takes_views: bool) -> Result<(), Report> {
+pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let rels: Vec<_> = tables.iter().map(|table| table.rel).collect();
     // The transaction gets no id: others would wait for its end.
     let obstacle = plans::look_up::<String>(
         "SELECT pg_catalog.min(o.what) FROM (
@@ -49,12 +48,33 @@ pub fn refuse(tables: &[ShardedTable], takes_views: bool) -> Result<(), Report> 
     match obstacle {
         Some(what) => Err(Report::new(
             PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            "cannot redistribute a table that other objects depend on",
+            "cannot change how a table is distributed that other objects depend on",
         )
         .detail(what)
         .hint("Drop what depends on it, and make it again afterwards.")),
         None => Ok(()),
     }
+}
+
+/// What ties an ordinary table to others than those that are distributed `together` with it.
+pub fn tie_to_this_node(
+    rel: pg_sys::Oid,
+    together: &[pg_sys::Oid],
+) -> Result<Option<String>, Report> {
+    plans::look_up(
+        "SELECT 'It inherits from a table, or another inherits from it.' FROM pg_catalog.pg_inherits
+         WHERE $1 OPERATOR(pg_catalog.=) inhrelid OR $1 OPERATOR(pg_catalog.=) inhparent
+         UNION ALL
+         SELECT pg_catalog.format('Table %s references it.', conrelid::pg_catalog.regclass) FROM pg_catalog.pg_constraint
+         WHERE confrelid OPERATOR(pg_catalog.=) $1 AND conrelid OPERATOR(pg_catalog.<>) ALL ($2)
+         UNION ALL
+         SELECT pg_catalog.format('It references table %s, which is on this node alone.', confrelid::pg_catalog.regclass)
+         FROM pg_catalog.pg_constraint
+         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f' AND confrelid OPERATOR(pg_catalog.<>) ALL ($2)
+           AND confrelid OPERATOR(pg_catalog.<>) ALL (SELECT rel FROM shardman.replicated_table)
+         ORDER BY 1",
+        &[rel.into(), together.to_vec().into()],
+    )
 }
 
 /// Foreign keys from other tables.

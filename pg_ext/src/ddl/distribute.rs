@@ -1,45 +1,25 @@
 //! Turning a filled table into a sharded one: `shardman.distribute_table` and
 //! `CREATE TABLE … WITH (distributed_by = …) AS`; or by the latter into a replicated one.
-//!
-//! Everything happens in the user's transaction. The table is locked against
-//! writing, and put out of the way by changes of its catalogue rows, which other
-//! sessions do not see before the end: they go on reading it. Then a sharded
-//! table is made from its definition on all nodes, the rows are copied, and what
-//! would act on them (triggers, policies, foreign keys) comes last.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
 
-use cluster::ddl::NodeCommand;
 use cluster::sharding::{
-    RequestedDistribution, SequenceDefinition, StorageParameter, TableDefinition, quote_identifier,
-    separate_options,
+    RequestedDistribution, StorageParameter, quote_identifier, separate_options,
 };
 use pgrx::prelude::*;
 
-use super::create_table::CreatedTable;
+use super::conversion::{Change, convert_together, storage_of};
 use super::requested::{print_parameter, read_options, without_ours};
-use super::share_used_sequences;
 use super::step::{Finish, Step};
-use super::table_kind::{REPLICATED, SHARDED};
-use super::{
-    OwnWork, attach, create_from_definition, foreign_keys, is_broadcasting, is_leaf_schema,
-    lock_ddl, possible_columns, sequences,
-};
-use crate::catalog::{
-    ActingAs, future_definition_of_sequence, note_table_id, owned_sequences, printed_name, registry,
-};
+use super::table_kind::{REPLICATED, SHARDED, is_upgraded};
+use super::{dependents, is_broadcasting, is_leaf_schema, lock_ddl, possible_columns};
+use crate::catalog::{plans, printed_name, registry};
 use crate::coming_from::polarx;
-use crate::copy_progress::CopyProgress;
 use crate::lists::text;
 use crate::node_session::is_node_session;
 use crate::report::{OrRaise, Report};
-use crate::{membership, peers, replicated, row_log, schemas};
-
-/// Pages that one statement copies.
-const STEP: i64 = 1024;
-/// Pages that are copied between two notices.
-const NOTICE: i64 = 8192;
+use crate::{membership, replicated, row_log, schemas};
 
 /// `shardman.distribute_table(regclass, text, integer, text)`.
 #[pg_extern(sql = false)]
@@ -49,6 +29,31 @@ fn distribute_table(
     num_parts: Option<i32>,
     colocate_with: Option<&str>,
 ) {
+    let distribution = requested(distributed_by, num_parts, colocate_with).or_raise();
+    distribute(vec![(rel, distribution)], None).or_raise();
+}
+
+/// `shardman.distribute_tables(regclass[], integer)`.
+#[pg_extern(sql = false)]
+fn distribute_tables(rels: Option<Vec<Option<pg_sys::Oid>>>, num_parts: Option<i32>) {
+    let mut rels: Vec<_> = rels.into_iter().flatten().flatten().collect();
+    rels.sort_unstable_by_key(|rel| rel.to_u32());
+    rels.dedup();
+    let by_own_key = |rel| {
+        let column = possible_columns(rel)?.first().map(|name| quote_identifier(name));
+        Ok((rel, requested(&column.unwrap_or_default(), num_parts, None)?))
+    };
+    if !rels.is_empty() {
+        let tables: Result<_, Report> = rels.into_iter().map(by_own_key).collect();
+        distribute(tables.or_raise(), None).or_raise();
+    }
+}
+
+fn requested(
+    distributed_by: &str,
+    num_parts: Option<i32>,
+    colocate_with: Option<&str>,
+) -> Result<RequestedDistribution, Report> {
     let option = |name: &str, value: String| StorageParameter {
         namespace: None,
         name: name.into(),
@@ -59,12 +64,7 @@ fn distribute_table(
         num_parts.map(|number| option("num_parts", number.to_string())),
         colocate_with.map(|table| option("colocate_with", table.into())),
     ];
-    let requested = separate_options(options.into_iter().flatten()).map_err(Report::from);
-    let done = requested.and_then(|requested| match requested.distribution {
-        Some(distribution) => distribute(rel, distribution, None),
-        None => Ok(()),
-    });
-    done.or_raise();
+    Ok(separate_options(options.into_iter().flatten())?.distribution.unwrap_or_default())
 }
 
 /// A table that CREATE TABLE AS has just made and filled.
@@ -94,6 +94,9 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
             return Ok(Step::Pass);
         }
         let requested = read_options((*into).options)?;
+        if polarx::is_temporary((*into).rel, (*into).options) {
+            return Ok(without_options(pstmt));
+        }
         let is_table = (*statement).objtype == pg_sys::ObjectType::OBJECT_TABLE;
         let distribution = match requested.distribution {
             None if is_table && !requested.is_local && !requested.is_replicated => {
@@ -176,14 +179,14 @@ impl FilledTable {
                 return replicated::replicate_under(rel, log);
             }
         };
-        if distribution.columns.is_empty() {
+        if distribution.lacks_key() {
             let of_schema = distribution.colocate_with.is_some();
             let possible = if of_schema { possible_columns(rel)?.into_iter().next() } else { None };
             // SAFETY: a guarded look-up; the table has a first column, or an error names it.
             let first = || unsafe { text(pg_sys::get_attname(rel, 1, false)) };
             distribution.columns.push(possible.unwrap_or_else(first));
         }
-        distribute(rel, distribution, Some(leaf_options))
+        distribute(vec![(rel, distribution)], Some(leaf_options))
     }
 }
 
@@ -209,205 +212,31 @@ pub fn check_session() -> Result<(), Report> {
     Ok(())
 }
 
-/// Makes a table of this node a sharded one. `leaf_options` is `None` for those
-/// that the table has.
+/// Makes tables of this node sharded ones. `leaf_options` is `None` for those that they have.
 fn distribute(
-    rel: pg_sys::Oid,
-    distribution: RequestedDistribution,
+    tables: Vec<(pg_sys::Oid, RequestedDistribution)>,
     leaf_options: Option<Vec<String>>,
 ) -> Result<(), Report> {
     check_session()?;
-    let facts = Facts::of(rel)?;
+    let rels: Vec<_> = tables.iter().map(|(rel, _)| *rel).collect();
+    let facts = rels.iter().map(|rel| Facts::of(*rel)).collect::<Result<Vec<_>, _>>()?;
     lock_ddl()?;
-    // The rows, and what the table was here.
+    // The rows, and what the tables were here.
     crate::schema_change::note_other_work();
-    // SAFETY: a guarded call; the table exists or the look-ups below fail.
-    unsafe { pg_sys::LockRelationOid(rel, pg_sys::ShareRowExclusiveLock as i32) };
-    facts.check(rel)?;
-    let options = match leaf_options {
-        Some(options) => options,
-        None => storage_of(rel)?,
-    };
-    make_sharded(rel, facts.owner, distribution, options, &[])
-}
-
-/// Makes a locked table of this node a sharded one: an ordinary table, or one whose
-/// rows and foreign keys are in the `leaves`, which go with it. The right to change the schema is held.
-pub fn make_sharded(
-    rel: pg_sys::Oid,
-    owner: pg_sys::Oid,
-    distribution: RequestedDistribution,
-    leaf_options: Vec<String>,
-    leaves: &[pg_sys::Oid],
-) -> Result<(), Report> {
-    let mut change = Change::prepare(rel, owner, distribution, leaf_options, leaves)?;
-    change.put_aside()?;
-    change.make()?;
-    {
-        let _own_work = OwnWork::begin();
-        let _acting = ActingAs::owner_of_the_catalogs();
-        // Leaves that are attached go with it, and what they referenced.
-        let cascade = if leaves.is_empty() { "" } else { " CASCADE" };
-        let old = &change.old;
-        Spi::run(&format!("DROP TABLE {old}{cascade}"))?;
-        for rows in change.sources.iter().filter(|rows| *rows != old) {
-            let is_left = format!("SELECT pg_catalog.to_regclass('{rows}') IS NOT NULL");
-            if Spi::get_one::<bool>(&is_left)? == Some(true) {
-                Spi::run(&format!("DROP TABLE {rows} CASCADE"))?;
-            }
-        }
+    for (rel, facts) in rels.iter().zip(&facts) {
+        // SAFETY: a guarded call; the table exists or the look-ups below fail.
+        unsafe { pg_sys::LockRelationOid(*rel, pg_sys::ShareRowExclusiveLock as i32) };
+        facts.check(*rel, &rels)?;
     }
-    change.attach()?;
-    change.add_foreign_keys()
-}
-
-/// A table of this node that becomes a sharded one, in steps that several tables can take together.
-pub struct Change {
-    rel: pg_sys::Oid,
-    owner: pg_sys::Oid,
-    created: CreatedTable,
-    /// What it will be.
-    pub definition: TableDefinition,
-    owned: Vec<pg_sys::Oid>,
-    /// The name that the old table gets.
-    pub old: String,
-    /// The tables with its rows.
-    sources: Vec<String>,
-}
-
-impl Change {
-    /// Reads what the table is. Its leaves are put aside.
-    pub fn prepare(
-        rel: pg_sys::Oid,
-        owner: pg_sys::Oid,
-        distribution: RequestedDistribution,
-        leaf_options: Vec<String>,
-        leaves: &[pg_sys::Oid],
-    ) -> Result<Self, Report> {
-        let _acting = ActingAs::user(owner);
-        let put_aside_leaves = leaves.iter().map(|leaf| put_aside(*leaf, &[]));
-        let sources = put_aside_leaves.collect::<Result<Vec<_>, _>>()?;
-        share_used_sequences(rel)?;
-        let created = CreatedTable::from_table(rel, distribution, leaf_options)?;
-        let mut definition = created.checked_definition(rel)?;
-        check_keys(rel, &definition)?;
-        // The next one gets another.
-        note_table_id(definition.table_id)?;
-        let owned = owned_sequences(rel)?;
-        let described = owned.iter().map(|sequence| future_definition_of_sequence(*sequence));
-        definition.sequences = described.collect::<Result<Vec<_>, _>>()?;
-        if !leaves.is_empty() {
-            // Those of the leaves are more, and the caller adds them.
-            definition.foreign_keys.clear();
-        }
-        // A node's own position says nothing of what the others had drawn.
-        definition.sequences.iter_mut().try_for_each(|sequence| {
-            sources.iter().try_for_each(|rows| go_beyond(sequence, rows))
-        })?;
-        Ok(Change { rel, owner, created, definition, owned, old: String::new(), sources })
-    }
-
-    /// Makes room for the new table.
-    pub fn put_aside(&mut self) -> Result<(), Report> {
-        self.old = put_aside(self.rel, &self.owned)?;
-        if self.sources.is_empty() {
-            self.sources.push(self.old.clone());
-        }
-        Ok(())
-    }
-
-    /// Makes the new table on every node, with the rows and nothing that acts on them.
-    pub fn make(&self) -> Result<(), Report> {
-        let _acting = ActingAs::user(self.owner);
-        let bare = bare(&self.definition);
-        {
-            let _own_work = OwnWork::begin();
-            bare.parent_statements().iter().try_for_each(|sql| Spi::run(sql))?;
-            bare.sequences.iter().try_for_each(sequences::register_definition)?;
-            create_from_definition(&bare)?;
-            attach(&bare)?;
-        }
-        peers::tell_all(&NodeCommand::CreateTable(bare))?;
-        self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))
-    }
-
-    /// Gives it what hung on the old table, which is gone.
-    pub fn attach(&self) -> Result<(), Report> {
-        let _acting = ActingAs::user(self.owner);
-        attach(&self.definition)?;
-        peers::tell_all(&NodeCommand::Attach(self.definition.clone()))?;
-        self.created.keep_replicas(self.definition.group_id)
-    }
-
-    /// The last step: the tables that it references have their rows.
-    pub fn add_foreign_keys(&self) -> Result<(), Report> {
-        let _acting = ActingAs::user(self.owner);
-        let keys = &self.definition.foreign_keys;
-        if keys.is_empty() {
-            return Ok(());
-        }
-        foreign_keys::add_defined_everywhere(self.definition.table_id, keys)
-    }
-}
-
-/// Each partition checks its own rows, so unique keys must have the distribution columns, unless
-/// there is one partition.
-fn check_keys(rel: pg_sys::Oid, definition: &TableDefinition) -> Result<(), Report> {
-    if definition.placement.len() == 1 {
-        return Ok(());
-    }
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let lacking = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT ARRAY[i.indexrelid::pg_catalog.regclass::pg_catalog.text, a.attname::pg_catalog.text]
-         FROM pg_catalog.pg_index AS i
-              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) i.indrelid
-                   AND a.attname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2)
-         WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisunique
-           AND a.attnum OPERATOR(pg_catalog.<>) ALL (
-                   (pg_catalog.string_to_array(i.indkey::pg_catalog.text, ' ')::pg_catalog.int2[])[1:i.indnkeyatts])
-         UNION ALL SELECT NULL LIMIT 1",
-        &[rel.into(), definition.distribution_columns.clone().into()],
-    )?;
-    let Some([index, column]) = lacking.as_deref() else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot distribute table {} by column \"{column}\"", printed_name(rel)),
-    )
-    .detail(format!(
-        "Its unique index {index} lacks the column, and each partition can check its own rows only."
-    ))
-    .hint("Distribute the table by a column that all its unique keys have, or drop the index."))
-}
-
-/// Has a sequence begin after all values that rows have in its column.
-fn go_beyond(sequence: &mut SequenceDefinition, rows: &str) -> Result<(), Report> {
-    let Some(column) = sequence.column.as_deref().map(quote_identifier) else { return Ok(()) };
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let last = match sequence.increment > 0 {
-        true => {
-            Spi::get_one::<i64>(&format!("SELECT pg_catalog.max({column})::bigint FROM {rows}"))?
-        }
-        false => {
-            Spi::get_one::<i64>(&format!("SELECT pg_catalog.min({column})::bigint FROM {rows}"))?
-        }
-    };
-    let Some(last) = last else { return Ok(()) };
-    let next = last.saturating_add(sequence.increment);
-    let is_beyond =
-        if sequence.increment > 0 { next > sequence.first } else { next < sequence.first };
-    if is_beyond && (sequence.min..=sequence.max).contains(&next) {
-        sequence.first = next;
-    }
-    Ok(())
-}
-
-/// What the table is while nothing acts on its rows.
-fn bare(definition: &TableDefinition) -> TableDefinition {
-    let mut bare = definition.clone();
-    bare.attachments.clear();
-    bare.foreign_keys.clear();
-    bare.sequences.iter_mut().for_each(|sequence| sequence.attachments.clear());
-    bare
+    dependents::refuse(rels.clone(), is_upgraded())?;
+    let views = is_upgraded()
+        .then(|| plans::look_up::<Vec<String>>("SELECT shardman.schema_views($1)", &[rels.into()]));
+    let views = views.transpose()?.flatten().unwrap_or_default();
+    let changes = tables.into_iter().zip(facts).map(|((rel, distribution), facts)| {
+        let options = leaf_options.clone().map_or_else(|| storage_of(rel), Ok)?;
+        Change::prepare(rel, facts.owner, distribution, options, &[])
+    });
+    convert_together(changes.collect::<Result<_, _>>()?, &views)
 }
 
 /// What pg_class says of a table.
@@ -433,7 +262,7 @@ impl Facts {
         }
     }
 
-    fn check(&self, rel: pg_sys::Oid) -> Result<(), Report> {
+    fn check(&self, rel: pg_sys::Oid, together: &[pg_sys::Oid]) -> Result<(), Report> {
         let name = printed_name(rel);
         // SAFETY: syscache look-ups.
         let may = unsafe { pg_sys::has_privs_of_role(pg_sys::GetUserId(), self.owner) };
@@ -458,112 +287,11 @@ impl Facts {
         if self.persistence != pg_sys::RELPERSISTENCE_PERMANENT {
             return Err(wrong("It is temporary or unlogged."));
         }
-        let _acting = ActingAs::owner_of_the_catalogs();
-        let obstacle = Spi::get_one_with_args::<String>(
-            "SELECT pg_catalog.min(o.what) FROM (
-                 SELECT 'It inherits from a table, or another inherits from it.' AS what
-                 FROM pg_catalog.pg_inherits
-                 WHERE $1 OPERATOR(pg_catalog.=) inhrelid OR $1 OPERATOR(pg_catalog.=) inhparent
-                 UNION ALL
-                 SELECT pg_catalog.format('Table %s references it.', conrelid::pg_catalog.regclass)
-                 FROM pg_catalog.pg_constraint
-                 WHERE confrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'
-                 UNION ALL
-                 SELECT pg_catalog.format('Rule %I is on it, or the view %s reads it.', r.rulename,
-                                          r.ev_class::pg_catalog.regclass)
-                 FROM pg_catalog.pg_depend AS d
-                      JOIN pg_catalog.pg_rewrite AS r ON r.oid OPERATOR(pg_catalog.=) d.objid
-                 WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
-                   AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-                   AND d.refobjid OPERATOR(pg_catalog.=) $1) AS o",
-            &[rel.into()],
-        )?;
-        match obstacle {
+        match dependents::tie_to_this_node(rel, if is_upgraded() { together } else { &[] })? {
             Some(why) => Err(wrong(&why)
                 .code(PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST)
-                .hint("Drop what depends on it, and make it again afterwards.")),
+                .hint("shardman.distribute_tables() takes tables together, with the foreign keys among them.")),
             None => Ok(()),
         }
     }
-}
-
-/// Its storage parameters, as elements of a WITH list.
-pub fn storage_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT ARRAY(SELECT pg_catalog.jsonb_array_elements_text(
-                          shardman.describe_table($1) OPERATOR(pg_catalog.->) 'storage'))",
-        &[rel.into()],
-    )?;
-    Ok(found.unwrap_or_default())
-}
-
-/// Gives the table, its indexes, types, constraints and sequences names out of
-/// the way. Returns the table's.
-pub fn put_aside(rel: pg_sys::Oid, sequences: &[pg_sys::Oid]) -> Result<String, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let arguments = [rel.into(), sequences.to_vec().into()];
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_type AS t
-         SET typname = ('old_' OPERATOR(pg_catalog.||) t.oid::pg_catalog.text)::pg_catalog.name,
-             typnamespace = 'shardman'::pg_catalog.regnamespace
-         FROM pg_catalog.pg_class AS c
-              JOIN pg_catalog.pg_type AS y ON y.oid OPERATOR(pg_catalog.=) c.reltype
-         WHERE c.oid OPERATOR(pg_catalog.=) $1
-           AND (t.oid OPERATOR(pg_catalog.=) c.reltype OR t.oid OPERATOR(pg_catalog.=) y.typarray)",
-        &arguments[..1],
-    )?;
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_constraint SET connamespace = 'shardman'::pg_catalog.regnamespace
-         WHERE conrelid OPERATOR(pg_catalog.=) $1",
-        &arguments[..1],
-    )?;
-    // Nothing of row security applies to a table that is only copied.
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_class AS c
-         SET relname = ('old_' OPERATOR(pg_catalog.||) c.oid::pg_catalog.text)::pg_catalog.name,
-             relnamespace = 'shardman'::pg_catalog.regnamespace,
-             relrowsecurity = false, relforcerowsecurity = false
-         WHERE c.oid OPERATOR(pg_catalog.=) $1 OR c.oid OPERATOR(pg_catalog.=) ANY ($2)
-            OR c.oid OPERATOR(pg_catalog.=) ANY (
-                   SELECT indexrelid FROM pg_catalog.pg_index
-                   WHERE indrelid OPERATOR(pg_catalog.=) $1)",
-        &arguments,
-    )?;
-    Ok(format!("shardman.old_{}", rel.to_u32()))
-}
-
-/// Copies all rows; says how far it is.
-fn copy_rows(old: &str, definition: &TableDefinition) -> Result<(), Report> {
-    let columns = definition.stored_columns();
-    let (old_oid, pages) = Spi::get_two::<pg_sys::Oid, i64>(&format!(
-        "SELECT '{old}'::pg_catalog.regclass::pg_catalog.oid,
-                pg_catalog.pg_relation_size('{old}') OPERATOR(pg_catalog./)
-                pg_catalog.current_setting('block_size')::pg_catalog.int8"
-    ))?;
-    let pages = pages.unwrap_or_default();
-    let mut progress = CopyProgress::begin(old_oid.unwrap_or(pg_sys::InvalidOid), pages);
-    let table = definition.qualified_name();
-    let into = match columns.is_empty() {
-        true => table.clone(),
-        false => format!("{table} ({columns}) OVERRIDING SYSTEM VALUE"),
-    };
-    let mut from = 0;
-    while from < pages {
-        let to = from + STEP;
-        let statement = format!(
-            "INSERT INTO {into} SELECT {columns} FROM {old}
-             WHERE ctid OPERATOR(pg_catalog.>=) '({from},0)' AND ctid OPERATOR(pg_catalog.<) '({to},0)'"
-        );
-        let rows = Spi::connect_mut(|client| -> Result<usize, Report> {
-            Ok(client.update(&statement, None, &[])?.len())
-        })?;
-        progress.advance(rows as i64, to.min(pages));
-        from = to;
-        if from < pages && from % NOTICE == 0 {
-            pgrx::notice!("copied {from} of {pages} pages of table {table}");
-        }
-    }
-    progress.end();
-    Ok(())
 }

@@ -88,7 +88,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     }
     lock_ddl()?;
     let named = named();
-    let managed = managed(&named)?;
+    let managed = managed(&with_partitions(&named)?)?;
     let tables: Vec<_> = managed.iter().map(|(rel, _)| table_of_index(*rel)).collect();
     tables_not_while_moving(&tables)?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
@@ -171,6 +171,7 @@ pub unsafe fn before_owned(statement: *mut pg_sys::DropOwnedStmt) -> Result<Step
 
 /// PostgreSQL drops these tables with other things here, and `statement` does so elsewhere.
 fn together(rels: Vec<pg_sys::Oid>, statement: String, is_whole: bool) -> Result<Step, Report> {
+    let rels = with_partitions(&rels)?;
     tables_not_while_moving(&rels)?;
     rels.iter().try_for_each(|rel| row_log::before_change(*rel))?;
     rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
@@ -180,6 +181,17 @@ fn together(rels: Vec<pg_sys::Oid>, statement: String, is_whole: bool) -> Result
     let dropped = DroppedObjects { tables, statement, is_whole, is_of_this_node: false };
     let finish = Some(Finish::Drop(dropped));
     Ok(Step::Run { statement: std::ptr::null_mut(), finish })
+}
+
+/// The partitions of a replicated table are managed tables, too, and go with it.
+fn with_partitions(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
+    let (registry, mut all) = (registry()?, rels.to_vec());
+    for table in rels.iter().filter_map(|rel| registry.replicated_of(*rel)) {
+        let mut partitions = replicated::with_partitions(table.rel)?;
+        partitions.retain(|rel| !all.contains(rel));
+        all.extend(partitions);
+    }
+    Ok(all)
 }
 
 /// Those that are sharded or replicated tables, or indexes of such tables.

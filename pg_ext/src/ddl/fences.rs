@@ -89,6 +89,12 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
             }
             NodeTag::T_CreateForeignTableStmt => {
                 let create: *mut pg_sys::CreateForeignTableStmt = statement.cast();
+                if crate::replicated::parent_in(&raw mut (*create).base)?.is_some() {
+                    return Err(Report::new(
+                        PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+                        "a foreign table cannot be a partition of a replicated table",
+                    ));
+                }
                 not_in_leaf_schemas((*create).base.relation)
             }
             _ => Ok(()),

@@ -13,6 +13,7 @@ mod before;
 mod broadcast;
 mod carry;
 mod concurrently;
+mod conversion;
 mod copy_out;
 mod create_index;
 mod create_table;
@@ -27,6 +28,7 @@ mod generated;
 mod guards;
 mod hide;
 mod keep_off;
+mod key_expression;
 mod key_types;
 mod keyless;
 mod leaves;
@@ -65,8 +67,9 @@ pub use crate::schema_change::lock_ddl;
 pub use add_serial::is_serial;
 pub use before::before_utility;
 pub use broadcast::is_broadcasting;
+pub use conversion::{Change, convert_together, put_aside, replace_old, storage_of};
 pub use deferral::{check_deferred, defer_constraints};
-pub use distribute::{Change, check_session, put_aside, storage_of};
+pub use distribute::check_session;
 pub use fences::{is_leaf_schema, leaf_by_hand, relation_of, table_of_index};
 pub use flip::Flip;
 pub use foreign_keys::{
@@ -74,6 +77,7 @@ pub use foreign_keys::{
 };
 pub use generated::run_generated;
 pub use keep_off::keep_off;
+pub use key_expression::type_of as type_of_key_expression;
 pub use key_types::check_key_type;
 pub use keyless::{key_columns, possible_columns};
 pub use leaves::{attach, create_from_definition};
@@ -86,7 +90,7 @@ pub use needed::{
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};
 pub use redistribute::{ForeignKey, Online, is_redistributing, watch_here};
-pub use requested::{read_options, without_ours};
+pub use requested::without_ours;
 pub use row_triggers::RowTriggers;
 pub use schema_rights::SchemaRights;
 pub use sequence_options::share_used as share_used_sequences;
@@ -94,6 +98,6 @@ pub use sequences::{
     forget_dropped as forget_dropped_sequences, register_owned as register_owned_sequences,
 };
 pub use step::{Finish, Received, Step};
-pub use table_kind::REPLICATED;
+pub use table_kind::{REPLICATED, needs_upgrade};
 pub use tablespace::clause_of as tablespace_clause;
 pub use tablespace::{common_tablespace_of, is_on_every_node};

@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use cluster::sharding::{StorageParameter, quote_identifier, separate_options};
 use pgrx::prelude::*;
 
-use super::distribute::{check_session, make_sharded, storage_of};
+use super::conversion::{make_sharded, storage_of};
+use super::distribute::check_session;
 use super::lock_ddl;
 use crate::catalog::{ActingAs, owner_name, owner_of, printed_name, qualified_name};
 use crate::lists::text;

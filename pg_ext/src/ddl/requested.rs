@@ -71,11 +71,6 @@ impl From<OptionError> for Report {
             OptionError::Malformed { option: "colocate_with", reason, .. } => invalid
                 .detail(format!("The value is not the name of a table: {reason}."))
                 .hint("Write colocate_with = 'table' or colocate_with = 'schema.table'."),
-            OptionError::Malformed { option: "distributed_by", value, .. } if value.contains('(') => {
-                invalid.detail("A table is distributed by columns, not by an expression.").hint(
-                    "Give the table a column that has the value. For a key without regard to case give the column a collation that has none.",
-                )
-            }
             OptionError::Malformed { reason, .. } => invalid
                 .detail(format!("The value is not a list of column names: {reason}."))
                 .hint("Write distributed_by = 'column' or distributed_by = 'column, column'."),

@@ -1,9 +1,12 @@
 //! What every managed table must be, whatever its kind.
 #![allow(unsafe_code)]
 
+use cluster::metadata::LogVersion;
 use pgrx::prelude::*;
 
+use crate::catalog::find_catalog;
 use crate::report::Report;
+use crate::schema_change::all_have;
 
 /// A kind of managed table, as errors call it.
 #[derive(Clone, Copy)]
@@ -19,11 +22,15 @@ pub const REPLICATED: TableKind = TableKind { word: "replicated" };
 
 impl TableKind {
     /// Refuses a table that is not permanent, is part of an extension, or has
-    /// parents.
+    /// other parents than one of its kind that it `is_partition` of.
     ///
     /// # Safety
     /// `statement` is a valid CreateStmt.
-    pub unsafe fn check(self, statement: *mut pg_sys::CreateStmt) -> Result<(), Report> {
+    pub unsafe fn check(
+        self,
+        statement: *mut pg_sys::CreateStmt,
+        is_partition: bool,
+    ) -> Result<(), Report> {
         // SAFETY: the caller's.
         unsafe {
             match (*(*statement).relation).relpersistence as u8 {
@@ -37,7 +44,7 @@ impl TableKind {
                     self.word
                 )));
             }
-            if !(*statement).inhRelations.is_null() {
+            if !is_partition && !(*statement).inhRelations.is_null() {
                 return Err(unsupported(format!(
                     "a {} table cannot inherit from another table",
                     self.word
@@ -55,6 +62,24 @@ impl TableKind {
             self.word
         ))
     }
+}
+
+/// Whether the extension's objects in this database are those of release 0.2.0 or later.
+pub fn is_upgraded() -> bool {
+    find_catalog(c"subpart").is_some()
+}
+
+/// Refuses a kind of table that release 0.1.0 does not know, until the cluster is upgraded.
+pub fn needs_upgrade(what: &str) -> Result<(), Report> {
+    const SINCE: LogVersion = LogVersion(2);
+    if all_have(SINCE) && is_upgraded() {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("{what} needs shardman {} on all nodes", SINCE.release()),
+    )
+    .hint("See shardman.version_info() on each node, and upgrade those that are behind."))
 }
 
 fn unsupported(message: String) -> Report {

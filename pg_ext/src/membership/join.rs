@@ -269,14 +269,14 @@ fn copy_schema(
     // One snapshot: rows that refer to each other come together.
     let mut copying = Copying::begin();
     let copies = session.column("SELECT table_id FROM shardman.replicated_table")?;
-    for table in registry.replicated_tables() {
+    for table in replicated::parents_first()? {
         let owner = owner_name(table.rel);
         if !copies.contains(&table.table_id.to_string()) {
             let definition = replicated::definition_for_others(table)?;
             let made = session.apply(&owner, &NodeCommand::CreateTable(definition));
             made.map_err(misses(format!("table {}", qualified_name(table.rel))))?;
         }
-        if table.log.is_none() {
+        if table.log.is_none() && !replicated::is_partitioned(table.rel) {
             copying.add(session, &owner, table)?;
         }
     }

@@ -27,7 +27,8 @@ pub fn partitions(
     };
     let places: Option<Vec<usize>> = table.distribution_columns.iter().map(place).collect();
     let Some(places) = places.filter(|_| count > 0) else { return Ok(None) };
-    let mut hash = TextHash::of(rel)?;
+    // Not of a table that is sharded by an expression.
+    let Ok(mut hash) = TextHash::of(rel) else { return Ok(None) };
     let number = |values: &&Values| {
         let texts: Vec<_> = places.iter().map(|place| values[*place].as_str()).collect();
         (hash.hash(&texts) % count as u64) as u16

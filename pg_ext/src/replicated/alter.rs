@@ -5,6 +5,8 @@ use pgrx::prelude::*;
 
 use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
+use super::lock::before_change;
+use super::partitions::root_of;
 use crate::catalog::{ActingAs, ReplicatedTable, definition_of_replicated, printed_name, registry};
 use crate::ddl::{is_on_every_node, is_serial, relation_of};
 use crate::lists::{elements, text};
@@ -35,9 +37,20 @@ pub unsafe fn check_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<bool
                 Alter::AT_AddInherit
                 | Alter::AT_DropInherit
                 | Alter::AT_AddOf
-                | Alter::AT_DropOf
-                | Alter::AT_AttachPartition => {
+                | Alter::AT_DropOf => {
                     return Err(refused("change the inheritance of a replicated table"));
+                }
+                Alter::AT_AttachPartition
+                    if (*statement).objtype == pg_sys::ObjectType::OBJECT_TABLE =>
+                {
+                    let partition = (*(*command).def.cast::<pg_sys::PartitionCmd>()).name;
+                    relation_of(partition).map_or(Ok(()), before_attaching)?;
+                }
+                Alter::AT_DetachPartition
+                    if (*(*command).def.cast::<pg_sys::PartitionCmd>()).concurrent =>
+                {
+                    return Err(refused("detach a partition of a replicated table concurrently")
+                        .hint("Leave out CONCURRENTLY."));
                 }
                 Alter::AT_AddColumn if is_serial((*command).def.cast()) => {
                     return Err(refused("add a serial column to a replicated table")
@@ -79,6 +92,19 @@ pub unsafe fn check_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<bool
     Ok(may_differ)
 }
 
+fn before_attaching(partition: pg_sys::Oid) -> Result<(), Report> {
+    let cannot = refused(&format!("attach {} to a replicated table", printed_name(partition)));
+    if registry()?.triggered_of(partition).is_none() {
+        return Err(cannot
+            .detail("A partition has to be a replicated table without a log, too.")
+            .hint("An ordinary table becomes one with shardman.replicate_table()."));
+    }
+    if is_referenced(partition)? {
+        return Err(cannot.detail("A foreign key references it."));
+    }
+    before_change(partition)
+}
+
 /// Whether an expression is more than a constant: `random()` gives each node
 /// another value.
 unsafe fn is_computed(expression: *mut pg_sys::Node) -> bool {
@@ -104,7 +130,7 @@ pub fn check_result(table: ReplicatedTable) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let references = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
         "SELECT pg_catalog.array_agg(confrelid) FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'",
+         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f' AND conparentid OPERATOR(pg_catalog.=) 0",
         &[table.rel.into()],
     )?;
     let registry = registry()?;
@@ -127,10 +153,19 @@ pub fn check_result(table: ReplicatedTable) -> Result<(), Report> {
 /// Refuses foreign keys to a replicated table without a primary key: whether a row has gone or
 /// has other values now cannot be told where it is found by its content.
 pub fn check_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
-    if registry()?.replicated_of(rel).is_none() || Key::of_table(rel).index.is_some() {
+    if registry()?.replicated_of(rel).is_none() {
         return Ok(());
     }
     let table = printed_name(rel);
+    if root_of(rel).is_some() {
+        return Err(refused(&format!(
+            "reference replicated table {table}, which has partitions or is one"
+        ))
+        .detail("Other nodes delete and insert the rows that a statement updates."));
+    }
+    if Key::of_table(rel).index.is_some() {
+        return Ok(());
+    }
     Err(refused(&format!("reference replicated table {table}, which has no primary key"))
         .detail("Rows are found on other nodes by the primary key, or by all their values if there is none.")
         .hint("Declare a PRIMARY KEY that is not DEFERRABLE."))

@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 use super::copying::wait_for_prepared;
 use super::key::Key;
 use super::lock_table;
+use super::partitions::{is_partitioned, with_rows};
 use super::ship::Outgoing;
 use crate::catalog::{ReplicatedTable, check_owner, printed_name, registry};
 use crate::compat;
@@ -85,13 +86,18 @@ fn images_here(rel: pg_sys::Oid, wanted: &HashSet<String>) -> Result<Vec<Vec<u8>
 fn check_replicated(
     rel: pg_sys::Oid,
 ) -> TableIterator<'static, (name!(node_id, i32), name!(key, String), name!(difference, String))> {
-    let found = check(rel).or_raise();
+    let found: Vec<_> = parts(rel).flat_map(|rel| check(rel).or_raise()).collect();
     TableIterator::new(found.into_iter().map(|(node, key, what)| (node.0 as i32, key, what)))
 }
 
 #[pg_extern(sql = false)]
 fn repair_replicated(rel: pg_sys::Oid) -> i64 {
-    repair(rel).or_raise()
+    parts(rel).map(|rel| repair(rel).or_raise()).sum()
+}
+
+/// The tables with the rows of one that a user names.
+fn parts(rel: pg_sys::Oid) -> impl Iterator<Item = pg_sys::Oid> {
+    replicated(rel).and_then(|_| with_rows(rel)).or_raise().into_iter()
 }
 
 fn check(rel: pg_sys::Oid) -> Result<Vec<(NodeId, String, String)>, Report> {
@@ -177,6 +183,9 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
 /// Sends the rows of this node to all others, which have as many, with the same keys if there are
 /// any.
 pub fn send_again(rel: pg_sys::Oid) -> Result<(), Report> {
+    if is_partitioned(rel) {
+        return with_rows(rel)?.into_iter().try_for_each(send_again);
+    }
     let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
     let mut outgoing = Outgoing::to_others(table.table_id)?;
     if Key::of_table(rel).index.is_none() {
@@ -298,6 +307,9 @@ pub unsafe fn each_row_of(
     snapshot: pg_sys::Snapshot,
     look: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
 ) -> Result<Vec<u8>, Report> {
+    if is_partitioned(rel) {
+        return Ok(Vec::new());
+    }
     // SAFETY: the caller's; what is opened is closed below or by the
     // transaction's end.
     unsafe {

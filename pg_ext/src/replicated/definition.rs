@@ -4,25 +4,28 @@
 use std::ffi::CString;
 
 use cluster::TableId;
-use cluster::ddl::NodeCommand;
+use cluster::ddl::{NodeCommand, TableLock};
 use cluster::metadata::TokenId;
 use cluster::row_log::{RowLogId, TableLog};
 use cluster::sharding::TableDefinition;
 use pgrx::prelude::*;
 
 use super::alter::check_result;
+use super::lock::before_change;
+use super::partitions::{has_default, parent_in};
 use crate::catalog::{
     ActingAs, ReplicatedTable, definition_of_replicated, next_table_id, qualified_name,
     register_replicated,
 };
 use crate::ddl::{
-    Finish, OwnWork, REPLICATED, Step, common_tablespace_of, fence_referenced, lock_ddl,
-    refuse_reference_from_outside, register_owned_sequences, share_used_sequences, without_ours,
+    Finish, OwnWork, REPLICATED, Step, common_tablespace_of, fence_referenced, keep_off, lock_ddl,
+    needs_upgrade, refuse_reference_from_outside, register_owned_sequences, share_used_sequences,
+    without_ours,
 };
 use crate::membership;
 use crate::peers;
 use crate::report::Report;
-use crate::row_log;
+use crate::{row_log, schema_change};
 
 /// What the names of our triggers begin with.
 pub const TRIGGER_PREFIX: &str = "shardman_";
@@ -45,7 +48,11 @@ pub unsafe fn before_create(
 ) -> Result<Step, Report> {
     // SAFETY: the caller's.
     unsafe {
-        check_shape(statement)?;
+        let parent = parent_in(statement)?;
+        if parent.is_some() || !(*statement).partspec.is_null() {
+            check_partitions(log.is_some())?;
+        }
+        REPLICATED.check(statement, parent.is_some())?;
         refuse_reference_from_outside(statement.cast())?;
         membership::my_identity()?;
         let mut existing = pg_sys::InvalidOid;
@@ -66,6 +73,13 @@ pub unsafe fn before_create(
         }
         let log = log.map(row_log::id_of).transpose()?;
         lock_ddl()?;
+        if let Some(parent) = parent {
+            if has_default(parent)? {
+                all_nodes_present("create a partition beside a default one")?;
+            }
+            keep_off(parent, TableLock::AccessExclusive)?;
+            before_change(parent)?;
+        }
         if log.is_some() {
             fence_referenced(statement.cast())?;
         }
@@ -153,20 +167,25 @@ fn add_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
     Ok(())
 }
 
-/// What can be told from the statement alone.
-///
-/// SAFETY: `statement` is a valid CreateStmt.
-unsafe fn check_shape(statement: *mut pg_sys::CreateStmt) -> Result<(), Report> {
-    // SAFETY: the caller's; the grammar's node types.
-    unsafe {
-        REPLICATED.check(statement)?;
-        if !(*statement).partspec.is_null() {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                "a replicated table cannot be partitioned",
-            )
-            .hint("Leave out PARTITION BY, or create a sharded table with distributed_by."));
-        }
+/// Refuses partitions where they cannot be kept.
+pub fn check_partitions(has_log: bool) -> Result<(), Report> {
+    if has_log {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "a table with a log cannot be partitioned",
+        )
+        .hint("Leave out PARTITION BY, or the log."));
     }
-    Ok(())
+    needs_upgrade("a replicated table with partitions")
+}
+
+/// Refuses what a node that is away could not do later: it needs the rows.
+pub fn all_nodes_present(what: &str) -> Result<(), Report> {
+    let missing = schema_change::missing_members()?;
+    let Some(node) = missing.first() else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("cannot {what} while node {node} is away"),
+    )
+    .hint("Retry when the node is back; shardman.nodes shows the state of all nodes."))
 }

@@ -14,6 +14,7 @@ use fdw::session::{Call, Calling, Everywhere};
 use pgrx::prelude::*;
 
 use super::letting_go::LetGo;
+use super::partitions::root_of;
 use super::ship::needs_all_nodes;
 use super::{epoch, standing};
 use crate::catalog::registry;
@@ -77,7 +78,17 @@ pub fn try_take(wanted: &[WriterLock]) -> Result<bool, Report> {
     take_if(wanted, false)
 }
 
+/// A table with partitions has one lock for all of them.
+fn of_root(lock: WriterLock) -> Result<WriterLock, Report> {
+    let registry = registry()?;
+    let root = registry
+        .replicated(lock.table())
+        .and_then(|table| registry.replicated_of(root_of(table.rel)?));
+    Ok(root.map_or(lock, |root| WriterLock::Table(root.table_id)))
+}
+
 fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
+    let wanted = wanted.iter().copied().map(of_root).collect::<Result<Vec<_>, _>>()?;
     let transaction = compat::local_transaction_id();
     let missing: Vec<_> = HELD.with_borrow_mut(|held| {
         if held.transaction != transaction {
@@ -142,7 +153,8 @@ pub unsafe fn take_to_write(
     table: TableId,
     wanted: &[WriterLock],
 ) -> Result<(), Report> {
-    let transaction = compat::local_transaction_id();
+    let (transaction, table) =
+        (compat::local_transaction_id(), of_root(WriterLock::Table(table))?.table());
     let has_written =
         HELD.with_borrow(|held| held.transaction == transaction && held.tables.contains(&table));
     if has_written {

@@ -8,6 +8,7 @@
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
+use std::ptr::null_mut;
 
 use cluster::replication::Change;
 use cluster::{NodeId, TableId};
@@ -18,6 +19,8 @@ use pgrx::prelude::*;
 use super::by_content;
 use super::compare::BATCH_BYTES;
 use super::key::Key;
+use super::partitions::{is_partitioned, root_of};
+use super::sorting::{Transition, each_partition};
 use super::{epoch, lock_table, standing};
 use crate::catalog::registry;
 use crate::compat;
@@ -40,6 +43,7 @@ thread_local! {
 
 /// A statement begins to write the table.
 pub fn begin_statement(rel: pg_sys::Oid) {
+    let rel = root_of(rel).unwrap_or(rel);
     let transaction = compat::local_transaction_id();
     RUNNING.with_borrow_mut(|running| {
         if running.transaction != transaction {
@@ -55,6 +59,7 @@ pub fn begin_statement(rel: pg_sys::Oid) {
 /// that failed within a savepoint is never noted as ended: then they are taken
 /// to overlap, which costs time and nothing else.
 pub fn end_statement(rel: pg_sys::Oid) -> bool {
+    let rel = root_of(rel).unwrap_or(rel);
     RUNNING.with_borrow_mut(|running| {
         let Some((count, overlaps)) = running.tables.get_mut(&rel) else { return true };
         let overlapped = *overlaps;
@@ -81,13 +86,39 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
             return row_log::after(data, table, log);
         }
         let overlaps = end_statement(rel);
+        let rows = [(*data).tg_oldtable, (*data).tg_newtable];
+        if !is_partitioned(rel) {
+            return send(relation, rows, overlaps);
+        }
+        each_partition(relation, rows, |partition, [old, new]| {
+            if overlaps || old.is_null() || new.is_null() {
+                return send(partition, [old, new], overlaps);
+            }
+            // Rows may have come from other partitions, or gone there: they are not in pairs.
+            send(partition, [old, null_mut()], false)?;
+            send(partition, [null_mut(), new], false)
+        })
+    }
+}
+
+/// Has the other nodes make the changes of a table; without any it was truncated.
+///
+/// SAFETY: an open relation with rows, and transition tables of it.
+unsafe fn send(
+    relation: pg_sys::Relation,
+    [old, new]: Transition,
+    overlaps: bool,
+) -> Result<(), Report> {
+    // SAFETY: the caller's.
+    unsafe {
+        let rel = (*relation).rd_id;
+        let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
         let mut outgoing = Outgoing::to_others(table.table_id)?;
         if outgoing.nodes.is_empty() {
             return Ok(());
         }
         let key = Key::of(relation);
         let descriptor = (*relation).rd_att;
-        let (old, new) = ((*data).tg_oldtable, (*data).tg_newtable);
         // An UPDATE that leaves keys as they are takes no row away.
         let takes_rows_away = match (old.is_null(), new.is_null()) {
             (_, true) => true,
@@ -134,9 +165,9 @@ pub unsafe fn all_rows(
         let mut progress = CopyProgress::begin((*relation).rd_id, i64::from(blocks));
         let mut rows = 0;
         let mut writer = ImageWriter::new((*relation).rd_att, &key.columns);
-        let slot = pg_sys::table_slot_create(relation, std::ptr::null_mut());
+        let slot = pg_sys::table_slot_create(relation, null_mut());
         let snapshot = pg_sys::GetActiveSnapshot();
-        let scan = pg_sys::table_beginscan(relation, snapshot, 0, std::ptr::null_mut());
+        let scan = pg_sys::table_beginscan(relation, snapshot, 0, null_mut());
         let forward = pg_sys::ScanDirection::ForwardScanDirection;
         while pg_sys::table_scan_getnextslot(scan, forward, slot) {
             check_for_interrupts!();
@@ -248,7 +279,7 @@ pub unsafe fn present_rows(
     unsafe {
         pg_sys::CommandCounterIncrement();
         let descriptor = (*relation).rd_att;
-        let found = pg_sys::table_slot_create(relation, std::ptr::null_mut());
+        let found = pg_sys::table_slot_create(relation, null_mut());
         let mut seen = HashSet::new();
         for change in [Change::Absent, Change::Present] {
             seen.clear();

@@ -7,6 +7,7 @@ use cluster::replication::WriterLock;
 use pgrx::prelude::*;
 
 use super::lock::{take, take_to_write, try_take};
+use super::partitions::root_of;
 use super::{apply, pinned, skipping, standing};
 use crate::catalog::registry;
 use crate::compat;
@@ -84,7 +85,10 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         if !written.is_null() && (*written).length == 1 {
             let rel = rel_of(pg_sys::list_nth_int(written, 0) as u32);
             if let Some(table) = registry()?.triggered_of(rel) {
-                let lock = pinned::lock_of(statement, table.table_id, rel)
+                let lock = root_of(rel)
+                    .is_none()
+                    .then(|| pinned::lock_of(statement, table.table_id, rel))
+                    .flatten()
                     .unwrap_or(WriterLock::Table(table.table_id));
                 let relation = pg_sys::table_open(rel, pg_sys::NoLock as i32);
                 let mut locks = referenced(relation)?;
@@ -125,8 +129,10 @@ unsafe fn lock_marked(
             if (*mark).markType >= pg_sys::RowMarkType::ROW_MARK_REFERENCE {
                 continue;
             }
-            let pinned = pinned::lock_of_marked(statement, table.table_id, mark);
-            let skips = (*mark).waitPolicy == pg_sys::LockWaitPolicy::LockWaitSkip;
+            let is_alone = root_of(rel).is_none();
+            let pinned =
+                is_alone.then(|| pinned::lock_of_marked(statement, table.table_id, mark)).flatten();
+            let skips = is_alone && (*mark).waitPolicy == pg_sys::LockWaitPolicy::LockWaitSkip;
             if pinned.is_none() && skips && skipping::prepare(statement, table.table_id, rel) {
                 continue;
             }

@@ -7,9 +7,12 @@ use cluster::row_log::{RowLogId, TableLog};
 use cluster::sharding::{SequenceDefinition, quote_identifier};
 use pgrx::prelude::*;
 
-use super::definition::{TRIGGER_PREFIX, make_elsewhere, register};
+use super::definition::{
+    TRIGGER_PREFIX, all_nodes_present, check_partitions, make_elsewhere, register,
+};
 use super::key::Key;
 use super::lock_table;
+use super::partitions::{ancestors, is_partitioned, with_partitions};
 use super::ship::{Outgoing, all_rows};
 use crate::catalog::{
     ActingAs, ReplicatedTable, check_owner, future_definition_of_sequence, next_table_id,
@@ -44,6 +47,27 @@ pub fn replicate_under(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Re
     if log.is_some() {
         row_log::before_reference(rel)?;
     }
+    refuse_partition(rel)?;
+    if is_partitioned(rel) {
+        check_partitions(log.is_some())?;
+    }
+    // SAFETY: waits, answering to cancel.
+    unsafe { pg_sys::LockRelationOid(rel, pg_sys::AccessExclusiveLock as i32) };
+    with_partitions(rel)?.into_iter().try_for_each(|rel| replicate_one(rel, log))
+}
+
+/// A partition is what its parent is.
+fn refuse_partition(rel: pg_sys::Oid) -> Result<(), Report> {
+    let Some(root) = ancestors(rel).last() else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+        format!("{} is a partition of table {}", printed_name(rel), printed_name(root)),
+    )
+    .hint("Name that table instead."))
+}
+
+fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> {
+    check_owner(rel)?;
     // SAFETY: the lock waits, answering to cancel; what is opened is closed below
     // or by the transaction's end.
     unsafe {
@@ -56,30 +80,21 @@ pub fn replicate_under(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Re
         register(table.table_id, rel, log.map(|log| TableLog { log, shape }))?;
         if log.is_some() {
             row_log::check_table(rel)?;
-            all_nodes_present()?;
+            all_nodes_present("replicate a table with rows")?;
         }
         share_sequences(rel)?;
         share_used_sequences(rel)?;
         make_elsewhere(table)?;
-        let mut outgoing = Outgoing::to_others(table.table_id)?;
-        pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
-        all_rows(relation, &Key::of(relation), &mut |bytes| outgoing.send(bytes))?;
-        pg_sys::PopActiveSnapshot();
-        outgoing.wait()?;
+        if !is_partitioned(rel) {
+            let mut outgoing = Outgoing::to_others(table.table_id)?;
+            pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+            all_rows(relation, &Key::of(relation), &mut |bytes| outgoing.send(bytes))?;
+            pg_sys::PopActiveSnapshot();
+            outgoing.wait()?;
+        }
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
     }
     Ok(())
-}
-
-/// A node that is away could not be given the rows.
-fn all_nodes_present() -> Result<(), Report> {
-    let missing = schema_change::missing_members()?;
-    let Some(node) = missing.first() else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot replicate a table with rows while node {node} is away"),
-    )
-    .hint("Retry when the node is back; shardman.nodes shows the state of all nodes."))
 }
 
 /// What the table's columns draw from is from now on drawn from on all nodes, and
@@ -113,7 +128,7 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
     if registry()?.managed_id(rel).is_some() || is_leaf_schema(rel) {
         return Err(refused("It is sharded or replicated already."));
     }
-    if form.relkind as u8 != pg_sys::RELKIND_RELATION
+    if form.relkind as u8 != pg_sys::RELKIND_RELATION && !is_partitioned(rel)
         || form.relpersistence as u8 != pg_sys::RELPERSISTENCE_PERMANENT
     {
         return Err(refused("It is not an ordinary permanent table."));
@@ -126,8 +141,8 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
             &[rel.into()],
         )? == Some(true)
     };
-    if inherits {
-        return Err(refused("It is a partition, or has part in inheritance."));
+    if inherits && !form.relispartition && !is_partitioned(rel) {
+        return Err(refused("It has part in inheritance."));
     }
     Ok(())
 }
@@ -149,10 +164,20 @@ fn unreplicate(rel: pg_sys::Oid) -> Result<(), Report> {
         Some(log) => row_log::fence(table, log)?,
         None => lock_table(table.table_id)?,
     }
+    refuse_partition(rel)?;
     refuse_referrers(rel)?;
     let name = qualified_name(rel);
     let statement = format!("DROP TABLE {name} RESTRICT");
-    peers::tell_all(&NodeCommand::Drop { tables: vec![table.table_id], statement })?;
+    let registry = registry()?;
+    let all: Vec<_> =
+        with_partitions(rel)?.into_iter().filter_map(|rel| registry.replicated_of(rel)).collect();
+    let tables = all.iter().map(|table| table.table_id).collect();
+    peers::tell_all(&NodeCommand::Drop { tables, statement })?;
+    all.into_iter().try_for_each(unregister)
+}
+
+fn unregister(table: ReplicatedTable) -> Result<(), Report> {
+    let name = qualified_name(table.rel);
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
     for trigger in ["lock", "insert", "update", "delete", "truncate"] {

@@ -2,23 +2,17 @@
 //! foreign keys among them and the views over them come along.
 #![allow(unsafe_code)]
 
-use std::collections::BTreeMap;
-
-use cluster::sharding::ForeignKeyDefinition;
 use pgrx::prelude::*;
 
 use super::home::find;
 use super::new_tables::within;
-use crate::catalog::{ActingAs, check_owner, owner_of, plans, printed_name, qualified_name};
+use crate::catalog::{check_owner, owner_of, plans, printed_name, qualified_name};
 use crate::ddl::{
-    Change, OwnWork, check_session, objects_everywhere, possible_columns, set_setting, storage_of,
+    Change, check_session, convert_together, objects_everywhere, possible_columns, storage_of,
 };
 use crate::lists::text;
 use crate::report::Report;
 use crate::schema_change;
-
-/// What `shardman.schema_foreign_keys` has of one: the OIDs of both tables, name, definition, comment.
-type Described = (u32, u32, String, String, Option<String>);
 
 /// Makes all tables of this node that are in a distributed schema the schema's, and what else is in it
 /// that of every node. The right to change the schema is held.
@@ -58,16 +52,6 @@ pub fn convert_tables(schema: pg_sys::Oid, tables: &[pg_sys::Oid]) -> Result<(),
     let name = unsafe { text(pg_sys::get_namespace_name(schema)) };
     let refused = format!("cannot distribute the tables of schema \"{name}\"");
     let views = views_over(tables, refused)?;
-    let keys = plans::look_up::<String>(
-        "SELECT shardman.schema_foreign_keys($1)::pg_catalog.text",
-        &[tables.to_vec().into()],
-    )?;
-    let keys: Vec<Described> =
-        serde_json::from_str(&keys.unwrap_or_default()).map_err(|error| {
-            Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read foreign keys")
-                .detail(error.to_string())
-        })?;
-
     let changes = tables.iter().map(|table| {
         let column = possible_columns(*table)?.into_iter().next().ok_or_else(|| {
             Report::new(
@@ -80,22 +64,7 @@ pub fn convert_tables(schema: pg_sys::Oid, tables: &[pg_sys::Oid]) -> Result<(),
         let distribution = within(name.clone(), vec![column]);
         Change::prepare(*table, owner_of(*table), distribution, storage_of(*table)?, &[])
     });
-    let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
-    let ids = tables.iter().zip(&changes).map(|(rel, it)| (rel.to_u32(), it.definition.table_id));
-    let ids: BTreeMap<_, _> = ids.collect();
-    for (from, to, name, definition, comment) in keys {
-        let (Some(from), Some(references)) = (ids.get(&from), ids.get(&to).copied()) else {
-            continue;
-        };
-        let key = ForeignKeyDefinition { name, definition, references, comment };
-        let change = changes.iter_mut().find(|it| it.definition.table_id == *from);
-        change.into_iter().for_each(|it| it.definition.foreign_keys.push(key.clone()));
-    }
-    changes.iter_mut().try_for_each(Change::put_aside)?;
-    changes.iter().try_for_each(Change::make)?;
-    replace(&views, changes.iter().map(|change| change.old.as_str()))?;
-    changes.iter().try_for_each(Change::attach)?;
-    changes.iter().try_for_each(Change::add_foreign_keys)
+    convert_together(changes.collect::<Result<_, _>>()?, &views)
 }
 
 /// Statements that have the views over tables read others of the same names; an error with this message
@@ -111,21 +80,6 @@ pub fn views_over(tables: &[pg_sys::Oid], refused: String) -> Result<Vec<String>
     }
     let views = plans::look_up::<Vec<String>>("SELECT shardman.schema_views($1)", &asked)?;
     Ok(views.unwrap_or_default())
-}
-
-/// Has views read the new tables, and drops the old ones.
-pub fn replace<'a>(views: &[String], old: impl Iterator<Item = &'a str>) -> Result<(), Report> {
-    let _own_work = OwnWork::begin();
-    let _acting = ActingAs::owner_of_the_catalogs();
-    // SAFETY: a nest level that is left below; an abort leaves it too.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    set_setting("search_path", "pg_catalog, pg_temp")?;
-    views.iter().try_for_each(|view| Spi::run(view))?;
-    // Together, since they may reference each other.
-    Spi::run(&format!("DROP TABLE {}", old.collect::<Vec<_>>().join(", ")))?;
-    // SAFETY: the level of above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    Ok(())
 }
 
 /// Sequences that belong to no table give values that are unique in the cluster.

@@ -62,7 +62,7 @@ pub unsafe fn by_default_as(
 /// With the tables of a schema: that is, with no table in particular.
 pub fn within(schema: String, columns: Vec<String>) -> RequestedDistribution {
     let colocate_with = Some((Some(schema), String::new()));
-    RequestedDistribution { columns, num_parts: None, colocate_with, replicas: None, ranges: None }
+    RequestedDistribution { columns, colocate_with, ..Default::default() }
 }
 
 /// The distributed schema that a new relation is made in.

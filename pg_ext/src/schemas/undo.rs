@@ -6,7 +6,7 @@ use cluster::sharding::TableDefinition;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
-use super::convert::{replace, views_over};
+use super::convert::views_over;
 use super::home::{find, forget, not_distributed};
 use crate::catalog::{
     ActingAs, check_owner, definition_of, owned_sequences, owner_of, printed_name, registry,
@@ -14,7 +14,7 @@ use crate::catalog::{
 };
 use crate::ddl::{
     OwnWork, attach, check_session, forget_dropped_sequences, keep_off, lock_ddl, put_aside,
-    set_setting,
+    replace_old, set_setting,
 };
 use crate::moving::tables_not_while_moving;
 use crate::peers;
@@ -63,7 +63,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         let tables = rels.iter().zip(definitions).map(|(rel, it)| Table::put_aside(*rel, it));
         let tables = tables.collect::<Result<Vec<_>, _>>()?;
         tables.iter().try_for_each(Table::make)?;
-        replace(&views, tables.iter().map(|table| table.old.as_str()))?;
+        replace_old(&views, tables.iter().map(|table| table.old.as_str()))?;
         tables.iter().try_for_each(|table| unregister_table(table.definition.table_id))?;
         forget_dropped_sequences()?;
         let names = tables.iter().map(|table| table.definition.qualified_name());

@@ -4,16 +4,12 @@
 use std::cmp::Ordering;
 use std::ffi::{CStr, CString};
 
-use cluster::metadata::LogVersion;
 use cluster::sharding::{Range, RequestedRanges, SecondLevel, Subpart};
 use pgrx::prelude::*;
 
 use crate::catalog::printed_name;
+use crate::ddl::needs_upgrade;
 use crate::report::Report;
-use crate::schema_change::all_have;
-
-/// What nodes have that know second levels.
-const SINCE: LogVersion = LogVersion(2);
 
 /// The column of the ranges.
 struct Column {
@@ -25,13 +21,7 @@ struct Column {
 
 /// The second level that a user asks for when the table is made; `rel` exists.
 pub fn requested(rel: pg_sys::Oid, asked: &RequestedRanges) -> Result<SecondLevel, Report> {
-    if !all_have(SINCE) {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("partition_by needs shardman {} on all nodes", SINCE.release()),
-        )
-        .hint("See shardman.version_info() on each node, and upgrade those that are behind."));
-    }
+    needs_upgrade("partition_by")?;
     let column = asked.column.clone();
     let mut level = SecondLevel { column, subparts: Vec::new(), retention: None };
     for (number, range) in (0..).zip(&asked.ranges) {
@@ -83,7 +73,7 @@ pub fn one_more(
             shown(&other.range)
         )));
     }
-    Ok(Subpart { number, range, is_detached: false })
+    Ok(Subpart { number, name: None, range, is_detached: false })
 }
 
 impl Column {

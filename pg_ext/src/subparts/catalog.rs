@@ -22,7 +22,7 @@ pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
         "SELECT pg_catalog.json_build_object(
                     'column', a.attname,
                     'subparts', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object(
-                                            'number', s.snum, 'is_detached', s.is_detached,
+                                            'number', s.snum, 'name', s.name, 'is_detached', s.is_detached,
                                             'range', pg_catalog.json_build_object('lower', s.lower, 'upper', s.upper)) ORDER BY s.snum), '[]')
                                  FROM shardman.subpart AS s WHERE s.table_id OPERATOR(pg_catalog.=) l.table_id),
                     'retention', CASE WHEN l.step IS NOT NULL THEN pg_catalog.json_build_object(
@@ -57,7 +57,7 @@ pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result
 /// Enters a range, or how it is from now on.
 pub fn enter(table: TableId, subpart: &Subpart) -> Result<(), Report> {
     plans::write(
-        "INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached) VALUES ($1, $2, $3, $4, $5)
+        "INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached, name) VALUES ($1, $2, $3, $4, $5, $6)
          ON CONFLICT (table_id, snum) DO UPDATE
          SET lower = excluded.lower, upper = excluded.upper, is_detached = excluded.is_detached",
         &[
@@ -66,6 +66,7 @@ pub fn enter(table: TableId, subpart: &Subpart) -> Result<(), Report> {
             subpart.range.lower.clone().into(),
             subpart.range.upper.clone().into(),
             subpart.is_detached.into(),
+subpart.name.clone().into(),
         ],
     )
 }

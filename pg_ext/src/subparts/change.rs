@@ -31,7 +31,7 @@ fn detach_subpart(relid: pg_sys::Oid, snum: i32) {
 
 #[pg_extern(sql = false)]
 fn attach_subpart(relid: pg_sys::Oid, snum: i32, partition_bound: Option<Vec<Option<String>>>) {
-    attach(relid, snum, partition_bound.as_deref()).or_raise();
+    attach(relid, snum, partition_bound.as_deref().map(range).transpose().or_raise()).or_raise();
 }
 
 /// Makes an empty range.
@@ -65,7 +65,8 @@ pub fn remove(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     everywhere(table, SubpartChange::Drop { number: subpart.number })
 }
 
-fn detach(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
+/// Takes a range out of the table.
+pub fn detach(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     let (table, level) = begin(rel)?;
     let subpart = existing(rel, &level, number)?;
     if subpart.is_detached {
@@ -75,8 +76,8 @@ fn detach(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     everywhere(table, SubpartChange::Detach { number: subpart.number })
 }
 
-fn attach(rel: pg_sys::Oid, number: i32, bounds: Option<&[Option<String>]>) -> Result<(), Report> {
-    let range = bounds.map(range).transpose()?;
+/// Brings it back, as it was or with other bounds.
+pub fn attach(rel: pg_sys::Oid, number: i32, range: Option<Range>) -> Result<(), Report> {
     let (table, level) = begin(rel)?;
     let subpart = existing(rel, &level, number)?;
     if !subpart.is_detached {

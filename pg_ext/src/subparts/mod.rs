@@ -13,6 +13,7 @@ mod places;
 mod refuse;
 mod restored;
 mod retention;
+mod statements;
 
 pub use apply::apply;
 pub use bounds::requested;
@@ -23,3 +24,4 @@ pub use refuse::{
 };
 pub use restored::restored;
 pub use retention::Keeper;
+pub use statements::{alter_partition, create_partition, drop_partitions};

@@ -74,8 +74,7 @@ unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
             pg_sys::make_ands_implicit(pg_sys::canonicalize_qual(condition.cast(), false)).cast();
         let mut parse = Query { onConflict: clause, ..*query };
         let mut root = pg_sys::PlannerInfo { parse: &raw mut parse, ..Default::default() };
-        let named: Vec<Oid> =
-            oids(pg_sys::infer_arbiter_indexes(&raw mut root)).into_iter().collect();
+        let named: Vec<Oid> = oids(pg_sys::infer_arbiter_indexes(&raw mut root));
         keys.retain(|key| named.contains(&key.index));
         keys
     }

@@ -50,12 +50,11 @@ pub struct Keeper {
 pub fn keepers(rel: Option<Oid>) -> Result<Vec<Keeper>, Report> {
     let rows = plans::read_latest(
         pg_sys::TriggerRelationId,
-        "SELECT t.tgrelid, k.name, k.index::pg_catalog.oid, k.kept_in, t.tgattr, o.changes_rows, o.is_enabled
+        "SELECT t.tgrelid, k.name, k.index::pg_catalog.oid, k.kept_in, t.tgattr, shardman.changes_rows_before_update(k.rel), o.is_enabled
          FROM shardman.unique_keys AS k
               JOIN pg_catalog.pg_trigger AS t ON t.tgrelid OPERATOR(pg_catalog.=) k.rel::pg_catalog.oid AND t.tgname OPERATOR(pg_catalog.=) k.name,
-              LATERAL (SELECT pg_catalog.bool_or((tgtype OPERATOR(pg_catalog.&) 19) OPERATOR(pg_catalog.=) 19),
-                              pg_catalog.bool_and(tgfoid OPERATOR(pg_catalog.<>) t.tgfoid OR tgenabled OPERATOR(pg_catalog.=) 'A')
-                       FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) t.tgrelid) AS o(changes_rows, is_enabled)
+              LATERAL (SELECT pg_catalog.bool_and(tgfoid OPERATOR(pg_catalog.<>) t.tgfoid OR tgenabled OPERATOR(pg_catalog.=) 'A')
+                       FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) t.tgrelid) AS o(is_enabled)
          WHERE coalesce(t.tgrelid OPERATOR(pg_catalog.=) $1, k.index IS NULL)",
         &[rel.into()],
     )?;

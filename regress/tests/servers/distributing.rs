@@ -29,7 +29,8 @@ fn a_filled_table_keeps_all_that_it_has() -> anyhow::Result<()> {
     let sum = "SELECT count(*) || ' ' || sum(id) || ' ' || sum(n) || ' ' || sum(twice) || ' ' || count(DISTINCT note) FROM t";
     let before = one.value(sum)?;
     // What fails leaves everything as it was.
-    assert_eq!(one.failure("SELECT shardman.distribute_table('t', 'v')")?.code().code(), "0A000");
+    let twice = "SELECT shardman.distribute_table('t', 'v', 3); INSERT INTO t (id, v) OVERRIDING SYSTEM VALUE SELECT min(id), max(v) FROM t";
+    assert_eq!(one.failure(twice)?.code().code(), "23505", "the primary key is kept");
     assert_eq!(
         one.failure("SELECT shardman.distribute_table('t', 'none')")?.code().code(),
         "42703"

@@ -17,8 +17,6 @@ pub struct ShardedTable {
     pub name: String,
     /// Tables of one group stay together.
     pub group: i64,
-    /// As `distributed_by` takes them.
-    pub columns: String,
     /// `num_parts`.
     pub parts: i32,
     /// Elements of a WITH list.
@@ -53,7 +51,6 @@ pub struct Plan {
 
 const TABLES: &str = "\
 SELECT format('%I.%I', n.nspname, c.relname), t.group_id,
-       (SELECT string_agg(quote_ident(k), ', ' ORDER BY o) FROM unnest(t.distribution_columns) WITH ORDINALITY AS u(k, o)),
        t.num_parts, t.leaf_options,
        coalesce((SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
                  WHERE a.attrelid = t.rel AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''), '')
@@ -134,10 +131,9 @@ impl Plan {
                 ranges: ranges.remove(&name).unwrap_or_default(),
                 name,
                 group: row.try_get(1)?,
-                columns: row.try_get(2)?,
-                parts: row.try_get(3)?,
-                storage: row.try_get(4)?,
-                stored_columns: row.try_get(5)?,
+                parts: row.try_get(2)?,
+                storage: row.try_get(3)?,
+                stored_columns: row.try_get(4)?,
             });
         }
         Ok(tables)

@@ -45,10 +45,14 @@ pub fn rewrite(dump: &str, plan: &Plan, target: Target) -> String {
             continue;
         }
         let line = match (current, copied) {
-            (Some(table), _) if line.starts_with("PARTITION BY HASH ") && line.ends_with(';') => {
+            (Some(table), _)
+                if let Some(key) = line
+                    .strip_prefix("PARTITION BY HASH (")
+                    .and_then(|it| it.strip_suffix(");")) =>
+            {
                 current = None;
                 let root = *roots.entry(table.group).or_insert(table.name.as_str());
-                with_clause(table, root, target)
+                with_clause(table, key, root, target)
             }
             (_, Some(table)) if line == ")" || line == ");" => {
                 copied = None;
@@ -60,7 +64,12 @@ pub fn rewrite(dump: &str, plan: &Plan, target: Target) -> String {
                 written.truncate(written.trim_end().len());
                 written += "\n)\n";
                 let own = own_options(table);
-                match lines.next_if(|next| line == ")" && next.starts_with("WITH (")) {
+                match lines.next_if(|next| {
+                    line == ")" && ["WITH (", "PARTITION BY "].iter().any(|it| next.starts_with(it))
+                }) {
+                    Some(key) if key.starts_with("PARTITION BY ") => {
+                        format!("{}\nWITH ({own});", key.trim_end_matches(';'))
+                    }
                     Some(options) => options.replacen("WITH (", &format!("WITH ({own}, "), 1),
                     None if line == ")" => format!("WITH ({own})"),
                     None => format!("WITH ({own});"),
@@ -86,11 +95,11 @@ fn own_options(table: &ReplicatedTable) -> String {
     }
 }
 
-fn with_clause(table: &ShardedTable, root: &str, target: Target) -> String {
+fn with_clause(table: &ShardedTable, key: &str, root: &str, target: Target) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     let mut options = Vec::new();
     if target == Target::Cluster {
-        options.push(format!("distributed_by = {}", quoted(&table.columns)));
+        options.push(format!("distributed_by = {}", quoted(key)));
         options.push(match root == table.name {
             true => format!("num_parts = {}", table.parts),
             false => format!("colocate_with = {}", quoted(root)),
@@ -137,7 +146,6 @@ mod tests {
         ShardedTable {
             name: name.into(),
             group: 1,
-            columns: "id".into(),
             parts: 6,
             storage: vec!["fillfactor = '70'".into()],
             ranges: vec![],

@@ -54,7 +54,7 @@ impl Anew {
                 ));
             }
         }
-        dependents::refuse(&tables, true)?;
+        dependents::refuse(tables.iter().map(|table| table.rel).collect(), true)?;
         Anew::unchecked(tables, schema)
     }
 
@@ -196,9 +196,7 @@ pub fn options<'a>(
 ) -> impl FnMut(&TableDefinition) -> Result<Wanted, Report> + use<'a> {
     let mut first = wanted.colocate_with.clone();
     move |definition| {
-        let keys = definition.distribution_columns.iter().map(|it| quote_identifier(it));
-        let present = || keys.collect::<Vec<_>>().join(", ");
-        let keys = wanted.distributed_by.clone().unwrap_or_else(present);
+        let keys = wanted.distributed_by.clone().unwrap_or_else(|| definition.distributed_by());
         let mut options = vec![format!("distributed_by = {}", quote_literal(keys))];
         match &first {
             Some(first) => options.push(format!("colocate_with = {}", quote_literal(first))),

@@ -117,7 +117,7 @@ fn undistribute_table(rel: pg_sys::Oid) {
         let schema = schema_of(&random_hex(4)?);
         let tables = [take(rel)?];
         // Views of other nodes would have nothing to read.
-        dependents::refuse(&tables, false)?;
+        dependents::refuse(vec![rel], false)?;
         make_anew(Anew::of(tables.into(), schema)?, |_| Ok(Wanted::Ordinary))
     };
     done().or_raise();

@@ -17,10 +17,13 @@ SELECT cmd_type, status, array_agg(opt ORDER BY o.id) AS opts
     FROM shardman.cmd_log AS l JOIN shardman.cmd_opts AS o ON o.cmd_id = l.id WHERE l.id = :cmd GROUP BY l.id, cmd_type, status;
 SELECT shardman.wait_cmd(shardman.move_part(part_name => part_name, dest => owner % 3 + 1, src => owner))
     FROM shardman.partitions ORDER BY part_name LIMIT 1;
--- Each partition gets its replicas by itself.
-SELECT shardman.set_replevel(relation => 'horns', replevel => 1);
+-- A replica of one partition.
 SELECT shardman.create_replica(part_name => 'horns_9', dest => 2);
-SELECT shardman.set_replevel('horns', 0);
+SELECT part_name AS part, owner % 3 + 1 AS dest FROM shardman.partitions ORDER BY part_name LIMIT 1 \gset
+SELECT shardman.wait_cmd(shardman.create_replica(part_name => :'part', dest => :dest));
+SELECT owner = :dest AS is_replica, prv IS NULL AS is_first, nxt IS NULL AS is_last FROM shardman.partitions WHERE part_name = :'part' ORDER BY 1;
+SELECT shardman.drop_replica(:'part', :dest);
+SELECT count(*) FROM shardman.partitions WHERE part_name = :'part';
 -- Its limits that there are no more: ALTER TABLE, DROP TABLE, transactions over nodes, any node takes commands.
 \connect - - - :n3
 SELECT shardman.alter_table('horns', 'ADD COLUMN colour text DEFAULT ''brown''');
@@ -34,11 +37,12 @@ SELECT shardman.broadcast('1:INSERT INTO here VALUES (1); 2:INSERT INTO here VAL
 SELECT * FROM shardman.broadcast_query('SELECT node FROM here', true) AS t(id int, node int) ORDER BY id;
 SELECT shardman.broadcast('2:SELECT 1 / 0; 1:SELECT 5', ignore_errors => true);
 SELECT shardman.broadcast('9:SELECT 1');
--- A table that another node holds, whose job is waited for.
+-- A table that another node holds, by an expression.
 SELECT shardman.broadcast('2:CREATE TABLE hoofs (name text, number int); 2:INSERT INTO hoofs VALUES (''Left'', 1), (''right'', 2)');
 \set VERBOSITY terse
-SELECT shardman.create_hash_partitions(2, 'hoofs', 'lower(name)', 4);
-SELECT shardman.create_hash_partitions(2, 'hoofs', 'name', 4);
+SELECT shardman.create_hash_partitions(2, 'hoofs', 'lower(name) || number', 4, rebalance => true, wait => false) AS cmd \gset
+SELECT shardman.wait_cmd(:cmd);
+SELECT * FROM shardman.tables WHERE relation = 'hoofs';
 SELECT * FROM hoofs ORDER BY number;
 SELECT shardman.create_hash_partitions(2, 'hoofs', 'name', 4);
 SELECT shardman.create_hash_partitions(2, 'nowhere', 'name', 4);
@@ -50,17 +54,14 @@ SELECT shardman.rm_node(node_id => 2);
 SELECT shardman.mv_partition('horns_1', 2);
 SELECT shardman.create_index('create index', 'i', 'horns', 'using btree (id)');
 SELECT * FROM shardman.replication_lag;
-CREATE TABLE tails (id int, length int);
-SELECT shardman.create_hash_partitions('tails', 'id', 4, redundancy => 1);
-SELECT replicas FROM shardman.replica_level JOIN shardman.sharded_table USING (group_id) WHERE rel = 'tails'::regclass;
-DROP TABLE tails;
 -- Nodes recover by themselves; what is not well is said. What moves have left can be dropped, not the slots of others.
-SELECT slot_name FROM pg_create_logical_replication_slot('shardman_move_1_1', 'pgoutput');
 SELECT slot_name FROM pg_create_physical_replication_slot('standby');
-CREATE PUBLICATION shardman_move_1_1;
 SELECT part_name AS part FROM shardman.partitions WHERE relation = 'horns' ORDER BY part_name LIMIT 1 \gset
 INSERT INTO shardman.move (group_id, pnum, job_id, source, destination)
-    SELECT group_id, 0, 0, 1, 3 FROM shardman.sharded_table WHERE rel = 'horns'::regclass;
+    SELECT group_id, 0, 0, 1, 3 FROM shardman.sharded_table WHERE rel = 'horns'::regclass
+    RETURNING format('shardman_move_%s_0', group_id) AS move \gset
+SELECT slot_name = :'move' AS is_made FROM pg_create_logical_replication_slot(:'move', 'pgoutput');
+CREATE PUBLICATION :move;
 SET search_path = shardman_moving;
 CREATE TABLE :part (id int, branchness int);
 RESET search_path;
@@ -73,7 +74,7 @@ RESET client_min_messages;
 SELECT count(*) FROM pg_class WHERE relnamespace = 'shardman_moving'::regnamespace;
 SELECT * FROM shardman.leftovers();
 SELECT shardman.alter_table('horns', 'ADD COLUMN weight int');
-SELECT slot_name FROM pg_replication_slots;
+SELECT slot_name FROM pg_replication_slots WHERE slot_name !~ '^shardman_replica';
 SELECT pg_drop_replication_slot('standby');
 SELECT shardman.recover();
 SELECT shardman.rm_table('here');
@@ -81,3 +82,9 @@ SELECT shardman.forall('DROP TABLE here');
 SELECT shardman.rm_table('horns');
 \connect - - - :n1
 SELECT * FROM shardman.tables;
+-- Each partition gets its replicas by itself.
+CREATE TABLE tails (id int, length int);
+SELECT shardman.create_hash_partitions('tails', 'id', 4, redundancy => 1);
+SELECT replicas FROM shardman.replica_level JOIN shardman.sharded_table USING (group_id) WHERE rel = 'tails'::regclass;
+SELECT shardman.set_replevel(relation => 'tails', replevel => 0);
+DROP TABLE tails;

@@ -24,9 +24,22 @@ CREATE TABLE heir (f2 int) INHERITS (here);
 RESET polarx.default_table_dist_type;
 CREATE TABLE ordinary (f1 int);
 SELECT tablename, distribution, distribution_columns, num_parts FROM pg_distributed_tables ORDER BY tablename COLLATE "C";
--- What it divides further, keeps for a session, or calls otherwise.
-CREATE TABLE parted (f1 int) PARTITION BY RANGE (f1) WITH (dist_type = 'hash', dist_col = 'f1');
-CREATE TEMP TABLE passing_hash (f1 int) WITH (dist_type = 'hash', dist_col = 'f1');
+-- Partitioned and temporary tables take either type.
+CREATE TABLE parted (f1 int, day date) PARTITION BY RANGE (day) WITH (dist_type = 'shard', dist_col = 'f1');
+CREATE TABLE early PARTITION OF parted FOR VALUES FROM (MINVALUE) TO ('2026-01-01');
+CREATE TABLE late PARTITION OF parted FOR VALUES FROM ('2026-01-01') TO (date '2026-01-01' + 31);
+CREATE TABLE IF NOT EXISTS late PARTITION OF parted FOR VALUES FROM ('2027-01-01') TO (MAXVALUE);
+CREATE TABLE rest PARTITION OF parted DEFAULT;
+INSERT INTO parted SELECT i, date '2025-12-21' + i FROM generate_series(1, 30) AS i;
+ALTER TABLE parted DETACH PARTITION late;
+SELECT count(*) FROM parted;
+ALTER TABLE parted ATTACH PARTITION late FOR VALUES FROM ('2026-01-01') TO (MAXVALUE);
+DROP TABLE early;
+SELECT name, lower_bound, upper_bound, (SELECT count(*) FROM parted) FROM shardman.subparts;
+DROP TABLE parted;
+CREATE TEMP TABLE passing_shard (f1 int) WITH (dist_type = 'shard', dist_col = 'f1');
+INSERT INTO passing_shard VALUES (1) RETURNING f1;
+-- What is refused, or called otherwise.
 CREATE TABLE heirs (f2 int) INHERITS (test);
 SELECT polardbx_update_shard_meta('{1}', 'node2');
 -- Limits of polarx that there are no more: REINDEX, and keys of any type.

@@ -58,5 +58,10 @@ SELECT seqns, seqname, seqmin, seqmax, seqblk FROM shardman.sequence;
 -- A replicated table can do without the primary key that it asks for.
 CREATE TABLE keyless (code text) WITH (global);
 INSERT INTO keyless VALUES ('a'), ('a');
-DROP TABLE colocated, global, keyless;
+-- And it can be partitioned.
+CREATE TABLE rate (year int PRIMARY KEY) PARTITION BY RANGE (year) WITH (global);
+CREATE TABLE rate_past PARTITION OF rate FOR VALUES FROM (MINVALUE) TO (2027);
+INSERT INTO rate VALUES (2026);
+SELECT * FROM shardman.broadcast_query('TABLE rate_past', true) AS t(rgid int, year int) ORDER BY rgid;
+DROP TABLE colocated, global, keyless, rate;
 DROP TABLE grouped;

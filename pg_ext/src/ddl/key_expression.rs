@@ -1,0 +1,113 @@
+//! Tables that are sharded by an expression. Their distribution columns are those that it reads.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::ptr::null_mut;
+
+use pgrx::PgRelation;
+use pgrx::pg_sys::Oid;
+use pgrx::prelude::*;
+
+use super::key_types::check_key_type;
+use super::needs_upgrade;
+use crate::catalog::plans;
+use crate::lists::{elements, text};
+use crate::report::Report;
+
+/// An expression over the columns of a table.
+pub struct KeyExpression {
+    /// What follows PARTITION BY, so that it means the same to every session.
+    pub partition_key: String,
+    /// The columns that it reads, in the table's order.
+    pub columns: Vec<String>,
+}
+
+/// The partition key that the option `distributed_by` asks for.
+pub fn parse(written: &str) -> Result<*mut pg_sys::PartitionSpec, Report> {
+    needs_upgrade("a table that is sharded by an expression")?;
+    let create = CString::new(format!("CREATE TABLE t () PARTITION BY HASH (({written}))"));
+    // SAFETY: guarded; a text that begins so is a CreateStmt with a partition key, or an error.
+    unsafe {
+        let mode = pg_sys::RawParseMode::RAW_PARSE_DEFAULT;
+        let parsed: Vec<_> = elements::<pg_sys::RawStmt>(pg_sys::raw_parser(
+            create.unwrap_or_default().as_ptr(),
+            mode,
+        ))
+        .collect();
+        let key =
+            parsed.first().map(|first| (*(**first).stmt.cast::<pg_sys::CreateStmt>()).partspec);
+        let key = key.filter(|key| parsed.len() == 1 && (*(**key).partParams).length == 1);
+        key.ok_or_else(|| invalid(written, "It is not one expression."))
+    }
+}
+
+impl KeyExpression {
+    /// What the option means for a table that is locked.
+    pub fn of(rel: Oid, written: &str) -> Result<KeyExpression, Report> {
+        let key = parse(written)?;
+        // SAFETY: guarded calls, as PostgreSQL makes them for a partition key, which has one element.
+        let (type_oid, printed, mut numbers) = unsafe {
+            let (table, state) = (PgRelation::open(rel), pg_sys::make_parsestate(null_mut()));
+            let lock = pg_sys::AccessShareLock as i32;
+            let item = pg_sys::addRangeTableEntryForRelation(
+                state,
+                table.as_ptr(),
+                lock,
+                null_mut(),
+                false,
+                true,
+            );
+            pg_sys::addNSItemToQuery(state, item, true, true, true);
+            let element: *mut pg_sys::PartitionElem = pg_sys::list_nth((*key).partParams, 0).cast();
+            let kind = pg_sys::ParseExprKind::EXPR_KIND_PARTITION_EXPRESSION;
+            let expression = pg_sys::transformExpr(state, (*element).expr, kind);
+            let read = elements::<pg_sys::Var>(pg_sys::pull_vars_of_level(expression, 0));
+            let numbers: Vec<_> = read.map(|column| (*column).varattno).collect();
+            let context = pg_sys::deparse_context_for(pg_sys::get_rel_name(rel), rel);
+            let modes = fdw::TransmissionModes::enter(Some("pg_catalog, pg_temp"));
+            let printed = text(pg_sys::deparse_expression(expression, context, false, false));
+            modes.leave();
+            (pg_sys::exprType(expression), printed, numbers)
+        };
+        numbers.sort_unstable();
+        numbers.dedup();
+        if numbers.first().is_none_or(|number| *number <= 0) {
+            return Err(invalid(written, "It has to read single columns of the table."));
+        }
+        // Dumps are read line by line.
+        if printed.contains('\n') {
+            return Err(
+                invalid(written, "It has CASE or a line break.").hint("Put it into a function.")
+            );
+        }
+        check_key_type(written, type_oid)?;
+        // SAFETY: syscache look-ups of columns that exist.
+        let columns =
+            numbers.iter().map(|it| unsafe { text(pg_sys::get_attname(rel, *it, false)) });
+        Ok(KeyExpression {
+            partition_key: format!("HASH (({printed}))"),
+            columns: columns.collect(),
+        })
+    }
+}
+
+/// The type of the expression that a table is sharded by, if it is. The table is not locked.
+pub fn type_of(rel: Oid) -> Result<Option<Oid>, Report> {
+    let stored = plans::look_up::<String>(
+        "SELECT partexprs::pg_catalog.text FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
+        &[rel.into()],
+    )?;
+    let stored = stored.and_then(|stored| CString::new(stored).ok());
+    // SAFETY: guarded; PostgreSQL has stored a list of expressions.
+    Ok(stored.map(|it| unsafe {
+        pg_sys::exprType(pg_sys::list_nth(pg_sys::stringToNode(it.as_ptr()).cast(), 0).cast())
+    }))
+}
+
+fn invalid(written: &str, why: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+        format!("invalid value for option \"distributed_by\": \"{written}\""),
+    )
+    .detail(why)
+}

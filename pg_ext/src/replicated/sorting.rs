@@ -1,0 +1,75 @@
+//! The transition tables of a partitioned table, sorted by partitions.
+#![allow(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::ptr::null_mut;
+
+use fdw::compat::raw;
+use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
+use pgrx::pg_sys::{self, NodeTag, Relation, Tuplestorestate};
+use pgrx::{PgBox, check_for_interrupts};
+
+use super::ship::Rows;
+use crate::compat;
+use crate::report::Report;
+
+/// Rows as they were, and as they are; null for none.
+pub type Transition = [*mut Tuplestorestate; 2];
+
+/// Calls `take` for each partition that has some of the rows, with those in its own layout.
+///
+/// # Safety
+/// An open partitioned table that the statement has written, and its transition tables.
+pub unsafe fn each_partition(
+    table: Relation,
+    rows: Transition,
+    mut take: impl FnMut(Relation, Transition) -> Result<(), Report>,
+) -> Result<(), Report> {
+    // SAFETY: the caller's. Rows are routed as logical replication does it, by guarded calls; what is begun ends
+    // below or with the transaction.
+    unsafe {
+        let estate = pg_sys::CreateExecutorState();
+        compat::begin_range_table(estate, table, null_mut());
+        let root = PgBox::<pg_sys::ResultRelInfo>::alloc_node(NodeTag::T_ResultRelInfo).into_pg();
+        pg_sys::InitResultRelInfo(root, table, 1, null_mut(), 0);
+        let node =
+            PgBox::<pg_sys::ModifyTableState>::alloc_node(NodeTag::T_ModifyTableState).into_pg();
+        ((*node).ps.state, (*node).operation) = (estate, pg_sys::CmdType::CMD_INSERT);
+        ((*node).resultRelInfo, (*node).rootResultRelInfo) = (root, root);
+        let routing = pg_guard_ffi_boundary(|| raw::ExecSetupPartitionTupleRouting(estate, table));
+        let context = pg_sys::MakePerTupleExprContext(estate);
+        let mut sorted: BTreeMap<u32, (Relation, Transition)> = BTreeMap::new();
+        for (side, store) in rows.into_iter().enumerate() {
+            let Some(mut rows) = Rows::of((*table).rd_att, store) else { continue };
+            while let Some(row) = rows.next() {
+                check_for_interrupts!();
+                let (partition, row) = pg_guard_ffi_boundary(|| {
+                    let home = raw::ExecFindPartition(node, root, routing, row, estate);
+                    let slot = (*home).ri_PartitionTupleSlot;
+                    let map = fdw::compat::map_to_partition(estate, home).as_ref();
+                    (
+                        (*home).ri_RelationDesc,
+                        map.map_or(row, |it| raw::execute_attr_map_slot(it.attrMap, row, slot)),
+                    )
+                });
+                let (_, stores) = sorted
+                    .entry((*partition).rd_id.to_u32())
+                    .or_insert((partition, [null_mut(); 2]));
+                if stores[side].is_null() {
+                    stores[side] = pg_sys::tuplestore_begin_heap(false, false, pg_sys::work_mem);
+                }
+                pg_sys::tuplestore_puttupleslot(stores[side], row);
+                pg_sys::MemoryContextReset((*context).ecxt_per_tuple_memory);
+            }
+            rows.end();
+        }
+        for (partition, stores) in sorted.into_values() {
+            take(partition, stores)?;
+            stores.into_iter().filter(|it| !it.is_null()).for_each(|it| pg_sys::tuplestore_end(it));
+        }
+        pg_sys::ExecResetTupleTable((*estate).es_tupleTable, false);
+        pg_guard_ffi_boundary(|| raw::ExecCleanupTupleRouting(node, routing));
+        pg_sys::FreeExecutorState(estate);
+    }
+    Ok(())
+}

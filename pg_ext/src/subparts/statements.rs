@@ -1,0 +1,183 @@
+//! Ranges in PostgreSQL's own words: PARTITION OF, DETACH and ATTACH PARTITION, DROP TABLE. A range has a name
+//! in its table's schema for these statements alone.
+#![allow(unsafe_code)]
+
+use cluster::ddl::SubpartChange;
+use cluster::sharding::{Range, Subpart};
+use pgrx::pg_sys::{Node, NodeTag, Oid, RangeVar};
+use pgrx::prelude::*;
+
+use super::bounds::one_more;
+use super::{catalog, change};
+use crate::catalog::{plans, registry};
+use crate::ddl::relation_of;
+use crate::lists::{elements, text};
+use crate::report::Report;
+
+/// Carries out a CREATE TABLE, if it is for a partition of a sharded table with ranges.
+///
+/// # Safety
+/// A valid CreateStmt.
+pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<bool, Report> {
+    // SAFETY: the caller's; a partition names one parent.
+    unsafe {
+        let create = &*statement;
+        let parent = elements(create.inhRelations).find(|_| !create.partbound.is_null());
+        let Some(rel) = parent.and_then(|name| relation_of(name)) else { return Ok(false) };
+        let Some(table) = registry()?.table_of(rel).map(|it| it.table_id) else { return Ok(false) };
+        if catalog::of(table)?.is_none() {
+            return Ok(false);
+        }
+        let is_plain = create.tableElts.is_null()
+            && create.options.is_null()
+            && create.partspec.is_null()
+            && create.tablespacename.is_null()
+            && (*create.relation).relpersistence as u8 == pg_sys::RELPERSISTENCE_PERMANENT
+            && pg_sys::RangeVarGetCreationNamespace(create.relation)
+                == pg_sys::get_rel_namespace(rel);
+        if !is_plain {
+            return Err(only_bounds());
+        }
+        let (_, level) = change::begin(rel)?;
+        let name = text((*create.relation).relname);
+        if relation_of(create.relation).is_some() || find(create.relation)?.is_some() {
+            let exists = format!("relation \"{name}\" already exists");
+            if !create.if_not_exists {
+                return Err(Report::new(PgSqlErrorCode::ERRCODE_DUPLICATE_TABLE, exists));
+            }
+            notice!("{exists}, skipping");
+            return Ok(true);
+        }
+        let number = level.subparts.iter().map(|it| it.number + 1).max().unwrap_or(0);
+        let subpart = one_more(rel, &level, number, &range_of(create.partbound)?)?;
+        change::everywhere(table, SubpartChange::Create(Subpart { name: Some(name), ..subpart }))?;
+    }
+    Ok(true)
+}
+
+/// Carries out an ALTER TABLE, if it detaches or attaches a range.
+///
+/// # Safety
+/// A valid AlterTableStmt.
+pub unsafe fn alter_partition(statement: *mut pg_sys::AlterTableStmt) -> Result<bool, Report> {
+    use pg_sys::AlterTableType::{AT_AttachPartition, AT_DetachPartition};
+    // SAFETY: the caller's; these commands stand alone, and have a PartitionCmd.
+    unsafe {
+        let mut commands = elements::<pg_sys::AlterTableCmd>((*statement).cmds);
+        let command =
+            commands.find(|it| [AT_AttachPartition, AT_DetachPartition].contains(&(**it).subtype));
+        let Some(partition) = command.map(|it| &*(*it).def.cast::<pg_sys::PartitionCmd>()) else {
+            return Ok(false);
+        };
+        let found = find(partition.name)?
+            .filter(|(rel, _)| Some(*rel) == relation_of((*statement).relation));
+        match found {
+            None => return Ok(false),
+            Some((rel, number)) if partition.bound.is_null() => change::detach(rel, number)?,
+            Some((rel, number)) => change::attach(rel, number, Some(range_of(partition.bound)?))?,
+        }
+    }
+    Ok(true)
+}
+
+/// Carries out a DROP TABLE, if it names ranges.
+///
+/// # Safety
+/// A valid DropStmt.
+pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, Report> {
+    // SAFETY: the caller's; tables are named by lists of strings.
+    let found = unsafe {
+        if (*statement).removeType != pg_sys::ObjectType::OBJECT_TABLE {
+            return Ok(false);
+        }
+        let names =
+            elements((*statement).objects).map(|names| pg_sys::makeRangeVarFromNameList(names));
+        names.map(|name| find(name)).collect::<Result<Vec<_>, _>>()?
+    };
+    if found.iter().all(Option::is_none) {
+        return Ok(false);
+    }
+    if found.contains(&None) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot drop ranges of a sharded table together with other tables",
+        )
+        .hint("Give them a statement of their own."));
+    }
+    found
+        .into_iter()
+        .flatten()
+        .try_for_each(|(rel, number)| change::remove(rel, number))
+        .map(|()| true)
+}
+
+/// The table and the number of the range with a name that no relation has.
+///
+/// SAFETY: a valid RangeVar.
+unsafe fn find(name: *mut RangeVar) -> Result<Option<(Oid, i32)>, Report> {
+    // SAFETY: the caller's; guarded look-ups, under the user's rights and search path.
+    let (schemas, name) = unsafe {
+        if relation_of(name).is_some() || !catalog::is_possible() {
+            return Ok(None);
+        }
+        let schemas: Vec<Oid> = match (*name).schemaname {
+            none if none.is_null() => crate::lists::oids(pg_sys::fetch_search_path(false)),
+            schema => vec![pg_sys::LookupExplicitNamespace(schema, true)],
+        };
+        (schemas, text((*name).relname))
+    };
+    let found = plans::look_up::<Vec<i64>>(
+        "SELECT ARRAY[c.oid::pg_catalog.int8, s.snum]
+         FROM shardman.subparts AS s JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) s.rel::pg_catalog.oid
+         WHERE s.name OPERATOR(pg_catalog.=) $2 AND c.relnamespace OPERATOR(pg_catalog.=) ANY ($1)
+         ORDER BY pg_catalog.array_position($1, c.relnamespace)",
+        &[schemas.into(), name.into()],
+    )?;
+    Ok(found.map(|found| (Oid::from(found[0] as u32), found[1] as i32)))
+}
+
+/// SAFETY: a valid bound, as the grammar makes it.
+unsafe fn range_of(bound: *mut pg_sys::PartitionBoundSpec) -> Result<Range, Report> {
+    // SAFETY: the caller's; lists of expressions, empty for other bounds than ranges.
+    unsafe {
+        let one = |list, open| match elements::<Node>(list).collect::<Vec<_>>()[..] {
+            [value] => value_of(value, open),
+            _ => Err(only_bounds()),
+        };
+        Ok(Range {
+            lower: one((*bound).lowerdatums, "minvalue")?,
+            upper: one((*bound).upperdatums, "maxvalue")?,
+        })
+    }
+}
+
+/// A bound as text; none if it is the word `open`.
+///
+/// SAFETY: an expression of the grammar.
+unsafe fn value_of(value: *mut Node, open: &str) -> Result<Option<String>, Report> {
+    // SAFETY: the caller's; guarded calls on a copy; an expression that is evaluated is a constant.
+    unsafe {
+        if (*value).type_ == NodeTag::T_ColumnRef
+            && text(pg_sys::NameListToString((*value.cast::<pg_sys::ColumnRef>()).fields)) == open
+        {
+            return Ok(None);
+        }
+        let state = pg_sys::make_parsestate(std::ptr::null_mut());
+        let kind = pg_sys::ParseExprKind::EXPR_KIND_PARTITION_BOUND;
+        let value = pg_sys::transformExpr(state, pg_sys::copyObjectImpl(value.cast()).cast(), kind);
+        let value =
+            pg_sys::coerce_to_specific_type(state, value, pg_sys::TEXTOID, c"FOR VALUES".as_ptr());
+        pg_sys::assign_expr_collations(state, value);
+        let value = &*pg_sys::evaluate_expr(value.cast(), pg_sys::TEXTOID, -1, pg_sys::InvalidOid)
+            .cast::<pg_sys::Const>();
+        String::from_datum(value.constvalue, value.constisnull).map(Some).ok_or_else(only_bounds)
+    }
+}
+
+fn only_bounds() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "a partition of a sharded table has two bounds, and all else from the table",
+    )
+    .hint("Write PARTITION OF table FOR VALUES FROM (…) TO (…), in the table's schema.")
+}

@@ -1,0 +1,54 @@
+//! Tables that are sharded by an expression.
+
+use regress::{TestCluster, schemas_are_equal};
+
+use crate::twins::{Twins, are_refused, dump_and_restore};
+
+const ROWS: &str = "SELECT * FROM t ORDER BY id";
+
+#[test]
+fn rows_are_where_their_expression_says() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE t (id int PRIMARY KEY, name text UNIQUE, v int)",
+        "distributed_by = 'lower(name)', num_parts = 6",
+    )?;
+    twins.create(
+        "CREATE TABLE r (name text REFERENCES t (name))",
+        "distributed_by = 'name', colocate_with = 't'",
+    )?;
+    twins.compare(&[
+        "INSERT INTO t SELECT i, CASE i % 2 WHEN 0 THEN 'N' ELSE 'n' END || i / 2, i FROM generate_series(0, 59) AS i",
+        "INSERT INTO t VALUES (1, 'other')",
+        "INSERT INTO t VALUES (100, 'N7')",
+        "INSERT INTO t VALUES (100, 'N7') ON CONFLICT (name) DO UPDATE SET v = -1",
+        "SELECT id FROM t WHERE name = 'N7'",
+        "SELECT lower(name), sum(v) FROM t GROUP BY 1 ORDER BY 1",
+        "UPDATE t SET name = name || 'X' WHERE id % 3 = 0",
+        "INSERT INTO r SELECT name FROM t WHERE id < 30",
+        "INSERT INTO r VALUES ('none')",
+        "SELECT count(*) FROM t JOIN r USING (name)",
+        "DELETE FROM t WHERE id = 2",
+        "ALTER TABLE t RENAME name TO word; UPDATE t SET word = 'moved' || id WHERE id > 50",
+    ], ROWS)?;
+    let session = &twins.nodes[1];
+    session.run("SELECT shardman.wait_cmd(shardman.drain_node(3))")?;
+    session.run("ALTER TABLE t SET (num_parts = 4)")?;
+    dump_and_restore(&cluster, "t, r")?;
+    twins.compare(&["DELETE FROM t WHERE lower(word) = 'n20'"], ROWS)?;
+    schemas_are_equal(&twins.nodes)?;
+    let elsewhere = "SELECT count(*) FROM t JOIN pg_class AS c ON c.oid = t.tableoid
+                     WHERE c.relname <> (shardman.get_partition_for_value('t', lower(word))).local_relname";
+    assert_eq!(session.integer(elsewhere)?, 0);
+    let plan = session.rows("EXPLAIN SELECT * FROM t WHERE lower(word) = 'n7'")?;
+    assert_eq!(format!("{plan:?}").matches("Scan").count(), 1, "{plan:?}");
+    are_refused(
+        session,
+        &[
+            ("CREATE TABLE u (a int) WITH (distributed_by = '(a + random())')", "42P17"),
+            ("CREATE TABLE u (a int) WITH (distributed_by = 'a)); SELECT ((1')", "22023"),
+            ("CREATE TABLE u (a int) WITH (distributed_by = 'abs(b)')", "42703"),
+        ],
+    )
+}

@@ -1,0 +1,67 @@
+//! The same statements on managed tables, through all nodes in turn, and on ordinary ones.
+
+use regress::{Answer, Session, TestCluster, db_error};
+
+/// Tables of the same names in the schemas `public` and `plain`.
+pub struct Twins {
+    pub nodes: Vec<Session>,
+    plain: Session,
+}
+
+impl Twins {
+    pub fn on(cluster: &TestCluster) -> anyhow::Result<Twins> {
+        let plain = cluster.session(1)?;
+        plain.run("CREATE SCHEMA plain; SET search_path = plain")?;
+        let nodes = (1..=cluster.count()?).map(|node| cluster.session(node));
+        Ok(Twins { nodes: nodes.collect::<Result<_, _>>()?, plain })
+    }
+
+    /// Runs a CREATE TABLE, with these options and without.
+    pub fn create(&self, statement: &str, options: &str) -> anyhow::Result<()> {
+        self.plain.run(statement)?;
+        self.nodes[0].run(&format!("{statement} WITH ({options})"))
+    }
+
+    /// Each statement has the same outcome on both, and after it `look` has on every node.
+    pub fn compare(&self, statements: &[&str], look: &str) -> anyhow::Result<()> {
+        for (statement, node) in statements.iter().zip(self.nodes.iter().cycle()) {
+            let (got, wanted) = (node.answer(statement), self.plain.answer(statement));
+            assert_eq!(outcome(&got), outcome(&wanted), "{statement}: {got:?}");
+            // A mistake in the statement would be the same on both.
+            assert!(!outcome(&wanted).is_err_and(|code| !code.starts_with('2')), "{wanted:?}");
+            for node in &self.nodes {
+                assert_eq!(node.rows(look)?, self.plain.rows(look)?, "after {statement}");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The answer, or the SQLSTATE.
+fn outcome(answer: &anyhow::Result<Answer>) -> Result<&Answer, &str> {
+    answer.as_ref().map_err(|error| db_error(error).map_or("", |db| db.code().code()))
+}
+
+/// Each statement fails with its SQLSTATE.
+pub fn are_refused(session: &Session, statements: &[(&str, &str)]) -> anyhow::Result<()> {
+    for (statement, code) in statements {
+        let failure = session.failure(statement)?;
+        assert_eq!(failure.code().code(), *code, "{statement}: {failure:?}");
+    }
+    Ok(())
+}
+
+/// Dumps schema `public` with `shardmanctl`, drops these tables of it, and restores it.
+pub fn dump_and_restore(cluster: &TestCluster, tables: &str) -> anyhow::Result<()> {
+    let (dump, file) =
+        (cluster.ctl_output(&["dump", &cluster.connstr(2)])?, cluster.dir().join("dump"));
+    assert!(dump.status.success(), "{}", String::from_utf8_lossy(&dump.stderr));
+    std::fs::write(&file, dump.stdout)?;
+    cluster.session(2)?.run(&format!("DROP TABLE {tables}"))?;
+    let restored = std::process::Command::new(regress::pg_config("--bindir")?.join("psql"))
+        .args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", "--dbname", &cluster.connstr(2), "--file"])
+        .arg(file)
+        .output()?;
+    assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
+    Ok(())
+}
