@@ -14,17 +14,16 @@ COMMENT ON FUNCTION pg_catalog.polardbx_build_shard_map(integer) IS 'has new sha
 -- PostgreSQL puts a row into the partition whose number is the rest of its hash. With a power of two these are the
 -- hash's lower bits, which in reverse order divide the 32-bit numbers into ranges.
 CREATE VIEW shardman.pg_shard_map AS
-    SELECT CASE WHEN m.bits IS NULL THEN p.pnum + 1 ELSE (m.place >> (10 - m.bits)) + 1 END::bigint AS shardid,
+    SELECT pg_catalog.row_number() OVER (PARTITION BY p.rel ORDER BY CASE WHEN m.bits IS NULL THEN p.pnum ELSE m.place END) AS shardid,
            p.node_id AS nodeoid,
            CASE WHEN m.bits IS NOT NULL THEN m.place * 4194304::bigint - 2147483648 END AS shardminvalue,
            CASE WHEN m.bits IS NOT NULL
                 THEN least(m.place * 4194304::bigint - 2147483648 + (4294967296 >> m.bits), 2147483647) END AS shardmaxvalue,
-           t.rel::regclass AS relation
-    FROM shardman.sharded_table AS t
-         JOIN shardman.placement AS p ON p.group_id = t.group_id
+           p.rel AS relation
+    FROM shardman.part_bounds AS p
          CROSS JOIN LATERAL (
-             SELECT pg_catalog.reverse(p.pnum::bit(10)::text)::bit(10)::integer,
-                    CASE WHEN t.num_parts & (t.num_parts - 1) = 0 THEN pg_catalog.log(2, t.num_parts)::integer END) AS m(place, bits);
+             SELECT pg_catalog.reverse(p.remainder::bit(10)::text)::bit(10)::integer,
+                    CASE WHEN p.modulus & (p.modulus - 1) = 0 THEN pg_catalog.log(2, p.modulus)::integer END) AS m(place, bits);
 COMMENT ON VIEW shardman.pg_shard_map IS 'which node holds which range of hashes, for each sharded table; without ranges if the number of its partitions is no power of two';
 COMMENT ON COLUMN shardman.pg_shard_map.shardid IS 'number of the range, from 1';
 COMMENT ON COLUMN shardman.pg_shard_map.nodeoid IS 'node that holds it';

@@ -18,8 +18,7 @@ CREATE FUNCTION shardman.restored_tables()
             SELECT p.partrelid AS rel, p.partattrs, min(l.table_id) AS table_id, max(l.modulus) AS num_parts
             FROM pg_partitioned_table AS p JOIN leaf AS l ON l.inhparent = p.partrelid
             WHERE p.partstrat = 'h' AND p.partexprs IS NULL
-            GROUP BY p.partrelid, p.partattrs
-            HAVING min(l.modulus) = max(l.modulus)),
+            GROUP BY p.partrelid, p.partattrs),
         -- Also those that another node's dump has brought, which are not attached.
         gathered AS (
             SELECT r.rel, array_agg(l.oid ORDER BY l.is_real DESC, l.pnum) AS leaves,

@@ -75,6 +75,7 @@ CREATE FUNCTION shardman.schema_obstacle(rels oid[]) RETURNS text
             WHERE NOT (d.classid = 'pg_rewrite'::regclass
                        AND (SELECT c.relkind FROM pg_rewrite AS r JOIN pg_class AS c ON c.oid = r.ev_class WHERE r.oid = d.objid) = 'v')
               AND d.classid <> 'pg_constraint'::regclass
+              AND NOT (d.classid = 'pg_attrdef'::regclass AND (SELECT a.adrelid FROM pg_attrdef AS a WHERE a.oid = d.objid) = t.rel)
               AND NOT (d.classid = 'pg_policy'::regclass AND (SELECT p.polrelid FROM pg_policy AS p WHERE p.oid = d.objid) = ANY (rels))
               AND NOT (d.classid = 'pg_trigger'::regclass AND (SELECT g.tgrelid FROM pg_trigger AS g WHERE g.oid = d.objid) = ANY (rels))) AS o
     $$;

@@ -56,11 +56,23 @@ GRANT SELECT ON shardman.sequence TO PUBLIC;
 CREATE FUNCTION shardman.distribute_table(rel regclass, distributed_by text, num_parts integer DEFAULT NULL, colocate_with text DEFAULT NULL)
     RETURNS void
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_table_wrapper';
-COMMENT ON FUNCTION shardman.distribute_table(regclass, text, integer, text) IS 'makes a table of this node, with its rows, a sharded one; it cannot be written to meanwhile';
+COMMENT ON FUNCTION shardman.distribute_table(regclass, text, integer, text) IS 'makes a table of this node, with its rows, a sharded one';
 
 CREATE FUNCTION shardman.distribute_tables(rels regclass[], num_parts integer DEFAULT NULL) RETURNS void
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_tables_wrapper';
 COMMENT ON FUNCTION shardman.distribute_tables(regclass[], integer) IS 'makes tables of this node sharded ones together, with the foreign keys among them, each by the first column of its primary key; they cannot be written to meanwhile';
+
+CREATE FUNCTION shardman.split_partition(part_name text, dest integer DEFAULT NULL) RETURNS void
+    LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'split_partition_wrapper';
+COMMENT ON FUNCTION shardman.split_partition(text, integer) IS 'divides a partition in two, also in the tables that are colocated, while they are used; the second half goes to dest, or stays';
+
+CREATE FUNCTION shardman.merge_partition(part_name text) RETURNS void
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'merge_partition_wrapper';
+COMMENT ON FUNCTION shardman.merge_partition(text) IS 'brings the other half of a partition to it and makes the two one, also in the tables that are colocated, while they are used';
+
+CREATE FUNCTION shardman.pace_copy(bytes integer) RETURNS boolean
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'pace_copy_wrapper';
+COMMENT ON FUNCTION shardman.pace_copy(integer) IS 'internal: counts a row that a job copies, and keeps the job to shardman.move_rate';
 
 CREATE FUNCTION shardman.redistribute_table(relation regclass, distributed_by text DEFAULT NULL, num_parts integer DEFAULT NULL, colocate_with text DEFAULT NULL)
     RETURNS void

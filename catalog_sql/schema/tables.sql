@@ -73,8 +73,10 @@ CREATE TABLE shardman.sharded_table (
     num_parts            integer NOT NULL,
     distribution_columns name[] NOT NULL,
     group_id             bigint NOT NULL,
-    leaf_options         text[] NOT NULL DEFAULT '{}'
+    leaf_options         text[] NOT NULL DEFAULT '{}',
+    bounds               jsonb
 );
+COMMENT ON COLUMN shardman.sharded_table.bounds IS 'modulus and remainder of each partition; null if their numbers are the remainders of num_parts';
 COMMENT ON TABLE shardman.sharded_table IS 'sharded tables; group_id is the table_id of the table whose creation made the colocation group';
 COMMENT ON COLUMN shardman.sharded_table.rel IS 'OID on this node; every other column is the same on all nodes';
 

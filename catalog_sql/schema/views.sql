@@ -40,6 +40,19 @@ CREATE VIEW shardman.parts AS
              WHERE i.inhparent = t.rel AND c.relname ~ ('_' || p.pnum || '$')) AS l ON true;
 COMMENT ON VIEW shardman.parts IS 'the shard map: which node holds which partition';
 
+CREATE VIEW shardman.part_bounds AS
+    SELECT t.rel::regclass AS rel, p.pnum, p.node_id,
+           coalesce((t.bounds -> p.pnum ->> 'modulus')::integer, t.num_parts) AS modulus,
+           coalesce((t.bounds -> p.pnum ->> 'remainder')::integer, p.pnum) AS remainder
+    FROM shardman.sharded_table AS t JOIN shardman.placement AS p ON p.group_id = t.group_id;
+COMMENT ON VIEW shardman.part_bounds IS 'which hashes each partition is for';
+COMMENT ON COLUMN shardman.part_bounds.rel IS 'sharded table';
+COMMENT ON COLUMN shardman.part_bounds.pnum IS 'number of the partition';
+COMMENT ON COLUMN shardman.part_bounds.node_id IS 'node that holds it';
+COMMENT ON COLUMN shardman.part_bounds.modulus IS 'what the hash of a key is divided by';
+COMMENT ON COLUMN shardman.part_bounds.remainder IS 'what is left for the keys of this partition';
+GRANT SELECT ON shardman.part_bounds TO PUBLIC;
+
 CREATE VIEW shardman.lost_parts AS
     SELECT p.rel, p.pnum, p.node_id, p.part_name
     FROM shardman.parts AS p WHERE p.node_id NOT IN (SELECT n.id FROM shardman.node AS n);

@@ -5,6 +5,22 @@ ALTER TABLE shardman.node
     DROP CONSTRAINT node_state_check,
     ADD CONSTRAINT node_state_check CHECK (state IN ('joining', 'active', 'down', 'witness'));
 
+ALTER TABLE shardman.sharded_table ADD COLUMN bounds jsonb;
+COMMENT ON COLUMN shardman.sharded_table.bounds IS 'modulus and remainder of each partition; null if their numbers are the remainders of num_parts';
+
+CREATE VIEW shardman.part_bounds AS
+    SELECT t.rel::regclass AS rel, p.pnum, p.node_id,
+           coalesce((t.bounds -> p.pnum ->> 'modulus')::integer, t.num_parts) AS modulus,
+           coalesce((t.bounds -> p.pnum ->> 'remainder')::integer, p.pnum) AS remainder
+    FROM shardman.sharded_table AS t JOIN shardman.placement AS p ON p.group_id = t.group_id;
+COMMENT ON VIEW shardman.part_bounds IS 'which hashes each partition is for';
+COMMENT ON COLUMN shardman.part_bounds.rel IS 'sharded table';
+COMMENT ON COLUMN shardman.part_bounds.pnum IS 'number of the partition';
+COMMENT ON COLUMN shardman.part_bounds.node_id IS 'node that holds it';
+COMMENT ON COLUMN shardman.part_bounds.modulus IS 'what the hash of a key is divided by';
+COMMENT ON COLUMN shardman.part_bounds.remainder IS 'what is left for the keys of this partition';
+GRANT SELECT ON shardman.part_bounds TO PUBLIC;
+
 ALTER TABLE shardman.node_epoch REPLICA IDENTITY FULL;
 
 ALTER TABLE shardman.ddl_state REPLICA IDENTITY FULL;
@@ -1609,17 +1625,16 @@ COMMENT ON FUNCTION pg_catalog.polardbx_build_shard_map(integer) IS 'has new sha
 -- PostgreSQL puts a row into the partition whose number is the rest of its hash. With a power of two these are the
 -- hash's lower bits, which in reverse order divide the 32-bit numbers into ranges.
 CREATE VIEW shardman.pg_shard_map AS
-    SELECT CASE WHEN m.bits IS NULL THEN p.pnum + 1 ELSE (m.place >> (10 - m.bits)) + 1 END::bigint AS shardid,
+    SELECT pg_catalog.row_number() OVER (PARTITION BY p.rel ORDER BY CASE WHEN m.bits IS NULL THEN p.pnum ELSE m.place END) AS shardid,
            p.node_id AS nodeoid,
            CASE WHEN m.bits IS NOT NULL THEN m.place * 4194304::bigint - 2147483648 END AS shardminvalue,
            CASE WHEN m.bits IS NOT NULL
                 THEN least(m.place * 4194304::bigint - 2147483648 + (4294967296 >> m.bits), 2147483647) END AS shardmaxvalue,
-           t.rel::regclass AS relation
-    FROM shardman.sharded_table AS t
-         JOIN shardman.placement AS p ON p.group_id = t.group_id
+           p.rel AS relation
+    FROM shardman.part_bounds AS p
          CROSS JOIN LATERAL (
-             SELECT pg_catalog.reverse(p.pnum::bit(10)::text)::bit(10)::integer,
-                    CASE WHEN t.num_parts & (t.num_parts - 1) = 0 THEN pg_catalog.log(2, t.num_parts)::integer END) AS m(place, bits);
+             SELECT pg_catalog.reverse(p.remainder::bit(10)::text)::bit(10)::integer,
+                    CASE WHEN p.modulus & (p.modulus - 1) = 0 THEN pg_catalog.log(2, p.modulus)::integer END) AS m(place, bits);
 COMMENT ON VIEW shardman.pg_shard_map IS 'which node holds which range of hashes, for each sharded table; without ranges if the number of its partitions is no power of two';
 COMMENT ON COLUMN shardman.pg_shard_map.shardid IS 'number of the range, from 1';
 COMMENT ON COLUMN shardman.pg_shard_map.nodeoid IS 'node that holds it';
@@ -2045,8 +2060,7 @@ CREATE OR REPLACE FUNCTION shardman.restored_tables()
             SELECT p.partrelid AS rel, p.partattrs, min(l.table_id) AS table_id, max(l.modulus) AS num_parts
             FROM pg_partitioned_table AS p JOIN leaf AS l ON l.inhparent = p.partrelid
             WHERE p.partstrat = 'h' AND p.partexprs IS NULL
-            GROUP BY p.partrelid, p.partattrs
-            HAVING min(l.modulus) = max(l.modulus)),
+            GROUP BY p.partrelid, p.partattrs),
         -- Also those that another node's dump has brought, which are not attached.
         gathered AS (
             SELECT r.rel, array_agg(l.oid ORDER BY l.is_real DESC, l.pnum) AS leaves,
@@ -2083,6 +2097,18 @@ COMMENT ON FUNCTION shardman.lease_replicas(integer) IS 'internal: has this node
 CREATE FUNCTION shardman.distribute_tables(rels regclass[], num_parts integer DEFAULT NULL) RETURNS void
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'distribute_tables_wrapper';
 COMMENT ON FUNCTION shardman.distribute_tables(regclass[], integer) IS 'makes tables of this node sharded ones together, with the foreign keys among them, each by the first column of its primary key; they cannot be written to meanwhile';
+
+CREATE FUNCTION shardman.split_partition(part_name text, dest integer DEFAULT NULL) RETURNS void
+    LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'split_partition_wrapper';
+COMMENT ON FUNCTION shardman.split_partition(text, integer) IS 'divides a partition in two, also in the tables that are colocated, while they are used; the second half goes to dest, or stays';
+
+CREATE FUNCTION shardman.merge_partition(part_name text) RETURNS void
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'merge_partition_wrapper';
+COMMENT ON FUNCTION shardman.merge_partition(text) IS 'brings the other half of a partition to it and makes the two one, also in the tables that are colocated, while they are used';
+
+CREATE FUNCTION shardman.pace_copy(bytes integer) RETURNS boolean
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'pace_copy_wrapper';
+COMMENT ON FUNCTION shardman.pace_copy(integer) IS 'internal: counts a row that a job copies, and keeps the job to shardman.move_rate';
 
 CREATE FUNCTION shardman.redistribute_table(relation regclass, distributed_by text DEFAULT NULL, num_parts integer DEFAULT NULL, colocate_with text DEFAULT NULL)
     RETURNS void
@@ -2170,6 +2196,7 @@ CREATE FUNCTION shardman.schema_obstacle(rels oid[]) RETURNS text
             WHERE NOT (d.classid = 'pg_rewrite'::regclass
                        AND (SELECT c.relkind FROM pg_rewrite AS r JOIN pg_class AS c ON c.oid = r.ev_class WHERE r.oid = d.objid) = 'v')
               AND d.classid <> 'pg_constraint'::regclass
+              AND NOT (d.classid = 'pg_attrdef'::regclass AND (SELECT a.adrelid FROM pg_attrdef AS a WHERE a.oid = d.objid) = t.rel)
               AND NOT (d.classid = 'pg_policy'::regclass AND (SELECT p.polrelid FROM pg_policy AS p WHERE p.oid = d.objid) = ANY (rels))
               AND NOT (d.classid = 'pg_trigger'::regclass AND (SELECT g.tgrelid FROM pg_trigger AS g WHERE g.oid = d.objid) = ANY (rels))) AS o
     $$;
@@ -2669,3 +2696,5 @@ CREATE FUNCTION shardman.due_reference_triggers(foreign_key oid)
     $$;
 COMMENT ON FUNCTION shardman.due_reference_triggers(oid) IS 'internal: triggers that a foreign key between nodes lacks on this node';
 REVOKE ALL ON FUNCTION shardman.due_reference_triggers(oid) FROM PUBLIC;
+
+COMMENT ON FUNCTION shardman.distribute_table(regclass, text, integer, text) IS 'makes a table of this node, with its rows, a sharded one';

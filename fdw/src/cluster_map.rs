@@ -96,7 +96,7 @@ pub trait ClusterMap: Sync {
         Ok(None)
     }
 
-    /// The node of each partition of a colocation group, by partition number.
+    /// The node for each remainder of a colocation group's greatest modulus.
     fn placement(&self, _group: TableId) -> Result<Rc<[NodeId]>, Refusal> {
         Ok(Rc::from([]))
     }

@@ -106,7 +106,7 @@ impl ClusterMap for Catalogs {
 
     fn placement(&self, group: TableId) -> Result<Rc<[NodeId]>, Refusal> {
         let registry = registry().map_err(Refusal::from)?;
-        Ok(registry.placement(group).unwrap_or_default().into())
+        Ok(registry.nodes_by_remainder(group))
     }
 
     fn is_replicated(&self, relid: pg_sys::Oid) -> Result<bool, Refusal> {

@@ -158,7 +158,7 @@ extension_sql_file!(
 extension_sql_file!(
     "../../catalog_sql/schema/coming_from_polarx.sql",
     name = "coming_from_polarx",
-    requires = ["functions"]
+    requires = ["views", "functions"]
 );
 extension_sql_file!(
     "../../catalog_sql/schema/coming_from_pg_zlog.sql",

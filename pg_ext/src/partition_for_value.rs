@@ -58,13 +58,13 @@ unsafe fn answer(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report
             false => print(type_of_argument(call, at)?, arguments[at].value).map(Some),
         });
         let values = typed(table, &printed.collect::<Result<Vec<_>, Report>>()?)?;
-        let modulus = known.placement(table.group_id).unwrap_or_default().len();
+        let bounds = bounds_of(table)?;
         let query = format!(
             "SELECT ROW(m.node_id, n.nspname, c.relname,
                         CASE WHEN c.relkind OPERATOR(pg_catalog.=) 'f' THEN 'shardman_data' END,
                         CASE WHEN c.relkind OPERATOR(pg_catalog.=) 'f' THEN c.relname END)
                     ::shardman.get_partition_for_value_type
-             FROM pg_catalog.generate_series(0, {modulus} - 1) AS p(pnum)
+             FROM {bounds}
                   JOIN shardman.placement AS m ON m.group_id OPERATOR(pg_catalog.=) {group}
                        AND m.pnum OPERATOR(pg_catalog.=) p.pnum
                   JOIN pg_catalog.pg_inherits AS i ON i.inhparent OPERATOR(pg_catalog.=) {rel}
@@ -72,7 +72,7 @@ unsafe fn answer(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report
                        AND pg_catalog.right(c.relname, pg_catalog.length(p.pnum::pg_catalog.text) + 1)
                            OPERATOR(pg_catalog.=) ('_' OPERATOR(pg_catalog.||) p.pnum::pg_catalog.text)
                   JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-             WHERE pg_catalog.satisfies_hash_partition({rel}, {modulus}, p.pnum{values})",
+             WHERE pg_catalog.satisfies_hash_partition({rel}, p.modulus, p.remainder{values})",
             group = table.group_id,
             rel = rel.to_u32(),
         );
@@ -113,10 +113,10 @@ pub unsafe fn partition_of_key(
         }
     };
     let values = typed(table, &printed)?;
-    let modulus = registry()?.placement(table.group_id).unwrap_or_default().len();
+    let bounds = bounds_of(table)?;
     let sql = format!(
-        "SELECT p.pnum FROM pg_catalog.generate_series(0, {modulus} - 1) AS p(pnum)
-         WHERE pg_catalog.satisfies_hash_partition({rel}, {modulus}, p.pnum{values})",
+        "SELECT p.pnum FROM {bounds}
+         WHERE pg_catalog.satisfies_hash_partition({rel}, p.modulus, p.remainder{values})",
         rel = table.rel.to_u32(),
     );
     // Without a transaction id, for which moves would wait.
@@ -129,6 +129,15 @@ pub unsafe fn partition_of_key(
         let code = PgSqlErrorCode::ERRCODE_INTERNAL_ERROR;
         Report::new(code, format!("table {} has no partition for the key", printed_name(table.rel)))
     })
+}
+
+/// The table's partitions as an item of FROM.
+fn bounds_of(table: &ShardedTable) -> Result<String, Report> {
+    let layout = registry()?.layout(table.group_id);
+    let rows = layout
+        .partitions()
+        .map(|(number, it, _)| format!("({number}, {}, {})", it.modulus, it.remainder));
+    Ok(format!("(VALUES {}) AS p(pnum, modulus, remainder)", rows.collect::<Vec<_>>().join(", ")))
 }
 
 /// Values of the distribution columns as more arguments of `satisfies_hash_partition()`.

@@ -1,6 +1,6 @@
 //! Which jobs must not work at the same tables at the same time.
 
-use super::{IndexBuild, Job, JobId, JobKind, Jobs, Redistribution};
+use super::{IndexBuild, Job, JobId, JobKind, Jobs, Present, Redistribution};
 use crate::{PartitionNumber, TableId};
 
 /// A sharded table as a job names it.
@@ -62,9 +62,12 @@ fn work_of(kind: &JobKind, find: &impl Fn(Named<'_>) -> Option<Member>) -> Optio
             find(Named::Table(*table)).map(Work::Indexes)
         }
         JobKind::DropIndex { index } => find(Named::Index(index)).map(Work::Indexes),
-        JobKind::Redistribute(Redistribution { table, .. }) => {
-            find(Named::Table(*table)).map(|member| Work::Group(member.group))
-        }
+        JobKind::Redistribute(Redistribution { table, .. }) => match table {
+            Present::Sharded(table) => {
+                find(Named::Table(*table)).map(|member| Work::Group(member.group))
+            }
+            Present::Ordinary(..) => None,
+        },
         JobKind::CreateTablespace { .. } | JobKind::DropTablespace { .. } => None,
         JobKind::Rebalance(_)
         | JobKind::ReplaceNode { .. }
@@ -173,7 +176,8 @@ mod tests {
     #[test]
     fn tables_that_get_other_partitions_are_left_alone() {
         let redistribution = JobKind::Redistribute(Redistribution {
-            table: TableId(2),
+            table: Present::Sharded(TableId(2)),
+            goal: crate::jobs::Goal::Sharded,
             relation: String::new(),
             distributed_by: None,
             num_parts: Some(4),

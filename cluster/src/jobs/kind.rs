@@ -128,7 +128,9 @@ pub enum JobKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redistribution {
     /// Which.
-    pub table: TableId,
+    pub table: Present,
+    /// What it becomes.
+    pub goal: Goal,
     /// Its name when that was asked for, for people.
     pub relation: String,
     /// Other distribution columns, as a list.
@@ -139,6 +141,67 @@ pub struct Redistribution {
     pub colocate_with: Option<String>,
     /// How many replicas each partition is to have.
     pub replicas: Option<i32>,
+}
+
+/// A table that is to be made anew.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Present {
+    /// A sharded one.
+    Sharded(TableId),
+    /// An ordinary one of a node, by its OID there.
+    Ordinary(NodeId, u32),
+}
+
+/// What it becomes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Goal {
+    /// A sharded table, as the options say.
+    Sharded,
+    /// The same with a partition in two halves, the second one perhaps on another node.
+    Split(PartitionNumber, Option<NodeId>),
+    /// The same with a partition and its other half as one.
+    Merged(PartitionNumber),
+    /// The same with one more unique index.
+    Indexed(IndexBuild),
+    /// A replicated table.
+    Replicated,
+    /// An ordinary table of a node.
+    Ordinary(NodeId),
+}
+
+impl Redistribution {
+    /// Without options.
+    pub fn new(table: Present, relation: String, goal: Goal) -> Redistribution {
+        let (distributed_by, num_parts, colocate_with, replicas) = (None, None, None, None);
+        Redistribution { table, goal, relation, distributed_by, num_parts, colocate_with, replicas }
+    }
+
+    /// The node that has to do it, if one alone has the present table or the new one.
+    pub fn node(&self) -> Option<NodeId> {
+        match (self.table, &self.goal) {
+            (Present::Ordinary(node, _), _) | (_, &Goal::Ordinary(node)) => Some(node),
+            _ => None,
+        }
+    }
+
+    /// Whether all tables of the colocation group get other partitions, by the same keys.
+    pub fn is_of_group(&self) -> bool {
+        self.node().is_none() && self.distributed_by.is_none() && self.colocate_with.is_none()
+    }
+
+    fn name(&self) -> &'static str {
+        match (self.table, &self.goal) {
+            (Present::Sharded(_), Goal::Sharded) => "redistribute_table",
+            (Present::Ordinary(..), Goal::Sharded) => "distribute_table",
+            (_, Goal::Split(..)) => "split_partition",
+            (_, Goal::Merged(_)) => "merge_partition",
+            (_, Goal::Indexed(_)) => "create_index",
+            (_, Goal::Replicated) => "replicate_table",
+            (_, Goal::Ordinary(_)) => "undistribute_table",
+        }
+    }
 }
 
 /// What a rebalancing is to bring about.
@@ -188,7 +251,7 @@ impl JobKind {
             JobKind::DistributeTable { .. } => "create_hash_partitions",
             JobKind::PinPartition { .. } => "pin",
             JobKind::CreateRestorePoint => "create_restore_point",
-            JobKind::Redistribute(_) => "redistribute_table",
+            JobKind::Redistribute(wanted) => wanted.name(),
         }
     }
 

@@ -18,7 +18,7 @@ mod schedule;
 
 pub use ahead::{Member, Named, ahead_of};
 pub use command::{JobAnswer, JobCommand, JobRefusal};
-pub use kind::{IndexBuild, JobKind, RebalanceGoal, Redistribution};
+pub use kind::{Goal, IndexBuild, JobKind, Present, RebalanceGoal, Redistribution};
 pub use launch::{Action, Outlook, Role, Running, decide, makes_room};
 pub use ledger::Jobs;
 pub use record::{Ending, Job, JobId, JobStatus, Task, TaskStatus};

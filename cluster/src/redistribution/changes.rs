@@ -2,6 +2,7 @@
 //! the partitions write, holds what tells the rows apart. The tables are colocated, so a row and its
 //! entry are committed at the same moment.
 
+use super::PACE;
 use crate::TableId;
 use crate::digits::parse_digits;
 use crate::sharding::{ColumnDefinition, TableDefinition, quote_identifier};
@@ -63,13 +64,15 @@ impl<'a> Changes<'a> {
             let name = quote_identifier(&column.name);
             format!("{name} {}{}", column.type_name, collation.unwrap_or_default())
         });
-        format!(
-            "CREATE TABLE {} ({}) WITH (distributed_by = {}, colocate_with = {})",
-            self.qualified_name(),
-            columns.collect::<Vec<_>>().join(", "),
-            literal(&self.table.distributed_by()),
-            literal(&self.table.qualified_name()),
-        )
+        let options = match self.table.placement.is_empty() {
+            true => "is_local = true".to_owned(),
+            false => {
+                let (key, table) = (self.table.distributed_by(), self.table.qualified_name());
+                format!("distributed_by = {}, colocate_with = {}", literal(&key), literal(&table))
+            }
+        };
+        let columns = columns.collect::<Vec<_>>().join(", ");
+        format!("CREATE TABLE {} ({columns}) WITH ({options})", self.qualified_name())
     }
 
     /// Reads them: in each row how many are dealt with together, and an array of each of their columns, as
@@ -103,7 +106,7 @@ impl<'a> Changes<'a> {
 
     /// Copies all rows.
     pub fn copy_all(&self) -> String {
-        self.copy_from("")
+        self.copy_from(&format!(" WHERE {PACE}"))
     }
 
     /// Takes all rows out of the new table.
@@ -173,14 +176,15 @@ pub fn watching_function(schema: &str) -> [String; 2] {
 }
 
 /// Has the changes of a partition, which is qualified and quoted, written down. The function gets these
-/// arguments.
-pub fn watch(schema: &str, partition: &str, arguments: &[u32]) -> [String; 3] {
+/// arguments. PostgreSQL lets no statement drop or change the `guarded` columns, which are none or all, as a list.
+pub fn watch(schema: &str, partition: &str, arguments: &[u32], guarded: &str) -> [String; 3] {
+    let of = if guarded.is_empty() { "" } else { " OF " };
     let arguments: Vec<_> = arguments.iter().map(|number| format!("'{number}'")).collect();
     let call =
         format!("EXECUTE FUNCTION {}.note({})", quote_identifier(schema), arguments.join(", "));
     [
         format!(
-            "CREATE TRIGGER {CHANGED} AFTER INSERT OR UPDATE OR DELETE ON {partition} FOR EACH ROW {call}"
+            "CREATE TRIGGER {CHANGED} AFTER INSERT OR UPDATE{of}{guarded} OR DELETE ON {partition} FOR EACH ROW {call}"
         ),
         format!(
             "CREATE TRIGGER {TRUNCATED} BEFORE TRUNCATE ON {partition} FOR EACH STATEMENT {call}"

@@ -1,4 +1,4 @@
-//! Making a sharded table anew, with other partitions or as an ordinary table: the statements for it.
+//! Making a table anew, with other partitions or as another kind of table: the statements for it.
 //!
 //! The new table is made and filled in a schema of its own, so that the present one can be read
 //! meanwhile. Then it takes the present one's place.
@@ -6,9 +6,11 @@
 use std::time::Duration;
 
 mod changes;
+mod locally;
 mod views;
 
-pub use changes::{Changes, table_of_changes, watch, watching_function};
+pub use changes::{Changes, name_of_changes, table_of_changes, watch, watching_function};
+pub use locally::copy_locally;
 pub use views::take_views_along;
 
 use crate::digits::parse_digits;
@@ -17,6 +19,9 @@ use crate::sharding::{SequenceDefinition, TableDefinition, quote_identifier};
 
 /// Where the new tables are until they take the places of the present ones.
 const SCHEMA: &str = "shardman_new_";
+
+/// A condition that all rows `t` of a copy pass: it counts them, and slows the copy down.
+const PACE: &str = "shardman.pace_copy(pg_catalog.pg_column_size(t.*))";
 
 /// The schema of a transaction that makes tables anew, by something that no other one has.
 pub fn schema_of(transaction: &str) -> String {
@@ -72,8 +77,8 @@ pub struct Remaking {
 /// What the new table is to be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// A sharded one, with these elements of a WITH list.
-    Sharded(Vec<String>),
+    /// A sharded or replicated one, with these elements of a WITH list.
+    Managed(Vec<String>),
     /// One of this node.
     Ordinary,
 }
@@ -85,8 +90,8 @@ pub fn remake<E>(
     schema: &str,
     mut unused: impl FnMut(&SequenceDefinition) -> Result<i64, E>,
 ) -> Result<Remaking, E> {
-    let (options, is_sharded) = match wanted {
-        Wanted::Sharded(options) => (options, true),
+    let (options, is_managed) = match wanted {
+        Wanted::Managed(options) => (options, true),
         // Whatever new tables are by default.
         Wanted::Ordinary => (vec!["is_local = true".to_owned()], false),
     };
@@ -104,6 +109,15 @@ pub fn remake<E>(
     };
     let mut made = new.clone();
     made.sequences.iter_mut().for_each(|sequence| sequence.schema = schema.to_owned());
+    // The sequence of an ordinary table is its node's alone until that table is gone.
+    let mut defaults = Vec::new();
+    for column in made.columns.iter_mut().filter(|_| present.placement.is_empty()) {
+        let is_serial = present.sequences.iter().any(|it| it.column.as_ref() == Some(&column.name));
+        if let Some(default) = column.default.take_if(|_| is_serial) {
+            let name = quote_identifier(&column.name);
+            defaults.push(format!("ALTER TABLE {table} ALTER {name} SET DEFAULT {default}"));
+        }
+    }
     let columns = present.stored_columns();
     let mut remaking = Remaking {
         create: made.parent_statements(),
@@ -127,6 +141,7 @@ pub fn remake<E>(
         quote_identifier(&present.schema)
     );
     remaking.replace.push(moved);
+    remaking.replace.extend(defaults);
     for sequence in &present.sequences {
         if is_identity(&sequence) {
             let next = unused(sequence)?;
@@ -137,7 +152,7 @@ pub fn remake<E>(
             let name = sequence.qualified_name();
             remaking.release.push(format!("ALTER SEQUENCE {name} OWNED BY NONE"));
             // A sequence of all nodes belongs to no table of one.
-            if is_sharded {
+            if is_managed {
                 remaking.replace.push(owned);
             }
         }
@@ -230,6 +245,7 @@ mod tests {
             tablespace: None,
             column_settings: vec![],
             second_level: None,
+            bounds: Vec::new(),
             partition_key: None,
             attaching: None,
             attachments: vec!["ALTER TABLE s.t FORCE ROW LEVEL SECURITY".into()],
@@ -265,6 +281,21 @@ mod tests {
     }
 
     #[test]
+    fn a_node_fills_its_own_partitions_from_those_that_have_their_rows() {
+        let present = TableDefinition { placement: [1, 2, 2, 2].map(NodeId).into(), ..table() };
+        let new = TableDefinition {
+            table_id: TableId(2),
+            placement: [1, 2].map(NodeId).into(),
+            ..table()
+        };
+        let statements = copy_locally(&present, &new, NodeId(1));
+        let [emptied, own, other] = &statements[..] else { panic!("{statements:?}") };
+        assert_eq!(emptied, "DELETE FROM shardman_data.\"shard_2_t_0\"");
+        assert!(own.contains(" FROM shardman_data.\"shard_1_t_0\" "), "{own}");
+        assert!(other.contains(" FROM shardman_remote.\"shard_1_t_2\" "), "{other}");
+    }
+
+    #[test]
     fn schemas_tell_their_job() {
         assert_eq!(job_of_schema(&schema_of_job(JobId(7))), Some(JobId(7)));
         assert_eq!(job_of_schema(&schema_of("0a7f")), None);
@@ -281,7 +312,7 @@ mod tests {
 
     #[test]
     fn the_new_table_is_made_beside_the_present_one() {
-        let wanted = Wanted::Sharded(vec!["distributed_by = 'b'".to_owned()]);
+        let wanted = Wanted::Managed(vec!["distributed_by = 'b'".to_owned()]);
         let Ok::<_, Infallible>(made) = remake(&table(), wanted, "new", |_| Ok(7));
         assert_eq!(made.open, ["ALTER TABLE \"s\".\"t\" NO FORCE ROW LEVEL SECURITY"]);
         assert_eq!(made.create.len(), 1);
@@ -294,7 +325,7 @@ mod tests {
 
     #[test]
     fn sequences_go_on_where_they_are() {
-        let wanted = Wanted::Sharded(Vec::new());
+        let wanted = Wanted::Managed(Vec::new());
         let Ok::<_, Infallible>(made) = remake(&table(), wanted, "new", |_| Ok(7));
         assert_eq!(made.release, ["ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY NONE"]);
         assert_eq!(

@@ -8,7 +8,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    LEAF_SCHEMA, LeafName, REMOTE_SCHEMA, SecondLevel, SequenceDefinition, quote_identifier,
+    Bound, LEAF_SCHEMA, Layout, LeafName, REMOTE_SCHEMA, SecondLevel, SequenceDefinition,
+    quote_identifier,
 };
 use crate::row_log::TableLog;
 use crate::sql_text::literal;
@@ -111,6 +112,9 @@ pub struct TableDefinition {
     pub group_id: TableId,
     /// The node of each partition, by number; its length is num_parts.
     pub placement: Vec<NodeId>,
+    /// The hashes of each; empty if their numbers are the remainders of one modulus.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bounds: Vec<Bound>,
     /// `fillfactor=70`, …: storage parameters for real leaves.
     pub leaf_options: Vec<String>,
     /// Of a sharded table's partitions, if not the default one.
@@ -176,6 +180,11 @@ impl TableDefinition {
         let expression = key.and_then(|key| key.strip_prefix("HASH (")?.strip_suffix(')'));
         let columns = self.distribution_columns.iter().map(|column| quote_identifier(column));
         expression.map_or_else(|| columns.collect::<Vec<_>>().join(", "), str::to_owned)
+    }
+
+    /// Its partitions.
+    pub fn layout(&self) -> Layout {
+        Layout::new(&self.placement, &self.bounds)
     }
 
     /// The real leaves of node `me`, with their subpartitions.
@@ -244,11 +253,9 @@ impl TableDefinition {
     }
 
     fn partition_clause(&self, partition: PartitionNumber) -> String {
-        format!(
-            "PARTITION OF {} FOR VALUES WITH (MODULUS {}, REMAINDER {partition})",
-            self.qualified_name(),
-            self.placement.len(),
-        )
+        let Bound { modulus, remainder } = Bound::of(partition, self.placement.len(), &self.bounds);
+        let parent = self.qualified_name();
+        format!("PARTITION OF {parent} FOR VALUES WITH (MODULUS {modulus}, REMAINDER {remainder})")
     }
 }
 
@@ -322,6 +329,7 @@ mod tests {
             tablespace: None,
             column_settings: vec![],
             second_level: None,
+            bounds: Vec::new(),
             partition_key: None,
             attaching: None,
             attachments: vec![],

@@ -1,6 +1,7 @@
 //! Sharded tables: what a user may ask for, where partitions go, what their
 //! leaves are called and which SQL makes them.
 
+mod bounds;
 mod definition;
 mod exchange;
 mod identifier;
@@ -13,6 +14,7 @@ mod share;
 mod steady;
 mod subparts;
 
+pub use bounds::{Bound, Layout};
 pub use definition::{
     ColumnDefinition, ConstraintDefinition, ForeignKeyDefinition, TableDefinition,
 };

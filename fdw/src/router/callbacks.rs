@@ -139,7 +139,7 @@ unsafe extern "C-unwind" fn execute(
             if is_row {
                 return slot;
             }
-            if !repeats || !callback(|| Ok(Running::of(node).advance())) {
+            if !repeats || !callback(|| Running::of(node).advance()) {
                 if !(*node).target.is_null() {
                     statement_triggers::after(estate, triggers, (*node).target);
                     (*node).target = null_mut();

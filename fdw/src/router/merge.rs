@@ -19,7 +19,7 @@ use super::decision::refuse;
 use super::equalities::under_relabelling;
 use super::levels::Levels;
 use super::partition_key::{KeyColumn, hash_key};
-use super::plan::partitions;
+use super::plan::{partitions, repeats_leaf};
 use super::routed::Table;
 use super::rows::{put_subquery, select_from};
 use super::security::is_always_there;
@@ -288,6 +288,17 @@ unsafe fn cut(
             pg_sys::list_nth((*query).rtable, index as i32 - 1).cast()
         };
         let relid = (*at((*query).resultRelation as u32)).relid;
+        // It runs for each remainder, and would take the rows of the leaf's other ones for unmatched.
+        if compat::acts_without_source(query) {
+            let modulus = partitions(relid)?;
+            for remainder in 0..modulus {
+                if repeats_leaf(relid, modulus, remainder)? {
+                    return refuse(
+                        "it has NOT MATCHED BY SOURCE, and single partitions of the table are split",
+                    );
+                }
+            }
+        }
         let entry = at(source);
         let (select, inner) = select_from_source(query, source);
         let mut arguments: *mut pg_sys::List = null_mut();

@@ -279,22 +279,24 @@ unsafe fn scan(
     }
 }
 
-/// The number of partitions, if they are the remainders of one modulus.
+/// The greatest modulus of a table's partitions. One with a smaller modulus is the leaf of several remainders.
 ///
 /// # Safety
 /// The parent is locked.
 pub unsafe fn partitions(parent: pg_sys::Oid) -> Result<u32, Error> {
     // SAFETY: the parent is locked; guarded; the descriptor is read while it is open.
-    let (parts, remainders) = unsafe {
+    let (is_whole, remainders) = unsafe {
         let relation = pg_sys::table_open(parent, pg_sys::NoLock as i32);
         let descriptor = pg_sys::RelationGetPartitionDesc(relation, true);
         let bounds = (*descriptor).boundinfo;
-        let found = ((*descriptor).nparts, if bounds.is_null() { 0 } else { (*bounds).nindexes });
+        let count = if bounds.is_null() { 0 } else { (*bounds).nindexes };
+        let has_leaf = |remainder| *(*bounds).indexes.offset(remainder as isize) >= 0;
+        let found = ((*descriptor).nparts == count || (0..count).all(has_leaf), count);
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         found
     };
-    match u32::try_from(parts) {
-        Ok(n) if n > 0 && parts == remainders => Ok(n),
+    match u32::try_from(remainders) {
+        Ok(n) if n > 0 && is_whole => Ok(n),
         _ => Err(Refusal::not_supported("the table's partitions are not all there").into()),
     }
 }
@@ -316,6 +318,21 @@ pub unsafe fn leaf_of(parent: pg_sys::Oid, remainder: u32) -> Result<pg_sys::Oid
         leaf
     };
     found.ok_or_else(|| Refusal::internal("a partition of a routed statement is missing").into())
+}
+
+/// Whether a remainder has the same leaf as a smaller one. Moduli differ by powers of two.
+///
+/// # Safety
+/// As for [`leaf_of`]; `modulus` is the greatest one.
+pub unsafe fn repeats_leaf(
+    parent: pg_sys::Oid,
+    modulus: u32,
+    remainder: u32,
+) -> Result<bool, Error> {
+    let mut smaller = (1..=modulus.trailing_zeros()).map(|halved| remainder % (modulus >> halved));
+    let Some(other) = smaller.find(|other| *other != remainder) else { return Ok(false) };
+    // SAFETY: per the contract.
+    unsafe { Ok(leaf_of(parent, other)? == leaf_of(parent, remainder)?) }
 }
 
 /// Whether a leaf is a table of this node.

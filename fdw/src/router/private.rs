@@ -19,7 +19,7 @@ pub struct RouterPrivate {
     pub parents: Vec<pg_sys::Oid>,
     /// The strongest lock that the statement takes of each.
     pub modes: Vec<i32>,
-    /// Number of partitions.
+    /// The greatest one of the partitions.
     pub modulus: u32,
     /// It was planned for known values of parameters and will be run with those.
     pub is_for_values: bool,

@@ -10,7 +10,7 @@ use pgrx::{PgMemoryContexts, pg_sys};
 use super::callbacks::RouterScan;
 use super::leaf::{over_leaves, remote_sql};
 use super::memo::{At, Known, Memo, Translators, version_of};
-use super::plan::{has_subpartitions, is_local, leaf_of};
+use super::plan::{has_subpartitions, is_local, leaf_of, repeats_leaf};
 use super::replicas;
 use super::routed::{Repetition, Violation};
 use super::statement_triggers::StatementTriggers;
@@ -438,16 +438,21 @@ impl Running {
 
     /// At the end of what was run for one partition: turns to the next one, if there
     /// is one for this statement.
-    pub fn advance(&mut self) -> bool {
+    pub fn advance(&mut self) -> Result<bool, Error> {
         let private = &self.memo.private;
-        let is_last = self.partition + 1 >= private.modulus;
-        if private.repetition == Repetition::Once || is_last {
-            return false;
+        let Repetition::EachPartition(remainder) = private.repetition else { return Ok(false) };
+        for next in self.partition + 1..private.modulus {
+            // A statement that is not told its remainder is about the whole leaf.
+            // SAFETY: the running plan has locked its parents.
+            if remainder.is_some()
+                || !unsafe { repeats_leaf(private.parents[0], private.modulus, next) }?
+            {
+                self.end();
+                (self.partition, self.stage) = (next, Stage::Evaluating);
+                return Ok(true);
+            }
         }
-        self.end();
-        self.partition += 1;
-        self.stage = Stage::Evaluating;
-        true
+        Ok(false)
     }
 
     /// Closes what is open on another node.

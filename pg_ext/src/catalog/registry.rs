@@ -13,6 +13,7 @@ use std::str::FromStr;
 
 use cluster::metadata::TokenId;
 use cluster::row_log::RowLogId;
+use cluster::sharding::{Bound, Layout};
 use cluster::{NodeId, SequenceId, SystemIdentifier, TableId};
 use pgrx::prelude::*;
 
@@ -107,6 +108,8 @@ struct Kept {
 /// Everything this backend needs to know of the cluster to plan a statement.
 #[derive(Clone, Debug, Default)]
 pub struct Registry {
+    /// Of the groups of which single partitions were split or merged.
+    bounds: HashMap<TableId, Vec<Bound>>,
     tables: Vec<ShardedTable>,
     by_rel: HashMap<pg_sys::Oid, usize>,
     by_id: HashMap<TableId, usize>,
@@ -191,6 +194,24 @@ impl Registry {
     /// The node of each partition of a group, by partition number.
     pub fn placement(&self, group: TableId) -> Option<&[NodeId]> {
         self.groups.get(&group).map(|group| group.nodes.as_slice())
+    }
+
+    /// The hashes of a group's partitions; empty if their numbers are the remainders of one modulus.
+    pub fn bounds(&self, group: TableId) -> &[Bound] {
+        self.bounds.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    /// The partitions of a group.
+    pub fn layout(&self, group: TableId) -> Layout {
+        Layout::new(self.placement(group).unwrap_or_default(), self.bounds(group))
+    }
+
+    /// The node for each remainder of a group's greatest modulus.
+    pub fn nodes_by_remainder(&self, group: TableId) -> Rc<[NodeId]> {
+        match self.bounds(group) {
+            [] => self.placement(group).unwrap_or_default().into(),
+            _ => self.layout(group).nodes_by_remainder().into(),
+        }
     }
 
     /// Groups of which partitions have moved, with the transaction of this node
@@ -353,8 +374,10 @@ fn load(sources: [pg_sys::Oid; 4]) -> Result<Registry, Report> {
     for row in read_latest(
         sharded_table,
         "SELECT table_id, rel, group_id, pg_catalog.array_to_json(distribution_columns),
-                pg_catalog.array_to_json(leaf_options)
-         FROM shardman.sharded_table ORDER BY table_id",
+                pg_catalog.array_to_json(leaf_options),
+                -- Release 0.1.0 lacks the column.
+                pg_catalog.to_jsonb(t) OPERATOR(pg_catalog.->>) 'bounds'
+         FROM shardman.sharded_table AS t ORDER BY table_id",
         &[],
     )? {
         let table = ShardedTable {
@@ -364,6 +387,9 @@ fn load(sources: [pg_sys::Oid; 4]) -> Result<Registry, Report> {
             distribution_columns: list(&row, 3)?,
             leaf_options: list(&row, 4)?,
         };
+        if row[5].is_some() {
+            registry.bounds.insert(table.group_id, list(&row, 5)?);
+        }
         registry.by_rel.insert(table.rel, registry.tables.len());
         registry.by_id.insert(table.table_id, registry.tables.len());
         registry.tables.push(table);
@@ -477,7 +503,7 @@ fn numbers<N: FromStr>(row: &Row, at: usize) -> Result<std::vec::IntoIter<N>, Re
     Ok(numbers.collect::<Result<Vec<_>, _>>()?.into_iter())
 }
 
-fn list(row: &Row, at: usize) -> Result<Vec<String>, Report> {
+fn list<T: serde::de::DeserializeOwned>(row: &Row, at: usize) -> Result<Vec<T>, Report> {
     serde_json::from_str(text(row, at)).map_err(|_| damaged(text(row, at)))
 }
 

@@ -54,6 +54,12 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
             definition.leaf_options.clone().into(),
         ],
     )?;
+    if !definition.bounds.is_empty() {
+        plans::write(
+            "UPDATE shardman.sharded_table SET bounds = $2::pg_catalog.jsonb WHERE rel OPERATOR(pg_catalog.=) $1",
+            &[rel.into(), serde_json::json!(definition.bounds).to_string().into()],
+        )?;
+    }
     let group = [DatumWithOid::from(number(definition.group_id)), placement.into()];
     // Every table of the group carries it: on a node that joins later the table
     // that founded the group may be gone.

@@ -70,6 +70,7 @@ pub fn read_definition(
         column_settings: described.column_settings,
         partition_key: described.partition_key,
         attaching: described.attaching,
+        bounds: registry()?.bounds(group_id).to_vec(),
         second_level: None,
         attachments: described.attachments,
     })

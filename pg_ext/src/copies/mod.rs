@@ -3,6 +3,7 @@
 
 mod changes;
 mod leaves;
+mod pace;
 mod slots;
 
 pub use changes::{execute, mark_generated, set_up};
@@ -10,4 +11,5 @@ pub use leaves::{
     Leaf, find, leaves, leaves_of, lock_all, lock_leaves, owner_of, part_name, partition_of,
     role_name,
 };
+pub use pace::Pace;
 pub use slots::{create_slot, drop_slot, sleep};

@@ -11,6 +11,8 @@ use pgrx::prelude::*;
 
 use super::OwnWork;
 use super::fences::{is_leaf_schema, relation_of, table_of_index};
+use super::keyless::{is_whole_table, lacks_key};
+use super::redistribute;
 use super::schema_rights::SchemaRights;
 use super::step::Step;
 use crate::catalog::{ActingAs, owner_name, qualified_name, registry};
@@ -71,7 +73,15 @@ pub unsafe fn create_index(
             return Ok(done);
         }
         let build = describe(statement, parent)?;
-        submit_and_wait(JobKind::CreateIndex(build))?;
+        let columns =
+            elements::<pg_sys::IndexElem>((*statement).indexParams).map(|it| text((*it).name));
+        let has_several = registry()?.table_of(parent).is_some() && !is_whole_table(parent)?;
+        submit_and_wait(
+            match build.is_unique && has_several && lacks_key(parent, columns.collect())? {
+                true => redistribute::with_index(parent, build)?,
+                false => JobKind::CreateIndex(build),
+            },
+        )?;
     }
     Ok(done)
 }

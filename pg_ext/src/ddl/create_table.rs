@@ -14,6 +14,7 @@ use super::fences::{not_in_leaf_schemas, relation_of};
 use super::foreign_keys::{self, Taken};
 use super::key_expression::{self, KeyExpression};
 use super::key_types::check_key_type;
+use super::next_layout::NextLayout;
 use super::requested::{print_parameter, read_options, read_parameter};
 use super::step::{Finish, Step};
 use super::table_kind::SHARDED;
@@ -279,15 +280,18 @@ impl CreatedTable {
         self.check_key(rel, &columns)?;
         let table_id = next_table_id()?;
         let registry = registry()?;
-        let (group_id, placement) = match &self.root {
-            Some(root) => (root.group_id, root.placement.clone()),
+        let (group_id, (placement, bounds)) = match &self.root {
+            Some(root) => {
+                (root.group_id, (root.placement.clone(), registry.bounds(root.group_id).to_vec()))
+            }
+            None if let Some(layout) = NextLayout::take() => (table_id, layout.into_parts()),
             None => {
                 let missing = schema_change::missing_members()?;
                 let active = registry.members().iter();
                 let active = active.filter(|it| it.is_active && !missing.contains(&it.id));
                 let active = active.map(|member| member.id).collect();
                 let open = nodes_for_new_partitions(active)?;
-                (table_id, place(table_id, self.num_parts, &open))
+                (table_id, (place(table_id, self.num_parts, &open), Vec::new()))
             }
         };
         if placement.len() != usize::from(self.num_parts) {
@@ -299,7 +303,12 @@ impl CreatedTable {
         }
         let options = self.leaf_options.clone();
         let definition = read_definition(rel, table_id, group_id, columns, placement, options)?;
-        Ok(TableDefinition { partition_key, second_level: self.second_level(rel)?, ..definition })
+        Ok(TableDefinition {
+            partition_key,
+            bounds,
+            second_level: self.second_level(rel)?,
+            ..definition
+        })
     }
 
     fn second_level(&self, rel: pg_sys::Oid) -> Result<Option<SecondLevel>, Report> {

@@ -4,7 +4,7 @@
 use pgrx::prelude::*;
 
 use super::meaning::set;
-use crate::catalog::{ActingAs, ShardedTable, plans};
+use crate::catalog::{ActingAs, plans};
 use crate::report::Report;
 
 /// A foreign key of a table that stays.
@@ -78,8 +78,7 @@ pub fn tie_to_this_node(
 }
 
 /// Foreign keys from other tables.
-pub fn referencing(tables: &[ShardedTable]) -> Result<Vec<Referencing>, Report> {
-    let rels: Vec<_> = tables.iter().map(|table| table.rel).collect();
+pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     // Names are printed with their schemas.
     // SAFETY: a nest level that is left below; an abort leaves it too.

@@ -4,6 +4,7 @@
 
 use std::ffi::CString;
 
+use cluster::jobs::{Goal, Redistribution};
 use cluster::sharding::{
     RequestedDistribution, StorageParameter, quote_identifier, separate_options,
 };
@@ -13,13 +14,13 @@ use super::conversion::{Change, convert_together, storage_of};
 use super::requested::{print_parameter, read_options, without_ours};
 use super::step::{Finish, Step};
 use super::table_kind::{REPLICATED, SHARDED, is_upgraded};
-use super::{dependents, is_broadcasting, is_leaf_schema, lock_ddl, possible_columns};
+use super::{dependents, is_broadcasting, is_leaf_schema, lock_ddl, possible_columns, try_online};
 use crate::catalog::{plans, printed_name, registry};
 use crate::coming_from::polarx;
 use crate::lists::text;
 use crate::node_session::is_node_session;
 use crate::report::{OrRaise, Report};
-use crate::{membership, replicated, row_log, schemas};
+use crate::{membership, replicated, row_log, schemas, settings};
 
 /// `shardman.distribute_table(regclass, text, integer, text)`.
 #[pg_extern(sql = false)]
@@ -30,7 +31,15 @@ fn distribute_table(
     colocate_with: Option<&str>,
 ) {
     let distribution = requested(distributed_by, num_parts, colocate_with).or_raise();
-    distribute(vec![(rel, distribution)], None).or_raise();
+    let options = |wanted: &mut Redistribution| {
+        wanted.distributed_by = Some(distributed_by.to_owned());
+        wanted.colocate_with = colocate_with.map(str::to_owned);
+        wanted.num_parts = num_parts.or(Some(settings::num_parts().into()));
+        wanted.replicas = Some(settings::replicas().into()).filter(|count| *count > 0);
+    };
+    if !try_online(rel, Goal::Sharded, options).or_raise() {
+        distribute(vec![(rel, distribution)], None).or_raise();
+    }
 }
 
 /// `shardman.distribute_tables(regclass[], integer)`.

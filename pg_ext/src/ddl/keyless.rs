@@ -406,7 +406,7 @@ fn is_restored(rel: pg_sys::Oid) -> Result<bool, Report> {
 }
 
 /// Whether a part of the partition key is not among these columns.
-fn lacks_key(rel: pg_sys::Oid, columns: Vec<String>) -> Result<bool, Report> {
+pub fn lacks_key(rel: pg_sys::Oid, columns: Vec<String>) -> Result<bool, Report> {
     let lacks = plans::look_up::<bool>(
         "SELECT EXISTS (
              SELECT FROM pg_catalog.pg_partitioned_table AS p

@@ -38,6 +38,7 @@ mod managed_role;
 mod meaning;
 mod named_together;
 mod needed;
+mod next_layout;
 mod node_query;
 mod node_role;
 mod one_node;
@@ -89,7 +90,7 @@ pub use needed::{
 };
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};
-pub use redistribute::{ForeignKey, Online, is_redistributing, watch_here};
+pub use redistribute::{ForeignKey, Online, is_redistributing, try_online, watch_here};
 pub use requested::without_ours;
 pub use row_triggers::RowTriggers;
 pub use schema_rights::SchemaRights;

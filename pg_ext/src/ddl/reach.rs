@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 use super::drop::is_permitted;
 use super::fences::{is_leaf_schema, table_of_index};
 use super::{OwnWork, is_broadcasting, sequences};
-use crate::catalog::{ActingAs, printed_name, read_latest, registry};
+use crate::catalog::{ActingAs, plans, printed_name, read_latest, registry};
 use crate::lists::text;
 use crate::membership::my_identity_if_any;
 use crate::moving::tables_not_while_moving;
@@ -82,7 +82,9 @@ pub fn before_drop(
     let Some(managed) = managed_table(table)? else { return Ok(()) };
     let is_whole =
         is_relation && column == 0 && registry()?.sequence(object).is_none() && table == object;
-    if is_internal && !is_whole {
+    if is_internal && !is_whole
+        || class == pg_sys::TriggerRelationId && is_for_ordinary_table(object)?
+    {
         return Ok(());
     }
     // A server that has left its cluster is nobody's concern.
@@ -114,6 +116,16 @@ pub fn before_drop(
     )
     .detail("It is the same on every node, and the statement runs on this one.")
     .hint("Set shardman.broadcast_ddl to on: then the statement runs on every node."))
+}
+
+/// Whether a trigger serves the foreign key of a table that is on this node alone.
+fn is_for_ordinary_table(trigger: pg_sys::Oid) -> Result<bool, Report> {
+    let other = plans::look_up::<pg_sys::Oid>(
+        "SELECT tgconstrrelid FROM pg_catalog.pg_trigger
+         WHERE oid OPERATOR(pg_catalog.=) $1 AND tgisinternal AND tgconstrrelid OPERATOR(pg_catalog.<>) 0",
+        &[trigger.into()],
+    )?;
+    other.map_or(Ok(false), |other| Ok(managed_table(other)?.is_none()))
 }
 
 /// The sharded or replicated table that a relation is, or is a partition of, or whose

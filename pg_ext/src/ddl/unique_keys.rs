@@ -46,7 +46,7 @@ pub unsafe fn check_unique_index(
 ) -> Result<(), Report> {
     // SAFETY: the caller's; a list of IndexElem, without a name for expressions.
     unsafe {
-        if !(*statement).unique || can_be_kept() && !(*statement).concurrent {
+        if !(*statement).unique || can_be_kept() {
             return Ok(());
         }
         let keys = elements::<pg_sys::IndexElem>((*statement).indexParams);
@@ -68,5 +68,5 @@ fn must_include(kind: &str, keys: &[String], distribution: &[String]) -> Result<
         format!("{kind} constraint on a sharded table must include all distribution columns"),
     )
     .detail(format!("{lacking} lacks column \"{missing}\"."))
-    .hint("Add the column to the key. Other keys are made without CONCURRENTLY, and while shardman.sync_schema is on."))
+    .hint("Add the column to the key. Other keys are made while shardman.sync_schema is on."))
 }

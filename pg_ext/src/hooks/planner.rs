@@ -275,7 +275,7 @@ unsafe fn own_share<'a>(source: *const c_char) -> Option<(Share, &'a str)> {
 
 /// Refuses to run a statement over other partitions than its sender counts on.
 fn check_share(share: Share) -> Result<(), Report> {
-    let placement = registry()?.placement(share.group).unwrap_or_default().to_vec();
+    let placement = registry()?.nodes_by_remainder(share.group);
     let here = membership::my_identity()?.node_id;
     if Share::of(share.group, &placement, here) == share {
         return Ok(());

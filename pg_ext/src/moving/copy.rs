@@ -4,7 +4,6 @@
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_int, c_void};
-use std::time::{Duration, Instant};
 
 use cluster::rebalance::{CopiedSnapshot, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, quote_identifier};
@@ -14,24 +13,9 @@ use pgrx::prelude::*;
 use super::destination::{IS_IT, evict_others, key};
 use crate::catalog::ActingAs;
 use crate::copies;
-use crate::copies::sleep;
+use crate::copies::Pace;
 use crate::copies::{Leaf, find, leaves, owner_of};
 use crate::report::{OrRaise, Report};
-use crate::settings;
-
-/// One sleep at most, in milliseconds: a cancel need not wait longer.
-const LONGEST_SLEEP: u64 = 1000;
-/// A slow copy takes as many bytes at once as it may in a second, divided by this.
-const PIECES_A_SECOND: u64 = 10;
-
-/// How fast a copy may be.
-#[derive(Clone, Copy)]
-struct Pace {
-    /// Bytes a second; 0 for any number.
-    rate: u64,
-    began: Instant,
-    bytes: u64,
-}
 
 /// What COPY FROM reads.
 struct Input {
@@ -78,7 +62,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     copies::set_up(MOVING_SCHEMA, &leaves, true)?;
     Spi::run("SET CONSTRAINTS ALL DEFERRED")?;
     Spi::run("SET LOCAL synchronous_commit = on")?;
-    let mut pace = Pace { rate: settings::move_rate(), began: Instant::now(), bytes: 0 };
+    let mut pace = Pace::begin();
     let mut rows = 0;
     for (leaf, table) in leaves.iter().zip(tables) {
         rows += copy_leaf(leaf, table, &source, &mut pace)?;
@@ -212,31 +196,6 @@ impl Input {
         }
         self.pace.keep(filled as u64);
         Ok(filled)
-    }
-}
-
-impl Pace {
-    fn at_once(&self, room: usize) -> usize {
-        match self.rate {
-            0 => room,
-            rate => room.min((rate / PIECES_A_SECOND) as usize),
-        }
-    }
-
-    /// Sleeps until so many more bytes are due.
-    fn keep(&mut self, bytes: u64) {
-        self.bytes += bytes;
-        if self.rate == 0 {
-            return;
-        }
-        let due = Duration::from_secs_f64(self.bytes as f64 / self.rate as f64);
-        loop {
-            let left = due.saturating_sub(self.began.elapsed()).as_millis() as u64;
-            if left == 0 {
-                return;
-            }
-            sleep(left.min(LONGEST_SLEEP) as i64);
-        }
     }
 }
 

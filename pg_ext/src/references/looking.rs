@@ -110,7 +110,7 @@ impl Asked {
             (known(foreign_key.rel(End::Referencing))?.table_id, known(rel)?.group_id);
         let placement = registry.placement(group).unwrap_or_default();
         let mut asked: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        let numbers = partitions(foreign_key, at, of, keys, placement.len())?;
+        let numbers = partitions(foreign_key, at, of, keys)?;
         for place in 0..keys.len() {
             let nodes: HashSet<NodeId> = match &numbers {
                 Some(numbers) => {

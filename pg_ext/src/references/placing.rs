@@ -7,14 +7,13 @@ use super::looking::Values;
 use crate::catalog::registry;
 use crate::report::Report;
 
-/// Of `count` partitions of the table at one end. `None` if the key does not say: it lacks distribution
+/// Of the table at one end. `None` if the key does not say: it lacks distribution
 /// columns, or the values, which are those of rows at `of`, would have to be converted.
 pub fn partitions(
     foreign_key: &ForeignKey,
     at: End,
     of: End,
     keys: &[&Values],
-    count: usize,
 ) -> Result<Option<Vec<u16>>, Report> {
     let registry = registry()?;
     let rel = foreign_key.rel(at);
@@ -26,14 +25,15 @@ pub fn partitions(
         reads_as(&theirs[place].kind, &own[place].kind).then_some(place)
     };
     let places: Option<Vec<usize>> = table.distribution_columns.iter().map(place).collect();
-    let Some(places) = places.filter(|_| count > 0) else { return Ok(None) };
+    let Some(places) = places else { return Ok(None) };
     // Not of a table that is sharded by an expression.
     let Ok(mut hash) = TextHash::of(rel) else { return Ok(None) };
+    let layout = registry.layout(table.group_id);
     let number = |values: &&Values| {
         let texts: Vec<_> = places.iter().map(|place| values[*place].as_str()).collect();
-        (hash.hash(&texts) % count as u64) as u16
+        layout.find(hash.hash(&texts)).map(|(number, _)| number.0)
     };
-    Ok(Some(keys.iter().map(number).collect()))
+    Ok(keys.iter().map(number).collect())
 }
 
 /// Whether each value of one type, as text, is one of the other that equals it.

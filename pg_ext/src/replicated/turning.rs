@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 use cluster::ddl::NodeCommand;
+use cluster::jobs::Goal;
 use cluster::metadata::TokenId;
 use cluster::row_log::{RowLogId, TableLog};
 use cluster::sharding::{SequenceDefinition, quote_identifier};
@@ -18,13 +19,15 @@ use crate::catalog::{
     ActingAs, ReplicatedTable, check_owner, future_definition_of_sequence, next_table_id,
     owned_sequences, printed_name, qualified_name, register_sequence, registry, unregister_table,
 };
-use crate::ddl::{OwnWork, is_leaf_schema, lock_ddl, share_used_sequences};
+use crate::ddl::{OwnWork, is_leaf_schema, lock_ddl, share_used_sequences, try_online};
 use crate::report::{OrRaise, Report};
 use crate::{membership, peers, row_log, schema_change};
 
 #[pg_extern(sql = false)]
 fn replicate_table(rel: pg_sys::Oid) {
-    replicate(rel).or_raise()
+    if !try_online(rel, Goal::Replicated, |_| ()).or_raise() {
+        replicate(rel).or_raise();
+    }
 }
 
 #[pg_extern(sql = false)]

@@ -158,15 +158,17 @@ fn sharded_tables_become_others_with_all_that_they_have() -> anyhow::Result<()> 
     one.run(alone)?;
     assert_eq!(one.value("SET ROLE reader; SELECT count(*) FROM seen")?, "2000");
     assert_eq!(two.value("SELECT * FROM other")?, "2000");
+    // That of another node would have nothing to read.
+    one.run("RESET ROLE")?;
+    assert_eq!(one.failure("SELECT shardman.undistribute_table('t')")?.code().code(), "2BP01");
     two.run("DROP VIEW other")?;
-    // These cannot be replaced, or would have nothing to read.
-    for (view, statement) in [
-        ("CREATE TEMP VIEW mine AS SELECT id FROM t", alone),
-        ("CREATE VIEW mine AS SELECT array_agg(t) FROM t", alone),
-        ("CREATE VIEW mine AS SELECT id FROM t", "SELECT shardman.undistribute_table('t')"),
+    // These cannot be replaced.
+    for view in [
+        "CREATE TEMP VIEW mine AS SELECT id FROM t",
+        "CREATE VIEW mine AS SELECT array_agg(t) FROM t",
     ] {
-        one.run(&format!("RESET ROLE; {view}"))?;
-        let error = one.failure(statement)?;
+        one.run(view)?;
+        let error = one.failure(alone)?;
         let names_it = error.detail().is_some_and(|it| it.contains("iew mine"));
         assert!(error.code().code() == "2BP01" && names_it, "{view}: {error:?}");
         one.run("DROP VIEW mine")?;

@@ -1,5 +1,9 @@
 //! Tables get other partitions while they are written and read through all nodes.
 
+mod drawn;
+mod kinds;
+mod splitting;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -24,8 +28,8 @@ struct Client {
 }
 
 impl Client {
-    fn new(cluster: &TestCluster, number: i64) -> anyhow::Result<Self> {
-        let session = cluster.session(u16::try_from(number % 3 + 1)?)?;
+    fn new(cluster: &TestCluster, nodes: u16, number: i64) -> anyhow::Result<Self> {
+        let session = cluster.session(u16::try_from(number)? % nodes + 1)?;
         session.run(
             "PREPARE give (bigint, bigint) AS UPDATE account SET sum = sum + $2 WHERE id = $1",
         )?;
@@ -128,9 +132,10 @@ impl Client {
     }
 }
 
-/// Runs clients while something else goes on, then looks at what they have written.
+/// Runs clients of the first nodes while something else goes on, then looks at what they have written.
 fn under_load(
     cluster: &TestCluster,
+    nodes: u16,
     work: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let is_over = AtomicBool::new(false);
@@ -139,7 +144,7 @@ fn under_load(
         let clients: Vec<_> = (1..=4)
             .map(|number| {
                 scope.spawn(move || -> anyhow::Result<Client> {
-                    let mut client = Client::new(cluster, number)?;
+                    let mut client = Client::new(cluster, nodes, number)?;
                     for step in 0.. {
                         if is_over.load(Ordering::Relaxed) {
                             eprintln!(
@@ -164,7 +169,7 @@ fn under_load(
         worked?;
         clients
     })?;
-    for node in 1..=3 {
+    for node in 1..=nodes {
         let session = cluster.session(node)?;
         clients.iter().try_for_each(|client| client.check(&session))?;
         let untouched =
@@ -207,18 +212,19 @@ fn a_table_gets_other_partitions_while_it_is_written() -> anyhow::Result<()> {
     )?;
     jobs::succeeded(&cluster, moved)?;
     let old = cluster.session(2)?;
-    under_load(&cluster, || {
+    under_load(&cluster, 3, || {
         old.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
         session.run("SELECT shardman.redistribute_table('account', num_parts => 4)")?;
         // Its snapshot does not see the rows where they are.
         let late = old.failure("SELECT count(*) FROM account")?;
         ensure!(late.code().code() == "40001", "{late:?}");
         old.run("ROLLBACK")?;
+        session.run("SELECT shardman.split_partition(min(part_name), 2) FROM shardman.parts")?;
         session.run("ALTER TABLE account SET (distributed_by = 'owner')")?;
         session.run("SELECT shardman.redistribute_table('account', 'id', 5)")
     })?;
-    let jobs = session.value("SELECT count(*) FROM shardman.cmd_log WHERE cmd_type = 'redistribute_table' AND status = 'success'")?;
-    ensure!(jobs == "3", "{jobs} jobs");
+    let jobs = session.value("SELECT count(*) FROM shardman.cmd_log WHERE cmd_type IN ('redistribute_table', 'split_partition') AND status = 'success'")?;
+    ensure!(jobs == "4", "{jobs} jobs");
     nothing_is_left(&cluster)
 }
 
@@ -237,7 +243,7 @@ const GROUP: &str = "
 fn job_of(cluster: &TestCluster, number: i64) -> anyhow::Result<i64> {
     eventually("the job is submitted", BOUND, || {
         let jobs = cluster.session(1)?.rows(&format!(
-            "SELECT id FROM shardman.cmd_log WHERE cmd_type = 'redistribute_table' ORDER BY id OFFSET {number} LIMIT 1"
+            "SELECT id FROM shardman.cmd_log WHERE cmd_type ~ '_table$' ORDER BY id OFFSET {number} LIMIT 1"
         ))?;
         Ok(jobs.into_iter().flatten().flatten().next())
     })?

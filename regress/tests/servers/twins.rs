@@ -25,16 +25,27 @@ impl Twins {
     /// Each statement has the same outcome on both, and after it `look` has on every node.
     pub fn compare(&self, statements: &[&str], look: &str) -> anyhow::Result<()> {
         for (statement, node) in statements.iter().zip(self.nodes.iter().cycle()) {
-            let (got, wanted) = (node.answer(statement), self.plain.answer(statement));
+            let (got, wanted) = (patiently(node, statement), self.plain.answer(statement));
             assert_eq!(outcome(&got), outcome(&wanted), "{statement}: {got:?}");
             // A mistake in the statement would be the same on both.
             assert!(!outcome(&wanted).is_err_and(|code| !code.starts_with('2')), "{wanted:?}");
             for node in &self.nodes {
-                assert_eq!(node.rows(look)?, self.plain.rows(look)?, "after {statement}");
+                assert_eq!(
+                    patiently(node, look)?.rows,
+                    self.plain.rows(look)?,
+                    "after {statement}"
+                );
             }
         }
         Ok(())
     }
+}
+
+/// A statement is run again that has met the switch of a job.
+fn patiently(session: &Session, statement: &str) -> anyhow::Result<Answer> {
+    let mut answers = std::iter::repeat_with(|| session.answer(statement)).take(5);
+    let last = answers.find(|answer| !matches!(outcome(answer), Err("40001" | "40P01")));
+    last.unwrap_or_else(|| session.answer(statement))
 }
 
 /// The answer, or the SQLSTATE.

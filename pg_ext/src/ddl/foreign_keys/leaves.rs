@@ -36,7 +36,7 @@ impl Missing {
 
 /// Gives the real leaves here the foreign keys that their parents have: those
 /// between `rel` and any sharded or replicated table, in both directions, of the partition
-/// with the remainder `partition` or of all. What is there already stays.
+/// with the number `partition` or of all. What is there already stays.
 /// Rows that are there are checked, if the parent's foreign key is valid.
 ///
 /// To be called for each table of a group when one of its partitions becomes a
@@ -109,7 +109,7 @@ fn missing(rel: pg_sys::Oid, partition: Option<u16>) -> Result<Vec<Missing>, Rep
                AND (r.oid OPERATOR(pg_catalog.=) k.confrelid OR
                     pg_catalog.pg_get_expr(part.relpartbound, part.oid) OPERATOR(pg_catalog.=) pg_catalog.pg_get_expr(r.relpartbound, r.oid))
                AND ($2 OPERATOR(pg_catalog.<) 0 OR
-                    pg_catalog.pg_get_expr(part.relpartbound, part.oid) OPERATOR(pg_catalog.~~) ('%remainder ' || $2 || ')'))
+                    part.relname OPERATOR(pg_catalog.~) pg_catalog.concat('_', $2, '$'))
                AND NOT EXISTS (
                    SELECT FROM pg_catalog.pg_depend AS d
                         JOIN pg_catalog.pg_constraint AS lk ON lk.oid OPERATOR(pg_catalog.=) d.objid

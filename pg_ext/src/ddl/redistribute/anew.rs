@@ -1,68 +1,76 @@
 //! Tables that are made anew in a schema of their own, and then take the places of the present ones.
-#![allow(unsafe_code)]
 
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
-use cluster::jobs::Redistribution;
-use cluster::redistribution::{Remaking, Wanted, remake, take_views_along, without_a_look};
+use cluster::jobs::{Goal, Redistribution};
+use cluster::redistribution::{Remaking, remake, take_views_along, without_a_look};
 use cluster::sharding::{TableDefinition, quote_identifier};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::dependents;
-use super::watching::changes_in;
+use super::wanted::{concerned, is_in_distributed_schema, layout, options, refused};
 use crate::catalog::{
-    ActingAs, ShardedTable, check_owner, definition_of, note_changed_placement, plans,
-    printed_name, qualified_name, registry,
+    ActingAs, check_owner, definition_of, future_definition_of_sequence, note_changed_placement,
+    owned_sequences, plans, qualified_name, read_definition, registry,
 };
 use crate::copies::role_name;
-use crate::ddl::{OwnWork, keep_off};
+use crate::ddl::next_layout::NextLayout;
+use crate::ddl::{OwnWork, keep_off, share_used_sequences, storage_of};
 use crate::peers;
-use crate::replicas;
 use crate::report::Report;
-use crate::{schemas, unique};
+use crate::unique;
 
 /// Tables of one owner that are made anew together.
-pub struct Anew {
-    pub tables: Vec<ShardedTable>,
+pub struct Anew<'a> {
+    pub rels: Vec<pg_sys::Oid>,
     pub owner: pg_sys::Oid,
     /// Where the new ones are at first.
     pub schema: String,
+    wanted: &'a Redistribution,
     /// Of the present ones.
     names: Vec<String>,
 }
 
-impl Anew {
+impl<'a> Anew<'a> {
     /// Of tables that the current user owns and that nothing keeps from it.
-    pub fn of(tables: Vec<ShardedTable>, schema: String) -> Result<Anew, Report> {
-        tables.iter().try_for_each(|table| check_owner(table.rel))?;
-        let owners = tables.iter().map(|table| owner_of(table.rel));
-        let owners = owners.collect::<Result<Vec<_>, _>>()?;
-        if let Some(other) = owners.iter().position(|it| *it != owners[0]) {
-            return Err(refused(
-                tables[other].rel,
-                "The tables that are colocated with each other belong to several roles.",
-                "Give them one owner for the time being, with ALTER TABLE … OWNER TO.",
+    pub fn of(wanted: &'a Redistribution, schema: String) -> Result<Self, Report> {
+        let Some(tables) = Anew::unchecked(wanted, schema)? else {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+                format!("table {} was dropped meanwhile", wanted.relation),
             ));
-        }
-        for table in &tables {
-            if is_in_distributed_schema(table)? {
+        };
+        for rel in tables.rels.iter().copied() {
+            check_owner(rel)?;
+            if owner_of(rel)? != Some(tables.owner) {
                 return Err(refused(
-                    table.rel,
+                    rel,
+                    "The tables that are colocated with each other belong to several roles.",
+                    "Give them one owner for the time being, with ALTER TABLE … OWNER TO.",
+                ));
+            }
+            if is_in_distributed_schema(rel)? {
+                return Err(refused(
+                    rel,
                     "It is together with the other tables of a distributed schema.",
                     "Take it out with ALTER TABLE … SET SCHEMA, or use shardman.undistribute_schema().",
                 ));
             }
         }
-        dependents::refuse(tables.iter().map(|table| table.rel).collect(), true)?;
-        Anew::unchecked(tables, schema)
+        dependents::refuse(tables.rels.clone(), true)?;
+        layout(wanted)?;
+        Ok(tables)
     }
 
-    /// Of tables that something may keep from it by now.
-    pub fn unchecked(tables: Vec<ShardedTable>, schema: String) -> Result<Anew, Report> {
-        let names = tables.iter().map(|table| qualified_name(table.rel)).collect();
-        let owner = tables.first().map(|table| owner_of(table.rel)).transpose()?;
-        Ok(Anew { tables, owner: owner.unwrap_or_default(), schema, names })
+    /// Of tables that something may keep from it by now; none if this node does not have them.
+    pub fn unchecked(wanted: &'a Redistribution, schema: String) -> Result<Option<Self>, Report> {
+        let rels = concerned(wanted)?;
+        let Some(owner) = rels.first().map(|rel| owner_of(*rel)).transpose()?.flatten() else {
+            return Ok(None);
+        };
+        let names = rels.iter().map(|rel| qualified_name(*rel)).collect();
+        Ok(Some(Anew { rels, owner, schema, wanted, names }))
     }
 
     /// Keeps others from writing to the present ones.
@@ -72,35 +80,50 @@ impl Anew {
 
     /// Keeps others from using the present ones. The owner acts.
     pub fn lock_all_out(&self) -> Result<(), Report> {
-        let mut rels = self.tables.iter().map(|table| table.rel);
+        let mut rels = self.rels.iter().copied();
         rels.try_for_each(|rel| keep_off(rel, TableLock::AccessExclusive))?;
         // Partitions, too: a transaction may be over on one node and not yet on another.
         run(&format!("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE", self.names.join(", ")))
     }
 
     /// How each is made, as they are now.
-    pub fn describe(
-        &self,
-        mut wanted: impl FnMut(&TableDefinition) -> Result<Wanted, Report>,
-    ) -> Result<Vec<Remaking>, Report> {
-        let describe = |table: &ShardedTable| {
-            let mut definition = definition_of(table)?;
+    pub fn describe(&self) -> Result<Vec<Remaking>, Report> {
+        let mut wanted = options(self.wanted, &self.schema);
+        let describe = |rel: &pg_sys::Oid| {
+            let mut definition = definition(*rel)?;
             if definition.second_level.is_some() {
                 return Err(refused(
-                    table.rel,
+                    *rel,
                     "Its partitions are divided into ranges.",
                     "Create another table, and copy the rows with INSERT … SELECT.",
                 ));
             }
-            unique::leave_out_triggers(table.rel, &mut definition)?;
-            let wanted = wanted(&definition)?;
-            remake(&definition, wanted, &self.schema, |sequence| {
+            unique::leave_out_triggers(*rel, &mut definition)?;
+            if let Goal::Indexed(index) = &self.wanted.goal {
+                let name = index.name.as_deref().map(quote_identifier).unwrap_or_default();
+                let (table, rest) = (definition.qualified_name(), index.definition.trim_start());
+                definition.indexes.push(format!("CREATE UNIQUE INDEX {name} ON {table} {rest}"));
+            }
+            remake(&definition, wanted(&definition)?, &self.schema, |sequence| {
+                if definition.placement.is_empty() {
+                    return Ok(sequence.first);
+                }
                 let name = quote_literal(sequence.qualified_name());
                 let unused = format!("SELECT shardman.unused_value({name}::pg_catalog.regclass)");
-                Ok::<_, Report>(Spi::get_one::<i64>(&unused)?.unwrap_or(sequence.first))
+                Ok(Spi::get_one::<i64>(&unused)?.unwrap_or(sequence.first))
             })
         };
-        self.tables.iter().map(describe).collect()
+        self.rels.iter().map(describe).collect()
+    }
+
+    /// Makes the schema and the new ones, without rows and indexes. The owner acts.
+    pub fn create(&self) -> Result<Vec<Remaking>, Report> {
+        self.create_schema()?;
+        self.rels.iter().try_for_each(|rel| share_used_sequences(*rel))?;
+        let made = self.describe()?;
+        let _layout = NextLayout::set(layout(self.wanted)?);
+        made.iter().flat_map(|it| &it.create).try_for_each(|sql| run(sql))?;
+        Ok(made)
     }
 
     /// The colocation groups of the tables that have these names.
@@ -119,7 +142,7 @@ impl Anew {
     }
 
     /// Makes the schema, on this node: what tables need comes along to others.
-    pub fn create_schema(&self) -> Result<(), Report> {
+    fn create_schema(&self) -> Result<(), Report> {
         let owner = role_name(self.owner);
         let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
         Ok(Spi::run(&format!("CREATE SCHEMA {} AUTHORIZATION {owner}", self.schema))?)
@@ -128,8 +151,8 @@ impl Anew {
     /// Has the views of the present tables read the new ones, on each node. Others must not be locked out of the
     /// tables yet: a session that reads a view locks it first.
     pub fn take_views_along(&self) -> Result<(), Report> {
-        self.tables.iter().try_for_each(|table| {
-            let present = definition_of(table)?;
+        self.rels.iter().try_for_each(|rel| {
+            let present = definition(*rel)?;
             run_everywhere(&take_views_along(&present.schema, &present.name, &self.schema))
         })
     }
@@ -141,7 +164,7 @@ impl Anew {
             let all = made.iter().flat_map(statements);
             all.into_iter().try_for_each(|sql| run(sql))
         };
-        let referencing = dependents::referencing(&self.tables)?;
+        let referencing = dependents::referencing(self.rels.clone())?;
         referencing.iter().try_for_each(|key| run(&key.drop))?;
         each(|it| &it.release)?;
         let dropped: Vec<_> = others.iter().chain(&self.names).map(String::as_str).collect();
@@ -189,68 +212,23 @@ fn run_everywhere(statement: &str) -> Result<(), Report> {
     peers::tell_all(&NodeCommand::Drop { tables: Vec::new(), statement })
 }
 
-/// What the WITH lists of new tables have to say, one after the other.
-pub fn options<'a>(
-    wanted: &'a Redistribution,
-    schema: &'a str,
-) -> impl FnMut(&TableDefinition) -> Result<Wanted, Report> + use<'a> {
-    let mut first = wanted.colocate_with.clone();
-    move |definition| {
-        let keys = wanted.distributed_by.clone().unwrap_or_else(|| definition.distributed_by());
-        let mut options = vec![format!("distributed_by = {}", quote_literal(keys))];
-        match &first {
-            Some(first) => options.push(format!("colocate_with = {}", quote_literal(first))),
-            None => {
-                let present = i32::try_from(definition.placement.len()).unwrap_or(i32::MAX);
-                options.push(format!("num_parts = {}", wanted.num_parts.unwrap_or(present)));
-                let level = replicas::levels()?.get(&definition.group_id).copied();
-                let level = wanted.replicas.or(level.map(i32::from));
-                options.extend(level.map(|level| format!("replicas = {level}")));
-                first = Some(format!("{schema}.{}", quote_identifier(&definition.name)));
-            }
-        }
-        Ok(Wanted::Sharded(options))
+/// What a sharded or an ordinary table is. The latter has no placement.
+pub fn definition(rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
+    if let Some(table) = registry()?.table_of(rel) {
+        return definition_of(table);
     }
-}
-
-/// The tables that get other partitions with one.
-pub fn concerned(
-    table: ShardedTable,
-    wanted: &Redistribution,
-) -> Result<Vec<ShardedTable>, Report> {
-    let registry = registry()?;
-    let group = registry.tables().iter().filter(|it| it.group_id == table.group_id);
-    let group = group.filter(|it| changes_in(it).is_none());
-    let mut group: Vec<_> = group.cloned().collect();
-    group.sort_by_key(|table| table.table_id);
-    let is_of_group = wanted.distributed_by.is_none() && wanted.colocate_with.is_none();
-    // Tables of a group have as many partitions as each other, and a distributed schema keeps its own.
-    let schemas = group.iter().map(is_in_distributed_schema).collect::<Result<Vec<_>, _>>()?;
-    Ok(if is_of_group && !schemas.contains(&true) { group } else { vec![table] })
-}
-
-fn is_in_distributed_schema(table: &ShardedTable) -> Result<bool, Report> {
-    // SAFETY: a syscache look-up.
-    let schema = unsafe { pg_sys::get_rel_namespace(table.rel) };
-    Ok(schemas::find_home(schema)?.is_some())
+    let none = TableId(0);
+    let definition = read_definition(rel, none, none, Vec::new(), Vec::new(), storage_of(rel)?)?;
+    let sequences = owned_sequences(rel)?.into_iter().map(future_definition_of_sequence);
+    Ok(TableDefinition { sequences: sequences.collect::<Result<_, _>>()?, ..definition })
 }
 
 /// Without a lock: the session may wait for a job that needs the table.
-fn owner_of(rel: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
-    let owner = plans::look_up::<pg_sys::Oid>(
+fn owner_of(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
+    plans::look_up::<pg_sys::Oid>(
         "SELECT relowner FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
         &[rel.into()],
-    )?;
-    Ok(owner.unwrap_or_default())
-}
-
-pub fn refused(rel: pg_sys::Oid, why: &str, hint: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot redistribute table {}", printed_name(rel)),
     )
-    .detail(why.to_owned())
-    .hint(hint.to_owned())
 }
 
 /// As the user would.

@@ -49,7 +49,7 @@ pub fn valid(rels: Vec<pg_sys::Oid>) -> Result<Vec<ForeignKey>, Report> {
                   JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
              WHERE k.contype OPERATOR(pg_catalog.=) 'f' AND k.convalidated
                AND (k.conrelid OPERATOR(pg_catalog.=) ANY ($1) OR k.confrelid OPERATOR(pg_catalog.=) ANY ($1))
-               AND k.conrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table)",
+               AND k.conrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table UNION ALL SELECT pg_catalog.unnest($1))",
             None,
             &[rels.into()],
         )?;

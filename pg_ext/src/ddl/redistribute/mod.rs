@@ -1,34 +1,33 @@
-//! `shardman.redistribute_table()` and `shardman.undistribute_table()`: sharded tables that become others.
+//! Tables that become others: `shardman.redistribute_table()` and its kin.
 //!
 //! All is done by ordinary statements: `cluster::redistribution` has them. A job makes the new table while
 //! the present one is used (`online`). Within a transaction block, and where nothing tells rows apart, the
 //! user's transaction does it and keeps others from writing.
-#![allow(unsafe_code)]
 
-use cluster::jobs::Redistribution;
-use cluster::redistribution::{Wanted, schema_of};
-use cluster::sharding::{StorageParameter, TableDefinition};
+use cluster::jobs::{Goal, IndexBuild, JobKind, Present, Redistribution};
+use cluster::redistribution::schema_of;
+use cluster::sharding::{LeafName, StorageParameter};
 use pgrx::prelude::*;
 
-use super::dependents;
 use super::distribute::check_session;
-use super::lock_ddl;
-use crate::catalog::{
-    ActingAs, ShardedTable, check_owner, plans, printed_name, qualified_name, registry,
-};
-use crate::membership::random_hex;
-use crate::replicas;
+use super::{dependents, lock_ddl, needs_upgrade};
+use crate::catalog::{ActingAs, check_owner, plans, printed_name, qualified_name, registry};
+use crate::copies::partition_of;
+use crate::membership::{my_identity, random_hex};
 use crate::report::{OrRaise, Report};
-use crate::schema_change;
+use crate::{compat, jobs, peers, replicas, schema_change};
 
 mod anew;
 mod columns;
 mod foreign_keys;
 mod noting;
 mod online;
+mod pacing;
+mod possible;
+mod wanted;
 mod watching;
 
-use anew::{Anew, concerned, options, run};
+use anew::{Anew, run};
 pub use foreign_keys::ForeignKey;
 pub use online::Online;
 pub use watching::{is_redistributing, watch_here};
@@ -80,24 +79,13 @@ fn redistribute(
     colocate_with: Option<&str>,
     replicas: Option<i32>,
 ) -> Result<(), Report> {
-    check_session()?;
-    let table = sharded(rel)?;
-    check_owner(rel)?;
-    let wanted = Redistribution {
-        table: table.table_id,
-        relation: qualified_name(rel),
+    make_anew(Redistribution {
         distributed_by: distributed_by.map(str::to_owned),
         num_parts,
         colocate_with: colocate_with.map(qualified).transpose()?,
         replicas,
-    };
-    let schema = schema_of(&random_hex(4)?);
-    let tables = Anew::of(concerned(table, &wanted)?, schema.clone())?;
-    if online::is_possible(&tables)? {
-        return online::submit(wanted);
-    }
-    let tables = concerned(take(rel)?, &wanted)?;
-    make_anew(Anew::of(tables, schema.clone())?, options(&wanted, &schema))
+        ..of_sharded(rel, Goal::Sharded)?
+    })
 }
 
 /// A table by the name that it has for the user, as it is called under any search path.
@@ -113,53 +101,105 @@ fn qualified(name: &str) -> Result<String, Report> {
 /// `shardman.undistribute_table(regclass)`.
 #[pg_extern(sql = false)]
 fn undistribute_table(rel: pg_sys::Oid) {
-    let done = || {
-        let schema = schema_of(&random_hex(4)?);
-        let tables = [take(rel)?];
-        // Views of other nodes would have nothing to read.
-        dependents::refuse(vec![rel], false)?;
-        make_anew(Anew::of(tables.into(), schema)?, |_| Ok(Wanted::Ordinary))
-    };
-    done().or_raise();
+    let goal = Goal::Ordinary(my_identity().or_raise().node_id);
+    of_sharded(rel, goal).and_then(make_anew).or_raise();
 }
 
-fn sharded(rel: pg_sys::Oid) -> Result<ShardedTable, Report> {
-    registry()?.table_of(rel).cloned().ok_or_else(|| {
-        Report::new(
+#[pg_extern(sql = false)]
+fn split_partition(part_name: Option<&str>, dest: Option<i32>) {
+    let node = dest.map(|node| peers::active(&registry().or_raise(), node).or_raise().id);
+    reshape(part_name.unwrap_or_default(), |partition| Goal::Split(partition, node)).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn merge_partition(part_name: &str) {
+    reshape(part_name, Goal::Merged).or_raise();
+}
+
+fn reshape(
+    part_name: &str,
+    goal: impl FnOnce(cluster::PartitionNumber) -> Goal,
+) -> Result<(), Report> {
+    needs_upgrade("a partition that is split or merged")?;
+    let ((_, partition, _), registry) = (partition_of(part_name)?, registry()?);
+    let rel = LeafName::parse(part_name).and_then(|leaf| registry.managed_rel(leaf.table));
+    make_anew(of_sharded(rel.unwrap_or_default(), goal(partition))?)
+}
+
+/// The job for CREATE UNIQUE INDEX CONCURRENTLY of a key without the distribution columns: the new table has it
+/// from the start.
+pub fn with_index(rel: pg_sys::Oid, index: IndexBuild) -> Result<JobKind, Report> {
+    needs_upgrade("a unique key without the distribution columns")?;
+    let colocate_with = Some(qualified_name(rel));
+    let wanted = Redistribution { colocate_with, ..of_sharded(rel, Goal::Indexed(index))? };
+    if let Some(why) = possible::obstacle(rel)? {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!(
+                "cannot give table {} a unique key without the distribution columns concurrently",
+                printed_name(rel)
+            ),
+        )
+        .detail(why)
+        .hint("Leave out CONCURRENTLY."));
+    }
+    Anew::of(&wanted, String::new())?;
+    Ok(JobKind::Redistribute(wanted))
+}
+
+/// Has a job make an ordinary table a sharded or replicated one while it is written, if that is possible and worth
+/// it. `options` completes what is wanted. False if it is left to the user's transaction.
+pub fn try_online(
+    rel: pg_sys::Oid,
+    goal: Goal,
+    options: impl FnOnce(&mut Redistribution),
+) -> Result<bool, Report> {
+    if !possible::is_for_a_job(rel)? {
+        return Ok(false);
+    }
+    let table = Present::Ordinary(my_identity()?.node_id, rel.to_u32());
+    let mut wanted = Redistribution::new(table, qualified_name(rel), goal);
+    options(&mut wanted);
+    wanted.colocate_with = wanted.colocate_with.as_deref().map(qualified).transpose()?;
+    submit(wanted).map(|()| true)
+}
+
+fn of_sharded(rel: pg_sys::Oid, goal: Goal) -> Result<Redistribution, Report> {
+    let Some(table) = registry()?.table_of(rel).map(|table| table.table_id) else {
+        return Err(Report::new(
             PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{} is not a sharded table", printed_name(rel)),
         )
-        .hint("An ordinary table becomes one with shardman.distribute_table().")
-    })
+        .hint("An ordinary table becomes one with shardman.distribute_table()."));
+    };
+    Ok(Redistribution::new(Present::Sharded(table), qualified_name(rel), goal))
 }
 
-/// Makes tables anew in the user's transaction, as `wanted` says.
-fn make_anew(
-    tables: Anew,
-    wanted: impl FnMut(&TableDefinition) -> Result<Wanted, Report>,
-) -> Result<(), Report> {
+/// Makes sharded tables anew: by a job, or else in the user's transaction.
+fn make_anew(wanted: Redistribution) -> Result<(), Report> {
+    check_session()?;
+    let schema = schema_of(&random_hex(4)?);
+    if possible::is_online(&Anew::of(&wanted, schema.clone())?.rels)? {
+        return submit(wanted);
+    }
+    lock_ddl()?;
+    let tables = Anew::of(&wanted, schema)?;
     // Sequences draw from their blocks.
     schema_change::note_other_work();
     // Constraints, indexes and columns may call functions of the owner.
     let _acting = ActingAs::client(tables.owner);
     // Others can read them until the new ones take their places.
     tables.lock_writers_out()?;
-    tables.create_schema()?;
-    let made = tables.describe(wanted)?;
+    let made = tables.create()?;
     for it in &made {
-        it.open.iter().chain(&it.create).try_for_each(|sql| run(sql))?;
-        run(&it.copy)?;
-        it.indexes.iter().try_for_each(|sql| run(sql))?;
+        it.open.iter().chain([&it.copy]).chain(&it.indexes).try_for_each(|sql| run(sql))?;
     }
     tables.take_views_along()?;
     tables.take_places(&made, &[])
 }
 
-/// The table, once nothing else changes the schema.
-fn take(rel: pg_sys::Oid) -> Result<ShardedTable, Report> {
-    check_session()?;
-    sharded(rel)?;
-    check_owner(rel)?;
-    lock_ddl()?;
-    sharded(rel)
+/// Submits the job and waits for it.
+fn submit(wanted: Redistribution) -> Result<(), Report> {
+    compat::let_index_builds_pass();
+    jobs::run(JobKind::Redistribute(wanted))
 }

@@ -8,96 +8,26 @@
 
 use std::time::Instant;
 
-use cluster::jobs::{Job, JobKind, Redistribution};
-use cluster::metadata::LogVersion;
-use cluster::redistribution::{Changes, schema_of_job};
+use cluster::TableId;
+use cluster::jobs::{Job, Present, Redistribution};
+use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
-use cluster::{NodeId, TableId};
 use pgrx::prelude::*;
 
-use super::anew::{Anew, concerned, drop_schema, options, run};
-use super::columns::{equality_of, is_array};
+use super::anew::{Anew, definition, drop_schema, run};
+use super::columns::equality_of;
 use super::foreign_keys::{self, ForeignKey};
-use super::watching::{Ours, key_of};
-use crate::catalog::{ActingAs, definition_of, plans, qualified_name, registry};
-use crate::ddl::lock_ddl;
-use crate::jobs;
+use super::pacing::Pacing;
+use super::wanted::{layout, sharded};
+use super::watching::{Ours, key_of, watch_ordinary};
+use crate::catalog::{ActingAs, plans, registry};
+use crate::ddl::create_index::find;
+use crate::ddl::keyless::is_whole;
+use crate::ddl::{OwnWork, lock_ddl};
 use crate::lists::text;
+use crate::membership::my_identity;
 use crate::report::Report;
-use crate::{compat, schema_change, snapshot};
-
-/// Whether a job can do it: the transaction is this statement alone, and something tells rows apart.
-pub fn is_possible(tables: &Anew) -> Result<bool, Report> {
-    // SAFETY: reads backend state.
-    let is_block = unsafe { pg_sys::IsTransactionBlock() };
-    // In a function that has changed the schema the job would wait for this transaction.
-    let is_part = is_block || schema_change::is_going_on() || has_done_more()?;
-    if is_part || !schema_change::all_have(LogVersion::OURS) {
-        return Ok(false);
-    }
-    for table in &tables.tables {
-        let rel = table.rel;
-        let why = match key_of(rel)? {
-            Some(key)
-                if key.iter().chain(&table.distribution_columns).any(|it| is_array(rel, it)) =>
-            {
-                "Its key has a column of an array type."
-            }
-            None => "It has no primary key, and no unique key whose columns are NOT NULL.",
-            Some(_) if forces_row_security(rel) => "Row security applies to its owner.",
-            Some(_) => continue,
-        };
-        notice_writers_wait(rel, why);
-        return Ok(false);
-    }
-    Ok(true)
-}
-
-/// Submits the job and waits for it.
-pub fn submit(wanted: Redistribution) -> Result<(), Report> {
-    compat::let_index_builds_pass();
-    jobs::run(JobKind::Redistribute(wanted))
-}
-
-fn notice_writers_wait(rel: pg_sys::Oid, why: &str) {
-    ereport!(
-        PgLogLevel::NOTICE,
-        PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
-        format!("writers of table {} wait until it is redistributed", qualified_name(rel)),
-        why
-    );
-}
-
-/// Whether this transaction has used tables before: a job might wait for it, and what it does would stay if the
-/// transaction is rolled back.
-fn has_done_more() -> Result<bool, Report> {
-    // SAFETY: reads backend state.
-    if unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId {
-        return Ok(true);
-    }
-    let found = plans::look_up::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks AS l JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) l.relation
-                             JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-                        WHERE l.pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND l.locktype OPERATOR(pg_catalog.=) 'relation'
-                          AND n.nspname OPERATOR(pg_catalog.<>) ALL ('{pg_catalog,pg_toast,shardman}'))",
-        &[],
-    )?;
-    Ok(found == Some(true))
-}
-
-fn forces_row_security(rel: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded call; the relation is closed again.
-    unsafe {
-        let relation = pg_sys::RelationIdGetRelation(rel);
-        if relation.is_null() {
-            return false;
-        }
-        let form = (*relation).rd_rel;
-        let forces = (*form).relrowsecurity && (*form).relforcerowsecurity;
-        pg_sys::RelationClose(relation);
-        forces
-    }
-}
+use crate::{jobs, schema_change, snapshot, unique};
 
 /// A job's tables.
 pub struct Online<'a> {
@@ -113,20 +43,46 @@ impl<'a> Online<'a> {
         Online { user: &job.owner, wanted, schema: schema_of_job(job.id) }
     }
 
-    /// Makes the new tables, empty, and those for changes. Returns where the present partitions are.
-    pub fn make(&self) -> Result<Vec<NodeId>, Report> {
+    /// Makes the new tables, empty, and those for changes. Returns the `shape` of the present ones.
+    pub fn make(&self) -> Result<String, Report> {
         let _ours = Ours::begin();
         self.take_back()?;
         let tables = self.tables()?;
         let _acting = ActingAs::client(tables.owner);
-        tables.create_schema()?;
-        let made = tables.describe(options(self.wanted, &self.schema))?;
-        for it in &made {
-            let statements = it.create.iter().chain(&it.indexes);
-            statements.into_iter().try_for_each(|sql| run(sql))?;
+        let is_ordinary = matches!(self.wanted.table, Present::Ordinary(..));
+        if is_ordinary {
+            // The right to change the schema does not keep others from altering it.
+            jobs::give_up_locks_soon()?;
+            tables.lock_writers_out()?;
         }
-        self.each_changes(&tables, |changes| run(&changes.create()))?;
-        self.placement()
+        tables.create()?.iter().flat_map(|it| &it.indexes).try_for_each(|sql| run(sql))?;
+        self.each_changes(&tables, |_, changes| run(&changes.create()))?;
+        if is_ordinary {
+            watch_ordinary(&self.schema, tables.rels[0])?;
+        }
+        self.shape()
+    }
+
+    /// Whether each node can fill its own new partitions. The tables of unique keys need all rows at one instant.
+    pub fn is_local(&self) -> Result<bool, Report> {
+        let keys =
+            self.tables()?.rels.into_iter().map(unique::has_keys).collect::<Result<Vec<_>, _>>()?;
+        // All keys of a table with one partition are PostgreSQL's own.
+        let is_whole =
+            sharded(self.wanted)?.map(|table| is_whole(&table)).transpose()? == Some(true);
+        Ok(layout(self.wanted)?.is_some() && !keys.contains(&true) && !is_whole)
+    }
+
+    /// Copies the rows of this node's new partitions.
+    pub fn copy_here(&self) -> Result<(), Report> {
+        let tables = self.tables()?;
+        let (_own_work, _acting) = (OwnWork::begin(), ActingAs::restricted(tables.owner));
+        tables.rels.iter().try_for_each(|rel| {
+            let present = definition(*rel)?;
+            let new = definition(find(&self.schema, &present.name)?)?;
+            let _pacing = Pacing::begin(*rel);
+            copy_locally(&present, &new, my_identity()?.node_id).iter().try_for_each(|sql| run(sql))
+        })
     }
 
     /// Copies all rows.
@@ -134,9 +90,10 @@ impl<'a> Online<'a> {
         at_one_instant(|| {
             let tables = self.tables()?;
             let _acting = ActingAs::restricted(tables.owner);
-            self.each_changes(&tables, |changes| {
+            self.each_changes(&tables, |rel, changes| {
                 // An earlier attempt may have come as far as its commit.
                 run(&changes.delete_all())?;
+                let _pacing = Pacing::begin(rel);
                 run(&changes.copy_all())
             })
         })
@@ -148,7 +105,7 @@ impl<'a> Online<'a> {
             let tables = self.tables()?;
             let _acting = ActingAs::restricted(tables.owner);
             let mut count = 0;
-            self.each_changes(&tables, |changes| {
+            self.each_changes(&tables, |_, changes| {
                 count += copy_changed(changes)?;
                 run(&changes.forget())
             })?;
@@ -158,37 +115,31 @@ impl<'a> Online<'a> {
 
     /// The foreign keys from and to the tables that are valid now.
     pub fn foreign_keys(&self) -> Result<Vec<ForeignKey>, Report> {
-        let rels = self.tables()?.tables.iter().map(|table| table.rel).collect();
-        foreign_keys::valid(rels)
+        foreign_keys::valid(self.tables()?.rels)
     }
 
-    /// The new tables take the places of the present ones, whose partitions were at `placement` when
+    /// The new tables take the places of the present ones, which had this shape when
     /// their changes began to be written down. Returns since when others wait.
-    pub fn switch(&self, placement: &[NodeId]) -> Result<Instant, Report> {
+    pub fn switch(&self, shape: &str) -> Result<Instant, Report> {
         let _ours = Ours::begin();
         lock_ddl()?;
         schema_change::note_other_work();
         let tables = self.tables()?;
-        if self.placement()? != placement {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("partitions of {} have gone on from their replicas", self.wanted.relation),
-            ));
-        }
         let _acting = ActingAs::client(tables.owner);
         jobs::give_up_locks_soon()?;
         tables.take_views_along()?;
         tables.lock_all_out()?;
         let since = Instant::now();
+        self.check_shape(shape)?;
         let mut names = Vec::new();
         {
             let _acting = ActingAs::restricted(tables.owner);
-            self.each_changes(&tables, |changes| {
+            self.each_changes(&tables, |_, changes| {
                 names.push(changes.qualified_name());
                 copy_changed(changes).map(drop)
             })?;
         }
-        let made = tables.describe(options(self.wanted, &self.schema))?;
+        let made = tables.describe()?;
         tables.take_places(&made, &names)?;
         Ok(since)
     }
@@ -203,7 +154,8 @@ impl<'a> Online<'a> {
             }
         };
         let tables = registry.tables().iter();
-        let tables = tables.filter(|it| it.table_id == self.wanted.table || is_ours(it.rel));
+        let tables = tables
+            .filter(|it| Present::Sharded(it.table_id) == self.wanted.table || is_ours(it.rel));
         Ok(tables.map(|table| table.group_id).collect())
     }
 
@@ -224,17 +176,14 @@ impl<'a> Online<'a> {
             return Ok(());
         }
         jobs::give_up_locks_soon()?;
-        // Triggers go.
-        if let Some(table) = registry()?.table(self.wanted.table) {
-            // Whatever has kept the tables from it does not keep them from this.
-            let tables = concerned(table.clone(), self.wanted)?;
-            let tables = Anew::unchecked(tables, self.schema.clone())?;
+        // Triggers go. Whatever has kept the tables from it does not keep them from this.
+        if let Some(tables) = Anew::unchecked(self.wanted, self.schema.clone())? {
             let _acting = ActingAs::client(tables.owner);
             tables.lock_all_out()?;
         }
         let made = Spi::get_one_with_args::<Vec<String>>(
             "SELECT pg_catalog.array_agg(pg_catalog.format('%I.%I', n.nspname, c.relname))
-             FROM shardman.sharded_table AS t
+             FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
                   JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
                   JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
              WHERE n.nspname OPERATOR(pg_catalog.=) $1::pg_catalog.name",
@@ -247,35 +196,57 @@ impl<'a> Online<'a> {
     }
 
     /// As the role that has submitted the job.
-    fn tables(&self) -> Result<Anew, Report> {
-        let registry = registry()?;
-        let Some(table) = registry.table(self.wanted.table) else {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
-                format!("table {} was dropped meanwhile", self.wanted.relation),
-            ));
-        };
+    fn tables(&self) -> Result<Anew<'a>, Report> {
         let _acting = ActingAs::user(jobs::role_of(self.user)?);
-        Anew::of(concerned(table.clone(), self.wanted)?, self.schema.clone())
+        Anew::of(self.wanted, self.schema.clone())
     }
 
-    fn placement(&self) -> Result<Vec<NodeId>, Report> {
-        let registry = registry()?;
-        let table = registry.table(self.wanted.table);
-        let placement = table.and_then(|table| registry.placement(table.group_id));
-        Ok(placement.unwrap_or_default().to_vec())
+    /// What has to stay as it is for all changes to be written down and to fit the new table: where partitions
+    /// are, or the versions of an ordinary table's rows in the catalogues.
+    fn shape(&self) -> Result<String, Report> {
+        let Present::Ordinary(_, rel) = self.wanted.table else {
+            let registry = registry()?;
+            let placement =
+                sharded(self.wanted)?.and_then(|table| registry.placement(table.group_id));
+            return Ok(serde_json::json!(placement).to_string());
+        };
+        let versions = plans::look_up::<String>(
+            "SELECT pg_catalog.string_agg(v.xmin::pg_catalog.text, ' ' ORDER BY v.xmin::pg_catalog.text) FROM (
+                 SELECT xmin, attrelid FROM pg_catalog.pg_attribute UNION ALL SELECT xmin, indrelid FROM pg_catalog.pg_index
+                 UNION ALL SELECT xmin, conrelid FROM pg_catalog.pg_constraint
+                 UNION ALL SELECT xmin, tgrelid FROM pg_catalog.pg_trigger
+                 UNION ALL SELECT xmin, inhrelid FROM pg_catalog.pg_inherits
+                 UNION ALL SELECT xmin, oid FROM pg_catalog.pg_class WHERE relforcerowsecurity) AS v(xmin, rel)
+             WHERE v.rel OPERATOR(pg_catalog.=) $1",
+            &[pg_sys::Oid::from(rel).into()],
+        )?;
+        Ok(versions.unwrap_or_default())
+    }
+
+    /// Fails if it is not what it was.
+    pub fn check_shape(&self, shape: &str) -> Result<(), Report> {
+        if self.shape()? == shape {
+            return Ok(());
+        }
+        let table = &self.wanted.relation;
+        let message = match self.wanted.table {
+            Present::Sharded(_) => {
+                format!("partitions of {table} have gone on from their replicas")
+            }
+            Present::Ordinary(..) => format!("table {table} was altered meanwhile"),
+        };
+        Err(Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message))
     }
 
     fn each_changes(
         &self,
-        tables: &Anew,
-        mut work: impl FnMut(&Changes<'_>) -> Result<(), Report>,
+        tables: &Anew<'_>,
+        mut work: impl FnMut(pg_sys::Oid, &Changes<'_>) -> Result<(), Report>,
     ) -> Result<(), Report> {
-        for table in &tables.tables {
-            let definition = definition_of(table)?;
-            let key = key_of(table.rel)?.unwrap_or_default();
-            let equality = |column: &ColumnDefinition| equality_of(table.rel, &column.name);
-            work(&Changes::new(&definition, &key, &self.schema, equality)?)?;
+        for rel in tables.rels.iter().copied() {
+            let (definition, key) = (definition(rel)?, key_of(rel)?.unwrap_or_default());
+            let equality = |column: &ColumnDefinition| equality_of(rel, &column.name);
+            work(rel, &Changes::new(&definition, &key, &self.schema, equality)?)?;
         }
         Ok(())
     }

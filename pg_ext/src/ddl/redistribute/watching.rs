@@ -7,7 +7,7 @@ use std::cell::Cell;
 
 use cluster::jobs::JobId;
 use cluster::redistribution::{
-    job_of_schema, schema_of_job, table_of_changes, watch, watching_function,
+    job_of_schema, name_of_changes, schema_of_job, table_of_changes, watch, watching_function,
 };
 use cluster::sharding::LeafName;
 use cluster::{PartitionNumber, TableId};
@@ -15,6 +15,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, ShardedTable, plans, qualified_name, registry};
 use crate::ddl::OwnWork;
+use crate::ddl::create_index::find;
 use crate::jobs::{Tasking, in_transaction};
 use crate::lists::text;
 use crate::report::Report;
@@ -106,14 +107,35 @@ pub fn watch_here(tasking: &Tasking) -> Result<String, Report> {
         tasking.note(|| format!("{done} of {} partitions", unwatched.len()))?;
         alone(&|| {
             Spi::run(LOCK_TIMEOUT)?;
-            let statements = watch(&schema, &partition.name, &partition.arguments);
-            statements.iter().try_for_each(|sql| Spi::run(sql))?;
-            // SAFETY: the table exists and is locked by us.
-            unsafe { pg_sys::CacheInvalidateRelcacheByRelid(partition.arguments[0].into()) };
-            Ok(())
+            partition.watch(&schema, "")
         })?;
     }
     Ok(format!("{0} of {0} partitions", unwatched.len()))
+}
+
+/// The same for an ordinary table, in the running transaction.
+pub fn watch_ordinary(schema: &str, rel: pg_sys::Oid) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    watching_function(schema).iter().try_for_each(|sql| Spi::run(sql))?;
+    let changes = find(schema, &name_of_changes(TableId(0)))?;
+    let arguments = [vec![rel.to_u32(), changes.to_u32()], noted_columns(rel, changes)?].concat();
+    let all = plans::look_up::<String>(
+        "SELECT pg_catalog.string_agg(pg_catalog.quote_ident(attname), ', ') FROM pg_catalog.pg_attribute
+         WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
+        &[rel.into()],
+    )?;
+    Unwatched { name: qualified_name(rel), arguments }.watch(schema, &all.unwrap_or_default())
+}
+
+impl Unwatched {
+    fn watch(&self, schema: &str, guarded: &str) -> Result<(), Report> {
+        watch(schema, &self.name, &self.arguments, guarded)
+            .iter()
+            .try_for_each(|sql| Spi::run(sql))?;
+        // SAFETY: the table exists and is locked by us.
+        unsafe { pg_sys::CacheInvalidateRelcacheByRelid(self.arguments[0].into()) };
+        Ok(())
+    }
 }
 
 fn unwatched(job: JobId) -> Result<Vec<Unwatched>, Report> {
@@ -131,14 +153,7 @@ fn unwatched(job: JobId) -> Result<Vec<Unwatched>, Report> {
 /// changes.
 fn unwatched_of(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<Unwatched>, Report> {
     let held = leaves_here(changes)?;
-    let columns = Spi::get_one_with_args::<Vec<i32>>(
-        "SELECT pg_catalog.array_agg(t.attnum::pg_catalog.int4 ORDER BY c.attnum)
-         FROM pg_catalog.pg_attribute AS c JOIN pg_catalog.pg_attribute AS t ON t.attname OPERATOR(pg_catalog.=) c.attname
-         WHERE c.attrelid OPERATOR(pg_catalog.=) $1 AND c.attnum OPERATOR(pg_catalog.>) 0::pg_catalog.int2
-           AND t.attrelid OPERATOR(pg_catalog.=) $2",
-        &[changes.into(), table.into()],
-    )?;
-    let columns: Vec<_> = columns.unwrap_or_default().into_iter().map(i32::cast_unsigned).collect();
+    let columns = noted_columns(table, changes)?;
     let leaves = leaves_here(table)?.into_iter().filter(|leaf| !leaf.is_watched);
     let unwatched = leaves.filter_map(|leaf| {
         let changes = held.iter().find(|it| it.number == leaf.number)?;
@@ -147,6 +162,18 @@ fn unwatched_of(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<Unwatche
         Some(Unwatched { name: qualified_name(leaf.rel), arguments })
     });
     Ok(unwatched.collect())
+}
+
+/// The columns of the table for changes, by their numbers in the other one.
+fn noted_columns(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<u32>, Report> {
+    let columns = Spi::get_one_with_args::<Vec<i32>>(
+        "SELECT pg_catalog.array_agg(t.attnum::pg_catalog.int4 ORDER BY c.attnum)
+         FROM pg_catalog.pg_attribute AS c JOIN pg_catalog.pg_attribute AS t ON t.attname OPERATOR(pg_catalog.=) c.attname
+         WHERE c.attrelid OPERATOR(pg_catalog.=) $1 AND c.attnum OPERATOR(pg_catalog.>) 0::pg_catalog.int2
+           AND t.attrelid OPERATOR(pg_catalog.=) $2",
+        &[changes.into(), table.into()],
+    )?;
+    Ok(columns.unwrap_or_default().into_iter().map(i32::cast_unsigned).collect())
 }
 
 /// A partition on this node.

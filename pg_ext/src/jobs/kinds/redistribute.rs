@@ -1,20 +1,22 @@
-//! A sharded table gets other partitions while it is used.
+//! A table is made anew while it is used.
 
 use std::time::{Duration, Instant};
 
-use cluster::NodeId;
-use cluster::jobs::{JobKind, JobStatus, Redistribution};
+use cluster::jobs::{JobKind, JobStatus, Present, Redistribution};
 use cluster::redistribution::is_close;
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::registry;
 use crate::ddl::{ForeignKey, Online, watch_here};
 use crate::jobs::driving::Driving;
 use crate::jobs::kind::{Kind, Next, Tasking};
 use crate::jobs::work;
+use crate::membership::my_identity;
 use crate::report::Report;
 
 const WATCH: &str = "watch";
+const COPY: &str = "copy";
 /// For one look at the log.
 const LOOK: Duration = Duration::from_secs(30);
 
@@ -29,35 +31,47 @@ enum State {
     #[default]
     Making,
     /// Rows are copied; what changes is written down, or is about to be.
-    Copying { placement: Vec<NodeId> },
+    Copying { shape: String },
     /// What has changed since is copied, and the new tables take the places of the present ones. Then
     /// these foreign keys are validated.
-    Switching { placement: Vec<NodeId>, keys: Vec<ForeignKey> },
+    Switching { shape: String, keys: Vec<ForeignKey> },
 }
 
 impl Kind for Redistribute {
     fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
         let job = driving.job().clone();
         let online = Online::of(&job, &self.0);
-        match driving.state()? {
+        let state = driving.state()?;
+        // An earlier attempt may have come as far as its commit.
+        let is_over =
+            matches!(state, State::Switching { .. }) && work::in_transaction(|| online.is_over())?;
+        if !is_over {
+            self.check_node()?;
+        }
+        match state {
             State::Making => {
                 driving.wait_for_older_jobs()?;
-                let placement = work::in_transaction(|| online.make())?;
-                driving.save(&State::Copying { placement })?;
+                let shape = work::in_transaction(|| online.make())?;
+                driving.save(&State::Copying { shape })?;
             }
-            State::Copying { placement } => {
-                driving.run_everywhere(WATCH)?;
+            State::Copying { shape } => {
+                if matches!(self.0.table, Present::Sharded(_)) {
+                    run_on_members(driving, WATCH)?;
+                }
                 driving.tell("copies rows")?;
-                online.copy()?;
+                match work::in_transaction(|| online.is_local())? {
+                    true => run_on_members(driving, COPY)?,
+                    false => online.copy()?,
+                }
                 let keys = work::in_transaction(|| online.foreign_keys())?;
-                driving.save(&State::Switching { placement, keys })?;
+                driving.save(&State::Switching { shape, keys })?;
             }
-            State::Switching { placement, keys } => {
-                // An earlier attempt may have come as far as its commit.
-                if !work::in_transaction(|| online.is_over())? {
+            State::Switching { shape, keys } => {
+                if !is_over {
+                    work::in_transaction(|| online.check_shape(&shape))?;
                     wait_for_replicas(driving, &online)?;
                     self.catch_up(driving, &online)?;
-                    self.switch(&online, &placement)?;
+                    self.switch(&online, &shape)?;
                 }
                 keys.iter().try_for_each(ForeignKey::validate)?;
                 return Ok(Next::Finished(String::new()));
@@ -79,9 +93,24 @@ impl Kind for Redistribute {
     fn task(&self, tasking: &Tasking) -> Result<String, Report> {
         match tasking.what.as_str() {
             WATCH => watch_here(tasking),
+            COPY => work::in_transaction(|| Online::of(&tasking.job, &self.0).copy_here())
+                .map(|()| "copied".to_owned()),
             _ => Err(tasking.unknown()),
         }
     }
+}
+
+/// Also on those that are down, when they are back: rows of their partitions would be missing.
+fn run_on_members(driving: &mut Driving, what: &str) -> Result<(), Report> {
+    let tasks = work::in_transaction(|| {
+        Ok(registry()?
+            .members()
+            .iter()
+            .filter(|it| !it.is_witness)
+            .map(|it| (it.id, what.to_owned()))
+            .collect())
+    })?;
+    driving.run_tasks(tasks)
 }
 
 /// Replicas that are being made of the tables are not left half-made.
@@ -100,6 +129,14 @@ fn wait_for_replicas(driving: &mut Driving, online: &Online<'_>) -> Result<(), R
 }
 
 impl Redistribute {
+    /// Another node drives the job when the one with the ordinary table is down.
+    fn check_node(&self) -> Result<(), Report> {
+        let me = my_identity()?.node_id;
+        let Some(node) = self.0.node().filter(|node| *node != me) else { return Ok(()) };
+        let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+        Err(Report::new(code, format!("node {node}, which has to copy the rows, went down")))
+    }
+
     /// Until little is left.
     fn catch_up(&self, driving: &mut Driving, online: &Online<'_>) -> Result<(), Report> {
         let mut before = None;
@@ -115,10 +152,10 @@ impl Redistribute {
         }
     }
 
-    fn switch(&self, online: &Online<'_>, placement: &[NodeId]) -> Result<(), Report> {
-        let since = work::in_transaction(|| online.switch(placement))?;
+    fn switch(&self, online: &Online<'_>, shape: &str) -> Result<(), Report> {
+        let since = work::in_transaction(|| online.switch(shape))?;
         log!(
-            "shardman: others waited {} ms for table {} to get other partitions",
+            "shardman: others waited {} ms for table {} to be switched",
             since.elapsed().as_millis(),
             self.0.relation
         );

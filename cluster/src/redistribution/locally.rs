@@ -1,0 +1,37 @@
+//! Partitions that are split or merged: each node copies the rows of its own.
+
+use super::PACE;
+use crate::NodeId;
+use crate::sharding::{
+    Bound, LEAF_SCHEMA, LeafName, REMOTE_SCHEMA, TableDefinition, quote_identifier,
+};
+use crate::sql_text::literal;
+
+/// Fills the partitions of the new table that are on node `me`, anew. Both tables have the same key.
+pub fn copy_locally(present: &TableDefinition, new: &TableDefinition, me: NodeId) -> Vec<String> {
+    let leaf = |table: &TableDefinition, number, node| {
+        let name = LeafName::new(table.table_id, &table.leaf_name, number);
+        format!(
+            "{}.{}",
+            if node == me { LEAF_SCHEMA } else { REMOTE_SCHEMA },
+            quote_identifier(name.as_str())
+        )
+    };
+    let (columns, parent, key) =
+        (new.stored_columns(), literal(&new.qualified_name()), new.distributed_by());
+    let (sources, mut statements) = (present.layout(), Vec::new());
+    for (number, bound, _) in new.layout().partitions().filter(|(.., node)| *node == me) {
+        let (target, Bound { modulus, remainder }) = (leaf(new, number, me), bound);
+        statements.push(format!("DELETE FROM {target}"));
+        for (number, _, node) in sources.partitions().filter(|(_, other, _)| other.meets(bound)) {
+            // OFFSET keeps the condition on this node: it has an OID in it.
+            statements.push(format!(
+                "INSERT INTO {target} ({columns}) OVERRIDING SYSTEM VALUE
+                 SELECT {columns} FROM (SELECT {columns} FROM {} OFFSET 0) AS t
+                 WHERE pg_catalog.satisfies_hash_partition({parent}::pg_catalog.regclass, {modulus}, {remainder}, {key}) AND {PACE}",
+                leaf(present, number, node)
+            ));
+        }
+    }
+    statements
+}

@@ -1,0 +1,108 @@
+//! Which tables are made anew, and with which options and partitions.
+#![allow(unsafe_code)]
+
+use cluster::jobs::{Goal, Present, Redistribution};
+use cluster::redistribution::Wanted;
+use cluster::sharding::{Layout, MAX_PARTITIONS, TableDefinition, quote_identifier};
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+
+use super::watching::changes_in;
+use crate::catalog::{ShardedTable, printed_name, registry};
+use crate::membership::my_identity;
+use crate::report::Report;
+use crate::{replicas, schemas};
+
+/// The table that is named, if it is a sharded one that is still there.
+pub fn sharded(wanted: &Redistribution) -> Result<Option<ShardedTable>, Report> {
+    let Present::Sharded(table) = wanted.table else { return Ok(None) };
+    Ok(registry()?.table(table).cloned())
+}
+
+/// That table, and those that get other partitions with it.
+pub fn concerned(wanted: &Redistribution) -> Result<Vec<pg_sys::Oid>, Report> {
+    if let Present::Ordinary(node, rel) = wanted.table {
+        return Ok((node == my_identity()?.node_id).then_some(rel.into()).into_iter().collect());
+    }
+    let Some(table) = sharded(wanted)? else { return Ok(Vec::new()) };
+    // Tables of a group have as many partitions as each other.
+    let is_along = |it: &&ShardedTable| {
+        it.rel == table.rel
+            || wanted.is_of_group() && it.group_id == table.group_id && changes_in(it).is_none()
+    };
+    let all: Vec<_> = registry()?.tables().iter().filter(is_along).map(|it| it.rel).collect();
+    // A distributed schema keeps its own.
+    let schemas =
+        all.iter().map(|rel| is_in_distributed_schema(*rel)).collect::<Result<Vec<_>, _>>()?;
+    Ok(if schemas.contains(&true) { vec![table.rel] } else { all })
+}
+
+/// Whether a table is in one.
+pub fn is_in_distributed_schema(rel: pg_sys::Oid) -> Result<bool, Report> {
+    // SAFETY: a syscache look-up.
+    Ok(schemas::find_home(unsafe { pg_sys::get_rel_namespace(rel) })?.is_some())
+}
+
+/// The new partitions, if they come of the present ones by splitting or merging.
+pub fn layout(wanted: &Redistribution) -> Result<Option<Layout>, Report> {
+    let Some(table) = sharded(wanted)?.filter(|_| wanted.is_of_group()) else { return Ok(None) };
+    let present = registry()?.layout(table.group_id);
+    let (changed, why) = match wanted.goal {
+        Goal::Split(partition, node) => (
+            present.split(partition, node),
+            format!(
+                "The halves of partition {partition} would have a modulus of more than {MAX_PARTITIONS}."
+            ),
+        ),
+        Goal::Merged(partition) => (
+            present.merge(partition),
+            format!("No partition is the other half of partition {partition}."),
+        ),
+        _ => {
+            return Ok(wanted
+                .num_parts
+                .and_then(|count| present.with_count(count.try_into().ok()?)));
+        }
+    };
+    changed.map(Some).ok_or_else(|| refused(table.rel, &why, "Look at shardman.part_bounds."))
+}
+
+/// What the WITH lists of new tables have to say, one after the other.
+pub fn options<'a>(
+    wanted: &'a Redistribution,
+    schema: &'a str,
+) -> impl FnMut(&TableDefinition) -> Result<Wanted, Report> + use<'a> {
+    let mut first = wanted.colocate_with.clone();
+    move |definition| {
+        match wanted.goal {
+            Goal::Ordinary(_) => return Ok(Wanted::Ordinary),
+            Goal::Replicated => return Ok(Wanted::Managed(vec!["replicated".to_owned()])),
+            _ => {}
+        }
+        let keys = wanted.distributed_by.clone().unwrap_or_else(|| definition.distributed_by());
+        let mut options = vec![format!("distributed_by = {}", quote_literal(keys))];
+        match &first {
+            Some(first) => options.push(format!("colocate_with = {}", quote_literal(first))),
+            None => {
+                let count = layout(wanted)?
+                    .map_or(definition.placement.len(), |it| it.partitions().count());
+                options.push(format!("num_parts = {}", wanted.num_parts.unwrap_or(count as i32)));
+                let level = replicas::levels()?.get(&definition.group_id).copied();
+                let level = wanted.replicas.or(level.map(i32::from));
+                options.extend(level.map(|level| format!("replicas = {level}")));
+                first = Some(format!("{schema}.{}", quote_identifier(&definition.name)));
+            }
+        }
+        Ok(Wanted::Managed(options))
+    }
+}
+
+/// Why a table stays as it is.
+pub fn refused(rel: pg_sys::Oid, why: &str, hint: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot redistribute table {}", printed_name(rel)),
+    )
+    .detail(why.to_owned())
+    .hint(hint.to_owned())
+}

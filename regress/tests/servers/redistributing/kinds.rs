@@ -1,0 +1,145 @@
+//! Ordinary tables become sharded or replicated ones, and back, while they are written.
+
+use std::thread;
+
+use regress::{Session, TestCluster, db_error, eventually, jobs};
+
+use super::{BOUND, ROWS, is_at, job_of, nothing_is_left, under_load};
+
+const DISTRIBUTE: &str = "SELECT shardman.distribute_table('account', 'id', 3)";
+
+/// A table of node 1 that is large enough for a job.
+fn account(cluster: &TestCluster) -> anyhow::Result<Session> {
+    let session = cluster.session(1)?;
+    session.run(&format!(
+        "CREATE TABLE kind (id int PRIMARY KEY) WITH (replicated); INSERT INTO kind VALUES (1);
+         CREATE TABLE account (id bigint PRIMARY KEY, owner bigint, sum bigint, s serial, i int GENERATED ALWAYS AS IDENTITY,
+                               twice bigint GENERATED ALWAYS AS (sum * 2) STORED, kind int DEFAULT 1 REFERENCES kind)
+             WITH (fillfactor = 10);
+         CREATE VIEW rich AS SELECT id FROM account WHERE sum > 5;
+         INSERT INTO account SELECT g, g % 50, 7 FROM generate_series(1, {ROWS}) AS g"
+    ))?;
+    Ok(session)
+}
+
+#[test]
+fn a_table_becomes_one_of_another_kind_while_it_is_written() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let session = account(&cluster)?;
+    under_load(&cluster, 1, || {
+        session.run(DISTRIBUTE)?;
+        session.run("SELECT shardman.undistribute_table('account')")?;
+        session.run("SELECT shardman.replicate_table('account')")
+    })?;
+    let done = session.value("SELECT string_agg(cmd_type, ' ' ORDER BY id) FROM shardman.cmd_log WHERE status = 'success'")?;
+    assert_eq!(done, "distribute_table undistribute_table replicate_table");
+    cluster.session(2)?.run("INSERT INTO account VALUES (0, 0, 9)")?;
+    let kept = "SELECT (count(*) - count(DISTINCT s), count(*) - count(DISTINCT i), (SELECT min(id) FROM rich),
+                        (SELECT convalidated FROM pg_constraint WHERE contype = 'f')) FROM account";
+    assert_eq!(session.value(kept)?, "(0,0,0,t)");
+    nothing_is_left(&cluster)
+}
+
+#[test]
+fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let session = account(&cluster)?;
+    let set_rate = |rate: &str| {
+        let session = cluster.session(1)?;
+        session.run(&format!("ALTER SYSTEM SET shardman.move_rate = '{rate}'"))?;
+        session.run("SELECT pg_reload_conf()")?;
+        eventually("it is in force", BOUND, || {
+            Ok((cluster.session(1)?.value("SHOW shardman.move_rate")? == rate).then_some(()))
+        })
+    };
+    let copying = |number| {
+        let asking = cluster.session(1)?;
+        let asked = thread::spawn(move || asking.run(DISTRIBUTE));
+        let job = job_of(&cluster, number)?;
+        let copied =
+            "SELECT tuples_processed FROM pg_stat_progress_copy WHERE relid = 'account'::regclass";
+        eventually("rows are copied", BOUND, || Ok((session.integer(copied)? > 0).then_some(())))?;
+        anyhow::Ok((job, asked))
+    };
+    // What a function does is rolled back with it.
+    session.failure(
+        "DO $$ BEGIN PERFORM shardman.distribute_table('account', 'id', 3); RAISE 'no'; END $$",
+    )?;
+
+    // The new table would lack the index.
+    set_rate("1kB")?;
+    let (_, asked) = copying(0)?;
+    session.run("CREATE INDEX ON account (owner)")?;
+    set_rate("0")?;
+    session.run("SELECT pg_terminate_backend(pid) FROM pg_stat_progress_copy")?;
+    let refused = asked.join().expect("no panic").expect_err("the table was altered");
+    assert!(db_error(&refused).is_some_and(|it| it.message().contains("altered")), "{refused:#}");
+    nothing_is_left(&cluster)?;
+
+    // A server dies while rows are copied, and another one before the switch.
+    set_rate("1kB")?;
+    let (job, asked) = copying(1)?;
+    session.run(
+        "BEGIN; UPDATE account SET sum = 8 WHERE id = 1; PREPARE TRANSACTION 'holds the switch up'",
+    )?;
+    set_rate("0")?;
+    for node in [3, 2] {
+        cluster.on_node("kill", node)?;
+        cluster.on_node("start", node)?;
+        session.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'shardman job worker'")?;
+        is_at(&cluster, job, "switching")?;
+    }
+    session.run("COMMIT PREPARED 'holds the switch up'")?;
+    jobs::succeeded(&cluster, job)?;
+    asked.join().expect("no panic")?;
+    assert_eq!(cluster.session(3)?.integer("SELECT sum(sum) FROM account")?, ROWS * 7 + 1);
+    nothing_is_left(&cluster)
+}
+
+#[test]
+fn a_unique_key_is_made_while_the_table_is_written() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let session = account(&cluster)?;
+    session.run(&format!("BEGIN; {DISTRIBUTE}; COMMIT"))?;
+    let refused = session.failure("CREATE UNIQUE INDEX CONCURRENTLY ON account (owner)")?;
+    assert_eq!(refused.code().code(), "23505");
+    under_load(&cluster, 3, || {
+        session.run("CREATE UNIQUE INDEX CONCURRENTLY once ON account (s) WHERE id > 19000")
+    })?;
+    let kept_in = session.value("SELECT kept_in FROM shardman.unique_keys WHERE name = 'once'")?;
+    assert_eq!(
+        session.rows(&format!("TABLE shardman_unique.{kept_in} ORDER BY 1"))?,
+        session.rows("SELECT s, id FROM account WHERE id > 19000 ORDER BY 1")?
+    );
+    assert_eq!(session.integer("SELECT count(*) FROM shardman.sharded_tables")?, 2);
+    nothing_is_left(&cluster)
+}
+
+#[test]
+fn tables_are_distributed_together_with_their_keys_and_views() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE team (id serial PRIMARY KEY, name text UNIQUE, lead int);
+         CREATE TABLE person (id serial PRIMARY KEY, team text REFERENCES team (name) ON DELETE CASCADE, boss int REFERENCES person);
+         ALTER TABLE team ADD FOREIGN KEY (lead) REFERENCES person;
+         CREATE VIEW staff AS SELECT p.id, t.lead FROM person AS p JOIN team AS t ON t.name = p.team;
+         INSERT INTO team (name) VALUES ('a'), ('b'); INSERT INTO person (team, boss) VALUES ('a', 1), ('b', 1), ('b', 2)",
+    )?;
+    assert_eq!(
+        one.failure("SELECT shardman.distribute_tables('{person}')")?.code().code(),
+        "2BP01"
+    );
+    one.run("SELECT shardman.distribute_tables('{person, team}', num_parts => 3)")?;
+    crate::twins::are_refused(
+        &two,
+        &[
+            ("INSERT INTO team (name) VALUES ('a')", "23505"),
+            ("UPDATE team SET lead = 9", "23503"),
+            ("DELETE FROM person WHERE id = 1", "23503"),
+        ],
+    )?;
+    two.run("DELETE FROM team WHERE name = 'b'")?;
+    assert_eq!(one.integer("SELECT count(*) FROM staff")?, 1);
+    Ok(())
+}
