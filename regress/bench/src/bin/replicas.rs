@@ -1,12 +1,12 @@
 //! What a replica costs, what reading it gains, and how soon it takes over. Prints a table in Markdown;
 //! nothing is asserted.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
+use bench::{HEAD, print, rate};
 use clap::Parser;
-use regress::{Session, TestCluster, eventually, pg_config};
+use regress::{Session, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(180);
 const TABLE: &str = "t (id bigint PRIMARY KEY, v bigint DEFAULT 0, note text)";
@@ -40,7 +40,7 @@ fn main() -> anyhow::Result<()> {
     }
     let session = with.session(1)?;
     wait_for_replicas(&session)?;
-    println!("| what | median | least | most |\n| --- | --- | --- | --- |");
+    println!("{HEAD}");
     options.repeat("COPY, with one replica / without", || {
         Ok(options.copy(&without)? / options.copy(&with)?)
     })?;
@@ -104,28 +104,9 @@ impl Options {
         Ok(took.as_secs_f64())
     }
 
-    /// Statements a second, of 8 clients of node 1.
-    fn rate(
-        &self,
-        cluster: &TestCluster,
-        statement: &str,
-        read_replicas: &str,
-    ) -> anyhow::Result<f64> {
-        let (script, rows) = (cluster.dir().join("script"), self.rows);
-        let drawn =
-            format!("\\set id random(1, {rows})\n\\set new random({rows} + 1, {})", i64::MAX / 2);
-        std::fs::write(&script, format!("{drawn}\n{statement}"))?;
-        let output = Command::new(pg_config("--bindir")?.join("pgbench"))
-            .env("PGOPTIONS", format!("-c shardman.read_replicas={read_replicas}"))
-            .args(["--no-vacuum", "--client=8", "--protocol=prepared", "--time"])
-            .args([&self.seconds.to_string(), "--file"])
-            .arg(script)
-            .arg(cluster.connstr(1))
-            .output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let printed = String::from_utf8(output.stdout)?;
-        let rate = printed.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
-        Ok(rate.context("pgbench printed no rate")?.parse()?)
+    fn rate(&self, cluster: &TestCluster, statement: &str, read_replicas: &str) -> anyhow::Result<f64> {
+        let settings = format!("-c shardman.read_replicas={read_replicas}");
+        rate(cluster, statement, &settings, self.rows, self.seconds)
     }
 }
 
@@ -162,13 +143,4 @@ fn wait_for_replicas(session: &Session) -> anyhow::Result<()> {
         ensure!(troubles.is_empty(), "{troubles:?}");
         Ok(Some(()))
     })
-}
-
-fn print(what: &str, figures: impl Iterator<Item = anyhow::Result<f64>>) -> anyhow::Result<()> {
-    let mut figures = figures.collect::<anyhow::Result<Vec<_>>>()?;
-    figures.sort_unstable_by(f64::total_cmp);
-    if let (Some(least), Some(most)) = (figures.first(), figures.last()) {
-        println!("| {what} | {:.2} | {least:.2} | {most:.2} |", figures[figures.len() / 2]);
-    }
-    Ok(())
 }

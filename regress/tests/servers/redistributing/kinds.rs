@@ -35,7 +35,7 @@ fn a_table_becomes_one_of_another_kind_while_it_is_written() -> anyhow::Result<(
     assert_eq!(done, "distribute_table undistribute_table replicate_table");
     cluster.session(2)?.run("INSERT INTO account VALUES (0, 0, 9)")?;
     let kept = "SELECT (count(*) - count(DISTINCT s), count(*) - count(DISTINCT i), (SELECT min(id) FROM rich),
-                        (SELECT convalidated FROM pg_constraint WHERE contype = 'f')) FROM account";
+                        (SELECT convalidated FROM pg_constraint WHERE contype = 'f' AND conrelid = 'account'::regclass)) FROM account";
     assert_eq!(session.value(kept)?, "(0,0,0,t)");
     nothing_is_left(&cluster)
 }
