@@ -54,6 +54,13 @@ CREATE FUNCTION shardman.drain_node(id integer) RETURNS bigint
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'drain_node_wrapper';
 COMMENT ON FUNCTION shardman.drain_node(integer) IS 'moves all partitions of a node to the others; returns the id of a job';
 
+CREATE TABLE shardman.switched_table (
+    rel         oid PRIMARY KEY,
+    switched_by xid8 NOT NULL
+);
+COMMENT ON TABLE shardman.switched_table IS 'ordinary and replicated tables that have taken the place of another one, by which transaction of this node: older snapshots do not see their rows';
+REVOKE ALL ON shardman.switched_table FROM PUBLIC;
+
 -- Written by every node as part of a change of the schema.
 CREATE TABLE shardman.pinned_partition (
     group_id bigint,

@@ -2561,6 +2561,13 @@ CREATE FUNCTION shardman.rm_node(node_id oid, force boolean DEFAULT false) RETUR
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'rm_node_wrapper';
 COMMENT ON FUNCTION shardman.rm_node(oid, boolean) IS 'rm_node() with the name that pg_shardman gave the argument';
 
+CREATE TABLE shardman.switched_table (
+    rel         oid PRIMARY KEY,
+    switched_by xid8 NOT NULL
+);
+COMMENT ON TABLE shardman.switched_table IS 'ordinary and replicated tables that have taken the place of another one, by which transaction of this node: older snapshots do not see their rows';
+REVOKE ALL ON shardman.switched_table FROM PUBLIC;
+
 -- Written by every node as part of a change of the schema.
 CREATE TABLE shardman.pinned_partition (
     group_id bigint,

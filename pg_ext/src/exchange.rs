@@ -72,7 +72,7 @@ fn begin_exchange(colocation_group: i64) -> String {
             .raise()
     }
     let registry = registry().or_raise();
-    let placement = registry.placement(TableId(colocation_group as u64)).unwrap_or_default();
+    let placement = registry.nodes_by_remainder(TableId(colocation_group as u64));
     Exchange { id: u64::from_ne_bytes(id), placement: placement.to_vec() }.to_string()
 }
 

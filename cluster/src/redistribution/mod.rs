@@ -141,7 +141,7 @@ pub fn remake<E>(
         quote_identifier(&present.schema)
     );
     remaking.replace.push(moved);
-    remaking.replace.extend(defaults);
+    remaking.attach.extend(defaults);
     for sequence in &present.sequences {
         if is_identity(&sequence) {
             let next = unused(sequence)?;

@@ -116,6 +116,8 @@ pub struct Registry {
     groups: HashMap<TableId, Rc<Group>>,
     /// Groups of which partitions have moved, by what transaction of this node.
     moved: Vec<(TableId, u64)>,
+    /// The same for tables that are not sharded and have taken the place of another one.
+    switched: HashMap<pg_sys::Oid, u64>,
     /// The last of those transactions.
     last_move: Option<u64>,
     members: Vec<Member>,
@@ -218,6 +220,11 @@ impl Registry {
     /// that took part in it.
     pub fn moved(&self) -> &[(TableId, u64)] {
         &self.moved
+    }
+
+    /// The transaction of this node by which a table that is not sharded has taken the place of another one.
+    pub fn switched_by(&self, rel: pg_sys::Oid) -> Option<u64> {
+        self.switched.get(&rel).copied()
     }
 
     /// The node of a foreign leaf, if it was noted.
@@ -398,7 +405,14 @@ fn load(sources: [pg_sys::Oid; 4]) -> Result<Registry, Report> {
     for (id, group) in &registry.groups {
         registry.moved.extend(group.moved_by.iter().map(|by| (*id, *by)));
     }
-    registry.last_move = registry.moved.iter().map(|(_, by)| *by).max();
+    // Release 0.1.0 lacks the table.
+    if let Some(switched) = find_catalog(c"switched_table") {
+        for row in read_latest(switched, "TABLE shardman.switched_table", &[])? {
+            registry.switched.insert(number::<u32>(&row, 0)?.into(), number(&row, 1)?);
+        }
+    }
+    let moves = registry.moved.iter().map(|(_, by)| by);
+    registry.last_move = moves.chain(registry.switched.values()).copied().max();
     for row in read_latest(
         replicated_table,
         "SELECT table_id, rel, coalesce(log_id, 0), shape FROM shardman.replicated_table ORDER BY table_id",

@@ -44,6 +44,21 @@ pub fn key_columns(table: &ShardedTable) -> Result<Vec<String>, Report> {
     Ok(if is_whole(table)? { Vec::new() } else { table.distribution_columns.clone() })
 }
 
+/// The numbers of the columns of a partition key; 0 for an expression.
+fn key_of(parent: pg_sys::Oid) -> Result<Vec<i16>, Report> {
+    let key = plans::look_up(
+        "SELECT ARRAY(SELECT pg_catalog.unnest(partattrs::pg_catalog.int2[]))
+         FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
+        &[parent.into()],
+    )?;
+    Ok(key.unwrap_or_default())
+}
+
+/// Whether other columns may take the place of a table's distribution columns.
+fn can_change_key(parent: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(is_whole_table(parent)? && !key_of(parent)?.contains(&0))
+}
+
 /// A parent without partition key, until [`Keyless::back`].
 #[must_use]
 pub struct Keyless {
@@ -55,17 +70,13 @@ pub struct Keyless {
 
 impl Keyless {
     fn begin(parent: pg_sys::Oid) -> Result<Self, Report> {
-        let is_whole = is_whole_table(parent)?;
+        let is_whole = can_change_key(parent)?;
         let lock = if is_whole { pg_sys::AccessExclusiveLock } else { pg_sys::ShareLock };
         // SAFETY: takes a lock, answering to cancel.
         unsafe { pg_sys::LockRelationOid(parent, lock as i32) };
-        let key = plans::look_up::<Vec<i16>>(
-            "SELECT ARRAY(SELECT pg_catalog.unnest(partattrs::pg_catalog.int2[]))
-             FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
-            &[parent.into()],
-        )?;
+        let key = key_of(parent)?;
         if is_whole { write_key(parent, &[]) } else { write_width(parent, 0) }?;
-        Ok(Keyless { parent, key: key.unwrap_or_default(), is_whole })
+        Ok(Keyless { parent, key, is_whole })
     }
 
     /// Gives it a key again.
@@ -332,7 +343,8 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
                 let Some(rel) = relation_of((*alter).relation) else { return Ok(None) };
                 let may = match registry()?.table_of(rel) {
                     Some(table) => {
-                        is_whole(table)? || can_have_any_key() && makes_other_keys(alter, table)?
+                        can_change_key(rel)?
+                            || can_have_any_key() && makes_other_keys(alter, table)?
                     }
                     None => is_restored(rel)?,
                 };

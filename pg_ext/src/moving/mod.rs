@@ -24,8 +24,8 @@ pub use driver::{Driver, abandon, have_done, keep_users_off};
 pub use lost::apply as recreate_partition;
 pub use old_snapshots::{check_snapshot, may_be_old};
 pub use pins::{
-    NewPartitionsHere, forget_pins_to, nodes_for_new_partitions, note as note_pin,
-    pins_for_newcomer, take_back as take_pin_back,
+    NewPartitionsHere, check_place, forget_pins_to, nodes_for_new_partitions, note as note_pin,
+    pins, pins_for_newcomer, take_back as take_pin_back,
 };
 pub use refuse::{not_while_moving, table_not_on_the_move, tables_not_while_moving};
 pub use sql::{drain, rebalance_all};

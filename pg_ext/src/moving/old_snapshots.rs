@@ -55,9 +55,10 @@ pub unsafe fn check_snapshot(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
         }
         let registry = registry()?;
         for entry in tables {
-            let Some(group) = group_of(&registry, (*entry).relid) else { continue };
-            let mut moves = registry.moved().iter().filter(|(moved, _)| *moved == group);
-            if moves.any(|(_, by)| !sees(snapshot, *by)) {
+            let group = group_of(&registry, (*entry).relid);
+            let moves = registry.moved().iter().filter(|(moved, _)| Some(*moved) == group);
+            let mut moves = moves.map(|(_, by)| *by).chain(registry.switched_by((*entry).relid));
+            if moves.any(|by| !sees(snapshot, by)) {
                 let is_fixed = snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ;
                 if is_fixed || !renew_snapshot(statement) {
                     return Err(too_old((*entry).relid));
@@ -69,15 +70,16 @@ pub unsafe fn check_snapshot(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
     Ok(())
 }
 
-/// Whether it is a sharded table or a leaf.
+/// Whether it is a table and no catalogue.
 ///
 /// SAFETY: `entry` is valid.
 unsafe fn may_move(entry: *mut pg_sys::RangeTblEntry) -> bool {
     // SAFETY: the caller's.
     unsafe {
         (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
-            && ((*entry).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
-                || is_leaf_schema((*entry).relid))
+            && (*entry).relid.to_u32() >= pg_sys::FirstNormalObjectId
+            && pg_sys::get_rel_namespace((*entry).relid)
+                != pg_sys::get_namespace_oid(c"shardman".as_ptr(), true)
     }
 }
 
@@ -87,7 +89,7 @@ fn group_of(registry: &Registry, rel: pg_sys::Oid) -> Option<TableId> {
         return Some(table.group_id);
     }
     // SAFETY: a syscache look-up; a palloc'd name or null.
-    let name = unsafe { text(pg_sys::get_rel_name(rel)) };
+    let name = is_leaf_schema(rel).then(|| unsafe { text(pg_sys::get_rel_name(rel)) })?;
     registry.table(LeafName::parse(&name)?.table).map(|table| table.group_id)
 }
 
@@ -113,6 +115,6 @@ fn too_old(rel: pg_sys::Oid) -> Report {
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("could not read \"{name}\" with a snapshot from before a move"),
     )
-    .detail("A partition has moved to another node since the transaction's snapshot was taken.")
+    .detail("Its rows have moved since the transaction's snapshot was taken.")
     .hint("Run the transaction again.")
 }

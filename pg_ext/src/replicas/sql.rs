@@ -61,7 +61,7 @@ pub fn keep(group: TableId, count: u16) -> Result<(), Report> {
     let of_keys = of_keys.into_iter().flatten().map(|id| TableId(id as u64));
     of_keys.chain([group]).try_for_each(|group| {
         if count == 0 {
-            before_change(group)?;
+            drop_all(group)?;
         }
         want_everywhere(group, count)
     })
@@ -147,8 +147,25 @@ fn check_sources(dropped: &DroppedReplicas) -> Result<(), Report> {
 }
 
 /// Before a change of a group's tables: replicas would have other columns, or rows that were never
-/// sent. They are made anew.
+/// sent. They are made anew, as many as the group is to have.
 pub fn before_change(group: TableId) -> Result<(), Report> {
+    const ANY: &str = "SELECT true FROM shardman.replicas AS r
+                            JOIN shardman.sharded_table AS t ON t.rel OPERATOR(pg_catalog.=) r.rel::pg_catalog.oid
+                       WHERE t.group_id OPERATOR(pg_catalog.=) $1 LIMIT 1";
+    if levels()?.get(&group) == Some(&0)
+        && plans::look_up::<bool>(ANY, &[(group.0 as i64).into()])?.is_some()
+    {
+        ereport!(
+            PgLogLevel::WARNING,
+            PgSqlErrorCode::ERRCODE_WARNING,
+            "replicas that were made by hand are dropped",
+            "Only those that shardman.set_replevel() asks for are made anew after a change of their tables."
+        );
+    }
+    drop_all(group)
+}
+
+fn drop_all(group: TableId) -> Result<(), Report> {
     match may_have_replicas(group)? {
         true => drop_everywhere(DroppedReplicas { group, partition: None, node: None }),
         false => Ok(()),

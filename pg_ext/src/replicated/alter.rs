@@ -161,7 +161,7 @@ pub fn check_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
         return Err(refused(&format!(
             "reference replicated table {table}, which has partitions or is one"
         ))
-        .detail("Other nodes delete and insert the rows that a statement updates."));
+        .detail("Other nodes delete and insert a row that goes to another partition."));
     }
     if Key::of_table(rel).index.is_some() {
         return Ok(());

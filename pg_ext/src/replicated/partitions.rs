@@ -55,6 +55,16 @@ pub fn with_rows(rel: Oid) -> Result<Vec<Oid>, Report> {
     Ok(with_partitions(rel)?.into_iter().filter(|rel| !is_partitioned(*rel)).collect())
 }
 
+/// The tables that a table or one of its partitions refers to.
+pub fn referenced_by_partitions(rel: Oid) -> Result<Vec<Oid>, Report> {
+    let all = plans::look_up(
+        "SELECT ARRAY(SELECT DISTINCT confrelid FROM pg_catalog.pg_constraint
+                      WHERE conrelid OPERATOR(pg_catalog.=) ANY ($1) AND contype OPERATOR(pg_catalog.=) 'f')",
+        &[with_partitions(rel)?.into()],
+    )?;
+    Ok(all.unwrap_or_default())
+}
+
 /// All replicated tables, each after the one that it is a partition of.
 pub fn parents_first() -> Result<Vec<ReplicatedTable>, Report> {
     let mut tables = registry()?.replicated_tables();

@@ -90,14 +90,7 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         if !is_partitioned(rel) {
             return send(relation, rows, overlaps);
         }
-        each_partition(relation, rows, |partition, [old, new]| {
-            if overlaps || old.is_null() || new.is_null() {
-                return send(partition, [old, new], overlaps);
-            }
-            // Rows may have come from other partitions, or gone there: they are not in pairs.
-            send(partition, [old, null_mut()], false)?;
-            send(partition, [null_mut(), new], false)
-        })
+        each_partition(relation, rows, !overlaps, |partition, rows| send(partition, rows, overlaps))
     }
 }
 

@@ -7,7 +7,7 @@ use cluster::replication::WriterLock;
 use pgrx::prelude::*;
 
 use super::lock::{take, take_to_write, try_take};
-use super::partitions::root_of;
+use super::partitions::{is_partitioned, referenced_by_partitions, root_of};
 use super::{apply, pinned, skipping, standing};
 use crate::catalog::registry;
 use crate::compat;
@@ -196,13 +196,16 @@ pub unsafe fn pass_over_locked(statement: *mut pg_sys::QueryDesc) {
 unsafe fn referenced(relation: pg_sys::Relation) -> Result<Vec<WriterLock>, Report> {
     let registry = registry()?;
     // SAFETY: the caller's; a list of the relation cache, read at once.
-    let mut locks: Vec<_> = unsafe {
-        elements::<pg_sys::ForeignKeyCacheInfo>(pg_sys::RelationGetFKeyList(relation))
-            .filter(|key| (**key).confrelid != (*relation).rd_id)
-            .filter_map(|key| registry.triggered_of((*key).confrelid))
-            .map(|table| WriterLock::Referrer(table.table_id))
-            .collect()
+    let (rel, mut referenced): (_, Vec<_>) = unsafe {
+        let keys = elements::<pg_sys::ForeignKeyCacheInfo>(pg_sys::RelationGetFKeyList(relation));
+        ((*relation).rd_id, keys.map(|key| (*key).confrelid).collect())
     };
+    if is_partitioned(rel) {
+        referenced = referenced_by_partitions(rel)?;
+    }
+    let tables =
+        referenced.into_iter().filter(|it| *it != rel).filter_map(|it| registry.triggered_of(it));
+    let mut locks: Vec<_> = tables.map(|table| WriterLock::Referrer(table.table_id)).collect();
     locks.sort_by_key(|lock| lock.table());
     locks.dedup();
     Ok(locks)

@@ -25,11 +25,26 @@ use crate::report::Report;
 /// # Safety
 /// A query that the planner is about to be given.
 pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
-    // SAFETY: the caller's; only the top level and its CTEs can write; the statement has locked its table.
+    // SAFETY: the caller's; only the top level and its CTEs can write.
     unsafe {
-        for cte in elements::<pg_sys::CommonTableExpr>((*query).cteList) {
-            arbitrate_inserts((*cte).ctequery.cast())?;
-        }
+        let ctes = elements::<pg_sys::CommonTableExpr>((*query).cteList);
+        let parts: Vec<*mut Query> =
+            ctes.map(|cte| (*cte).ctequery.cast()).chain([query]).collect();
+        let changing = parts.iter().filter(|it| {
+            (***it).resultRelation > 0 && (***it).commandType != pg_sys::CmdType::CMD_INSERT
+        });
+        let changed: Vec<_> =
+            changing.map(|it| (*entry_at(*it, (**it).resultRelation)).relid).collect();
+        parts.into_iter().try_for_each(|part| arbitrate_insert(part, &changed))
+    }
+}
+
+/// `changed` are the tables whose rows other parts of the statement update or delete.
+///
+/// SAFETY: a part of such a query.
+unsafe fn arbitrate_insert(query: *mut Query, changed: &[Oid]) -> Result<(), Report> {
+    // SAFETY: the caller's; the statement has locked its table.
+    unsafe {
         if (*query).onConflict.is_null() {
             return Ok(());
         }
@@ -39,7 +54,7 @@ pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
         let keys = if is_parent { arbiters(query, keys_of((*target).relid)?) } else { Vec::new() };
         let Some(first) = keys.first() else { return Ok(()) };
         let table = PgRelation::open(first.rel);
-        check(query, &table, &keys)?;
+        check(query, &table, &keys, changed)?;
         let numbers = [first.rel.to_u32(), action_of(query, first) as u32];
         let numbers = numbers.into_iter().chain(keys.iter().map(|key| key.index.to_u32()));
         let constant =
@@ -83,7 +98,12 @@ unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
 /// The values of the keys have to be known before the row is in a partition.
 ///
 /// SAFETY: an INSERT into the table.
-unsafe fn check(query: *mut Query, table: &PgRelation, keys: &[Rc<Key>]) -> Result<(), Report> {
+unsafe fn check(
+    query: *mut Query,
+    table: &PgRelation,
+    keys: &[Rc<Key>],
+    changed: &[Oid],
+) -> Result<(), Report> {
     // SAFETY: the caller's; the parser puts references to the range table into an INSERT's FROM.
     let why = unsafe {
         let columns = attributes(table.rd_att);
@@ -106,6 +126,8 @@ unsafe fn check(query: *mut Query, table: &PgRelation, keys: &[Rc<Key>]) -> Resu
             "A trigger BEFORE INSERT may change the key."
         } else if keys.iter().any(is_generated) {
             "The key may depend on a generated column."
+        } else if changed.contains(&table.oid()) {
+            "Another part of the statement updates or deletes rows of the table."
         } else if !is_as_written {
             "The statement is the action of a rule."
         } else {

@@ -79,7 +79,13 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
             _ if rival[key.width..] == entry[key.width..] => Ok(proposed.value),
             Action::UpdateInPlace => Err(is_elsewhere(key)),
             // SAFETY: as above.
-            Action::Update => Ok(unsafe { beside(key, &rival, table.rd_att, &raw mut row) }),
+            Action::Update => unsafe {
+                let moved = beside(key, &rival, table.rd_att, &raw mut row);
+                let is_same = |now: Entry| now[..key.width] == entry[..key.width];
+                let meets = !key.is_computed
+                    || entry_of(key, table.rd_att, &mut row_of(moved)).is_some_and(is_same);
+                meets.then_some(moved).ok_or_else(|| is_elsewhere(key))
+            },
         };
     }
     Ok(proposed.value)
@@ -206,5 +212,5 @@ fn is_elsewhere(key: &Key) -> Report {
         "ON CONFLICT DO UPDATE cannot read distribution columns of EXCLUDED that differ from those of the row",
     )
     .detail(format!("The two rows have the same values of \"{}\".", key.name()))
-    .hint("Leave the distribution columns out of DO UPDATE.")
+    .hint("Leave the distribution columns out of DO UPDATE, and out of the expressions of the key.")
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
-use crate::catalog::{plans, qualified_name, registry};
+use crate::catalog::{ActingAs, owner_of, plans, qualified_name, registry};
 use crate::copies::find;
 use crate::lists::{elements, text};
 use crate::report::Report;
@@ -109,7 +109,9 @@ impl Key {
         // without a number. An error leaves it to the transaction's end to close it.
         unsafe {
             let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
-            let (rel, info) = ((*(*opened).rd_index).indrelid, &*pg_sys::BuildIndexInfo(opened));
+            let rel = (*(*opened).rd_index).indrelid;
+            // It computes the constant parts of expressions.
+            let info = &*as_owner(rel, || pg_sys::BuildIndexInfo(opened));
             let width = info.ii_NumIndexKeyAttrs as usize;
             let mut expressions = elements::<pg_sys::Node>(info.ii_Expressions);
             let mut columns = Vec::new();
@@ -133,6 +135,17 @@ impl Key {
         // SAFETY: a syscache look-up; a palloc'd name or null.
         unsafe { text(pg_sys::get_rel_name(self.index)) }
     }
+}
+
+/// Runs functions of a table's owner, as PostgreSQL does for an index: with the owner's rights, and what they set is undone.
+pub fn as_owner<R>(rel: Oid, work: impl FnOnce() -> R) -> R {
+    let _acting = ActingAs::restricted(owner_of(rel));
+    // SAFETY: the level ends below, or with the transaction.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    let value = work();
+    // SAFETY: the level from above.
+    unsafe { pg_sys::AtEOXact_GUC(false, level) };
+    value
 }
 
 fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {

@@ -9,7 +9,7 @@ use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 use super::entry::{Entry, entry_of, row_of};
-use super::key::{Column, Key, SCHEMA};
+use super::key::{Column, Key, SCHEMA, as_owner};
 use super::writing::{self, Names, Written};
 use crate::catalog::{ActingAs, owner_of, plans, qualified_name, registry};
 use crate::copies::find;
@@ -154,6 +154,14 @@ pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
     keepers(Some(rel))?.iter().try_for_each(Keeper::follow_triggers)
 }
 
+/// Writes the values of a table's keys anew, after rows have come or gone that no trigger has seen.
+pub fn keep_anew(rel: Oid) -> Result<(), Report> {
+    if has_keys(rel)? {
+        keepers(Some(rel))?.iter().try_for_each(Keeper::remove)?;
+    }
+    keep_new_keys(rel)
+}
+
 fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
     // Values are distributed by their hash, which has to be the same on every node.
     let mut types = key.columns[..key.width].iter().map(|column| column.type_oid);
@@ -162,13 +170,27 @@ fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
         let name = unsafe { text(pg_sys::format_type_be(it)) };
         format!("Values of type {name} have no hash that is the same on every node.")
     });
-    let Some(why) = obstacle.or(unfit) else { return Ok(()) };
+    let nested = key.columns.iter().any(|column| may_hold_domains(column.type_oid));
+    let nested = nested.then(|| "It or the distribution columns have a composite type, or an array or range of a domain.".to_owned());
+    let Some(why) = obstacle.or(unfit).or(nested) else { return Ok(()) };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
         format!("unique key \"{}\" must include all distribution columns", key.name()),
     )
     .detail(why)
     .hint("Add the distribution columns to the key."))
+}
+
+/// A superuser writes the values of keys, and must not run the checks of a user's domain.
+fn may_hold_domains(type_oid: Oid) -> bool {
+    // SAFETY: syscache look-ups, which give no type for one of another kind.
+    let (kind, parts) = unsafe {
+        let parts =
+            [pg_sys::get_element_type, pg_sys::get_range_subtype, pg_sys::get_multirange_range];
+        (pg_sys::get_typtype(type_oid) as u8, parts.map(|part| part(type_oid)))
+    };
+    [pg_sys::TYPTYPE_DOMAIN, pg_sys::TYPTYPE_COMPOSITE].contains(&kind)
+        || parts.into_iter().any(|part| part != pg_sys::InvalidOid && may_hold_domains(part))
 }
 
 fn make(mut key: Key) -> Result<(), Report> {
@@ -253,17 +275,19 @@ fn fill(key: &Key) -> Result<(), Report> {
     while let Some(name) = cursor.take() {
         let entries = Spi::connect(|client| -> Result<Vec<Entry>, Report> {
             let mut open = client.find_cursor(&name)?;
-            let rows = open.fetch(TOGETHER)?;
+            let mut rows = as_owner(key.rel, || open.fetch(TOGETHER))?;
             let is_last = (rows.len() as i64) < TOGETHER;
-            let _acting = ActingAs::restricted(owner);
             let mut entries = Vec::new();
-            for row in rows {
-                let value = row.get::<pgrx::AnyElement>(1)?;
-                // SAFETY: a row of the table.
-                entries.extend(value.and_then(|it| unsafe {
-                    entry_of(key, table.rd_att, &mut row_of(it.datum()))
-                }));
-            }
+            as_owner(key.rel, || {
+                rows.try_for_each(|row| {
+                    let value = row.get::<pgrx::AnyElement>(1)?;
+                    // SAFETY: a row of the table.
+                    entries.extend(value.and_then(|it| unsafe {
+                        entry_of(key, table.rd_att, &mut row_of(it.datum()))
+                    }));
+                    Ok::<_, Report>(())
+                })
+            })?;
             cursor = (!is_last).then(|| open.detach_into_name());
             Ok(entries)
         })?;

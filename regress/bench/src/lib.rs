@@ -9,9 +9,16 @@ use regress::{TestCluster, pg_config};
 pub const HEAD: &str = "| what | median | least | most |\n| --- | --- | --- | --- |";
 
 /// Statements a second, of 8 clients of node 1. `:id` is one of the first `rows` numbers, `:new` a greater one.
-pub fn rate(cluster: &TestCluster, statement: &str, settings: &str, rows: u32, seconds: u32) -> anyhow::Result<f64> {
+pub fn rate(
+    cluster: &TestCluster,
+    statement: &str,
+    settings: &str,
+    rows: u32,
+    seconds: u32,
+) -> anyhow::Result<f64> {
     let script = cluster.dir().join("script");
-    let drawn = format!("\\set id random(1, {rows})\n\\set new random({rows} + 1, {})", i64::MAX / 2);
+    let drawn =
+        format!("\\set id random(1, {rows})\n\\set new random({rows} + 1, {})", i64::MAX / 2);
     std::fs::write(&script, format!("{drawn}\n{statement}"))?;
     let output = Command::new(pg_config("--bindir")?.join("pgbench"))
         .env("PGOPTIONS", settings)

@@ -43,9 +43,13 @@ fn rows_are_where_their_expression_says() -> anyhow::Result<()> {
     assert_eq!(session.integer(elsewhere)?, 0);
     let plan = session.rows("EXPLAIN SELECT * FROM t WHERE lower(word) = 'n7'")?;
     assert_eq!(format!("{plan:?}").matches("Scan").count(), 1, "{plan:?}");
+    session.run("CREATE TABLE one (id int PRIMARY KEY, name text) WITH (distributed_by = 'lower(name)', num_parts = 1);
+                 ALTER TABLE one ADD x int UNIQUE; CREATE TABLE word (name text PRIMARY KEY) WITH (replicated)")?;
+    assert_eq!(session.value("SELECT pg_get_partkeydef('one'::regclass)")?, "HASH (lower(name))");
     are_refused(
         session,
         &[
+            ("ALTER TABLE t ADD FOREIGN KEY (word) REFERENCES word ON UPDATE CASCADE", "0A000"),
             ("CREATE TABLE u (a int) WITH (distributed_by = '(a + random())')", "42P17"),
             ("CREATE TABLE u (a int) WITH (distributed_by = 'a)); SELECT ((1')", "22023"),
             ("CREATE TABLE u (a int) WITH (distributed_by = 'abs(b)')", "42703"),

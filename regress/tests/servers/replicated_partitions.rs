@@ -1,6 +1,9 @@
 //! Replicated tables with partitions.
 
-use regress::{TestCluster, schemas_are_equal};
+use std::thread;
+use std::time::Duration;
+
+use regress::{TestCluster, eventually, schemas_are_equal};
 
 use crate::twins::{Twins, are_refused, dump_and_restore};
 
@@ -55,6 +58,7 @@ fn partitions_are_the_same_on_every_node() -> anyhow::Result<()> {
     twins.compare(&["UPDATE t SET year = year - 3"], ROWS)?;
 
     let session = &twins.nodes[0];
+    a_writer_follows_the_row_that_it_waited_for(&cluster)?;
     session.run("CREATE TABLE own (LIKE t); ALTER TABLE t ADD drawn float DEFAULT random()")?;
     assert_eq!(session.integer("SELECT count(*) FROM shardman.check_replicated('t')")?, 0);
     are_refused(
@@ -64,6 +68,7 @@ fn partitions_are_the_same_on_every_node() -> anyhow::Result<()> {
             ("ALTER TABLE t_1 DETACH PARTITION t_1_rest CONCURRENTLY", "0A000"),
             ("CREATE INDEX CONCURRENTLY ON t (kind)", "0A000"),
             ("ALTER TABLE s ADD year int, ADD FOREIGN KEY (id, year) REFERENCES t", "0A000"),
+            ("ALTER TABLE own ADD FOREIGN KEY (id, year) REFERENCES t", "0A000"),
             ("SELECT shardman.unreplicate_table('t_0')", "42809"),
         ],
     )?;
@@ -74,5 +79,19 @@ fn partitions_are_the_same_on_every_node() -> anyhow::Result<()> {
             "{kind}"
         );
     }
+    Ok(())
+}
+
+fn a_writer_follows_the_row_that_it_waited_for(cluster: &TestCluster) -> anyhow::Result<()> {
+    const APPEND: &str = "UPDATE t SET v = v || '+' WHERE id = 600 RETURNING v";
+    let (first, second) = (cluster.session(1)?, cluster.session(2)?);
+    first.run("INSERT INTO t VALUES (600, 1, '')")?;
+    first.run(&format!("BEGIN; {APPEND}"))?;
+    let waiting = thread::spawn(move || second.value(APPEND));
+    eventually("the second writer waits", Duration::from_secs(30), || {
+        Ok((first.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")? > 0).then_some(()))
+    })?;
+    first.run("COMMIT")?;
+    assert_eq!(waiting.join().expect("no panic")?, "++");
     Ok(())
 }

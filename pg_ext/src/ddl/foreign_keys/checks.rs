@@ -63,15 +63,17 @@ pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), R
     let found = Spi::get_one_with_args::<Vec<String>>(
         "SELECT ARRAY[k.conname::pg_catalog.text,
                       CASE WHEN k.confdeltype OPERATOR(pg_catalog.=) ANY ('{n,d}'::pg_catalog.\"char\"[]) THEN 'DELETE' ELSE 'UPDATE' END]
-         FROM pg_catalog.pg_constraint AS k
-              JOIN pg_catalog.pg_partitioned_table AS p ON p.partrelid OPERATOR(pg_catalog.=) k.conrelid
+         FROM pg_catalog.pg_constraint AS k,
+              -- The columns of a partition key depend on their table, also those within expressions.
+              (SELECT pg_catalog.array_agg(objsubid) FROM pg_catalog.pg_depend
+               WHERE (classid, objid, refobjid, deptype) OPERATOR(pg_catalog.=) ('pg_catalog.pg_class'::pg_catalog.regclass::pg_catalog.oid, $1, $1, 'i')) AS p(columns)
          WHERE k.conrelid OPERATOR(pg_catalog.=) $1 AND k.contype OPERATOR(pg_catalog.=) 'f'
            AND k.confrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.replicated_table)
            AND k.conname::pg_catalog.text OPERATOR(pg_catalog.<>) ALL ($2)
            AND (k.confupdtype OPERATOR(pg_catalog.=) ANY ('{c,n,d}'::pg_catalog.\"char\"[])
-                AND k.conkey OPERATOR(pg_catalog.&&) p.partattrs::pg_catalog.int2[]
+                AND k.conkey OPERATOR(pg_catalog.&&) p.columns::pg_catalog.int2[]
                 OR k.confdeltype OPERATOR(pg_catalog.=) ANY ('{n,d}'::pg_catalog.\"char\"[])
-                AND coalesce(k.confdelsetcols, k.conkey) OPERATOR(pg_catalog.&&) p.partattrs::pg_catalog.int2[])
+                AND coalesce(k.confdelsetcols, k.conkey) OPERATOR(pg_catalog.&&) p.columns::pg_catalog.int2[])
          UNION ALL SELECT NULL LIMIT 1",
         &[rel.into(), known.to_vec().into()],
     )?;
@@ -86,7 +88,7 @@ pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), R
     .hint(format!("Use ON {event} NO ACTION or RESTRICT.")))
 }
 
-/// Refuses a foreign key of a table that is not sharded to one that is.
+/// Refuses a foreign key of a table that is not sharded to one that is, or to a replicated one with partitions.
 ///
 /// # Safety
 /// `statement` is a valid utility statement, of a table that is not sharded.
@@ -94,6 +96,8 @@ pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Res
     // SAFETY: the caller's.
     for (constraint, referenced) in unsafe { references_in(statement) } {
         if registry()?.table_of(referenced).is_none() {
+            replicated::root_of(referenced)
+                .map_or(Ok(()), |_| replicated::check_referenced(referenced))?;
             continue;
         }
         // SAFETY: a valid foreign-key Constraint.

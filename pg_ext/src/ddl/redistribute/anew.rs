@@ -174,6 +174,9 @@ impl<'a> Anew<'a> {
             let _acting = ActingAs::owner_of_the_catalogs();
             each(|it| &it.replace)?;
         }
+        if matches!(self.wanted.goal, Goal::Ordinary(_) | Goal::Replicated) {
+            self.names.iter().try_for_each(|name| note_switch(name))?;
+        }
         drop_schema(&self.schema, &self.groups()?)?;
         let keys = made.iter().flat_map(|it| &it.foreign_keys);
         let keys = keys.chain(referencing.iter().flat_map(|key| &key.add));
@@ -202,6 +205,16 @@ pub fn drop_schema(schema: &str, groups: &[TableId]) -> Result<(), Report> {
         moved.collect::<String>()
     ))?;
     note_changed_placement()
+}
+
+/// Has snapshots from before be refused for a table that is not sharded.
+fn note_switch(table: &str) -> Result<(), Report> {
+    run_everywhere(&format!(
+        "DELETE FROM shardman.switched_table WHERE pg_catalog.pg_relation_filenode(rel) IS NULL;
+         INSERT INTO shardman.switched_table
+         SELECT rel, pg_catalog.pg_current_xact_id() FROM pg_catalog.to_regclass({}) AS rel WHERE rel IS NOT NULL",
+        quote_literal(table)
+    ))
 }
 
 /// What replaces or drops something on each node that has it.

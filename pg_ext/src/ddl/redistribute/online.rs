@@ -9,7 +9,7 @@
 use std::time::Instant;
 
 use cluster::TableId;
-use cluster::jobs::{Job, Present, Redistribution};
+use cluster::jobs::{Job, JobId, Present, Redistribution};
 use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
 use pgrx::prelude::*;
@@ -31,6 +31,7 @@ use crate::{jobs, schema_change, snapshot, unique};
 
 /// A job's tables.
 pub struct Online<'a> {
+    job: JobId,
     /// The role that has submitted it.
     user: &'a str,
     wanted: &'a Redistribution,
@@ -40,12 +41,12 @@ pub struct Online<'a> {
 impl<'a> Online<'a> {
     /// Of a job that has been asked for this.
     pub fn of(job: &'a Job, wanted: &'a Redistribution) -> Self {
-        Online { user: &job.owner, wanted, schema: schema_of_job(job.id) }
+        Online { job: job.id, user: &job.owner, wanted, schema: schema_of_job(job.id) }
     }
 
     /// Makes the new tables, empty, and those for changes. Returns the `shape` of the present ones.
     pub fn make(&self) -> Result<String, Report> {
-        let _ours = Ours::begin();
+        let _ours = Ours::begin(self.job);
         self.take_back()?;
         let tables = self.tables()?;
         let _acting = ActingAs::client(tables.owner);
@@ -121,7 +122,7 @@ impl<'a> Online<'a> {
     /// The new tables take the places of the present ones, which had this shape when
     /// their changes began to be written down. Returns since when others wait.
     pub fn switch(&self, shape: &str) -> Result<Instant, Report> {
-        let _ours = Ours::begin();
+        let _ours = Ours::begin(self.job);
         lock_ddl()?;
         schema_change::note_other_work();
         let tables = self.tables()?;
@@ -171,7 +172,7 @@ impl<'a> Online<'a> {
 
     /// Drops what was made.
     pub fn take_back(&self) -> Result<(), Report> {
-        let _ours = Ours::begin();
+        let _ours = Ours::begin(self.job);
         if self.is_over()? {
             return Ok(());
         }
@@ -206,9 +207,10 @@ impl<'a> Online<'a> {
     fn shape(&self) -> Result<String, Report> {
         let Present::Ordinary(_, rel) = self.wanted.table else {
             let registry = registry()?;
-            let placement =
-                sharded(self.wanted)?.and_then(|table| registry.placement(table.group_id));
-            return Ok(serde_json::json!(placement).to_string());
+            // Also of the new ones: a node fills those that it has at the time.
+            let groups = self.groups()?.into_iter();
+            let placements: Vec<_> = groups.map(|group| registry.placement(group)).collect();
+            return Ok(serde_json::json!(placements).to_string());
         };
         let versions = plans::look_up::<String>(
             "SELECT pg_catalog.string_agg(v.xmin::pg_catalog.text, ' ' ORDER BY v.xmin::pg_catalog.text) FROM (
@@ -231,7 +233,7 @@ impl<'a> Online<'a> {
         let table = &self.wanted.relation;
         let message = match self.wanted.table {
             Present::Sharded(_) => {
-                format!("partitions of {table} have gone on from their replicas")
+                format!("partitions of {table} have gone to other nodes meanwhile")
             }
             Present::Ordinary(..) => format!("table {table} was altered meanwhile"),
         };

@@ -69,7 +69,10 @@ pub fn is_for_a_job(rel: pg_sys::Oid) -> Result<bool, Report> {
         return Ok(false);
     }
     let other = plans::look_up::<String>(
-        "SELECT CASE reltablespace WHEN 0 THEN shardman.schema_obstacle(ARRAY[oid]) ELSE 'It has a tablespace.' END
+        "SELECT CASE WHEN reltablespace OPERATOR(pg_catalog.<>) 0 THEN 'It has a tablespace.'
+                     WHEN oid OPERATOR(pg_catalog.=) ANY (SELECT srrelid FROM pg_catalog.pg_subscription_rel)
+                         THEN 'A subscription writes it.'
+                     ELSE shardman.schema_obstacle(ARRAY[oid]) END
          FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
         &[rel.into()],
     )?;

@@ -10,6 +10,7 @@ use pgrx::spi::quote_literal;
 use super::watching::changes_in;
 use crate::catalog::{ShardedTable, printed_name, registry};
 use crate::membership::my_identity;
+use crate::moving::{check_place, pins};
 use crate::report::Report;
 use crate::{replicas, schemas};
 
@@ -64,6 +65,16 @@ pub fn layout(wanted: &Redistribution) -> Result<Option<Layout>, Report> {
                 .and_then(|count| present.with_count(count.try_into().ok()?)));
         }
     };
+    if pins()?.iter().any(|pin| pin.group == table.group_id) {
+        return Err(refused(
+            table.rel,
+            "Some of its partitions are pinned.",
+            "Let them go with shardman.unpin(), and pin their keys again afterwards.",
+        ));
+    }
+    if let Goal::Split(partition, Some(node)) = wanted.goal {
+        check_place(table.group_id, partition, node)?;
+    }
     changed.map(Some).ok_or_else(|| refused(table.rel, &why, "Look at shardman.part_bounds."))
 }
 

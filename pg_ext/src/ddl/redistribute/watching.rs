@@ -24,33 +24,30 @@ use crate::report::Report;
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
 
 thread_local! {
-    static IS_OURS: Cell<bool> = const { Cell::new(false) };
+    static OURS: Cell<Option<JobId>> = const { Cell::new(None) };
 }
 
 /// While alive, this session may alter tables whose changes are written down; then as before.
-pub struct Ours(bool);
+pub struct Ours(Option<JobId>);
 
 impl Ours {
     /// Of the job that makes them anew.
-    pub fn begin() -> Ours {
-        Ours(IS_OURS.replace(true))
+    pub fn begin(job: JobId) -> Ours {
+        Ours(OURS.replace(Some(job)))
     }
 }
 
 impl Drop for Ours {
     fn drop(&mut self) {
-        IS_OURS.set(self.0);
+        OURS.set(self.0);
     }
 }
 
 /// The job that makes tables of a colocation group anew, if it is another session's.
 pub fn is_redistributing(group: TableId) -> Result<Option<JobId>, Report> {
-    if IS_OURS.get() {
-        return Ok(None);
-    }
     let registry = registry()?;
-    let mut members = registry.tables().iter().filter(|table| table.group_id == group);
-    Ok(members.find_map(changes_in).map(|(job, _)| job))
+    let members = registry.tables().iter().filter(|table| table.group_id == group);
+    Ok(members.filter_map(changes_in).map(|(job, _)| job).find(|job| Some(*job) != OURS.get()))
 }
 
 /// The job for which a table holds changes, and of which table; `None` for all others.

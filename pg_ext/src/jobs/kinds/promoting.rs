@@ -24,27 +24,34 @@ pub fn finish(
     holders: &[NodeId],
 ) -> Result<Vec<Replica>, Report> {
     let life = lost.map_or(0, |life| life.0);
-    let mut replicas = Vec::new();
+    let (mut replicas, mut heir) = (Vec::new(), Vec::new());
     for holder in holders {
         let member = registry()?.member(*holder).cloned();
         let Some(member) = member.filter(|member| member.is_active) else { continue };
         let mut session = Dialog::open_lasting_member_session(&member)?;
         let held = session.value(&format!("SELECT shardman.finish_replicas({source}, {life})"))?;
         let held: Vec<(u64, u16)> = serde_json::from_str(&held).unwrap_or_default();
-        replicas.extend(held.into_iter().map(|(group, number)| (group, number, *holder)));
+        let held: Vec<_> =
+            held.into_iter().map(|(group, number)| (group, number, *holder)).collect();
         // The node's last commit may have reached one holder and not another. It is whole or not there at
         // all if one of them goes on with all partitions, and answers for what the node has decided.
-        if lost.is_some() && are_all(source, &replicas)? {
+        if lost.is_some() && heir.is_empty() && are_all(source, &held, 1)? {
+            heir.clone_from(&held);
+        }
+        replicas.extend(held);
+        // Others may have replicas that were made by hand.
+        if !heir.is_empty() && are_all(source, &replicas, 0)? {
             break;
         }
     }
+    replicas.retain(|it| heir.iter().all(|own| own == it || (own.0, own.1) != (it.0, it.1)));
     Ok(replicas)
 }
 
-/// Whether there is one of each of the node's partitions that are to have some.
-fn are_all(source: NodeId, replicas: &[Replica]) -> Result<bool, Report> {
+/// Whether there is one of each of the node's partitions that are to have at least so many.
+fn are_all(source: NodeId, replicas: &[Replica], least: u16) -> Result<bool, Report> {
     let registry = registry()?;
-    Ok(levels()?.into_keys().all(|group| {
+    Ok(levels()?.into_iter().filter(|(_, level)| *level >= least).all(|(group, _)| {
         let is_there = |number| replicas.iter().any(|(of, at, _)| (*of, *at) == (group.0, number));
         let placement = registry.placement(group).unwrap_or_default();
         (0u16..).zip(placement).all(|(number, node)| *node != source || is_there(number))

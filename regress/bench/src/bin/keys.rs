@@ -47,7 +47,9 @@ fn main() -> anyhow::Result<()> {
     let session = cluster.session(1)?;
     let create = |table: &str, code: &str, options: &str| {
         session.run(&format!("CREATE TABLE {table} (id bigint PRIMARY KEY, code bigint {code}, v int DEFAULT 0) {options}"))?;
-        session.run(&format!("INSERT INTO {table} SELECT i, i % {rows} + 1 FROM generate_series(1, {rows}) AS i"))
+        session.run(&format!(
+            "INSERT INTO {table} SELECT i, i % {rows} + 1 FROM generate_series(1, {rows}) AS i"
+        ))
     };
     let sharded = "WITH (distributed_by = 'id', num_parts = 24)";
     create("plain", "UNIQUE", "")?;

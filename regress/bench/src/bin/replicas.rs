@@ -104,7 +104,12 @@ impl Options {
         Ok(took.as_secs_f64())
     }
 
-    fn rate(&self, cluster: &TestCluster, statement: &str, read_replicas: &str) -> anyhow::Result<f64> {
+    fn rate(
+        &self,
+        cluster: &TestCluster,
+        statement: &str,
+        read_replicas: &str,
+    ) -> anyhow::Result<f64> {
         let settings = format!("-c shardman.read_replicas={read_replicas}");
         rate(cluster, statement, &settings, self.rows, self.seconds)
     }

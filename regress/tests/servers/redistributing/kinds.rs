@@ -5,6 +5,7 @@ use std::thread;
 use regress::{Session, TestCluster, db_error, eventually, jobs};
 
 use super::{BOUND, ROWS, is_at, job_of, nothing_is_left, under_load};
+use crate::twins::are_refused;
 
 const DISTRIBUTE: &str = "SELECT shardman.distribute_table('account', 'id', 3)";
 
@@ -27,9 +28,18 @@ fn a_table_becomes_one_of_another_kind_while_it_is_written() -> anyhow::Result<(
     let cluster = TestCluster::up(3)?;
     let session = account(&cluster)?;
     under_load(&cluster, 1, || {
-        session.run(DISTRIBUTE)?;
-        session.run("SELECT shardman.undistribute_table('account')")?;
-        session.run("SELECT shardman.replicate_table('account')")
+        [
+            DISTRIBUTE,
+            "SELECT shardman.undistribute_table('account')",
+            "SELECT shardman.replicate_table('account')",
+        ]
+        .into_iter()
+        .try_for_each(|change| {
+            let earlier = cluster.session(1)?;
+            earlier.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
+            session.run(change)?;
+            are_refused(&earlier, &[("SELECT count(*) FROM account", "40001")])
+        })
     })?;
     let done = session.value("SELECT string_agg(cmd_type, ' ' ORDER BY id) FROM shardman.cmd_log WHERE status = 'success'")?;
     assert_eq!(done, "distribute_table undistribute_table replicate_table");

@@ -15,6 +15,7 @@ const STATEMENTS: &[&str] = &[
     "INSERT INTO line SELECT id FROM t; INSERT INTO other SELECT i, i FROM generate_series(1, 200) AS i",
     "INSERT INTO other VALUES (1, -1)",
     "SELECT count(*), sum(v) FROM t JOIN line USING (id) JOIN other ON other.t = t.id",
+    "SET LOCAL shardman.exchange = force; SELECT count(*), sum(v) FROM t JOIN other ON other.t = t.id",
     "UPDATE t SET v = v + 1 FROM (SELECT DISTINCT t FROM other) AS o WHERE o.t = t.id",
     "MERGE INTO t USING generate_series(250, 350) AS s ON t.id = s
      WHEN MATCHED THEN UPDATE SET v = v + 1 WHEN NOT MATCHED THEN INSERT VALUES (s, 0)",
@@ -81,5 +82,7 @@ fn partitions_are_split_where_they_are_and_merged() -> anyhow::Result<()> {
     session.run(&format!("SELECT shardman.merge_partition({})", part(3)))?;
     assert_eq!(layout(&session, "line")?, format!("0/2@{a} 1/4@3 3/4@{b}"));
     twins.compare(STATEMENTS, ROWS)?;
+    session.run("SELECT shardman.wait_cmd(shardman.pin('t', 1, 3))")?;
+    are_refused(&session, &[(&format!("SELECT shardman.split_partition({})", part(0)), "0A000")])?;
     nothing_is_left(&cluster)
 }
