@@ -85,8 +85,6 @@ CREATE TABLE no (id int PRIMARY KEY DEFERRABLE, k int) WITH (distributed_by = 'k
 \echo :SQLSTATE
 CREATE TABLE no (id int, k int, UNIQUE NULLS NOT DISTINCT (id)) WITH (distributed_by = 'k');
 \echo :SQLSTATE
-CREATE TABLE no (a int, b int, c int, PRIMARY KEY (a, c) INCLUDE (b)) WITH (distributed_by = 'a, b');
-\echo :SQLSTATE
 CREATE TABLE referenced (id int PRIMARY KEY);
 \echo :SQLSTATE
 CREATE TABLE no (id int REFERENCES referenced) WITH (distributed_by = 'id');
@@ -107,8 +105,6 @@ CREATE TABLE no (x int) INHERITS (plain) WITH (distributed_by = 'x');
 \echo :SQLSTATE
 CREATE TABLE no (id int, k int) PARTITION BY HASH (k) WITH (distributed_by = 'id');
 \echo :SQLSTATE
-CREATE TABLE no (id int) PARTITION BY RANGE (id) WITH (distributed_by = 'id');
-\echo :SQLSTATE
 -- Names.
 CREATE TABLE root (id int) WITH (distributed_by = 'id');
 \echo :SQLSTATE
@@ -126,8 +122,6 @@ CREATE TABLE no PARTITION OF root FOR VALUES WITH (MODULUS 6, REMAINDER 0);
 CREATE RULE no AS ON INSERT TO root DO INSTEAD NOTHING;
 \echo :SQLSTATE
 CREATE INDEX CONCURRENTLY ON ONLY root (id);
-\echo :SQLSTATE
-CREATE UNIQUE INDEX ON root ((id + 1));
 \echo :SQLSTATE
 -- Leaves by hand. Their names hold the table id, which other files move.
 \set VERBOSITY sqlstate

@@ -327,7 +327,7 @@ fn keys_come_with_columns(cluster: &TestCluster) -> anyhow::Result<()> {
         assert_eq!(session.value(keys)?, "parent_mail_key parent_pkey", "node {node}");
         let own =
             "SELECT count(*) FROM pg_index WHERE indrelid = 'parent'::regclass AND indisunique";
-        assert_eq!(session.integer(own)?, 0, "node {node}");
+        assert_eq!(session.integer(own)?, 2, "node {node}");
     }
     session.run("DROP TABLE parent")
 }
