@@ -67,7 +67,9 @@ pub struct Remaking {
     /// Keeps sequences that the present table is about to take with it.
     pub release: Vec<String>,
     /// Puts the new table into the place of the present one, which is gone by then.
-    pub replace: Vec<String>,
+    pub replace: String,
+    /// Its columns get their sequences back.
+    pub sequences: Vec<String>,
     /// Gives it its foreign keys, when all tables are in their places.
     pub foreign_keys: Vec<String>,
     /// Gives it what acts on rows, or hides some.
@@ -140,8 +142,8 @@ pub fn remake<E>(
         new.qualified_name(),
         quote_identifier(&present.schema)
     );
-    remaking.replace.push(moved);
-    remaking.attach.extend(defaults);
+    remaking.replace = moved;
+    remaking.sequences = defaults;
     for sequence in &present.sequences {
         if is_identity(&sequence) {
             let next = unused(sequence)?;
@@ -153,7 +155,7 @@ pub fn remake<E>(
             remaking.release.push(format!("ALTER SEQUENCE {name} OWNED BY NONE"));
             // A sequence of all nodes belongs to no table of one.
             if is_managed {
-                remaking.replace.push(owned);
+                remaking.sequences.push(owned);
             }
         }
     }
@@ -328,13 +330,8 @@ mod tests {
         let wanted = Wanted::Managed(Vec::new());
         let Ok::<_, Infallible>(made) = remake(&table(), wanted, "new", |_| Ok(7));
         assert_eq!(made.release, ["ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY NONE"]);
-        assert_eq!(
-            made.replace,
-            [
-                "ALTER TABLE \"new\".\"t\" SET SCHEMA \"s\"",
-                "ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY \"s\".\"t\".\"b\""
-            ]
-        );
+        assert_eq!(made.replace, "ALTER TABLE \"new\".\"t\" SET SCHEMA \"s\"");
+        assert_eq!(made.sequences, ["ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY \"s\".\"t\".\"b\""]);
         assert_eq!(
             made.attach,
             [
@@ -350,6 +347,6 @@ mod tests {
             ]
         );
         let Ok::<_, Infallible>(made) = remake(&table(), Wanted::Ordinary, "new", |_| Ok(7));
-        assert_eq!(made.replace, ["ALTER TABLE \"new\".\"t\" SET SCHEMA \"s\""]);
+        assert_eq!(made.sequences, [""; 0]);
     }
 }

@@ -49,7 +49,10 @@ fn rows_are_where_their_expression_says() -> anyhow::Result<()> {
     are_refused(
         session,
         &[
-            ("ALTER TABLE t ADD FOREIGN KEY (word) REFERENCES word ON UPDATE CASCADE", "0A000"),
+            (
+                "ALTER TABLE t ADD FOREIGN KEY (word) REFERENCES word ON UPDATE CASCADE NOT VALID",
+                "0A000",
+            ),
             ("CREATE TABLE u (a int) WITH (distributed_by = '(a + random())')", "42P17"),
             ("CREATE TABLE u (a int) WITH (distributed_by = 'a)); SELECT ((1')", "22023"),
             ("CREATE TABLE u (a int) WITH (distributed_by = 'abs(b)')", "42703"),

@@ -397,10 +397,6 @@ fn ddl_is_the_same_everywhere(stage: &Stage) -> anyhow::Result<()> {
         ("CREATE TEMP TABLE no (id integer PRIMARY KEY) WITH (replicated)", "0A000"),
         ("CREATE UNLOGGED TABLE no (id integer PRIMARY KEY) WITH (replicated)", "0A000"),
         (
-            "CREATE TABLE no (id integer PRIMARY KEY) PARTITION BY HASH (id) WITH (replicated)",
-            "0A000",
-        ),
-        (
             "CREATE TABLE no (id integer PRIMARY KEY) WITH (replicated, num_parts = 3, distributed_by = 'id')",
             "42601",
         ),

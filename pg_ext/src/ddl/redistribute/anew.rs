@@ -172,8 +172,9 @@ impl<'a> Anew<'a> {
         {
             // The owner may have lost the right to make tables in the schema.
             let _acting = ActingAs::owner_of_the_catalogs();
-            each(|it| &it.replace)?;
+            made.iter().try_for_each(|it| run(&it.replace))?;
         }
+        each(|it| &it.sequences)?;
         if matches!(self.wanted.goal, Goal::Ordinary(_) | Goal::Replicated) {
             self.names.iter().try_for_each(|name| note_switch(name))?;
         }

@@ -54,7 +54,7 @@ fn views(session: &Session) -> anyhow::Result<String> {
     let views = session.rows(&format!(
         "SELECT relname, upper(left(comment, 1)) || substr(comment, 2) || '.', {USERS}, relname LIKE 'gv\\_%', oid::regclass
          FROM (SELECT *, relacl AS acl, obj_description(oid, 'pg_class') AS comment FROM pg_class) AS c
-         WHERE oid IN ({OURS}) AND relkind = 'v' ORDER BY relname"
+         WHERE oid IN ({OURS}) AND relkind = 'v' AND starts_with(comment, '{INTERNAL}') IS NOT TRUE ORDER BY relname"
     ))?;
     for view in &views {
         let [Some(name), Some(comment), Some(users), Some(is_of_postgresql), Some(view)] =
