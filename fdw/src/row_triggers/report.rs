@@ -13,11 +13,12 @@ use std::ffi::c_char;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{ResultRelInfo, Trigger, TriggerData};
 
-use super::{AFTER, BEFORE, FiredBySender, columns_of, is_disabled, is_users};
+use super::{AFTER, BEFORE, FiredBySender, columns_of, is_disabled, is_users, parent_of};
 use crate::backend::{attributes, bytes_of};
 use crate::error::Error;
 use crate::images::ImageWriter;
 use crate::types::is_builtin;
+use crate::{Refusal, SqlState};
 
 /// In the first byte of a report: the action of a foreign key does it, and not the statement.
 pub const IS_ACTION: u32 = 0x10;
@@ -114,7 +115,19 @@ pub unsafe fn report(data: &TriggerData, is_action: bool) -> Result<Vec<u8>, Err
     unsafe {
         let relation = data.tg_relation;
         let event = data.tg_event & OPERATION;
-        let name = bytes_of((&raw mut (*(*relation).rd_rel).relname.data).cast());
+        let when = data.tg_event & pg_sys::TRIGGER_EVENT_BEFORE;
+        // The other node knows a range by its leaf, in which the place of a row is another one.
+        let parent = parent_of((*relation).rd_id);
+        let name = match pg_sys::get_rel_relispartition(parent) {
+            false => bytes_of((&raw mut (*(*relation).rd_rel).relname.data).cast()),
+            true if when == 0 => bytes_of(pg_sys::get_rel_name(parent)),
+            true => {
+                return Err(Refusal::new(
+                    SqlState::FEATURE_NOT_SUPPORTED,
+                    "a BEFORE trigger of a table with ranges cannot fire for rows that another node changes by itself",
+                ).into());
+            }
+        };
         let offset = pg_sys::FirstLowInvalidHeapAttributeNumber;
         let is_assigned = |number: i16| {
             event == pg_sys::TRIGGER_EVENT_UPDATE
@@ -126,7 +139,6 @@ pub unsafe fn report(data: &TriggerData, is_action: bool) -> Result<Vec<u8>, Err
             .filter(|(_, column)| is_assigned(column.number))
             .map(|(at, _)| at)
             .collect();
-        let when = data.tg_event & pg_sys::TRIGGER_EVENT_BEFORE;
         let action = if is_action { IS_ACTION } else { 0 };
         let mut out = vec![(event | when | action) as u8];
         out.extend((name.len() as u16).to_be_bytes());

@@ -6,10 +6,10 @@ use std::ffi::{CStr, c_char};
 use pgrx::pg_sys;
 
 use crate::node_session::is_node_session;
-use crate::triggers::reporting;
+use crate::triggers::{ranges, reporting};
 
 /// Leaves those triggers out, if the other node says that it fires them, which has the rows then;
-/// otherwise it is told of the rows. Raises nothing but what look-ups do.
+/// otherwise it is told of the rows. A plain-old frame.
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
@@ -46,6 +46,10 @@ pub unsafe fn leave_out(statement: *mut pg_sys::QueryDesc) {
             }
             return;
         };
+        let leaf = (*(*state).rootResultRelInfo).ri_RelationDesc;
+        if (*(*leaf).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE {
+            return fdw::callback(|| Ok(ranges::note(leaf, fired)?));
+        }
         let Some(triggers) = (*result).ri_TrigDesc.as_mut() else { return };
         let all = std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize);
         for trigger in all.iter_mut().filter(|trigger| fired.has(trigger)) {

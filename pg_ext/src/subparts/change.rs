@@ -13,7 +13,6 @@ use crate::ddl::{keep_off, lock_ddl};
 use crate::moving::tables_not_while_moving;
 use crate::peers;
 use crate::report::{OrRaise, Report};
-use crate::unique::keep_anew;
 
 #[pg_extern(sql = false)]
 fn create_subpart(relid: pg_sys::Oid, snum: i32, partition_bound: Vec<Option<String>>) {
@@ -138,9 +137,5 @@ fn existing(rel: pg_sys::Oid, level: &SecondLevel, number: i32) -> Result<&Subpa
 /// Has all nodes do it.
 pub fn everywhere(table: TableId, change: SubpartChange) -> Result<(), Report> {
     let command = NodeCommand::ChangeSubpart { table, change: change.clone() };
-    peers::tell_all_beside(&command, || apply(table, &change))?;
-    let rel = registry()?
-        .managed_rel(table)
-        .filter(|_| !matches!(change, SubpartChange::Create(_) | SubpartChange::Retain(_)));
-    rel.map_or(Ok(()), keep_anew)
+    peers::tell_all_beside(&command, || apply(table, &change))
 }

@@ -20,7 +20,8 @@ pub use bounds::requested;
 pub use catalog::{align_owners, forget, of, register};
 pub use places::tell_rows_apart;
 pub use refuse::{
-    missing_in_keys, refuse_move, refuse_reference, refuse_reference_between_nodes, refuse_replicas,
+    has_ranges, missing_in_keys, refuse_move, refuse_reference, refuse_reference_between_nodes,
+    refuse_replicas,
 };
 pub use restored::restored;
 pub use retention::Keeper;

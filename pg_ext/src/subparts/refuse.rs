@@ -94,3 +94,8 @@ pub fn refuse_move(group: TableId) -> Result<(), Report> {
     }
     Ok(())
 }
+
+/// Whether a relation is a sharded table with a second level.
+pub fn has_ranges(rel: pg_sys::Oid) -> Result<bool, Report> {
+    registry()?.table_of(rel).map_or(Ok(false), |table| Ok(of(table.table_id)?.is_some()))
+}

@@ -17,7 +17,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Datum, FmgrHookEventType, FmgrInfo, FunctionCallInfo, Oid, TriggerData};
 
 use super::deferred::{self, Change};
-use super::reporting;
+use super::{ranges, reporting};
 
 type Function = unsafe extern "C-unwind" fn(FunctionCallInfo) -> Datum;
 
@@ -101,6 +101,9 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
             return call_deferred(info, data, handler);
         }
         let Some(parent) = parent_of(partition) else { return handler(info) };
+        if let Some(row) = ranges::passed_over(&*data) {
+            return row.into();
+        }
         if reporting::is_report(&*data) {
             fdw::callback(|| reporting::send(&*data));
             return NO_ROW;
@@ -193,7 +196,11 @@ unsafe fn parent_of(relation: pg_sys::Relation) -> Option<Oid> {
         let partition = (*relation).rd_id;
         let known = PARENTS.with_borrow(|parents| parents.get(&partition).copied());
         Some(known.unwrap_or_else(|| {
-            let parent = raw::get_partition_parent(partition, true);
+            let mut parent = raw::get_partition_parent(partition, true);
+            // That of a range is a leaf.
+            if raw::get_rel_relispartition(parent) {
+                parent = raw::get_partition_parent(parent, true);
+            }
             PARENTS.with_borrow_mut(|parents| parents.insert(partition, parent));
             parent
         }))

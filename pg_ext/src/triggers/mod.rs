@@ -6,6 +6,7 @@
 
 mod calls;
 mod deferred;
+pub mod ranges;
 pub mod reporting;
 
 pub use deferred::{at_subtransaction, at_transaction};

@@ -34,6 +34,7 @@ pub unsafe fn begin(statement: *const pg_sys::QueryDesc) {
         let plan = (*statement).plannedstmt;
         if fdw::cells::<pg_sys::PlannedStmt>(portal.stmts).any(|own| own == plan) {
             let writes = (*plan).commandType != pg_sys::CmdType::CMD_SELECT;
+            super::ranges::forget();
             REPORTED.set(writes.then(Vec::new));
         }
     }

@@ -16,7 +16,7 @@ use crate::copies::find;
 use crate::ddl::check_key_type;
 use crate::lists::text;
 use crate::report::Report;
-use crate::{replicas, schema_change};
+use crate::{replicas, schema_change, subparts};
 
 /// Rows that are read at a time when a key is made.
 const TOGETHER: i64 = 8192;
@@ -154,14 +154,6 @@ pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
     keepers(Some(rel))?.iter().try_for_each(Keeper::follow_triggers)
 }
 
-/// Writes the values of a table's keys anew, after rows have come or gone that no trigger has seen.
-pub fn keep_anew(rel: Oid) -> Result<(), Report> {
-    if has_keys(rel)? {
-        keepers(Some(rel))?.iter().try_for_each(Keeper::remove)?;
-    }
-    keep_new_keys(rel)
-}
-
 fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
     // Values are distributed by their hash, which has to be the same on every node.
     let mut types = key.columns[..key.width].iter().map(|column| column.type_oid);
@@ -172,7 +164,10 @@ fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
     });
     let nested = key.columns.iter().any(|column| may_hold_domains(column.type_oid));
     let nested = nested.then(|| "It or the distribution columns have a composite type, or an array or range of a domain.".to_owned());
-    let Some(why) = obstacle.or(unfit).or(nested) else { return Ok(()) };
+    // A range comes and goes with its rows, which no trigger sees.
+    let ranges = subparts::has_ranges(key.rel)?
+        .then(|| "The table's partitions are divided into ranges.".to_owned());
+    let Some(why) = obstacle.or(unfit).or(nested).or(ranges) else { return Ok(()) };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
         format!("unique key \"{}\" must include all distribution columns", key.name()),

@@ -440,3 +440,34 @@ fn ranges_go_with_their_partitions_while_others_write() -> anyhow::Result<()> {
         "23505",
     )
 }
+
+#[test]
+fn triggers_of_ranges_fire_once_where_the_client_is() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, at int, v int)
+             WITH (distributed_by = 'id', num_parts = 4, partition_by = 'at', partition_bounds = '{{0,5},{5,10}}');
+         CREATE TABLE seen (what text);
+         CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS
+             'BEGIN INSERT INTO seen VALUES (TG_TABLE_NAME); RETURN coalesce(NEW, OLD); END'",
+    )?;
+    for when in ["BEFORE", "AFTER"] {
+        session.run(&format!(
+            "CREATE OR REPLACE TRIGGER see {when} INSERT OR UPDATE OR DELETE ON t FOR EACH ROW EXECUTE FUNCTION see()"
+        ))?;
+        for change in [
+            "INSERT INTO t SELECT i, i % 10 FROM generate_series(1, 40) AS i",
+            "UPDATE t SET v = 1",
+            "DELETE FROM t",
+        ] {
+            session.run(&format!("DELETE FROM seen; {change}"))?;
+            assert_eq!(
+                session.value("SELECT (what, count(*)) FROM seen GROUP BY what")?,
+                "(t,40)",
+                "{when} {change}"
+            );
+        }
+    }
+    Ok(())
+}

@@ -377,21 +377,20 @@ fn assert_same(session: &Session, table: &str, columns: &str) -> anyhow::Result<
 }
 
 #[test]
-fn keys_follow_ranges_and_refuse_what_they_cannot_keep() -> anyhow::Result<()> {
-    const RANGE: &str = "CREATE TABLE early PARTITION OF t FOR VALUES FROM (0) TO (9)";
+fn what_keys_cannot_keep_is_refused() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
-    session.run(&format!(
-        "CREATE TABLE t (id int, day int UNIQUE) PARTITION BY RANGE (day) WITH (distributed_by = 'id', num_parts = 4);
-         {RANGE}; INSERT INTO t VALUES (1, 1); DROP TABLE early; {RANGE}; INSERT INTO t VALUES (2, 1);
-         ALTER TABLE t DETACH PARTITION early; ALTER TABLE t ATTACH PARTITION early FOR VALUES FROM (0) TO (9);
-         CREATE TABLE pair (a int, b int, n int) WITH (distributed_by = 'a', num_parts = 4); INSERT INTO pair VALUES (1, 2);
+    session.run(
+        "CREATE TABLE pair (a int, b int, n int) WITH (distributed_by = 'a', num_parts = 4); INSERT INTO pair VALUES (1, 2);
          CREATE UNIQUE INDEX ON pair (least(a, b), greatest(a, b)); CREATE DOMAIN tag AS text"
-    ))?;
+    )?;
     are_refused(
         &session,
         &[
-            ("INSERT INTO t VALUES (1, 1)", "23505"),
+            (
+                "CREATE TABLE t (id int, day int UNIQUE) PARTITION BY RANGE (day) WITH (distributed_by = 'id')",
+                "0A000",
+            ),
             (
                 "INSERT INTO pair VALUES (2, 1) ON CONFLICT (least(a, b), greatest(a, b)) DO UPDATE SET n = 1",
                 "0A000",
