@@ -19,7 +19,7 @@ pub fn rate(
     let script = cluster.dir().join("script");
     let drawn =
         format!("\\set id random(1, {rows})\n\\set new random({rows} + 1, {})", i64::MAX / 2);
-    std::fs::write(&script, format!("{drawn}\n{statement}"))?;
+    std::fs::write(&script, format!("{drawn}\n{statement};\n"))?;
     let output = Command::new(pg_config("--bindir")?.join("pgbench"))
         .env("PGOPTIONS", settings)
         .args(["--no-vacuum", "--client=8", "--protocol=prepared", "--time"])

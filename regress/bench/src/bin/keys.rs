@@ -25,8 +25,8 @@ struct Options {
 /// A statement, and the two tables for `$t` that are compared.
 const STATEMENTS: &[(&str, &str, &str)] = &[
     ("SELECT v FROM $t WHERE code = :id", "keyed", "plain"),
-    ("INSERT INTO $t VALUES (:new, :new + 1)", "keyed", "bare"),
-    ("INSERT INTO $t VALUES (:new, :new + 1) ON CONFLICT DO NOTHING", "keyed", "bare"),
+    ("INSERT INTO $t VALUES (:new, :new + 1::bigint)", "keyed", "bare"),
+    ("INSERT INTO $t VALUES (:new, :new + 1::bigint) ON CONFLICT DO NOTHING", "keyed", "bare"),
     ("UPDATE $t SET v = v + 1 WHERE id = :id", "keyed", "bare"),
     ("INSERT INTO $t VALUES (:new, :id)", "referencing", "bare"),
 ];
