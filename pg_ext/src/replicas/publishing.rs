@@ -76,8 +76,7 @@ pub fn wait_for_holders(holders: &[NodeId]) -> Result<(), Report> {
     let (begun, holders) =
         (Instant::now(), holders.iter().map(|holder| format!("{PREFIX}{holder}_")));
     let holders: Vec<_> = holders.collect();
-    let written =
-        Spi::get_one::<String>("SELECT pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text")?;
+    let written = flush_all().to_string();
     while Spi::get_one_with_args::<bool>(
         "SELECT EXISTS (
              SELECT FROM pg_catalog.unnest($1) AS h(prefix)
@@ -94,13 +93,35 @@ pub fn wait_for_holders(holders: &[NodeId]) -> Result<(), Report> {
             ));
         }
         sleep(PAUSE_MS);
+        // A holder may connect meanwhile, and a transaction keeps the list of processes that it has seen first.
+        Spi::run("SELECT pg_catalog.pg_stat_clear_snapshot()")?;
     }
     Ok(())
+}
+
+/// Only WAL that is on disk is sent, and on an idle server nothing else brings it there soon.
+#[allow(unsafe_code)]
+fn flush_all() -> Lsn {
+    // SAFETY: guarded calls on a primary with logical WAL; the first returns the end of a record.
+    unsafe {
+        let end = pg_sys::LogStandbySnapshot();
+        pg_sys::XLogFlush(end);
+        Lsn(end)
+    }
+}
+
+/// Jobs for several partitions open the same stream: one at a time, until its transaction ends.
+#[allow(unsafe_code)]
+fn take_turn() {
+    let (class, mode) = (pg_sys::PublicationRelationId, pg_sys::ExclusiveLock as i32);
+    // SAFETY: a guarded call that answers to cancel; any OID can be locked.
+    unsafe { pg_sys::LockDatabaseObject(class, pg_sys::InvalidOid, 0, mode) }
 }
 
 /// Makes the publication, with nothing but what this node decides. The slot comes in a transaction
 /// of its own.
 pub fn publish(name: &str) -> Result<(), Report> {
+    take_turn();
     let _acting = ActingAs::owner_of_the_catalogs();
     if exists(name)? {
         return Ok(());
@@ -121,6 +142,7 @@ pub fn publish(name: &str) -> Result<(), Report> {
 
 /// Makes the slot, if there is none. Those of earlier times of the same server go.
 pub fn keep_changes(name: &str) -> Result<(), Report> {
+    take_turn();
     let _acting = ActingAs::owner_of_the_catalogs();
     for (slot, _) in streams()? {
         if slot == name {

@@ -239,6 +239,27 @@ fn a_node_that_is_about_to_be_restarted_hands_its_partitions_over() -> anyhow::R
 }
 
 #[test]
+fn an_idle_node_hands_its_partitions_over() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session
+        .run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4)")?;
+    // Both jobs open the same stream.
+    let asked =
+        "SELECT shardman.create_replica(part_name, 1) FROM shardman.parts WHERE node_id = 2";
+    for job in session.rows(asked)?.into_iter().flatten().flatten() {
+        regress::jobs::succeeded(&cluster, job.parse()?)?;
+    }
+    eventually("they are in sync", BOUND, || {
+        Ok((session.integer("SELECT count(*) FROM shardman.replicas WHERE in_sync")? == 2)
+            .then_some(()))
+    })?;
+    session.run("SELECT shardman.wait_cmd(shardman.drain_node(2, promote => true))")?;
+    ensure!(session.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 2")? == 0);
+    Ok(())
+}
+
+#[test]
 fn readers_of_replicas_see_all_that_was_acknowledged() -> anyhow::Result<()> {
     const ROWS: i64 = 40;
     let cluster = TestCluster::up(3)?;
