@@ -48,7 +48,7 @@ pub use images::{ImageReader, ImageWriter, RowDigest, digest};
 pub use modify::{begin_counting, end_counting, take_up_alone};
 pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;
-pub use row_triggers::{FiredBySender, report, report_rows};
+pub use row_triggers::{FiredBySender, of_description, report, report_rows};
 pub use scan::{borrow_statistics, choose_row_locks, restore_row_locks};
 pub use session::{
     LookingAhead, RESERVED as RESERVED_NAMES, at_subtransaction, at_transaction, init,

@@ -99,6 +99,6 @@ pub use sequences::{
     forget_dropped as forget_dropped_sequences, register_owned as register_owned_sequences,
 };
 pub use step::{Finish, Received, Step};
-pub use table_kind::{REPLICATED, needs_upgrade};
+pub use table_kind::{REPLICATED, is_upgraded, needs_upgrade};
 pub use tablespace::clause_of as tablespace_clause;
 pub use tablespace::{common_tablespace_of, is_on_every_node};

@@ -81,7 +81,7 @@ impl<'a> Driver<'a> {
 
     /// Takes steps until the partition is there and nothing is left of the move.
     /// What was done before an error stays, and is found by the next attempt. An error
-    /// because of locks names those who have them. False if it is to be called again.
+    /// because of locks names the transactions that hold them. False if it is to be called again.
     pub fn run(&mut self) -> Result<bool, Report> {
         self.take_steps().map_err(|report| match report.code {
             PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => match self.holders_of_locks() {

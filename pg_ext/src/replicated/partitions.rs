@@ -5,7 +5,7 @@
 //! (`ship`). Writers of all of them queue up for the writer lock of the root.
 #![allow(unsafe_code)]
 
-use fdw::compat::raw;
+use fdw::compat::partition_parent;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
@@ -22,11 +22,9 @@ pub fn is_partitioned(rel: Oid) -> bool {
 
 /// The tables that one is a partition of, the root last.
 pub fn ancestors(rel: Oid) -> impl Iterator<Item = Oid> {
-    // SAFETY: guarded look-ups; a partition has a parent.
-    let parent = |rel: &Oid| unsafe {
-        let find = || pg_sys::ffi::pg_guard_ffi_boundary(|| raw::get_partition_parent(*rel, true));
-        pg_sys::get_rel_relispartition(*rel).then(find)
-    };
+    // SAFETY: a syscache look-up.
+    let parent =
+        |rel: &Oid| unsafe { pg_sys::get_rel_relispartition(*rel) }.then(|| partition_parent(*rel));
     std::iter::successors(parent(&rel), parent)
 }
 

@@ -4,18 +4,13 @@ use cluster::TableId;
 use cluster::sharding::{Retention, SecondLevel, Subpart};
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, find_catalog, plans};
-use crate::ddl::{OwnWork, run_generated};
+use crate::catalog::{ActingAs, plans};
+use crate::ddl::{OwnWork, is_upgraded, run_generated};
 use crate::report::Report;
-
-/// Whether the extension's objects in this database are of a release that has second levels.
-pub fn is_possible() -> bool {
-    find_catalog(c"subpart").is_some()
-}
 
 /// The second level of a sharded table, if it has one.
 pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
-    if !is_possible() {
+    if !is_upgraded() {
         return Ok(None);
     }
     let found = plans::look_up::<String>(
@@ -106,7 +101,7 @@ pub fn remove(table: TableId, number: u32) -> Result<(), Report> {
 
 /// Forgets all of a table that is gone.
 pub fn forget(table: TableId) -> Result<(), Report> {
-    if !is_possible() {
+    if !is_upgraded() {
         return Ok(());
     }
     let table = table.0 as i64;
@@ -123,7 +118,7 @@ pub fn forget(table: TableId) -> Result<(), Report> {
 
 /// Gives the ranges of each partition to the partition's owner.
 pub fn align_owners() -> Result<(), Report> {
-    if !is_possible() {
+    if !is_upgraded() {
         return Ok(());
     }
     let _own_work = OwnWork::begin();

@@ -33,32 +33,30 @@ pub fn missing_in_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Repo
 
 /// Refuses a foreign key to a table with a second level.
 pub fn refuse_reference(referenced: pg_sys::Oid) -> Result<(), Report> {
-    let registry = registry()?;
-    let Some(table) = registry.table_of(referenced) else { return Ok(()) };
-    match of(table.table_id)? {
-        Some(_) => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot reference {} in a foreign key", printed_name(referenced)),
-        )
-        .detail("Its partitions are partitioned by ranges.")),
-        None => Ok(()),
+    if !has_ranges(referenced)? {
+        return Ok(());
     }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot reference {} in a foreign key", printed_name(referenced)),
+    )
+    .detail("Its partitions are partitioned by ranges."))
 }
 
 /// Refuses a foreign key of the table `rel` that triggers of ours would have to keep: ranges that are made
 /// later would lack them.
 pub fn refuse_reference_between_nodes(rel: pg_sys::Oid) -> Result<(), Report> {
-    let registry = registry()?;
-    let Some(table) = registry.table_of(rel) else { return Ok(()) };
-    match of(table.table_id)? {
-        Some(_) => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot reference rows of other nodes from {}", printed_name(rel)),
-        )
-        .detail("Its partitions are partitioned by ranges.")
-        .hint("Reference a replicated table, or a colocated one by a key with the distribution columns.")),
-        None => Ok(()),
+    if !has_ranges(rel)? {
+        return Ok(());
     }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot reference rows of other nodes from {}", printed_name(rel)),
+    )
+    .detail("Its partitions are partitioned by ranges.")
+    .hint(
+        "Reference a replicated table, or a colocated one by a key with the distribution columns.",
+    ))
 }
 
 /// Refuses replicas of a colocation group that has a table with a second level.

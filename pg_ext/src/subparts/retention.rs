@@ -14,9 +14,9 @@ use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::datum::Interval;
 use pgrx::prelude::*;
 
-use super::catalog::is_possible;
 use super::change::{begin, create, everywhere, remove};
 use crate::catalog::printed_name;
+use crate::ddl::is_upgraded;
 use crate::jobs::in_transaction;
 use crate::report::{OrRaise, Report};
 use crate::worker::process::{self, LastTrouble};
@@ -145,7 +145,7 @@ pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
 }
 
 fn due() -> Result<Vec<Due>, Report> {
-    if !is_possible() {
+    if !is_upgraded() {
         return Ok(Vec::new());
     }
     Spi::connect(|client| {

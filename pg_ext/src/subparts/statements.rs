@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 use super::bounds::one_more;
 use super::{catalog, change};
 use crate::catalog::{plans, registry};
-use crate::ddl::relation_of;
+use crate::ddl::{is_upgraded, relation_of};
 use crate::lists::{elements, text};
 use crate::report::Report;
 
@@ -117,7 +117,7 @@ pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, 
 unsafe fn find(name: *mut RangeVar) -> Result<Option<(Oid, i32)>, Report> {
     // SAFETY: the caller's; guarded look-ups, under the user's rights and search path.
     let (schemas, name) = unsafe {
-        if relation_of(name).is_some() || !catalog::is_possible() {
+        if relation_of(name).is_some() || !is_upgraded() {
             return Ok(None);
         }
         let schemas: Vec<Oid> = match (*name).schemaname {

@@ -51,7 +51,7 @@ pub unsafe fn deferrable(table: pg_sys::Relation, trigger: Oid) -> *const Trigge
     // SAFETY: per the contract; the description has as many triggers as it says.
     unsafe {
         let Some(triggers) = (*table).trigdesc.as_ref() else { return null_mut() };
-        let all = std::slice::from_raw_parts(triggers.triggers, triggers.numtriggers as usize);
+        let all = fdw::of_description(triggers);
         match all.iter().find(|it| it.tgoid == trigger && it.tgdeferrable) {
             Some(found) => found,
             None => null_mut(),

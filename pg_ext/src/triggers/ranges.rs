@@ -26,13 +26,8 @@ pub fn forget() {
 /// The leaf is open.
 pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), Refusal> {
     // SAFETY: the caller's; there are as many triggers as it says.
-    let (rel, triggers) = unsafe {
-        let all = (*leaf).trigdesc.as_ref();
-        (
-            (*leaf).rd_id,
-            all.map(|it| std::slice::from_raw_parts(it.triggers, it.numtriggers as usize)),
-        )
-    };
+    let (rel, triggers) =
+        unsafe { ((*leaf).rd_id, (*leaf).trigdesc.as_ref().map(|it| fdw::of_description(it))) };
     // At the commit nothing tells which statement a call is for.
     if triggers.unwrap_or_default().iter().any(|it| it.tgdeferrable && fired.has(it)) {
         return Err(Refusal::new(

@@ -73,9 +73,7 @@ pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
                 && text(pg_sys::get_namespace_name(pg_sys::get_func_namespace(trigger.tgfoid)))
                     == "shardman"
         };
-        let all = triggers
-            .as_ref()
-            .map(|it| std::slice::from_raw_parts(it.triggers, it.numtriggers as usize));
+        let all = triggers.as_ref().map(|it| fdw::of_description(it));
         all.unwrap_or_default().iter().filter(is_ours).map(|it| key_of(rel, it)).collect()
     }
 }

@@ -16,7 +16,7 @@ use crate::copies::find;
 use crate::ddl::check_key_type;
 use crate::lists::text;
 use crate::report::Report;
-use crate::{replicas, schema_change, subparts};
+use crate::{replicas, schema_change, snapshot, subparts};
 
 /// Rows that are read at a time when a key is made.
 const TOGETHER: i64 = 8192;
@@ -251,10 +251,7 @@ fn fill(key: &Key) -> Result<(), Report> {
     let _written = Written::begin(&names);
     // SAFETY: the transaction has locked the table.
     let table = unsafe { PgRelation::open(key.rel) };
-    // SAFETY: reads a variable of the backend.
-    if unsafe { pg_sys::XactIsoLevel } as u32 >= pg_sys::XACT_REPEATABLE_READ
-        && table.rd_createSubid == 0
-    {
+    if snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ && table.rd_createSubid == 0 {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
             "cannot make a unique key without the distribution columns under REPEATABLE READ or SERIALIZABLE",
