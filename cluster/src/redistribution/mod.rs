@@ -347,6 +347,7 @@ mod tests {
             ]
         );
         let Ok::<_, Infallible>(made) = remake(&table(), Wanted::Ordinary, "new", |_| Ok(7));
+        assert_eq!(made.replace, "ALTER TABLE \"new\".\"t\" SET SCHEMA \"s\"");
         assert_eq!(made.sequences, [""; 0]);
     }
 }
