@@ -12,4 +12,4 @@ pub use leaves::{
     role_name,
 };
 pub use pace::Pace;
-pub use slots::{create_slot, drop_slot, sleep};
+pub use slots::{create_slot, drop_slot, lock_leftovers, sleep};

@@ -24,6 +24,14 @@ pub fn create_slot(name: &str, plugin: &str, is_two_phase: bool) {
     }
 }
 
+/// A move's driver and the sweep both drop the slot and the publication of a move that is over: one
+/// at a time, until its transaction ends.
+pub fn lock_leftovers() {
+    let (class, mode) = (pg_sys::PublicationRelationId, pg_sys::ExclusiveLock as i32);
+    // SAFETY: a guarded call that answers to cancel; any OID can be locked.
+    unsafe { pg_sys::LockDatabaseObject(class, pg_sys::InvalidOid, 1, mode) }
+}
+
 /// Runs a query in a transaction that has to stay without an id: a slot cannot be
 /// made in one that writes.
 fn select(query: &str) -> Result<(), Report> {

@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 use crate::catalog::{ActingAs, printed_name};
 use crate::compat;
 use crate::copies::{Leaf, find, leaves};
-use crate::copies::{create_slot, drop_slot, sleep};
+use crate::copies::{create_slot, drop_slot, lock_leftovers, sleep};
 use crate::ddl::run_generated;
 use crate::replicas::has_followers;
 use crate::report::{OrRaise, Report};
@@ -232,11 +232,10 @@ fn forward(slot: &str, applied: &str) -> Result<Lsn, Report> {
 pub fn clean_up(relocation: &Relocation) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let name = relocation.name();
-    drop_slot(&name)?;
     bound_locks()?;
-    if observe(relocation)?.has_publication {
-        Spi::run(&format!("DROP PUBLICATION {name}"))?;
-    }
+    lock_leftovers();
+    drop_slot(&name)?;
+    Spi::run(&format!("DROP PUBLICATION IF EXISTS {name}"))?;
     for leaf in leaves(relocation)? {
         let is_full = Spi::get_one_with_args::<bool>(
             "SELECT relreplident OPERATOR(pg_catalog.=) 'f' FROM pg_catalog.pg_class

@@ -10,7 +10,7 @@ use cluster::{NodeId, PartitionNumber, TableId};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, find_catalog, plans, registry};
-use crate::copies::{Leaf, find, leaves, leaves_of};
+use crate::copies::{Leaf, find, leaves, leaves_of, lock_leftovers};
 use crate::ddl::{OwnWork, run_generated};
 use crate::report::Report;
 
@@ -330,6 +330,7 @@ fn sweep_moving() -> Result<(), Report> {
            AND NOT EXISTS (SELECT FROM shardman.sharded_table
                            WHERE pg_catalog.starts_with(relname::pg_catalog.text, pg_catalog.concat('shard_', table_id, '_')))"
     ))?;
+    lock_leftovers();
     Spi::run(&format!(
         "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
          WHERE pg_catalog.starts_with(slot_name::pg_catalog.text, '{0}') AND NOT active

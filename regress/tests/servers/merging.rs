@@ -255,8 +255,7 @@ fn merge_means_the_same_as_on_a_plain_table() -> anyhow::Result<()> {
     ensure!(nodes[2].rows("SELECT DISTINCT v FROM s1")? == [[Some("12".to_owned())]]);
     let move_one = "SELECT shardman.move_part(part_name, 1 + node_id % 3) FROM shardman.parts
                     WHERE rel = 's1'::regclass ORDER BY pnum LIMIT 1";
-    let job = nodes[1].value(move_one)?;
-    ensure!(nodes[1].value(&format!("SELECT shardman.wait_cmd({job})"))? == "success");
+    regress::jobs::succeeded(&cluster, nodes[1].integer(move_one)?)?;
     nodes[1].run("EXECUTE m")?;
     ensure!(nodes[2].rows("SELECT DISTINCT v FROM s1")? == [[Some("23".to_owned())]]);
     Ok(())

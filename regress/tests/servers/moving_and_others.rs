@@ -338,3 +338,27 @@ fn values_of_every_kind_arrive_as_they_were() -> anyhow::Result<()> {
     }
     stage.check()
 }
+
+/// A node drops what is left of moves by itself, too, and may be at it when the driver comes.
+#[test]
+fn a_move_succeeds_though_its_publication_is_dropped_at_its_end() -> anyhow::Result<()> {
+    let stage = Stage::set(&[])?;
+    let source = stage.node_of(0)?;
+    let (reader, _) = stage.transaction("SELECT count(*) FROM item")?;
+    let job = stage.moves(0)?;
+    jobs::says(&stage.cluster, job, "the switch waits")?;
+    let (other, pid) = stage.transaction("")?;
+    let name = other.value("SELECT pubname FROM pg_publication")?;
+    other.run(&format!("COMMENT ON PUBLICATION {name} IS 'locked'"))?;
+    reader.run("COMMIT")?;
+    eventually("the driver wants to drop it", BOUND, || {
+        let waiting = reader.integer(&format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE {pid} = ANY (pg_blocking_pids(pid)) AND query ~ 'move_work'"
+        ))?;
+        Ok((waiting > 0).then_some(()))
+    })?;
+    other.run(&format!("DROP PUBLICATION {name}; COMMIT"))?;
+    jobs::succeeded(&stage.cluster, job)?;
+    ensure!(stage.node_of(0)? != source, "it has not moved");
+    stage.check()
+}

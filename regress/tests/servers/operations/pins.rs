@@ -93,7 +93,7 @@ fn a_pinned_partition_has_a_place_of_its_own() -> anyhow::Result<()> {
     one.run("BEGIN")?;
     let job = one.integer(&format!("SELECT shardman.pin('late', 5, {two})"))?;
     one.run("COMMIT; DROP TABLE pair")?;
-    ensure!(three.value(&format!("SELECT shardman.wait_cmd({job})"))? == "success");
+    regress::jobs::succeeded(&cluster, job)?;
     ensure!(on_node(&one, two)? == "late");
     one.run("DROP TABLE late")?;
     let pinned = "SELECT count(*) FROM shardman.pinned_partition";

@@ -221,8 +221,7 @@ fn a_node_that_is_about_to_be_restarted_hands_its_partitions_over() -> anyhow::R
             Ok(message.starts_with("waits for replicas").then_some(()))
         })?;
         drop(paused);
-        ensure!(one.value(&format!("SELECT shardman.wait_cmd({job})"))? == "success");
-        Ok(())
+        regress::jobs::succeeded(&cluster, job.parse()?)
     })?;
     let message = one.value("SELECT message FROM shardman.cmd_log ORDER BY id DESC LIMIT 1")?;
     ensure!(message.is_empty(), "{message}");
