@@ -28,9 +28,7 @@ GRANT SELECT ON shardman.unique_keys TO PUBLIC;
 
 CREATE VIEW shardman.spanning_index AS
     SELECT i.indrelid AS rel, i.indexrelid AS index,
-           CASE WHEN NOT i.indimmediate THEN 'It is DEFERRABLE.'
-                WHEN i.indnullsnotdistinct THEN 'It has NULLS NOT DISTINCT.'
-                WHEN EXISTS (SELECT FROM unnest(i.indclass::oid[]) AS u(class) JOIN pg_opclass AS c ON c.oid = u.class
+           CASE WHEN EXISTS (SELECT FROM unnest(i.indclass::oid[]) AS u(class) JOIN pg_opclass AS c ON c.oid = u.class
                              WHERE NOT EXISTS (SELECT FROM pg_amop AS o JOIN pg_operator AS e ON e.oid = o.amopopr
                                                WHERE o.amopfamily = c.opcfamily AND o.amopstrategy = 3 AND e.oprname = '='))
                 THEN 'It compares values by another operator than =.' END AS obstacle

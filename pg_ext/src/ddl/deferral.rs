@@ -10,7 +10,7 @@ use crate::catalog::{ActingAs, is_installed};
 use crate::lists::elements;
 use crate::peers;
 use crate::report::Report;
-use crate::{lists, membership};
+use crate::{lists, membership, unique};
 
 /// What PostgreSQL is about to do here, for leaves here and elsewhere.
 pub struct Deferral {
@@ -44,6 +44,7 @@ impl Deferral {
     /// PostgreSQL has found the names among the parents' constraints; now the
     /// leaves'.
     pub fn finish(&self) -> Result<(), Report> {
+        unique::set_constraints(self.names.clone(), self.is_deferred)?;
         let _own_work = super::OwnWork::begin();
         self.names.as_ref().map_or(Ok(()), |names| set_named(names, self.is_deferred))?;
         let command = NodeCommand::SetConstraints {

@@ -37,7 +37,10 @@ pub unsafe fn speak_the_users() {
         let reporting = pg_sys::CurrentMemoryContext;
         pg_sys::CurrentMemoryContext = pg_sys::CurTransactionContext;
         let mut report = raw::CopyErrorData();
-        if code & CLASS == VIOLATION & CLASS || code == NOT_LOCKED {
+        if code & CLASS == VIOLATION & CLASS
+            || code == NOT_LOCKED
+            || !(*report).constraint_name.is_null()
+        {
             rename(&*report);
             raw::FreeErrorData(report);
             report = raw::CopyErrorData();

@@ -77,6 +77,8 @@ unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
     // SAFETY: the caller's; the clause is copied, and gets the form in which the planner looks at it.
     unsafe {
         let clause = (*query).onConflict;
+        // PostgreSQL refuses them as arbiters.
+        keys.retain(|key| key.deferral.is_none());
         if keys.is_empty() || (*clause).arbiterElems.is_null() && (*clause).constraint == InvalidOid
         {
             return keys;

@@ -3,16 +3,16 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::ffi::c_void;
 use std::rc::Rc;
 
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
-use super::claims;
 use super::entry::Entry;
 use super::key::Key;
-use super::writing::write_down;
+use super::writing::write_down_unless;
+use super::{claims, deferring};
 
 /// What a row's change means for a key.
 pub struct Change {
@@ -33,6 +33,8 @@ struct Noted {
 
 thread_local! {
     static NOTED: RefCell<Vec<Noted>> = const { RefCell::new(Vec::new()) };
+    /// Those of keys that are deferred, apart: the end of a statement does not look at them.
+    static PUT_OFF: RefCell<Vec<Noted>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Notes a change. Returns how many wait to be written down.
@@ -57,11 +59,13 @@ pub fn only_arrivals() -> bool {
     })
 }
 
-/// Those that are not written down, which they are from now on.
-pub fn take() -> Vec<Rc<Change>> {
+/// Those that are not written down, which they are from now on. Those of keys that wait are put off.
+pub fn take(waits: impl Fn(&Key) -> bool) -> Vec<Rc<Change>> {
     // SAFETY: as above.
     let here = unsafe { pg_sys::GetCurrentSubTransactionId() };
     NOTED.with_borrow_mut(|noted| {
+        let later = noted.extract_if(.., |it| it.written_in.is_none() && waits(&it.change.key));
+        PUT_OFF.with_borrow_mut(|put_off| put_off.extend(later));
         let waiting = noted.iter_mut().filter(|it| it.written_in.is_none());
         let taken = waiting.map(|it| {
             it.written_in = Some(here);
@@ -73,6 +77,11 @@ pub fn take() -> Vec<Rc<Change>> {
     })
 }
 
+/// Has the next look find those that were put off: they may be due now.
+pub fn recall() {
+    NOTED.with_borrow_mut(|noted| drop(noted.splice(..0, PUT_OFF.take())));
+}
+
 /// What is undone only together with the change itself needs no memory.
 fn forget_settled(noted: &mut Vec<Noted>) {
     noted.retain(|it| it.written_in.is_none_or(|written| written > it.noted_in));
@@ -80,22 +89,20 @@ fn forget_settled(noted: &mut Vec<Noted>) {
 
 /// What is to be deleted and what inserted: a row that comes and goes is neither.
 pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
-    let (mut gone, mut come) = (Vec::new(), HashSet::new());
-    let mut order = Vec::new();
+    let (mut counts, mut order) = (HashMap::new(), Vec::new());
     for change in changes {
-        if let Some(old) = &change.old
-            && !come.remove(old)
-        {
-            gone.push(old);
-        }
-        if let Some(new) = &change.new {
-            // Two of the same are for PostgreSQL to refuse.
-            order.push(new);
-            come.insert(new);
+        for (entry, step) in [(&change.old, -1), (&change.new, 1)] {
+            let Some(entry) = entry else { continue };
+            *counts.entry(entry).or_insert_with(|| {
+                order.push(entry);
+                0isize
+            }) += step;
         }
     }
-    order.retain(|row| come.contains(row));
-    (gone, order)
+    let gone = order.iter().copied().filter(|entry| counts[entry] < 0).collect();
+    // Two of the same are for PostgreSQL to refuse.
+    let times = |entry| std::iter::repeat_n(entry, counts[entry].max(0).unsigned_abs());
+    (gone, order.iter().copied().flat_map(times).collect())
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing but before the commit. A plain-old frame.
@@ -104,13 +111,23 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
         XACT_EVENT_PREPARE,
     };
-    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && are_noted() {
+    let is_something_left = || are_noted() || PUT_OFF.with_borrow(|put_off| !put_off.is_empty());
+    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && is_something_left() {
         // SAFETY: an error ends the transaction here.
-        unsafe { fdw::callback(|| Ok(write_down()?)) }
+        unsafe {
+            fdw::callback(|| {
+                pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+                write_down_unless(|_| false)?;
+                pg_sys::PopActiveSnapshot();
+                Ok(())
+            });
+        }
     }
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
         NOTED.with(|noted| drop(noted.take()));
+        PUT_OFF.with(|put_off| drop(put_off.take()));
         claims::forget_since(0);
+        deferring::forget_since(0);
     }
 }
 
@@ -123,6 +140,8 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 ) {
     if event == SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         claims::forget_since(mine);
+        deferring::forget_since(mine);
+        PUT_OFF.with_borrow_mut(|put_off| put_off.retain(|it| it.noted_in < mine));
     }
     NOTED.with_borrow_mut(|noted| match event {
         SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {

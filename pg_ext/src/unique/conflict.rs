@@ -128,9 +128,7 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
 /// The entry with the same key as this one.
 fn find_entry(key: &Key, like: &Entry) -> Result<Option<Entry>, Report> {
     let own = &key.columns[..key.width];
-    let conditions: Vec<_> =
-        (1..).zip(own).map(|(at, it)| format!("k{at} {} ${at}", it.equals)).collect();
-    let query = format!("SELECT * FROM {} WHERE {}", key.kept_in, conditions.join(" AND "));
+    let query = format!("SELECT * FROM {} WHERE {}", key.kept_in, writing::condition(key, like, 0));
     // SAFETY: SPI is connected, and its rows have the columns of the key's table.
     let first = || unsafe {
         let table = pg_sys::SPI_tuptable.as_ref().filter(|table| table.numvals > 0)?;

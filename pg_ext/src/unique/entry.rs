@@ -62,8 +62,8 @@ impl Value {
 /// The columns of a key, then the distribution columns.
 pub type Entry = Vec<Value>;
 
-/// The entry of a row. One with a NULL in the key has none, nor one that a partial index leaves out: such rows
-/// are in no other one's way.
+/// The entry of a row. One that a partial index leaves out has none, nor one with a NULL in the key if those are
+/// distinct: such rows are in no other one's way.
 ///
 /// # Safety
 /// A row of the key's table, and its descriptor.
@@ -84,7 +84,7 @@ pub unsafe fn entry_of(key: &Key, descriptor: TupleDesc, row: HeapTuple) -> Opti
         pg_sys::ExecDropSingleTupleTableSlot(slot);
         entry
     };
-    entry.filter(|entry| !entry[..key.width].contains(&Value::Null))
+    entry.filter(|entry| !key.are_nulls_distinct || !entry[..key.width].contains(&Value::Null))
 }
 
 /// What the index has of a row.

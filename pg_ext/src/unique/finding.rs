@@ -39,7 +39,8 @@ pub fn to_look_up(rel: Oid) -> Result<Vec<UniqueKey>, Report> {
     if !MAY_FIND.get() {
         return Ok(Vec::new());
     }
-    let plain = keys_of(rel)?.into_iter().filter(|key| !key.is_computed);
+    // The table of a key that is deferred lacks rows of the transaction.
+    let plain = keys_of(rel)?.into_iter().filter(|key| !key.is_computed && key.deferral.is_none());
     plain
         .map(|key| {
             let columns = key.columns[..key.width].iter().map(|column| column.number).collect();

@@ -34,6 +34,10 @@ pub struct Key {
     pub width: usize,
     /// Whether it has expressions or a condition.
     pub is_computed: bool,
+    /// False with NULLS NOT DISTINCT.
+    pub are_nulls_distinct: bool,
+    /// Whether it is INITIALLY DEFERRED, if it is DEFERRABLE.
+    pub deferral: Option<bool>,
 }
 
 /// A column, as values of it are handled.
@@ -107,7 +111,10 @@ impl Key {
         // without a number. An error leaves it to the transaction's end to close it.
         unsafe {
             let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
-            let rel = (*(*opened).rd_index).indrelid;
+            let form = &*(*opened).rd_index;
+            let (rel, are_nulls_distinct) = (form.indrelid, !form.indnullsnotdistinct);
+            let deferral =
+                (!form.indimmediate).then(|| is_initially_deferred(index)).transpose()?;
             // It computes the constant parts of expressions.
             let info = &*as_owner(rel, || pg_sys::BuildIndexInfo(opened));
             let width = info.ii_NumIndexKeyAttrs as usize;
@@ -124,8 +131,24 @@ impl Key {
             columns.extend(distribution_columns(rel)?);
             let is_computed = !info.ii_Expressions.is_null() || !info.ii_Predicate.is_null();
             let (entries, kept_in) = (pg_sys::InvalidOid, String::new());
-            Ok(Key { rel, index, entries, kept_in, columns, width, is_computed })
+            Ok(Key {
+                rel,
+                index,
+                entries,
+                kept_in,
+                columns,
+                width,
+                is_computed,
+                are_nulls_distinct,
+                deferral,
+            })
         }
+    }
+
+    /// Whether it is there: the transaction may have dropped it.
+    pub fn exists(&self) -> bool {
+        // SAFETY: a syscache look-up.
+        unsafe { pg_sys::get_rel_relkind(self.entries) != 0 }
     }
 
     /// As the user calls it.
@@ -133,6 +156,15 @@ impl Key {
         // SAFETY: a syscache look-up; a palloc'd name or null.
         unsafe { text(pg_sys::get_rel_name(self.index)) }
     }
+}
+
+fn is_initially_deferred(index: Oid) -> Result<bool, Report> {
+    let rows = plans::read_latest(
+        pg_sys::IndexRelationId,
+        "SELECT FROM pg_catalog.pg_constraint WHERE conindid OPERATOR(pg_catalog.=) $1 AND condeferred",
+        &[index.into()],
+    )?;
+    Ok(!rows.is_empty())
 }
 
 /// Runs functions of a table's owner, as PostgreSQL does for an index: with the owner's rights, and what they set is undone.

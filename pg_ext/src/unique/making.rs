@@ -155,19 +155,12 @@ pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
 }
 
 fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
-    // Values are distributed by their hash, which has to be the same on every node.
-    let mut types = key.columns[..key.width].iter().map(|column| column.type_oid);
-    let unfit = types.find(|it| check_key_type("", *it).is_err()).map(|it| {
-        // SAFETY: a palloc'd name of a type that exists.
-        let name = unsafe { text(pg_sys::format_type_be(it)) };
-        format!("Values of type {name} have no hash that is the same on every node.")
-    });
     let nested = key.columns.iter().any(|column| may_hold_domains(column.type_oid));
     let nested = nested.then(|| "It or the distribution columns have a composite type, or an array or range of a domain.".to_owned());
     // A range comes and goes with its rows, which no trigger sees.
     let ranges = subparts::has_ranges(key.rel)?
         .then(|| "The table's partitions are divided into ranges.".to_owned());
-    let Some(why) = obstacle.or(unfit).or(nested).or(ranges) else { return Ok(()) };
+    let Some(why) = obstacle.or(nested).or(ranges) else { return Ok(()) };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
         format!("unique key \"{}\" must include all distribution columns", key.name()),
@@ -199,11 +192,19 @@ fn make(mut key: Key) -> Result<(), Report> {
     let names = own.iter().cloned().chain((1..).map(|place| format!("d{place}")));
     let columns: Vec<_> =
         key.columns.iter().zip(names).map(|(it, name)| clause(&name, it)).collect();
+    // Entries are placed by a hash, which has to be the same on every node. Enums have none.
+    let is_fit = |(_, it): &(&String, &Column)| check_key_type("", it.type_oid).is_ok();
+    let placing: Vec<_> =
+        own.iter().zip(&key.columns).filter(is_fit).map(|it| it.0.as_str()).collect();
+    let (placing, parts) = match placing.is_empty() {
+        true => ("d1".to_owned(), 1),
+        false => (placing.join(", "), registry.placement(table.group_id).unwrap_or_default().len()),
+    };
+    let kind = if key.are_nulls_distinct { "PRIMARY KEY" } else { "UNIQUE NULLS NOT DISTINCT" };
     let (columns, own) = (columns.join(", "), own.join(", "));
-    let parts = registry.placement(table.group_id).unwrap_or_default().len();
     let replicas = replicas::levels()?.get(&table.group_id).map(|it| format!(", replicas = {it}"));
     run(&format!(
-        "CREATE TABLE {} ({columns}, PRIMARY KEY ({own})) WITH (distributed_by = '{own}', num_parts = {parts}{})",
+        "CREATE TABLE {} ({columns}, {kind} ({own})) WITH (distributed_by = '{placing}', num_parts = {parts}{})",
         key.kept_in,
         replicas.unwrap_or_default()
     ))?;

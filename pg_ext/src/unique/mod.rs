@@ -4,7 +4,8 @@
 //! different partitions it has a sharded table of its own in the schema `shardman_unique`, distributed by
 //! the key (`making`). That holds the key and the distribution columns of each row, its *entry*, and is
 //! written in the same transaction: a trigger of ours, which has the name of the index, notes what rows mean
-//! for the key (`changes`), and the end of the statement writes that down (`writing`).
+//! for the key (`changes`), and the end of the statement writes that down (`writing`), or that of the transaction if the key is
+//! deferred (`deferring`).
 //!
 //! Statements about a value of the key look up in that table which partition its row is in (`finding`). So
 //! does INSERT with ON CONFLICT (`arbiters`, `conflict`).
@@ -13,6 +14,7 @@ mod arbiters;
 mod changes;
 mod claims;
 mod conflict;
+mod deferring;
 mod entry;
 mod finding;
 mod key;
@@ -30,4 +32,6 @@ pub use key::equality_of;
 pub use making::{has_keys, keep_new_keys, leave_out_triggers};
 pub use queries::{Sees, run_as as run_kept_as};
 pub use statements::{Later, before, can_be_kept};
-pub use writing::{are_noted, end_statement, is_writing, speak_the_users, write_down};
+pub use writing::{
+    are_noted, end_statement, is_writing, set_constraints, speak_the_users, write_down,
+};

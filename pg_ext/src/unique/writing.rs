@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int};
 use std::rc::Rc;
 
@@ -10,8 +11,9 @@ use pgrx::pg_sys::{self, ErrorData};
 
 use super::changes::{self, Change, settle};
 use super::claims;
-use super::entry::Entry;
-use super::key::Key;
+use super::deferring::{self, is_deferred};
+use super::entry::{Entry, Value};
+use super::key::{Column, Key};
 use super::queries;
 use crate::catalog::ActingAs;
 use crate::lists::text;
@@ -71,10 +73,22 @@ pub fn end_statement(statement: pg_sys::MemoryContext) {
 /// Writes down what was noted.
 pub fn write_down() -> Result<(), Report> {
     // What this writes ends here, too, and has nothing to write down.
-    write(&changes::take())
+    write(&changes::take(is_deferred))
 }
 
-/// The same before the end of a statement that has many rows, if it only adds some: an order of
+/// The same with what was put off, but for keys that go on waiting.
+pub fn write_down_unless(waits: impl Fn(&Key) -> bool) -> Result<(), Report> {
+    changes::recall();
+    write(&changes::take(waits))
+}
+
+/// SET CONSTRAINTS has run: what is due now is written down. No names stand for ALL.
+pub fn set_constraints(names: Option<Vec<String>>, are_deferred: bool) -> Result<(), Report> {
+    deferring::note(names, are_deferred);
+    if are_deferred { Ok(()) } else { write_down_unless(is_deferred) }
+}
+
+/// Writes down what was noted before the end of a statement that has many rows, if it only adds some: an order of
 /// its own matters where values go from row to row.
 pub fn write_down_arrivals() -> Result<(), Report> {
     match changes::only_arrivals() {
@@ -90,7 +104,7 @@ fn write(changes: &[Rc<Change>]) -> Result<(), Report> {
             keys.push(&change.key);
         }
     }
-    for key in keys {
+    for key in keys.into_iter().filter(|key| key.exists()) {
         let own = changes.iter().filter(|it| Rc::ptr_eq(&it.key, key)).map(Rc::as_ref);
         let (gone, come) = settle(own);
         let names = Names::of(key);
@@ -109,6 +123,16 @@ pub fn insert(key: &Key, come: &[&Entry]) -> Result<(), Report> {
 /// A row that another transaction has written may be visible while what it means for the key is
 /// not, for a moment: the two are on different nodes. So what is not found is waited for.
 fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
+    // Entries of one statement have their NULLs in the same columns.
+    let mut alike: BTreeMap<Vec<bool>, Vec<&Entry>> = BTreeMap::new();
+    for entry in gone {
+        let nulls = entry[..key.width].iter().map(|value| *value == Value::Null).collect();
+        alike.entry(nulls).or_default().push(entry);
+    }
+    alike.values().try_for_each(|gone| delete_alike(key, gone))
+}
+
+fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
     let most = if key.width == 1 { MOST_VALUES } else { MOST_CONDITIONS };
     in_parts(gone, most, |rows| {
         if run(key, Deed::Delete, rows)? == rows.len() as u64 {
@@ -142,12 +166,21 @@ pub fn run(key: &Key, deed: Deed, rows: &[&Entry]) -> Result<u64, Report> {
     let width = if deed == Deed::Delete { key.width } else { key.columns.len() };
     let values = rows.iter().flat_map(|row| key.columns.iter().zip(&row[..width]));
     let acting = ActingAs::owner_of_the_catalogs();
-    queries::run_with(acting, statement(key, deed, rows.len()), values, queries::count)
+    queries::run_with(acting, statement(key, deed, rows), values, queries::count)
 }
 
-fn statement(key: &Key, deed: Deed, count: usize) -> String {
-    let kept_in = &key.kept_in;
-    let columns = if deed == Deed::Delete { key.width } else { key.columns.len() };
+/// That a row of the key's table has the key of an entry, whose values are the parameters after so many.
+pub fn condition(key: &Key, entry: &Entry, before: usize) -> String {
+    let compare = |(place, (column, value)): (usize, (&Column, &Value))| match value {
+        Value::Null => format!("k{place} IS NULL"),
+        _ => format!("k{place} {} ${}", column.equals, before + place),
+    };
+    let own = key.columns[..key.width].iter().zip(entry);
+    (1..).zip(own).map(compare).collect::<Vec<_>>().join(" AND ")
+}
+
+fn statement(key: &Key, deed: Deed, rows: &[&Entry]) -> String {
+    let (kept_in, count, columns) = (&key.kept_in, rows.len(), key.columns.len());
     let row = |at: usize| (1..=columns).map(move |column| at * columns + column);
     let list = |items: Vec<String>, between: &str| items.join(between);
     match deed {
@@ -157,15 +190,7 @@ fn statement(key: &Key, deed: Deed, count: usize) -> String {
             format!("DELETE FROM {kept_in} WHERE k1 {equals} ANY (ARRAY[{values}])")
         }
         Deed::Delete => {
-            let equal = |at| {
-                let compared = row(at).zip(&key.columns).enumerate();
-                let compared = compared
-                    .map(|(place, (value, column))| {
-                        format!("k{} {} ${value}", place + 1, column.equals)
-                    })
-                    .collect();
-                format!("({})", list(compared, " AND "))
-            };
+            let equal = |at: usize| format!("({})", condition(key, rows[at], at * key.width));
             let wanted = list((0..count).map(equal).collect(), " OR ");
             format!("DELETE FROM {kept_in} WHERE {wanted}")
         }

@@ -125,6 +125,69 @@ const CONFLICTS: &[&str] = &[
     "INSERT INTO {t} VALUES (81, 'v') ON CONFLICT (a) DO NOTHING",
 ];
 
+const DEFERRED: &[&str] = &[
+    "ALTER TABLE {t} DROP CONSTRAINT {t}_email_key, DROP CONSTRAINT {t}_a_b_key,
+         ADD CONSTRAINT {t}_a UNIQUE (a) DEFERRABLE, ADD UNIQUE (email) DEFERRABLE INITIALLY DEFERRED",
+    "INSERT INTO {t} SELECT i, 'm' || i, i FROM generate_series(1, 20) AS i",
+    "UPDATE {t} SET a = a + 1",
+    "BEGIN; UPDATE {t} SET a = 3 WHERE id = 1; UPDATE {t} SET a = 2 WHERE id = 2; COMMIT",
+    "BEGIN; SET CONSTRAINTS {t}_a DEFERRED; UPDATE {t} SET a = 3 WHERE id = 1; UPDATE {t} SET a = 2 WHERE id = 2; COMMIT",
+    "BEGIN; UPDATE {t} SET email = 'x' WHERE id < 9; UPDATE {t} SET email = 'n' || id WHERE email = 'x'; COMMIT",
+    "BEGIN; INSERT INTO {t} VALUES (21, 'n1'); COMMIT",
+    "BEGIN; INSERT INTO {t} VALUES (21, 'n1'); SET CONSTRAINTS ALL IMMEDIATE; DELETE FROM {t} WHERE id = 21; COMMIT",
+    "BEGIN; SAVEPOINT s; SET CONSTRAINTS ALL DEFERRED; INSERT INTO {t} VALUES (22, 'o'); ROLLBACK TO s;
+     UPDATE {t} SET a = 5 WHERE id = 1; UPDATE {t} SET a = 3 WHERE id = 1; COMMIT",
+    "BEGIN; SAVEPOINT s; INSERT INTO {t} VALUES (22, 'o'); ROLLBACK TO s; INSERT INTO {t} VALUES (23, 'o'); COMMIT",
+    "BEGIN; INSERT INTO {t} VALUES (24, 'p'); SAVEPOINT s; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO s;
+     INSERT INTO {t} VALUES (25, 'p'); DELETE FROM {t} WHERE id = 25; COMMIT",
+    "INSERT INTO {t} VALUES (26, 'p')",
+    "INSERT INTO {t} VALUES (26, 'q') ON CONFLICT (email) DO NOTHING",
+    "BEGIN; INSERT INTO {t} VALUES (27, 'r'); TRUNCATE {t}; COMMIT",
+    "INSERT INTO {t} VALUES (28, 'r'), (29, 'p')",
+    "BEGIN; INSERT INTO {t} VALUES (30, 's'); ALTER TABLE {t} DROP CONSTRAINT {t}_email_key; COMMIT",
+];
+
+/// NULLs that are equal, and values without a hash that is the same on every node.
+const ODD_VALUES: &[&str] = &[
+    "ALTER TABLE {t} DROP CONSTRAINT {t}_a_b_key, ADD UNIQUE NULLS NOT DISTINCT (a, b)",
+    "INSERT INTO {t} SELECT i, NULL, nullif(i, 1), CASE WHEN i % 2 = 0 THEN i END FROM generate_series(1, 90) AS i",
+    "INSERT INTO {t} VALUES (91)",
+    "INSERT INTO {t} VALUES (91, NULL, 3)",
+    "INSERT INTO {t} VALUES (91, 'x', 3) ON CONFLICT (a, b) DO UPDATE SET email = excluded.email",
+    "INSERT INTO {t} VALUES (92), (93, NULL, NULL, 1) ON CONFLICT DO NOTHING",
+    "DELETE FROM {t} WHERE id < 80",
+    "INSERT INTO {t} SELECT i + 100, NULL, nullif(i, 1) FROM generate_series(1, 79) AS i",
+    "CREATE UNIQUE INDEX {t}_null ON {t} (email) NULLS NOT DISTINCT WHERE id IN (101, 102)",
+    "ALTER TABLE {t} ADD m mood UNIQUE, ADD n mood DEFAULT 'sad', ADD UNIQUE (n, email)",
+    "UPDATE {t} SET m = 'well', email = 'y' WHERE id = 101",
+    "UPDATE {t} SET m = 'well' WHERE id = 102",
+    "ALTER TABLE {t} DROP CONSTRAINT {t}_email_key; UPDATE {t} SET email = 'y' WHERE id = 102",
+    "UPDATE {t} SET m = 'sad', n = 'well' WHERE m = 'well'; UPDATE {t} SET m = 'well' WHERE id = 102",
+];
+
+#[test]
+fn keys_may_be_deferred_and_have_nulls_and_enums() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster
+        .session(1)?
+        .run("SET shardman.broadcast_ddl = on; CREATE TYPE mood AS ENUM ('sad', 'well')")?;
+    compare(&cluster, DEFERRED)?;
+    compare(&cluster, ODD_VALUES)?;
+
+    // Of two transactions with the same value the second one to commit fails.
+    let (first, second) = (cluster.session(1)?, cluster.session(2)?);
+    first.run("CREATE TABLE seat (id int, n int UNIQUE INITIALLY DEFERRED) WITH (distributed_by = 'id', num_parts = 6)")?;
+    first.run(
+        "BEGIN; INSERT INTO seat VALUES (1, 7), (1, 7), (2, 8); DELETE FROM seat WHERE n = 7",
+    )?;
+    first.run("INSERT INTO seat VALUES (1, 7)")?;
+    assert_eq!(first.value("SELECT id FROM seat WHERE n = 8")?, "2");
+    second.run("BEGIN; INSERT INTO seat VALUES (3, 7)")?;
+    first.run("COMMIT")?;
+    assert_eq!(second.failure("COMMIT")?.code().code(), "23505");
+    assert_same(&second, "seat", "n, id")
+}
+
 #[test]
 fn keys_hold_as_those_of_a_plain_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
@@ -167,8 +230,6 @@ fn upserts_of_all_nodes_are_counted(cluster: &TestCluster) -> anyhow::Result<()>
             "INSERT INTO hit (page) VALUES (1) ON CONFLICT (page) DO UPDATE SET n = excluded.id",
             "0A000",
         ),
-        ("ALTER TABLE hit ADD UNIQUE (page, n) DEFERRABLE", "0A000"),
-        ("ALTER TABLE hit ADD UNIQUE NULLS NOT DISTINCT (page, n)", "0A000"),
         ("ALTER TABLE hit ALTER id TYPE bigint", "42P16"),
         ("BEGIN ISOLATION LEVEL REPEATABLE READ; ALTER TABLE hit ADD UNIQUE (page, n)", "25001"),
     ] {

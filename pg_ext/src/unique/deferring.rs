@@ -1,0 +1,40 @@
+//! Which DEFERRABLE keys are deferred now. PostgreSQL keeps what SET CONSTRAINTS has said to itself.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+
+use pgrx::pg_sys::{self, SubTransactionId};
+
+use super::key::Key;
+
+/// One SET CONSTRAINTS.
+struct Mode {
+    /// `None` for ALL.
+    names: Option<Vec<String>>,
+    is_deferred: bool,
+    set_in: SubTransactionId,
+}
+
+thread_local! {
+    /// Those of the transaction, in order.
+    static MODES: RefCell<Vec<Mode>> = const { RefCell::new(Vec::new()) };
+}
+
+/// SET CONSTRAINTS has run.
+pub fn note(names: Option<Vec<String>>, is_deferred: bool) {
+    // SAFETY: reads a variable of the backend.
+    let set_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    MODES.with_borrow_mut(|modes| modes.push(Mode { names, is_deferred, set_in }));
+}
+
+/// Whether changes of a key wait for the end of the transaction.
+pub fn is_deferred(key: &Key) -> bool {
+    let Some(initially) = key.deferral else { return false };
+    let is_meant = |mode: &&Mode| mode.names.as_ref().is_none_or(|it| it.contains(&key.name()));
+    MODES.with_borrow(|modes| modes.iter().rfind(is_meant).map_or(initially, |it| it.is_deferred))
+}
+
+/// A subtransaction is rolled back.
+pub fn forget_since(first: SubTransactionId) {
+    MODES.with_borrow_mut(|modes| modes.retain(|it| it.set_in < first));
+}
