@@ -67,6 +67,34 @@ CREATE FUNCTION shardman.lease_replicas(holder integer) RETURNS boolean
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'lease_replicas_wrapper';
 COMMENT ON FUNCTION shardman.lease_replicas(integer) IS 'internal: has this node wait with each commit for a node with replicas of its partitions, which may answer readers that long';
 
+CREATE FUNCTION shardman.settle_replicas(table_id bigint) RETURNS SETOF integer
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'settle_replicas_wrapper';
+COMMENT ON FUNCTION shardman.settle_replicas(bigint) IS 'internal: sends all changes of a table that is about to be altered; returns the nodes whose replicas lack some';
+GRANT EXECUTE ON FUNCTION shardman.settle_replicas(bigint) TO PUBLIC;
+
+-- Indexes of constraints come and go with these. Equal indexes are told apart by their number.
+CREATE FUNCTION shardman.index_differences(parent oid, replica oid, finder name) RETURNS SETOF text
+    LANGUAGE sql VOLATILE STRICT SET search_path = pg_catalog, pg_temp
+    AS $$
+        WITH described AS (
+            SELECT i.indrelid, i.indexrelid, h.command,
+                   substr(pg_get_indexdef(i.indexrelid),
+                          1 + length(format('%s %I ON %s%s', h.command, c.relname, CASE c.relkind WHEN 'I' THEN 'ONLY ' END, i.indrelid::regclass))) AS rest
+            FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid,
+                 LATERAL (SELECT CASE WHEN i.indisunique THEN 'CREATE UNIQUE INDEX' ELSE 'CREATE INDEX' END) AS h(command)
+            WHERE (i.indrelid = parent OR i.indrelid = replica AND i.indisvalid AND c.relname <> finder)
+              AND NOT EXISTS (SELECT FROM pg_constraint AS k
+                              WHERE (k.conrelid, k.conindid) = (i.indrelid, i.indexrelid) AND k.contype IN ('p', 'u', 'x'))),
+        numbered AS (SELECT *, row_number() OVER (PARTITION BY indrelid, command, rest) AS number FROM described)
+        SELECT CASE WHEN r.indexrelid IS NULL THEN format('%s ON %s%s', command, replica::regclass, rest)
+                    ELSE format('DROP INDEX %s', r.indexrelid::regclass) END
+        FROM (SELECT * FROM numbered WHERE indrelid = parent) AS p
+             FULL JOIN (SELECT * FROM numbered WHERE indrelid = replica) AS r USING (command, rest, number)
+        WHERE p.indexrelid IS NULL OR r.indexrelid IS NULL
+    $$;
+COMMENT ON FUNCTION shardman.index_differences(oid, oid, name) IS 'internal: the statements that give a replica the indexes of its table';
+GRANT EXECUTE ON FUNCTION shardman.index_differences(oid, oid, name) TO PUBLIC;
+
 CREATE FUNCTION shardman.local_replicas() RETURNS jsonb
     LANGUAGE sql VOLATILE PARALLEL UNSAFE SET search_path = pg_catalog, pg_temp
     AS $$

@@ -300,3 +300,11 @@ pub unsafe extern "C-unwind" fn at_transaction(
         }
     }
 }
+
+/// For a function that [`is_called_by_node`] has not let in.
+pub fn for_nodes_only() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "this function is for sessions of other nodes only",
+    )
+}

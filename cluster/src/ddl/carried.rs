@@ -13,8 +13,8 @@ pub enum ForeignLeaves {
     Reach,
     /// It must not reach them: they are hidden while it runs.
     Hide,
-    /// PostgreSQL refuses it while there are any, but it changes their columns:
-    /// they are hidden while it runs, then dropped and made anew.
+    /// It changes their columns, but PostgreSQL refuses it while there are any, or replicas
+    /// take their places: they are hidden while it runs, then dropped and made anew.
     Remake,
 }
 

@@ -181,6 +181,11 @@ pub enum NodeCommand {
     PromoteReplica(Relocation),
     /// Drop replicas of a colocation group's partitions.
     DropReplicas(DroppedReplicas),
+    /// Give the replicas of a table its present indexes, or drop them if it is gone.
+    AlignReplicas {
+        /// The sharded table.
+        table: TableId,
+    },
     /// Keep so many replicas of each partition from now on.
     WantReplicas {
         /// The colocation group.
@@ -266,6 +271,7 @@ impl NodeCommand {
             | NodeCommand::ReachRowLog { .. }
             | NodeCommand::PromoteReplica(_)
             | NodeCommand::DropReplicas(_)
+            | NodeCommand::AlignReplicas { .. }
             | NodeCommand::WantReplicas { .. }
             | NodeCommand::SetStorage { .. } => false,
             NodeCommand::ChangeSubpart { change, .. } => {

@@ -171,3 +171,19 @@ pub unsafe fn handle_signal(signal: i32, handler: unsafe extern "C-unwind" fn(i3
         pg_sys::pqsignal_be(signal, Some(handler));
     }
 }
+
+/// Whether the running transaction may have written or emptied a table that it has locked.
+pub fn is_written_by_transaction(rel: pg_sys::Oid) -> bool {
+    // SAFETY: guarded; the table is read while it is open.
+    unsafe {
+        let table = pg_sys::relation_open(rel, pg_sys::NoLock as i32);
+        #[cfg(feature = "pg15")]
+        let emptied_in = (*table).rd_firstRelfilenodeSubid;
+        #[cfg(not(feature = "pg15"))]
+        let emptied_in = (*table).rd_firstRelfilelocatorSubid;
+        let is_written =
+            pg_sys::CheckRelationLockedByMe(table, pg_sys::RowExclusiveLock as i32, false);
+        pg_sys::relation_close(table, pg_sys::NoLock as i32);
+        is_written || emptied_in != 0
+    }
+}

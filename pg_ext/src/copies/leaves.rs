@@ -8,7 +8,8 @@ use cluster::sharding::{LeafName, SecondLevel, quote_identifier};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, printed_name, qualified_name, registry};
+use crate::catalog::{ActingAs, ShardedTable, printed_name, qualified_name, registry};
+use crate::membership::my_identity;
 use crate::report::Report;
 use crate::subparts;
 
@@ -60,14 +61,32 @@ impl Leaf {
 pub fn leaves_of(group: TableId, partition: PartitionNumber) -> Result<Vec<Leaf>, Report> {
     let registry = registry()?;
     let tables = registry.tables().iter().filter(|table| table.group_id == group);
-    tables
-        .map(|table| {
-            let (oid, name) = child(table.rel, partition)?;
-            let options = table.leaf_options.clone();
-            let key = table.distribution_columns.first().cloned().unwrap_or_default();
-            Ok(Leaf { parent: table.rel, options, oid, name, key })
-        })
-        .collect()
+    tables.map(|table| leaf_in(table, partition)).collect()
+}
+
+/// The leaf of one of these tables.
+pub fn leaf_of(table: TableId, partition: PartitionNumber) -> Result<Leaf, Report> {
+    let unknown = || {
+        let message = format!("table {table} of the cluster does not exist on this node");
+        Report::new(PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE, message)
+    };
+    leaf_in(registry()?.table(table).ok_or_else(unknown)?, partition)
+}
+
+/// The real leaves of a table.
+pub fn leaves_here(table: TableId) -> Result<Vec<Leaf>, Report> {
+    let (registry, me) = (registry()?, my_identity()?.node_id);
+    let Some(table) = registry.table(table) else { return Ok(Vec::new()) };
+    let placement = registry.placement(table.group_id).unwrap_or_default();
+    let here = (0u16..).zip(placement).filter(|(_, node)| **node == me);
+    here.map(|(number, _)| leaf_in(table, PartitionNumber(number))).collect()
+}
+
+fn leaf_in(table: &ShardedTable, partition: PartitionNumber) -> Result<Leaf, Report> {
+    let (oid, name) = child(table.rel, partition)?;
+    let options = table.leaf_options.clone();
+    let key = table.distribution_columns.first().cloned().unwrap_or_default();
+    Ok(Leaf { parent: table.rel, options, oid, name, key })
 }
 
 /// What `shardman.parts` calls a partition of the group's oldest table.

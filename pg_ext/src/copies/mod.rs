@@ -1,15 +1,21 @@
 //! Copies of partitions on other nodes, whether they are about to take their places (`crate::moving`)
 //! or stay beside them (`crate::replicas`).
 
+mod attaching;
 mod changes;
+mod identity;
 mod leaves;
 mod pace;
 mod slots;
+mod table;
 
+pub use attaching::{Bound, free_name, rename_taken_indexes};
 pub use changes::{execute, mark_generated, set_up};
+pub use identity::{has_generated, has_key, identify, make_finder, tell_rows_apart};
 pub use leaves::{
-    Leaf, find, leaves, leaves_of, lock_all, lock_leaves, owner_of, part_name, partition_of,
-    role_name,
+    Leaf, find, leaf_of, leaves, leaves_here, leaves_of, lock_all, lock_leaves, owner_of,
+    part_name, partition_of, role_name,
 };
 pub use pace::Pace;
 pub use slots::{create_slot, drop_slot, lock_leftovers, sleep};
+pub use table::make_like_parent;

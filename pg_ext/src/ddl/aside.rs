@@ -1,5 +1,5 @@
 //! Foreign leaves out of the way of a statement that PostgreSQL refuses over
-//! them.
+//! them, or that replicas follow in their places.
 
 use cluster::ddl::ForeignLeaves;
 use pgrx::prelude::*;
@@ -10,6 +10,7 @@ use super::leaves::make_foreign_leaves;
 use super::row_triggers::RowTriggers;
 use super::schema_rights::SchemaRights;
 use crate::catalog::{definition_of, registry};
+use crate::replicas::Following;
 use crate::report::Report;
 
 /// The foreign leaves of a parent, set aside until [`Aside::put_back`].
@@ -18,7 +19,8 @@ pub struct Aside {
     parent: pg_sys::Oid,
     hidden: Hidden,
     rights: SchemaRights,
-    remakes: bool,
+    /// There if the foreign leaves are made anew.
+    replicas: Option<Following>,
 }
 
 impl Aside {
@@ -27,17 +29,20 @@ impl Aside {
         if how == ForeignLeaves::Reach {
             return Ok(None);
         }
+        let replicas = (how == ForeignLeaves::Remake).then(|| Following::of(parent)).transpose()?;
         let hidden = Hidden::hide(parent)?;
+        replicas.as_ref().map_or(Ok(()), Following::attach)?;
         let rights = SchemaRights::borrow()?;
-        Ok(Some(Aside { parent, hidden, rights, remakes: how == ForeignLeaves::Remake }))
+        Ok(Some(Aside { parent, hidden, rights, replicas }))
     }
 
     /// Brings them back, with the parent's present columns if they are made
     /// anew.
     pub fn put_back(&self) -> Result<(), Report> {
+        self.replicas.as_ref().map_or(Ok(()), Following::detach)?;
         // Shown in any case: PostgreSQL looks for the parent of a leaf to drop.
         self.hidden.show()?;
-        if self.remakes {
+        if self.replicas.is_some() {
             let _own_work = OwnWork::begin();
             // Read while there are leaves: it says what they are called.
             let registry = registry()?;

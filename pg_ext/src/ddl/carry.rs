@@ -23,7 +23,7 @@ use super::named_together::KeptTo;
 use super::needed::{bring_along, changes_needed};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::role_password::{Password, password_of};
-use super::row_dependence::{changes_columns, needs_every_node};
+use super::row_dependence::{ForCopies, for_copies, needs_every_node};
 use super::sequences::SequenceChange;
 use super::step::{Finish, Step};
 use super::target::sharded_target;
@@ -32,9 +32,11 @@ use super::{
     tablespace,
 };
 use crate::catalog::{ActingAs, definition_of, printed_name, qualified_name, registry};
+use crate::copies::has_key;
 use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::node_session::is_node_session;
 use crate::peers;
+use crate::replicas;
 use crate::replicated;
 use crate::report::Report;
 use crate::row_log;
@@ -59,6 +61,8 @@ pub struct CarriedHere {
     may_need_more: bool,
     /// Nodes may have come to other values for the rows of a replicated table.
     sends_rows: bool,
+    /// The table has replicas that change with it.
+    replicas_follow: bool,
     /// The name of a view that is made; null for anything else.
     view: *mut pg_sys::RangeVar,
 }
@@ -220,6 +224,7 @@ unsafe fn carry(
         dropped: Vec::new(),
         may_need_more: coverage.may_need_more(),
         sends_rows: false,
+        replicas_follow: false,
     };
     let mut rest = std::ptr::null_mut();
     if let Some(rel) = table {
@@ -230,10 +235,7 @@ unsafe fn carry(
         }
         if tag == "ALTER TABLE" {
             // SAFETY: the caller's.
-            match unsafe { changes_columns(node) } {
-                true => tables_not_while_moving(&[rel])?,
-                false => table_not_on_the_move(rel)?,
-            }
+            here.replicas_follow = before_alter_table(rel, unsafe { for_copies(node) })?;
             row_log::before_change(rel)?;
         }
         if lock.is_some() {
@@ -288,10 +290,23 @@ unsafe fn carry(
                 _ => {}
             }
         }
+        if here.replicas_follow {
+            here.carried.foreign_leaves = ForeignLeaves::Remake;
+        }
         here.constraints_before = constraints_of(rel)?;
         here.aside = Aside::set(rel, here.carried.foreign_leaves)?;
     }
     Ok(Step::Run { statement: rest, finish: Some(Finish::Carry(Box::new(here))) })
+}
+
+/// Returns whether the table has replicas that follow the statement.
+fn before_alter_table(rel: pg_sys::Oid, for_copies: ForCopies) -> Result<bool, Report> {
+    table_not_on_the_move(rel)?;
+    match for_copies {
+        ForCopies::Nothing => Ok(false),
+        ForCopies::TheSame if has_key(rel)? => replicas::settle(rel),
+        _ => tables_not_while_moving(&[rel]).map(|()| false),
+    }
 }
 
 impl CarriedHere {
@@ -320,7 +335,7 @@ impl CarriedHere {
                 bring_along(rel)?;
             }
         }
-        reach::check_reached(self.table)?;
+        reach::check_reached(self.table.as_slice())?;
         if let Some(password) = &self.password {
             carried.statement = password.hide(carried.statement)?;
         }
@@ -337,6 +352,10 @@ impl CarriedHere {
         }
         if let Some(rel) = self.table {
             foreign_keys::add(rel, &self.foreign_keys)?;
+            // Changes would not say which rows they are of.
+            if self.replicas_follow && !has_key(rel)? {
+                tables_not_while_moving(&[rel])?;
+            }
             if self.sends_rows {
                 replicated::send_again(rel)?;
             }

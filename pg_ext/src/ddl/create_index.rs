@@ -3,6 +3,7 @@
 
 use std::ffi::CString;
 
+use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
 use pgrx::prelude::*;
 
@@ -17,8 +18,9 @@ use super::unique_keys::check_unique_index;
 use super::{OwnWork, is_leaf_schema, leaf_by_hand, lock_ddl};
 use crate::catalog::{ActingAs, registry};
 use crate::lists::text;
-use crate::moving::tables_not_while_moving;
+use crate::moving::table_not_on_the_move;
 use crate::peers;
+use crate::replicas;
 use crate::replicated;
 use crate::report::Report;
 use crate::row_log;
@@ -33,6 +35,8 @@ pub struct CreatedIndex {
     hidden: Option<Hidden>,
     rights: SchemaRights,
     indexes_before: Vec<pg_sys::Oid>,
+    /// The table, if it has replicas.
+    followed: Option<TableId>,
 }
 
 /// Looks at a CREATE INDEX.
@@ -64,10 +68,11 @@ pub unsafe fn before(
         return unsafe { concurrently::create_index(statement, parent, context) };
     }
     lock_ddl()?;
-    tables_not_while_moving(&[parent])?;
+    table_not_on_the_move(parent)?;
     row_log::before_change(parent)?;
     keep_off(parent, TableLock::Share)?;
     replicated::before_change(parent)?;
+    let followed = replicas::settle(parent)?.then(|| registry.managed_id(parent)).flatten();
     let hides = is_unique && registry.table_of(parent).is_some();
     let hidden = hides.then(|| Hidden::hide(parent)).transpose()?;
     let indexes_before = indexes_of(parent)?;
@@ -75,7 +80,8 @@ pub unsafe fn before(
     // SAFETY: the caller's.
     let is_only =
         unsafe { !(*(*statement).relation).inh } && registry.replicated_of(parent).is_some();
-    let created = CreatedIndex { parent, is_unique, is_only, hidden, rights, indexes_before };
+    let created =
+        CreatedIndex { parent, is_unique, is_only, hidden, rights, indexes_before, followed };
     Ok(Step::Run { statement: std::ptr::null_mut(), finish: Some(Finish::CreateIndex(created)) })
 }
 
@@ -113,7 +119,8 @@ impl CreatedIndex {
             (text(pg_sys::get_namespace_name(namespace)), text(pg_sys::get_rel_name(self.parent)))
         };
         let is_unique = self.is_unique;
-        peers::tell_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })
+        peers::tell_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
+        self.followed.map_or(Ok(()), replicas::align_everywhere)
     }
 }
 

@@ -119,10 +119,7 @@ pub unsafe fn before(
         lock_ddl()?;
         let foreign_keys = foreign_keys::take_from_create(create)?;
         let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
-        if let Some(root) = &root {
-            let message = format!("cannot colocate with table \"{}\"", root.name);
-            not_while_moving(root.group_id, &message)?;
-        }
+        root.as_ref().map_or(Ok(()), Root::make_room)?;
         let num_parts = num_parts(&distribution, root.as_ref())?;
         (*create).partspec = match &distribution.expression {
             Some(written) => key_expression::parse(written)?,
@@ -207,6 +204,7 @@ impl CreatedTable {
         leaf_options: Vec<String>,
     ) -> Result<Self, Report> {
         let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
+        root.as_ref().map_or(Ok(()), Root::make_room)?;
         let num_parts = num_parts(&distribution, root.as_ref())?;
         // SAFETY: a syscache look-up.
         let namespace = unsafe { pg_sys::get_rel_namespace(rel) };
@@ -320,6 +318,12 @@ impl CreatedTable {
 }
 
 impl Root {
+    /// Before the group gets another table: copies that are being made of its partitions would lack it.
+    fn make_room(&self) -> Result<(), Report> {
+        not_while_moving(self.group_id, &format!("cannot colocate with table \"{}\"", self.name))?;
+        replicas::settle_group(self.group_id).map(drop)
+    }
+
     /// Colocated tables must hash alike, if there is a choice of partitions: the same types and
     /// collations.
     fn check_key(&self, key: &[(pg_sys::Oid, pg_sys::Oid)]) -> Result<(), Report> {

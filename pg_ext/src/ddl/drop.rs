@@ -19,11 +19,11 @@ use super::target::{granted_to, in_schema, owned_by};
 use super::{OwnWork, is_broadcasting, is_leaf_schema, leaf_by_hand, lock_ddl, sequences};
 use crate::catalog::{note_changed_placement, qualified_name, registry, unregister_table};
 use crate::lists::{elements, text};
-use crate::moving::tables_not_while_moving;
+use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::node_session::is_node_session;
 use crate::report::Report;
 use crate::row_log;
-use crate::{compat, peers, replicated, schema_change, settings};
+use crate::{compat, peers, replicas, replicated, schema_change, settings};
 
 /// What a DROP is about to remove.
 pub struct DroppedObjects {
@@ -36,6 +36,8 @@ pub struct DroppedObjects {
     /// Whether the other nodes keep what they have. Of indexes alone: a table is on all nodes or
     /// on none.
     is_of_this_node: bool,
+    /// Tables whose replicas lose the same.
+    followed: Vec<TableId>,
 }
 
 /// The tables that the running statement may drop, with the transaction it
@@ -90,10 +92,11 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     let named = named();
     let managed = managed(&with_partitions(&named)?)?;
     let tables: Vec<_> = managed.iter().map(|(rel, _)| table_of_index(*rel)).collect();
-    tables_not_while_moving(&tables)?;
+    tables.iter().try_for_each(|rel| table_not_on_the_move(*rel))?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
     tables.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
     tables.iter().try_for_each(|rel| replicated::before_change(*rel))?;
+    let followed = settle_replicas(&tables, kind == OBJECT_TABLE)?;
     // What is not managed goes along where everything does; a node may not have it.
     let goes =
         |rel: &&pg_sys::Oid| managed.iter().any(|(managed, _)| managed == *rel) || goes_along(rel);
@@ -107,9 +110,24 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     };
     permit(managed.iter().map(|(rel, _)| *rel).collect());
     let is_of_this_node = noun == "INDEX" && !settings::sync_schema();
-    let dropped = DroppedObjects { tables, statement, is_whole, is_of_this_node };
+    let dropped = DroppedObjects { tables, statement, is_whole, is_of_this_node, followed };
     let finish = Some(Finish::Drop(dropped));
     Ok(Step::Run { statement: std::ptr::null_mut(), finish })
+}
+
+/// Before tables go, or indexes of them. Returns those whose replicas follow: the last table of a colocation
+/// group takes all along.
+fn settle_replicas(rels: &[pg_sys::Oid], are_dropped: bool) -> Result<Vec<TableId>, Report> {
+    let (registry, mut followed) = (registry()?, Vec::new());
+    for table in rels.iter().filter_map(|rel| registry.table_of(*rel)) {
+        let mut group = registry.tables().iter().filter(|it| it.group_id == table.group_id);
+        if are_dropped && group.all(|it| rels.contains(&it.rel)) {
+            replicas::before_change(table.group_id)?;
+        } else if replicas::settle(table.rel)? {
+            followed.push(table.table_id);
+        }
+    }
+    Ok(followed)
 }
 
 /// Whether what is not managed is to go on every node, too.
@@ -178,7 +196,13 @@ fn together(rels: Vec<pg_sys::Oid>, statement: String, is_whole: bool) -> Result
     let registry = registry()?;
     let tables = rels.iter().filter_map(|rel| registry.managed_id(*rel)).collect();
     permit(rels);
-    let dropped = DroppedObjects { tables, statement, is_whole, is_of_this_node: false };
+    let dropped = DroppedObjects {
+        tables,
+        statement,
+        is_whole,
+        is_of_this_node: false,
+        followed: Vec::new(),
+    };
     let finish = Some(Finish::Drop(dropped));
     Ok(Step::Run { statement: std::ptr::null_mut(), finish })
 }
@@ -215,7 +239,10 @@ impl DroppedObjects {
     /// Removes the tables from the shard map and drops the same elsewhere.
     pub fn finish(&self) -> Result<(), Report> {
         PERMIT.set(None);
-        reach::check_reached(None)?;
+        let registry = registry()?;
+        let followed: Vec<_> =
+            self.followed.iter().filter_map(|it| registry.managed_rel(*it)).collect();
+        reach::check_reached(&followed)?;
         if self.is_of_this_node {
             schema_change::note_other_work();
             return Ok(());
@@ -223,7 +250,8 @@ impl DroppedObjects {
         self.tables.iter().try_for_each(|table| unregister_table(*table))?;
         sequences::forget_dropped()?;
         let (tables, statement) = (self.tables.clone(), self.statement.clone());
-        peers::tell_all(&NodeCommand::Drop { tables, statement })
+        peers::tell_all(&NodeCommand::Drop { tables, statement })?;
+        self.followed.iter().copied().try_for_each(replicas::align_everywhere)
     }
 }
 

@@ -12,6 +12,7 @@ use super::hide::Hidden;
 use super::schema_rights::SchemaRights;
 use crate::catalog::register_table;
 use crate::membership;
+use crate::replicas;
 use crate::replicated;
 use crate::report::Report;
 use crate::subparts;
@@ -36,7 +37,7 @@ pub fn create_from_definition(definition: &TableDefinition) -> Result<(), Report
     register_table(definition, rel)?;
     match &definition.second_level {
         Some(level) => subparts::register(definition.table_id, rel, level),
-        None => Ok(()),
+        None => replicas::add_table(definition.table_id),
     }
 }
 

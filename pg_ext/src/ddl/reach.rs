@@ -16,7 +16,7 @@ use super::{OwnWork, is_broadcasting, sequences};
 use crate::catalog::{ActingAs, plans, printed_name, read_latest, registry};
 use crate::lists::text;
 use crate::membership::my_identity_if_any;
-use crate::moving::tables_not_while_moving;
+use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::report::Report;
 use crate::{replicated, settings};
 
@@ -31,8 +31,8 @@ pub enum Reach {
 
 thread_local! {
     static REACH: Cell<Reach> = const { Cell::new(Reach::ThisNode) };
-    /// Managed tables that the statement has taken something off.
-    static REACHED: RefCell<Vec<pg_sys::Oid>> = const { RefCell::new(Vec::new()) };
+    /// Managed tables that the statement has taken something off, and whether a column or an index is among it.
+    static REACHED: RefCell<Vec<(pg_sys::Oid, bool)>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Catalogues whose rows belong to a table, and the column that says to which.
@@ -103,8 +103,8 @@ pub fn before_drop(
     if is_alone || REACH.get() == Reach::EveryNode || is_broadcasting() || !settings::sync_schema()
     {
         REACHED.with_borrow_mut(|reached| {
-            if !reached.contains(&managed) {
-                reached.push(managed);
+            if !reached.contains(&(managed, is_relation)) {
+                reached.push((managed, is_relation));
             }
         });
         return Ok(());
@@ -170,12 +170,13 @@ fn describe(
 }
 
 /// After a statement that the other nodes will run, too: the tables that it has reached
-/// must be such as nodes can have. `named` is the one that it is about, which has its own way.
-pub fn check_reached(named: Option<pg_sys::Oid>) -> Result<(), Report> {
-    let mut reached = REACHED.take();
-    reached.retain(|rel| Some(*rel) != named);
-    tables_not_while_moving(&reached)?;
-    for rel in reached {
+/// must be such as nodes can have. `named` are those that it is about, which have their own way.
+pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
+    for (rel, has_other_shape) in REACHED.take().into_iter().filter(|it| !named.contains(&it.0)) {
+        match has_other_shape {
+            true => tables_not_while_moving(&[rel])?,
+            false => table_not_on_the_move(rel)?,
+        }
         let registry = registry()?;
         if registry.logged_of(rel).is_some() {
             let name = printed_name(rel);

@@ -73,6 +73,7 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         NodeCommand::RecreatePartition(lost) => moving::recreate_partition(&lost),
         NodeCommand::PromoteReplica(promoted) => moving::apply_promotion(&promoted),
         NodeCommand::DropReplicas(dropped) => replicas::let_go(&dropped),
+        NodeCommand::AlignReplicas { table } => replicas::align(table),
         NodeCommand::WantReplicas { group, count } => replicas::want(group, count),
         NodeCommand::Drop { tables, statement } => drop::apply(&tables, &statement),
     };

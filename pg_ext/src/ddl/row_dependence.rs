@@ -1,11 +1,11 @@
 //! Which statements can fail because of rows, or destroy some: those cannot be
-//! left for a node that is down to do later.
+//! left for a node that is down to do later. And which do the same to a copy of the rows.
 #![allow(unsafe_code)]
 
 use cluster::ddl::{Coverage, Rows};
 use pgrx::prelude::*;
 
-use crate::lists::elements;
+use crate::lists::{elements, text};
 
 /// Whether a statement needs every node.
 ///
@@ -27,18 +27,74 @@ pub unsafe fn needs_every_node(statement: *mut pg_sys::Node, coverage: &Coverage
     }
 }
 
-/// Whether an ALTER TABLE may change what a copy of the table's rows needs.
+/// What an ALTER TABLE means for copies of the table's rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ForCopies {
+    /// Nothing.
+    Nothing,
+    /// The same statement does the same to them.
+    TheSame,
+    /// They would have other values, or could not be told which rows change.
+    Anew,
+}
+
+/// What a statement with the tag ALTER TABLE means for them.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
-pub unsafe fn changes_columns(statement: *mut pg_sys::Node) -> bool {
+pub unsafe fn for_copies(statement: *mut pg_sys::Node) -> ForCopies {
+    use pg_sys::ObjectType::{OBJECT_COLUMN, OBJECT_TABCONSTRAINT};
     // SAFETY: the caller's; the tag names the struct.
     unsafe {
-        if (*statement).type_ != pg_sys::NodeTag::T_AlterTableStmt {
-            return true;
+        match (*statement).type_ {
+            pg_sys::NodeTag::T_AlterTableStmt => {
+                let list = (*statement.cast::<pg_sys::AlterTableStmt>()).cmds;
+                let commands = || elements::<pg_sys::AlterTableCmd>(list);
+                // Columns and keys change under the strongest lock only.
+                if pg_sys::AlterTableGetLockLevel(list) < pg_sys::AccessExclusiveLock as i32
+                    || commands().all(|command| is_about_the_table(command))
+                {
+                    ForCopies::Nothing
+                } else if commands().all(|command| does_the_same_everywhere(command)) {
+                    ForCopies::TheSame
+                } else {
+                    ForCopies::Anew
+                }
+            }
+            pg_sys::NodeTag::T_RenameStmt
+                if [OBJECT_COLUMN, OBJECT_TABCONSTRAINT]
+                    .contains(&(*statement.cast::<pg_sys::RenameStmt>()).renameType) =>
+            {
+                ForCopies::TheSame
+            }
+            _ => ForCopies::Nothing,
         }
-        let commands = (*statement.cast::<pg_sys::AlterTableStmt>()).cmds;
-        elements::<pg_sys::AlterTableCmd>(commands).any(|command| !is_about_the_table(command))
+    }
+}
+
+/// SAFETY: `command` is valid, as the grammar makes it.
+#[allow(non_upper_case_globals)]
+unsafe fn does_the_same_everywhere(command: *mut pg_sys::AlterTableCmd) -> bool {
+    use pg_sys::AlterTableType::*;
+    use pg_sys::ConstrType::{CONSTR_DEFAULT, CONSTR_IDENTITY};
+    // SAFETY: the caller's; ADD COLUMN and ALTER TYPE have a ColumnDef.
+    unsafe {
+        let column: *mut pg_sys::ColumnDef = (*command).def.cast();
+        match (*command).subtype {
+            // A domain may have a default. A serial column has no type that can be looked up.
+            AT_AddColumn => {
+                !is_domain((*column).typeName)
+                    && elements::<pg_sys::Constraint>((*column).constraints).all(|it| {
+                        (*it).contype != CONSTR_IDENTITY
+                            && ((*it).contype != CONSTR_DEFAULT || is_plain((*it).raw_expr))
+                    })
+            }
+            AT_AlterColumnType => {
+                (*column).raw_default.is_null() || is_plain((*column).raw_default)
+            }
+            AT_ReplicaIdentity | AT_SetTableSpace => false,
+            _ => true,
+        }
     }
 }
 
@@ -92,21 +148,36 @@ unsafe fn looks_at_rows(command: *mut pg_sys::AlterTableCmd) -> bool {
     }
 }
 
-/// Whether a constraint is a default that is the same for all rows, as its text
-/// shows: a constant, or the time of the transaction. Or NULL, which is none.
+/// Whether a constraint is a default that is the same for all rows. Or NULL, which is none.
 unsafe fn is_plain_default(constraint: *mut pg_sys::Constraint) -> bool {
     use pg_sys::ConstrType::{CONSTR_DEFAULT, CONSTR_NULL};
-    use pg_sys::NodeTag::{T_A_Const, T_SQLValueFunction, T_TypeCast};
-    // SAFETY: the caller's, as the grammar makes it; the tag names the struct.
+    // SAFETY: the caller's, as the grammar makes it.
     unsafe {
-        let mut value = (*constraint).raw_expr;
-        if (*constraint).contype != CONSTR_DEFAULT || value.is_null() {
-            return (*constraint).contype == CONSTR_NULL;
+        let value = (*constraint).raw_expr;
+        match (*constraint).contype {
+            CONSTR_DEFAULT if !value.is_null() => is_plain(value),
+            other => other == CONSTR_NULL,
         }
-        while (*value).type_ == T_TypeCast {
-            value = (*value.cast::<pg_sys::TypeCast>()).arg;
+    }
+}
+
+/// Whether an expression has the same value on every node, as its text shows: a constant, a column, or
+/// the time of the transaction, also cast.
+///
+/// SAFETY: a valid expression, as the grammar makes it.
+unsafe fn is_plain(value: *mut pg_sys::Node) -> bool {
+    use pg_sys::NodeTag::{T_A_Const, T_ColumnRef, T_FuncCall, T_SQLValueFunction, T_TypeCast};
+    // SAFETY: the caller's; the tag names the struct; a function's name is a list of strings.
+    unsafe {
+        match (*value).type_ {
+            T_A_Const | T_ColumnRef | T_SQLValueFunction => true,
+            T_TypeCast => is_plain((*value.cast::<pg_sys::TypeCast>()).arg),
+            T_FuncCall => {
+                let call = &*value.cast::<pg_sys::FuncCall>();
+                call.args.is_null() && text(pg_sys::NameListToString(call.funcname)) == "now"
+            }
+            _ => false,
         }
-        matches!((*value).type_, T_A_Const | T_SQLValueFunction)
     }
 }
 

@@ -7,6 +7,7 @@ use pgrx::prelude::*;
 use super::OwnWork;
 use crate::catalog::ActingAs;
 use crate::lists::text;
+use crate::replicas;
 use crate::report::Report;
 
 /// CREATE on the schemas of leaves, which nobody has, for the current user and
@@ -39,8 +40,9 @@ impl SchemaRights {
         let _own_work = OwnWork::begin();
         let _acting = ActingAs::owner_of_the_catalogs();
         let user = quote_identifier(user);
+        let more = if replicas::are_possible() { ", shardman_replica" } else { "" };
         Ok(Spi::run(&format!(
-            "{verb} CREATE ON SCHEMA shardman_data, shardman_remote {preposition} {user}"
+            "{verb} CREATE ON SCHEMA shardman_data, shardman_remote{more} {preposition} {user}"
         ))?)
     }
 }

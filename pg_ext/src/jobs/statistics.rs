@@ -72,7 +72,8 @@ pub extern "C-unwind" fn shardman_statistics_main(_argument: pg_sys::Datum) {
     }
 }
 
-/// Sharded tables of which a partition here was analysed a while after the whole.
+/// Sharded tables of which a partition here was analysed a while after the whole, or whose foreign leaves
+/// were made anew since.
 fn outdated() -> Result<Vec<pg_sys::Oid>, Report> {
     let tables: Vec<pg_sys::Oid> = registry()?.tables().iter().map(|table| table.rel).collect();
     if tables.is_empty() {
@@ -89,13 +90,15 @@ fn outdated() -> Result<Vec<pg_sys::Oid>, Report> {
              SELECT i.parent,
                     pg_catalog.max(GREATEST(
                         pg_catalog.pg_stat_get_last_analyze_time(i.relid),
-                        pg_catalog.pg_stat_get_last_autoanalyze_time(i.relid))) AS last
-             FROM tree AS i
+                        pg_catalog.pg_stat_get_last_autoanalyze_time(i.relid))) AS last,
+                    pg_catalog.bool_or(c.relkind OPERATOR(pg_catalog.=) 'f' AND c.reltuples OPERATOR(pg_catalog.<) 0) AS is_new
+             FROM tree AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.relid
              GROUP BY i.parent) AS part
          WHERE part.last OPERATOR(pg_catalog.>) COALESCE(
                    pg_catalog.pg_stat_get_last_analyze_time(part.parent)
                        OPERATOR(pg_catalog.+) '1 minute'::pg_catalog.interval,
-                   '-infinity')",
+                   '-infinity')
+            OR part.is_new AND part.last IS NOT NULL",
         &[tables.into()],
     )?;
     Ok(found.unwrap_or_default())

@@ -4,18 +4,14 @@
 use cluster::rebalance::{
     Index, LeafDescription, ObservedDestination, Relocation, SourceDescription,
 };
-use cluster::sharding::{
-    LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REPLICA_SCHEMA, quote_identifier, subpart_statement,
-};
+use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, quote_identifier};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
-use crate::copies::{Leaf, find, leaves, owner_of, role_name};
-use crate::ddl::tablespace_clause;
+use crate::copies::{Leaf, find, free_name, leaves, make_finder, make_like_parent};
 use crate::replicas::is_held;
 use crate::report::Report;
-use crate::subparts;
 
 /// The key of a move in `shardman.move`.
 pub fn key(relocation: &Relocation) -> [DatumWithOid<'static>; 2] {
@@ -59,48 +55,13 @@ pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> 
         let described = described(description, &leaf)?;
         bytes += described.bytes;
         rows = rows.zip(described.rows).map(|(sum, rows)| sum + rows);
-        make_leaf(&leaf)?;
+        make_like_parent(&leaf, MOVING_SCHEMA, "")?;
     }
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
         &format!("UPDATE shardman.move SET bytes_total = $3, rows_total = $4 WHERE {IS_IT}"),
         &[group, partition, bytes.into(), rows.into()],
     )?)
-}
-
-/// Makes a table like the parent in the schema of copies, without indexes.
-pub fn make_leaf(leaf: &Leaf) -> Result<(), Report> {
-    let (name, parent) = (leaf.within(MOVING_SCHEMA), leaf.parent_name());
-    let level = leaf.second_level()?;
-    let with = match (&level, leaf.options.as_slice()) {
-        (Some(level), _) => level.clause(),
-        (None, []) => String::new(),
-        (None, options) => format!(" WITH ({})", options.join(", ")),
-    };
-    Spi::run(&format!(
-        "CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING GENERATED
-             INCLUDING CONSTRAINTS INCLUDING STORAGE INCLUDING COMPRESSION){with}{}",
-        tablespace_clause(leaf.parent)
-    ))?;
-    if let (Some(level), Some(own)) = (&level, LeafName::parse(&leaf.name)) {
-        // Nobody gets to them but by way of the leaf: they are where they will stay.
-        for subpart in &level.subparts {
-            Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
-        }
-    }
-    let settings = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(pg_catalog.format('ALTER COLUMN %I SET STATISTICS %s', attname, attstattarget))
-         FROM pg_catalog.pg_attribute
-         WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.>) 0
-           AND NOT attisdropped AND attstattarget OPERATOR(pg_catalog.>=) 0",
-        &[leaf.parent.into()],
-    )?;
-    if let Some(settings) = settings {
-        Spi::run(&format!("ALTER TABLE {name} {}", settings.join(", ")))?;
-    }
-    let owner = role_name(owner_of(leaf.parent)?);
-    Spi::run(&format!("ALTER TABLE {name} OWNER TO {owner}"))?;
-    if level.is_some() { subparts::align_owners() } else { Ok(()) }
 }
 
 fn described<'a>(
@@ -130,10 +91,7 @@ pub fn make_indexes(
         let is_key =
             |index: &Index| index.constraint.as_ref().is_some_and(|it| it.starts_with("PRIMARY "));
         if !indexes.iter().any(is_key) {
-            // By hash: every distribution column can be hashed, and has many values.
-            let (name, table) = (leaf.finder(), leaf.within(MOVING_SCHEMA));
-            let column = quote_identifier(&leaf.key);
-            Spi::run(&format!("CREATE INDEX {name} ON {table} USING hash ({column})"))?;
+            make_finder(&leaf, MOVING_SCHEMA)?;
         }
         Spi::run(&format!("ANALYZE {}", leaf.within(MOVING_SCHEMA)))?;
     }
@@ -165,21 +123,6 @@ fn make_index(leaf: &Leaf, index: &Index) -> Result<(), Report> {
         }
     }
     Ok(())
-}
-
-/// The name that an index has at the source, unless another leaf's has it here:
-/// it has to go to the schema of leaves.
-fn free_name(wanted: &str) -> String {
-    let schemas = [LEAF_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA];
-    let is_free = |name: &str| schemas.iter().all(|schema| find(schema, name).is_none());
-    if is_free(wanted) {
-        return wanted.to_owned();
-    }
-    let mut room = wanted.len().min(58);
-    while !wanted.is_char_boundary(room) {
-        room -= 1;
-    }
-    (1..).map(|n| format!("{}_{n}", &wanted[..room])).find(|name| is_free(name)).unwrap_or_default()
 }
 
 /// Drops what was copied.

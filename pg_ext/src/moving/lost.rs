@@ -10,10 +10,9 @@ use cluster::sharding::MOVING_SCHEMA;
 use cluster::{NodeId, PartitionNumber, TableId};
 use pgrx::prelude::*;
 
-use super::destination::make_leaf;
 use super::switch::take_over;
 use crate::catalog::{ActingAs, move_partition, printed_name, registry};
-use crate::copies::leaves;
+use crate::copies::{leaves, make_like_parent};
 use crate::ddl::{OwnWork, enforce_from_now_on, lock_ddl};
 use crate::membership::my_identity;
 use crate::peers;
@@ -79,7 +78,7 @@ pub fn apply(relocation: &Relocation) -> Result<(), Report> {
     if my_identity()?.node_id == relocation.destination {
         let leaves = leaves(relocation)?;
         for leaf in &leaves {
-            make_leaf(leaf)?;
+            make_like_parent(leaf, MOVING_SCHEMA, "")?;
             take_over(leaf, MOVING_SCHEMA)?;
         }
         let partition = relocation.partition.0;

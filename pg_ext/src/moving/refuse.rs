@@ -8,32 +8,24 @@ use crate::ddl::is_redistributing;
 use crate::replicas;
 use crate::report::Report;
 
-/// Refuses DDL on sharded tables of which a partition is on the move. The DDL
-/// lock is held, so no move begins meanwhile.
+/// Refuses DDL on sharded tables of which a partition is on the move. The DDL lock is held, so no move
+/// begins meanwhile. Their replicas are made anew afterwards.
 pub fn tables_not_while_moving(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     let registry = registry()?;
-    let tables = rels.iter().filter_map(|rel| registry.table_of(*rel));
-    tables.map(|table| (table.group_id, table.rel)).try_for_each(|(group, rel)| {
-        not_while_moving(group, &format!("cannot alter table {}", printed_name(rel)))
+    rels.iter().filter_map(|rel| registry.table_of(*rel)).try_for_each(|table| {
+        replicas::before_change(table.group_id)?;
+        table_not_on_the_move(table.rel)
     })
 }
 
-/// The same for DDL that changes neither rows nor columns: replicas stay as they are.
+/// The same for DDL that replicas follow, or that does not concern them.
 pub fn table_not_on_the_move(rel: pg_sys::Oid) -> Result<(), Report> {
-    match registry()?.table_of(rel) {
-        Some(table) => check(table.group_id, &format!("cannot alter table {}", printed_name(rel))),
-        None => Ok(()),
-    }
+    let Some(group) = registry()?.table_of(rel).map(|table| table.group_id) else { return Ok(()) };
+    not_while_moving(group, &format!("cannot alter table {}", printed_name(rel)))
 }
 
-/// The same for a colocation group; `message` says what cannot be done. Its replicas are made anew
-/// afterwards.
+/// The same for a colocation group; `message` says what cannot be done.
 pub fn not_while_moving(group: TableId, message: &str) -> Result<(), Report> {
-    replicas::before_change(group)?;
-    check(group, message)
-}
-
-fn check(group: TableId, message: &str) -> Result<(), Report> {
     if let Some(job) = is_redistributing(group)? {
         return Err(in_use(message, &format!("Job {job} is giving it other partitions.")));
     }

@@ -8,12 +8,13 @@ use cluster::rebalance::{
 use cluster::sharding::LEAF_SCHEMA;
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, printed_name};
+use crate::catalog::ActingAs;
 use crate::compat;
-use crate::copies::{Leaf, find, leaves};
-use crate::copies::{create_slot, drop_slot, lock_leftovers, sleep};
-use crate::ddl::run_generated;
-use crate::replicas::has_followers;
+use crate::copies::{
+    Leaf, create_slot, drop_slot, find, has_generated, identify, leaves, lock_leftovers, sleep,
+    tell_rows_apart,
+};
+use crate::replicas::holders_of;
 use crate::report::{OrRaise, Report};
 use crate::settings;
 
@@ -42,14 +43,7 @@ pub fn publish(relocation: &Relocation) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     bound_locks()?;
     let leaves = leaves(relocation)?;
-    for leaf in &leaves {
-        if !has_key(leaf.oid)? {
-            if has_generated(leaf.oid, 'v')? {
-                return Err(keyless(leaf.parent));
-            }
-            identify(leaf.oid, "FULL")?;
-        }
-    }
+    leaves.iter().try_for_each(tell_rows_apart)?;
     let names: Vec<_> = leaves.iter().map(|leaf| leaf.within(LEAF_SCHEMA)).collect();
     let mut options = "";
     for leaf in &leaves {
@@ -63,54 +57,10 @@ pub fn publish(relocation: &Relocation) -> Result<(), Report> {
     Ok(Spi::run(&format!("ALTER PUBLICATION {name} SET (publish_via_partition_root = true)"))?)
 }
 
-/// Says how rows of a table and of its partitions are told apart.
-fn identify(table: pg_sys::Oid, by: &str) -> Result<(), Report> {
-    run_generated(&format!(
-        "SELECT pg_catalog.format('ALTER TABLE %I.%I REPLICA IDENTITY {by}', n.nspname, c.relname)
-         FROM pg_catalog.pg_partition_tree({}) AS t
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.relid
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace",
-        table.to_u32()
-    ))
-}
-
-/// Whether a table has generated columns: stored ones `s`, virtual ones `v`.
-fn has_generated(table: pg_sys::Oid, kind: char) -> Result<bool, Report> {
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_attribute
-             WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attgenerated::pg_catalog.text OPERATOR(pg_catalog.=) $2
-               AND NOT attisdropped)",
-        &[table.into(), kind.to_string().into()],
-    )?;
-    Ok(found == Some(true))
-}
-
-/// PostgreSQL would refuse every UPDATE and DELETE meanwhile.
-fn keyless(table: pg_sys::Oid) -> Report {
-    let name = printed_name(table);
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot move a partition of table {name}"),
-    )
-    .detail("It has virtual generated columns, and no primary key to tell its rows apart by.")
-    .hint(format!("ALTER TABLE {name} ADD PRIMARY KEY; then move it again."))
-}
-
 /// Whoever wants a leaf waits behind this transaction while it waits for a lock.
 fn bound_locks() -> Result<(), Report> {
     let milliseconds = settings::move_lock_timeout();
     Ok(Spi::run(&format!("SET LOCAL lock_timeout = '{milliseconds}ms'"))?)
-}
-
-/// Whether PostgreSQL can tell the rows apart by the replica identity that a
-/// table has by default.
-fn has_key(leaf: pg_sys::Oid) -> Result<bool, Report> {
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_index
-             WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary AND indimmediate AND indisvalid)",
-        &[leaf.into()],
-    )?;
-    Ok(found == Some(true))
 }
 
 /// Makes the slot. Waits until the transactions are over that were running.
@@ -243,7 +193,7 @@ pub fn clean_up(relocation: &Relocation) -> Result<(), Report> {
             &[leaf.oid.into()],
         )?;
         // Replicas tell rows apart in the same way.
-        let is_free = find(LEAF_SCHEMA, &leaf.name).is_some() && !has_followers(&leaf.name)?;
+        let is_free = find(LEAF_SCHEMA, &leaf.name).is_some() && holders_of(&leaf.name)?.is_empty();
         if is_full == Some(true) && is_free {
             identify(leaf.oid, "DEFAULT")?;
         }

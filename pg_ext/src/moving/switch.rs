@@ -15,15 +15,13 @@ use pgrx::prelude::*;
 
 use super::destination::{IS_IT, key};
 use crate::catalog::{ActingAs, move_partition};
-use crate::copies::lock_all;
-use crate::copies::{Leaf, find, leaves, owner_of, role_name};
+use crate::copies::{
+    Bound, Leaf, find, leaves, lock_all, owner_of, rename_taken_indexes, role_name,
+};
 use crate::ddl::{Flip, OwnWork, RowTriggers, enforce_from_now_on};
 use crate::membership::my_identity;
 use crate::report::Report;
 use crate::{replicas, schema_change, subparts};
-
-/// Of the check that spares the switch a look at every row.
-const BOUND: &str = "shardman_bound";
 
 /// Carries out a command. The DDL lock of this node is held.
 pub fn apply(command: &MoveCommand) -> Result<(), Report> {
@@ -140,10 +138,10 @@ fn switch(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Repor
 /// The tables go, together, since they may have foreign keys to each other, and
 /// foreign tables take their places. All their rows are elsewhere, as of now.
 fn give_away(leaves: &[Leaf]) -> Result<(), Report> {
-    let bounds = leaves.iter().map(bound_of).collect::<Result<Vec<_>, _>>()?;
+    let bounds = leaves.iter().map(Bound::of).collect::<Result<Vec<_>, _>>()?;
     let names: Vec<_> = leaves.iter().map(|leaf| leaf.within(LEAF_SCHEMA)).collect();
     Spi::run(&format!("DROP TABLE {}", names.join(", ")))?;
-    leaves.iter().zip(bounds).try_for_each(|(leaf, bound)| stand_in(leaf, &bound))
+    leaves.iter().zip(bounds).try_for_each(|(leaf, bound)| stand_in(leaf, &bound.clause))
 }
 
 fn stand_in(leaf: &Leaf, bound: &str) -> Result<(), Report> {
@@ -168,51 +166,27 @@ pub fn take_over(leaf: &Leaf, copies: &str) -> Result<(), Report> {
             format!("the copy of partition {} is gone", leaf.name),
         ));
     };
-    let condition = Spi::get_one_with_args::<String>(
-        "SELECT pg_catalog.pg_get_partition_constraintdef($1)",
-        &[leaf.oid.into()],
-    )?;
-    let condition = condition.unwrap_or_default();
-    let (parent, bound) = (leaf.parent_name(), bound_of(leaf)?);
+    let bound = Bound::of(leaf)?;
     let (copy, table) = (leaf.within(copies), leaf.within(LEAF_SCHEMA));
+    end_index_builds(oid)?;
     Spi::run(&format!("DROP FOREIGN TABLE {}", leaf.within(REMOTE_SCHEMA)))?;
     if find(copies, &leaf.finder()).is_some() {
         Spi::run(&format!("DROP INDEX {copies}.{}", leaf.finder()))?;
     }
+    rename_taken_indexes(oid)?;
     Spi::run(&format!("ALTER TABLE {copy} SET SCHEMA {LEAF_SCHEMA}"))?;
     // The sharded table may have changed hands since the copy was made.
     let owner = role_name(owner_of(leaf.parent)?);
     Spi::run(&format!("ALTER TABLE {table} OWNER TO {owner}"))?;
     subparts::align_owners()?;
-    claim_bound(&table, oid, &condition)?;
-    let flip = Flip::over_foreign_keys(leaf.parent)?;
-    Spi::run(&format!("ALTER TABLE {parent} ATTACH PARTITION {table} {bound}"))?;
-    flip.back()?;
-    Ok(Spi::run(&format!("ALTER TABLE {table} DROP CONSTRAINT {BOUND}"))?)
+    bound.attach(oid)
 }
 
-/// A check that the rows are known to pass: they come from a partition of the same
-/// bound, where it was checked. It spares ATTACH a look at each.
-fn claim_bound(table: &str, oid: pg_sys::Oid, condition: &str) -> Result<(), Report> {
-    Spi::run(&format!("ALTER TABLE {table} ADD CONSTRAINT {BOUND} CHECK ({condition}) NOT VALID"))?;
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_constraint SET convalidated = true
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND conname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
-        &[oid.into(), BOUND.into()],
-    )?;
-    // SAFETY: the table exists and is locked by the ALTER TABLE.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(oid);
-        pg_sys::CommandCounterIncrement();
-    }
-    Ok(())
-}
-
-fn bound_of(leaf: &Leaf) -> Result<String, Report> {
-    let bound = Spi::get_one_with_args::<String>(
-        "SELECT pg_catalog.pg_get_expr(relpartbound, oid) FROM pg_catalog.pg_class
-         WHERE oid OPERATOR(pg_catalog.=) $1",
-        &[leaf.oid.into()],
-    )?;
-    Ok(bound.unwrap_or_default())
+/// A job may be building an index on a replica. It goes on with the partition afterwards.
+fn end_index_builds(copy: pg_sys::Oid) -> Result<(), Report> {
+    Ok(Spi::run_with_args(
+        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_progress_create_index
+         WHERE relid OPERATOR(pg_catalog.=) $1 AND datname OPERATOR(pg_catalog.=) pg_catalog.current_database()",
+        &[copy.into()],
+    )?)
 }

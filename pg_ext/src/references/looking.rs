@@ -18,7 +18,7 @@ use super::placing::partitions;
 use crate::catalog::{ActingAs, owner_of, plans, registry};
 use crate::in_doubt;
 use crate::membership::my_identity;
-use crate::node_session::is_called_by_node;
+use crate::node_session::{for_nodes_only, is_called_by_node};
 use crate::report::Report;
 use crate::unique::{Sees, run_kept_as};
 
@@ -300,12 +300,5 @@ fn not_sharded() -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "could not check a foreign key: one of its tables is not sharded on this node",
-    )
-}
-
-fn for_nodes_only() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "this function is for sessions of other nodes only",
     )
 }

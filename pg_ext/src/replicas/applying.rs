@@ -1,8 +1,8 @@
 //! Bringing what has been received into the replicas.
 #![allow(unsafe_code)]
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 
 use cluster::NodeId;
 use cluster::rebalance::{
@@ -11,6 +11,7 @@ use cluster::rebalance::{
 use cluster::sharding::REPLICA_SCHEMA;
 use pgrx::prelude::*;
 
+use super::following::wait_for_shape;
 use super::held;
 use super::journal::Journal;
 use super::rows::Rows;
@@ -44,6 +45,8 @@ pub struct Applier {
     relations: HashMap<u32, (Relation, Relation)>,
     /// Tables that are being written in the present transaction.
     rows: HashMap<u32, Rows>,
+    /// Relations whose shape stays as it is in the present transaction.
+    steady: HashSet<u32>,
     /// For tables without a primary key.
     converter: ChangesAsSql,
 }
@@ -67,6 +70,7 @@ impl Applier {
             targets: HashMap::new(),
             relations: HashMap::new(),
             rows: HashMap::new(),
+            steady: HashSet::new(),
             converter: ChangesAsSql::within(REPLICA_SCHEMA),
         };
         applier.next = journal.first();
@@ -242,6 +246,9 @@ impl Applier {
     }
 
     fn describe(&mut self, relation: Relation) -> Result<(), Report> {
+        if self.steady.insert(relation.id) {
+            wait_for_shape(&relation.name)?;
+        }
         let known = self.relations.get(&relation.id);
         if known.is_some_and(|(known, _)| *known == relation) {
             return Ok(());
@@ -302,6 +309,7 @@ impl Applier {
         // at COMMIT: that is no place for code of the table's owner. A change of the schema has
         // tables for as long as it takes.
         Spi::run("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '300ms'")?;
+        self.steady.clear();
         if !held::have_changed() && !self.targets.is_empty() {
             return Ok(());
         }

@@ -31,6 +31,7 @@ fn finish(source: NodeId, lost_life: i64) -> Result<Vec<(TableId, PartitionNumbe
     if lost_life == 0 {
         receiver::end(source)?;
     }
+    held::watch();
     let mut journal = open_journal(source)?;
     let mut applier = Applier::begin(source, &journal)?;
     applier.apply(&mut journal, || false, &mut |_| {

@@ -1,12 +1,14 @@
 //! Replicas that are on this node.
 #![allow(unsafe_code)]
 
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Lsn, Relocation};
 use cluster::sharding::{LeafName, MOVING_SCHEMA, REPLICA_SCHEMA};
 use cluster::{NodeId, PartitionNumber, TableId};
+use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, find_catalog, plans, registry};
@@ -33,8 +35,11 @@ static HAVE_CHANGED: AtomicBool = AtomicBool::new(true);
 
 /// Has this process hear of changes.
 pub fn watch() {
+    static WATCHES: Once = Once::new();
     // SAFETY: a plain function that raises nothing.
-    unsafe { pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0)) }
+    WATCHES.call_once(|| unsafe {
+        pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0));
+    });
 }
 
 unsafe extern "C-unwind" fn on_invalidation(_argument: pg_sys::Datum, rel: pg_sys::Oid) {
@@ -177,12 +182,17 @@ pub fn end_making(dropped: &DroppedReplicas) -> Result<(), Report> {
          WHERE stays AND group_id OPERATOR(pg_catalog.=) $1
            AND ($2 IS NULL OR pnum OPERATOR(pg_catalog.=) $2)
            AND ($3 IS NULL OR destination OPERATOR(pg_catalog.=) $3)",
-        &[
-            (dropped.group.0 as i64).into(),
-            dropped.partition.map(|partition| i32::from(partition.0)).into(),
-            dropped.node.map(|node| node.0 as i32).into(),
-        ],
+        &arguments(dropped),
     )?)
+}
+
+/// Group, partition and node for a query.
+pub fn arguments(dropped: &DroppedReplicas) -> [DatumWithOid<'static>; 3] {
+    [
+        (dropped.group.0 as i64).into(),
+        dropped.partition.map(|partition| i32::from(partition.0)).into(),
+        dropped.node.map(|node| node.0 as i32).into(),
+    ]
 }
 
 /// Replicas are none any more, and their tables go: types and roles that they need may be about to.

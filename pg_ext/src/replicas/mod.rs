@@ -7,10 +7,12 @@
 //! `shardman_replica` then (`applying`). `crate::moving` makes new replicas. When a node is down a
 //! job has its partitions go on from theirs, with the last changes in them (`finishing`); what is
 //! missing is made anew (`keeping`). Statements may read a replica on their own node (`reading`), as long
-//! as the partition's node waits for that one with each commit (`leases`).
+//! as the partition's node waits for that one with each commit (`leases`). Before a table changes its replicas get
+//! all its rows (`settling`), and then change with it (`following`).
 
 mod applying;
 mod finishing;
+mod following;
 mod held;
 mod journal;
 mod keeping;
@@ -22,6 +24,7 @@ mod publishing;
 mod reading;
 mod receiver;
 mod rows;
+mod settling;
 mod sql;
 mod stream;
 
@@ -29,16 +32,18 @@ use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::Relocation;
 
 pub use finishing::decision_of_lost;
+pub use following::{Following, add_table, align, align_everywhere, replicas_of};
 pub use held::{adopt, are_possible, complete, drop_all, note_change};
 pub use keeping::{Keeper, levels, want};
 pub use launcher::Launcher;
 pub use leases::{LEASES, watch as watch_lease};
 pub use progress::PROGRESS;
 pub use publishing::{
-    add, decisions, has_followers, hold, holder_of, keep_changes, name_of, publish, streams,
+    add, decisions, hold, holder_of, holders_of, keep_changes, name_of, publish, streams,
     wait_for_holders,
 };
 pub use reading::replicas;
+pub use settling::{settle, settle_group};
 pub use sql::{before_change, is_wanted, keep, set_level};
 
 use crate::membership::my_identity;

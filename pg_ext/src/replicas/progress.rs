@@ -58,6 +58,20 @@ impl Progress {
         self.applied.store(until, Ordering::Release);
     }
 
+    /// Behind the last complete piece that is on disk here.
+    pub fn received(&self) -> u64 {
+        self.received.load(Ordering::Acquire)
+    }
+
+    /// Whether pieces before this one are in the replicas. If not, the worker hurries.
+    pub fn has_applied(&self, until: u64) -> bool {
+        let has_applied = self.applied.load(Ordering::Acquire) >= until;
+        if !has_applied {
+            self.awaited.store(now(), Ordering::Relaxed);
+        }
+        has_applied
+    }
+
     /// Whether readers wait for what is not in the replicas.
     pub fn is_awaited(&self) -> bool {
         now().saturating_sub(self.awaited.load(Ordering::Relaxed)) < HURRIES_FOR

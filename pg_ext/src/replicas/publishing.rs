@@ -2,17 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::NodeId;
 use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Lsn, Relocation};
-use cluster::sharding::LEAF_SCHEMA;
+use cluster::sharding::{LEAF_SCHEMA, LeafName};
+use cluster::{NodeId, TableId};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
+use super::keeping::may_have_replicas;
 use super::output;
-use crate::catalog::{ActingAs, Member};
+use crate::catalog::{ActingAs, Member, plans, registry};
 use crate::compat;
-use crate::copies::{create_slot, drop_slot, leaves, leaves_of, lock_leaves, sleep};
+use crate::copies::{
+    Leaf, create_slot, drop_slot, find, leaves, leaves_here, leaves_of, lock_leaves, part_name,
+    sleep, tell_rows_apart,
+};
 use crate::ddl::run_generated;
 use crate::membership::{Dialog, my_identity};
 use crate::report::Report;
@@ -70,33 +74,36 @@ pub fn decisions() -> Result<String, Report> {
 
 /// Waits until nodes with replicas have received all that is written here by now.
 pub fn wait_for_holders(holders: &[NodeId]) -> Result<(), Report> {
+    match late_holders(holders)?.is_empty() {
+        true => Ok(()),
+        false => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+            "nodes with replicas have not received the last changes in time",
+        )),
+    }
+}
+
+/// The same; returns those that have not in time.
+pub fn late_holders(holders: &[NodeId]) -> Result<Vec<NodeId>, Report> {
     const BOUND: Duration = Duration::from_secs(10);
-    const PAUSE_MS: i64 = 10;
+    const PAUSE_MS: i64 = 5;
     let _acting = ActingAs::owner_of_the_catalogs();
-    let (begun, holders) =
-        (Instant::now(), holders.iter().map(|holder| format!("{PREFIX}{holder}_")));
-    let holders: Vec<_> = holders.collect();
-    let written = flush_all().to_string();
-    while Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (
-             SELECT FROM pg_catalog.unnest($1) AS h(prefix)
-             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication
-                               WHERE pg_catalog.starts_with(application_name, prefix)
-                                 AND flush_lsn OPERATOR(pg_catalog.>=) $2::pg_catalog.pg_lsn))",
-        &[holders.clone().into(), written.clone().into()],
-    )? == Some(true)
-    {
-        if begun.elapsed() > BOUND {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
-                "nodes with replicas have not received the last changes in time",
-            ));
-        }
-        sleep(PAUSE_MS);
+    let (begun, written, mut late) = (Instant::now(), flush_all().to_string(), holders.to_vec());
+    loop {
         // A holder may connect meanwhile, and a transaction keeps the list of processes that it has seen first.
         Spi::run("SELECT pg_catalog.pg_stat_clear_snapshot()")?;
+        let done = Spi::get_one_with_args::<Vec<String>>(
+            "SELECT ARRAY(SELECT application_name FROM pg_catalog.pg_stat_replication
+                          WHERE flush_lsn OPERATOR(pg_catalog.>=) $1::pg_catalog.pg_lsn)",
+            &[written.as_str().into()],
+        )?;
+        let done: Vec<_> = done.iter().flatten().filter_map(|name| holder_of(name)).collect();
+        late.retain(|holder| !done.contains(holder));
+        if late.is_empty() || begun.elapsed() > BOUND {
+            return Ok(late);
+        }
+        sleep(PAUSE_MS);
     }
-    Ok(())
 }
 
 /// Only WAL that is on disk is sent, and on an idle server nothing else brings it there soon.
@@ -217,60 +224,59 @@ pub fn hold(relocation: &Relocation, timeout_ms: u32) -> Result<Lsn, Report> {
 
 /// Has a stream bring the changes of a partition from the end of this transaction on.
 pub fn add(relocation: &Relocation, name: &str) -> Result<(), Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    for leaf in leaves(relocation)? {
-        if !is_published(name, &leaf.name)? {
-            Spi::run(&format!("ALTER PUBLICATION {name} ADD TABLE {}", leaf.within(LEAF_SCHEMA)))?;
+    leaves(relocation)?.iter().try_for_each(|leaf| add_leaf(leaf, name))
+}
+
+/// Has the leaves of a new table be sent like those that they are colocated with.
+pub fn add_table(table: TableId) -> Result<(), Report> {
+    let Some(group) = registry()?.table(table).map(|table| table.group_id) else { return Ok(()) };
+    if !may_have_replicas(group)? {
+        return Ok(());
+    }
+    for leaf in leaves_here(table)? {
+        let Some(own) = LeafName::parse(&leaf.name) else { continue };
+        for name in streams_of(&part_name(group, own.partition)?)? {
+            tell_rows_apart(&leaf)?;
+            add_leaf(&leaf, &name)?;
         }
     }
     Ok(())
 }
 
-fn is_published(name: &str, leaf: &str) -> Result<bool, Report> {
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_publication_tables
-             WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name
-               AND schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name
-               AND tablename OPERATOR(pg_catalog.=) $3::pg_catalog.name)",
-        &[name.into(), LEAF_SCHEMA.into(), leaf.into()],
-    )?;
-    Ok(found == Some(true))
+fn add_leaf(leaf: &Leaf, name: &str) -> Result<(), Report> {
+    if streams_of(&leaf.name)?.iter().any(|stream| stream == name) {
+        return Ok(());
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run(&format!("ALTER PUBLICATION {name} ADD TABLE {}", leaf.within(LEAF_SCHEMA)))?)
 }
 
-/// Whether some stream brings the changes of a leaf.
-pub fn has_followers(leaf: &str) -> Result<bool, Report> {
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_publication_tables
-             WHERE pg_catalog.starts_with(pubname::pg_catalog.text, $1)
-               AND schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name
-               AND tablename OPERATOR(pg_catalog.=) $3::pg_catalog.name)",
-        &[PREFIX.into(), LEAF_SCHEMA.into(), leaf.into()],
+/// The streams that bring the changes of a leaf.
+fn streams_of(leaf: &str) -> Result<Vec<String>, Report> {
+    let rows = plans::read_latest(
+        pg_sys::PublicationRelationId,
+        "SELECT p.pubname FROM pg_catalog.pg_publication_rel AS r
+              JOIN pg_catalog.pg_publication AS p ON p.oid OPERATOR(pg_catalog.=) r.prpubid
+         WHERE r.prrelid OPERATOR(pg_catalog.=) $1 AND pg_catalog.starts_with(p.pubname::pg_catalog.text, $2)",
+        &[find(LEAF_SCHEMA, leaf).into(), PREFIX.into()],
     )?;
-    Ok(found == Some(true))
+    Ok(rows.into_iter().flatten().flatten().collect())
+}
+
+/// The nodes that are sent the changes of a leaf.
+pub fn holders_of(leaf: &str) -> Result<Vec<NodeId>, Report> {
+    Ok(streams_of(leaf)?.iter().filter_map(|name| holder_of(name)).collect())
 }
 
 /// Sends changes of these partitions no more.
 pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let names = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(pubname::pg_catalog.text) FROM pg_catalog.pg_publication
-         WHERE pg_catalog.starts_with(pubname::pg_catalog.text, $1)",
-        &[PREFIX.into()],
-    )?;
-    let names = names.unwrap_or_default().into_iter();
-    let names: Vec<_> = names
-        .filter(|name| dropped.node.is_none_or(|node| holder_of(name) == Some(node)))
-        .collect();
-    if names.is_empty() {
-        return Ok(());
-    }
+    let is_dropped = |name: &String| dropped.node.is_none_or(|node| holder_of(name) == Some(node));
     for partition in partitions_here(dropped)? {
         for leaf in leaves_of(dropped.group, partition)? {
-            for name in &names {
-                if is_published(name, &leaf.name)? {
-                    let table = leaf.within(LEAF_SCHEMA);
-                    Spi::run(&format!("ALTER PUBLICATION {name} DROP TABLE {table}"))?;
-                }
+            for name in streams_of(&leaf.name)?.into_iter().filter(is_dropped) {
+                let table = leaf.within(LEAF_SCHEMA);
+                Spi::run(&format!("ALTER PUBLICATION {name} DROP TABLE {table}"))?;
             }
         }
     }
@@ -280,7 +286,7 @@ pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
 /// Those that this node writes.
 fn partitions_here(dropped: &DroppedReplicas) -> Result<Vec<cluster::PartitionNumber>, Report> {
     let me = my_identity()?.node_id;
-    let registry = crate::catalog::registry()?;
+    let registry = registry()?;
     let placement = registry.placement(dropped.group).unwrap_or_default();
     let here = (0u16..).zip(placement).filter(|(_, node)| **node == me);
     let here = here.map(|(number, _)| cluster::PartitionNumber(number));

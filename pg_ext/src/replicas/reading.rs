@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
-use std::sync::Once;
 
 use cluster::NodeId;
 use cluster::sharding::REPLICA_SCHEMA;
@@ -29,8 +28,6 @@ thread_local! {
     static REPLICAS: RefCell<HashMap<pg_sys::Oid, Replica>> = RefCell::default();
 }
 
-static WATCHES: Once = Once::new();
-
 /// See `fdw::ClusterMap::replicas`.
 pub fn replicas(
     leaves: &[pg_sys::Oid],
@@ -53,7 +50,7 @@ fn find_replicas(
     leaves: &[pg_sys::Oid],
     sees: &dyn Fn(u64) -> bool,
 ) -> Result<Option<Replicas>, Report> {
-    WATCHES.call_once(held::watch);
+    held::watch();
     if held::have_changed() {
         REPLICAS.take();
         REPLICAS.set(look().inspect_err(|_| held::note_missed())?);

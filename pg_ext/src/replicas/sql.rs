@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::keeping::{levels, may_have_replicas, want};
-use super::let_go;
+use super::{held, let_go};
 use crate::catalog::{plans, printed_name, registry};
 use crate::copies::partition_of;
 use crate::ddl::lock_ddl;
@@ -60,8 +60,8 @@ pub fn keep(group: TableId, count: u16) -> Result<(), Report> {
     )?;
     let of_keys = of_keys.into_iter().flatten().map(|id| TableId(id as u64));
     of_keys.chain([group]).try_for_each(|group| {
-        if count == 0 {
-            drop_all(group)?;
+        if count == 0 && may_have_replicas(group)? {
+            drop_everywhere(DroppedReplicas { group, partition: None, node: None })?;
         }
         want_everywhere(group, count)
     })
@@ -146,15 +146,20 @@ fn check_sources(dropped: &DroppedReplicas) -> Result<(), Report> {
     .hint("Try again in a few seconds. If it is down for longer, start it, or remove it with shardman.rm_node()."))
 }
 
-/// Before a change of a group's tables: replicas would have other columns, or rows that were never
-/// sent. They are made anew, as many as the group is to have.
+/// Before a change of a group's tables that replicas cannot follow. They are made anew, as many as the
+/// group is to have.
 pub fn before_change(group: TableId) -> Result<(), Report> {
+    drop_for_change(DroppedReplicas { group, partition: None, node: None })
+}
+
+/// The same for some of them.
+pub fn drop_for_change(dropped: DroppedReplicas) -> Result<(), Report> {
     const ANY: &str = "SELECT true FROM shardman.replicas AS r
                             JOIN shardman.sharded_table AS t ON t.rel OPERATOR(pg_catalog.=) r.rel::pg_catalog.oid
-                       WHERE t.group_id OPERATOR(pg_catalog.=) $1 LIMIT 1";
-    if levels()?.get(&group) == Some(&0)
-        && plans::look_up::<bool>(ANY, &[(group.0 as i64).into()])?.is_some()
-    {
+                       WHERE t.group_id OPERATOR(pg_catalog.=) $1 AND coalesce(r.pnum OPERATOR(pg_catalog.=) $2, true)
+                         AND coalesce(r.node_id OPERATOR(pg_catalog.=) $3, true) LIMIT 1";
+    let Some(level) = levels()?.get(&dropped.group).copied() else { return Ok(()) };
+    if level == 0 && plans::look_up::<bool>(ANY, &held::arguments(&dropped))?.is_some() {
         ereport!(
             PgLogLevel::WARNING,
             PgSqlErrorCode::ERRCODE_WARNING,
@@ -162,14 +167,7 @@ pub fn before_change(group: TableId) -> Result<(), Report> {
             "Only those that shardman.set_replevel() asks for are made anew after a change of their tables."
         );
     }
-    drop_all(group)
-}
-
-fn drop_all(group: TableId) -> Result<(), Report> {
-    match may_have_replicas(group)? {
-        true => drop_everywhere(DroppedReplicas { group, partition: None, node: None }),
-        false => Ok(()),
-    }
+    drop_everywhere(dropped)
 }
 
 #[pg_extern(sql = false)]

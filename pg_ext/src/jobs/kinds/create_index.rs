@@ -1,7 +1,7 @@
 //! CREATE INDEX CONCURRENTLY on a managed table.
 //!
 //! PostgreSQL refuses it for partitioned tables. So each node builds an index on
-//! each of its leaves, concurrently; then an ordinary CREATE INDEX on the parent,
+//! each of its leaves and replicas, concurrently; then an ordinary CREATE INDEX on the parent,
 //! in one transaction on all nodes, finds them and has nothing left to build.
 //! That transaction locks out writers for as long as it lasts, a moment, and
 //! gives up and tries again where it would have to wait for them.
@@ -18,7 +18,9 @@ use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
-use super::leaves::{LooseIndex, copy_of, drop_loose_index, leaves_of, loose_indexes_of};
+use super::leaves::{
+    Leaf, LooseIndex, copy_of, drop_loose_index, leaves_of, loose_indexes_of, replicas_of,
+};
 use super::switch;
 use crate::catalog::{qualified_name, registry};
 use crate::jobs::driving::Driving;
@@ -100,22 +102,40 @@ impl CreateIndex {
         let there = loose_indexes_of(self.0.table)?;
         for (done, leaf) in leaves.iter().enumerate() {
             tasking.note(|| format!("{done} of {} partitions", leaves.len()))?;
-            let name = index_name(id, self.0.table, leaf.label.as_deref());
-            match there.iter().find(|index| index.name == name) {
-                Some(index) if index.is_valid => continue,
-                // Its build was interrupted: what is left cannot be continued.
-                Some(half) => drop_loose_index(half)?,
-                None => {}
+            self.build_on(id, leaf, &there)?;
+        }
+        for replica in replicas_of(self.0.table)? {
+            // It may be gone by now, or behind. The last step builds what is missing.
+            if let Err(report) = self.build_on(id, &replica, &there) {
+                log!(
+                    "shardman: job {id} has not indexed {}: {}",
+                    replica.qualified,
+                    report.message
+                );
+                let name = index_name(id, self.0.table, replica.label.as_deref());
+                let left = loose_indexes_of(self.0.table)?;
+                left.iter().filter(|index| index.name == name).try_for_each(drop_loose_index)?;
             }
-            let unique = if self.0.is_unique { "UNIQUE " } else { "" };
-            top_level::run(&format!(
-                "CREATE {unique}INDEX CONCURRENTLY {} ON {} {}",
-                quote_identifier(&name),
-                leaf.qualified,
-                self.0.definition
-            ))?;
         }
         Ok(format!("{0} of {0} partitions", leaves.len()))
+    }
+
+    /// `there` are the indexes that earlier attempts have left.
+    fn build_on(&self, id: JobId, leaf: &Leaf, there: &[LooseIndex]) -> Result<(), Report> {
+        let name = index_name(id, self.0.table, leaf.label.as_deref());
+        match there.iter().find(|index| index.name == name) {
+            Some(index) if index.is_valid => return Ok(()),
+            // Its build was interrupted: what is left cannot be continued.
+            Some(half) => drop_loose_index(half)?,
+            None => {}
+        }
+        let unique = if self.0.is_unique { "UNIQUE " } else { "" };
+        top_level::run(&format!(
+            "CREATE {unique}INDEX CONCURRENTLY {} ON {} {}",
+            quote_identifier(&name),
+            leaf.qualified,
+            self.0.definition
+        ))
     }
 
     /// What became part of the parent's index is no more ours.

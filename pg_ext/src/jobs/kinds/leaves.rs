@@ -2,12 +2,13 @@
 //! leaves of a sharded table, or a replicated table itself.
 
 use cluster::TableId;
-use cluster::sharding::{LEAF_SCHEMA, LeafName, quote_identifier};
+use cluster::sharding::{LEAF_SCHEMA, LeafName, REPLICA_SCHEMA, quote_identifier};
 use pgrx::prelude::*;
 
 use crate::catalog::{qualified_name, registry};
 use crate::jobs::{top_level, work};
 use crate::report::Report;
+use crate::{copies, replicas};
 
 /// A table of this node with rows: a leaf, a subpartition, or the copy of a replicated table.
 pub struct Leaf {
@@ -34,6 +35,16 @@ pub fn leaves_of(table: TableId) -> Result<Vec<Leaf>, Report> {
     let leaves: Vec<_> = rows.into_iter().filter_map(leaf).collect();
     let copy = copy_of(table)?.map(|qualified| Leaf { label: None, qualified });
     Ok(leaves.into_iter().chain(copy).collect())
+}
+
+/// This node's replicas of other nodes' leaves of a table.
+pub fn replicas_of(table: TableId) -> Result<Vec<Leaf>, Report> {
+    let replicas = work::in_transaction(|| replicas::replicas_of(table))?.into_iter();
+    let leaf = |(_, it): (_, copies::Leaf)| Leaf {
+        label: label(&it.name),
+        qualified: it.within(REPLICA_SCHEMA),
+    };
+    Ok(replicas.map(leaf).collect())
 }
 
 /// `7_3` of partition 3 of table 7, `7_3_s2` of its subpartition 2.
@@ -66,12 +77,12 @@ pub struct LooseIndex {
 impl LooseIndex {
     /// Whether it belongs to a leaf, where users have no indexes of their own.
     pub fn is_of_leaf(&self) -> bool {
-        self.schema == LEAF_SCHEMA
+        [LEAF_SCHEMA, REPLICA_SCHEMA].contains(&self.schema.as_str())
     }
 }
 
 /// Indexes of this node's leaves of a table that are no parts of an index of
-/// the parent, or those of its copy, by name.
+/// the parent, or those of its replicas or its copy, by name.
 pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
     let rows = rows(
         "SELECT x.relname::pg_catalog.text,
@@ -81,6 +92,10 @@ pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
                FROM shardman.sharded_table AS t
                     CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS i
                WHERE t.table_id OPERATOR(pg_catalog.=) $1 AND i.level OPERATOR(pg_catalog.>) 0
+               UNION ALL
+               SELECT oid FROM pg_catalog.pg_class
+               WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('shardman_replica')
+                 AND pg_catalog.starts_with(relname::pg_catalog.text, pg_catalog.concat('shard_', $1, '_'))
                UNION ALL
                SELECT rel FROM shardman.replicated_table
                WHERE table_id OPERATOR(pg_catalog.=) $1) AS leaf (rel)

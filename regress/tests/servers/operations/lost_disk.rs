@@ -28,6 +28,37 @@ pub fn have_replicas(sessions: &[&Session]) -> anyhow::Result<()> {
     })
 }
 
+/// Waits until all replicas are equal to their partitions.
+pub fn are_equal(sessions: &[&Session]) -> anyhow::Result<()> {
+    eventually("replicas are equal to their partitions", BOUND, || {
+        sessions.iter().try_for_each(|holder| compare(holder, sessions)).map(Some)
+    })
+}
+
+fn compare(holder: &Session, all: &[&Session]) -> anyhow::Result<()> {
+    let hash = |session: &Session, table: &str| {
+        session.value(&format!(
+            "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(t::text, 0)::numeric), 0) FROM {table} AS t"
+        ))
+    };
+    let tables = holder.rows(
+        "SELECT r.part_name, n.name FROM shardman.replicas AS r JOIN shardman.nodes AS n ON n.id = r.source
+         WHERE r.node_id = shardman.my_id()",
+    )?;
+    for row in tables {
+        let [Some(table), Some(name)] = &row[..] else { anyhow::bail!("{row:?}") };
+        let names = |it: &&&Session| {
+            it.value("SELECT name FROM shardman.nodes WHERE id = shardman.my_id()")
+                .is_ok_and(|own| own == *name)
+        };
+        let Some(writer) = all.iter().find(names) else { continue };
+        let there = hash(writer, &format!("shardman_data.\"{table}\""))?;
+        let here = hash(holder, &format!("shardman_replica.\"{table}\""))?;
+        ensure!(there == here, "{table}: {there} on {name}, {here} in the replica");
+    }
+    Ok(())
+}
+
 /// Gives all tables so many replicas, and waits for them. Those on a node that is gone are soon made anew.
 pub fn keep_replicas(cluster: &TestCluster, count: u16) -> anyhow::Result<Vec<Session>> {
     let all = (1..=NODES).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;

@@ -1,5 +1,6 @@
 //! What happens to servers as a whole: copies, restores, losses.
 
+mod altered_replicas;
 mod backups;
 mod bank;
 mod copies;

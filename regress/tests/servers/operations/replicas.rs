@@ -4,38 +4,7 @@ use anyhow::{Context, ensure};
 use regress::{PausedProcess, Session, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank};
-use super::lost_disk::{LostDisk, have_replicas, keep_replicas};
-
-/// Waits until all replicas are equal to their partitions.
-fn are_equal(sessions: &[&Session]) -> anyhow::Result<()> {
-    eventually("replicas are equal to their partitions", BOUND, || {
-        sessions.iter().try_for_each(|holder| compare(holder, sessions)).map(Some)
-    })
-}
-
-fn compare(holder: &Session, all: &[&Session]) -> anyhow::Result<()> {
-    let hash = |session: &Session, table: &str| {
-        session.value(&format!(
-            "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(t::text, 0)::numeric), 0) FROM {table} AS t"
-        ))
-    };
-    let tables = holder.rows(
-        "SELECT r.part_name, n.name FROM shardman.replicas AS r JOIN shardman.nodes AS n ON n.id = r.source
-         WHERE r.node_id = shardman.my_id()",
-    )?;
-    for row in tables {
-        let [Some(table), Some(name)] = &row[..] else { anyhow::bail!("{row:?}") };
-        let names = |it: &&&Session| {
-            it.value("SELECT name FROM shardman.nodes WHERE id = shardman.my_id()")
-                .is_ok_and(|own| own == *name)
-        };
-        let Some(writer) = all.iter().find(names) else { continue };
-        let there = hash(writer, &format!("shardman_data.\"{table}\""))?;
-        let here = hash(holder, &format!("shardman_replica.\"{table}\""))?;
-        ensure!(there == here, "{table}: {there} on {name}, {here} in the replica");
-    }
-    Ok(())
-}
+use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
 
 #[test]
 fn partitions_go_on_from_their_replicas_when_a_node_is_lost_with_its_disk() -> anyhow::Result<()> {
@@ -133,7 +102,7 @@ fn replicas_follow_whatever_happens_to_the_rows() -> anyhow::Result<()> {
     one.run("TRUNCATE t; INSERT INTO t (id, part) SELECT i, i FROM generate_series(1, 40) AS i")?;
     are_equal(&all)?;
 
-    // Other columns, and a partition that moves: replicas are made anew.
+    // Other columns, and a partition that moves.
     one.run("ALTER TABLE t ADD COLUMN more integer DEFAULT 5; UPDATE t SET more = id")?;
     have_replicas(&all)?;
     let part = two.value(

@@ -1,0 +1,44 @@
+//! The table of a copy, empty and like its parent.
+
+use cluster::sharding::{LeafName, subpart_statement};
+use pgrx::prelude::*;
+
+use super::leaves::{Leaf, owner_of, role_name};
+use crate::ddl::tablespace_clause;
+use crate::report::Report;
+use crate::subparts;
+
+/// Makes it in this schema. It has no indexes, unless `more` options of LIKE say so.
+pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Report> {
+    let (name, parent) = (leaf.within(schema), leaf.parent_name());
+    let level = leaf.second_level()?;
+    let with = match (&level, leaf.options.as_slice()) {
+        (Some(level), _) => level.clause(),
+        (None, []) => String::new(),
+        (None, options) => format!(" WITH ({})", options.join(", ")),
+    };
+    Spi::run(&format!(
+        "CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING GENERATED
+             INCLUDING CONSTRAINTS INCLUDING STORAGE INCLUDING COMPRESSION {more}){with}{}",
+        tablespace_clause(leaf.parent)
+    ))?;
+    if let (Some(level), Some(own)) = (&level, LeafName::parse(&leaf.name)) {
+        // Nobody gets to them but by way of the leaf: they are where they will stay.
+        for subpart in &level.subparts {
+            Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
+        }
+    }
+    let settings = Spi::get_one_with_args::<Vec<String>>(
+        "SELECT pg_catalog.array_agg(pg_catalog.format('ALTER COLUMN %I SET STATISTICS %s', attname, attstattarget))
+         FROM pg_catalog.pg_attribute
+         WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.>) 0
+           AND NOT attisdropped AND attstattarget OPERATOR(pg_catalog.>=) 0",
+        &[leaf.parent.into()],
+    )?;
+    if let Some(settings) = settings {
+        Spi::run(&format!("ALTER TABLE {name} {}", settings.join(", ")))?;
+    }
+    let owner = role_name(owner_of(leaf.parent)?);
+    Spi::run(&format!("ALTER TABLE {name} OWNER TO {owner}"))?;
+    if level.is_some() { subparts::align_owners() } else { Ok(()) }
+}

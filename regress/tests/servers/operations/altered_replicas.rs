@@ -1,0 +1,155 @@
+//! Replicas change with their tables, and are made anew where they cannot.
+
+use anyhow::{Context, ensure};
+use regress::{Session, TestCluster, eventually, key_on_node};
+
+use super::bank::{BOUND, amid_transfers, bank};
+use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
+
+/// PostgreSQL shortens the names of its partitions' indexes to the same.
+const LONG: &str = "note_with_a_name_that_leaves_no_room_for_numbers";
+
+/// Each through another node, as the tables' owner.
+const FOLLOWED: &[&str] = &[
+    "ALTER TABLE t ADD more int NOT NULL DEFAULT 5, ADD at timestamptz DEFAULT now(), ADD CHECK (v < 1000) NOT VALID",
+    "ALTER TABLE t VALIDATE CONSTRAINT t_v_check",
+    "CREATE INDEX t_more ON t (more) WHERE v > 0",
+    "CREATE UNIQUE INDEX CONCURRENTLY ON t (id, abs(v))",
+    "ALTER TABLE t RENAME more TO less; ALTER TABLE t RENAME CONSTRAINT t_v_check TO small",
+    "ALTER TABLE t ALTER v TYPE bigint USING v::bigint, ADD UNIQUE (id, less)",
+    "DROP INDEX t_more",
+    "ALTER TABLE t DROP at, ADD twice int GENERATED ALWAYS AS (id * 2) STORED; UPDATE t SET less = id",
+    "ALTER TABLE t ALTER twice DROP EXPRESSION; UPDATE t SET twice = 3",
+    "BEGIN; ALTER TABLE t DROP less; ROLLBACK",
+    "CREATE TABLE {long} (id int, what text) WITH (distributed_by = 'id', colocate_with = 't');
+     INSERT INTO {long} SELECT id % 9, 'first' FROM t",
+    "CREATE INDEX ON {long} (what); UPDATE {long} SET what = id",
+    "CREATE TABLE short (id int PRIMARY KEY) WITH (distributed_by = 'id', colocate_with = 't')",
+    "DROP TABLE short",
+];
+
+const MADE_ANEW: &[&str] = &[
+    "ALTER TABLE t ADD luck float8 DEFAULT random()",
+    "UPDATE t SET v = 0; ALTER TABLE t ADD other int DEFAULT 1",
+    "ALTER TABLE t DROP CONSTRAINT t_pkey",
+];
+
+/// When each replica was made.
+fn made(all: &[&Session]) -> anyhow::Result<Vec<String>> {
+    let made = "SELECT array_agg(made ORDER BY group_id, pnum)::text FROM shardman.held_replica";
+    all.iter().map(|session| session.value(made)).collect()
+}
+
+/// Partitions and replicas of `t` all have as many indexes as it has.
+fn have_indexes(all: &[&Session]) -> anyhow::Result<()> {
+    all.iter().try_for_each(|session| {
+        let counts = session.rows(
+            "SELECT DISTINCT (SELECT count(*) FROM pg_index WHERE indrelid = c.oid AND indisvalid)
+             FROM pg_class AS c WHERE relname ~ '^(t|shard_[0-9]+_t_[0-9]+)$' AND relkind <> 'f'",
+        )?;
+        ensure!(counts.len() == 1, "{counts:?} indexes");
+        Ok(())
+    })
+}
+
+#[test]
+fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let owners = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
+    owners[0].run(
+        "SET shardman.broadcast_ddl = on; CREATE ROLE owner; GRANT CREATE ON SCHEMA public TO owner;
+         RESET shardman.broadcast_ddl; SET ROLE owner;
+         CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT i, i FROM generate_series(1, 60) AS i;
+         CREATE TABLE plain (id int PRIMARY KEY); INSERT INTO plain SELECT id FROM t",
+    )?;
+    let all = keep_replicas(&cluster, 1)?;
+    let all: Vec<_> = all.iter().collect();
+    let before = made(&all)?;
+    let distributed = "SELECT shardman.distribute_table('plain', 'id', colocate_with => 't')";
+    for (statement, owner) in [distributed].iter().chain(FOLLOWED).zip(owners.iter().cycle()) {
+        let check = || {
+            owner.run("SET ROLE owner")?;
+            owner.run(&statement.replace("{long}", LONG))?;
+            owner.run(
+                "UPDATE t SET v = v + 1; INSERT INTO t (id, v) SELECT max(id) + 1, 0 FROM t",
+            )?;
+            are_equal(&all)?;
+            have_indexes(&all)?;
+            ensure!(made(&all)? == before, "replicas were made anew");
+            Ok(())
+        };
+        check().context(*statement)?;
+    }
+    let rows = format!(
+        "SELECT ARRAY(SELECT t::text FROM t ORDER BY id), ARRAY(SELECT n::text FROM {LONG} AS n ORDER BY 1), (SELECT count(*) FROM plain)"
+    );
+    let wanted = all[0].rows(&rows)?;
+    let _lost = LostDisk::of(&cluster, 3)?;
+    ensure!(all[0].rows(&rows)? == wanted);
+    have_indexes(&all[..2])?;
+    ensure!(all[1].failure("UPDATE t SET v = 1000")?.code().code() == "23514");
+
+    // A node that is away is not in the way.
+    have_replicas(&all[..2])?;
+    let before = made(&all[..2])?;
+    all[0].run("ALTER TABLE t ADD late int DEFAULT 3; UPDATE t SET late = 4")?;
+    ensure!(made(&all[..2])? == before, "replicas were made anew");
+    are_equal(&all[..2])
+}
+
+#[test]
+fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (source, holder) = (cluster.session(1)?, cluster.session(2)?);
+    let all = [&source, &holder];
+    source.run("CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 2, replicas = 1)")?;
+    have_replicas(&all)?;
+    let before = made(&all)?;
+
+    // The holder has received a row that is not in the replica when the table changes.
+    let replica = holder.value("SELECT part_name FROM shardman.replicas WHERE source = 1")?;
+    let (key, blocker) = (key_on_node(&cluster, "t", 1)?, cluster.session(2)?);
+    blocker.run(&format!("BEGIN; LOCK shardman_replica.{replica} IN SHARE MODE"))?;
+    source.run(&format!("INSERT INTO t VALUES ({key}, 1)"))?;
+    std::thread::scope(|scope| {
+        let altering = scope.spawn(|| source.run("ALTER TABLE t ADD more int DEFAULT 5"));
+        eventually("the change has come to the holder", BOUND, || {
+            let told = "SELECT count(*) FROM pg_stat_activity WHERE query ~ '^SET shardman.apply.*ADD more'";
+            Ok((holder.integer(told)? > 0).then_some(()))
+        })?;
+        blocker.run("COMMIT")?;
+        altering.join().expect("the session's thread")
+    })?;
+    are_equal(&all)?;
+    ensure!(made(&all)? == before, "replicas were made anew");
+
+    source.run("INSERT INTO t SELECT generate_series(1001, 1020)")?;
+    for statement in MADE_ANEW {
+        source.run(statement)?;
+        holder.run("UPDATE t SET v = 2 WHERE id > 1010")?;
+        have_replicas(&all).and_then(|()| are_equal(&all)).context(*statement)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn replicas_change_with_their_tables_amid_transfers() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let session = bank(&cluster)?;
+    let all = keep_replicas(&cluster, 1)?;
+    let all: Vec<_> = all.iter().collect();
+    let before = made(&all)?;
+    session.run("SET lock_timeout = 0")?;
+    let through: Vec<_> = (1..=3).map(|node| cluster.connstr(node)).collect();
+    amid_transfers(&through, || {
+        (0..3).try_for_each(|round| {
+            session.run(&format!("ALTER TABLE done ADD c{round} int NOT NULL DEFAULT {round}"))?;
+            session.run(&format!("ALTER TABLE account ADD c{round} int DEFAULT {round}"))?;
+            session.run(&format!("CREATE INDEX CONCURRENTLY ON account (c{round})"))
+        })
+    })?;
+    are_equal(&all)?;
+    ensure!(made(&all)? == before, "replicas were made anew");
+    Ok(())
+}
