@@ -15,7 +15,7 @@ pub use views::take_views_along;
 
 use crate::digits::parse_digits;
 use crate::jobs::JobId;
-use crate::sharding::{SequenceDefinition, TableDefinition, quote_identifier};
+use crate::sharding::{NOT_VALID, SequenceDefinition, TableDefinition, quote_identifier};
 
 /// Where the new tables are until they take the places of the present ones.
 const SCHEMA: &str = "shardman_new_";
@@ -48,7 +48,6 @@ pub fn is_close(took: Duration, before: Option<Duration>) -> bool {
 /// A statement that gives a table a foreign key which its rows are known to obey: it does not look at them. Others
 /// stay as they are.
 pub fn without_a_look(statement: &str) -> String {
-    const NOT_VALID: &str = " NOT VALID";
     let is_key = statement.starts_with("ALTER TABLE ") && !statement.ends_with(NOT_VALID);
     format!("{statement}{}", if is_key { NOT_VALID } else { "" })
 }

@@ -15,6 +15,9 @@ use crate::row_log::TableLog;
 use crate::sql_text::literal;
 use crate::{NodeId, PartitionNumber, TableId};
 
+/// How PostgreSQL ends the definition of a constraint that rows from before need not obey.
+pub const NOT_VALID: &str = " NOT VALID";
+
 /// One column, in attribute order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ColumnDefinition {
@@ -126,8 +129,8 @@ pub struct TableDefinition {
     /// Ranges below each partition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_level: Option<SecondLevel>,
-    /// Statements for triggers, policies, grants, comments, …, which foreign
-    /// leaves have no part in.
+    /// Statements that come after the rows: for triggers, policies, grants, comments, …, which foreign
+    /// leaves have no part in. Checks that are NOT VALID come first.
     pub attachments: Vec<String>,
 }
 
@@ -172,6 +175,32 @@ impl TableDefinition {
             .chain(indexes)
             .chain(self.attaching.clone())
             .collect()
+    }
+
+    /// Makes attachments of checks that are NOT VALID: CREATE TABLE would have them hold for the rows that come.
+    /// A partition needs those of its parent before it is attached.
+    pub fn put_off_checks(mut self) -> Self {
+        let (table, is_partition) = (self.qualified_name(), self.attaching.is_some());
+        let late = self.constraints.extract_if(.., |it| {
+            !is_partition
+                && it.definition.starts_with("CHECK ")
+                && it.definition.ends_with(NOT_VALID)
+        });
+        let late = late.map(|it| {
+            format!(
+                "ALTER TABLE {table} ADD CONSTRAINT {} {}",
+                quote_identifier(&it.name),
+                it.definition
+            )
+        });
+        self.attachments = late.chain(std::mem::take(&mut self.attachments)).collect();
+        self
+    }
+
+    /// The attachments that are such checks, which foreign leaves get, too, and the others.
+    pub fn checks_and_attachments(&self) -> (&[String], &[String]) {
+        let is_check = |sql: &&String| sql.starts_with("ALTER TABLE ") && sql.ends_with(NOT_VALID);
+        self.attachments.split_at(self.attachments.iter().take_while(is_check).count())
     }
 
     /// The key of a sharded table, as the option `distributed_by` takes it.

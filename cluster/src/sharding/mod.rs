@@ -16,7 +16,7 @@ mod subparts;
 
 pub use bounds::{Bound, Layout};
 pub use definition::{
-    ColumnDefinition, ConstraintDefinition, ForeignKeyDefinition, TableDefinition,
+    ColumnDefinition, ConstraintDefinition, ForeignKeyDefinition, NOT_VALID, TableDefinition,
 };
 pub use exchange::{Exchange, Kept};
 pub use identifier::{IdentifierError, parse_identifiers, parse_qualified_name, quote_identifier};

@@ -73,7 +73,8 @@ pub fn read_definition(
         bounds: registry()?.bounds(group_id).to_vec(),
         second_level: None,
         attachments: described.attachments,
-    })
+    }
+    .put_off_checks())
 }
 
 /// The definition of a table that is registered.

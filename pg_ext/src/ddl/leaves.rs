@@ -60,14 +60,13 @@ pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
     definition.column_settings.iter().try_for_each(|sql| Spi::run(sql))?;
     let of_sequences = definition.sequences.iter().flat_map(|sequence| &sequence.attachments);
     of_sequences.into_iter().try_for_each(|sql| Spi::run(sql))?;
-    if definition.attachments.is_empty() {
-        return Ok(());
-    }
-    if definition.is_replicated() {
-        return Ok(definition.attachments.iter().try_for_each(|sql| Spi::run(sql))?);
+    let (checks, attachments) = definition.checks_and_attachments();
+    checks.iter().try_for_each(|sql| Spi::run(sql))?;
+    if attachments.is_empty() || definition.is_replicated() {
+        return Ok(attachments.iter().try_for_each(|sql| Spi::run(sql))?);
     }
     let hidden = Hidden::hide(parent(definition)?)?;
-    definition.attachments.iter().try_for_each(|sql| Spi::run(sql))?;
+    attachments.iter().try_for_each(|sql| Spi::run(sql))?;
     hidden.show()
 }
 

@@ -362,3 +362,22 @@ fn a_move_succeeds_though_its_publication_is_dropped_at_its_end() -> anyhow::Res
     ensure!(stage.node_of(0)? != source, "it has not moved");
     stage.check()
 }
+
+#[test]
+fn rows_move_that_a_check_which_is_not_valid_would_refuse() -> anyhow::Result<()> {
+    let stage = Stage::set(&[])?;
+    stage.session.run("ALTER TABLE item ADD CONSTRAINT small CHECK (v < 5) NOT VALID")?;
+    for partition in [0, 1] {
+        jobs::succeeded(&stage.cluster, stage.moves(partition)?)?;
+    }
+    stage.session.run("SELECT shardman.undistribute_table('item')")?;
+    stage.session.run("SELECT shardman.distribute_table('item', 'id', 3)")?;
+    stage.session.run("ALTER TABLE item SET (num_parts = 2)")?;
+    for statement in
+        ["ALTER TABLE item VALIDATE CONSTRAINT small", "INSERT INTO item VALUES (0, 5)"]
+    {
+        ensure!(stage.session.failure(statement)?.code().code() == "23514", "{statement}");
+    }
+    stage.session.run("ALTER TABLE item DROP CONSTRAINT small")?;
+    stage.check()
+}

@@ -3,11 +3,11 @@
 
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
-use cluster::sharding::{ForeignKeyDefinition, quote_identifier};
+use cluster::sharding::{ForeignKeyDefinition, NOT_VALID, quote_identifier};
 use pgrx::prelude::*;
 
 use super::checks::{check_reference, refuse_moving_actions};
-use super::leaves::{NOT_VALID, enforce, set_validated};
+use super::leaves::{enforce, set_validated};
 use super::taken::Taken;
 use crate::catalog::{ActingAs, definition_of, qualified_name, registry};
 use crate::compat;

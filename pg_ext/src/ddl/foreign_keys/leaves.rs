@@ -1,6 +1,7 @@
 //! The foreign keys of leaves, which do the work.
 #![allow(unsafe_code)]
 
+use cluster::sharding::NOT_VALID;
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
@@ -10,9 +11,6 @@ use crate::report::Report;
 
 /// The OID of pg_catalog.pg_constraint, the same in every database.
 const PG_CONSTRAINT: u32 = 2606;
-
-/// How `pg_get_constraintdef` ends if rows may violate the constraint.
-pub const NOT_VALID: &str = " NOT VALID";
 
 /// A leaf's foreign key that is missing on this node.
 struct Missing {
