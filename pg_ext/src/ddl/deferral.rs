@@ -24,7 +24,7 @@ pub struct Deferral {
 /// # Safety
 /// `pstmt` is a valid ConstraintsSetStmt.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
-    if !is_installed() || membership::my_identity().is_err() || !has_deferrable()? {
+    if !is_installed() || membership::my_identity().is_err() {
         return Ok(Step::Pass);
     }
     // SAFETY: the caller's; a list of RangeVar.
@@ -45,6 +45,9 @@ impl Deferral {
     /// leaves'.
     pub fn finish(&self) -> Result<(), Report> {
         unique::set_constraints(self.names.clone(), self.is_deferred)?;
+        if !has_deferrable()? {
+            return Ok(());
+        }
         let _own_work = super::OwnWork::begin();
         self.names.as_ref().map_or(Ok(()), |names| set_named(names, self.is_deferred))?;
         let command = NodeCommand::SetConstraints {

@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::ffi::c_void;
 use std::rc::Rc;
 
-use fdw::compat::raw;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use super::key::ForeignKey;
 use super::looking::Values;
 use super::settling::settle;
+use crate::triggers::depth;
 use crate::unique;
 
 /// A change of a row.
@@ -53,12 +53,6 @@ impl Batch {
 
 thread_local! {
     static NOTED: RefCell<Vec<Batch>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Triggers that run each other's statements.
-pub fn depth() -> i32 {
-    // SAFETY: reads a variable of the backend.
-    unsafe { raw::pg_trigger_depth(std::ptr::null_mut()).value() as i32 }
 }
 
 /// The batch of a trigger that runs.

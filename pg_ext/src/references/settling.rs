@@ -8,10 +8,11 @@ use std::rc::Rc;
 use super::acting::{self, Event};
 use super::key::{Action, End, ForeignKey};
 use super::looking::{Values, look, look_for_referenced};
-use super::noted::{Batch, Change, depth, forget, references, take};
+use super::noted::{Batch, Change, forget, references, take};
 use super::violation::{not_present, still_referenced};
 use crate::report::Report;
 use crate::snapshot;
+use crate::triggers::depth;
 
 /// Values of rows that reference others, or were referenced.
 type Noted = (Rc<ForeignKey>, Vec<Values>);

@@ -15,3 +15,10 @@ pub use deferred::{at_subtransaction, at_transaction};
 pub fn init() {
     calls::init();
 }
+
+/// Triggers that run each other's statements.
+#[allow(unsafe_code)]
+pub fn depth() -> i32 {
+    // SAFETY: reads a variable of the backend.
+    unsafe { fdw::compat::raw::pg_trigger_depth(std::ptr::null_mut()).value() as i32 }
+}

@@ -49,7 +49,7 @@ pub fn note(change: Change) -> usize {
 
 /// Whether there are any.
 pub fn are_noted() -> bool {
-    NOTED.with_borrow(|noted| !noted.is_empty())
+    NOTED.with_borrow(|noted| !noted.is_empty()) || deferring::are_due()
 }
 
 /// Whether all that wait are of rows that have come.
@@ -79,6 +79,7 @@ pub fn take(waits: impl Fn(&Key) -> bool) -> Vec<Rc<Change>> {
 
 /// Has the next look find those that were put off: they may be due now.
 pub fn recall() {
+    deferring::forget_due();
     NOTED.with_borrow_mut(|noted| drop(noted.splice(..0, PUT_OFF.take())));
 }
 
@@ -128,6 +129,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
         PUT_OFF.with(|put_off| drop(put_off.take()));
         claims::forget_since(0);
         deferring::forget_since(0);
+        deferring::forget_due();
     }
 }
 

@@ -1,11 +1,12 @@
 //! Which DEFERRABLE keys are deferred now. PostgreSQL keeps what SET CONSTRAINTS has said to itself.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use pgrx::pg_sys::{self, SubTransactionId};
 
 use super::key::Key;
+use crate::triggers;
 
 /// One SET CONSTRAINTS.
 struct Mode {
@@ -18,6 +19,7 @@ struct Mode {
 thread_local! {
     /// Those of the transaction, in order.
     static MODES: RefCell<Vec<Mode>> = const { RefCell::new(Vec::new()) };
+    static WAITS_FOR_STATEMENT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// SET CONSTRAINTS has run.
@@ -25,6 +27,27 @@ pub fn note(names: Option<Vec<String>>, is_deferred: bool) {
     // SAFETY: reads a variable of the backend.
     let set_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
     MODES.with_borrow_mut(|modes| modes.push(Mode { names, is_deferred, set_in }));
+}
+
+/// Whether changes of a key are not due when a statement ends. One that a trigger runs ends before the
+/// statement that has fired it, which may have more rows.
+pub fn waits(key: &Key) -> bool {
+    if key.deferral.is_none() || is_deferred(key) {
+        return key.deferral.is_some();
+    }
+    let is_nested = triggers::depth() > 0;
+    WAITS_FOR_STATEMENT.set(WAITS_FOR_STATEMENT.get() || is_nested);
+    is_nested
+}
+
+/// Whether some that have waited for the outermost statement are due.
+pub fn are_due() -> bool {
+    WAITS_FOR_STATEMENT.get() && triggers::depth() == 0
+}
+
+/// They are looked at anew.
+pub fn forget_due() {
+    WAITS_FOR_STATEMENT.set(false);
 }
 
 /// Whether changes of a key wait for the end of the transaction.

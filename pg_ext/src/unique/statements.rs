@@ -6,6 +6,7 @@ use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 use super::making::{Keeper, drop_lost, has_keys, has_schema, is_making, keep_new_keys, keepers};
+use super::writing::write_down_table;
 use crate::catalog::{check_owner, printed_name, registry};
 use crate::ddl::{OwnWork, relation_of, table_of_index};
 use crate::lists::{elements, list_of, text};
@@ -70,7 +71,10 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
         let Some(rel) = sharded(rel)? else { return Ok(None) };
         let mut kept = if has_keys(rel)? { keepers(Some(rel))? } else { Vec::new() };
         match (*statement).type_ {
-            T_AlterTableStmt => kept = release_columns(statement.cast(), rel, kept)?,
+            T_AlterTableStmt => {
+                write_down_table(rel)?;
+                kept = release_columns(statement.cast(), rel, kept)?;
+            }
             T_RenameStmt => {
                 let rename = &*statement.cast::<pg_sys::RenameStmt>();
                 if rename.renameType == pg_sys::ObjectType::OBJECT_TRIGGER {

@@ -5,7 +5,6 @@ use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
 use pgrx::prelude::*;
 
 use super::changes::{Change, note};
-use super::deferring::is_deferred;
 use super::entry::entry_of;
 use super::key::key_of;
 use super::{claims, writing};
@@ -46,10 +45,7 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
         let data = &*context.cast::<TriggerData>();
         let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
         if event == pg_sys::TRIGGER_EVENT_TRUNCATE {
-            // What was put off would bring entries back.
-            writing::write_down_unless(|key| {
-                key.rel != (*data.tg_relation).rd_id && is_deferred(key)
-            })?;
+            writing::write_down_table((*data.tg_relation).rd_id)?;
             let kept_in = text(*(*data.tg_trigger).tgargs);
             let kept_in = cluster::sharding::quote_identifier(&kept_in);
             let _acting = ActingAs::owner_of_the_catalogs();

@@ -72,14 +72,22 @@ pub fn end_statement(statement: pg_sys::MemoryContext) {
 
 /// Writes down what was noted.
 pub fn write_down() -> Result<(), Report> {
+    if deferring::are_due() {
+        changes::recall();
+    }
     // What this writes ends here, too, and has nothing to write down.
-    write(&changes::take(is_deferred))
+    write(&changes::take(deferring::waits))
 }
 
 /// The same with what was put off, but for keys that go on waiting.
 pub fn write_down_unless(waits: impl Fn(&Key) -> bool) -> Result<(), Report> {
     changes::recall();
     write(&changes::take(waits))
+}
+
+/// Before a table is emptied or altered: what was put off for its keys would not fit afterwards.
+pub fn write_down_table(rel: pg_sys::Oid) -> Result<(), Report> {
+    write_down_unless(|key| key.rel != rel && deferring::waits(key))
 }
 
 /// SET CONSTRAINTS has run: what is due now is written down. No names stand for ALL.

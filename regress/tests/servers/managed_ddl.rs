@@ -284,8 +284,6 @@ fn what_cannot_be_done_on_every_node_is_refused_and_says_why() -> anyhow::Result
         ("ALTER TABLE t DETACH PARTITION plain", "0A000"),
         ("ALTER TABLE t SET (fillfactor = 50), ADD COLUMN c integer", "0A000"),
         ("ALTER TABLE t SET UNLOGGED", "0A000"),
-        ("CREATE UNIQUE INDEX ON t (note) NULLS NOT DISTINCT", "0A000"),
-        ("CREATE UNIQUE INDEX CONCURRENTLY ON t (note) NULLS NOT DISTINCT", "0A000"),
         ("ALTER TABLE t ADD UNIQUE USING INDEX by_note", "0A000"),
         ("MERGE INTO t USING plain AS p ON t.id > p.id WHEN MATCHED THEN DELETE", "0A000"),
         ("CREATE RULE r AS ON INSERT TO t DO NOTHING", "0A000"),

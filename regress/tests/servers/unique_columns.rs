@@ -143,7 +143,9 @@ const DEFERRED: &[&str] = &[
     "INSERT INTO {t} VALUES (26, 'p')",
     "INSERT INTO {t} VALUES (26, 'q') ON CONFLICT (email) DO NOTHING",
     "BEGIN; INSERT INTO {t} VALUES (27, 'r'); TRUNCATE {t}; COMMIT",
-    "INSERT INTO {t} VALUES (28, 'r'), (29, 'p')",
+    "INSERT INTO {t} VALUES (28, 'r', 1), (29, 'p', 2), (31, 't', 3), (32, 'u', 4)",
+    "CREATE TRIGGER z AFTER UPDATE ON {t} FOR EACH ROW EXECUTE FUNCTION looks(); UPDATE {t} SET a = 5 - a",
+    "BEGIN; UPDATE {t} SET a = 1; ROLLBACK",
     "BEGIN; INSERT INTO {t} VALUES (30, 's'); ALTER TABLE {t} DROP CONSTRAINT {t}_email_key; COMMIT",
 ];
 
@@ -170,7 +172,8 @@ fn keys_may_be_deferred_and_have_nulls_and_enums() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     cluster
         .session(1)?
-        .run("SET shardman.broadcast_ddl = on; CREATE TYPE mood AS ENUM ('sad', 'well')")?;
+        .run("SET shardman.broadcast_ddl = on; CREATE TYPE mood AS ENUM ('sad', 'well');
+         CREATE FUNCTION looks() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM pg_am; RETURN NULL; END'")?;
     compare(&cluster, DEFERRED)?;
     compare(&cluster, ODD_VALUES)?;
 
