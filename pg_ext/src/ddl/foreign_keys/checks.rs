@@ -47,7 +47,7 @@ pub unsafe fn check_reference(
             "cannot reference table \"{name}\" from sharded table \"{own_name}\""
         ))
         .detail(format!("Table \"{name}\" is not sharded: its rows are on this node only, those of \"{own_name}\" on every node."))
-        .hint(format!("Create \"{name}\" WITH (replicated), or WITH (distributed_by = …).")));
+        .hint(format!("Create \"{name}\" WITH (replicated), or WITH (distributed_by = …). With num_parts = 1 its rows stay together on one node.")));
     }
     Ok(())
 }
@@ -107,7 +107,7 @@ pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Res
             format!("cannot reference sharded table \"{name}\" from a table that is not sharded"),
         )
         .detail("The referenced rows are on many nodes, and a node can check its own only.")
-        .hint(format!("Create the table WITH (distributed_by = …, colocate_with = '{name}').")));
+        .hint(format!("Create the table WITH (distributed_by = …, colocate_with = '{name}'). With num_parts = 1 instead its rows stay together on one node.")));
     }
     Ok(())
 }

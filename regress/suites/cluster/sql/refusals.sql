@@ -81,9 +81,7 @@ CREATE TABLE no (id bigint) WITH (distributed_by = 'id', colocate_with = 'root')
 CREATE TABLE no (a int, b int) WITH (distributed_by = 'a, b', colocate_with = 'root');
 \echo :SQLSTATE
 -- Keys.
-CREATE TABLE no (id int PRIMARY KEY DEFERRABLE, k int) WITH (distributed_by = 'k');
-\echo :SQLSTATE
-CREATE TABLE no (id int, k int, UNIQUE NULLS NOT DISTINCT (id)) WITH (distributed_by = 'k');
+CREATE TABLE no (id root UNIQUE, k int) WITH (distributed_by = 'k');
 \echo :SQLSTATE
 CREATE TABLE referenced (id int PRIMARY KEY);
 \echo :SQLSTATE

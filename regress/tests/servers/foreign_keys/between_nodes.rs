@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use regress::{PausedProcess, Session, TestCluster, db_error, eventually, key_on_node};
 
+use crate::twins::Twins;
+
 const BOUND: Duration = Duration::from_secs(30);
 const OPTIONS: &str = "WITH (distributed_by = 'id', num_parts = 6)";
 
@@ -418,4 +420,40 @@ fn inserts_and_deletions_meet(cluster: &TestCluster) -> anyhow::Result<()> {
         session.run("DROP TABLE child, parent, note")?;
     }
     Ok(())
+}
+
+/// An ordinary table is on one node, and the others do not know it. With one partition they do.
+#[test]
+fn tables_with_all_rows_on_one_node_have_keys_from_and_to_sharded_ones() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE item (id int PRIMARY KEY, shop text)",
+        "distributed_by = 'id', num_parts = 6",
+    )?;
+    twins.create(
+        "CREATE TABLE shop (id int PRIMARY KEY, name text UNIQUE, best int)",
+        "fillfactor = 90",
+    )?;
+    let keys = [
+        "ALTER TABLE item ADD FOREIGN KEY (shop) REFERENCES shop (name) ON UPDATE CASCADE ON DELETE CASCADE",
+        "ALTER TABLE shop ADD FOREIGN KEY (best) REFERENCES item ON DELETE SET NULL INITIALLY DEFERRED",
+    ];
+    for key in keys {
+        let refused = twins.nodes[0].failure(key)?;
+        assert!(refused.hint().is_some_and(|hint| hint.contains("num_parts = 1")), "{refused:?}");
+    }
+    twins.nodes[0].run("SELECT shardman.distribute_table('shop', 'id', num_parts => 1)")?;
+    twins.compare(&keys, "SELECT")?;
+    twins.compare(
+        &[
+            "INSERT INTO item VALUES (1, 'a')",
+            "INSERT INTO shop VALUES (1, 'a', 7)",
+            "INSERT INTO shop VALUES (1, 'a', 7), (2, 'b', 8); INSERT INTO item SELECT i, chr(97 + i % 2) FROM generate_series(1, 20) AS i",
+            "UPDATE shop SET name = 'c' WHERE id = 2",
+            "DELETE FROM item WHERE id = 7",
+            "DELETE FROM shop WHERE name = 'a'",
+        ],
+        "SELECT ARRAY(SELECT i::text FROM item AS i ORDER BY id), ARRAY(SELECT s::text FROM shop AS s ORDER BY id)",
+    )
 }
