@@ -1,5 +1,6 @@
 //! Tables get other partitions while they are written and read through all nodes.
 
+mod crashes;
 mod drawn;
 mod kinds;
 mod splitting;

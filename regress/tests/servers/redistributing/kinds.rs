@@ -7,10 +7,10 @@ use regress::{Session, TestCluster, db_error, eventually, jobs};
 use super::{BOUND, ROWS, is_at, job_of, nothing_is_left, under_load};
 use crate::twins::are_refused;
 
-const DISTRIBUTE: &str = "SELECT shardman.distribute_table('account', 'id', 3)";
+pub const DISTRIBUTE: &str = "SELECT shardman.distribute_table('account', 'id', 3)";
 
 /// A table of node 1 that is large enough for a job.
-fn account(cluster: &TestCluster) -> anyhow::Result<Session> {
+pub fn account(cluster: &TestCluster) -> anyhow::Result<Session> {
     let session = cluster.session(1)?;
     session.run(&format!(
         "CREATE TABLE kind (id int PRIMARY KEY) WITH (replicated); INSERT INTO kind VALUES (1);
