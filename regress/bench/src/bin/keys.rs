@@ -27,6 +27,11 @@ const STATEMENTS: &[(&str, &str, &str)] = &[
     ("SELECT v FROM $t WHERE code = :id", "keyed", "plain"),
     ("INSERT INTO $t VALUES (:new, :new + 1::bigint)", "keyed", "bare"),
     ("INSERT INTO $t VALUES (:new, :new + 1::bigint) ON CONFLICT DO NOTHING", "keyed", "bare"),
+    (
+        "INSERT INTO $t SELECT i, i FROM generate_series(:new::bigint, :new::bigint + 999) AS i",
+        "keyed",
+        "bare",
+    ),
     ("UPDATE $t SET v = v + 1 WHERE id = :id", "keyed", "bare"),
     ("INSERT INTO $t VALUES (:new, :id)", "referencing", "bare"),
 ];

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use bench::{HEAD, print, rate};
 use clap::Parser;
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, Shape, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(180);
 const TABLE: &str = "t (id bigint PRIMARY KEY, v bigint DEFAULT 0, note text)";
@@ -32,7 +32,9 @@ struct Options {
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     // Two clusters: a node with replicas has all its commits wait for them.
-    let (with, without) = (TestCluster::up(3)?, TestCluster::up(3)?);
+    // The journal of replicas always waits for the disk, so the WAL has to, too.
+    let durable = Shape { nodes: 3, is_plain: false, config: &["fsync=on"] };
+    let (with, without) = (TestCluster::start(&durable)?, TestCluster::start(&durable)?);
     for (cluster, replicas) in [(&with, 1), (&without, 0)] {
         cluster.session(1)?.run(&format!(
             "CREATE TABLE {TABLE} WITH (distributed_by = 'id', num_parts = 6, replicas = {replicas})"
