@@ -181,7 +181,7 @@ pub enum NodeCommand {
     PromoteReplica(Relocation),
     /// Drop replicas of a colocation group's partitions.
     DropReplicas(DroppedReplicas),
-    /// Give the replicas of a table its present indexes, or drop them if it is gone.
+    /// Give the replicas of a table its present indexes.
     AlignReplicas {
         /// The sharded table.
         table: TableId,

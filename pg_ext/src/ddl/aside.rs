@@ -31,7 +31,10 @@ impl Aside {
         }
         let replicas = (how == ForeignLeaves::Remake).then(|| Following::of(parent)).transpose()?;
         let hidden = Hidden::hide(parent)?;
-        replicas.as_ref().map_or(Ok(()), Following::attach)?;
+        if let Some(replicas) = &replicas {
+            hidden.release_defaults()?;
+            replicas.attach()?;
+        }
         let rights = SchemaRights::borrow()?;
         Ok(Some(Aside { parent, hidden, rights, replicas }))
     }

@@ -32,7 +32,6 @@ use super::{
     tablespace,
 };
 use crate::catalog::{ActingAs, definition_of, printed_name, qualified_name, registry};
-use crate::copies::has_key;
 use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::node_session::is_node_session;
 use crate::peers;
@@ -304,7 +303,7 @@ fn before_alter_table(rel: pg_sys::Oid, for_copies: ForCopies) -> Result<bool, R
     table_not_on_the_move(rel)?;
     match for_copies {
         ForCopies::Nothing => Ok(false),
-        ForCopies::TheSame if has_key(rel)? => replicas::settle(rel),
+        ForCopies::TheSame if replicas::can_follow(rel)? => replicas::settle(rel),
         _ => tables_not_while_moving(&[rel]).map(|()| false),
     }
 }
@@ -352,8 +351,7 @@ impl CarriedHere {
         }
         if let Some(rel) = self.table {
             foreign_keys::add(rel, &self.foreign_keys)?;
-            // Changes would not say which rows they are of.
-            if self.replicas_follow && !has_key(rel)? {
+            if self.replicas_follow && !replicas::can_follow(rel)? {
                 tables_not_while_moving(&[rel])?;
             }
             if self.sends_rows {
@@ -396,10 +394,11 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     }
     // SAFETY: makes visible what the statement did.
     unsafe { pg_sys::CommandCounterIncrement() };
+    // While replicas are attached.
+    rel.map_or(Ok(()), |rel| name_alike(rel, &before, &carried.new_constraints))?;
     aside.as_ref().map_or(Ok(()), Aside::put_back)?;
     carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
     if let Some(rel) = rel {
-        name_alike(rel, &before, &carried.new_constraints)?;
         align(Some(rel).filter(|_| !carried.is_about_several))?;
         foreign_keys::follow()?;
     }

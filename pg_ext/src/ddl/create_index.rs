@@ -3,7 +3,6 @@
 
 use std::ffi::CString;
 
-use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
 use pgrx::prelude::*;
 
@@ -35,8 +34,7 @@ pub struct CreatedIndex {
     hidden: Option<Hidden>,
     rights: SchemaRights,
     indexes_before: Vec<pg_sys::Oid>,
-    /// The table, if it has replicas.
-    followed: Option<TableId>,
+    replicas_follow: bool,
 }
 
 /// Looks at a CREATE INDEX.
@@ -72,7 +70,7 @@ pub unsafe fn before(
     row_log::before_change(parent)?;
     keep_off(parent, TableLock::Share)?;
     replicated::before_change(parent)?;
-    let followed = replicas::settle(parent)?.then(|| registry.managed_id(parent)).flatten();
+    let replicas_follow = replicas::settle(parent)?;
     let hides = is_unique && registry.table_of(parent).is_some();
     let hidden = hides.then(|| Hidden::hide(parent)).transpose()?;
     let indexes_before = indexes_of(parent)?;
@@ -80,8 +78,15 @@ pub unsafe fn before(
     // SAFETY: the caller's.
     let is_only =
         unsafe { !(*(*statement).relation).inh } && registry.replicated_of(parent).is_some();
-    let created =
-        CreatedIndex { parent, is_unique, is_only, hidden, rights, indexes_before, followed };
+    let created = CreatedIndex {
+        parent,
+        is_unique,
+        is_only,
+        hidden,
+        rights,
+        indexes_before,
+        replicas_follow,
+    };
     Ok(Step::Run { statement: std::ptr::null_mut(), finish: Some(Finish::CreateIndex(created)) })
 }
 
@@ -120,7 +125,7 @@ impl CreatedIndex {
         };
         let is_unique = self.is_unique;
         peers::tell_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
-        self.followed.map_or(Ok(()), replicas::align_everywhere)
+        if self.replicas_follow { replicas::align_everywhere(self.parent) } else { Ok(()) }
     }
 }
 

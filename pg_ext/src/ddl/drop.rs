@@ -36,8 +36,8 @@ pub struct DroppedObjects {
     /// Whether the other nodes keep what they have. Of indexes alone: a table is on all nodes or
     /// on none.
     is_of_this_node: bool,
-    /// Tables whose replicas lose the same.
-    followed: Vec<TableId>,
+    /// Tables whose replicas lose the same indexes.
+    followed: Vec<pg_sys::Oid>,
 }
 
 /// The tables that the running statement may drop, with the transaction it
@@ -96,7 +96,14 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
     tables.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
     tables.iter().try_for_each(|rel| replicated::before_change(*rel))?;
-    let followed = settle_replicas(&tables, kind == OBJECT_TABLE)?;
+    let mut followed = Vec::new();
+    if kind == OBJECT_INDEX {
+        for rel in tables {
+            followed.extend(replicas::settle(rel)?.then_some(rel));
+        }
+    } else {
+        drop_replicas(&tables)?;
+    }
     // What is not managed goes along where everything does; a node may not have it.
     let goes =
         |rel: &&pg_sys::Oid| managed.iter().any(|(managed, _)| managed == *rel) || goes_along(rel);
@@ -115,19 +122,17 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     Ok(Step::Run { statement: std::ptr::null_mut(), finish })
 }
 
-/// Before tables go, or indexes of them. Returns those whose replicas follow: the last table of a colocation
-/// group takes all along.
-fn settle_replicas(rels: &[pg_sys::Oid], are_dropped: bool) -> Result<Vec<TableId>, Report> {
-    let (registry, mut followed) = (registry()?, Vec::new());
-    for table in rels.iter().filter_map(|rel| registry.table_of(*rel)) {
+/// Before tables go. The replicas of others in their colocation groups stay.
+fn drop_replicas(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    let registry = registry()?;
+    rels.iter().filter_map(|rel| registry.table_of(*rel)).try_for_each(|table| {
         let mut group = registry.tables().iter().filter(|it| it.group_id == table.group_id);
-        if are_dropped && group.all(|it| rels.contains(&it.rel)) {
-            replicas::before_change(table.group_id)?;
-        } else if replicas::settle(table.rel)? {
-            followed.push(table.table_id);
+        if group.all(|it| rels.contains(&it.rel)) {
+            return replicas::before_change(table.group_id);
         }
-    }
-    Ok(followed)
+        replicas::settle_group(table.group_id)?;
+        replicas::drop_table(table.table_id)
+    })
 }
 
 /// Whether what is not managed is to go on every node, too.
@@ -239,10 +244,7 @@ impl DroppedObjects {
     /// Removes the tables from the shard map and drops the same elsewhere.
     pub fn finish(&self) -> Result<(), Report> {
         PERMIT.set(None);
-        let registry = registry()?;
-        let followed: Vec<_> =
-            self.followed.iter().filter_map(|it| registry.managed_rel(*it)).collect();
-        reach::check_reached(&followed)?;
+        reach::check_reached(&self.followed)?;
         if self.is_of_this_node {
             schema_change::note_other_work();
             return Ok(());
@@ -262,6 +264,7 @@ pub fn apply(tables: &[TableId], statement: &str) -> Result<(), Report> {
     // SAFETY: a nest level that is left below; an abort leaves it too.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     set("client_min_messages", "warning")?;
+    tables.iter().try_for_each(|table| replicas::drop_table(*table))?;
     Spi::run(statement)?;
     // SAFETY: the level of above.
     unsafe { pg_sys::AtEOXact_GUC(true, level) };

@@ -9,7 +9,7 @@
 
 use pgrx::prelude::*;
 
-use crate::catalog::ActingAs;
+use crate::catalog::{ActingAs, plans};
 use crate::report::Report;
 
 /// Leaves of a parent, hidden until [`Hidden::show`].
@@ -49,6 +49,17 @@ impl Hidden {
         })?;
         invalidate(parent);
         Ok(Hidden { parent, leaves })
+    }
+
+    /// They are about to be dropped: their defaults keep no sequence from going with its column.
+    pub fn release_defaults(&self) -> Result<(), Report> {
+        plans::write(
+            "DELETE FROM pg_catalog.pg_depend AS d USING pg_catalog.pg_attrdef AS a
+             WHERE a.adrelid OPERATOR(pg_catalog.=) ANY ($1) AND d.objid OPERATOR(pg_catalog.=) a.oid
+               AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_attrdef'::pg_catalog.regclass
+               AND d.refobjid OPERATOR(pg_catalog.<>) a.adrelid",
+            &[self.leaves.clone().into()],
+        )
     }
 
     /// Drops them, after they were shown.

@@ -9,13 +9,16 @@ use crate::lists::text;
 use crate::report::Report;
 
 /// What the text of a statement depends on besides the catalogues.
-const SETTINGS: [&CStr; 10] = [
+const SETTINGS: [&CStr; 13] = [
     c"search_path",
     c"check_function_bodies",
     c"standard_conforming_strings",
     c"datestyle",
     c"intervalstyle",
     c"timezone",
+    c"extra_float_digits",
+    c"bytea_output",
+    c"lc_monetary",
     c"array_nulls",
     c"xmloption",
     c"default_table_access_method",

@@ -17,6 +17,7 @@ use super::journal::Journal;
 use super::rows::Rows;
 use crate::catalog::{ActingAs, plans};
 use crate::copies::{execute, find, mark_generated, owner_of, set_up};
+use crate::ddl::check_deferred;
 use crate::report::Report;
 
 /// Where decisions of distributed transactions are.
@@ -280,6 +281,11 @@ impl Applier {
                 let table = find(REPLICA_SCHEMA, &relation.name);
                 let Some((target, table)) = target.zip(table) else { return Ok(()) };
                 let rows = Rows::begin(table, relation, target.owner).ok_or_else(replaced)?;
+                if !rows.fits(relation) {
+                    let message =
+                        format!("the replica of partition {} has other columns", relation.name);
+                    return Err(Report::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, message));
+                }
                 none.insert(rows)
             }
         };
@@ -308,7 +314,8 @@ impl Applier {
         // Keys that the source checks late are checked when all rows of a table are written, and not
         // at COMMIT: that is no place for code of the table's owner. A change of the schema has
         // tables for as long as it takes.
-        Spi::run("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '300ms'")?;
+        check_deferred();
+        Spi::run("SET LOCAL lock_timeout = '300ms'")?;
         self.steady.clear();
         if !held::have_changed() && !self.targets.is_empty() {
             return Ok(());

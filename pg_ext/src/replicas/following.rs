@@ -10,14 +10,14 @@ use cluster::{NodeId, TableId};
 use pgrx::prelude::*;
 
 use super::held::{self, Held};
-use super::{progress, publishing};
-use crate::catalog::{ActingAs, find_catalog, qualified_name, registry};
+use super::{progress, publishing, receiver};
+use crate::catalog::{ActingAs, find_catalog, plans, qualified_name, registry};
 use crate::copies::{
     Bound, Leaf, find, has_key, leaf_of, make_finder, make_like_parent, owner_of, sleep,
 };
 use crate::ddl::{OwnWork, RowTriggers, SchemaRights, run_generated};
-use crate::peers;
 use crate::report::Report;
+use crate::{peers, schema_change};
 
 /// For what has been received to be in the replicas, while the table is locked.
 const APPLIED_WITHIN: Duration = Duration::from_secs(10);
@@ -28,6 +28,16 @@ const PAUSE_MS: i64 = 2;
 pub struct Following {
     parent: pg_sys::Oid,
     replicas: Vec<(pg_sys::Oid, Bound)>,
+}
+
+/// Whether replicas of a table can follow an ALTER TABLE. Without a primary key rows are found by all their
+/// columns, and ATTACH builds another index for each exclusion constraint.
+pub fn can_follow(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let excludes = plans::look_up::<bool>(
+        "SELECT true FROM pg_catalog.pg_index WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisexclusion",
+        &[rel.into()],
+    )?;
+    Ok(excludes.is_none() && has_key(rel)?)
 }
 
 impl Following {
@@ -67,6 +77,7 @@ pub fn add_table(table: TableId) -> Result<(), Report> {
     }
     let _acting = ActingAs::owner_of_the_catalogs();
     publishing::add_table(table)?;
+    let_go_if_late(table)?;
     for held in held_of(table)? {
         lock_shape(table, pg_sys::ExclusiveLock);
         let leaf = leaf_of(table, held.partition)?;
@@ -79,24 +90,25 @@ pub fn add_table(table: TableId) -> Result<(), Report> {
     Ok(())
 }
 
-/// After an index of a table, or the table itself, was made or dropped on all nodes.
-pub fn align_everywhere(table: TableId) -> Result<(), Report> {
+/// Before a table is dropped: its replicas may draw from its sequences.
+pub fn drop_table(table: TableId) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    replicas_of(table)?.iter().try_for_each(|(replica, _)| {
+        held::note_change();
+        Ok(Spi::run(&format!("DROP TABLE {}", qualified_name(*replica)))?)
+    })
+}
+
+/// After an index of a table was made or dropped on all nodes.
+pub fn align_everywhere(rel: pg_sys::Oid) -> Result<(), Report> {
+    let Some(table) = registry()?.managed_id(rel) else { return Ok(()) };
     peers::tell_all_beside(&NodeCommand::AlignReplicas { table }, || align(table))
 }
 
 /// This node's part in it.
 pub fn align(table: TableId) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
-    let Some(parent) = registry()?.table(table).map(|table| table.rel) else {
-        held::note_change();
-        let _acting = ActingAs::owner_of_the_catalogs();
-        return run_generated(&format!(
-            "SELECT pg_catalog.format('DROP TABLE {REPLICA_SCHEMA}.%I', relname) FROM pg_catalog.pg_class
-             WHERE relkind OPERATOR(pg_catalog.=) 'r'
-               AND relnamespace OPERATOR(pg_catalog.=) '{REPLICA_SCHEMA}'::pg_catalog.regnamespace
-               AND pg_catalog.starts_with(relname::pg_catalog.text, 'shard_{table}_')"
-        ));
-    };
+    let Some(parent) = registry()?.table(table).map(|table| table.rel) else { return Ok(()) };
     let replicas = up_to_date(table)?;
     // Indexes may have expressions of the owner's.
     let _acting = ActingAs::user(owner_of(parent)?);
@@ -122,11 +134,12 @@ pub fn replicas_of(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
 
 /// The same when they have all that was received. Later changes wait for the end of this transaction.
 fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
+    let_go_if_late(table)?;
     let deadline = Instant::now() + APPLIED_WITHIN;
     let mut sources: Vec<(NodeId, bool)> = Vec::new();
     for Held { group, partition, source, is_complete, .. } in held_of(table)? {
         if sources.iter().all(|(node, _)| *node != source) {
-            sources.push((source, wait_until_applied(source, deadline)));
+            sources.push((source, wait_until_applied(source, deadline)?));
         }
         if !is_complete || sources.contains(&(source, false)) {
             log!("shardman: a replica of node {source} is behind, and is made anew");
@@ -140,17 +153,28 @@ fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
     replicas_of(table)
 }
 
+/// A change that this node makes after the others: rows of the new shape may have come already.
+fn let_go_if_late(table: TableId) -> Result<(), Report> {
+    match held_of(table)?.first().filter(|_| schema_change::is_replaying()) {
+        Some(held) => {
+            held::let_go(&DroppedReplicas { group: held.group, partition: None, node: None })
+        }
+        None => Ok(()),
+    }
+}
+
 /// False if what has been received of a node by now is not in the replicas in time.
-fn wait_until_applied(source: NodeId, deadline: Instant) -> bool {
-    let Some(progress) = progress::of(source) else { return false };
+fn wait_until_applied(source: NodeId, deadline: Instant) -> Result<bool, Report> {
+    let Some(progress) = progress::of(source) else { return Ok(false) };
     let received = progress.received();
     while !progress.has_applied(received) {
-        if Instant::now() > deadline {
-            return false;
+        // An earlier statement may have dropped replicas that are still written.
+        if Instant::now() > deadline || receiver::waits_for_this_session(source)? {
+            return Ok(false);
         }
         sleep(PAUSE_MS);
     }
-    true
+    Ok(true)
 }
 
 fn held_of(table: TableId) -> Result<Vec<Held>, Report> {

@@ -32,7 +32,9 @@ use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::Relocation;
 
 pub use finishing::decision_of_lost;
-pub use following::{Following, add_table, align, align_everywhere, replicas_of};
+pub use following::{
+    Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of,
+};
 pub use held::{adopt, are_possible, complete, drop_all, note_change};
 pub use keeping::{Keeper, levels, want};
 pub use launcher::Launcher;

@@ -15,7 +15,7 @@ use super::journal::Journal;
 use super::progress::{self, Progress};
 use super::publishing::{name_of, sent_by};
 use super::stream::{Message, Stream};
-use crate::catalog::{ActingAs, Member, registry};
+use crate::catalog::{ActingAs, Member, plans, registry};
 use crate::gate;
 use crate::jobs::{in_transaction, is_passing, outside, pause};
 use crate::membership::my_identity;
@@ -53,6 +53,17 @@ pub fn end(source: NodeId) -> Result<(), Report> {
          WHERE backend_type OPERATOR(pg_catalog.=) $1 AND application_name OPERATOR(pg_catalog.=) $2",
         &[TYPE.into(), name_for(source).into()],
     )?)
+}
+
+/// Whether the worker of a node waits for a lock that this session has.
+pub fn waits_for_this_session(source: NodeId) -> Result<bool, Report> {
+    let waits = plans::look_up::<bool>(
+        "SELECT pg_catalog.pg_backend_pid() OPERATOR(pg_catalog.=) ANY (pg_catalog.pg_blocking_pids(pid))
+         FROM pg_catalog.pg_stat_activity
+         WHERE backend_type OPERATOR(pg_catalog.=) $1 AND application_name OPERATOR(pg_catalog.=) $2",
+        &[TYPE.into(), name_for(source).into()],
+    )?;
+    Ok(waits == Some(true))
 }
 
 /// As `pg_stat_activity.application_name` shows it.

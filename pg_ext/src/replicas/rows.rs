@@ -87,6 +87,15 @@ impl Rows {
         }
     }
 
+    /// Whether the table has the columns that are sent, beside those that it computes.
+    pub fn fits(&self, sent: &Relation) -> bool {
+        // SAFETY: the table is open.
+        let attributes = unsafe { fdw::compat::attributes((*self.relation).rd_att) };
+        let own = attributes.iter().filter(|it| !it.attisdropped && it.attgenerated == 0).count();
+        let placed = self.columns.iter().flatten().count();
+        placed == own && placed == sent.columns.iter().filter(|it| !it.is_generated).count()
+    }
+
     /// Checks what is checked late, and lets go of the table.
     pub fn end(mut self) {
         let _acting = ActingAs::restricted(self.owner);

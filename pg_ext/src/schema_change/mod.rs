@@ -24,6 +24,7 @@ pub use decision::{at_subtransaction, at_transaction, may_roll_back_prepared, pr
 pub use other_work::{is_ours as is_own_work, note as note_other_work, note_query, note_utility};
 pub use queue::{in_transaction, register};
 pub use receive::begin;
+pub use sql::is_replaying;
 pub use standing::{
     Standing, all_have, begin_to_serve, check_membership, check_query, check_utility, end_to_serve,
     has_standby, identities_had, is_confirmed, is_cut_off, is_serving, is_shut, is_standby, let_in,

@@ -1,5 +1,7 @@
 //! What can be asked and told in SQL.
 
+use std::cell::Cell;
+
 use cluster::metadata::{DdlPosition, TokenId};
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -9,10 +11,20 @@ use super::token::unexpected;
 use crate::report::{OrRaise, Report};
 use crate::worker;
 
+thread_local! {
+    static IS_REPLAYING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this is the queue's session: it runs changes that other nodes have committed before.
+pub fn is_replaying() -> bool {
+    IS_REPLAYING.get()
+}
+
 /// For this node's queue: whether the running transaction is to do what was
 /// decided under a token.
 #[pg_extern(sql = false)]
 fn claim_schema_change(token: i64, log_position: i64) -> bool {
+    IS_REPLAYING.set(true);
     applied::claim(TokenId(token as u64), DdlPosition(log_position as u64)).or_raise()
 }
 

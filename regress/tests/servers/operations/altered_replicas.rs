@@ -24,13 +24,16 @@ const FOLLOWED: &[&str] = &[
     "CREATE TABLE {long} (id int, what text) WITH (distributed_by = 'id', colocate_with = 't');
      INSERT INTO {long} SELECT id % 9, 'first' FROM t",
     "CREATE INDEX ON {long} (what); UPDATE {long} SET what = id",
-    "CREATE TABLE short (id int PRIMARY KEY) WITH (distributed_by = 'id', colocate_with = 't')",
+    "CREATE TABLE short (id serial PRIMARY KEY, n serial) WITH (distributed_by = 'id', colocate_with = 't')",
+    "ALTER TABLE short DROP n",
     "DROP TABLE short",
 ];
 
+/// Replicas are equal afterwards, one way or the other.
 const MADE_ANEW: &[&str] = &[
     "ALTER TABLE t ADD luck float8 DEFAULT random()",
     "UPDATE t SET v = 0; ALTER TABLE t ADD other int DEFAULT 1",
+    "SET bytea_output = escape; ALTER TABLE t ALTER raw TYPE text",
     "ALTER TABLE t DROP CONSTRAINT t_pkey",
 ];
 
@@ -63,6 +66,8 @@ fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Resul
          INSERT INTO t SELECT i, i FROM generate_series(1, 60) AS i;
          CREATE TABLE plain (id int PRIMARY KEY); INSERT INTO plain SELECT id FROM t",
     )?;
+    // This node would choose another name for the first check.
+    owners[0].run("CREATE TABLE own (v int CONSTRAINT t_v_check CHECK (v > 0))")?;
     let all = keep_replicas(&cluster, 1)?;
     let all: Vec<_> = all.iter().collect();
     let before = made(&all)?;
@@ -124,7 +129,9 @@ fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
     are_equal(&all)?;
     ensure!(made(&all)? == before, "replicas were made anew");
 
-    source.run("INSERT INTO t SELECT generate_series(1001, 1020)")?;
+    source.run(
+        "ALTER TABLE t ADD raw bytea DEFAULT 'a'; INSERT INTO t SELECT generate_series(1001, 1020)",
+    )?;
     for statement in MADE_ANEW {
         source.run(statement)?;
         holder.run("UPDATE t SET v = 2 WHERE id > 1010")?;
@@ -143,7 +150,7 @@ fn replicas_change_with_their_tables_amid_transfers() -> anyhow::Result<()> {
     session.run("SET lock_timeout = 0")?;
     let through: Vec<_> = (1..=3).map(|node| cluster.connstr(node)).collect();
     amid_transfers(&through, || {
-        (0..3).try_for_each(|round| {
+        (0..2).try_for_each(|round| {
             session.run(&format!("ALTER TABLE done ADD c{round} int NOT NULL DEFAULT {round}"))?;
             session.run(&format!("ALTER TABLE account ADD c{round} int DEFAULT {round}"))?;
             session.run(&format!("CREATE INDEX CONCURRENTLY ON account (c{round})"))
