@@ -10,7 +10,7 @@ use super::decision::{decisions, forget};
 use super::local::outcome_here;
 use super::nodes::{Prepared, Sessions, is_absence};
 use super::orphans;
-use crate::catalog::{Member, registry};
+use crate::catalog::{Member, ShardedTable, registry};
 use crate::counters::note_recovered;
 use crate::membership::my_identity_if_any;
 use crate::report::Report;
@@ -72,7 +72,8 @@ pub fn run(sessions: &mut Sessions) -> Result<Tally, Report> {
         listing: Listing::default(),
         tally: Tally::default(),
     };
-    pass.list();
+    let placed = |table: &ShardedTable| registry.placement(table.group_id).unwrap_or_default();
+    pass.list(|node| registry.tables().iter().any(|table| placed(table).contains(&node)));
     pass.finish_own()?;
     orphans::finish(&mut pass)?;
     let is_member = |node| registry.members().iter().any(|member| member.id == node);
@@ -110,7 +111,7 @@ impl Pass<'_> {
         }
     }
 
-    fn list(&mut self) {
+    fn list(&mut self, has_partitions: impl Fn(NodeId) -> bool) {
         // Before the others have recognised this server it may be a copy, and knows
         // nothing that could help them.
         let is_recognised = schema_change::is_confirmed();
@@ -125,7 +126,10 @@ impl Pass<'_> {
                     self.prepared.extend(found);
                 }
                 Err(report) => {
-                    self.tally.leftovers = Leftovers::Some;
+                    // What is prepared on a node whose partitions have gone on elsewhere is in no snapshot.
+                    if !member.is_down || has_partitions(member.id) {
+                        self.tally.leftovers = Leftovers::Some;
+                    }
                     // A node that is down is looked at again in the next pass.
                     if !is_absence(&report) {
                         let Report { message, .. } = report;

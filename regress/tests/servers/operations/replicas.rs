@@ -227,6 +227,27 @@ fn an_idle_node_hands_its_partitions_over() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A server that starts cannot tell what it has left prepared on that node, like one that has lost it amid a COMMIT.
+#[test]
+fn snapshots_do_not_wait_for_a_lost_node_whose_partitions_have_gone_on() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3); INSERT INTO t SELECT generate_series(1, 30)",
+    )?;
+    keep_replicas(&cluster, 1)?;
+    let _lost = LostDisk::of(&cluster, 3)?;
+    cluster.on_node("stop", 2)?;
+    cluster.on_node("start", 2)?;
+    let count = eventually("a snapshot of the cluster is taken", BOUND, || {
+        cluster
+            .session(1)?
+            .integer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM t")
+            .map(Some)
+    })?;
+    ensure!(count == 30);
+    Ok(())
+}
+
 #[test]
 fn readers_of_replicas_see_all_that_was_acknowledged() -> anyhow::Result<()> {
     const ROWS: i64 = 40;
