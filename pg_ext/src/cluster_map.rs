@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use cluster::metadata::LogVersion;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, REMOTE_SCHEMA};
-use cluster::txn::{Gid, TransactionName};
+use cluster::txn::{Gid, SECOND_PHASE_TIMEOUT, TransactionName, WAIT_BESIDE_REPLICAS};
 use cluster::{Credential, NodeId, PartitionNumber, TableId};
 use fdw::{ClusterMap, Ended, Endpoint, Family, PreparedParticipant, Refusal, UniqueKey};
 use pgrx::prelude::*;
@@ -230,7 +230,11 @@ impl ClusterMap for Catalogs {
     }
 
     fn leave_to_recovery(&self, deadline: Instant) -> bool {
-        gate::await_settlement(gate::note_incident(), deadline)
+        let sooner = match replicas::are_received() {
+            true => SECOND_PHASE_TIMEOUT - WAIT_BESIDE_REPLICAS,
+            false => Duration::ZERO,
+        };
+        gate::await_settlement(gate::note_incident(), deadline - sooner)
     }
 
     fn greeting(&self, _node: NodeId) -> Option<String> {

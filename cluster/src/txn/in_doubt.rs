@@ -12,6 +12,10 @@ use std::time::Duration;
 /// How long COMMIT waits for the acknowledgements of the second phase.
 pub const SECOND_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long it waits for a node that is lost where there are replicas. They take over after about this time, and
+/// need the locks of the transaction for that.
+pub const WAIT_BESIDE_REPLICAS: Duration = Duration::from_secs(6);
+
 /// The age at which a prepared participant is in doubt. Less than the timeout:
 /// the participant's clock began earlier than the coordinator's, and looks are
 /// not taken at every moment.
@@ -36,7 +40,9 @@ mod tests {
 
     #[test]
     fn no_client_is_answered_before_readers_wait() {
-        assert!(IN_DOUBT_AFTER < SECOND_PHASE_TIMEOUT);
+        assert!(
+            IN_DOUBT_AFTER < WAIT_BESIDE_REPLICAS && WAIT_BESIDE_REPLICAS < SECOND_PHASE_TIMEOUT
+        );
     }
 
     #[test]

@@ -18,7 +18,9 @@ pub use gate::{
     settled_up_to,
 };
 pub use gid::{Gid, Life, TransactionName};
-pub use in_doubt::{IN_DOUBT_AFTER, IN_DOUBT_WAIT, SECOND_PHASE_TIMEOUT, next_look};
+pub use in_doubt::{
+    IN_DOUBT_AFTER, IN_DOUBT_WAIT, SECOND_PHASE_TIMEOUT, WAIT_BESIDE_REPLICAS, next_look,
+};
 pub use recovery::{
     CoordinatorRecord, CoordinatorState, LocalOutcome, Verdict, decide, local_outcome,
 };

@@ -39,7 +39,7 @@ pub use held::{adopt, are_possible, complete, drop_all, note_change};
 pub use keeping::{Keeper, levels, want};
 pub use launcher::Launcher;
 pub use leases::{LEASES, watch as watch_lease};
-pub use progress::PROGRESS;
+pub use progress::{PROGRESS, are_received};
 pub use publishing::{
     add, decisions, hold, holder_of, holders_of, keep_changes, name_of, publish, streams,
     wait_for_holders,

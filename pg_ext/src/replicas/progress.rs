@@ -38,7 +38,12 @@ pub fn of(source: NodeId) -> Option<&'static Progress> {
     PROGRESS.all().iter().find(|it| it.source.load(Ordering::Acquire) == source.0)
 }
 
-/// The same for the worker; `None` if there are too many nodes.
+/// Whether that is so of any node. Raises nothing.
+pub fn are_received() -> bool {
+    PROGRESS.all().iter().any(|it| it.source.load(Ordering::Acquire) != 0)
+}
+
+/// Of what a node has sent, for the worker; `None` if there are too many nodes.
 pub fn begin(source: NodeId) -> Option<&'static Progress> {
     let take = |it: &&Progress| {
         it.source.compare_exchange(0, source.0, Ordering::AcqRel, Ordering::Relaxed).is_ok()

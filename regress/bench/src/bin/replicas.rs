@@ -127,10 +127,21 @@ fn drain(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
 
 fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
     let session = balanced(cluster, node)?;
-    let begun = Instant::now();
-    cluster.on_node("kill", node)?;
-    eventually("replicas take over", BOUND, || session.run("UPDATE t SET v = v + 1").map(Some))?;
-    let took = begun.elapsed();
+    let clients = (0..4).map(|_| cluster.session(node % 3 + 1)).collect::<Result<Vec<_>, _>>()?;
+    let took = std::thread::scope(|scope| {
+        // Some of them lose the node amid a COMMIT.
+        for (at, client) in clients.iter().enumerate() {
+            let write = format!("UPDATE t SET v = v + 1 WHERE id % 4 = {at}");
+            let begun = Instant::now();
+            scope.spawn(move || while begun.elapsed() < BOUND && client.run(&write).is_ok() {});
+        }
+        let begun = Instant::now();
+        cluster.on_node("kill", node)?;
+        eventually("replicas take over", BOUND, || {
+            session.run("UPDATE t SET v = v + 1").map(Some)
+        })?;
+        anyhow::Ok(begun.elapsed())
+    })?;
     cluster.on_node("start", node)?;
     Ok(took.as_secs_f64())
 }

@@ -13,16 +13,20 @@ const NODES: u16 = 3;
 /// Waits until each partition of the tables that are to have replicas has as many, in sync.
 pub fn have_replicas(sessions: &[&Session]) -> anyhow::Result<()> {
     eventually("all partitions have their replicas", BOUND, || {
-        let wanted = sessions[0].integer(
-            "SELECT coalesce(sum(replicas), 0) FROM shardman.placement JOIN shardman.replica_level USING (group_id)",
+        // A surplus one does not make up for one that another partition lacks.
+        let mut wanted = sessions[0].rows(
+            "SELECT group_id, pnum, node_id FROM shardman.placement JOIN shardman.replica_level USING (group_id), generate_series(1, replicas)",
         )?;
-        let (mut held, mut sources) = (0, 0);
+        let (mut held, mut sources) = (Vec::new(), 0);
         for session in sessions {
-            held +=
-                session.integer("SELECT count(*) FROM shardman.held_replica WHERE is_complete")?;
+            held.extend(session.rows(
+                "SELECT group_id, pnum, source FROM shardman.held_replica WHERE is_complete",
+            )?);
             sources +=
                 session.integer("SELECT count(DISTINCT source) FROM shardman.held_replica")?;
         }
+        wanted.sort();
+        held.sort();
         let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
         Ok((held == wanted && sessions[0].integer(in_sync)? == sources).then_some(()))
     })
