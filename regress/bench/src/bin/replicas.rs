@@ -1,6 +1,7 @@
 //! What a replica costs, what reading it gains, and how soon it takes over. Prints a table in Markdown;
 //! nothing is asserted.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -128,15 +129,20 @@ fn drain(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
 fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
     let session = balanced(cluster, node)?;
     let clients = (0..4).map(|_| cluster.session(node % 3 + 1)).collect::<Result<Vec<_>, _>>()?;
+    let write = |at| format!("UPDATE t SET v = v + 1 WHERE id % 4 = {at}");
+    (0..).zip(&clients).try_for_each(|(at, client)| client.run(&write(at)))?;
+    let (begun, is_killed) = (Instant::now(), &AtomicBool::new(false));
     let took = std::thread::scope(|scope| {
         // Some of them lose the node amid a COMMIT.
-        for (at, client) in clients.iter().enumerate() {
-            let write = format!("UPDATE t SET v = v + 1 WHERE id % 4 = {at}");
-            let begun = Instant::now();
-            scope.spawn(move || while begun.elapsed() < BOUND && client.run(&write).is_ok() {});
+        for (at, client) in (0..).zip(&clients) {
+            let write = write(at);
+            scope.spawn(
+                move || while !is_killed.load(Ordering::Relaxed) && client.run(&write).is_ok() {},
+            );
         }
-        let begun = Instant::now();
-        cluster.on_node("kill", node)?;
+        let killed = cluster.on_node("kill", node);
+        is_killed.store(true, Ordering::Relaxed);
+        killed?;
         eventually("replicas take over", BOUND, || {
             session.run("UPDATE t SET v = v + 1").map(Some)
         })?;
