@@ -75,11 +75,17 @@ pub fn leaf_of(table: TableId, partition: PartitionNumber) -> Result<Leaf, Repor
 
 /// The real leaves of a table.
 pub fn leaves_here(table: TableId) -> Result<Vec<Leaf>, Report> {
-    let (registry, me) = (registry()?, my_identity()?.node_id);
+    let registry = registry()?;
     let Some(table) = registry.table(table) else { return Ok(Vec::new()) };
-    let placement = registry.placement(table.group_id).unwrap_or_default();
+    partitions_here(table.group_id)?.into_iter().map(|it| leaf_in(table, it)).collect()
+}
+
+/// The partitions of a group that this node writes.
+pub fn partitions_here(group: TableId) -> Result<Vec<PartitionNumber>, Report> {
+    let (registry, me) = (registry()?, my_identity()?.node_id);
+    let placement = registry.placement(group).unwrap_or_default();
     let here = (0u16..).zip(placement).filter(|(_, node)| **node == me);
-    here.map(|(number, _)| leaf_in(table, PartitionNumber(number))).collect()
+    Ok(here.map(|(number, _)| PartitionNumber(number)).collect())
 }
 
 fn leaf_in(table: &ShardedTable, partition: PartitionNumber) -> Result<Leaf, Report> {

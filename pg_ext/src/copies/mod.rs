@@ -14,7 +14,7 @@ pub use changes::{execute, mark_generated, set_up};
 pub use identity::{has_generated, has_key, identify, make_finder, tell_rows_apart};
 pub use leaves::{
     Leaf, find, leaf_of, leaves, leaves_here, leaves_of, lock_all, lock_leaves, owner_of,
-    part_name, partition_of, role_name,
+    part_name, partition_of, partitions_here, role_name,
 };
 pub use pace::Pace;
 pub use slots::{create_slot, drop_slot, lock_leftovers, sleep};

@@ -15,7 +15,7 @@ use crate::catalog::{ActingAs, Member, plans, registry};
 use crate::compat;
 use crate::copies::{
     Leaf, create_slot, drop_slot, find, leaves, leaves_here, leaves_of, lock_leaves, part_name,
-    sleep, tell_rows_apart,
+    partitions_here, sleep, tell_rows_apart,
 };
 use crate::ddl::run_generated;
 use crate::membership::{Dialog, my_identity};
@@ -272,7 +272,8 @@ pub fn holders_of(leaf: &str) -> Result<Vec<NodeId>, Report> {
 pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let is_dropped = |name: &String| dropped.node.is_none_or(|node| holder_of(name) == Some(node));
-    for partition in partitions_here(dropped)? {
+    let here = partitions_here(dropped.group)?.into_iter();
+    for partition in here.filter(|it| dropped.partition.is_none_or(|partition| partition == *it)) {
         for leaf in leaves_of(dropped.group, partition)? {
             for name in streams_of(&leaf.name)?.into_iter().filter(is_dropped) {
                 let table = leaf.within(LEAF_SCHEMA);
@@ -281,14 +282,4 @@ pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
         }
     }
     Ok(())
-}
-
-/// Those that this node writes.
-fn partitions_here(dropped: &DroppedReplicas) -> Result<Vec<cluster::PartitionNumber>, Report> {
-    let me = my_identity()?.node_id;
-    let registry = registry()?;
-    let placement = registry.placement(dropped.group).unwrap_or_default();
-    let here = (0u16..).zip(placement).filter(|(_, node)| **node == me);
-    let here = here.map(|(number, _)| cluster::PartitionNumber(number));
-    Ok(here.filter(|it| dropped.partition.is_none_or(|partition| partition == *it)).collect())
 }

@@ -16,7 +16,7 @@ use crate::catalog::{find_catalog, plans, registry};
 use crate::copies::leaves_here;
 use crate::node_session::{for_nodes_only, is_called_by_node};
 use crate::report::{OrRaise, Report};
-use crate::{compat, peers, schema_change, snapshot};
+use crate::{compat, schema_change, snapshot};
 
 /// Before a change of a table that its replicas are to follow. The transaction changes the schema, and
 /// keeps writers off the parent on all nodes. False if there are none that could.
@@ -27,9 +27,7 @@ pub fn settle(rel: pg_sys::Oid) -> Result<bool, Report> {
     if !compat::owns_relation(rel) || !settle_group(table.group_id)? {
         return Ok(false);
     }
-    let missing = schema_change::missing_members()?;
-    let mut present = peers::others()?;
-    present.retain(|node| !missing.contains(node));
+    let present = schema_change::present(&schema_change::missing_members()?)?;
     let call = Call::new("SELECT shardman.settle_replicas($1)").text(&table.table_id.to_string());
     let asked = snapshot::allowing_ddl(|| Everywhere::open(&present)?.call(call, false))?;
     let mut late: BTreeSet<_> = settle_here(table.table_id)?.into_iter().collect();

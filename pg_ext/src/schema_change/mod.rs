@@ -31,6 +31,6 @@ pub use standing::{
     may_lack_names, note_new_identity, note_standby, note_version, renew_lease, shut_out,
     wait_for_names, wait_until_served,
 };
-pub use tell::{missing_members, need_every_member, tell_all_beside, tell_present};
+pub use tell::{missing_members, need_every_member, present, tell_all_beside, tell_present};
 pub use token::is_wanted;
 pub use transaction::{begin_sequence, current, end_sequences, is_going_on};

@@ -66,7 +66,7 @@ pub fn tell_present(command: &NodeCommand) -> Result<(), Report> {
 }
 
 /// The other members, without those that are missing.
-fn present(missing: &[NodeId]) -> Result<Vec<NodeId>, Report> {
+pub fn present(missing: &[NodeId]) -> Result<Vec<NodeId>, Report> {
     let mut present = others(registry()?.members())?;
     present.retain(|node| !missing.contains(node));
     Ok(present)

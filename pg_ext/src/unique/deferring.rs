@@ -32,10 +32,10 @@ pub fn note(names: Option<Vec<String>>, is_deferred: bool) {
 /// Whether changes of a key are not due when a statement ends. One that a trigger runs ends before the
 /// statement that has fired it, which may have more rows.
 pub fn waits(key: &Key) -> bool {
-    if key.deferral.is_none() || is_deferred(key) {
-        return key.deferral.is_some();
+    if is_deferred(key) {
+        return true;
     }
-    let is_nested = triggers::depth() > 0;
+    let is_nested = key.deferral.is_some() && triggers::depth() > 0;
     WAITS_FOR_STATEMENT.set(WAITS_FOR_STATEMENT.get() || is_nested);
     is_nested
 }
