@@ -85,6 +85,7 @@ impl Observers {
         let mut all = Answers::default();
         let Some(identity) = my_identity_if_any()? else { return Ok(all) };
         let registry = registry()?;
+        self.sessions.keep_only(registry.members());
         let mut asked = Vec::new();
         for member in registry.members().iter().filter(|member| member.id != identity.node_id) {
             if self.is_absent(member.id) {

@@ -242,6 +242,7 @@ impl Visits {
         }
         let visited = BackgroundWorker::transaction(AssertUnwindSafe(|| {
             let registry = catalog::registry()?;
+            self.sessions.keep_only(registry.members());
             for member in registry.members().iter().filter(|it| it.is_active && it.id != me) {
                 match self.call(member) {
                     Ok(()) => drop(self.silent.remove(&member.id)),

@@ -35,6 +35,13 @@ impl Dialogs {
         self.0.get_mut(&node).map(|(_, dialog)| dialog)
     }
 
+    /// Closes all but those with these members at their present addresses.
+    pub fn keep_only(&mut self, members: &[Member]) {
+        self.0.retain(|node, (connstr, _)| {
+            members.iter().any(|member| member.id == *node && member.connstr == *connstr)
+        });
+    }
+
     /// Closes one.
     pub fn close(&mut self, node: NodeId) {
         self.0.remove(&node);

@@ -30,6 +30,11 @@ pub struct Prepared {
 pub struct Sessions(Dialogs);
 
 impl Sessions {
+    /// Closes those with nodes that have left or have another address.
+    pub fn keep_only(&mut self, members: &[Member]) {
+        self.0.keep_only(members);
+    }
+
     /// Parts of distributed transactions that are prepared on a member.
     pub fn list(&mut self, member: &Member) -> Result<Vec<Prepared>, Report> {
         let rows = self.rows(

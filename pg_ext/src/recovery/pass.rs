@@ -55,6 +55,7 @@ pub fn run(sessions: &mut Sessions) -> Result<Tally, Report> {
     // Others coordinate nothing, and nothing is prepared there.
     let members = registry.members().iter().filter(|member| !member.is_witness);
     let members: Vec<_> = members.cloned().collect();
+    sessions.keep_only(&members);
     if members.len() < 2 || members.iter().all(|member| member.id != identity.node_id) {
         return Ok(Tally::default());
     }

@@ -103,6 +103,7 @@ impl Keeper {
     fn look(&mut self) -> Result<Due, Report> {
         let wanted = levels()?;
         if wanted.is_empty() {
+            self.nodes = Observers::default();
             return Ok(Due::default());
         }
         let answers = self.nodes.ask_all("SELECT shardman.local_replicas()::pg_catalog.text")?;

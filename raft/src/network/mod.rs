@@ -4,6 +4,7 @@ mod connector;
 mod envelope;
 mod gatekeeper;
 mod peers;
+mod places;
 mod postgres;
 mod raft_network;
 

@@ -5,7 +5,7 @@
 //! connection that is nearly there must not be thrown away for that. So calls
 //! outlive their callers, and each peer has a limit of them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -17,6 +17,7 @@ use cluster::{Credential, Identity, NodeId};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
+use super::places::{ByPlace, Place};
 use super::{PeerAddress, PeerConnection, PeerConnector};
 use crate::event::{Announcer, Level};
 
@@ -70,7 +71,7 @@ pub(crate) struct Peers {
     origin: NodeId,
     connect_timeout: Duration,
     announcer: Arc<Announcer>,
-    lines: Mutex<HashMap<(NodeId, String), Arc<Line>>>,
+    lines: Mutex<ByPlace<Arc<Line>>>,
     heard: Mutex<HashMap<NodeId, Instant>>,
     /// What each can read of the log, as of its last answer.
     versions: Mutex<HashMap<NodeId, LogVersion>>,
@@ -112,7 +113,7 @@ impl Peers {
             origin: identity.node_id,
             connect_timeout,
             announcer,
-            lines: Mutex::default(),
+            lines: Mutex::new(ByPlace::new()),
             heard: Mutex::default(),
             versions: Mutex::default(),
             life,
@@ -169,9 +170,8 @@ impl Peers {
 
     /// Drops what concerns nodes that are `members` no more, or not at that
     /// address. Calls under way are not affected.
-    pub(crate) fn keep(&self, members: &HashMap<NodeId, String>) {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        lines.retain(|(node, connstr), _| members.get(node) == Some(connstr));
+    pub(crate) fn keep(&self, members: HashSet<Place>) {
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner).keep(members);
     }
 
     /// Notes how a peer took a frame, for the server's log: it answered, or
@@ -221,7 +221,7 @@ impl Peers {
 
     fn line(&self, node: NodeId, connstr: &str) -> Arc<Line> {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let line = lines.entry((node, connstr.to_owned())).or_insert_with(|| {
+        lines.get((node, connstr.to_owned()), || {
             Arc::new(Line {
                 node,
                 announcer: self.announcer.clone(),
@@ -230,8 +230,7 @@ impl Peers {
                 raft: Arc::new(Semaphore::new(RAFT_CALLS)),
                 forwarded: Arc::new(Semaphore::new(FORWARDED_CALLS)),
             })
-        });
-        line.clone()
+        })
     }
 }
 

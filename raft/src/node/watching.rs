@@ -71,7 +71,7 @@ async fn watch_raft(
             if *effective.log_id() != membership {
                 membership = *effective.log_id();
                 let members = effective.nodes().map(|(id, node)| (node_id(*id), node.addr.clone()));
-                peers.keep(&members.collect());
+                peers.keep(members.collect());
             }
             (metrics.running_state.clone(), metrics.current_leader, metrics.current_term)
         };

@@ -1,10 +1,12 @@
 //! What nodes say to each other, on the wire.
 
 use std::path::PathBuf;
+use std::thread;
 use std::time::Duration;
 
+use anyhow::ensure;
 use regress::certificates::{Authority, write};
-use regress::{Session, TestCluster, eventually, key_on_node};
+use regress::{Moment, Session, TestCluster, eventually, key_on_node};
 
 const BOUND: Duration = Duration::from_secs(30);
 /// Where the nodes reach each other.
@@ -32,7 +34,19 @@ fn refusal(cluster: &TestCluster, sql: &str) -> anyhow::Result<String> {
 fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     let cluster = TestCluster::with_proxies(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run("CREATE TABLE note (id int PRIMARY KEY, v text) WITH (distributed_by = 'id', num_parts = 4)")?;
+    // The coordinator is late, so node 2 commits its part by a session with itself. That must not stay.
+    let late = cluster.proxy(2).stop_at("COMMIT PREPARED", Moment::Request);
+    thread::scope(|scope| {
+        let creating = scope.spawn(|| {
+            one.run("CREATE TABLE note (id int PRIMARY KEY, v text) WITH (distributed_by = 'id', num_parts = 4)")
+        });
+        late.wait(BOUND)?;
+        eventually("node 2 has the table", BOUND, || {
+            two.rows("SELECT 'note'::regclass").map(Some)
+        })?;
+        late.release();
+        creating.join().expect("the session's thread")
+    })?;
     let far = key_on_node(&cluster, "note", 2)?;
     let read = format!("SELECT v FROM note WHERE id = {far}");
 
@@ -56,13 +70,15 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     for node in [1, 2] {
         reach(&cluster, node, "verify-full")?;
     }
-    let plain = "SELECT count(*) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid)
+    let plain = "SELECT application_name, query FROM pg_stat_ssl JOIN pg_stat_activity USING (pid)
                  WHERE usename = 'shardman_node' AND NOT ssl";
     // A client's own connections are renewed when they are used next.
     assert_eq!(one.value(&read)?, "in_clear_text");
     for (node, session) in [(1, &one), (2, &two)] {
         eventually("connections from before are gone", BOUND, || {
-            Ok((session.integer(plain)? == 0).then_some(()))
+            let left = session.rows(plain)?;
+            ensure!(left.is_empty(), "node {node} has {left:?}");
+            Ok(Some(()))
         })?;
         cluster.proxy(node).record();
     }

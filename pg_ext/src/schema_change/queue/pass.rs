@@ -13,7 +13,7 @@ use super::super::standing::{self, Serving};
 use super::super::token::unexpected;
 use super::super::{applied, queue::entry, queue::prepared, queue::shard_map};
 use crate::catalog::{Member, is_installed, registry};
-use crate::membership::{Dialog, my_identity_if_any};
+use crate::membership::my_identity_if_any;
 use crate::references;
 use crate::replicated;
 use crate::report::Report;
@@ -31,7 +31,6 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub struct Queue {
     seen: LogIndex,
-    session: Option<Dialog>,
     reported_at: Option<Instant>,
     swept_at: Option<Instant>,
     has_failed: bool,
@@ -65,9 +64,7 @@ impl Queue {
         }
         let done = self.catch_up(&own, &view);
         if done.is_err() {
-            // Whatever it was, the next look finds a session in good order, and
-            // looks at once.
-            self.session = None;
+            // The next look comes at once.
             self.seen = LogIndex(0);
         }
         let position = done?;
@@ -113,9 +110,11 @@ impl Queue {
     }
 
     fn catch_up(&mut self, own: &Member, view: &DdlView) -> Result<DdlPosition, Report> {
+        // Seldom needed, and not kept: it would outlast a change of this node's address or sslmode.
+        let mut session = None;
         // Not each time that others go on.
         if self.swept_at.is_none_or(|at| at.elapsed() >= Duration::from_millis(WATCH_MS)) {
-            prepared::sweep(&mut self.session, own)?;
+            prepared::sweep(&mut session, own)?;
             self.swept_at = Some(Instant::now());
         }
         let mut position = in_transaction(applied::position)?;
@@ -144,7 +143,7 @@ impl Queue {
                 }
                 Settlement::Aborted => in_transaction(|| applied::note_position(at))?,
                 Settlement::Committed => {
-                    let run = entry::run(&mut self.session, own, at, &accepted.entry);
+                    let run = entry::run(&mut session, own, at, &accepted.entry);
                     if let Err(report) = run {
                         self.has_failed = true;
                         in_transaction(|| entry::note_failure(at, &report))?;
