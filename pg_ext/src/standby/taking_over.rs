@@ -10,9 +10,9 @@ use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::receiver;
-use crate::catalog::{forget_registry, is_installed, registry};
+use crate::catalog::{Member, forget_registry, is_installed, registry};
 use crate::jobs::in_transaction;
-use crate::membership::{Dialog, folder, my_identity_if_any};
+use crate::membership::{Dialog, Dialogs, folder, my_identity_if_any};
 use crate::recovery;
 use crate::report::Report;
 use crate::schema_change::is_standby;
@@ -36,7 +36,7 @@ pub fn until_promoted() -> bool {
             // asked then.
             match in_transaction(|| candidate.ask()) {
                 Ok(answer) => has_place = answer,
-                Err(_) => candidate.session = None,
+                Err(_) => candidate.sessions = Dialogs::default(),
             }
             if has_place {
                 log!("shardman: this standby takes the place of its node");
@@ -52,7 +52,7 @@ pub fn until_promoted() -> bool {
 
 #[derive(Default)]
 struct Candidate {
-    session: Option<Dialog>,
+    sessions: Dialogs,
     /// How many nodes have been tried.
     tried: usize,
 }
@@ -66,28 +66,23 @@ impl Candidate {
             return Ok(false);
         }
         let (node, name) = (identity.node_id, quote_literal(receiver::name()?));
-        let session = match &mut self.session {
-            Some(session) => session,
-            none => {
-                let Some(session) = log_in(node, self.tried)? else { return Ok(false) };
-                none.insert(session)
-            }
-        };
         // Wherever this ends with an error, another node is asked next.
+        let turn = self.tried;
         self.tried += 1;
+        let Some(session) = session(&mut self.sessions, node, turn)? else { return Ok(false) };
         // One that was drawn may have been given the place: an answer was lost, or the server
         // was started again.
         if recovery::drawn_life().map_err(cannot_begin)?.is_none() {
             let may = session.value(&format!("SELECT shardman.may_take_place({node}, {name})"))?;
             if may != "t" {
-                self.tried -= 1;
+                self.tried = turn;
                 return Ok(false);
             }
         }
         let life = recovery::draw_life().map_err(cannot_begin)?;
         let sql = format!("SELECT shardman.take_place({node}, {name}, {})", life.0);
         let is_given = session.value(&sql)? == "t";
-        self.tried -= 1;
+        self.tried = turn;
         if !is_given {
             recovery::forget_drawn_life().map_err(cannot_begin)?;
         }
@@ -96,13 +91,14 @@ impl Candidate {
 }
 
 /// With one of the other nodes, in turns.
-fn log_in(me: NodeId, tried: usize) -> Result<Option<Dialog>, Report> {
+fn session(sessions: &mut Dialogs, me: NodeId, turn: usize) -> Result<Option<&mut Dialog>, Report> {
     // What the node's server has written since.
     forget_registry();
     let registry = registry()?;
     let others: Vec<_> = registry.members().iter().filter(|member| member.id != me).collect();
-    let Some(member) = others.get(tried % others.len().max(1)) else { return Ok(None) };
-    Dialog::open_bounded_session(&member.connstr, &member.name, ANSWER_WITHIN).map(Some)
+    let Some(member) = others.get(turn % others.len().max(1)) else { return Ok(None) };
+    let open = |it: &Member| Dialog::open_bounded_session(&it.connstr, &it.name, ANSWER_WITHIN);
+    sessions.get(member, open).map(Some)
 }
 
 fn cannot_begin(error: std::io::Error) -> Report {

@@ -62,6 +62,19 @@ fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
     replace(&cluster, &id, cluster.port(4), &standby.directory)
 }
 
+#[test]
+fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(3)?;
+    let (id, one) = (cluster.member_id(2)?, bank(&cluster)?);
+    one.run(&format!("SELECT shardman.transfer_leadership({id})"))?;
+    cluster.proxy(1).refuse_nodes(&[3]);
+    let standby = add_standby(&cluster, &cluster.connstr(3), 4)?;
+    cluster.on_node("kill", 3)?;
+    eventually("the standby has promoted itself", BOUND, || {
+        Ok((standby.session()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
+    })
+}
+
 /// Makes the stopped server that had a node's place its standby.
 fn replace(cluster: &TestCluster, id: &str, port: u16, directory: &Path) -> anyhow::Result<()> {
     let address = format!("host=127.0.0.1 port={port}");
