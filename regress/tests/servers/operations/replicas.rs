@@ -152,6 +152,9 @@ fn a_node_that_comes_back_has_replicas_again() -> anyhow::Result<()> {
         eventually("others go on with its partitions", BOUND, || {
             two.run("UPDATE account SET balance = balance + 0").map(Some)
         })?;
+        // It replays this when rows of the new shape are on their way to its replicas.
+        two.run("SET lock_timeout = 0; ALTER TABLE done ADD late float8")?;
+        two.run("UPDATE done SET late = random()")?;
         cluster.on_node("start", 3).map(drop)
     })?;
     let three = eventually("it is back", BOUND, || cluster.session(3).map(Some))?;
