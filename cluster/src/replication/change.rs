@@ -9,6 +9,8 @@ pub enum Change {
     Update,
     /// The key of the row as it was follows.
     Delete,
+    /// The same for a row that an UPDATE has moved to another partition.
+    Moved,
     /// A key follows, then the row that has it now.
     Present,
     /// A key follows that no row has now.
@@ -27,6 +29,7 @@ impl Change {
             Change::Insert => b'I',
             Change::Update => b'U',
             Change::Delete => b'D',
+            Change::Moved => b'M',
             Change::Present => b'P',
             Change::Absent => b'A',
             Change::Replaced => b'R',
@@ -50,6 +53,7 @@ impl Change {
             Change::Insert,
             Change::Update,
             Change::Delete,
+            Change::Moved,
             Change::Present,
             Change::Absent,
             Change::Replaced,
@@ -70,6 +74,6 @@ mod tests {
                 assert_eq!(change.code(), code);
             }
         }
-        assert_eq!((0..=u8::MAX).filter_map(Change::of_code).count(), 7);
+        assert_eq!((0..=u8::MAX).filter_map(Change::of_code).count(), 8);
     }
 }

@@ -16,7 +16,8 @@ pub use registry::{
     is_installed, last_move_if_known, loaded_registry, note_written, registry,
 };
 pub use relation::{
-    catalog, check_owner, find_catalog, owner_name, owner_of, printed_name, qualified_name,
+    catalog, check_owner, find_catalog, no_such_table, owner_name, owner_of, printed_name,
+    qualified_name,
 };
 pub use sequences::{
     begin_sequence_anew, definition_of_sequence, forget_dropped_sequences,

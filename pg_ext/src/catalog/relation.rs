@@ -3,6 +3,7 @@
 
 use std::ffi::CStr;
 
+use cluster::TableId;
 use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 
@@ -86,4 +87,12 @@ pub fn check_owner(rel: pg_sys::Oid) -> Result<(), Report> {
         PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
         format!("must be owner of table {}", printed_name(rel)),
     ))
+}
+
+/// The error for a table that another node means and this one lacks.
+pub fn no_such_table(table: TableId) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+        format!("table {table} of the cluster does not exist on this node"),
+    )
 }

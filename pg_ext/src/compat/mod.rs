@@ -458,6 +458,23 @@ fn instr_time(duration: std::time::Duration) -> pg_sys::instr_time {
     }
 }
 
+/// Has the executor take all CHECK constraints of a table as met.
+///
+/// # Safety
+/// `result` is initialised, and no row has been written with it.
+pub unsafe fn skip_check_constraints(result: *mut pg_sys::ResultRelInfo) {
+    // SAFETY: the caller's. The executor prepares the expressions only while the array is null, and
+    // takes a null expression as true.
+    unsafe {
+        let count = (*(*(*result).ri_RelationDesc).rd_rel).relchecks as usize;
+        #[cfg(not(feature = "pg18"))]
+        let expressions = &raw mut (*result).ri_ConstraintExprs;
+        #[cfg(feature = "pg18")]
+        let expressions = &raw mut (*result).ri_CheckConstraintExprs;
+        *expressions = pg_sys::palloc0(count * size_of::<*mut pg_sys::ExprState>()).cast();
+    }
+}
+
 /// What the executor needs to look at a row again that was locked meanwhile.
 ///
 /// # Safety

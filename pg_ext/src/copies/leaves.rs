@@ -8,7 +8,9 @@ use cluster::sharding::{LeafName, SecondLevel, quote_identifier};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, ShardedTable, printed_name, qualified_name, registry};
+use crate::catalog::{
+    ActingAs, ShardedTable, no_such_table, printed_name, qualified_name, registry,
+};
 use crate::membership::my_identity;
 use crate::report::Report;
 use crate::subparts;
@@ -66,11 +68,7 @@ pub fn leaves_of(group: TableId, partition: PartitionNumber) -> Result<Vec<Leaf>
 
 /// The leaf of one of these tables.
 pub fn leaf_of(table: TableId, partition: PartitionNumber) -> Result<Leaf, Report> {
-    let unknown = || {
-        let message = format!("table {table} of the cluster does not exist on this node");
-        Report::new(PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE, message)
-    };
-    leaf_in(registry()?.table(table).ok_or_else(unknown)?, partition)
+    leaf_in(registry()?.table(table).ok_or_else(|| no_such_table(table))?, partition)
 }
 
 /// The real leaves of a table.

@@ -31,7 +31,9 @@ use super::{
     OwnWork, alter_table, is_broadcasting, lock_ddl, reach, sequences, share_used_sequences,
     tablespace,
 };
-use crate::catalog::{ActingAs, definition_of, printed_name, qualified_name, registry};
+use crate::catalog::{
+    ActingAs, definition_of, no_such_table, printed_name, qualified_name, registry,
+};
 use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::node_session::is_node_session;
 use crate::peers;
@@ -372,12 +374,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     carried.settings.iter().try_for_each(|(name, value)| set(name, value))?;
     let rel = match carried.table {
-        Some(table) => Some(registry()?.managed_rel(table).ok_or_else(|| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
-                format!("table {table} of the cluster does not exist on this node"),
-            )
-        })?),
+        Some(table) => Some(registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))?),
         None => None,
     };
     let before = rel.map(constraints_of).transpose()?.unwrap_or_default();

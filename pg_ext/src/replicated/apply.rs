@@ -1,8 +1,9 @@
 //! What a statement on another node did to a replicated table, done here.
 //!
 //! Below the executor, as logical replication does it: each row is found by its
-//! primary key (or by its content, see `by_content`) and written with its indexes and constraints. Nobody is asked
-//! for rights, since the other node has asked. Of the table's triggers only
+//! primary key (or by its content, see `by_content`) and written with its indexes. Nobody is asked
+//! for rights, since the other node has asked. Nor are CHECK constraints evaluated: older
+//! rows may break one that is NOT VALID. Of the table's triggers only
 //! PostgreSQL's own fire: foreign keys of sharded tables, and unique constraints
 //! that are checked late.
 #![allow(unsafe_code)]
@@ -19,7 +20,7 @@ use super::by_content::Found;
 use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
 use super::{epoch, standing};
-use crate::catalog::{ActingAs, printed_name, registry};
+use crate::catalog::{ActingAs, no_such_table, printed_name, registry};
 use crate::compat;
 use crate::lists::list_of;
 use crate::membership;
@@ -41,7 +42,7 @@ struct Applying(());
 
 impl Applying {
     fn begin() -> Result<Self, Report> {
-        // What runs meanwhile (constraints, index expressions) is users' code,
+        // What runs meanwhile (generated columns, index expressions) is users' code,
         // and must not write to tables by this way.
         if !is_called_by_node("apply_changes") || APPLYING.replace(true) {
             return Err(Report::new(
@@ -97,7 +98,7 @@ pub unsafe extern "C-unwind" fn apply_changes_wrapper(
 
 /// The same for changes that this node has asked for, and that hold elsewhere. Rows may
 /// go and come back meanwhile: what refers to them is left alone. Users' code in
-/// constraints and indexes runs as the current user, who must be the table's owner.
+/// generated columns and indexes runs as the current user, who must be the table's owner.
 pub fn apply_own(table: TableId, changes: &[u8]) -> Result<(), Report> {
     APPLYING.set(true);
     let _applying = Applying(());
@@ -115,12 +116,7 @@ enum Checks {
 
 fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
     let registry = registry()?;
-    let Some(table) = registry.replicated(table) else {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
-            format!("replicated table {table} does not exist on this node"),
-        ));
-    };
+    let table = registry.replicated(table).ok_or_else(|| no_such_table(table))?;
     // SAFETY: opened with the lock of a writer, which is kept; `Target` pairs what
     // it begins with `end`, or an error unwinds to the transaction's end.
     unsafe {
@@ -185,6 +181,7 @@ impl Target {
                 PgBox::<pg_sys::ResultRelInfo>::alloc_node(pg_sys::NodeTag::T_ResultRelInfo)
                     .into_pg();
             pg_sys::InitResultRelInfo(result, relation, 1, std::ptr::null_mut(), 0);
+            compat::skip_check_constraints(result);
             (*result).ri_TrigDesc = own_triggers((*result).ri_TrigDesc, checks)?;
             (*estate).es_opened_result_relations =
                 pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
@@ -317,11 +314,11 @@ impl Target {
                         return Err(self.row_is_missing());
                     }
                 }
-                Change::Delete => {
+                Change::Delete | Change::Moved => {
                     if !self.find(pg_sys::LockTupleMode::LockTupleExclusive) {
                         return Err(self.row_is_missing());
                     }
-                    self.delete();
+                    if change == Change::Moved { self.delete_as_moved() } else { self.delete() }
                 }
                 Change::Absent | Change::Replaced => {
                     let triggers = (*self.result).ri_TrigDesc;
@@ -350,6 +347,30 @@ impl Target {
         let epq = &raw mut self.epq;
         // SAFETY: as in `make`; `found` holds the row.
         unsafe { pg_sys::ExecSimpleRelationDelete(self.result, self.estate, epq, self.found) }
+    }
+
+    /// A writer that waits for the row then gets PostgreSQL's error instead of finding no row. No trigger
+    /// fires: no foreign key leads to a partition.
+    unsafe fn delete_as_moved(&mut self) {
+        // SAFETY: as in `make`; `found` holds the row.
+        let result = unsafe {
+            let mut failure = std::mem::zeroed();
+            pg_sys::table_tuple_delete(
+                self.relation,
+                &raw mut (*self.found).tts_tid,
+                (*self.estate).es_output_cid,
+                std::ptr::null_mut(),
+                std::ptr::null_mut(),
+                true,
+                &raw mut failure,
+                true,
+            )
+        };
+        if result != pg_sys::TM_Result::TM_Ok {
+            // PostgreSQL says what is in the way.
+            // SAFETY: as above.
+            unsafe { self.delete() };
+        }
     }
 
     /// Finds the row that was sent. By its key it is locked, too, when transactions that write

@@ -15,7 +15,7 @@ use super::key::Key;
 use super::lock_table;
 use super::partitions::{is_partitioned, with_rows};
 use super::ship::Outgoing;
-use crate::catalog::{ReplicatedTable, check_owner, printed_name, registry};
+use crate::catalog::{ReplicatedTable, check_owner, no_such_table, printed_name, registry};
 use crate::compat;
 use crate::membership;
 use crate::report::{OrRaise, Report};
@@ -34,14 +34,8 @@ pub const BATCH_BYTES: usize = 256 * 1024;
 fn row_hashes(
     table_id: i64,
 ) -> TableIterator<'static, (name!(image, String), name!(key, String), name!(hash, i64))> {
-    let table = registry().and_then(|registry| {
-        registry.replicated(TableId(table_id as u64)).ok_or_else(|| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
-                format!("replicated table {table_id} does not exist on this node"),
-            )
-        })
-    });
+    let id = TableId(table_id as u64);
+    let table = registry().and_then(|it| it.replicated(id).ok_or_else(|| no_such_table(id)));
     let rows = table.and_then(rows_here).or_raise();
     TableIterator::new(rows.into_iter().map(|(image, (key, hash))| (image, key, hash)))
 }

@@ -88,9 +88,12 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         let overlaps = end_statement(rel);
         let rows = [(*data).tg_oldtable, (*data).tg_newtable];
         if !is_partitioned(rel) {
-            return send(relation, rows, overlaps);
+            return send(relation, rows, overlaps, Change::Delete);
         }
-        each_partition(relation, rows, !overlaps, |partition, rows| send(partition, rows, overlaps))
+        let gone = if (*data).tg_newtable.is_null() { Change::Delete } else { Change::Moved };
+        each_partition(relation, rows, !overlaps, |partition, rows| {
+            send(partition, rows, overlaps, gone)
+        })
     }
 }
 
@@ -101,6 +104,7 @@ unsafe fn send(
     relation: pg_sys::Relation,
     [old, new]: Transition,
     overlaps: bool,
+    gone: Change,
 ) -> Result<(), Report> {
     // SAFETY: the caller's.
     unsafe {
@@ -133,7 +137,7 @@ unsafe fn send(
                 outgoing.send(bytes)
             })?;
         } else {
-            changes(descriptor, old, new, &mut writer, &mut |bytes| outgoing.send(bytes))?;
+            changes(descriptor, [old, new], gone, &mut writer, &mut |bytes| outgoing.send(bytes))?;
         }
         outgoing.send(&mut writer.bytes)?;
         writer.finish();
@@ -214,14 +218,15 @@ unsafe fn changes_keys(
     }
 }
 
-/// As they were made; `send` is called when there is much, and takes it.
+/// As they were made; `gone` is the change for rows without new versions. `send` is called when there is
+/// much, and takes it.
 ///
 /// # Safety
 /// Transition tables of one event, null or valid, with rows of the descriptor.
 pub unsafe fn changes(
     descriptor: pg_sys::TupleDesc,
-    old: *mut pg_sys::Tuplestorestate,
-    new: *mut pg_sys::Tuplestorestate,
+    [old, new]: Transition,
+    gone: Change,
     writer: &mut ImageWriter,
     send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
 ) -> Result<(), Report> {
@@ -231,7 +236,7 @@ pub unsafe fn changes(
         let mut new = Rows::of(descriptor, new);
         let change = match (&old, &new) {
             (Some(_), Some(_)) => Change::Update,
-            (Some(_), None) => Change::Delete,
+            (Some(_), None) => gone,
             _ => Change::Insert,
         };
         loop {

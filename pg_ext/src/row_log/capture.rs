@@ -69,7 +69,13 @@ pub unsafe fn after(
         } else if overlaps {
             present_rows(relation, &key, [old, new], &mut writer, &mut collect)?;
         } else {
-            changes(descriptor, old, new, &mut writer, &mut collect)?;
+            changes(
+                descriptor,
+                [old, new],
+                replication::Change::Delete,
+                &mut writer,
+                &mut collect,
+            )?;
         }
         collect(&mut writer.bytes)?;
         writer.finish();

@@ -135,10 +135,12 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
          INSERT INTO alike SELECT i % 5, 1 FROM generate_series(1, 50) AS i;
          SET shardman.broadcast_ddl = on;
          CREATE ROLE keeper; GRANT CREATE ON SCHEMA public TO keeper;
-         CREATE FUNCTION is_keeper() RETURNS boolean LANGUAGE sql AS 'SELECT current_user = ''keeper''';
+         CREATE FUNCTION as_keeper(n integer) RETURNS integer IMMUTABLE LANGUAGE sql
+             AS 'SELECT n / (current_user = ''keeper'')::integer';
          RESET shardman.broadcast_ddl;
          SET ROLE keeper;
-         CREATE TABLE kept (id integer PRIMARY KEY, u integer UNIQUE, CHECK (is_keeper())) WITH (replicated);
+         CREATE TABLE kept (id integer PRIMARY KEY, u integer UNIQUE) WITH (replicated);
+         CREATE INDEX ON kept (as_keeper(u));
          INSERT INTO kept VALUES (1, 10), (2, 20);
          CREATE TABLE keeps (id integer PRIMARY KEY, kept integer REFERENCES kept ON DELETE CASCADE)
              WITH (distributed_by = 'id', num_parts = 6);
@@ -169,7 +171,7 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
          UPDATE alike SET id = 1 WHERE id = 2; INSERT INTO alike VALUES (3, 1), (9, NULL), (9, NULL)",
     )?;
     nodes[1].run("DELETE FROM untouched; INSERT INTO untouched VALUES (7)")?;
-    // Values change hands; and what checks rows runs as the table's owner there, too.
+    // Values change hands; and an index's function runs as the table's owner there, too.
     first.run(
         "SET ROLE keeper;
          UPDATE kept SET u = 30 WHERE id = 1; UPDATE kept SET u = 10 WHERE id = 2;

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use regress::{TestCluster, eventually, schemas_are_equal};
+use regress::{TestCluster, db_error, eventually, schemas_are_equal};
 
 use crate::twins::{Twins, are_refused, dump_and_restore};
 
@@ -34,6 +34,8 @@ const STATEMENTS: &[&str] = &[
     "INSERT INTO older VALUES (30, 1); ALTER TABLE t ATTACH PARTITION older DEFAULT; UPDATE t SET v = v || '!'",
     "TRUNCATE t_1; DROP TABLE t_1_0; INSERT INTO t VALUES (10, 10)",
     "VACUUM ANALYZE t",
+    // The node that joins gets the older rows all the same.
+    "INSERT INTO kind VALUES (9); ALTER TABLE kind ADD CHECK (id < 9) NOT VALID",
 ];
 
 #[test]
@@ -73,6 +75,12 @@ fn partitions_are_the_same_on_every_node() -> anyhow::Result<()> {
         ],
     )?;
     session.run("SELECT shardman.unreplicate_table('t')")?;
+    session.run(
+        "ALTER TABLE t DROP CONSTRAINT t_kind_fkey; SELECT shardman.unreplicate_table('kind')",
+    )?;
+    session.run("SELECT shardman.replicate_table('kind')")?;
+    assert_eq!(twins.nodes[1].integer("SELECT max(id) FROM kind")?, 9);
+    are_refused(&twins.nodes[1], &[("INSERT INTO kind VALUES (10)", "23514")])?;
     for node in &twins.nodes {
         assert_eq!(
             node.value("SELECT array_agg(rel::regclass) FROM shardman.replicated_table")?,
@@ -85,13 +93,23 @@ fn partitions_are_the_same_on_every_node() -> anyhow::Result<()> {
 fn a_writer_follows_the_row_that_it_waited_for(cluster: &TestCluster) -> anyhow::Result<()> {
     const APPEND: &str = "UPDATE t SET v = v || '+' WHERE id = 600 RETURNING v";
     let (first, second) = (cluster.session(1)?, cluster.session(2)?);
+    let behind = |change: &str| {
+        first.run(&format!("BEGIN; {change}"))?;
+        thread::scope(|scope| {
+            let waiting = scope.spawn(|| second.rows(APPEND));
+            eventually("the second writer waits", Duration::from_secs(30), || {
+                Ok((first.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")? > 0)
+                    .then_some(()))
+            })?;
+            first.run("COMMIT")?;
+            waiting.join().expect("no panic")
+        })
+    };
     first.run("INSERT INTO t VALUES (600, 1, '')")?;
-    first.run(&format!("BEGIN; {APPEND}"))?;
-    let waiting = thread::spawn(move || second.value(APPEND));
-    eventually("the second writer waits", Duration::from_secs(30), || {
-        Ok((first.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")? > 0).then_some(()))
-    })?;
-    first.run("COMMIT")?;
-    assert_eq!(waiting.join().expect("no panic")?, "++");
+    assert_eq!(behind(APPEND)?, [[Some("++".to_owned())]]);
+    // Not into another partition, as in PostgreSQL.
+    let error = behind("UPDATE t SET year = 15 WHERE id = 600").expect_err("the row has moved");
+    assert_eq!(db_error(&error).map(|it| it.code().code()), Some("40001"), "{error:#}");
+    assert!(behind("DELETE FROM t WHERE id = 600")?.is_empty());
     Ok(())
 }

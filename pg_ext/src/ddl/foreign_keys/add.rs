@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 use super::checks::{check_reference, refuse_moving_actions};
 use super::leaves::{enforce, set_validated};
 use super::taken::Taken;
-use crate::catalog::{ActingAs, definition_of, qualified_name, registry};
+use crate::catalog::{ActingAs, definition_of, no_such_table, qualified_name, registry};
 use crate::compat;
 use crate::ddl::OwnWork;
 use crate::ddl::fences::relation_of;
@@ -237,12 +237,7 @@ pub fn take_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 fn rel_of(table: TableId) -> Result<pg_sys::Oid, Report> {
-    registry()?.managed_rel(table).ok_or_else(|| {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
-            format!("table {table} of the cluster does not exist on this node"),
-        )
-    })
+    registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))
 }
 
 fn foreign_keys_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
