@@ -15,7 +15,7 @@ struct Options {
     #[arg(long, default_value_t = 200_000)]
     rows: u32,
     /// Of each run of pgbench
-    #[arg(long, default_value_t = 4)]
+    #[arg(long, default_value_t = 10)]
     seconds: u32,
     /// How often each is run
     #[arg(long, default_value_t = 3)]
