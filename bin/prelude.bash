@@ -7,11 +7,11 @@ readonly RUST_MINIMUM=1.95
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 readonly ROOT
-# cargo pgrx and plain cargo pass different flags: in one target directory
-# each would rebuild what the other built.
+# For the crates that link no PostgreSQL symbol. Cargo locks a target directory, and these are
+# built while the extension is.
 readonly PLAIN_TARGET="$ROOT/target/plain"
 readonly BIN_DIR=${SHARDMAN_BIN_DIR:-/usr/local/bin}
-# The crates that link no PostgreSQL symbol. Tests always name them together: cargo
+# These crates. Tests always name them together: cargo
 # builds libraries anew for another choice of crates, with the features that these want.
 readonly PLAIN_CRATES=(--package cluster --package tls --package raft --package shardmanctl
     --package bench --package regress)
@@ -56,6 +56,14 @@ need_cargo() {
     if [[ $(printf '%s\n' "$RUST_MINIMUM" "$version" | sort -V | head -n 1) != "$RUST_MINIMUM" ]]; then
         die "rustc is $version, shardman needs $RUST_MINIMUM or later" "run: rustup update stable"
     fi
+}
+
+# The version of shardman.
+own_version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' "$ROOT/Cargo.toml"; }
+
+# cargo_for_postgres COMMAND ARGUMENT...: cargo on crates that link PostgreSQL's symbols, after need_postgres.
+cargo_for_postgres() {
+    (cd "$ROOT" && PGRX_PG_CONFIG_PATH=$PG_CONFIG cargo "$1" --no-default-features --features "pg$PG_MAJOR" "${@:2}")
 }
 
 # major_of PG_CONFIG: 15 of "PostgreSQL 15.20 (Debian …)".
