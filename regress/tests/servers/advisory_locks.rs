@@ -41,6 +41,10 @@ fn they_are_kept_through_the_loss_of_one_node_after_the_other() -> anyhow::Resul
             Ok((other.integer(active)? == 4).then_some(()))
         })?;
         assert!(!is_free(&other)?);
+        eventually("the holder's node knows that it is back", BOUND, || {
+            let active = "SELECT count(*) FROM shardman.nodes WHERE state = 'active'";
+            Ok((holder.integer(active)? == 4).then_some(()))
+        })?;
         // Whatever it runs, its locks are looked after.
         holder.run("SELECT 1")?;
     }
