@@ -22,6 +22,14 @@ fn new_locks_go_on(session: &Session) -> anyhow::Result<()> {
     })
 }
 
+/// Waits until the session's node has heard that all four nodes are active.
+fn knows_all_as_active(session: &Session) -> anyhow::Result<()> {
+    eventually("the node is back", BOUND, || {
+        let active = "SELECT count(*) FROM shardman.nodes WHERE state = 'active'";
+        Ok((session.integer(active)? == 4).then_some(()))
+    })
+}
+
 #[test]
 fn they_are_kept_through_the_loss_of_one_node_after_the_other() -> anyhow::Result<()> {
     let cluster = TestCluster::start(&Shape {
@@ -36,15 +44,9 @@ fn they_are_kept_through_the_loss_of_one_node_after_the_other() -> anyhow::Resul
         cluster.on_node("kill", node)?;
         new_locks_go_on(&other)?;
         cluster.on_node("start", node)?;
-        eventually("the node is back", BOUND, || {
-            let active = "SELECT count(*) FROM shardman.nodes WHERE state = 'active'";
-            Ok((other.integer(active)? == 4).then_some(()))
-        })?;
+        knows_all_as_active(&other)?;
         assert!(!is_free(&other)?);
-        eventually("the holder's node knows that it is back", BOUND, || {
-            let active = "SELECT count(*) FROM shardman.nodes WHERE state = 'active'";
-            Ok((holder.integer(active)? == 4).then_some(()))
-        })?;
+        knows_all_as_active(&holder)?;
         // Whatever it runs, its locks are looked after.
         holder.run("SELECT 1")?;
     }
