@@ -1,7 +1,7 @@
 //! The files of the extension's SQL script.
 //!
 //! `bin/setup` joins them in the order in which they stand here, so each comes after those that it
-//! requires. `cargo pgrx`, for those who build with it, goes by `requires`.
+//! requires. A build with `cargo pgrx` goes by `requires`.
 
 use pgrx::extension_sql_file;
 

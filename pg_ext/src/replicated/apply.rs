@@ -98,7 +98,7 @@ pub unsafe extern "C-unwind" fn apply_changes_wrapper(
 
 /// The same for changes that this node has asked for, and that hold elsewhere. Rows may
 /// go and come back meanwhile: what refers to them is left alone. Users' code in
-/// generated columns and indexes runs as the current user, who must be the table's owner.
+/// generated columns and indexes runs as the current user. That must be the table's owner.
 pub fn apply_own(table: TableId, changes: &[u8]) -> Result<(), Report> {
     APPLYING.set(true);
     let _applying = Applying(());
