@@ -18,7 +18,7 @@ use crate::jobs::{JobCommand, JobKind};
 pub struct LogVersion(pub u32);
 
 /// Which can read version 1, 2, …
-const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 impl LogVersion {
     /// Of release 0.1.0, which does not tell.

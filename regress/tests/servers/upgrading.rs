@@ -155,7 +155,7 @@ fn upgrade(cluster: &TestCluster, writers: &Writers) -> anyhow::Result<()> {
     })?;
     let session = cluster.session(1)?;
     let versions = "SELECT concat_ws(' ', library, catalog, cluster) FROM shardman.version_info()";
-    ensure!(session.value(versions)? == "0.2.0 0.2.0 0.2.0");
+    ensure!(session.value(versions)? == "0.3.0 0.3.0 0.3.0");
     session.run("ALTER TABLE app.customer ADD COLUMN since date")
 }
 

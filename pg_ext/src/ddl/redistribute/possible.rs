@@ -22,7 +22,7 @@ pub fn is_online(rels: &[pg_sys::Oid]) -> Result<bool, Report> {
     let is_block = unsafe { pg_sys::IsTransactionBlock() };
     // In a function that has changed the schema the job would wait for this transaction.
     let is_part = is_block || schema_change::is_going_on() || has_done_more()?;
-    if is_part || !schema_change::all_have(LogVersion::OURS) {
+    if is_part || !schema_change::all_have(LogVersion(2)) {
         return Ok(false);
     }
     for rel in rels {
