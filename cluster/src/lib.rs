@@ -10,6 +10,7 @@ pub mod copies;
 pub mod ddl;
 pub mod deadlock;
 mod digits;
+pub mod environment;
 mod identity;
 mod ids;
 pub mod jobs;
