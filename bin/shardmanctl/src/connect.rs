@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use anyhow::Context;
 use cluster::conninfo::quoted;
+use cluster::environment;
 use tls::driver::{self, Config};
 use tokio_postgres::Client;
 use tokio_postgres::config::Host;
 
 use crate::exit::{BadUsage, CannotConnect};
 use crate::surroundings::Surroundings;
+
+/// A node that has just started holds a client's first statement for up to ten seconds.
+const FIRST_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The runtime on which one command's connections live.
 pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
@@ -95,8 +99,27 @@ pub fn conninfo(config: &Config) -> String {
     )
 }
 
-/// A session, or [`CannotConnect`] after at most `timeout`.
+/// A session for shardmanctl's own work. It runs under the settings of [`environment`], whatever
+/// the defaults of server, database and role are.
+///
+/// They are set after logging in, so that the user's own search path stays known as the
+/// setting's reset value.
 pub async fn open(config: &Config, timeout: Duration) -> anyhow::Result<Client> {
+    let client = open_as_configured(config, timeout).await?;
+    let enter = async {
+        client.batch_execute(&environment::set_statements(environment::OLDEST_MAJOR)).await?;
+        client.batch_execute(&environment::completing_query()).await
+    };
+    let reason = match tokio::time::timeout(timeout.max(FIRST_STATEMENT_TIMEOUT), enter).await {
+        Ok(Ok(())) => return Ok(client),
+        Ok(Err(error)) => describe(&error),
+        Err(_) => "no answer to the first statement".to_owned(),
+    };
+    Err(CannotConnect(format!("could not connect to {}: {reason}", address(config))).into())
+}
+
+/// A session with the user's own settings, or [`CannotConnect`] after at most `timeout`.
+pub async fn open_as_configured(config: &Config, timeout: Duration) -> anyhow::Result<Client> {
     let attempt = tokio::time::timeout(timeout, config.connect()).await;
     let (client, connection) = match attempt {
         Ok(Ok(pair)) => pair,

@@ -38,10 +38,14 @@ struct JobState {
 
 /// `rebalance`.
 pub fn rebalance(arguments: &RebalanceArguments, output: Output) -> anyhow::Result<()> {
-    let table = arguments.table.as_deref().map_or("NULL".into(), literal);
     let by = if arguments.by_size { "'size'" } else { "'count'" };
     connect::runtime()?.block_on(async {
         let member = open(&arguments.target).await?;
+        let table = match &arguments.table {
+            // The server reports a name that is no table's.
+            Some(name) => literal(member.find_table(name).await?.as_ref().unwrap_or(name)),
+            None => "NULL".to_owned(),
+        };
         if arguments.dry_run {
             return show_plan(&member, &table, by, output).await;
         }

@@ -41,7 +41,7 @@ pub fn run(arguments: &SqlArguments, output: Output) -> anyhow::Result<()> {
     let runtime = connect::runtime()?;
     let target = &arguments.target;
     let client = runtime.block_on(async {
-        let client = connect::open(&target.config()?, target.connect_timeout).await?;
+        let client = connect::open_as_configured(&target.config()?, target.connect_timeout).await?;
         // A statement ends with this program.
         client.batch_execute("SET client_connection_check_interval = '2s'").await?;
         anyhow::Ok(client)

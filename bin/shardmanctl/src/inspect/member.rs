@@ -58,6 +58,22 @@ impl Member {
         self.client.is_closed()
     }
 
+    /// The connection itself, for COPY and for callers that act on an error's SQLSTATE.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The qualified, quoted name of the table that the user means by `name`, which is looked up
+    /// in the user's own search path. `None` if there is no such table.
+    pub async fn find_table(&self, name: &str) -> anyhow::Result<Option<String>> {
+        // The statement is parsed under our search path; the user's is in force only while it runs.
+        let statement = "\
+            SELECT (pg_identify_object('pg_class'::regclass, to_regclass($1), 0)).identity
+            FROM set_config('search_path', (SELECT reset_val FROM pg_settings WHERE name = 'search_path'), true)";
+        let rows = self.query(statement, &[&name], QUERY_BOUND).await?;
+        Ok(rows.first().map(|row| row.try_get(0)).transpose()?.flatten())
+    }
+
     /// All rows of `statement`, within a bound.
     pub async fn rows(&self, statement: &str) -> anyhow::Result<Vec<Row>> {
         self.query(statement, &[], QUERY_BOUND).await

@@ -69,7 +69,7 @@ fn probe(
         connect::parse(connstr).map(|address| connect::as_user_of(&member.config, address));
     let timeout = member.connect_timeout;
     async move {
-        let client = connect::open(&config?, timeout).await?;
+        let client = connect::open_as_configured(&config?, timeout).await?;
         match tokio::time::timeout(timeout, client.simple_query("SELECT 1")).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => anyhow::bail!("{}", connect::describe(&error)),
