@@ -237,7 +237,7 @@ pub struct DumpArguments {
     /// Where to write it [default: standard output]
     #[arg(long, short, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Where pg_dump and psql are [default: what pg_config says]
+    /// Where pg_dump is [default: what pg_config says]
     #[arg(long, env = "SHARDMAN_PG_BINDIR", value_name = "DIR")]
     pub pg_bindir: Option<PathBuf>,
 }

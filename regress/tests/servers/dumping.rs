@@ -1,5 +1,7 @@
 //! `shardmanctl dump`: back into one server, and into a new cluster.
 
+mod exact;
+
 use std::path::Path;
 use std::process::Command;
 

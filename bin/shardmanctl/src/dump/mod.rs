@@ -1,139 +1,174 @@
-//! `shardmanctl dump`: the database as SQL, for one plain PostgreSQL or for a
+//! `shardmanctl dump`: the database at one instant as SQL, for one plain PostgreSQL or for a
 //! new cluster.
 //!
-//! pg_dump writes the schema of one node, without what is the cluster's own; of
-//! sharded tables it writes the parents, which `rewrite` turns into plain tables
-//! or into sharded ones; replicated tables it takes for ordinary ones. Rows of sharded
-//! tables are read by psql, all in one transaction.
+//! One transaction takes a snapshot of the cluster and locks the tables (`snapshot`). With that
+//! snapshot pg_dump writes the schema of one node, without what is the cluster's own, and the rows
+//! of ordinary and replicated tables. Of sharded tables it writes the parents, which `rewrite` turns
+//! into plain tables or into sharded ones; their rows come from the transaction itself.
 
+mod pg_dump;
 mod plan;
 mod rewrite;
+mod scope;
+mod snapshot;
+mod statements;
 mod unique;
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
-use std::process::{Command, Stdio};
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 
 use crate::binaries::Binaries;
 use crate::cli::DumpArguments;
 use crate::connect;
+use crate::exit::Refused;
 use crate::inspect::Member;
 use crate::output::Output;
 use crate::progress::{Progress, Unit};
+use pg_dump::PgDump;
 use plan::Plan;
-use rewrite::{Target, rewrite};
+use rewrite::{Schema, Target, rewrite};
+use scope::Scope;
+use snapshot::Snapshot;
 
-/// Schemas that CREATE EXTENSION or managed DDL makes.
-const OWN_SCHEMAS: [&str; 4] = ["shardman", "shardman_data", "shardman_remote", "shardman_unique"];
+/// The settings that give the dump's text its meaning, beyond those that pg_dump writes. The
+/// encoding comes first, since names of logs precede pg_dump's output.
+const PREAMBLE: &str = "\
+SET client_encoding = 'UTF8';
+SET client_min_messages = warning;
+SET lc_monetary = 'C';
+SET array_nulls = on;
+";
 
 /// Writes the dump.
 pub fn dump(arguments: &DumpArguments, output: Output) -> anyhow::Result<()> {
-    let target = &arguments.target;
-    let config = target.config()?;
-    let connstr = &connect::conninfo(&config);
-    // Not in the arguments, which others on this machine may see.
-    let password = config.get_password().map(|it| String::from_utf8_lossy(it).into_owned());
-    let (plan, expected) = connect::runtime()?.block_on(async {
-        let member = Member::open(config, target.connect_timeout).await?;
-        let plan = Plan::read(&member, &arguments.tables).await?;
-        let expected = plan.estimate_rows(&member).await?;
-        anyhow::Ok((plan, expected))
-    })?;
-    let binaries = Binaries::find(arguments.pg_bindir.as_deref())?;
-    let programs = Programs { binaries, connstr, password, only: &plan.only };
-    let mut out: Box<dyn Write> = match &arguments.file {
-        Some(path) => Box::new(
-            File::create(path).with_context(|| format!("could not write {}", path.display()))?,
-        ),
-        None => Box::new(io::stdout()),
-    };
-    let kind = if arguments.plain { Target::Plain } else { Target::Cluster };
-    out.write_all(b"SET client_min_messages = warning;\n")?;
-    if kind == Target::Cluster {
-        out.write_all(b"SET shardman.broadcast_ddl = on;\n")?;
-        out.write_all(plan.logs().as_bytes())?;
-    }
-    let pre = programs.schema("pre-data")?;
-    out.write_all(rewrite(&pre, &plan, kind).as_bytes())?;
-    // Where the dump itself is on the screen, nothing is to come between.
-    let is_on_screen = arguments.file.is_none() && io::stdout().is_terminal();
-    let progress =
-        (!is_on_screen).then(|| Progress::begin("dumping".into(), 1, Unit::Lines, output));
-    let mut rows = Counting { out: &mut out, lines: 0, expected, progress };
-    programs.pg_dump("data", &mut rows)?;
-    programs.psql(&plan.rows_script(), &mut rows)?;
-    programs.psql(&plan.positions(), &mut rows)?;
-    drop(rows);
-    let post = programs.schema("post-data")?;
-    out.write_all(rewrite(&post, &plan, kind).as_bytes())?;
-    if kind == Target::Cluster {
-        out.write_all(plan.distributed_schemas().as_bytes())?;
-    }
-    out.flush().context("could not write the dump")
-}
-
-struct Programs<'a> {
-    binaries: Binaries,
-    connstr: &'a str,
-    password: Option<String>,
-    /// Quoted names, which are patterns that match nothing else.
-    only: &'a [String],
-}
-
-impl Programs<'_> {
-    fn schema(&self, section: &str) -> anyhow::Result<String> {
-        let mut schema = Vec::new();
-        self.pg_dump(section, &mut schema)?;
-        let schema = String::from_utf8(schema).context("the dump is not UTF-8")?;
-        Ok(unique::without_triggers(&schema))
-    }
-
-    fn pg_dump(&self, section: &str, out: &mut dyn Write) -> anyhow::Result<()> {
-        let section = format!("--section={section}");
-        let mut arguments = vec!["--dbname", self.connstr, &section, "--no-publications"];
-        arguments.extend(OWN_SCHEMAS.iter().flat_map(|schema| ["--exclude-schema", *schema]));
-        arguments.extend(self.only.iter().flat_map(|table| ["--table", table.as_str()]));
-        self.run("pg_dump", &arguments, "", out)
-    }
-
-    /// What a script prints.
-    fn psql(&self, script: &str, out: &mut dyn Write) -> anyhow::Result<()> {
-        let arguments = ["--dbname", self.connstr, "-XAtq", "-v", "ON_ERROR_STOP=1", "-f", "-"];
-        self.run("psql", &arguments, script, out)
-    }
-
-    fn run(
-        &self,
-        program: &str,
-        arguments: &[&str],
-        input: &str,
-        out: &mut dyn Write,
-    ) -> anyhow::Result<()> {
-        let mut command = Command::new(self.binaries.program(program));
-        command.args(arguments).env("PGCLIENTENCODING", "UTF8");
-        if let Some(password) = &self.password {
-            command.env("PGPASSWORD", password);
+    let config = arguments.target.config()?;
+    connect::runtime()?.block_on(async {
+        let session = Member::open(config.clone(), arguments.target.connect_timeout).await?;
+        let observer = Member::open(config, arguments.target.connect_timeout).await?;
+        let mut named = Vec::new();
+        for name in &arguments.tables {
+            let found = observer.find_table(name).await?;
+            named.push(found.ok_or_else(|| Refused(format!("table \"{name}\" does not exist")))?);
         }
-        pass_on(command, program, input, out)
+        let binaries = Binaries::find(arguments.pg_bindir.as_deref())?;
+        let scope = Scope::read(&observer, &named).await?;
+        let expected = plan::estimate_rows(&observer, &scope).await?;
+        let snapshot = Snapshot::take(&session, &observer, &named).await?;
+        let target = if arguments.plain { Target::Plain } else { Target::Cluster };
+        let dump = Dump::prepare(&binaries, snapshot, target).await?;
+        // Where the dump itself is on the screen, nothing is to come between.
+        let is_on_screen = arguments.file.is_none() && io::stdout().is_terminal();
+        let progress =
+            (!is_on_screen).then(|| Progress::begin("dumping".into(), 1, Unit::Lines, output));
+        let progress = progress.map(|progress| (progress, expected));
+        match &arguments.file {
+            Some(path) => dump.write_file(path, progress).await,
+            None => dump.write(&mut io::stdout(), progress).await,
+        }
+    })
+}
+
+/// A dump of which everything but the rows has been read.
+struct Dump<'a> {
+    binaries: &'a Binaries,
+    snapshot: Snapshot<'a>,
+    target: Target,
+    plan: Plan,
+    schema: Schema,
+    sequence_positions: String,
+}
+
+impl<'a> Dump<'a> {
+    async fn prepare(
+        binaries: &'a Binaries,
+        snapshot: Snapshot<'a>,
+        target: Target,
+    ) -> anyhow::Result<Self> {
+        let Snapshot { session, scope, .. } = &snapshot;
+        let plan = Plan::read(session, scope).await?;
+        let sequence_positions = plan::sequence_positions(session, scope).await?;
+        let excluded = if target == Target::Plain { plan.catalog_views.as_slice() } else { &[] };
+        let pg_dump = PgDump { binaries, snapshot: &snapshot, excluded };
+        let schema = Schema {
+            before_rows: pg_dump.text("pre-data")?,
+            after_rows: pg_dump.text("post-data")?,
+        };
+        let schema = rewrite(&schema, &plan, target)?;
+        Ok(Dump { binaries, snapshot, target, plan, schema, sequence_positions })
+    }
+
+    /// A file has a whole dump on disk afterwards, or is empty: psql would load a part of one
+    /// without an error.
+    async fn write_file(self, path: &Path, progress: Option<(Progress, u64)>) -> anyhow::Result<()> {
+        let unwritable = || format!("could not write {}", path.display());
+        let mut file = File::create(path).with_context(unwritable)?;
+        let is_regular = file.metadata().with_context(unwritable)?.is_file();
+        match self.write(&mut file, progress).await {
+            Ok(()) if is_regular => file.sync_all().with_context(unwritable),
+            Err(error) if is_regular => Err(match file.set_len(0) {
+                Ok(()) => error,
+                Err(why) => error.context(format!("{} is incomplete ({why})", path.display())),
+            }),
+            written => written,
+        }
+    }
+
+    async fn write(
+        self,
+        out: &mut dyn Write,
+        progress: Option<(Progress, u64)>,
+    ) -> anyhow::Result<()> {
+        let mut out = BufWriter::new(out);
+        let (before, after) = match self.target {
+            Target::Plain => (String::new(), String::new()),
+            Target::Cluster => (
+                format!("SET shardman.broadcast_ddl = on;\n{}", self.plan.logs()),
+                self.plan.distributed_schemas(),
+            ),
+        };
+        // Our rows go behind the first statement of a section of pg_dump, where its `\restrict`
+        // keeps psql from running commands that rows might spell.
+        let after_rows = &self.schema.after_rows;
+        let first = statements::statements(after_rows)?.first().map_or(0, |it| it.end());
+        let (opening, keys) = after_rows.split_at(first);
+
+        write_texts(&mut out, &[PREAMBLE, &before, &self.schema.before_rows])?;
+        let mut rows = Counting { out: &mut out, lines: 0, progress };
+        PgDump { binaries: self.binaries, snapshot: &self.snapshot, excluded: &[] }
+            .write("data", &mut rows)?;
+        write_texts(&mut rows, &[opening, "\n"])?;
+        for table in &self.plan.tables {
+            self.snapshot.copy(table, &mut rows).await?;
+        }
+        drop(rows);
+        self.snapshot.release().await?;
+        write_texts(&mut out, &[&self.sequence_positions, keys, &after])?;
+        out.flush().context("could not write the dump")
     }
 }
 
-/// What is written of rows, as text: each has a line.
+fn write_texts(out: &mut dyn Write, texts: &[&str]) -> anyhow::Result<()> {
+    let written = texts.iter().try_for_each(|text| out.write_all(text.as_bytes()));
+    written.context("could not write the dump")
+}
+
+/// Counts the rows that are written, each of which is a line.
 struct Counting<'a> {
     out: &'a mut dyn Write,
     lines: u64,
-    expected: u64,
-    progress: Option<Progress>,
+    /// With the number of rows that are expected.
+    progress: Option<(Progress, u64)>,
 }
 
 impl Write for Counting<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.lines += bytes[..written].iter().filter(|byte| **byte == b'\n').count() as u64;
-        if let Some(progress) = &self.progress {
-            progress.set(0, self.lines, self.expected);
+        if let Some((progress, expected)) = &self.progress {
+            progress.set(0, self.lines, *expected);
         }
         Ok(written)
     }
@@ -141,32 +176,4 @@ impl Write for Counting<'_> {
     fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
-}
-
-/// Runs a program; what it prints goes on to `out` as it comes.
-fn pass_on(
-    mut command: Command,
-    shown: &str,
-    input: &str,
-    out: &mut dyn Write,
-) -> anyhow::Result<()> {
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::inherit())
-        .spawn()
-        .with_context(|| format!("could not run {shown}"))?;
-    // Small enough for the pipe, and dropped, so that the program sees its end.
-    if let Some(mut stdin) = child.stdin.take() {
-        let input = input.to_owned();
-        std::thread::spawn(move || stdin.write_all(input.as_bytes()).ok());
-    }
-    let copied = child.stdout.take().map_or(Ok(0), |mut printed| io::copy(&mut printed, out));
-    // The pipe is closed: the program ends, whatever became of the copy.
-    let status = child.wait().with_context(|| format!("{shown} was lost"))?;
-    copied.context("could not write the dump")?;
-    if !status.success() {
-        bail!("{shown} ended with {status}");
-    }
-    Ok(())
 }

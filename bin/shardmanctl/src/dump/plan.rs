@@ -2,15 +2,14 @@
 
 use std::collections::HashMap;
 
-use anyhow::bail;
 use cluster::sharding::quote_identifier;
 use cluster::sql_text::literal;
 
-use super::OWN_SCHEMAS;
-use crate::exit::Refused;
+use super::scope::Scope;
+use super::statements::qualified;
 use crate::inspect::Member;
 
-/// One sharded table, names as pg_dump prints them.
+/// One sharded table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardedTable {
     /// Quoted and qualified.
@@ -21,7 +20,7 @@ pub struct ShardedTable {
     pub parts: i32,
     /// Elements of a WITH list.
     pub storage: Vec<String>,
-    /// `partition_by` and `partition_bounds`, likewise.
+    /// `partition_by` and `partition_bounds`, as elements of a WITH list.
     pub ranges: Vec<String>,
     /// Columns that can be given values, as a list.
     pub stored_columns: String,
@@ -34,131 +33,96 @@ pub struct ReplicatedTable {
     pub name: String,
     /// The log that carries its changes.
     pub log: Option<String>,
-    /// Its primary key's name, quoted, and `PRIMARY KEY (…)`.
-    pub key: Option<(String, String)>,
 }
 
-/// All of them, in the order of their creation.
+/// The managed objects of a dump, in the order of their creation.
 #[derive(Default)]
 pub struct Plan {
     pub tables: Vec<ShardedTable>,
     pub replicated: Vec<ReplicatedTable>,
-    /// Distributed ones, by name.
+    /// The names of the distributed schemas.
     pub schemas: Vec<String>,
-    /// Quoted and qualified: only these are dumped, if there are any.
-    pub only: Vec<String>,
+    /// Qualified names of views that shardman made over its own catalogues.
+    pub catalog_views: Vec<String>,
 }
 
 const TABLES: &str = "\
-SELECT format('%I.%I', n.nspname, c.relname), t.group_id,
-       t.num_parts, t.leaf_options,
-       coalesce((SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
-                 WHERE a.attrelid = t.rel AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''), '')
-FROM shardman.sharded_table t
-     JOIN pg_catalog.pg_class c ON c.oid = t.rel JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-WHERE n.nspname <> 'shardman_unique'
+SELECT n.nspname, c.relname, t.rel, t.group_id, t.num_parts, t.leaf_options,
+       (SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) FROM pg_attribute a
+        WHERE a.attrelid = t.rel AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '')
+FROM shardman.sharded_table t JOIN pg_class c ON c.oid = t.rel JOIN pg_namespace n ON n.oid = c.relnamespace
 ORDER BY t.table_id";
 
 /// Release 0.1.0 has none.
 const HAS_RANGES: &str = "SELECT to_regclass('shardman.subpart') IS NOT NULL";
 
 const RANGES: &str = "\
-SELECT format('%I.%I', n.nspname, c.relname), shardman.partition_options(t.rel)
-FROM shardman.second_level l JOIN shardman.sharded_table t ON t.table_id = l.table_id
-     JOIN pg_catalog.pg_class c ON c.oid = t.rel JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace";
+SELECT t.rel, shardman.partition_options(t.rel)
+FROM shardman.second_level l JOIN shardman.sharded_table t ON t.table_id = l.table_id";
 
 const REPLICATED: &str = "\
-SELECT format('%I.%I', n.nspname, c.relname), l.name, quote_ident(k.conname), pg_get_constraintdef(k.oid)
-FROM shardman.replicated_table t
-     JOIN pg_catalog.pg_class c ON c.oid = t.rel JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-     LEFT JOIN pg_catalog.pg_constraint k ON k.conrelid = t.rel AND k.contype = 'p'
+SELECT n.nspname, c.relname, l.name
+FROM shardman.replicated_table t JOIN pg_class c ON c.oid = t.rel JOIN pg_namespace n ON n.oid = c.relnamespace
      LEFT JOIN shardman.logs l ON l.log_id = t.log_id
 ORDER BY t.table_id";
 
+/// What `pgzlog_add_cluster()` makes.
+const CATALOG_VIEWS: &str = "\
+SELECT n.nspname, c.relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE n.nspname = 'pgzlog_metadata' AND c.relkind = 'v' AND c.relname IN ('log', 'replicated_tables')";
+
+/// Each managed sequence, with the table that owns it or else with itself.
+const SEQUENCES: &str = "\
+SELECT s.seqns, s.seqname, s.rel::oid, n.nspname, c.relname
+FROM shardman.sequence s
+     LEFT JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = s.rel
+                          AND d.refclassid = 'pg_class'::regclass AND d.deptype IN ('a', 'i')
+     JOIN pg_class c ON c.oid = coalesce(d.refobjid, s.rel::oid) JOIN pg_namespace n ON n.oid = c.relnamespace
+ORDER BY 1, 2";
+
 impl Plan {
-    /// Asks a member. `only` are tables as a user names them; all if there are none.
-    pub async fn read(member: &Member, only: &[String]) -> anyhow::Result<Self> {
-        let mut plan = Plan::default();
-        for name in only {
-            // No pattern: what pg_dump is told must be what is found here.
-            let found = member
-                .rows(&format!(
-                    "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_catalog.pg_class c
-                     JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = to_regclass({})",
-                    literal(name)
-                ))
-                .await?;
-            let Some(row) = found.first() else {
-                bail!(Refused(format!("table \"{name}\" does not exist")));
-            };
-            plan.only.push(row.try_get(0)?);
-        }
+    /// Asks a member.
+    pub async fn read(member: &Member, scope: &Scope) -> anyhow::Result<Self> {
+        let mut plan = Plan { tables: Self::read_sharded(member, scope).await?, ..Plan::default() };
         for row in member.rows(REPLICATED).await? {
-            plan.replicated.push(ReplicatedTable {
-                name: row.try_get(0)?,
-                log: row.try_get(1)?,
-                key: row.try_get::<_, Option<String>>(2)?.zip(row.try_get(3)?),
-            });
+            if let Some(name) = scope.covered(row.try_get(0)?, row.try_get(1)?) {
+                plan.replicated.push(ReplicatedTable { name, log: row.try_get(2)? });
+            }
         }
-        plan.tables = Self::read_sharded(member).await?;
+        for row in member.rows(CATALOG_VIEWS).await? {
+            plan.catalog_views.push(qualified(row.try_get(0)?, row.try_get(1)?));
+        }
         // The catalogue of an earlier release has none.
         let has_schemas = "SELECT to_regclass('shardman.distributed_schema') IS NOT NULL";
-        if only.is_empty() && member.one(has_schemas).await?.try_get(0)? {
+        if scope.only.is_empty() && member.one(has_schemas).await?.try_get(0)? {
             let schemas = "SELECT schema::text FROM shardman.distributed_schema ORDER BY group_id";
             for row in member.rows(schemas).await? {
                 plan.schemas.push(row.try_get(0)?);
             }
         }
-        if !plan.only.is_empty() {
-            let Plan { tables, replicated, only, .. } = &mut plan;
-            tables.retain(|table| only.contains(&table.name));
-            replicated.retain(|table| only.contains(&table.name));
-        }
         Ok(plan)
     }
 
-    async fn read_sharded(member: &Member) -> anyhow::Result<Vec<ShardedTable>> {
+    async fn read_sharded(member: &Member, scope: &Scope) -> anyhow::Result<Vec<ShardedTable>> {
         let mut ranges = HashMap::new();
         if member.one(HAS_RANGES).await?.try_get(0)? {
             for row in member.rows(RANGES).await? {
-                ranges.insert(row.try_get::<_, String>(0)?, row.try_get(1)?);
+                ranges.insert(row.try_get::<_, u32>(0)?, row.try_get(1)?);
             }
         }
         let mut tables = Vec::new();
         for row in member.rows(TABLES).await? {
-            let name: String = row.try_get(0)?;
+            let Some(name) = scope.covered(row.try_get(0)?, row.try_get(1)?) else { continue };
             tables.push(ShardedTable {
-                ranges: ranges.remove(&name).unwrap_or_default(),
                 name,
-                group: row.try_get(1)?,
-                parts: row.try_get(2)?,
-                storage: row.try_get(3)?,
-                stored_columns: row.try_get(4)?,
+                ranges: ranges.remove(&row.try_get(2)?).unwrap_or_default(),
+                group: row.try_get(3)?,
+                parts: row.try_get(4)?,
+                storage: row.try_get(5)?,
+                stored_columns: row.try_get(6)?,
             });
         }
         Ok(tables)
-    }
-
-    /// How many rows there are to dump, as statistics have it; 0 if the user may not see those.
-    pub async fn estimate_rows(&self, member: &Member) -> anyhow::Result<u64> {
-        let may = "SELECT coalesce(has_table_privilege(to_regclass('shardman.stat_parts'), 'SELECT'), false)";
-        if !member.one(may).await?.try_get::<_, bool>(0)? {
-            return Ok(0);
-        }
-        let tables: Vec<_> = self.only.iter().map(|name| literal(name)).collect();
-        let only = |rel| match tables.is_empty() {
-            true => "true".to_owned(),
-            false => format!("{rel} = ANY (ARRAY[{}]::regclass[])", tables.join(", ")),
-        };
-        let rows = format!(
-            "SELECT ((SELECT coalesce(sum(rows), 0) FROM shardman.stat_parts WHERE {})
-                     + (SELECT coalesce(sum(n_live_tup), 0) FROM pg_catalog.pg_stat_user_tables
-                        WHERE schemaname <> ALL ('{{{}}}') AND {}))::bigint",
-            only("rel"),
-            OWN_SCHEMAS.join(","),
-            only("relid")
-        );
-        Ok(member.one(&rows).await?.try_get::<_, i64>(0)?.try_into()?)
     }
 
     /// Statements that make the logs of replicated tables where they are missing.
@@ -182,45 +146,42 @@ impl Plan {
         };
         self.schemas.iter().map(distribute).collect()
     }
-
-    /// A query for statements that have managed sequences go on after all that was
-    /// given: each draws a value that is beyond them.
-    pub fn positions(&self) -> String {
-        let mut query = String::from(
-            "SELECT format('SELECT pg_catalog.setval(%L, %s, false);', format('%I.%I', seqns, seqname), shardman.unused_value(rel))
-             FROM shardman.sequence",
-        );
-        if !self.only.is_empty() {
-            let tables: Vec<_> = self.only.iter().map(|name| literal(name)).collect();
-            query += &format!(
-                " WHERE rel IN (SELECT objid FROM pg_catalog.pg_depend
-                     WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass
-                       AND deptype IN ('a', 'i') AND refobjid = ANY (ARRAY[{}]::regclass[]::oid[]))",
-                tables.join(", ")
-            );
-        }
-        query + ";\n"
-    }
-
-    /// A psql script that prints the rows of all sharded tables as one moment
-    /// had them, as statements that load them.
-    pub fn rows_script(&self) -> String {
-        let mut script = String::from("BEGIN ISOLATION LEVEL REPEATABLE READ;\n");
-        for table in self.tables.iter().filter(|table| !table.stored_columns.is_empty()) {
-            let ShardedTable { name, stored_columns, .. } = table;
-            script += &format!(
-                "\\qecho 'COPY {} ({}) FROM stdin;'\n",
-                echoed(name),
-                echoed(stored_columns)
-            );
-            script += &format!("COPY (SELECT {stored_columns} FROM {name}) TO STDOUT;\n");
-            script += "\\qecho '\\\\.'\n";
-        }
-        script + "COMMIT;\n"
-    }
 }
 
-/// For a single-quoted argument of psql.
-fn echoed(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('\'', "\\'")
+/// Statements that have managed sequences continue after every value that any node was given.
+pub async fn sequence_positions(member: &Member, scope: &Scope) -> anyhow::Result<String> {
+    let mut statements = String::new();
+    for row in member.rows(SEQUENCES).await? {
+        let (schema, name) = (row.try_get(0)?, row.try_get(1)?);
+        let owner = scope.covered(row.try_get(3)?, row.try_get(4)?);
+        if owner.or_else(|| scope.covered(schema, name)).is_none() {
+            continue;
+        }
+        let unused = format!("SELECT shardman.unused_value({})", row.try_get::<_, u32>(2)?);
+        let value: i64 = member.one(&unused).await?.try_get(0)?;
+        let sequence = literal(&qualified(schema, name));
+        statements += &format!("SELECT pg_catalog.setval({sequence}, {value}, false);\n");
+    }
+    Ok(statements)
+}
+
+/// How many rows there are to dump, as statistics have it; 0 if the user may not see those.
+pub async fn estimate_rows(member: &Member, scope: &Scope) -> anyhow::Result<u64> {
+    let may =
+        "SELECT to_regclass('shardman.stat_parts') IS NOT NULL AND pg_has_role('pg_monitor', 'USAGE')";
+    if !member.one(may).await?.try_get::<_, bool>(0)? {
+        return Ok(0);
+    }
+    let counts = "\
+        SELECT n.nspname, c.relname, coalesce(sum(s.rows), 0)::bigint
+        FROM (SELECT rel::oid, rows FROM shardman.stat_parts UNION ALL SELECT relid, n_live_tup FROM pg_stat_user_tables) AS s
+             JOIN pg_class c ON c.oid = s.rel JOIN pg_namespace n ON n.oid = c.relnamespace
+        GROUP BY 1, 2";
+    let mut rows = 0;
+    for row in member.rows(counts).await? {
+        if scope.covered(row.try_get(0)?, row.try_get(1)?).is_some() {
+            rows += u64::try_from(row.try_get::<_, i64>(2)?.max(0))?;
+        }
+    }
+    Ok(rows)
 }

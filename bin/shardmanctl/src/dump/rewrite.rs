@@ -2,7 +2,12 @@
 
 use std::collections::HashMap;
 
+use anyhow::{Context, bail};
+use cluster::sql_text::literal;
+
 use super::plan::{Plan, ReplicatedTable, ShardedTable};
+use super::statements::{Edit, Statement, edited, statements};
+use super::unique;
 
 /// Where the dump is to be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,138 +18,173 @@ pub enum Target {
     Cluster,
 }
 
-/// Gives managed tables the form that they are to have. The text is pg_dump's: `CREATE
-/// TABLE name (`, lines of columns, `)`, and either a semicolon there or clauses such as
-/// `PARTITION BY …;` in the next line.
-pub fn rewrite(dump: &str, plan: &Plan, target: Target) -> String {
-    let known: HashMap<&str, &ShardedTable> =
-        plan.tables.iter().map(|table| (table.name.as_str(), table)).collect();
-    let replicated: HashMap<&str, &ReplicatedTable> = match target {
-        Target::Plain => HashMap::new(),
-        Target::Cluster => plan.replicated.iter().map(|it| (it.name.as_str(), it)).collect(),
+/// pg_dump's sections `pre-data` and `post-data`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Schema {
+    pub before_rows: String,
+    pub after_rows: String,
+}
+
+/// Gives managed tables the form that they are to have; every other byte stays as it is. Fails if
+/// a table of the plan is not in the schema.
+pub fn rewrite(schema: &Schema, plan: &Plan, target: Target) -> anyhow::Result<Schema> {
+    let (before, after) = (statements(&schema.before_rows)?, statements(&schema.after_rows)?);
+    let replicated = plan.replicated.iter().filter(|_| target == Target::Cluster);
+    let mut rewriter = Rewriter {
+        target,
+        sharded: plan.tables.iter().map(|table| (table.name.as_str(), table)).collect(),
+        replicated: replicated.map(|table| (table.name.as_str(), table)).collect(),
+        keys: HashMap::new(),
+        roots: HashMap::new(),
     };
-    let mut roots: HashMap<i64, &str> = HashMap::new();
-    let mut current: Option<&ShardedTable> = None;
-    let mut copied: Option<&ReplicatedTable> = None;
-    let mut written = String::with_capacity(dump.len());
-    let mut lines = dump.lines().peekable();
-    while let Some(line) = lines.next() {
-        if line.contains("EXTENSION") && line.contains(" shardman") {
-            continue;
+    let mut later = unique::without_triggers(&after);
+    for statement in &after {
+        later.extend(rewriter.take_primary_key(statement));
+        later.extend(rewriter.without_only(statement));
+    }
+    let created: HashMap<_, _> = before.iter().filter_map(created_table).collect();
+    let planned = rewriter.sharded.keys().chain(rewriter.replicated.keys());
+    if let Some(name) = planned.filter(|name| !created.contains_key(**name)).min() {
+        bail!("pg_dump wrote no definition of table {name}, so the dump would lack it");
+    }
+    let mut earlier = Vec::new();
+    for statement in &before {
+        if is_about_the_extension(statement) {
+            earlier.push(statement.remove());
+        } else if let Some((name, open)) = created_table(statement) {
+            let edits = rewriter.create_table(statement, &name, open);
+            earlier.extend(edits.with_context(|| format!("unexpected definition of {name}"))?);
+        } else {
+            earlier.extend(rewriter.without_only(statement));
         }
-        if let Some(name) = line.strip_prefix("CREATE TABLE ").and_then(|l| l.strip_suffix(" (")) {
-            current = known.get(name).copied();
-            copied = replicated.get(name).copied();
-        }
-        if let Some(table) = line.strip_prefix("ALTER TABLE ONLY ")
-            && let Some(table) = replicated.get(table)
-            && let Some((key, _)) = &table.key
-            && lines.next_if(|next| next.starts_with(&key_line(key))).is_some()
-        {
-            // It was made with its table.
-            continue;
-        }
-        let line = match (current, copied) {
-            (Some(table), _)
-                if let Some(key) = line
-                    .strip_prefix("PARTITION BY HASH (")
-                    .and_then(|it| it.strip_suffix(");")) =>
-            {
-                current = None;
-                let root = *roots.entry(table.group).or_insert(table.name.as_str());
-                with_clause(table, key, root, target)
-            }
-            (_, Some(table)) if line == ")" || line == ");" => {
-                copied = None;
-                if let Some((name, key)) = &table.key {
-                    // Behind the last column.
-                    written.truncate(written.trim_end().len());
-                    written += &format!(",\n    CONSTRAINT {name} {key}");
-                }
-                written.truncate(written.trim_end().len());
-                written += "\n)\n";
-                let own = own_options(table);
-                match lines.next_if(|next| {
-                    line == ")" && ["WITH (", "PARTITION BY "].iter().any(|it| next.starts_with(it))
-                }) {
-                    Some(key) if key.starts_with("PARTITION BY ") => {
-                        format!("{}\nWITH ({own});", key.trim_end_matches(';'))
-                    }
-                    Some(options) => options.replacen("WITH (", &format!("WITH ({own}, "), 1),
-                    None if line == ")" => format!("WITH ({own})"),
-                    None => format!("WITH ({own});"),
-                }
-            }
-            _ => everywhere(line, &known, target),
+    }
+    Ok(Schema {
+        before_rows: edited(&schema.before_rows, earlier),
+        after_rows: edited(&schema.after_rows, later),
+    })
+}
+
+fn is_about_the_extension(statement: &Statement<'_>) -> bool {
+    ["CREATE EXTENSION IF NOT EXISTS shardman", "COMMENT ON EXTENSION shardman"]
+        .iter()
+        .any(|words| statement.after(0, words).is_some())
+}
+
+/// The table that a statement creates, and the index after its name.
+fn created_table(statement: &Statement<'_>) -> Option<(String, usize)> {
+    let name = statement.after(0, "CREATE TABLE");
+    statement.table(name.or_else(|| statement.after(0, "CREATE UNLOGGED TABLE"))?)
+}
+
+struct Rewriter<'a> {
+    target: Target,
+    sharded: HashMap<&'a str, &'a ShardedTable>,
+    /// Empty for a plain server, where these are ordinary tables.
+    replicated: HashMap<&'a str, &'a ReplicatedTable>,
+    /// `CONSTRAINT … PRIMARY KEY …` of each replicated table that has one.
+    keys: HashMap<String, &'a str>,
+    /// The first table of each colocation group.
+    roots: HashMap<i64, &'a str>,
+}
+
+impl<'a> Rewriter<'a> {
+    /// A replicated table gets its primary key with CREATE TABLE, before its rows are loaded.
+    fn take_primary_key(&mut self, statement: &Statement<'a>) -> Option<Edit> {
+        let (table, add) = statement.table(statement.after(0, "ALTER TABLE ONLY")?)?;
+        statement.after(statement.after(add, "ADD CONSTRAINT")? + 1, "PRIMARY KEY")?;
+        self.replicated.get(table.as_str())?;
+        self.keys.insert(table, statement.text(add + 1..statement.last()));
+        Some(statement.remove())
+    }
+
+    /// pg_dump makes keys and indexes of a partitioned table alone and attaches those of its
+    /// partitions; here there is nothing to attach.
+    fn without_only(&self, statement: &Statement<'_>) -> Option<Edit> {
+        let on_index = || {
+            let name = statement.after(0, "CREATE INDEX");
+            let name = name.or_else(|| statement.after(0, "CREATE UNIQUE INDEX"))?;
+            statement.after(name + 1, "ON ONLY")
         };
-        written += &line;
-        written.push('\n');
+        let at = statement.after(0, "ALTER TABLE ONLY").or_else(on_index)?;
+        let (table, _) = statement.table(at)?;
+        self.sharded.contains_key(table.as_str()).then(|| statement.remove_token(at - 1))
     }
-    written
-}
 
-/// How the line begins that adds a table's primary key.
-fn key_line(key: &str) -> String {
-    format!("    ADD CONSTRAINT {key} PRIMARY KEY ")
-}
-
-fn own_options(table: &ReplicatedTable) -> String {
-    match &table.log {
-        Some(log) => format!("replicated, log = '{}'", log.replace('\'', "''")),
-        None => "replicated".to_owned(),
+    /// `None` if a managed table's statement does not have the form that pg_dump gives it.
+    fn create_table(
+        &mut self,
+        statement: &Statement<'_>,
+        name: &str,
+        open: usize,
+    ) -> Option<Vec<Edit>> {
+        if let Some(table) = self.sharded.get(name).copied() {
+            return Some(vec![self.create_sharded(statement, table, open)?]);
+        }
+        match self.replicated.get(name) {
+            Some(table) => self.create_replicated(statement, table, open),
+            None => Some(Vec::new()),
+        }
     }
-}
 
-fn with_clause(table: &ShardedTable, key: &str, root: &str, target: Target) -> String {
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
-    let mut options = Vec::new();
-    if target == Target::Cluster {
-        options.push(format!("distributed_by = {}", quoted(key)));
-        options.push(match root == table.name {
-            true => format!("num_parts = {}", table.parts),
-            false => format!("colocate_with = {}", quoted(root)),
+    /// Replaces `PARTITION BY HASH (…)`, the last clause of a sharded table.
+    fn create_sharded(
+        &mut self,
+        statement: &Statement<'_>,
+        table: &'a ShardedTable,
+        open: usize,
+    ) -> Option<Edit> {
+        let clause = statement.find(open, "PARTITION BY HASH")?;
+        let close = statement.closing(clause + 3).filter(|it| it + 1 == statement.last())?;
+        let mut options = Vec::new();
+        if self.target == Target::Cluster {
+            let root = *self.roots.entry(table.group).or_insert(&table.name);
+            let key = statement.text(clause + 4..close);
+            options.push(format!("distributed_by = {}", literal(key)));
+            options.push(match root == table.name {
+                true => format!("num_parts = {}", table.parts),
+                false => format!("colocate_with = {}", literal(root)),
+            });
+            options.extend(table.ranges.iter().cloned());
+        }
+        options.extend(table.storage.iter().cloned());
+        let with = match options.is_empty() {
+            true => String::new(),
+            false => format!("WITH ({})", options.join(", ")),
+        };
+        Some(statement.replace(clause..close + 1, with))
+    }
+
+    fn create_replicated(
+        &self,
+        statement: &Statement<'_>,
+        table: &ReplicatedTable,
+        open: usize,
+    ) -> Option<Vec<Edit>> {
+        let mut edits = Vec::new();
+        if let Some(key) = self.keys.get(&table.name) {
+            let last_column = statement.closing(open)? - 1;
+            edits.push(statement.append(last_column, format!(",\n    {key}")));
+        }
+        let own = match &table.log {
+            Some(log) => format!("replicated, log = {}", literal(log)),
+            None => "replicated".to_owned(),
+        };
+        edits.push(match statement.find(open, "WITH (") {
+            Some(with) => statement.append(with + 1, format!("{own}, ")),
+            None => statement.append(statement.last() - 1, format!("\nWITH ({own})")),
         });
-        options.extend(table.ranges.iter().cloned());
+        Some(edits)
     }
-    options.extend(table.storage.iter().cloned());
-    match options.is_empty() {
-        true => ";".to_owned(),
-        false => format!("WITH ({});", options.join(", ")),
-    }
-}
-
-/// pg_dump makes keys and indexes of a partitioned table alone and attaches
-/// those of its partitions; here there is nothing to attach.
-fn everywhere(line: &str, known: &HashMap<&str, &ShardedTable>, target: Target) -> String {
-    if target == Target::Plain && !line.contains(" ON ONLY ") {
-        return line.to_owned();
-    }
-    let is_sharded = |rest: &str| {
-        known.keys().any(|name| {
-            rest.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
-        })
-    };
-    if let Some(rest) = line.strip_prefix("ALTER TABLE ONLY ")
-        && is_sharded(rest)
-    {
-        return format!("ALTER TABLE {rest}");
-    }
-    if let Some((create, rest)) = line.split_once(" ON ONLY ")
-        && (create.starts_with("CREATE INDEX") || create.starts_with("CREATE UNIQUE INDEX"))
-        && is_sharded(rest)
-    {
-        return format!("{create} ON {rest}");
-    }
-    line.to_owned()
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::statements::qualified;
     use super::*;
 
     fn table(name: &str) -> ShardedTable {
         ShardedTable {
-            name: name.into(),
+            name: qualified("public", name),
             group: 1,
             parts: 6,
             storage: vec!["fillfactor = '70'".into()],
@@ -153,7 +193,11 @@ mod tests {
         }
     }
 
-    const DUMP: &str = "\
+    fn schema(before_rows: &str, after_rows: &str) -> Schema {
+        Schema { before_rows: before_rows.into(), after_rows: after_rows.into() }
+    }
+
+    const TABLES: &str = "\
 CREATE EXTENSION IF NOT EXISTS shardman WITH SCHEMA shardman;
 CREATE TABLE public.a (
     id integer NOT NULL
@@ -167,20 +211,21 @@ CREATE TABLE public.users_own (
     id integer
 )
 PARTITION BY HASH (id);
+";
+
+    const KEYS: &str = "\
 ALTER TABLE ONLY public.a
     ADD CONSTRAINT a_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY public.users_own
+    ADD CONSTRAINT own_pkey PRIMARY KEY (id);
 CREATE INDEX i ON ONLY public.b USING btree (id);
 ";
 
     #[test]
     fn for_a_cluster_tables_are_sharded_again_and_stay_together() {
-        let tables = [table("public.b"), table("public.a")];
-        let plan = Plan { tables: tables.into(), ..Plan::default() };
-        let written = rewrite(DUMP, &plan, Target::Cluster);
-        assert_eq!(
-            written,
-            "\
+        let plan = Plan { tables: vec![table("b"), table("a")], ..Plan::default() };
+        let wanted = schema(
+            "
 CREATE TABLE public.a (
     id integer NOT NULL
 )
@@ -188,31 +233,55 @@ WITH (distributed_by = 'id', num_parts = 6, fillfactor = '70');
 CREATE TABLE public.b (
     id integer
 )
-WITH (distributed_by = 'id', colocate_with = 'public.a', fillfactor = '70');
+WITH (distributed_by = 'id', colocate_with = '\"public\".\"a\"', fillfactor = '70');
 CREATE TABLE public.users_own (
     id integer
 )
 PARTITION BY HASH (id);
+",
+            "\
 ALTER TABLE public.a
     ADD CONSTRAINT a_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY public.users_own
+    ADD CONSTRAINT own_pkey PRIMARY KEY (id);
 CREATE INDEX i ON public.b USING btree (id);
-"
+",
         );
+        assert_eq!(rewrite(&schema(TABLES, KEYS), &plan, Target::Cluster).unwrap(), wanted);
     }
 
     #[test]
     fn for_one_server_they_are_plain_tables() {
-        let plan = Plan { tables: vec![table("public.a")], ..Plan::default() };
-        let written = rewrite(DUMP, &plan, Target::Plain);
+        let plan = Plan { tables: vec![table("a")], ..Plan::default() };
+        let written = rewrite(&schema(TABLES, KEYS), &plan, Target::Plain).unwrap().before_rows;
         assert!(written.contains("NOT NULL\n)\nWITH (fillfactor = '70');\n"), "{written}");
         assert!(written.contains("CREATE TABLE public.b (\n    id integer\n)\nPARTITION BY HASH"));
         assert!(!written.contains("EXTENSION"));
     }
 
     #[test]
+    fn bodies_and_strings_that_look_like_statements_stay() {
+        let quoted = format!(
+            "CREATE FUNCTION public.f() RETURNS text AS $_$\r\n{TABLES}{KEYS}$_$;\nCOMMENT ON SCHEMA s IS '\n{TABLES}';\n"
+        );
+        let plan = Plan { tables: vec![table("a")], ..Plan::default() };
+        let written = rewrite(&schema(&(quoted.clone() + TABLES), &quoted), &plan, Target::Cluster);
+        let written = written.unwrap();
+        assert!(written.before_rows.starts_with(&quoted), "{written:?}");
+        assert_eq!(written.after_rows, quoted);
+    }
+
+    #[test]
+    fn a_table_that_pg_dump_left_out_is_an_error() {
+        let plan = Plan { tables: vec![table("missing")], ..Plan::default() };
+        let error = rewrite(&schema(TABLES, KEYS), &plan, Target::Plain).unwrap_err();
+        assert!(error.to_string().contains("\"public\".\"missing\""), "{error}");
+    }
+
+    #[test]
     fn replicated_tables_have_their_key_from_the_start() {
-        let dump = "\
+        let dump = schema(
+            "\
 CREATE TABLE public.country (
     code text NOT NULL,
     name text
@@ -224,26 +293,24 @@ WITH (fillfactor='70');
 CREATE TABLE public.heard (
     what text
 );
+",
+            "\
 ALTER TABLE ONLY public.country
     ADD CONSTRAINT country_pkey PRIMARY KEY (code);
 ALTER TABLE ONLY public.country
     ADD CONSTRAINT named UNIQUE (name);
 ALTER TABLE ONLY public.packed
     ADD CONSTRAINT \"Key\" PRIMARY KEY (id);
-";
-        let table = |name: &str, key_name: &str, key: &str, log: Option<&str>| ReplicatedTable {
-            name: name.into(),
+",
+        );
+        let table = |name: &str, log: Option<&str>| ReplicatedTable {
+            name: qualified("public", name),
             log: log.map(str::to_owned),
-            key: (!key.is_empty()).then(|| (key_name.into(), key.into())),
         };
-        let replicated = vec![
-            table("public.country", "country_pkey", "PRIMARY KEY (code)", None),
-            table("public.packed", "\"Key\"", "PRIMARY KEY (id)", Some("it's")),
-            table("public.heard", "", "", None),
-        ];
+        let replicated =
+            vec![table("country", None), table("packed", Some("it's")), table("heard", None)];
         let plan = Plan { replicated, ..Plan::default() };
-        assert_eq!(
-            rewrite(dump, &plan, Target::Cluster),
+        let wanted = schema(
             "\
 CREATE TABLE public.country (
     code text NOT NULL,
@@ -260,10 +327,14 @@ CREATE TABLE public.heard (
     what text
 )
 WITH (replicated);
+",
+            "
 ALTER TABLE ONLY public.country
     ADD CONSTRAINT named UNIQUE (name);
-"
+
+",
         );
-        assert_eq!(rewrite(dump, &plan, Target::Plain), dump);
+        assert_eq!(rewrite(&dump, &plan, Target::Cluster).unwrap(), wanted);
+        assert_eq!(rewrite(&dump, &plan, Target::Plain).unwrap(), dump);
     }
 }

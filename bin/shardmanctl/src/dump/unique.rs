@@ -3,42 +3,51 @@
 
 use std::collections::HashSet;
 
-/// pg_dump's text without those triggers.
-pub fn without_triggers(dump: &str) -> String {
-    let enabling = |(table, name)| format!("ALTER TABLE {table} ENABLE ALWAYS TRIGGER {name};");
-    let enablings: HashSet<_> = dump.lines().filter_map(trigger_of).map(enabling).collect();
-    let is_left = |line: &&str| trigger_of(line).is_none() && !enablings.contains(line.trim_end());
-    dump.split_inclusive('\n').filter(is_left).collect()
+use super::statements::{Edit, Statement};
+
+/// Removes the statements that create and enable those triggers.
+pub fn without_triggers(statements: &[Statement<'_>]) -> Vec<Edit> {
+    let triggers: HashSet<_> = statements.iter().filter_map(created).collect();
+    let is_about_one = |statement: &&Statement<'_>| {
+        created(statement).or_else(|| enabled(statement)).is_some_and(|it| triggers.contains(&it))
+    };
+    statements.iter().filter(is_about_one).map(Statement::remove).collect()
 }
 
-/// Its table and its name.
-fn trigger_of(line: &str) -> Option<(&str, &str)> {
-    const CALL: &str = " EXECUTE FUNCTION shardman.keep_unique(";
-    let (trigger, _) = line.strip_prefix("CREATE TRIGGER ")?.split_once(CALL)?;
-    let (name, event) = trigger.split_once(" AFTER ")?;
-    let (before, _) = event.rsplit_once(" FOR EACH ")?;
-    let (_, table) = before.rsplit_once(" ON ")?;
-    Some((table, name))
+/// The table and the name of the trigger for a unique key that a statement creates.
+fn created<'a>(statement: &Statement<'a>) -> Option<(String, &'a str)> {
+    let name = statement.after(0, "CREATE TRIGGER")?;
+    statement.find(name, "EXECUTE FUNCTION shardman . keep_unique")?;
+    let (table, _) = statement.table(statement.find(name, "ON")? + 1)?;
+    Some((table, statement.token(name)))
+}
+
+/// The table and the name of the trigger that a statement enables.
+fn enabled<'a>(statement: &Statement<'a>) -> Option<(String, &'a str)> {
+    let (table, at) = statement.table(statement.after(0, "ALTER TABLE")?)?;
+    Some((table, statement.token(statement.after(at, "ENABLE ALWAYS TRIGGER")?)))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::statements::{edited, statements};
     use super::without_triggers;
 
     #[test]
     fn keys_stay_and_their_triggers_go() {
         let dump = "\
 CREATE UNIQUE INDEX \"The key\" ON public.member USING btree (id);
-CREATE TRIGGER \"The key\" AFTER INSERT OR DELETE OR UPDATE OF id, org ON public.member FOR EACH ROW EXECUTE FUNCTION shardman.keep_unique('key_2');
-ALTER TABLE public.member ENABLE ALWAYS TRIGGER \"The key\";
+CREATE TRIGGER \"The\n ON key\" AFTER INSERT OR DELETE OR UPDATE OF id, org ON public.member FOR EACH ROW EXECUTE FUNCTION shardman.keep_unique('key_2');
+ALTER TABLE public.member ENABLE ALWAYS TRIGGER \"The\n ON key\";
 CREATE TRIGGER truncate_key_2 AFTER TRUNCATE ON public.member FOR EACH STATEMENT EXECUTE FUNCTION shardman.keep_unique('key_2');
 ALTER TABLE public.member ENABLE ALWAYS TRIGGER truncate_key_2;
 ALTER TABLE public.member ENABLE ALWAYS TRIGGER other;
 ";
         let wanted = "\
 CREATE UNIQUE INDEX \"The key\" ON public.member USING btree (id);
+\n\n\n
 ALTER TABLE public.member ENABLE ALWAYS TRIGGER other;
 ";
-        assert_eq!(without_triggers(dump), wanted);
+        assert_eq!(edited(dump, without_triggers(&statements(dump).unwrap())), wanted);
     }
 }

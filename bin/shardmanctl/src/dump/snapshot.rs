@@ -1,0 +1,170 @@
+//! The instant of a dump: one transaction with a snapshot of the whole cluster.
+//!
+//! The transaction reads the sharded tables. pg_dump imports the snapshot's part on this node, and
+//! reads the schema and all other tables with it.
+
+use std::io::Write;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail};
+use futures_util::StreamExt;
+use tokio_postgres::error::SqlState;
+
+use super::plan::ShardedTable;
+use super::scope::Scope;
+use crate::connect::describe;
+use crate::inspect::Member;
+
+/// For each lock. pg_dump's requests can queue behind a schema change that waits for ours, which is
+/// a deadlock that no server sees.
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// New snapshots are taken for this long while concurrent changes make them unusable.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Commits on all nodes wait while a snapshot is taken, so they get time between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+const LOGGED_TABLES: &str = "\
+SELECT n.nspname, c.relname
+FROM shardman.replicated_table AS t JOIN pg_class AS c ON c.oid = t.rel JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE t.log_id IS NOT NULL";
+
+/// The tables that can be locked. pg_dump reports those that the user may not read.
+const TABLES: &str = "\
+SELECT n.nspname, c.relname, c.oid FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE c.relkind IN ('r', 'p') AND n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'
+  AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+ORDER BY c.oid";
+
+/// Changes with each schema change of the cluster, TRUNCATE included, and when one of the tables
+/// `$1` of this node gets other files or another name.
+const SCHEMA_VERSION: &str = "\
+SELECT concat_ws(' ',
+    (SELECT applied_index FROM shardman.log_position WHERE queue = 'ddl') + (SELECT count(*) FROM shardman.ddl_done),
+    (SELECT string_agg((oid, relfilenode, relnamespace, relname)::text, ' ' ORDER BY oid) FROM pg_class WHERE oid = ANY ($1)))";
+
+/// An open transaction that has locked all tables of the dump.
+pub struct Snapshot<'a> {
+    /// The transaction's session.
+    pub session: &'a Member,
+    /// What pg_dump imports.
+    pub id: String,
+    pub scope: Scope,
+}
+
+/// A snapshot is unusable because of a concurrent change; the next one may be good.
+#[derive(Debug)]
+struct Outdated(String);
+
+impl std::fmt::Display for Outdated {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Outdated {}
+
+impl<'a> Snapshot<'a> {
+    /// Begins the transaction in `session`. `observer` is another session with the same node, which
+    /// sees what has changed since. `named` is for [`Scope::read`].
+    pub async fn take(
+        session: &'a Member,
+        observer: &Member,
+        named: &[String],
+    ) -> anyhow::Result<Self> {
+        let settings = format!(
+            "SET shardman.global_snapshot = on; SET shardman.consistency_model = strong;
+             SET pg_paxos.consistency_model = strong; SET lock_timeout = {}",
+            LOCK_TIMEOUT.as_millis()
+        );
+        run(session, &settings).await?;
+        let begun = Instant::now();
+        loop {
+            match Self::attempt(session, observer, named).await {
+                Err(error) if error.is::<Outdated>() && begun.elapsed() < RETRY_TIMEOUT => {
+                    run(session, "ROLLBACK").await?;
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                taken => return taken.context("could not take a snapshot for the dump"),
+            }
+        }
+    }
+
+    async fn attempt(
+        session: &'a Member,
+        observer: &Member,
+        named: &[String],
+    ) -> anyhow::Result<Self> {
+        // A node applies the entries of a log after they were committed, so its snapshot may lack
+        // some. Reading a table with a log fails unless the snapshot has the log's latest entry:
+        // the sooner after BEGIN that is asked, the more often it holds.
+        let scope = Scope::read(session, named).await?;
+        let logged = reads_of_logged_tables(session, &scope).await?;
+        run(session, &format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {logged}")).await?;
+        let scope = Scope::read(session, named).await?;
+        run(session, &reads_of_logged_tables(session, &scope).await?).await?;
+
+        let (mut locks, mut tables) = (String::new(), Vec::<u32>::new());
+        for row in session.rows(TABLES).await? {
+            if let Some(name) = scope.covered(row.try_get(0)?, row.try_get(1)?) {
+                locks += &format!("LOCK TABLE {name} IN ACCESS SHARE MODE;\n");
+                tables.push(row.try_get(2)?);
+            }
+        }
+        run(session, &locks).await?;
+        // A table that was truncated or rewritten between the snapshot and its lock would look empty.
+        let then: String = session.obtain(SCHEMA_VERSION, &[&tables]).await?.try_get(0)?;
+        let now: String = observer.obtain(SCHEMA_VERSION, &[&tables]).await?.try_get(0)?;
+        if then != now {
+            bail!(Outdated("the schema was changed each time before all tables were locked".into()));
+        }
+        let id = session.one("SELECT pg_export_snapshot()").await?.try_get(0)?;
+        Ok(Snapshot { session, id, scope })
+    }
+
+    /// Writes the rows of a sharded table as a statement that loads them.
+    pub async fn copy(&self, table: &ShardedTable, out: &mut dyn Write) -> anyhow::Result<()> {
+        let ShardedTable { name, stored_columns, .. } = table;
+        let unreadable = |error| anyhow!("could not read table {name}: {}", describe(&error));
+        let query = format!("COPY (SELECT {stored_columns} FROM {name}) TO STDOUT");
+        let mut rows = pin!(self.session.client().copy_out(&query).await.map_err(unreadable)?);
+        let mut write = |bytes: &[u8]| out.write_all(bytes).context("could not write the dump");
+        write(format!("\nCOPY {name} ({stored_columns}) FROM stdin;\n").as_bytes())?;
+        while let Some(row) = rows.next().await {
+            write(&row.map_err(unreadable)?)?;
+        }
+        write(b"\\.\n")
+    }
+
+    /// Ends the transaction. Fails if the session, and with it the locks, was lost meanwhile.
+    pub async fn release(self) -> anyhow::Result<()> {
+        run(self.session, "COMMIT").await
+    }
+}
+
+async fn reads_of_logged_tables(session: &Member, scope: &Scope) -> anyhow::Result<String> {
+    let mut reads = String::new();
+    for row in session.rows(LOGGED_TABLES).await? {
+        if let Some(name) = scope.covered(row.try_get(0)?, row.try_get(1)?) {
+            reads += &format!("SELECT FROM {name} LIMIT 0;\n");
+        }
+    }
+    Ok(reads)
+}
+
+/// Runs statements whose waits the server bounds.
+async fn run(session: &Member, statements: &str) -> anyhow::Result<()> {
+    let concurrent = [
+        SqlState::T_R_SERIALIZATION_FAILURE,
+        SqlState::T_R_DEADLOCK_DETECTED,
+        SqlState::UNDEFINED_TABLE,
+    ];
+    session.client().batch_execute(statements).await.map_err(|error| {
+        match error.code().is_some_and(|code| concurrent.contains(code)) {
+            true => Outdated(describe(&error)).into(),
+            false => anyhow!("{}", describe(&error)),
+        }
+    })
+}
