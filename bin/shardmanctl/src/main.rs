@@ -13,6 +13,7 @@ mod connect;
 mod console;
 mod dev;
 mod dump;
+mod durable;
 mod exit;
 mod inspect;
 mod output;

@@ -15,10 +15,11 @@ use crate::binaries::run;
 use crate::certificates::{SERVER, SERVER_KEY};
 use crate::cli::{FinishUpgradeArguments, PgUpgradeCommand, PrepareUpgradeArguments};
 use crate::connect;
+use crate::durable;
 use crate::exit::Refused;
 use crate::inspect::Member;
 use crate::output::Output;
-use crate::programs::Programs;
+use crate::programs::{Programs, absolute, check_for_pg_ctl, shell_quoted};
 
 const FOLDER: &str = "shardman";
 const IDENTITY: &str = "identity.json";
@@ -58,9 +59,10 @@ fn prepare(arguments: &PrepareUpgradeArguments, output: Output) -> anyhow::Resul
         let places = member.one(places).await?;
         let (pgdata, configuration): (String, String) = (places.try_get(0)?, places.try_get(1)?);
         drop(member);
+        check_for_pg_ctl(Path::new(&pgdata))?;
         let server = Server { programs, pgdata: Path::new(&pgdata), configuration };
         for _ in 0..ATTEMPTS {
-            server.stop()?;
+            server.programs.stop(server.pgdata)?;
             if !server.has_prepared()? {
                 return output.print(&Prepared { pgdata: pgdata.clone() }, |it| {
                     format!(
@@ -106,17 +108,11 @@ struct Server<'a> {
 }
 
 impl Server<'_> {
-    fn stop(&self) -> anyhow::Result<()> {
-        let mut stop = self.programs.command("pg_ctl");
-        stop.args(["stop", "--wait", "--mode", "fast", "--pgdata"]).arg(self.pgdata);
-        run(stop, "pg_ctl stop")
-    }
-
     fn start(&self) -> anyhow::Result<()> {
         let mut start = self.programs.command("pg_ctl");
         let log = format!("{}.log", self.pgdata.display());
         start.args(["start", "--wait", "--log", &log, "--pgdata"]).arg(self.pgdata);
-        start.args(["--options", &format!("-c config_file='{}'", self.configuration)]);
+        start.args(["--options", &format!("-c config_file={}", shell_quoted(&self.configuration))]);
         run(start, "pg_ctl start").map_err(|error| error.context(format!("its log is {log}")))
     }
 
@@ -137,6 +133,7 @@ struct Finished {
 
 fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<()> {
     let FinishUpgradeArguments { from, to, pg_bindir } = arguments;
+    let (from, to) = (&absolute(from)?, &absolute(to)?);
     let config = connect::parse("")?;
     let programs = Programs::find(pg_bindir.as_deref(), &config)?;
     let (old, new) = (from.join(FOLDER), to.join(FOLDER));
@@ -169,6 +166,7 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
             let mut copy = programs.account.command("cp");
             copy.arg("--archive").arg(from.join(file)).arg(to.join(file));
             run(copy, "cp")?;
+            durable::sync(&to.join(file))?;
         }
     }
     // How the old data directory was made says nothing of the new one.
@@ -186,10 +184,11 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
     identity["system_identifier"] = system_identifier.into();
     // In place: the file keeps its owner and mode.
     fs::write(&path, serde_json::to_vec_pretty(&identity)?)
-        .and_then(|()| fs::File::open(&path)?.sync_all())
-        .and_then(|()| fs::rename(&draft, &new))
-        .and_then(|()| fs::File::open(to)?.sync_all())
-        .with_context(|| format!("could not write {}", new.display()))?;
+        .with_context(|| format!("could not write {}", path.display()))?;
+    // The metadata log has this node's votes: it is on disk before the directory gets its name.
+    durable::sync_tree(&draft)?;
+    fs::rename(&draft, &new).with_context(|| format!("could not write {}", new.display()))?;
+    durable::sync(to)?;
     let finished =
         Finished { node_id: identity["node_id"].clone(), pgdata: to.display().to_string() };
     output.print(&finished, |it| {

@@ -2,14 +2,18 @@
 
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use tls::driver::Config;
 
 use crate::account::Account;
-use crate::binaries::{Binaries, run, run_reading};
+use crate::binaries::{Binaries, indent, run, run_reading};
+use crate::exit::BadUsage;
+
+/// The file that ALTER SYSTEM writes.
+pub const AUTO_CONF: &str = "postgresql.auto.conf";
 
 /// What they are and as whom they log in.
 pub struct Programs {
@@ -55,12 +59,71 @@ impl Programs {
 
     /// Starts a server; the error says where its log is.
     pub fn start(&self, pgdata: &Path) -> anyhow::Result<()> {
+        check_for_pg_ctl(pgdata)?;
         let log = format!("{}.log", pgdata.display());
         let mut start = self.command("pg_ctl");
         // A copy replays its WAL first.
         start.args(["start", "--wait", "--timeout", "3600", "--log", &log, "--pgdata"]).arg(pgdata);
         run(start, "pg_ctl start").map_err(|error| error.context(format!("its log is {log}")))
     }
+
+    /// Stops a server, ending its sessions.
+    pub fn stop(&self, pgdata: &Path) -> anyhow::Result<()> {
+        let mut stop = self.command("pg_ctl");
+        stop.args(["stop", "--wait", "--timeout", "3600", "--mode", "fast", "--pgdata"])
+            .arg(pgdata);
+        run(stop, "pg_ctl stop")
+    }
+
+    /// The value that the configuration files in `pgdata` give a setting.
+    pub fn configured(&self, pgdata: &Path, name: &str) -> anyhow::Result<String> {
+        let mut postgres = self.command("postgres");
+        postgres.args(["-C", name, "-D"]).arg(pgdata);
+        let output = postgres.output().context("could not run postgres")?;
+        if !output.status.success() {
+            let reason = indent(&String::from_utf8_lossy(&output.stderr));
+            bail!("could not read the configuration in {}:\n{reason}", pgdata.display());
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).trim_end_matches('\n').to_owned())
+    }
+
+    /// Keeps the copy of a server out of the original's files, which its configuration may name by
+    /// absolute paths. With the original's `data_directory` it would even run there.
+    pub fn confine(&self, pgdata: &Path) -> anyhow::Result<()> {
+        let own = pgdata.display().to_string();
+        if Path::new(&self.configured(pgdata, "data_directory")?) != pgdata {
+            // PostgreSQL looks for postgresql.auto.conf in the directory that this setting names.
+            append(
+                &pgdata.join("postgresql.conf"),
+                &format!("\n{}", setting("data_directory", &own)),
+            )?;
+        }
+        if !self.configured(pgdata, "external_pid_file")?.is_empty() {
+            add_settings(pgdata, &[("external_pid_file", &format!("{own}/external.pid"))])?;
+        }
+        Ok(())
+    }
+}
+
+/// A path that the user gave, as programs need it: they run in `/`.
+pub fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
+    std::path::absolute(path).with_context(|| format!("could not find {}", path.display()))
+}
+
+/// Refuses a path that `pg_ctl start` would have the shell interpret: it only puts it in double
+/// quotes. Line breaks are refused, too, since ALTER SYSTEM cannot keep them in a setting.
+pub fn check_for_pg_ctl(path: &Path) -> anyhow::Result<()> {
+    if path.to_str().is_none_or(|text| text.contains(['"', '$', '`', '\\', '\n', '\r'])) {
+        bail!(BadUsage(format!(
+            "a server cannot use the path {path:?}: it must be UTF-8 without \", $, `, \\ and line breaks"
+        )));
+    }
+    Ok(())
+}
+
+/// A text as one word of a shell command.
+pub fn shell_quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Hands on what pg_basebackup or pg_rewind says of its progress; false for another line.
@@ -79,14 +142,18 @@ fn progress_in(line: &str) -> Option<(u64, u64)> {
 
 /// A line of postgresql.conf.
 pub fn setting(name: &str, value: &str) -> String {
-    format!("{name} = '{}'\n", value.replace('\\', "\\\\").replace('\'', "''"))
+    let value = value.replace('\\', "\\\\").replace('\'', "''");
+    format!("{name} = '{}'\n", value.replace('\n', "\\n").replace('\r', "\\r"))
 }
 
 /// Adds settings to those of ALTER SYSTEM, which win over all files; the last of several wins.
 pub fn add_settings(pgdata: &Path, settings: &[(&str, &str)]) -> anyhow::Result<()> {
-    let path = pgdata.join("postgresql.auto.conf");
     let text: String = settings.iter().map(|(name, value)| setting(name, value)).collect();
-    let file = OpenOptions::new().append(true).open(&path);
+    append(&pgdata.join(AUTO_CONF), &text)
+}
+
+fn append(path: &Path, text: &str) -> anyhow::Result<()> {
+    let file = OpenOptions::new().append(true).open(path);
     file.and_then(|mut file| file.write_all(text.as_bytes()))
         .with_context(|| format!("could not write {}", path.display()))
 }
@@ -94,6 +161,23 @@ pub fn add_settings(pgdata: &Path, settings: &[(&str, &str)]) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_value_cannot_end_its_line_or_its_word() {
+        assert_eq!(setting("a", "x'\nport = 1"), "a = 'x''\\nport = 1'\n");
+        let text = "it's $(id) `id` \\ \"";
+        let script = format!("printf %s {}", shell_quoted(text));
+        let printed = Command::new("sh").args(["-c", &script]).output().unwrap();
+        assert_eq!(printed.stdout, text.as_bytes());
+    }
+
+    #[test]
+    fn paths_that_the_shell_would_expand_are_refused() {
+        assert!(check_for_pg_ctl(Path::new("/srv/it's 100% größer")).is_ok());
+        for path in ["/srv/$(id)", "/srv/`id`", "/srv/a\"b", "/srv/a\nb"] {
+            assert!(check_for_pg_ctl(Path::new(path)).is_err(), "{path}");
+        }
+    }
 
     #[test]
     fn progress_is_told_from_errors() {

@@ -14,7 +14,7 @@ use crate::connect;
 use crate::exit::Refused;
 use crate::inspect::Member;
 use crate::output::{Output, table};
-use crate::programs::{Programs, add_settings, watch};
+use crate::programs::{Programs, absolute, add_settings, check_for_pg_ctl, watch};
 use crate::progress::{Progress, Unit};
 
 /// For the standby to catch up with what was written while it was made.
@@ -35,6 +35,8 @@ struct Standby {
 pub fn add(arguments: &AddStandbyArguments, output: Output) -> anyhow::Result<()> {
     let target = &arguments.target;
     let config = target.config()?;
+    let pgdata = absolute(&arguments.pgdata)?;
+    check_for_pg_ctl(&pgdata)?;
     connect::runtime()?.block_on(async {
         let member = Member::open(config, target.connect_timeout).await?;
         let id = arguments.id;
@@ -47,7 +49,7 @@ pub fn add(arguments: &AddStandbyArguments, output: Output) -> anyhow::Result<()
         let to = connect::parse(&arguments.to)?;
         let server = Server {
             programs: Programs::find(arguments.pg_bindir.as_deref(), &member.config)?,
-            pgdata: &arguments.pgdata,
+            pgdata: &pgdata,
             node: id,
             // The same 64 bits.
             system_identifier: node.try_get::<_, i64>(1)? as u64,
@@ -182,6 +184,7 @@ impl Server<'_> {
         }
         certificates::certify_copy(self.pgdata, &self.host)?;
         // The node's own settings came along.
+        self.programs.confine(self.pgdata)?;
         add_settings(self.pgdata, &[("port", &self.port.to_string())])?;
         self.programs.start(self.pgdata)
     }

@@ -1,16 +1,20 @@
 //! `shardmanctl backup` and `restore`: all nodes, as they were at one instant.
 //!
-//! A backup is a directory with a base backup of each node, the WAL from there to a restore
+//! A backup is a directory with a base backup of each node, its tablespaces, the WAL from there to a restore
 //! point, and `backup.json`, which is written last and says what there is.
 
+mod isolation;
 mod restore;
 mod save;
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
+use crate::account::Account;
 use crate::exit::Refused;
 
 pub use restore::restore;
@@ -46,8 +50,21 @@ impl Backup {
     }
 }
 
+/// Makes a directory, and those above it that are missing, for the account that runs servers.
+fn make_directories(dir: &Path, account: &Account) -> anyhow::Result<()> {
+    let missing: Vec<_> = dir.ancestors().take_while(|it| !it.exists()).collect();
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    made.with_context(|| format!("could not make {}", dir.display()))?;
+    missing.into_iter().try_for_each(|made| account.own(made))
+}
+
 fn data_of(dir: &Path, node: i32) -> PathBuf {
     dir.join(format!("node{node}"))
+}
+
+/// Has a directory for each tablespace, named by its OID.
+fn tablespaces_of(dir: &Path, node: i32) -> PathBuf {
+    dir.join(format!("node{node}.tablespaces"))
 }
 
 fn wal_of(dir: &Path, node: i32) -> PathBuf {

@@ -1,21 +1,30 @@
 //! Bringing nodes back as they were at the backup's instant.
 
 use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use cluster::conninfo::{self, quoted};
 use serde::Serialize;
+use tls::driver::Config;
+use tokio_postgres::Client;
 
-use super::{Backup, data_of, wal_of};
+use super::isolation::{self, Subscription};
+use super::{Backup, data_of, make_directories, tablespaces_of, wal_of};
 use crate::binaries::run;
 use crate::certificates;
 use crate::cli::RestoreArguments;
 use crate::connect;
+use crate::durable;
 use crate::exit::{BadUsage, Refused};
-use crate::output::Output;
-use crate::programs::{Programs, add_settings};
+use crate::output::{Output, or_dash};
+use crate::programs::{
+    AUTO_CONF, Programs, absolute, add_settings, check_for_pg_ctl, shell_quoted,
+};
 use crate::progress::{Progress, Unit};
 
 /// For a server to replay its WAL.
@@ -33,6 +42,7 @@ struct Restored {
     node: i32,
     connstr: String,
     pgdata: PathBuf,
+    disabled_subscriptions: Vec<Subscription>,
 }
 
 /// Restores the nodes of a backup on this machine. All of them together begin a cluster of
@@ -43,40 +53,59 @@ pub fn restore(arguments: &RestoreArguments, output: Output) -> anyhow::Result<(
     if let Some(id) = arguments.ids.iter().find(|id| backup.nodes.iter().all(|it| it.id != **id)) {
         bail!(BadUsage(format!("the backup has no node {id}")));
     }
-    let login = connect::parse(&format!("user={}", arguments.user))?;
-    let programs = Programs::find(arguments.pg_bindir.as_deref(), &login)?;
-    let mut restored = Vec::new();
+    let (from, to) = (absolute(&arguments.from)?, absolute(&arguments.to)?);
+    [&from, &to].into_iter().try_for_each(|path| check_for_pg_ctl(path))?;
+    let programs = Programs::find(arguments.pg_bindir.as_deref(), &connect::parse("")?)?;
+    let mut started = Vec::new();
     for (at, node) in (0u16..).zip(&backup.nodes).filter(|(_, node)| wanted(node.id)) {
         let port = arguments.base_port.checked_add(at).context("there is no such port")?;
+        let mut connstr = format!("host={} port={port}", quoted(&arguments.host));
+        let database = conninfo::value(&node.connstr, "dbname").map_err(anyhow::Error::msg)?;
+        if let Some(database) = database.filter(|name| name != "postgres") {
+            connstr += &format!(" dbname={}", quoted(&database));
+        }
         let server = Server {
-            pgdata: arguments.to.join(format!("node{}", node.id)),
-            port,
-            host: &arguments.host,
-            wal: absolute(&wal_of(&arguments.from, node.id))?,
+            node: node.id,
+            pgdata: data_of(&to, node.id),
+            login: connect::parse_written(&format!(
+                "dbname=postgres {connstr} user={}",
+                quoted(&arguments.user)
+            ))?,
+            connstr,
             programs: &programs,
         };
         let what = format!("copying node {}", node.id);
         let progress = Progress::begin(what, 1, Unit::Bytes, output).announced();
-        server.copy(&data_of(&arguments.from, node.id), &progress)?;
+        server.copy(&from, &to, &progress)?;
         drop(progress);
         output.progress(&format!("node {} replays its WAL", node.id));
-        server.bring(&backup.name)?;
-        output.progress(&format!("node {} runs on port {port}", node.id));
-        let connstr = format!("host={} port={port}", arguments.host);
-        restored.push(Restored { node: node.id, connstr, pgdata: server.pgdata });
+        server.configure(&arguments.host, port)?;
+        let lasting = server.begin_recovery(&wal_of(&from, node.id), &backup.name)?;
+        started.push((server, lasting));
     }
-    connect::runtime()?.block_on(async {
-        for server in &restored {
-            wait_until_recovered(server, &arguments.user).await?;
+    let restored = connect::runtime()?.block_on(async {
+        let mut restored = Vec::new();
+        for (server, lasting) in &started {
+            restored.push(server.end_recovery(lasting).await?);
+            output.progress(&format!("node {} runs at {}", server.node, server.connstr));
         }
-        if arguments.ids.is_empty() {
-            begin_cluster(&restored, &arguments.user).await?;
+        if let Some((first, _)) = started.first().filter(|_| arguments.ids.is_empty()) {
+            begin_cluster(&first.login, &restored).await?;
         }
-        anyhow::Ok(())
+        anyhow::Ok(restored)
     })?;
     output.print(&restored, |servers| {
-        let mut lines: Vec<_> =
-            servers.iter().map(|it| format!("node {}: {}", it.node, it.connstr)).collect();
+        let mut lines = Vec::new();
+        for server in servers {
+            lines.push(format!("node {}: {}", server.node, server.connstr));
+            for Subscription { database, name, slot } in &server.disabled_subscriptions {
+                lines.push(format!(
+                    "  subscription \"{name}\" of database \"{database}\" is disabled; its slot was {}",
+                    or_dash(slot.as_ref())
+                ));
+            }
+        }
+        lines.push("these servers archive no WAL until ALTER SYSTEM sets that up again".into());
         if !arguments.ids.is_empty() {
             lines.push(
                 "when all nodes run, call shardman.restore_cluster() with their addresses".into(),
@@ -86,34 +115,9 @@ pub fn restore(arguments: &RestoreArguments, output: Output) -> anyhow::Result<(
     })
 }
 
-fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
-    fs::canonicalize(path).with_context(|| format!("could not find {}", path.display()))
-}
-
-async fn open(server: &Restored, user: &str) -> anyhow::Result<tokio_postgres::Client> {
-    let config = connect::parse(&format!("{} user={user}", server.connstr))?;
-    connect::open(&config, CONNECT_TIMEOUT).await
-}
-
-async fn wait_until_recovered(server: &Restored, user: &str) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    loop {
-        let client = open(server, user).await?;
-        let row = client.query_one("SELECT pg_is_in_recovery()", &[]).await?;
-        if !row.try_get::<_, bool>(0)? {
-            return Ok(());
-        }
-        if begun.elapsed() > RECOVERS_WITHIN {
-            bail!("node {} still replays its WAL; look at its log", server.node);
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-}
-
-async fn begin_cluster(servers: &[Restored], user: &str) -> anyhow::Result<()> {
-    let Some(first) = servers.first() else { return Ok(()) };
+async fn begin_cluster(first: &Config, servers: &[Restored]) -> anyhow::Result<()> {
     let addresses: Vec<_> = servers.iter().map(|server| server.connstr.clone()).collect();
-    let client = open(first, user).await?;
+    let client = connect::open(first, CONNECT_TIMEOUT).await?;
     let begun = client.execute("SELECT shardman.restore_cluster($1)", &[&addresses]).await;
     begun.map(drop).map_err(|error| anyhow::anyhow!("{}", connect::describe(&error)))
 }
@@ -128,26 +132,51 @@ fn size_of(dir: &Path) -> u64 {
     sizes.sum()
 }
 
+/// The server of a node that is being restored.
 struct Server<'a> {
+    node: i32,
     pgdata: PathBuf,
-    port: u16,
-    host: &'a str,
-    wal: PathBuf,
+    /// Where the other nodes reach it.
+    connstr: String,
+    login: Config,
     programs: &'a Programs,
 }
 
 impl Server<'_> {
-    fn copy(&self, saved: &Path, progress: &Progress) -> anyhow::Result<()> {
-        if self.pgdata.exists() {
-            bail!(Refused(format!("{} exists", self.pgdata.display())));
+    /// Copies the node's data directory and tablespaces from the backup `from` into `to`.
+    fn copy(&self, from: &Path, to: &Path, progress: &Progress) -> anyhow::Result<()> {
+        let tablespaces = tablespaces_of(to, self.node);
+        if let Some(taken) = [&self.pgdata, &tablespaces].into_iter().find(|it| it.exists()) {
+            bail!(Refused(format!("{} exists", taken.display())));
         }
-        if let Some(parent) = self.pgdata.parent().filter(|parent| !parent.exists()) {
-            fs::create_dir_all(parent)
-                .with_context(|| format!("could not make {}", parent.display()))?;
-            self.programs.account.own(parent)?;
+        make_directories(to, &self.programs.account)?;
+        self.copy_directory(&data_of(from, self.node), &self.pgdata, progress)?;
+        // Through the links that were copied, the server would write to the backup or to its original.
+        let links = self.pgdata.join("pg_tblspc");
+        let entries = fs::read_dir(&links).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        for entry in entries.with_context(|| format!("could not read {}", links.display()))? {
+            let link = entry.path();
+            if !link.is_symlink() {
+                continue;
+            }
+            let saved = tablespaces_of(from, self.node).join(entry.file_name());
+            // Release 0.2.0 saved a tablespace at the path that it had on the node.
+            let saved = if saved.exists() { &saved } else { &link };
+            let own = tablespaces.join(entry.file_name());
+            make_directories(&tablespaces, &self.programs.account)?;
+            self.copy_directory(saved, &own, progress)?;
+            fs::remove_file(&link)
+                .and_then(|()| symlink(&own, &link))
+                .with_context(|| format!("could not write {}", link.display()))?;
         }
+        Ok(())
+    }
+
+    fn copy_directory(&self, saved: &Path, to: &Path, progress: &Progress) -> anyhow::Result<()> {
+        let saved = &fs::canonicalize(saved)
+            .with_context(|| format!("could not find {}", saved.display()))?;
         let mut copy = self.programs.account.command("cp");
-        copy.args(["--archive", "--"]).arg(absolute(saved)?).arg(&self.pgdata);
+        copy.args(["--archive", "--"]).arg(saved).arg(to);
         let total = size_of(saved);
         let (end, ended) = mpsc::channel();
         std::thread::scope(|scope| {
@@ -155,34 +184,78 @@ impl Server<'_> {
             loop {
                 match ended.recv_timeout(LOOK) {
                     Ok(result) => {
-                        progress.set(0, size_of(&self.pgdata), total);
+                        progress.set(0, size_of(to), total);
                         break result;
                     }
-                    Err(RecvTimeoutError::Timeout) => progress.set(0, size_of(&self.pgdata), total),
+                    Err(RecvTimeoutError::Timeout) => progress.set(0, size_of(to), total),
                     Err(RecvTimeoutError::Disconnected) => bail!("the copy was lost"),
                 }
             }
         })
     }
 
-    /// Has it replay its WAL up to the restore point, and begin a history of its own there.
-    fn bring(&self, point: &str) -> anyhow::Result<()> {
-        certificates::certify_copy(&self.pgdata, self.host)?;
-        let wal = self.wal.display().to_string().replace('%', "%%").replace('\'', "'\\''");
+    /// Gives the copy its own address, and cuts it off from its original.
+    fn configure(&self, host: &str, port: u16) -> anyhow::Result<()> {
+        certificates::certify_copy(&self.pgdata, host)?;
+        isolation::detach(self.programs, &self.pgdata)?;
+        add_settings(&self.pgdata, &[("port", &port.to_string())])
+    }
+
+    /// Has it replay its WAL up to the restore point, and begin a history of its own there. Returns
+    /// postgresql.auto.conf without the settings that are only for this.
+    fn begin_recovery(&self, wal: &Path, point: &str) -> anyhow::Result<Vec<u8>> {
+        let path = self.pgdata.join(AUTO_CONF);
+        let lasting =
+            fs::read(&path).with_context(|| format!("could not read {}", path.display()))?;
+        let wal = shell_quoted(&wal.display().to_string().replace('%', "%%"));
         add_settings(
             &self.pgdata,
             &[
-                ("port", &self.port.to_string()),
-                ("restore_command", &format!("cp '{wal}/%f' '%p'")),
+                ("restore_command", &format!("cp {wal}/%f '%p'")),
                 ("recovery_target_name", point),
                 ("recovery_target_action", "promote"),
-                // Standbys of the node are none of this server.
-                ("synchronous_standby_names", ""),
+                ("recovery_target_timeline", "latest"),
+                ("recovery_min_apply_delay", "0"),
+                ("hot_standby", "on"),
+                isolation::NO_SUBSCRIPTION_WORKERS,
             ],
         )?;
         let signal = self.pgdata.join("recovery.signal");
         File::create(&signal).with_context(|| format!("could not write {}", signal.display()))?;
         self.programs.account.own(&signal)?;
-        self.programs.start(&self.pgdata)
+        self.programs.start(&self.pgdata)?;
+        Ok(lasting)
+    }
+
+    /// Waits for the end of recovery, disables subscriptions, and restarts the server with the
+    /// `lasting` postgresql.auto.conf.
+    async fn end_recovery(&self, lasting: &[u8]) -> anyhow::Result<Restored> {
+        let client = self.recovered().await?;
+        let disabled_subscriptions = isolation::disable_subscriptions(&client).await?;
+        drop(client);
+        self.programs.stop(&self.pgdata)?;
+        let path = self.pgdata.join(AUTO_CONF);
+        // In place: the file keeps its owner and mode.
+        fs::write(&path, lasting).with_context(|| format!("could not write {}", path.display()))?;
+        durable::sync(&path)?;
+        self.programs.start(&self.pgdata)?;
+        let (connstr, pgdata) = (self.connstr.clone(), self.pgdata.clone());
+        Ok(Restored { node: self.node, connstr, pgdata, disabled_subscriptions })
+    }
+
+    /// A session with the server once it can be written to.
+    async fn recovered(&self) -> anyhow::Result<Client> {
+        let begun = Instant::now();
+        loop {
+            let client = connect::open(&self.login, CONNECT_TIMEOUT).await?;
+            let row = client.query_one("SELECT pg_is_in_recovery()", &[]).await?;
+            if !row.try_get::<_, bool>(0)? {
+                return Ok(client);
+            }
+            if begun.elapsed() > RECOVERS_WITHIN {
+                bail!("node {} still replays its WAL; look at its log", self.node);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 }

@@ -1,7 +1,6 @@
 //! Saving all nodes.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,19 +8,20 @@ use anyhow::{Context, bail};
 use tls::driver::Config;
 use tokio_postgres::Client;
 
-use super::{Backup, MANIFEST, SavedNode, data_of, wal_of};
+use super::{Backup, MANIFEST, SavedNode, data_of, make_directories, tablespaces_of, wal_of};
 use crate::binaries::run;
 use crate::cli::BackupArguments;
 use crate::connect;
+use crate::durable;
 use crate::exit::Refused;
 use crate::inspect::Member;
 use crate::output::Output;
-use crate::programs::Programs;
+use crate::programs::{Programs, absolute};
 use crate::progress::{Progress, Unit};
 
 /// Copies every node, marks one instant on all of them, and adds the WAL up to there.
 pub fn save(arguments: &BackupArguments, output: Output) -> anyhow::Result<()> {
-    let (target, dir) = (&arguments.target, &arguments.to);
+    let (target, dir) = (&arguments.target, &absolute(&arguments.to)?);
     let config = target.config()?;
     connect::runtime()?.block_on(async {
         let member = Member::open(config, target.connect_timeout).await?;
@@ -46,9 +46,13 @@ pub fn save(arguments: &BackupArguments, output: Output) -> anyhow::Result<()> {
             }
             let address = connect::as_user_of(&member.config, connect::parse(&node.connstr)?);
             let client = connect::open(&address, target.connect_timeout).await?;
-            nodes.push(Source { node, address, client, dir, slot: &name });
+            let tablespaces = tablespaces(&client).await?;
+            nodes.push(Source { node, address, client, tablespaces, dir, slot: &name });
         }
-        make_directory(dir, &programs)?;
+        if dir.exists() {
+            bail!(Refused(format!("{} exists", dir.display())));
+        }
+        make_directories(dir, &programs.account)?;
         let saved = save_nodes(&member, &programs, &nodes, &name, output).await;
         for node in &nodes {
             node.give_up_slot(output).await;
@@ -59,6 +63,8 @@ pub fn save(arguments: &BackupArguments, output: Output) -> anyhow::Result<()> {
         let manifest = dir.join(MANIFEST);
         fs::write(&manifest, serde_json::to_vec_pretty(&backup)?)
             .with_context(|| format!("could not write {}", manifest.display()))?;
+        // pg_basebackup and pg_receivewal have flushed their files.
+        [&manifest, dir].into_iter().try_for_each(|path| durable::sync(path))?;
         output.print(&backup, |it| {
             format!("{} nodes saved as of restore point {}", it.nodes.len(), it.name)
         })
@@ -95,6 +101,13 @@ async fn save_nodes(
     drop(progress);
     member.call("SELECT shardman.create_restore_point($1)", &[&name]).await?;
     for node in nodes {
+        // Its creation would be replayed at the path that the node itself uses.
+        if tablespaces(&node.client).await? != node.tablespaces {
+            bail!(
+                "the tablespaces of node {} changed during the backup; make another",
+                node.node.id
+            );
+        }
         // Complete segments only; the program stops when it has something behind the end.
         node.ask("SELECT pg_switch_wal()", &[]).await?;
         let row = node.ask("SELECT pg_current_wal_lsn()::text", &[]).await?;
@@ -105,13 +118,13 @@ async fn save_nodes(
     Ok(())
 }
 
-fn make_directory(dir: &Path, programs: &Programs) -> anyhow::Result<()> {
-    if dir.exists() {
-        bail!(Refused(format!("{} exists", dir.display())));
-    }
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.with_context(|| format!("could not make {}", dir.display()))?;
-    programs.account.own(dir)
+/// The OID and the path of each tablespace outside of the data directory.
+async fn tablespaces(client: &Client) -> anyhow::Result<Vec<(u32, String)>> {
+    let sql = "SELECT oid, pg_tablespace_location(oid) FROM pg_tablespace
+               WHERE pg_tablespace_location(oid) LIKE '/%' ORDER BY oid";
+    let rows = client.query(sql, &[]).await;
+    let rows = rows.map_err(|error| anyhow::anyhow!("{}", connect::describe(&error)))?;
+    rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?))).collect()
 }
 
 /// A node that is being saved.
@@ -119,6 +132,7 @@ struct Source<'a> {
     node: SavedNode,
     address: Config,
     client: Client,
+    tablespaces: Vec<(u32, String)>,
     dir: &'a Path,
     slot: &'a str,
 }
@@ -136,7 +150,15 @@ impl Source<'_> {
 
     fn copy(&self, programs: &Programs, look: impl Fn(u64, u64)) -> anyhow::Result<()> {
         let pgdata = data_of(self.dir, self.node.id);
-        programs.copy(&connect::conninfo(&self.address), &pgdata, &["--wal-method", "none"], look)
+        let mapping = |(oid, path): &(u32, String)| {
+            let saved = tablespaces_of(self.dir, self.node.id).join(oid.to_string());
+            let [from, to] = [path, &saved.display().to_string()].map(|it| it.replace('=', "\\="));
+            format!("--tablespace-mapping={from}={to}")
+        };
+        let mappings: Vec<_> = self.tablespaces.iter().map(mapping).collect();
+        let mut options = vec!["--wal-method", "none"];
+        options.extend(mappings.iter().map(String::as_str));
+        programs.copy(&connect::conninfo(&self.address), &pgdata, &options, look)
     }
 
     /// What was written since the slot was made, up to `end`.

@@ -11,6 +11,7 @@ use super::state::{MARKER, Node, State};
 use crate::account::Account;
 use crate::binaries::Binaries;
 use crate::exit::Refused;
+use crate::programs::{absolute, check_for_pg_ctl};
 
 const LOCK_FILE: &str = "dev.lock";
 const LOCK_BOUND: Duration = Duration::from_secs(60);
@@ -56,6 +57,7 @@ impl Cluster {
     ) -> anyhow::Result<Self> {
         let account = Account::for_servers()?;
         let state = make_state(&binaries)?;
+        check_for_pg_ctl(&absolute(dir)?)?;
         fs::create_dir_all(dir).with_context(|| format!("could not make {}", dir.display()))?;
         let dir = dir
             .canonicalize()

@@ -102,7 +102,11 @@ impl<'a> Dump<'a> {
 
     /// A file has a whole dump on disk afterwards, or is empty: psql would load a part of one
     /// without an error.
-    async fn write_file(self, path: &Path, progress: Option<(Progress, u64)>) -> anyhow::Result<()> {
+    async fn write_file(
+        self,
+        path: &Path,
+        progress: Option<(Progress, u64)>,
+    ) -> anyhow::Result<()> {
         let unwritable = || format!("could not write {}", path.display());
         let mut file = File::create(path).with_context(unwritable)?;
         let is_regular = file.metadata().with_context(unwritable)?.is_file();

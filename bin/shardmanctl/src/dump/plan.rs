@@ -167,8 +167,7 @@ pub async fn sequence_positions(member: &Member, scope: &Scope) -> anyhow::Resul
 
 /// How many rows there are to dump, as statistics have it; 0 if the user may not see those.
 pub async fn estimate_rows(member: &Member, scope: &Scope) -> anyhow::Result<u64> {
-    let may =
-        "SELECT to_regclass('shardman.stat_parts') IS NOT NULL AND pg_has_role('pg_monitor', 'USAGE')";
+    let may = "SELECT to_regclass('shardman.stat_parts') IS NOT NULL AND pg_has_role('pg_monitor', 'USAGE')";
     if !member.one(may).await?.try_get::<_, bool>(0)? {
         return Ok(0);
     }

@@ -63,6 +63,7 @@ impl Scope {
     /// The qualified name of a table, if it is dumped.
     pub fn covered(&self, schema: &str, table: &str) -> Option<String> {
         let name = qualified(schema, table);
-        (!self.is_own(schema) && (self.only.is_empty() || self.only.contains(&name))).then_some(name)
+        (!self.is_own(schema) && (self.only.is_empty() || self.only.contains(&name)))
+            .then_some(name)
     }
 }

@@ -118,7 +118,9 @@ impl<'a> Snapshot<'a> {
         let then: String = session.obtain(SCHEMA_VERSION, &[&tables]).await?.try_get(0)?;
         let now: String = observer.obtain(SCHEMA_VERSION, &[&tables]).await?.try_get(0)?;
         if then != now {
-            bail!(Outdated("the schema was changed each time before all tables were locked".into()));
+            bail!(Outdated(
+                "the schema was changed each time before all tables were locked".into()
+            ));
         }
         let id = session.one("SELECT pg_export_snapshot()").await?.try_get(0)?;
         Ok(Snapshot { session, id, scope })

@@ -27,9 +27,9 @@ impl Access<'_> {
     pub fn lines(&self) -> Vec<String> {
         let kind = if self.is_encrypted { "hostssl" } else { "host" };
         let line = |database: &str, user: &str, from: &str| {
-            format!("{kind} {} {} {from} scram-sha-256", name(database), name(user))
+            format!("{kind} {database} {} {from} scram-sha-256", name(user))
         };
-        let mut lines = vec![line(self.database, NODE_ROLE, "all")];
+        let mut lines = vec![line(&name(self.database), NODE_ROLE, "all")];
         lines.extend(self.admitted.map(|(user, from)| line("all", user, from)));
         lines
     }
@@ -69,7 +69,9 @@ impl Access<'_> {
 }
 
 fn name(name: &str) -> String {
-    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    const KEY_WORDS: [&str; 5] = ["all", "replication", "samegroup", "samerole", "sameuser"];
+    let is_plain =
+        name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') && !KEY_WORDS.contains(&name);
     if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
 }
 
@@ -111,6 +113,19 @@ mod tests {
         let again = Access { admitted: None, ..first };
         assert_eq!(again.merged_with(&lines, &rules), lines);
         assert_eq!(again.merged_with("", &rules), "", "somebody else's rule will do");
+    }
+
+    #[test]
+    fn a_name_is_not_taken_for_a_key_word() {
+        let admitted = Some(("all", "::1/128"));
+        let access = Access { database: "replication", is_encrypted: false, admitted };
+        assert_eq!(
+            access.lines(),
+            [
+                "host \"replication\" shardman_node all scram-sha-256",
+                "host all \"all\" ::1/128 scram-sha-256"
+            ]
+        );
     }
 
     #[test]

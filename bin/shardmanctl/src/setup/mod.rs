@@ -12,7 +12,9 @@ mod prepare;
 mod settings;
 
 use anyhow::bail;
+use cluster::conninfo::quoted;
 use cluster::sizing::Load;
+use cluster::sql_text::literal;
 use serde::Serialize;
 
 use crate::certificates::{Authority, Certificate};
@@ -20,6 +22,7 @@ use crate::cli::{CertificateArguments, InitArguments, JoinArguments, SetupArgume
 use crate::connect;
 use crate::exit::Refused;
 use crate::output::Output;
+use crate::programs::shell_quoted;
 use encryption::{Encryption, absolute};
 use local::Server;
 use newcomer::Sponsor;
@@ -61,9 +64,12 @@ pub fn init(arguments: &InitArguments, output: Output) -> anyhow::Result<()> {
             }
         };
         output.print(&Node { node_id, connstr }, |node| {
+            let (host, user) = (quoted(&setup.host), quoted(&server.user));
+            let member = format!("host={host} port={} user={user}", setup.port.unwrap_or(server.port));
             format!(
-                "This server is node {}. On each other one:\n    shardmanctl join 'host={} port={} user={}' --host ITS_ADDRESS",
-                node.node_id, setup.host, setup.port.unwrap_or(server.port), server.user
+                "This server is node {}. On each other one:\n    shardmanctl join {} --host ITS_ADDRESS",
+                node.node_id,
+                shell_quoted(&member)
             )
         })
     })
@@ -135,13 +141,13 @@ fn verifies(sslmode: Option<&str>) -> bool {
 /// How other nodes reach this one.
 fn address(setup: &SetupArguments, server: &Server, sslmode: Option<&str>) -> String {
     let port = setup.port.unwrap_or(server.port);
-    let mode = sslmode.map(|mode| format!(" sslmode={mode}")).unwrap_or_default();
-    format!("host={} port={port} dbname={}{mode}", setup.host, server.database)
+    let mode = sslmode.map(|mode| format!(" sslmode={}", quoted(mode))).unwrap_or_default();
+    format!("host={} port={port} dbname={}{mode}", quoted(&setup.host), quoted(&server.database))
 }
 
 /// For ALTER SYSTEM, where each item of a list is a value.
 fn quoted_list(value: &str) -> String {
-    let items: Vec<_> = value.split(", ").map(|item| format!("'{item}'")).collect();
+    let items: Vec<_> = value.split(", ").map(literal).collect();
     items.join(", ")
 }
 

@@ -121,6 +121,9 @@ async fn missing_access(server: &Server, aim: &Aim<'_>) -> anyhow::Result<Option
         is_encrypted: aim.encryption.is_some(),
         admitted: aim.arguments.admit.as_deref().map(|from| (server.user.as_str(), from)),
     };
+    if let Some(line) = access.lines().iter().find(|line| line.contains(['\n', '\r'])) {
+        bail!(Refused(format!("pg_hba.conf cannot hold a name with a line break: {line:?}")));
+    }
     let lines = access.merged_with(block::content(&text), &server.rules().await?);
     Ok((lines != block::content(&text)).then_some(lines))
 }

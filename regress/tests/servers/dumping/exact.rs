@@ -65,8 +65,9 @@ fn names_stay_text(cluster: &TestCluster) -> anyhow::Result<()> {
     ))?;
     one.run("INSERT INTO \"copied\n(\" VALUES (100)")?;
     let options = ["-t", ODD, "-t", "\"copied\n(\""];
-    let dumps = dump(cluster, "names", &options)
-        .and_then(|it| Ok((it, dump(cluster, "plain_names", &[&options[..], &["--plain"]].concat())?)));
+    let dumps = dump(cluster, "names", &options).and_then(|it| {
+        Ok((it, dump(cluster, "plain_names", &[&options[..], &["--plain"]].concat())?))
+    });
     one.run(&format!("DROP TABLE {ODD}, \"copied\n(\""))?;
     let (for_cluster, plain) = dumps?;
     let sum = format!("SELECT sum({ODD}) + (TABLE public.\"copied\n(\") FROM public.{ODD}");
@@ -94,7 +95,8 @@ fn definitions_stay_as_they_are(cluster: &TestCluster) -> anyhow::Result<()> {
     let all = "SELECT to_json(ARRAY[obj_description('public.mail'::regclass), min(body), min(flat), count(*)::text,
                       (SELECT string_agg(pg_get_expr(adbin, adrelid), '' ORDER BY adnum) FROM pg_attrdef WHERE adrelid = 'public.mail'::regclass)])
                FROM public.mail";
-    let copy = load_elsewhere(cluster, &dump(cluster, "mail", &["--plain", "-t", "mail"])?, "mail")?;
+    let copy =
+        load_elsewhere(cluster, &dump(cluster, "mail", &["--plain", "-t", "mail"])?, "mail")?;
     let (wanted, got) = (one.value(all)?, copy.value(all)?);
     ensure!(got == wanted, "{got}");
     Ok(())
@@ -130,7 +132,8 @@ fn hidden_rows_are_an_error(cluster: &TestCluster) -> anyhow::Result<()> {
          INSERT INTO note SELECT generate_series(1, 10);
          ALTER TABLE note ENABLE ROW LEVEL SECURITY; CREATE POLICY few ON note USING (id < 3)",
     )?;
-    let (connstr, file) = (format!("{} user=saver", cluster.connstr(1)), cluster.dir().join("note"));
+    let (connstr, file) =
+        (format!("{} user=saver", cluster.connstr(1)), cluster.dir().join("note"));
     let path = file.display().to_string();
     let output = cluster.ctl_output(&["dump", "-t", "note", "--file", &path, &connstr])?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -159,7 +162,8 @@ fn the_clusters_own_objects_stay_out(cluster: &TestCluster) -> anyhow::Result<()
     )?;
     one.run("SELECT pgzlog_add_cluster('ceph', null)")?;
     eventually("the replicas are in sync", TIMEOUT, || {
-        Ok((one.integer("SELECT count(*) FROM shardman.replicas WHERE in_sync")? == 2).then_some(()))
+        Ok((one.integer("SELECT count(*) FROM shardman.replicas WHERE in_sync")? == 2)
+            .then_some(()))
     })?;
     let copy = load_elsewhere(cluster, &dump(cluster, "all", &["--plain"])?, "whole")?;
     ensure!(copy.integer("SELECT count(*) FROM kept")? == 30);
@@ -223,9 +227,12 @@ fn a_table_that_is_refilled_is_not_empty(cluster: &TestCluster) -> anyhow::Resul
     // This role sees no statistics, so the dump's first wait for the table comes after its snapshot.
     let connstr = format!("{} user=reader", cluster.connstr(1));
     let output = std::thread::scope(|scope| {
-        let dumping = scope.spawn(|| cluster.ctl_output(&["dump", "--plain", "-t", "stock", &connstr]));
-        let waits = "SELECT count(*) FROM pg_locks WHERE relation = 'stock'::regclass AND NOT granted";
-        let waited = eventually("the dump waits", TIMEOUT, || Ok((one.integer(waits)? > 0).then_some(())));
+        let dumping =
+            scope.spawn(|| cluster.ctl_output(&["dump", "--plain", "-t", "stock", &connstr]));
+        let waits =
+            "SELECT count(*) FROM pg_locks WHERE relation = 'stock'::regclass AND NOT granted";
+        let waited =
+            eventually("the dump waits", TIMEOUT, || Ok((one.integer(waits)? > 0).then_some(())));
         writer.run("COMMIT")?;
         waited.and(dumping.join().expect("no panic"))
     })?;

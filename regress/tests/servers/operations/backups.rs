@@ -1,6 +1,11 @@
 //! `shardmanctl backup` and `restore`.
 
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::ensure;
 use regress::{Session, TestCluster, eventually};
@@ -59,7 +64,7 @@ fn a_backup_of_all_nodes_comes_back_beside_the_cluster() -> anyhow::Result<()> {
             "{} port={port}",
             "host=127.0.0.1 user=postgres dbname=postgres"
         ))?;
-        eventually("all of it is there", std::time::Duration::from_secs(60), || {
+        eventually("all of it is there", Duration::from_secs(60), || {
             Ok((copy.integer("SELECT sum(balance) FROM account")? == i64::from(ACCOUNTS) * 1000)
                 .then_some(()))
         })?;
@@ -72,7 +77,7 @@ fn a_backup_of_all_nodes_comes_back_beside_the_cluster() -> anyhow::Result<()> {
         Ok(())
     });
     for node in 1..=3 {
-        super::server::stop(std::path::Path::new(&format!("{restored}/node{node}")))?;
+        super::server::stop(Path::new(&format!("{restored}/node{node}")))?;
     }
     checked?;
 
@@ -81,6 +86,80 @@ fn a_backup_of_all_nodes_comes_back_beside_the_cluster() -> anyhow::Result<()> {
     let refused = dir("refused");
     let backup = ["backup", "--to", &refused, "--connstr", &cluster.connstr(1)];
     cluster.ctl(&backup).expect_err("a node is not there");
-    ensure!(!std::path::Path::new(&refused).exists(), "it has left its directory");
+    ensure!(!Path::new(&refused).exists(), "it has left its directory");
     Ok(())
+}
+
+/// The copy of a node that archives its WAL, subscribes to a publication and has a tablespace.
+#[test]
+fn a_restored_copy_writes_nothing_of_its_original() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let dir = |name: &str| cluster.dir().join(name).display().to_string();
+    let (archive, saved, restored) = (dir("archive"), dir("it's = saved"), dir("100% restored"));
+    let one = cluster.session(1)?;
+    let pgdata = one.value("SHOW data_directory")?;
+    let owner = std::fs::metadata(&pgdata)?;
+    for made in [&archive, &dir("space")] {
+        std::fs::create_dir(made)?;
+        std::os::unix::fs::chown(made, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    let mut conf = OpenOptions::new().append(true).open(format!("{pgdata}/postgresql.conf"))?;
+    writeln!(conf, "data_directory = '{pgdata}'\narchive_mode = on")?;
+    writeln!(conf, "archive_command = 'touch {archive}/%f'")?;
+    writeln!(conf, "recovery_end_command = 'touch {archive}/00000002.ended'")?;
+    drop(one);
+    cluster.on_node("stop", 1)?;
+    cluster.on_node("start", 1)?;
+
+    let one = cluster.session(1)?;
+    let of =
+        |connstr: &str, name: &str| connstr.replace("dbname=postgres", &format!("dbname={name}"));
+    for database in ["publisher", "subscriber"] {
+        one.run(&format!("CREATE DATABASE {database} TEMPLATE template0"))?;
+    }
+    let source = of(&cluster.connstr(1), "publisher");
+    let publisher = Session::open(&source)?;
+    publisher.run("CREATE TABLE news (id int); CREATE PUBLICATION news FOR TABLE news")?;
+    publisher.run("SELECT pg_create_logical_replication_slot('news', 'pgoutput')")?;
+    let subscriber = Session::open(&of(&cluster.connstr(1), "subscriber"))?;
+    subscriber.run(&format!("CREATE TABLESPACE space LOCATION '{}'", dir("space")))?;
+    subscriber
+        .run("CREATE TABLE news (id int); CREATE TABLE own TABLESPACE space AS SELECT 1 AS id")?;
+    subscriber.run(&format!(
+        "CREATE SUBSCRIPTION news CONNECTION '{source}' PUBLICATION news WITH (create_slot = false, copy_data = false)"
+    ))?;
+    cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.connstr(1)])?;
+    // The slot is free, and has something for the original.
+    subscriber.run("ALTER SUBSCRIPTION news DISABLE")?;
+    eventually("the slot is free", Duration::from_secs(60), || {
+        let busy = "SELECT count(*) FROM pg_replication_slots WHERE active";
+        Ok((publisher.integer(busy)? == 0).then_some(()))
+    })?;
+    publisher.run("INSERT INTO news VALUES (1)")?;
+
+    let port = cluster.port(2).to_string();
+    let outcome =
+        cluster.ctl(&["restore", "--from", &saved, "--to", &restored, "--base-port", &port]);
+    let checked = outcome.and_then(|printed| {
+        let copy =
+            Session::open(&format!("host=127.0.0.1 port={port} user=postgres dbname=subscriber"))?;
+        ensure!(copy.value("SHOW archive_mode")? == "off");
+        ensure!(printed[0]["disabled_subscriptions"][0]["slot"] == "news", "{printed}");
+        ensure!(copy.value("SHOW max_logical_replication_workers")? != "0");
+        ensure!(copy.value("UPDATE own SET id = id + 1 RETURNING id")? == "2");
+        let place = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'space'";
+        ensure!(copy.value(place)?.starts_with(&restored));
+        copy.run("DROP SUBSCRIPTION news")
+    });
+    // A server archives what is left when it is stopped.
+    let stopped = super::server::stop(Path::new(&format!("{restored}/node1")));
+    checked.and(stopped)?;
+    for file in std::fs::read_dir(&archive)? {
+        let name = file?.file_name();
+        ensure!(name.to_string_lossy().starts_with("00000001"), "the archive has {name:?}");
+    }
+    subscriber.run("ALTER SUBSCRIPTION news ENABLE")?;
+    eventually("the original gets its row", Duration::from_secs(60), || {
+        Ok((subscriber.integer("SELECT count(*) FROM news")? == 1).then_some(()))
+    })
 }
