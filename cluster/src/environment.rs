@@ -20,10 +20,14 @@ pub const OLDEST_MAJOR: u32 = 15;
 /// Temporary objects are searched first unless the path names them last.
 pub const SEARCH_PATH: Setting = ("search_path", "pg_catalog, pg_temp");
 
+/// Without it, a null element of an array is read as the string `NULL`.
+pub const ARRAY_NULLS: Setting = ("array_nulls", "on");
+
 /// With these and [`SEARCH_PATH`], a value has the same text on every node, and that text is read
 /// back as the same value.
 pub const VALUES: &[Setting] = &[
-    ("DateStyle", "ISO, MDY"),
+    // The order of day and month stays: it does not affect dates in this style.
+    ("DateStyle", "ISO"),
     ("IntervalStyle", "postgres"),
     ("TimeZone", "UTC"),
     ("extra_float_digits", "3"),
@@ -31,7 +35,7 @@ pub const VALUES: &[Setting] = &[
     ("xmlbinary", "base64"),
     ("xmloption", "content"),
     ("lc_monetary", "C"),
-    ("array_nulls", "on"),
+    ARRAY_NULLS,
     ("quote_all_identifiers", "off"),
     ("standard_conforming_strings", "on"),
 ];
@@ -50,7 +54,10 @@ pub const TRANSACTIONS: &[Setting] = &[
     ("exit_on_error", "off"),
 ];
 
-/// Belongs to [`TRANSACTIONS`] from PostgreSQL 17 on. Older servers refuse the name.
+/// The first major version that has [`TRANSACTION_TIMEOUT`]. Older servers refuse the name.
+pub const TRANSACTION_TIMEOUT_SINCE: u32 = 17;
+
+/// Belongs to [`TRANSACTIONS`] where the server has it.
 pub const TRANSACTION_TIMEOUT: Setting = ("transaction_timeout", "0");
 
 /// What a statement means, and which rows it sees.
@@ -81,15 +88,26 @@ pub const PLANNER: &[Setting] = &[
     ("plan_cache_mode", "auto"),
 ];
 
+/// Settings that users' constraints, index expressions and generated columns depend on: their
+/// functions look names up in the search path, and compute days and amounts of money. A process
+/// that evaluates such expressions keeps the values that the database gives its clients. Values
+/// stay exact if the process that prints them uses the same time zone and currency as the reader.
+pub const OF_USERS_CODE: [&str; 3] = ["search_path", "TimeZone", "lc_monetary"];
+
 /// [`TRANSACTIONS`] as a server of this major version knows them.
 pub fn transactions(major: u32) -> impl Iterator<Item = Setting> {
-    TRANSACTIONS.iter().copied().chain((major >= 17).then_some(TRANSACTION_TIMEOUT))
+    TRANSACTIONS.iter().copied().chain((major >= TRANSACTION_TIMEOUT_SINCE).then_some(TRANSACTION_TIMEOUT))
 }
 
 /// The whole environment for a server of this major version.
 pub fn settings(major: u32) -> impl Iterator<Item = Setting> {
     let others = VALUES.iter().chain(STATEMENTS).chain(PLANNER).copied();
     transactions(major).chain([SEARCH_PATH]).chain(others)
+}
+
+/// The environment of a process that evaluates users' expressions: all but [`OF_USERS_CODE`].
+pub fn settings_for_users_code(major: u32) -> impl Iterator<Item = Setting> {
+    settings(major).filter(|(name, _)| !OF_USERS_CODE.contains(name))
 }
 
 /// The environment as `SET` statements for the rest of a session, one a line. The isolation level
@@ -99,7 +117,7 @@ pub fn set_statements(major: u32) -> String {
 }
 
 /// One setting as a `SET` statement, without a semicolon.
-pub fn set_statement((name, value): Setting) -> String {
+pub fn set_statement((name, value): (&str, &str)) -> String {
     // As one literal, the search path would be the name of one schema.
     let value = if name == SEARCH_PATH.0 { value.to_owned() } else { literal(value) };
     format!("SET {name} = {value}")
@@ -144,6 +162,11 @@ mod tests {
     }
 
     #[test]
+    fn users_code_keeps_exactly_the_settings_that_it_depends_on() {
+        assert_eq!(settings_for_users_code(18).count() + OF_USERS_CODE.len(), settings(18).count());
+    }
+
+    #[test]
     fn spaces_do_not_split_an_option() {
         let options = libpq_options(OLDEST_MAJOR);
         assert!(options.starts_with(r"-c default_transaction_isolation=read\ committed -c "));
@@ -154,6 +177,6 @@ mod tests {
     fn the_search_path_is_set_as_a_list() {
         let statements = set_statements(OLDEST_MAJOR);
         assert!(statements.contains("\nSET search_path = pg_catalog, pg_temp;\n"));
-        assert!(statements.contains("\nSET DateStyle = 'ISO, MDY';\n"));
+        assert!(statements.contains("\nSET DateStyle = 'ISO';\n"));
     }
 }

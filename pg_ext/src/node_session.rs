@@ -18,9 +18,11 @@ use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char};
 use std::time::Duration;
 
+use cluster::environment;
 use pgrx::prelude::*;
 
 use crate::report::Report;
+use crate::worker::process::fix_setting;
 use crate::{compat, deadlock, lasting_user, settings};
 
 /// The role that nodes log in with.
@@ -70,6 +72,10 @@ pub fn is_node_session() -> bool {
     IS_NODE_SESSION.set(Some(known));
     if known {
         keep_commands_uncounted();
+        // The other node cannot send this setting: it may run a version that does not have it.
+        if pg_sys::PG_VERSION_NUM / 10000 >= environment::TRANSACTION_TIMEOUT_SINCE {
+            fix_setting(environment::TRANSACTION_TIMEOUT);
+        }
     }
     known
 }

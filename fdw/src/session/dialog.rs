@@ -25,6 +25,7 @@ impl Dialog {
     /// timeout; `bound` shortens it and holds for each query too, after which
     /// the connection is of no more use.
     pub fn open(login: Login, bound: Option<Duration>) -> Result<Dialog, Error> {
+        let is_node_role = login.has_credential;
         let mut attempt = opening::to_login(login, bound).start()?;
         let session = loop {
             match attempt.advance(0)? {
@@ -35,7 +36,12 @@ impl Dialog {
         // Never looked up by its target: the slot is not in the registry.
         let slot = Slot::new(Target::Node(cluster::NodeId(0)));
         slot.put(session);
-        Ok(Dialog { slot, bound })
+        let dialog = Dialog { slot, bound };
+        // A session of the node role does this by itself.
+        if !is_node_role {
+            dialog.query(&cluster::environment::completing_query())?;
+        }
+        Ok(dialog)
     }
 
     /// Runs one or more statements; the rows of all of them as text.

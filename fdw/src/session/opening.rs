@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
+use cluster::environment::{self, OLDEST_MAJOR, Setting};
 use pgrx::pg_sys;
 
 use super::{Session, Target};
@@ -66,7 +67,7 @@ pub fn to_login(login: Login, bound: Option<Duration>) -> Destination {
         node: None,
         generation: 0,
         parameters: Parameters {
-            startup: node_startup(&login.dbname),
+            startup: node_startup(&login.dbname, environment::settings_for_users_code(OLDEST_MAJOR)),
             certified_host: login.host.clone(),
             host: login.host,
             port: login.port,
@@ -107,7 +108,10 @@ pub fn destination(target: Target) -> Result<Destination, Error> {
         Target::Server { server, user } => {
             let found = options::connection(server, user)?;
             let application = found.application_name.as_deref().unwrap_or("shardman");
-            let mut startup = startup(&found.dbname, application, Some("pg_catalog"));
+            let path = ("search_path", "pg_catalog");
+            // Of a statement that is sent without BEGIN.
+            let isolation = ("default_transaction_isolation", "read committed");
+            let mut startup = startup(&found.dbname, application, [path, isolation]);
             if let Some(options) = found.options {
                 startup.push(("options".to_string(), options));
             }
@@ -158,7 +162,8 @@ fn to_node(map: &dyn ClusterMap, endpoint: Endpoint) -> Destination {
             user: endpoint.user,
             passwords: endpoint.passwords.into_iter().map(|it| it.0).collect(),
             password_must_be_used: false,
-            startup: node_startup(&endpoint.dbname),
+            // Planner settings stay the node's own: this session runs clients' statements.
+            startup: node_startup(&endpoint.dbname, environment::transactions(OLDEST_MAJOR)),
             timeout: CONNECT_TIMEOUT.min(node_silence()),
             silence: node_silence(),
         },
@@ -181,23 +186,10 @@ fn node_silence() -> Duration {
     cluster_map::map().and_then(|map| map.longest_silence()).unwrap_or(SILENCE)
 }
 
-/// Settings of a session with a node: those of [`startup`], and what the server there
-/// may be configured to but is not to do to work of another. How long that may take is
-/// told by the backend that waits for it.
-fn node_startup(dbname: &str) -> Vec<(String, String)> {
-    const OWN: [(&str, &str); 9] = [
-        ("statement_timeout", "0"),
-        ("lock_timeout", "0"),
-        ("idle_in_transaction_session_timeout", "0"),
-        ("idle_session_timeout", "0"),
-        ("default_transaction_read_only", "off"),
-        ("default_transaction_deferrable", "off"),
-        ("standard_conforming_strings", "on"),
-        ("array_nulls", "on"),
-        ("xmloption", "content"),
-    ];
-    let mut settings = startup(dbname, &own_name(), None);
-    settings.extend(OWN.map(|(name, value)| (name.to_owned(), value.to_owned())));
+/// The start-up settings of a connection to a node. `fixed` replaces that server's defaults; the
+/// backend that waits for the work decides how long it may take.
+fn node_startup(dbname: &str, fixed: impl IntoIterator<Item = Setting>) -> Vec<(String, String)> {
+    let mut settings = startup(dbname, &own_name(), fixed);
     // What a client has locked there is not to outlive this server for long.
     let silence = node_silence();
     let signs = SignsOfLife::within(silence);
@@ -214,7 +206,7 @@ fn node_startup(dbname: &str) -> Vec<(String, String)> {
 
 /// Settings of the start-up message. Text comes in the local database's
 /// encoding and in formats that read the same everywhere.
-fn startup(dbname: &str, application: &str, search_path: Option<&str>) -> Vec<(String, String)> {
+fn startup(dbname: &str, application: &str, fixed: impl IntoIterator<Item = Setting>) -> Vec<(String, String)> {
     // SAFETY: guarded calls that return static strings; session_timezone is
     // set for good once a backend runs queries.
     let (encoding, time_zone) = unsafe {
@@ -231,17 +223,15 @@ fn startup(dbname: &str, application: &str, search_path: Option<&str>) -> Vec<(S
         ("database", dbname),
         ("client_encoding", encoding.as_str()),
         ("application_name", application),
-        ("DateStyle", "ISO"),
-        ("IntervalStyle", "postgres"),
-        ("extra_float_digits", "3"),
-        // Of a statement that is sent without BEGIN.
-        ("default_transaction_isolation", "read committed"),
     ];
     if !time_zone.is_empty() {
         settings.push(("TimeZone", &time_zone));
     }
-    if let Some(path) = search_path {
-        settings.push(("search_path", path));
+    let values = environment::VALUES.iter().copied();
+    for setting in values.filter(|(name, _)| !environment::OF_USERS_CODE.contains(name)).chain(fixed) {
+        if !settings.contains(&setting) {
+            settings.push(setting);
+        }
     }
     settings.into_iter().map(|(k, v)| (k.to_string(), v.to_string())).collect()
 }

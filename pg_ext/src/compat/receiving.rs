@@ -52,6 +52,40 @@ pub fn connect(conninfo: &str, name: &str) -> Result<Receiving, String> {
     }
 }
 
+/// The server's major version.
+///
+/// # Safety
+/// The connection is open.
+pub unsafe fn major_version(connection: Receiving) -> u32 {
+    // SAFETY: the caller's; guarded.
+    let version = unsafe {
+        let version = functions().walrcv_server_version.unwrap_unchecked();
+        pg_sys::ffi::pg_guard_ffi_boundary(|| version(connection))
+    };
+    version.unsigned_abs() / 10000
+}
+
+/// Runs statements that return no rows; the server's message if one fails.
+///
+/// # Safety
+/// The connection is open and does not stream yet.
+pub unsafe fn execute(connection: Receiving, sql: &str) -> Result<(), String> {
+    let sql = CString::new(sql).map_err(|error| error.to_string())?;
+    // SAFETY: the caller's; guarded. The result and its message, if it has one, are allocated in
+    // the current memory context.
+    unsafe {
+        let execute = functions().walrcv_exec.unwrap_unchecked();
+        let result = &*pg_sys::ffi::pg_guard_ffi_boundary(|| {
+            execute(connection, sql.as_ptr(), 0, std::ptr::null())
+        });
+        match result.status {
+            pg_sys::WalRcvExecStatus::WALRCV_OK_COMMAND => Ok(()),
+            _ if result.err.is_null() => Err("no reason was given".into()),
+            _ => Err(CStr::from_ptr(result.err).to_string_lossy().into_owned()),
+        }
+    }
+}
+
 /// Has the server send what a slot has, from a position on, as a publication of the same name says.
 ///
 /// # Safety

@@ -9,7 +9,7 @@ use crate::lists::text;
 use crate::report::Report;
 
 /// What the text of a statement depends on besides the catalogues.
-const SETTINGS: [&CStr; 13] = [
+const SETTINGS: [&CStr; 17] = [
     c"search_path",
     c"check_function_bodies",
     c"standard_conforming_strings",
@@ -21,6 +21,10 @@ const SETTINGS: [&CStr; 13] = [
     c"lc_monetary",
     c"array_nulls",
     c"xmloption",
+    c"xmlbinary",
+    c"transform_null_equals",
+    c"backslash_quote",
+    c"row_security",
     c"default_table_access_method",
     c"default_toast_compression",
 ];

@@ -4,12 +4,14 @@
 use std::ptr::null_mut;
 use std::time::Duration;
 
+use cluster::environment;
 use cluster::rebalance::Lsn;
 use pgrx::prelude::*;
 
 use super::output;
 use crate::catalog::Member;
 use crate::compat::receiving::{self, Receiving};
+use crate::lists::text;
 use crate::membership::{Address, credentials};
 use crate::node_session::NODE_ROLE;
 use crate::report::Report;
@@ -56,6 +58,10 @@ impl Stream {
                     let (confirmed, wait) = (Lsn::default(), null_mut());
                     let sends_together = plugin == output::PLUGIN;
                     let stream = Stream { connection, sends_together, confirmed, wait };
+                    if let Err(problem) = stream.set_environment() {
+                        trouble = problem;
+                        break;
+                    }
                     // SAFETY: it has just been opened.
                     unsafe { receiving::start(connection, slot, from.0) };
                     return Ok(stream);
@@ -68,6 +74,22 @@ impl Stream {
             format!("could not receive changes of node \"{}\"", member.name),
         )
         .detail(trouble))
+    }
+
+    /// Has the source print values as this process reads and prints them. The connection string
+    /// cannot say so: `libpqwalreceiver` of older minor versions replaces its `options`.
+    fn set_environment(&self) -> Result<(), String> {
+        // SAFETY: the connection is open as long as the stream exists.
+        let major = unsafe { receiving::major_version(self.connection) };
+        let mut sql = environment::set_statements(major);
+        for name in [c"TimeZone", c"lc_monetary"] {
+            // SAFETY: guarded; both settings exist, and the value is copied at once.
+            let value = unsafe { text(pg_sys::GetConfigOption(name.as_ptr(), false, false)) };
+            sql += &environment::set_statement((&name.to_string_lossy(), &value));
+            sql += ";";
+        }
+        // SAFETY: as above; `open` starts streaming after this.
+        unsafe { receiving::execute(self.connection, &sql) }
     }
 
     /// The next message that has come.

@@ -1,8 +1,10 @@
 //! What all background workers of the extension have in common.
 
+use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use cluster::environment::{self, Setting};
 use pgrx::bgworkers::{
     BackgroundWorker, BackgroundWorkerBuilder, BackgroundWorkerStatus, BgWorkerStartTime,
     DynamicBackgroundWorker, SignalWakeFlags,
@@ -56,22 +58,31 @@ pub fn start(name: &str, kind: &str, main: &str, part: &str) -> Option<DynamicBa
     }
 }
 
-/// The beginning of each main function: signals, and the cluster's database.
-#[allow(unsafe_code)]
+/// The beginning of each main function: signals, the cluster's database and the settings. Such a
+/// worker evaluates no expression of a user.
 pub fn begin() {
     BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP | SignalWakeFlags::SIGTERM);
-    BackgroundWorker::connect_worker_to_spi(Some(&settings::database()), None);
+    connect();
+    fix_setting(environment::SEARCH_PATH);
     // What such a worker notes can be found again. It must not wait for a standby that is
     // lost: PostgreSQL's wait heeds none of these signals.
-    // SAFETY: a guarded call with valid names and a valid value.
-    unsafe {
-        pg_sys::SetConfigOption(
-            c"synchronous_commit".as_ptr(),
-            c"local".as_ptr(),
-            pg_sys::GucContext::PGC_USERSET,
-            pg_sys::GucSource::PGC_S_OVERRIDE,
-        );
-    }
+    fix_setting(("synchronous_commit", "local"));
+}
+
+/// Connects to the cluster's database and replaces the defaults of server and database.
+fn connect() {
+    BackgroundWorker::connect_worker_to_spi(Some(&settings::database()), None);
+    environment::settings_for_users_code(pg_sys::PG_VERSION_NUM / 10000).for_each(fix_setting);
+}
+
+/// Gives a setting of this process a default that neither RESET nor a reload of the configuration
+/// changes.
+#[allow(unsafe_code)]
+pub fn fix_setting((name, value): Setting) {
+    let [name, value] = [name, value].map(|it| CString::new(it).expect("a constant without NUL"));
+    let (context, source) = (pg_sys::GucContext::PGC_USERSET, pg_sys::GucSource::PGC_S_OVERRIDE);
+    // SAFETY: a guarded call that copies both strings.
+    unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
 }
 
 /// The beginning of a worker that heeds SIGTERM wherever a backend heeds it: while
@@ -83,7 +94,7 @@ pub fn begin_as_backend() {
         compat::handle_signal(pg_sys::SIGTERM as i32, fdw::compat::raw::die);
         pg_sys::BackgroundWorkerUnblockSignals();
     }
-    BackgroundWorker::connect_worker_to_spi(Some(&settings::database()), None);
+    connect();
 }
 
 /// Set once, for good: pgrx's own functions forget that they were told with their

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cluster::environment::{OLDEST_MAJOR, libpq_options};
 use tls::driver::{Config, Driving, Error};
 use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
@@ -52,6 +53,7 @@ impl PostgresConnection {
         config.tls.root = Some(root);
         config
             .user(NODE_ROLE)
+            .options(libpq_options(OLDEST_MAJOR))
             .application_name(format!("shardman raft of node {}", address.origin))
             .connect_timeout(TCP_CONNECT_TIMEOUT);
         let (client, connection) = log_in(&mut config, &address).await.map_err(unreachable)?;
