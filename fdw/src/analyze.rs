@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use cluster::environment;
 use pgrx::pg_sys;
 
 use crate::backend::attributes;
@@ -11,7 +12,7 @@ use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::session::{self, Request, Slot, Statement};
 use crate::transport::{RowBuffer, Ticket};
-use crate::types::RowReader;
+use crate::types::{RowReader, TransmissionModes};
 
 /// A plain-old frame.
 pub unsafe extern "C-unwind" fn analyze_table(
@@ -71,7 +72,8 @@ fn query(
         is_kept: false,
     };
     let request = Request { statement: &statement, parameters: &[], portal: "", max_rows: 0 };
-    let ticket = slot.send(&request)?;
+    // A node runs it with this session's settings.
+    let ticket = TransmissionModes::within(environment::PLANNER, || slot.send(&request))?;
     session::collect(slot, ticket, &statement)
 }
 
@@ -179,7 +181,8 @@ unsafe fn sample(
         let (slot, remote) = open((*relation).rd_id)?;
         let method = sampling((*relation).rd_id);
         let choice = choice(&slot, &remote, &method, wanted)?;
-        let mut reader = RowReader::new(&all, &columns, natts, pg_sys::CurrentMemoryContext);
+        let from = Placement::of((*relation).rd_id)?;
+        let mut reader = RowReader::new(from, &all, &columns, natts, pg_sys::CurrentMemoryContext);
         let names: Vec<Vec<u8>> = all.iter().map(|a| remote.column(a)).collect();
         let mut sql = b"SELECT ".to_vec();
         sql.extend(names.join(&b", "[..]));

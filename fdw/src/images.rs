@@ -51,7 +51,7 @@ impl ImageWriter {
             let attributes = attributes(descriptor);
             let columns: Vec<_> = attributes
                 .iter()
-                .map(|a| (a.number as usize - 1, ParameterWriter::new(a.type_oid, parent)))
+                .map(|a| (a.number as usize - 1, ParameterWriter::for_images(a.type_oid, parent)))
                 .collect();
             let position = |number: &i16| attributes.iter().position(|a| a.number == *number);
             let key = key.iter().filter_map(position).collect();
@@ -154,7 +154,7 @@ impl ImageReader {
             let columns: Vec<_> = attributes
                 .iter()
                 .map(|a| {
-                    let reader = ColumnReader::new(a.type_oid, a.typmod, parent);
+                    let reader = ColumnReader::for_images(a.type_oid, a.typmod, parent);
                     (a.number as usize - 1, reader)
                 })
                 .collect();

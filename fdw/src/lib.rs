@@ -55,4 +55,4 @@ pub use session::{
     leave_prepared,
 };
 pub use transport::{CHANGED_ROW, CROWDED, ConnectionsLeft, end_watch, wait_in_kernel, watch};
-pub use types::TransmissionModes;
+pub use types::{TransmissionModes, base_type, find_within, is_stored_as_oid};

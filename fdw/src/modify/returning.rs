@@ -5,6 +5,7 @@ use pgrx::pg_sys;
 
 use crate::backend::{Attribute, ContextGuard, form_tuple};
 use crate::error::Error;
+use crate::placement::Placement;
 use crate::transport::RowBuffer;
 use crate::types::RowReader;
 
@@ -17,9 +18,27 @@ pub struct Returning {
 }
 
 impl Returning {
+    /// For rows of another node.
+    ///
     /// # Safety
     /// `descriptor` and `context` outlive the value.
     pub unsafe fn new(
+        attributes: &[Attribute],
+        columns: &[i32],
+        descriptor: pg_sys::TupleDesc,
+        context: pg_sys::MemoryContext,
+    ) -> Returning {
+        let from = Placement::Node(cluster::NodeId(0));
+        // SAFETY: per the contract.
+        unsafe { Returning::from(from, attributes, columns, descriptor, context) }
+    }
+
+    /// For rows of a node or a foreign server.
+    ///
+    /// # Safety
+    /// As [`Returning::new`].
+    pub unsafe fn from(
+        from: Placement,
         attributes: &[Attribute],
         columns: &[i32],
         descriptor: pg_sys::TupleDesc,
@@ -29,7 +48,7 @@ impl Returning {
         let natts = unsafe { (*descriptor).natts } as usize;
         Returning {
             // SAFETY: per the contract.
-            rows: unsafe { RowReader::new(attributes, columns, natts, context) },
+            rows: unsafe { RowReader::new(from, attributes, columns, natts, context) },
             descriptor,
             values: vec![pg_sys::Datum::from(0usize); natts],
             nulls: vec![true; natts],

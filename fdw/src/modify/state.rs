@@ -156,10 +156,15 @@ impl ModifyState {
                 .filter(|a| private.targets.contains(&i32::from(a.number)))
                 .cloned()
                 .collect();
+            // A foreign server reads text as whatever type the column has there.
+            let writer = match placement {
+                Placement::Node(_) => ParameterWriter::new,
+                Placement::Server(_) => ParameterWriter::text,
+            };
             let writers: Vec<(i16, ParameterWriter)> = targets
                 .iter()
                 .filter(|a| !a.is_generated)
-                .map(|a| (a.number, ParameterWriter::new(a.type_oid, shape.context)))
+                .map(|a| (a.number, writer(a.type_oid, shape.context)))
                 .collect();
             let is_to_node = matches!(slot.target, Target::Node(_));
             let buffer = match &shape.buffered_for {
@@ -188,7 +193,7 @@ impl ModifyState {
             };
             let is_holder = buffer.is_some();
             let returning = (!private.returning.is_empty())
-                .then(|| Returning::new(&all, &private.returning, descriptor, shape.context));
+                .then(|| Returning::from(placement, &all, &private.returning, descriptor, shape.context));
             let mut state = ModifyState {
                 slot,
                 operation: shape.operation,

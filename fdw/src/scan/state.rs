@@ -95,7 +95,8 @@ impl ScanState {
             let mut attributes = attributes(descriptor);
             name_row_types(estate, plan, &mut attributes);
             let natts = (*descriptor).natts as usize;
-            let rows = RowReader::new(&attributes, &private.columns, natts, context);
+            let from = Placement::of(private.relations[0])?;
+            let rows = RowReader::new(from, &attributes, &private.columns, natts, context);
             let parameters = Evaluated::new(node, (*plan).fdw_exprs, context);
             let user = match private.user {
                 pg_sys::InvalidOid => pg_sys::GetUserId(),

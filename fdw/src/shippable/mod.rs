@@ -6,6 +6,7 @@ mod aggregate;
 mod collation;
 mod extensions;
 mod stable;
+mod values;
 mod walker;
 
 pub use aggregate::{StateForm, is_extreme, state_form, transition};

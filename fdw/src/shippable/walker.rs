@@ -10,6 +10,7 @@ use pgrx::pg_sys::{Node, NodeTag};
 use super::collation::Collation;
 use super::extensions::{comes_with_columns, is_known_there};
 use super::stable::{is_same_everywhere, prints};
+use super::values::differs_there;
 use crate::backend::{cells, oids};
 use crate::cluster_map;
 use crate::compat;
@@ -312,6 +313,9 @@ impl Walker {
             }
             if !self.is_known(pg_sys::TypeRelationId, pg_sys::exprType(node)) {
                 return no("it contains a value of a type that other nodes may lack");
+            }
+            if let Some(reason) = differs_there(node, node == self.whole.get()) {
+                return no(reason);
             }
             if matches!(self.there, Placement::Node(_)) && !is_same_everywhere(node) {
                 return no("it contains a function whose result may differ there");

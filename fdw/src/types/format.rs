@@ -41,9 +41,23 @@ pub fn base_type(type_oid: pg_sys::Oid, typmod: i32) -> (pg_sys::Oid, i32) {
 }
 
 /// How a base type travels. Text for types that a user made, for composites,
-/// for types that name objects by OID, and for types without send or receive.
+/// for types that name objects by OID, and for types whose send and receive functions are
+/// missing or do not give every value back.
 pub fn wire_format(base: pg_sys::Oid) -> Format {
-    if is_common(base) || is_binary(base) { Format::Binary } else { Format::Text }
+    if is_common(base) || is_binary(base) && !has_inexact_binary_form(base) { Format::Binary } else { Format::Text }
+}
+
+/// Built-in arrays that do not survive send and receive: an empty vector is refused, and XML loses
+/// its declaration. Release 0.2.0 sent and stored them in binary.
+pub(super) fn has_inexact_binary_form(base: pg_sys::Oid) -> bool {
+    matches!(
+        base,
+        pg_sys::INT2VECTOROID
+            | pg_sys::INT2VECTORARRAYOID
+            | pg_sys::OIDVECTOROID
+            | pg_sys::OIDVECTORARRAYOID
+            | pg_sys::XMLARRAYOID
+    )
 }
 
 /// Base types of which all is known without a look at the catalogue: they

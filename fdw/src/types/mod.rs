@@ -1,5 +1,6 @@
 //! Values on the wire: binary for built-in types, text for the rest.
 
+mod contents;
 mod encoding;
 mod format;
 mod reader;
@@ -7,6 +8,7 @@ mod row;
 mod transmission;
 mod writer;
 
+pub use contents::{find_within, is_stored_as_oid};
 pub use encoding::EncodingGuard;
 pub use format::{Format, base_type, is_builtin, names_an_object, wire_format};
 pub use reader::ColumnReader;

@@ -3,16 +3,21 @@
 
 use std::mem::MaybeUninit;
 
+use cluster::environment::{ARRAY_NULLS, Setting};
 use pgrx::pg_sys;
 use pgrx::pg_sys::Datum;
 
-use super::format::{Format, base_type, wire_format};
+use super::TransmissionModes;
+use super::contents::{Audience, settings_to_read};
+use super::format::{Format, base_type, has_inexact_binary_form, wire_format};
 use crate::error::{Error, Refusal, SqlState};
 
 /// Reads the values of one column.
 pub struct ColumnReader {
     how: How,
     typmod: i32,
+    /// For a type that release 0.2.0 stored in binary and that is text now.
+    binary_of_old_images: Option<Box<How>>,
 }
 
 enum How {
@@ -30,6 +35,7 @@ enum How {
     Input {
         function: pg_sys::FmgrInfo,
         io_parameter: pg_sys::Oid,
+        settings: Vec<Setting>,
     },
 }
 
@@ -44,31 +50,54 @@ impl ColumnReader {
         typmod: i32,
         context: pg_sys::MemoryContext,
     ) -> ColumnReader {
-        let (base, base_typmod) = base_type(type_oid, typmod);
-        // SAFETY: guarded calls; out parameters are valid for the calls.
-        let how = unsafe {
-            match wire_format(base) {
-                Format::Binary => match fast(base) {
-                    Some(how) => how,
-                    None => {
-                        let (mut receive, mut io_parameter) =
-                            (pg_sys::InvalidOid, pg_sys::InvalidOid);
-                        pg_sys::getTypeBinaryInputInfo(
-                            base,
-                            &raw mut receive,
-                            &raw mut io_parameter,
-                        );
-                        How::Receive { function: function(receive, context), io_parameter }
-                    }
-                },
-                Format::Text => {
-                    let (mut input, mut io_parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-                    pg_sys::getTypeInputInfo(type_oid, &raw mut input, &raw mut io_parameter);
-                    How::Input { function: function(input, context), io_parameter }
-                }
-            }
-        };
-        ColumnReader { how, typmod: base_typmod }
+        // SAFETY: the caller's context.
+        unsafe { ColumnReader::of(type_oid, typmod, context, Audience::Statement) }
+    }
+
+    /// A reader of what [`super::ParameterWriter::for_images`] has written.
+    ///
+    /// # Safety
+    /// As [`ColumnReader::new`].
+    pub unsafe fn for_images(
+        type_oid: pg_sys::Oid,
+        typmod: i32,
+        context: pg_sys::MemoryContext,
+    ) -> ColumnReader {
+        // SAFETY: the caller's context.
+        unsafe { ColumnReader::of(type_oid, typmod, context, Audience::Anyone) }
+    }
+
+    /// A reader of values in their text form, whatever type they had where they were printed.
+    ///
+    /// # Safety
+    /// As [`ColumnReader::new`].
+    pub unsafe fn text(
+        type_oid: pg_sys::Oid,
+        typmod: i32,
+        context: pg_sys::MemoryContext,
+    ) -> ColumnReader {
+        // SAFETY: the caller's context.
+        let how = unsafe { input(type_oid, context, Audience::Statement) };
+        ColumnReader { how, typmod: base_type(type_oid, typmod).1, binary_of_old_images: None }
+    }
+
+    unsafe fn of(
+        type_oid: pg_sys::Oid,
+        typmod: i32,
+        context: pg_sys::MemoryContext,
+        audience: Audience,
+    ) -> ColumnReader {
+        let (base, typmod) = base_type(type_oid, typmod);
+        // SAFETY: the caller's context.
+        unsafe {
+            let how = match wire_format(base) {
+                Format::Binary => fast(base).unwrap_or_else(|| receive(base, context)),
+                Format::Text => input(type_oid, context, audience),
+            };
+            let was_binary = audience == Audience::Anyone && has_inexact_binary_form(base);
+            let binary_of_old_images = was_binary.then(|| Box::new(receive(base, context)));
+            ColumnReader { how, typmod, binary_of_old_images }
+        }
     }
 
     /// The format to ask for.
@@ -86,7 +115,12 @@ impl ColumnReader {
     /// `EncodingGuard` is alive.
     #[inline]
     pub unsafe fn read(&mut self, bytes: &[u8]) -> Result<Datum, Error> {
-        Ok(match &mut self.how {
+        let how = match &mut self.binary_of_old_images {
+            // A binary array begins with a zero byte, which no text contains.
+            Some(binary) if bytes.first() == Some(&0) => binary.as_mut(),
+            _ => &mut self.how,
+        };
+        Ok(match how {
             How::Int4 => Datum::from(i32::from_be_bytes(exactly(bytes)?)),
             How::Int8 => Datum::from(i64::from_be_bytes(exactly(bytes)?)),
             How::Int2 => Datum::from(i16::from_be_bytes(exactly(bytes)?)),
@@ -126,8 +160,15 @@ impl ColumnReader {
                 }
             }
             // SAFETY: as above, for a C string.
-            How::Input { function, io_parameter } => unsafe {
-                pg_sys::InputFunctionCall(function, terminated(bytes), *io_parameter, self.typmod)
+            How::Input { function, io_parameter, settings } => unsafe {
+                let read = || {
+                    let text = terminated(bytes);
+                    pg_sys::InputFunctionCall(function, text, *io_parameter, self.typmod)
+                };
+                match pg_sys::Array_nulls {
+                    true => TransmissionModes::within(settings, read),
+                    false => TransmissionModes::within(&[settings, &[ARRAY_NULLS][..]].concat(), read),
+                }
             },
         })
     }
@@ -142,9 +183,30 @@ fn fast(base: pg_sys::Oid) -> Option<How> {
             How::Int8
         }
         pg_sys::TEXTOID | pg_sys::VARCHAROID | pg_sys::BPCHAROID | pg_sys::BYTEAOID => How::Varlena,
+        // As it is stored; the receive function would check it against this session's `xmloption`.
+        pg_sys::XMLOID => How::Varlena,
         pg_sys::UUIDOID => How::Uuid,
         _ => return None,
     })
+}
+
+unsafe fn receive(base: pg_sys::Oid, context: pg_sys::MemoryContext) -> How {
+    let (mut receive, mut io_parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
+    // SAFETY: guarded calls; the out parameters are valid, and so is the caller's context.
+    unsafe {
+        pg_sys::getTypeBinaryInputInfo(base, &raw mut receive, &raw mut io_parameter);
+        How::Receive { function: function(receive, context), io_parameter }
+    }
+}
+
+unsafe fn input(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext, audience: Audience) -> How {
+    let (mut input, mut io_parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
+    let settings = settings_to_read(type_oid, audience);
+    // SAFETY: as in `receive`.
+    unsafe {
+        pg_sys::getTypeInputInfo(type_oid, &raw mut input, &raw mut io_parameter);
+        How::Input { function: function(input, context), io_parameter, settings }
+    }
 }
 
 unsafe fn function(oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> pg_sys::FmgrInfo {

@@ -6,6 +6,7 @@ use pgrx::pg_sys;
 use super::{ColumnReader, EncodingGuard};
 use crate::backend::{Attribute, ContextGuard, tuple_context};
 use crate::error::{Error, Refusal, SqlState};
+use crate::placement::Placement;
 use crate::transport::fields;
 
 /// Rows decoded before their memory is reset at once.
@@ -23,11 +24,13 @@ pub struct RowReader {
 }
 
 impl RowReader {
-    /// For rows that carry `columns` (attribute numbers, -1 for ctid) in order.
+    /// For rows that carry `columns` (attribute numbers, -1 for ctid) in order. A foreign server's
+    /// columns may have other types than those declared here, so its values come as text.
     ///
     /// # Safety
     /// `parent` outlives the reader; `natts` is the descriptor's.
     pub unsafe fn new(
+        from: Placement,
         attributes: &[Attribute],
         columns: &[i32],
         natts: usize,
@@ -37,7 +40,10 @@ impl RowReader {
         let reader = |number: i32| unsafe {
             let found = attributes.iter().find(|a| i32::from(a.number) == number);
             let (type_oid, typmod) = found.map_or((pg_sys::TIDOID, -1), |a| (a.type_oid, a.typmod));
-            ColumnReader::new(type_oid, typmod, parent)
+            match from {
+                Placement::Node(_) => ColumnReader::new(type_oid, typmod, parent),
+                Placement::Server(_) => ColumnReader::text(type_oid, typmod, parent),
+            }
         };
         let columns = columns.iter().map(|c| (*c, reader(*c))).collect();
         // SAFETY: per the contract.

@@ -3,6 +3,7 @@
 
 use std::ffi::{CStr, CString};
 
+use cluster::environment::Setting;
 use pgrx::pg_sys;
 
 /// Settings in force until dropped in the ordinary way; an error undoes them
@@ -13,7 +14,9 @@ pub struct TransmissionModes {
 
 impl TransmissionModes {
     /// ISO dates, `postgres` intervals, exact floats, literals in which a backslash is
-    /// one; and `search_path`, if given.
+    /// one, names without needless quotes; and `search_path`, if given. These are the settings of
+    /// `cluster::environment::VALUES` without which text cannot be read back, compared without a
+    /// look-up by name because this runs for each row.
     pub fn enter(search_path: Option<&str>) -> TransmissionModes {
         // SAFETY: guarded; pairs with AtEOXact_GUC in `leave`, or with the
         // (sub)transaction's abort.
@@ -32,12 +35,45 @@ impl TransmissionModes {
             if !pg_sys::standard_conforming_strings {
                 set(c"standard_conforming_strings", c"on");
             }
+            if pg_sys::quote_all_identifiers {
+                set(c"quote_all_identifiers", c"off");
+            }
         }
         if let Some(path) = search_path {
             let path = CString::new(path).unwrap_or_default();
             set(c"search_path", &path);
         }
         TransmissionModes { nest_level }
+    }
+
+    /// Some settings of `cluster::environment`.
+    pub fn with(settings: &[Setting]) -> TransmissionModes {
+        // SAFETY: as in `enter`.
+        let nest_level = unsafe { pg_sys::NewGUCNestLevel() };
+        for (name, value) in settings {
+            let [name, value] =
+                [*name, *value].map(|it| CString::new(it).expect("a constant without NUL"));
+            // SAFETY: guarded; null or a string, which is compared before any setting changes.
+            let is_in_force = unsafe {
+                let present = pg_sys::GetConfigOption(name.as_ptr(), false, false);
+                !present.is_null() && CStr::from_ptr(present) == value.as_c_str()
+            };
+            if !is_in_force {
+                set(&name, &value);
+            }
+        }
+        TransmissionModes { nest_level }
+    }
+
+    /// Runs `work` under some settings. Free if there are none.
+    pub fn within<R>(settings: &[Setting], work: impl FnOnce() -> R) -> R {
+        if settings.is_empty() {
+            return work();
+        }
+        let modes = TransmissionModes::with(settings);
+        let result = work();
+        modes.leave();
+        result
     }
 
     /// Puts the settings back.

@@ -4,9 +4,12 @@
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
 
+use cluster::environment::Setting;
 use pgrx::pg_sys;
 use pgrx::pg_sys::Datum;
 
+use super::TransmissionModes;
+use super::contents::{Audience, settings_to_print};
 use super::format::{Format, base_type, is_builtin, wire_format};
 
 /// Writes the values of one parameter or column.
@@ -21,7 +24,12 @@ enum How {
     Int4,
     Int8,
     Send(pg_sys::FmgrInfo),
-    Output(pg_sys::FmgrInfo),
+    /// With the settings that the type's text depends on.
+    Output(pg_sys::FmgrInfo, Vec<Setting>),
+    /// The stored text: the type's own functions rewrite the declaration.
+    Xml,
+    /// The same for each element, by the output function of arrays.
+    XmlArray(pg_sys::FmgrInfo),
 }
 
 impl ParameterWriter {
@@ -30,12 +38,27 @@ impl ParameterWriter {
     /// # Safety
     /// `context` is a live memory context that outlives the writer.
     pub unsafe fn new(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> ParameterWriter {
+        // SAFETY: the caller's context.
+        unsafe { ParameterWriter::of(type_oid, context, Audience::Statement) }
+    }
+
+    /// A writer of bytes that do not depend on this session's settings.
+    ///
+    /// # Safety
+    /// As [`ParameterWriter::new`].
+    pub unsafe fn for_images(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> ParameterWriter {
+        // SAFETY: the caller's context.
+        unsafe { ParameterWriter::of(type_oid, context, Audience::Anyone) }
+    }
+
+    unsafe fn of(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext, audience: Audience) -> ParameterWriter {
         let (base, _) = base_type(type_oid, -1);
         let mut is_varlena = false;
         // SAFETY: guarded calls; out parameters are valid for the calls.
         let how = unsafe {
             match wire_format(base) {
                 Format::Binary => match base {
+                    pg_sys::XMLOID => How::Xml,
                     pg_sys::BOOLOID => How::Bool,
                     pg_sys::INT2OID => How::Int2,
                     pg_sys::INT4OID | pg_sys::DATEOID | pg_sys::FLOAT4OID => How::Int4,
@@ -49,11 +72,7 @@ impl ParameterWriter {
                         How::Send(function(send, context))
                     }
                 },
-                Format::Text => {
-                    let mut output = pg_sys::InvalidOid;
-                    pg_sys::getTypeOutputInfo(type_oid, &raw mut output, &raw mut is_varlena);
-                    How::Output(function(output, context))
-                }
+                Format::Text => output(type_oid, context, audience),
             }
         };
         let type_oid = if is_builtin(base) { base.to_u32() } else { 0 };
@@ -65,19 +84,15 @@ impl ParameterWriter {
     /// # Safety
     /// As [`ParameterWriter::new`].
     pub unsafe fn text(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> ParameterWriter {
-        let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-        // SAFETY: guarded calls; out parameters are valid for the calls.
-        let how = unsafe {
-            pg_sys::getTypeOutputInfo(type_oid, &raw mut output, &raw mut is_varlena);
-            How::Output(function(output, context))
-        };
+        // SAFETY: the caller's context.
+        let how = unsafe { output(type_oid, context, Audience::Statement) };
         ParameterWriter { how, type_oid: 0 }
     }
 
     /// The format it writes.
     pub fn format(&self) -> Format {
         match self.how {
-            How::Output(_) => Format::Text,
+            How::Output(..) | How::Xml | How::XmlArray(_) => Format::Text,
             _ => Format::Binary,
         }
     }
@@ -112,12 +127,42 @@ impl ParameterWriter {
                 pg_sys::pfree(bytes.cast());
             },
             // SAFETY: as above, for a C string.
-            How::Output(function) => unsafe {
-                let text = pg_sys::OutputFunctionCall(function, value);
-                put(out, CStr::from_ptr(text).to_bytes());
-                pg_sys::pfree(text.cast());
+            How::Output(function, settings) => unsafe {
+                let print = || pg_sys::OutputFunctionCall(function, value);
+                put_string(out, TransmissionModes::within(settings, print));
+            },
+            // SAFETY: `xml` is stored as `text` is; the guarded call returns a copy.
+            How::Xml => unsafe { put_string(out, pg_sys::text_to_cstring(value.cast_mut_ptr())) },
+            // SAFETY: a flat copy of the array, whose elements are valid values of `text`, too.
+            How::XmlArray(function) => unsafe {
+                let array = pg_sys::pg_detoast_datum_copy(value.cast_mut_ptr());
+                (*array.cast::<pg_sys::ArrayType>()).elemtype = pg_sys::TEXTOID;
+                put_string(out, pg_sys::OutputFunctionCall(function, Datum::from(array)));
+                pg_sys::pfree(array.cast());
             },
         }
+    }
+}
+
+unsafe fn output(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext, audience: Audience) -> How {
+    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+    // SAFETY: guarded calls; the out parameters are valid, and so is the caller's context.
+    unsafe {
+        pg_sys::getTypeOutputInfo(type_oid, &raw mut output, &raw mut is_varlena);
+        match base_type(type_oid, -1).0 {
+            pg_sys::XMLOID => How::Xml,
+            pg_sys::XMLARRAYOID => How::XmlArray(function(output, context)),
+            _ => How::Output(function(output, context), settings_to_print(type_oid, audience)),
+        }
+    }
+}
+
+/// Appends a palloc'd C string, and frees it.
+unsafe fn put_string(out: &mut Vec<u8>, text: *mut std::ffi::c_char) {
+    // SAFETY: the caller's string.
+    unsafe {
+        put(out, CStr::from_ptr(text).to_bytes());
+        pg_sys::pfree(text.cast());
     }
 }
 

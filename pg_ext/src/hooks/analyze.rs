@@ -11,7 +11,7 @@ use std::ffi::{CStr, c_char};
 use cluster::sharding::Share;
 use pgrx::prelude::*;
 
-use super::partial_state;
+use super::{partial_state, xml_results};
 use crate::coming_from::polarx_direct;
 use crate::compat;
 use crate::ddl::{OwnWork, is_leaf_schema};
@@ -72,6 +72,7 @@ unsafe fn look_at_leaves(pstate: *mut pg_sys::ParseState, query: *mut pg_sys::Qu
                     fdw::node_statement::trust(query);
                 }
                 subparts::tell_rows_apart(query)?;
+                xml_results::send_as_text(query);
                 Ok(partial_state::unwrap_calls(query)?)
             } else if OwnWork::is_going_on() {
                 Ok(())

@@ -24,6 +24,7 @@ mod planner;
 mod steady;
 mod truncate;
 mod utility;
+mod xml_results;
 
 pub use partitionwise::{at_subtransaction, at_transaction};
 

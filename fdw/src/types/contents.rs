@@ -1,0 +1,76 @@
+//! What values of a type are made of, and which settings their text therefore depends on.
+
+use cluster::environment::{self, Setting};
+use pgrx::{PgTupleDesc, pg_sys};
+
+use super::format::{base_type, is_builtin, names_an_object};
+
+/// The first scalar type for which `is_wanted` holds, among the type itself and all that its
+/// domains, arrays, ranges and composites contain.
+#[allow(unsafe_code)]
+pub fn find_within(
+    type_oid: pg_sys::Oid,
+    is_wanted: &dyn Fn(pg_sys::Oid) -> bool,
+) -> Option<pg_sys::Oid> {
+    let (base, _) = base_type(type_oid, -1);
+    // SAFETY: guarded catalogue look-ups of a type that exists.
+    let inner = unsafe {
+        match pg_sys::get_typtype(base) as u8 {
+            pg_sys::TYPTYPE_RANGE => pg_sys::get_range_subtype(base),
+            pg_sys::TYPTYPE_MULTIRANGE => pg_sys::get_multirange_range(base),
+            pg_sys::TYPTYPE_COMPOSITE => {
+                let descriptor = PgTupleDesc::for_composite_type_by_oid(base)?;
+                let mut fields = descriptor.iter().filter(|field| !field.is_dropped());
+                return fields.find_map(|field| find_within(field.atttypid, is_wanted));
+            }
+            _ => pg_sys::get_element_type(base),
+        }
+    };
+    match inner {
+        pg_sys::InvalidOid => is_wanted(base).then_some(base),
+        inner => find_within(inner, is_wanted),
+    }
+}
+
+/// Whether values of a scalar type are OIDs, which differ between nodes for the same value.
+#[allow(unsafe_code)]
+pub fn is_stored_as_oid(base: pg_sys::Oid) -> bool {
+    // SAFETY: a guarded catalogue look-up.
+    names_an_object(base) || unsafe { pg_sys::get_typtype(base) } as u8 == pg_sys::TYPTYPE_ENUM
+}
+
+/// Who reads the text of a value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Audience {
+    /// A session that runs this session's statement, and has its time zone and currency.
+    Statement,
+    /// Any process of any node at any time. The text may be compared byte by byte.
+    Anyone,
+}
+
+/// The settings to print values of a type under, in addition to `TransmissionModes::enter`.
+pub(super) fn settings_to_print(type_oid: pg_sys::Oid, audience: Audience) -> Vec<Setting> {
+    let has = |is_wanted: &dyn Fn(pg_sys::Oid) -> bool| find_within(type_oid, is_wanted).is_some();
+    let is_for_anyone = audience == Audience::Anyone;
+    let matters = |(name, _): &Setting| match *name {
+        // An extension's type may print either.
+        "TimeZone" => has(&|it| it == pg_sys::TIMESTAMPTZOID || !is_builtin(it)),
+        "bytea_output" => has(&|it| it == pg_sys::BYTEAOID || !is_builtin(it)),
+        "lc_monetary" => has(&|it| it == pg_sys::MONEYOID),
+        _ => false,
+    };
+    let values = environment::VALUES.iter().copied().filter(|it| is_for_anyone && matters(it));
+    // The name of an object is printed without its schema if that is in the path.
+    values.chain(has(&names_an_object).then_some(environment::SEARCH_PATH)).collect()
+}
+
+/// The settings to read the text of such values under.
+pub(super) fn settings_to_read(type_oid: pg_sys::Oid, audience: Audience) -> Vec<Setting> {
+    let has = |wanted: pg_sys::Oid| find_within(type_oid, &|it| it == wanted).is_some();
+    let matters = |(name, _): &Setting| match *name {
+        "xmloption" => has(pg_sys::XMLOID),
+        "lc_monetary" => audience == Audience::Anyone && has(pg_sys::MONEYOID),
+        _ => false,
+    };
+    environment::VALUES.iter().copied().filter(matters).collect()
+}
