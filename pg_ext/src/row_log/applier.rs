@@ -287,8 +287,7 @@ impl Applier {
         if !is_due {
             return Ok(());
         }
-        // SAFETY: guarded; what is committed up to now is before this place.
-        unsafe { pg_sys::XLogFlush(pg_sys::GetXLogInsertRecPtr()) };
+        flush_wal();
         let positions = vec![(self.log, at)];
         propose(RowLogCommand::NoteApplied { node: me, positions })?;
         self.reported = Some((at, Instant::now()));
@@ -311,6 +310,20 @@ impl Applier {
             self.trouble = message;
         }
     }
+}
+
+/// Flushes all WAL that has been written, and with it all commits up to now.
+fn flush_wal() {
+    // SAFETY: a guarded call, and a variable that is set before any process starts.
+    let (next, segment) = unsafe { (pg_sys::GetXLogInsertRecPtr(), pg_sys::wal_segment_size) };
+    // On an empty page the next record begins behind the header, which is past the end of the WAL.
+    let header = match next % u64::from(segment.unsigned_abs()) < u64::from(pg_sys::XLOG_BLCKSZ) {
+        true => size_of::<pg_sys::XLogLongPageHeaderData>() as u64,
+        false => size_of::<pg_sys::XLogPageHeaderData>() as u64,
+    };
+    let is_page_empty = next % u64::from(pg_sys::XLOG_BLCKSZ) == header;
+    // SAFETY: guarded; the position is the end of the last record.
+    unsafe { pg_sys::XLogFlush(if is_page_empty { next - header } else { next }) };
 }
 
 /// Makes the changes of an entry, each table's as its owner. An entry is a transaction:

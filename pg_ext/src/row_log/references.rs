@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use cluster::TableId;
 use pgrx::prelude::*;
 
-use super::keys::{Column, hash_of, seed, values_of};
+use super::keys::{Column, Hash, hash_of, seed, values_of};
 use crate::catalog::registry;
 use crate::compat;
 use crate::lists::{elements, text};
@@ -28,6 +28,8 @@ pub struct References {
 struct Reference {
     seed: u64,
     columns: Vec<Column>,
+    /// Places of the columns whose types have no hash. With any, different keys hash alike.
+    unhashed: Vec<usize>,
 }
 
 /// What some rows refer to, and what others can refer to in them.
@@ -35,6 +37,9 @@ struct Reference {
 pub struct Referred {
     to: BTreeSet<u64>,
     by: BTreeSet<u64>,
+    /// Those of both that stand for several keys: the same hash before and after a statement does
+    /// not show that the key has stayed.
+    ambiguous: BTreeSet<u64>,
 }
 
 /// What a statement has done about references: hashes to tell, and hashes that
@@ -94,13 +99,20 @@ impl References {
         // SAFETY: the caller's.
         unsafe {
             let (values, nulls) = values_of(slot);
-            let hash = |key: &Reference| {
+            let mut hash = |key: &Reference| {
                 // A null refers to nothing.
-                let has_null = key.columns.iter().any(|column| nulls[column.at]);
-                (!has_null).then(|| hash_of(key.seed, &key.columns, values, nulls))
+                let mut places = key.columns.iter().map(|it| &it.at).chain(&key.unhashed);
+                if places.any(|at| nulls[*at]) {
+                    return None;
+                }
+                let hash = hash_of(key.seed, &key.columns, values, nulls);
+                if !key.unhashed.is_empty() {
+                    referred.ambiguous.insert(hash);
+                }
+                Some(hash)
             };
-            referred.to.extend(self.own.iter().filter_map(hash));
-            referred.by.extend(self.of_others.iter().filter_map(hash));
+            referred.to.extend(self.own.iter().filter_map(&mut hash));
+            referred.by.extend(self.of_others.iter().filter_map(&mut hash));
         }
     }
 }
@@ -108,8 +120,8 @@ impl References {
 impl Change {
     /// From rows as they were and as they are.
     pub fn between(old: &Referred, new: &Referred) -> Self {
-        let refers = new.to.difference(&old.to);
-        let gone = old.by.difference(&new.by);
+        let refers = new.to.iter().filter(|it| !old.to.contains(it) || new.ambiguous.contains(it));
+        let gone = old.by.iter().filter(|it| !new.by.contains(it) || old.ambiguous.contains(it));
         let told = refers.clone().map(|hash| is_referred(*hash));
         let untold = refers.map(|hash| is_gone(*hash));
         Change {
@@ -147,14 +159,15 @@ unsafe fn reference(
         let name = text(pg_sys::get_constraint_name(key.conoid));
         let table = registry()?.managed_id(key.conrelid).unwrap_or(TableId(0));
         let attributes = compat::attributes((*relation).rd_att);
-        let columns = numbers.iter().take(key.nkeys as usize).filter_map(|number| {
-            let at = usize::try_from(number - 1).ok()?;
-            let attribute = attributes.get(at)?;
-            let wanted = pg_sys::TYPECACHE_HASH_EXTENDED_PROC as i32;
-            let known = pg_sys::lookup_type_cache(attribute.atttypid, wanted);
-            let hash = (*known).hash_extended_proc;
-            Some(Column { at, hash, collation: attribute.attcollation })
-        });
-        Ok(Reference { seed: seed(table, &name), columns: columns.collect() })
+        let (mut columns, mut unhashed) = (Vec::new(), Vec::new());
+        for number in numbers.iter().take(key.nkeys as usize) {
+            // A foreign key has no system columns.
+            let at = *number as usize - 1;
+            match Hash::of(attributes[at].atttypid, attributes[at].attcollation) {
+                Some(hash) => columns.push(Column { at, hash }),
+                None => unhashed.push(at),
+            }
+        }
+        Ok(Reference { seed: seed(table, &name), columns, unhashed })
     }
 }

@@ -1,0 +1,172 @@
+//! A value is the same on every node, whatever the sessions have set and whichever OIDs the nodes
+//! have given out.
+
+use std::time::Duration;
+
+use regress::{Session, TestCluster, eventually};
+
+const BOUND: Duration = Duration::from_secs(60);
+
+/// Sessions of three nodes whose next OIDs differ.
+fn nodes(cluster: &TestCluster) -> anyhow::Result<[Session; 3]> {
+    let nodes = [cluster.session(1)?, cluster.session(2)?, cluster.session(3)?];
+    nodes[1].run("CREATE TEMP TABLE uses_oids (t text)")?;
+    nodes[2].run("CREATE TEMP TABLE uses_oids (t text PRIMARY KEY, u text UNIQUE)")?;
+    // A log that has stopped makes its readers wait.
+    nodes.iter().try_for_each(|node| node.run("SET statement_timeout = '60s'"))?;
+    Ok(nodes)
+}
+
+fn all_see(nodes: &[Session], sql: &str, wanted: &str) -> anyhow::Result<()> {
+    for (at, node) in nodes.iter().enumerate() {
+        assert_eq!(node.value(sql)?, wanted, "{sql} on node {}", at + 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn xml_and_vectors_arrive_as_they_are_stored() -> anyhow::Result<()> {
+    const XML: &str = "<?xml version=\"1.0\"?>\n<ä/>";
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    let one = &nodes[0];
+    one.run("CREATE TYPE colour AS ENUM ('red', 'NULL')")?;
+    for (table, options) in [("s", "distributed_by = 'id', num_parts = 3"), ("r", "replicated")] {
+        one.run(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, x xml, xs xml[], v int2vector, o oidvector, c colour[])
+                 WITH ({options})"
+        ))?;
+        let values = format!("'{XML}'::xml, ARRAY['{XML}'::xml], ''::int2vector, ''::oidvector, '{{red,NULL}}'::colour[]");
+        one.run(&format!("INSERT INTO {table} SELECT g, {values} FROM generate_series(1, 6) g"))?;
+        for id in 7..=12 {
+            one.run(&format!("INSERT INTO {table} VALUES ({id}, {values})"))?;
+            one.run(&format!("UPDATE {table} SET x = '{XML}' WHERE id = {id}"))?;
+        }
+        // The values are compared where the client is, after they have travelled.
+        let exact = format!(
+            "WITH fetched AS MATERIALIZED (SELECT *, random() FROM {table})
+             SELECT count(*) FROM fetched
+             WHERE x::text = '{XML}' AND xs[1]::text = '{XML}' AND v::text = '' AND o::text = '' AND c[2] IS NULL"
+        );
+        all_see(&nodes, &exact, "12")?;
+        one.run("SET array_nulls = off")?;
+        assert_eq!(one.value(&exact)?, "12", "{table}");
+        one.run(&format!("RESET array_nulls; UPDATE {table} SET x = 'a<b/>', xs = '{{a<b/>}}'"))?;
+        one.run("SET xmloption = document")?;
+        let fragments = one.rows(&format!("SELECT x, xs FROM {table}"))?;
+        assert_eq!(fragments, vec![vec![Some("a<b/>".to_owned()), Some("{a<b/>}".to_owned())]; 12]);
+        one.run("RESET xmloption")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn names_of_objects_are_compared_without_the_oids_of_other_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    let one = &nodes[0];
+    one.run("CREATE TABLE t (id int PRIMARY KEY, rel regclass) WITH (distributed_by = 'id', num_parts = 3)")?;
+    one.run("INSERT INTO t SELECT g, 't' FROM generate_series(1, 12) g")?;
+    all_see(&nodes, "SELECT count(*) FROM t WHERE rel = 't'::regclass AND random() < 2", "12")?;
+    all_see(&nodes, "SELECT count(DISTINCT rel::oid) FROM t", "1")?;
+    all_see(&nodes, "SELECT count(DISTINCT rel::bigint) FROM t", "1")?;
+    let oid = one.value("SELECT 't'::regclass::oid")?;
+    for id in 1..=12 {
+        assert_eq!(one.value(&format!("SELECT rel::oid FROM t WHERE id = {id}"))?, oid);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_foreign_table_converts_values_to_its_own_types() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(&format!(
+        "CREATE TABLE far (weight real, code int, digits text, small int);
+         INSERT INTO far VALUES (2, 1094861636, '12345678', 7);
+         CREATE SERVER me FOREIGN DATA WRAPPER shardman_fdw OPTIONS (host '127.0.0.1', port '{}', dbname 'postgres');
+         CREATE USER MAPPING FOR CURRENT_USER SERVER me OPTIONS (user 'postgres');
+         CREATE FOREIGN TABLE near (weight int, code text, digits bigint, small bigint) SERVER me OPTIONS (table_name 'far')",
+        cluster.port(1)
+    ))?;
+    assert_eq!(session.value("SELECT near::text FROM near")?, "(2,1094861636,12345678,7)");
+    let inserted = session.value("INSERT INTO near VALUES (3, '4', 5, 6) RETURNING near::text")?;
+    assert_eq!(inserted, "(3,4,5,6)");
+    session.run("ANALYZE near")?;
+    let sampled = "SELECT histogram_bounds FROM pg_stats WHERE tablename = 'near' AND attname = 'weight'";
+    assert_eq!(session.value(sampled)?, "{2,3}");
+    Ok(())
+}
+
+/// Both transactions write before either commits, so the second has to be refused.
+fn second_is_refused([one, two, _]: &[Session; 3], first: &str, second: &str) -> anyhow::Result<()> {
+    one.run(&format!("BEGIN; {first}"))?;
+    two.run(&format!("BEGIN; {second}"))?;
+    one.run("COMMIT")?;
+    let error = two.failure("COMMIT")?;
+    assert_eq!(error.code().code(), "40001", "{second}: {error:?}");
+    Ok(())
+}
+
+#[test]
+fn a_log_sees_conflicts_over_keys_of_any_type() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    let one = &nodes[0];
+    one.run("SELECT shardman.add_log('l')")?;
+    one.run("CREATE TYPE colour AS ENUM ('red', 'green'); CREATE TYPE shade AS (c colour, n numeric)")?;
+    let keys = [
+        ("colour", "'red'", "'red'", "'green'"),
+        ("colour[]", "'{red}'", "'{red}'", "'{green}'"),
+        ("shade", "'(red,1.0)'", "'(red,1.00)'", "'(green,1)'"),
+        ("regtype", "'colour'", "'colour'", "'shade'"),
+        ("bit(3)", "B'101'", "B'101'", "B'110'"),
+    ];
+    for (at, (kind, key, same, other)) in keys.into_iter().enumerate() {
+        one.run(&format!(
+            "CREATE TABLE p{at} (k {kind} PRIMARY KEY) WITH (replicated, log = 'l');
+             CREATE TABLE c{at} (id int PRIMARY KEY, k {kind} REFERENCES p{at}) WITH (replicated, log = 'l')"
+        ))?;
+        let insert = |key: &str| format!("INSERT INTO p{at} VALUES ({key})");
+        second_is_refused(&nodes, &insert(key), &insert(same))?;
+        let refer = format!("INSERT INTO c{at} VALUES (1, {key})");
+        second_is_refused(&nodes, &refer, &format!("UPDATE p{at} SET k = {other}"))?;
+        all_see(&nodes, &format!("SELECT count(*) FROM p{at} JOIN c{at} USING (k)"), "1")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_log_carries_the_same_rows_whatever_the_writer_has_set() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    let [one, two, _] = &nodes;
+    one.run("SELECT shardman.add_log('l')")?;
+    one.run(
+        "CREATE SCHEMA app; CREATE TYPE stamp AS (at timestamptz, b bytea, m money);
+         CREATE TABLE app.x (i int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE public.x (i int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE t (id int, rel regclass, s stamp) WITH (replicated, log = 'l')",
+    )?;
+    let writer = cluster.session(1)?;
+    writer.run("SET search_path = app, public")?;
+    writer.run("INSERT INTO t SELECT g, 'x', ROW(now(), 'a', 1)::stamp FROM generate_series(1, 2) g")?;
+    all_see(&nodes, "SELECT DISTINCT rel::text FROM t", "app.x")?;
+    writer.run("SET TimeZone = 'Europe/Berlin'; SET bytea_output = escape")?;
+    writer.run("DELETE FROM t WHERE id = 1")?;
+    all_see(&nodes, "SELECT sum(id) FROM t", "2")?;
+
+    // The worker flushes WAL before it reports its position, also at the start of a segment.
+    let worker = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'";
+    let pid = two.value(worker)?;
+    for id in 3..=5 {
+        one.run(&format!("INSERT INTO t VALUES ({id})"))?;
+        two.run("SELECT count(*) FROM t")?;
+        two.run("SELECT pg_switch_wal()")?;
+        eventually("the worker has reported its position", BOUND, || {
+            Ok((two.integer("SELECT count(*) FROM shardman.row_log_applied")? == 1).then_some(()))
+        })?;
+    }
+    assert_eq!(two.value(worker)?, pid);
+    Ok(())
+}
