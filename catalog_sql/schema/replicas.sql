@@ -75,6 +75,7 @@ GRANT EXECUTE ON FUNCTION shardman.settle_replicas(bigint) TO PUBLIC;
 -- Indexes of constraints come and go with these. Equal indexes are told apart by their number.
 CREATE FUNCTION shardman.index_differences(parent oid, replica oid, finder name) RETURNS SETOF text
     LANGUAGE sql VOLATILE STRICT SET search_path = pg_catalog, pg_temp
+    SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
     AS $$
         WITH described AS (
             SELECT i.indrelid, i.indexrelid, h.command,

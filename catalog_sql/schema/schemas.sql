@@ -83,6 +83,7 @@ COMMENT ON FUNCTION shardman.schema_obstacle(oid[]) IS 'internal: why tables can
 
 CREATE FUNCTION shardman.schema_views(rels oid[]) RETURNS text[]
     LANGUAGE sql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
     AS $$
         SELECT ARRAY(
             SELECT format('CREATE OR REPLACE VIEW %s%s AS %s', v.oid::regclass, ' WITH (' || array_to_string(v.reloptions, ', ') || ')', pg_get_viewdef(v.oid))

@@ -96,7 +96,10 @@ pub const OF_USERS_CODE: [&str; 3] = ["search_path", "TimeZone", "lc_monetary"];
 
 /// [`TRANSACTIONS`] as a server of this major version knows them.
 pub fn transactions(major: u32) -> impl Iterator<Item = Setting> {
-    TRANSACTIONS.iter().copied().chain((major >= TRANSACTION_TIMEOUT_SINCE).then_some(TRANSACTION_TIMEOUT))
+    TRANSACTIONS
+        .iter()
+        .copied()
+        .chain((major >= TRANSACTION_TIMEOUT_SINCE).then_some(TRANSACTION_TIMEOUT))
 }
 
 /// The whole environment for a server of this major version.

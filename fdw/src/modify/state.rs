@@ -192,8 +192,9 @@ impl ModifyState {
                 _ => None,
             };
             let is_holder = buffer.is_some();
-            let returning = (!private.returning.is_empty())
-                .then(|| Returning::from(placement, &all, &private.returning, descriptor, shape.context));
+            let returning = (!private.returning.is_empty()).then(|| {
+                Returning::from(placement, &all, &private.returning, descriptor, shape.context)
+            });
             let mut state = ModifyState {
                 slot,
                 operation: shape.operation,

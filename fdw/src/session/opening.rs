@@ -67,7 +67,10 @@ pub fn to_login(login: Login, bound: Option<Duration>) -> Destination {
         node: None,
         generation: 0,
         parameters: Parameters {
-            startup: node_startup(&login.dbname, environment::settings_for_users_code(OLDEST_MAJOR)),
+            startup: node_startup(
+                &login.dbname,
+                environment::settings_for_users_code(OLDEST_MAJOR),
+            ),
             certified_host: login.host.clone(),
             host: login.host,
             port: login.port,
@@ -206,7 +209,11 @@ fn node_startup(dbname: &str, fixed: impl IntoIterator<Item = Setting>) -> Vec<(
 
 /// Settings of the start-up message. Text comes in the local database's
 /// encoding and in formats that read the same everywhere.
-fn startup(dbname: &str, application: &str, fixed: impl IntoIterator<Item = Setting>) -> Vec<(String, String)> {
+fn startup(
+    dbname: &str,
+    application: &str,
+    fixed: impl IntoIterator<Item = Setting>,
+) -> Vec<(String, String)> {
     // SAFETY: guarded calls that return static strings; session_timezone is
     // set for good once a backend runs queries.
     let (encoding, time_zone) = unsafe {
@@ -228,7 +235,9 @@ fn startup(dbname: &str, application: &str, fixed: impl IntoIterator<Item = Sett
         settings.push(("TimeZone", &time_zone));
     }
     let values = environment::VALUES.iter().copied();
-    for setting in values.filter(|(name, _)| !environment::OF_USERS_CODE.contains(name)).chain(fixed) {
+    for setting in
+        values.filter(|(name, _)| !environment::OF_USERS_CODE.contains(name)).chain(fixed)
+    {
         if !settings.contains(&setting) {
             settings.push(setting);
         }

@@ -63,8 +63,17 @@ const NOT_TOLD: [&CStr; 34] = [
 ];
 
 /// Settings that are told whatever has set them: servers may be configured differently.
-const ALWAYS_TOLD: [&CStr; 9] = [c"DateStyle", c"IntervalStyle", c"TimeZone", c"extra_float_digits",
- c"bytea_output", c"xmlbinary", c"lc_monetary", c"quote_all_identifiers", c"lock_timeout"];
+const ALWAYS_TOLD: [&CStr; 9] = [
+    c"DateStyle",
+    c"IntervalStyle",
+    c"TimeZone",
+    c"extra_float_digits",
+    c"bytea_output",
+    c"xmlbinary",
+    c"lc_monetary",
+    c"quote_all_identifiers",
+    c"lock_timeout",
+];
 
 /// The last answer, and what it was made of.
 struct Told {

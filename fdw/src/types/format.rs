@@ -44,7 +44,11 @@ pub fn base_type(type_oid: pg_sys::Oid, typmod: i32) -> (pg_sys::Oid, i32) {
 /// for types that name objects by OID, and for types whose send and receive functions are
 /// missing or do not give every value back.
 pub fn wire_format(base: pg_sys::Oid) -> Format {
-    if is_common(base) || is_binary(base) && !has_inexact_binary_form(base) { Format::Binary } else { Format::Text }
+    if is_common(base) || is_binary(base) && !has_inexact_binary_form(base) {
+        Format::Binary
+    } else {
+        Format::Text
+    }
 }
 
 /// Built-in arrays that do not survive send and receive: an empty vector is refused, and XML loses

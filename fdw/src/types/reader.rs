@@ -167,7 +167,9 @@ impl ColumnReader {
                 };
                 match pg_sys::Array_nulls {
                     true => TransmissionModes::within(settings, read),
-                    false => TransmissionModes::within(&[settings, &[ARRAY_NULLS][..]].concat(), read),
+                    false => {
+                        TransmissionModes::within(&[settings, &[ARRAY_NULLS][..]].concat(), read)
+                    }
                 }
             },
         })

@@ -46,12 +46,19 @@ impl ParameterWriter {
     ///
     /// # Safety
     /// As [`ParameterWriter::new`].
-    pub unsafe fn for_images(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> ParameterWriter {
+    pub unsafe fn for_images(
+        type_oid: pg_sys::Oid,
+        context: pg_sys::MemoryContext,
+    ) -> ParameterWriter {
         // SAFETY: the caller's context.
         unsafe { ParameterWriter::of(type_oid, context, Audience::Anyone) }
     }
 
-    unsafe fn of(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext, audience: Audience) -> ParameterWriter {
+    unsafe fn of(
+        type_oid: pg_sys::Oid,
+        context: pg_sys::MemoryContext,
+        audience: Audience,
+    ) -> ParameterWriter {
         let (base, _) = base_type(type_oid, -1);
         let mut is_varlena = false;
         // SAFETY: guarded calls; out parameters are valid for the calls.

@@ -16,13 +16,25 @@ pub struct ActingAs {
     user: pg_sys::Oid,
     security_context: i32,
     is_own_work: bool,
+    /// The session's `jit` and `quote_all_identifiers`, while both are switched off.
+    settings: Option<(bool, bool)>,
 }
 
 impl ActingAs {
     /// The bootstrap superuser, for statements on our own catalogues only: no
     /// expression of a user may be evaluated meanwhile.
+    ///
+    /// Two of the session's settings do not apply to these statements. With `jit`, a disabled plan
+    /// type would have each of them compiled. With `quote_all_identifiers`, definitions would be
+    /// printed differently from those that they are compared with.
     pub fn owner_of_the_catalogs() -> Self {
-        Self::user(pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID))
+        let mut acting = Self::user(pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID));
+        // SAFETY: plain variables of this backend, without assign hooks.
+        unsafe {
+            acting.settings = Some((pg_sys::jit_enabled, pg_sys::quote_all_identifiers));
+            (pg_sys::jit_enabled, pg_sys::quote_all_identifiers) = (false, false);
+        }
+        acting
     }
 
     /// Whether one is alive: what runs is the extension's own work.
@@ -59,8 +71,12 @@ impl ActingAs {
     }
 
     fn within(user: pg_sys::Oid, context: u32) -> Self {
-        let mut before =
-            ActingAs { user: pg_sys::InvalidOid, security_context: 0, is_own_work: true };
+        let mut before = ActingAs {
+            user: pg_sys::InvalidOid,
+            security_context: 0,
+            is_own_work: true,
+            settings: None,
+        };
         DEPTH.set(DEPTH.get() + 1);
         // SAFETY: both functions read and write two variables of the backend
         // and raise nothing.
@@ -75,6 +91,10 @@ impl ActingAs {
 impl Drop for ActingAs {
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get() - u32::from(self.is_own_work));
+        if let Some(settings) = self.settings {
+            // SAFETY: as in `owner_of_the_catalogs`.
+            unsafe { (pg_sys::jit_enabled, pg_sys::quote_all_identifiers) = settings };
+        }
         // SAFETY: as above.
         unsafe { pg_sys::SetUserIdAndSecContext(self.user, self.security_context) }
     }

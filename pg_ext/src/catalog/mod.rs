@@ -28,4 +28,6 @@ pub use sharded_tables::{
     last_table_id, move_partition, next_table_id, note_changed_placement, note_changed_tables,
     note_shape, note_table_id, register_replicated, register_table, unregister_table,
 };
-pub use table_definition::{definition_of, definition_of_replicated, read_definition};
+pub use table_definition::{
+    check_literals, definition_of, definition_of_replicated, read_definition,
+};

@@ -106,10 +106,27 @@ fn describe(rel: pg_sys::Oid) -> Result<Described, Report> {
         "SELECT shardman.describe_table($1)::pg_catalog.text",
         &[rel.into()],
     )?;
+    json.as_deref().map_or(Ok(()), check_literals)?;
     serde_json::from_str(&json.unwrap_or_default()).map_err(|error| {
         Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read a table definition")
             .detail(error.to_string())
     })
+}
+
+/// Refuses a definition that this session has printed with doubled backslashes: other nodes would
+/// read each of them as two.
+#[allow(unsafe_code)]
+pub fn check_literals(definition: &str) -> Result<(), Report> {
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::standard_conforming_strings } || !definition.contains(r"\\") {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot send a definition with a backslash to other nodes while standard_conforming_strings is off",
+    )
+    .detail("Its string constants would have other values there.")
+    .hint("Run the statement after SET standard_conforming_strings = on."))
 }
 
 fn managed_among(sequences: Vec<serde_json::Value>) -> Vec<SequenceDefinition> {

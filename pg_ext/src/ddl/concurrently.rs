@@ -298,6 +298,7 @@ unsafe fn describe(
         rights.give_back()?;
         Ok(described.unwrap_or_default())
     })?;
+    crate::catalog::check_literals(&described)?;
     let definition = described
         .split_once(&format!(" ON {LEAF_SCHEMA}.{name} "))
         .map(|(_, rest)| rest.to_owned());

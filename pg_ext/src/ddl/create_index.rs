@@ -172,5 +172,6 @@ fn describe_index(index: pg_sys::Oid) -> Result<String, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let described =
         Spi::get_one_with_args::<String>("SELECT shardman.describe_index($1)", &[index.into()])?;
+    described.as_deref().map_or(Ok(()), crate::catalog::check_literals)?;
     Ok(described.unwrap_or_default())
 }

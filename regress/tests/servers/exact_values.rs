@@ -36,7 +36,9 @@ fn xml_and_vectors_arrive_as_they_are_stored() -> anyhow::Result<()> {
             "CREATE TABLE {table} (id int PRIMARY KEY, x xml, xs xml[], v int2vector, o oidvector, c colour[])
                  WITH ({options})"
         ))?;
-        let values = format!("'{XML}'::xml, ARRAY['{XML}'::xml], ''::int2vector, ''::oidvector, '{{red,NULL}}'::colour[]");
+        let values = format!(
+            "'{XML}'::xml, ARRAY['{XML}'::xml], ''::int2vector, ''::oidvector, '{{red,NULL}}'::colour[]"
+        );
         one.run(&format!("INSERT INTO {table} SELECT g, {values} FROM generate_series(1, 6) g"))?;
         for id in 7..=12 {
             one.run(&format!("INSERT INTO {table} VALUES ({id}, {values})"))?;
@@ -93,13 +95,18 @@ fn a_foreign_table_converts_values_to_its_own_types() -> anyhow::Result<()> {
     let inserted = session.value("INSERT INTO near VALUES (3, '4', 5, 6) RETURNING near::text")?;
     assert_eq!(inserted, "(3,4,5,6)");
     session.run("ANALYZE near")?;
-    let sampled = "SELECT histogram_bounds FROM pg_stats WHERE tablename = 'near' AND attname = 'weight'";
+    let sampled =
+        "SELECT histogram_bounds FROM pg_stats WHERE tablename = 'near' AND attname = 'weight'";
     assert_eq!(session.value(sampled)?, "{2,3}");
     Ok(())
 }
 
 /// Both transactions write before either commits, so the second has to be refused.
-fn second_is_refused([one, two, _]: &[Session; 3], first: &str, second: &str) -> anyhow::Result<()> {
+fn second_is_refused(
+    [one, two, _]: &[Session; 3],
+    first: &str,
+    second: &str,
+) -> anyhow::Result<()> {
     one.run(&format!("BEGIN; {first}"))?;
     two.run(&format!("BEGIN; {second}"))?;
     one.run("COMMIT")?;
@@ -114,7 +121,9 @@ fn a_log_sees_conflicts_over_keys_of_any_type() -> anyhow::Result<()> {
     let nodes = nodes(&cluster)?;
     let one = &nodes[0];
     one.run("SELECT shardman.add_log('l')")?;
-    one.run("CREATE TYPE colour AS ENUM ('red', 'green'); CREATE TYPE shade AS (c colour, n numeric)")?;
+    one.run(
+        "CREATE TYPE colour AS ENUM ('red', 'green'); CREATE TYPE shade AS (c colour, n numeric)",
+    )?;
     let keys = [
         ("colour", "'red'", "'red'", "'green'"),
         ("colour[]", "'{red}'", "'{red}'", "'{green}'"),
@@ -150,7 +159,9 @@ fn a_log_carries_the_same_rows_whatever_the_writer_has_set() -> anyhow::Result<(
     )?;
     let writer = cluster.session(1)?;
     writer.run("SET search_path = app, public")?;
-    writer.run("INSERT INTO t SELECT g, 'x', ROW(now(), 'a', 1)::stamp FROM generate_series(1, 2) g")?;
+    writer.run(
+        "INSERT INTO t SELECT g, 'x', ROW(now(), 'a', 1)::stamp FROM generate_series(1, 2) g",
+    )?;
     all_see(&nodes, "SELECT DISTINCT rel::text FROM t", "app.x")?;
     writer.run("SET TimeZone = 'Europe/Berlin'; SET bytea_output = escape")?;
     writer.run("DELETE FROM t WHERE id = 1")?;
