@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -11,6 +11,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
+use crate::like_users::{self, ORDINARY_ROLE};
+use crate::logs::{self, Tolerated};
 use crate::originals::{self, Kind};
 use crate::places;
 use crate::ports::PortBlock;
@@ -27,6 +29,7 @@ const PORTS_BOUND: Duration = Duration::from_secs(120);
 /// Where proxies listen, each on its server's port.
 const PEER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const LOG_LINES_SHOWN: usize = 40;
+const SUPERUSER: &str = "postgres";
 
 /// What to start.
 pub struct Shape<'a> {
@@ -45,7 +48,18 @@ pub struct TestCluster {
     /// Gone before their ports are given back.
     proxies: Vec<Proxy>,
     ports: PortBlock,
-    kills_processes: AtomicBool,
+    tolerated: Mutex<Tolerated>,
+    setup: Setup,
+    /// The role that [`session`](Self::session) logs in as.
+    client_role: &'static str,
+}
+
+/// How the servers of a cluster were started, besides their number.
+#[derive(Clone, Copy, Default)]
+struct Setup {
+    is_plain: bool,
+    has_proxies: bool,
+    has_unusual_defaults: bool,
 }
 
 impl TestCluster {
@@ -61,12 +75,29 @@ impl TestCluster {
 
     /// A cluster whose nodes reach each other through [`proxy`](Self::proxy).
     pub fn with_proxies(nodes: u16) -> anyhow::Result<Self> {
-        Self::start_in_any_ports(&Shape { nodes, is_plain: false, config: &[] }, true)
+        Self::start_in_any_ports(nodes, &[], Setup { has_proxies: true, ..Setup::default() })
+    }
+
+    /// A cluster whose servers have unusual but legal defaults: REPEATABLE READ, dates that begin
+    /// with the day, another time zone on each node, rounded floats and escaped bytes. Its clients
+    /// ask for READ COMMITTED, and take the rest as it is.
+    pub fn with_unusual_defaults(nodes: u16) -> anyhow::Result<Self> {
+        let setup = Setup { has_unusual_defaults: true, ..Setup::default() };
+        Self::start_in_any_ports(nodes, &[], setup)
+    }
+
+    /// The same cluster, whose clients log in as a role that is no superuser from now on. The role
+    /// may create schemas, and objects in the schema `public`.
+    pub fn with_ordinary_clients(mut self) -> anyhow::Result<Self> {
+        self.session(1)?.run(&like_users::create_ordinary_role(self.setup.is_plain))?;
+        self.client_role = ORDINARY_ROLE;
+        Ok(self)
     }
 
     /// What `shape` says.
     pub fn start(shape: &Shape<'_>) -> anyhow::Result<Self> {
-        Self::start_in_any_ports(shape, false)
+        let setup = Setup { is_plain: shape.is_plain, ..Setup::default() };
+        Self::start_in_any_ports(shape.nodes, shape.config, setup)
     }
 
     /// A cluster that was stored: `archive` holds its directory as `dev`, and its nodes know
@@ -81,22 +112,29 @@ impl TestCluster {
         let ports = eventually("the ports of the stored cluster are free", PORTS_BOUND, || {
             PortBlock::at(first_port)
         })?;
-        let cluster = Self {
-            program: places::shardmanctl()?,
-            dir: places::scratch("c")?,
-            ports,
-            proxies: Vec::new(),
-            kills_processes: AtomicBool::new(false),
-        };
+        let cluster = Self::new(ports, Setup::default())?;
         originals::unpack(archive, &cluster.dir, bindir)?;
         cluster.dev(&["up"])?;
         Ok(cluster)
     }
 
-    fn start_in_any_ports(shape: &Shape<'_>, has_proxies: bool) -> anyhow::Result<Self> {
+    /// A cluster that has no servers yet.
+    fn new(ports: PortBlock, setup: Setup) -> anyhow::Result<Self> {
+        Ok(Self {
+            program: places::shardmanctl()?,
+            dir: places::scratch("c")?,
+            proxies: Vec::new(),
+            ports,
+            tolerated: Mutex::default(),
+            setup,
+            client_role: SUPERUSER,
+        })
+    }
+
+    fn start_in_any_ports(nodes: u16, config: &[&str], setup: Setup) -> anyhow::Result<Self> {
         let mut attempt = 1;
         loop {
-            match Self::try_start(shape, has_proxies) {
+            match Self::try_start(nodes, config, setup) {
                 // A program that knows nothing of our blocks was faster.
                 Err(error)
                     if attempt < START_ATTEMPTS
@@ -110,10 +148,9 @@ impl TestCluster {
         }
     }
 
-    fn try_start(shape: &Shape<'_>, has_proxies: bool) -> anyhow::Result<Self> {
+    fn try_start(nodes: u16, config: &[&str], setup: Setup) -> anyhow::Result<Self> {
         times::start();
-        let program = places::shardmanctl()?;
-        let Shape { nodes, is_plain, config } = *shape;
+        let Setup { is_plain, has_proxies, has_unusual_defaults } = setup;
         // Settings may count while nodes join.
         let (original, ports) = if config.is_empty() {
             let (original, ports) = originals::reserve(Kind { nodes, is_plain, has_proxies })?;
@@ -121,43 +158,51 @@ impl TestCluster {
         } else {
             (None, PortBlock::reserve()?)
         };
-        let mut cluster = Self {
-            program,
-            dir: places::scratch("c")?,
-            ports,
-            proxies: Vec::new(),
-            kills_processes: AtomicBool::new(false),
-        };
-        let nodes = shape.nodes.to_string();
+        let mut cluster = Self::new(ports, setup)?;
+        let count = nodes.to_string();
         let base_port = cluster.ports.base().to_string();
-        let mut arguments = vec!["up", "--nodes", &nodes, "--base-port", &base_port, "--no-fsync"];
+        let mut arguments = vec!["up", "--nodes", &count, "--base-port", &base_port, "--no-fsync"];
         let peer_host = PEER_ADDRESS.to_string();
         if has_proxies {
             arguments.extend(["--peer-host", &peer_host]);
-            for node in 1..=shape.nodes {
+            for node in 1..=nodes {
                 let port = cluster.port(node);
                 let here = SocketAddr::from((PEER_ADDRESS, port));
                 let server = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 cluster.proxies.push(Proxy::start(here, server)?);
             }
         }
-        if shape.is_plain {
+        if is_plain {
             arguments.push("--plain");
         }
-        for setting in shape.config {
+        for setting in config {
             arguments.extend(["--config", setting]);
         }
-        if let Some(original) = original {
-            if !original.exists() {
-                cluster.dev(&arguments)?;
-                cluster.dev(&["down"])?;
-                originals::keep(&cluster.dir, &original)?;
-            }
-            originals::copy(&original, &cluster.dir)?;
-            arguments = vec!["up"];
+        let Some(original) = original else {
+            cluster.create(nodes, &arguments)?;
+            return Ok(cluster);
+        };
+        if !original.exists() {
+            cluster.create(nodes, &arguments)?;
+            cluster.dev(&["down"])?;
+            originals::keep(&cluster.dir, &original)?;
         }
-        cluster.dev(&arguments)?;
+        originals::copy(&original, &cluster.dir)?;
+        if has_unusual_defaults {
+            (1..=nodes).try_for_each(|node| like_users::set_unusual_defaults(&cluster.dir, node))?;
+        }
+        cluster.dev(&["up"])?;
         Ok(cluster)
+    }
+
+    /// Creates and starts new servers, which give different OIDs to the objects of a test.
+    fn create(&self, nodes: u16, arguments: &[&str]) -> anyhow::Result<()> {
+        self.dev(arguments)?;
+        (1..=nodes).try_for_each(|node| {
+            let session = self.superuser(node)?;
+            session.run("SET default_transaction_read_only = off")?;
+            session.run(&like_users::use_up_oids(node))
+        })
     }
 
     /// Runs `shardmanctl dev` on this cluster; returns what it printed.
@@ -261,9 +306,19 @@ impl TestCluster {
     /// Kills one process of a server, which restarts all its others. A test
     /// that does this is not failed for the crash in the server's log.
     pub fn kill_process(&self, pid: i64) -> anyhow::Result<()> {
-        self.kills_processes.store(true, Ordering::Relaxed);
+        self.tolerated().killed_processes = true;
         let pid = Pid::from_raw(i32::try_from(pid)?);
         kill(pid, Signal::SIGKILL).with_context(|| format!("could not kill process {pid}"))
+    }
+
+    /// Declares that the test causes an internal error (XX000) whose message contains `message`.
+    /// Any other one in a server's log fails the test.
+    pub fn tolerate_internal_error(&self, message: &str) {
+        self.tolerated().internal_errors.push(message.to_owned());
+    }
+
+    fn tolerated(&self) -> MutexGuard<'_, Tolerated> {
+        self.tolerated.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The port of node `node`; the first is 1.
@@ -273,7 +328,25 @@ impl TestCluster {
 
     /// How psql would connect to node `node`.
     pub fn connstr(&self, node: u16) -> String {
-        format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port(node))
+        self.connstr_of(self.client_role, node)
+    }
+
+    fn connstr_of(&self, role: &str, node: u16) -> String {
+        let connstr = format!("host=127.0.0.1 port={} user={role} dbname=postgres", self.port(node));
+        match self.setup.has_unusual_defaults {
+            true => format!("{connstr} {}", like_users::READ_COMMITTED),
+            false => connstr,
+        }
+    }
+
+    /// A new session of a superuser on node `node`, whatever role other clients have.
+    pub fn superuser(&self, node: u16) -> anyhow::Result<Session> {
+        Session::open(&self.superuser_connstr(node))
+    }
+
+    /// How a superuser would connect to node `node`.
+    pub fn superuser_connstr(&self, node: u16) -> String {
+        self.connstr_of(SUPERUSER, node)
     }
 
     /// A new session on node `node`.
@@ -283,7 +356,7 @@ impl TestCluster {
 
     /// What nodes log in with on node `node`.
     pub fn credential(&self, node: u16) -> anyhow::Result<String> {
-        let directory = self.session(node)?.value("SHOW data_directory")?;
+        let directory = self.superuser(node)?.value("SHOW data_directory")?;
         let identity = std::fs::read_to_string(format!("{directory}/shardman/identity.json"))?;
         let identity: Value = serde_json::from_str(&identity)?;
         Ok(identity["credential"].as_str().context("no credential")?.to_owned())
@@ -337,21 +410,6 @@ impl TestCluster {
         Ok(found.with_context(|| format!("there is no node {node}"))?[field].clone())
     }
 
-    /// The servers' logs, by name.
-    fn logs(&self) -> Vec<(String, String)> {
-        let Ok(entries) = self.dir.read_dir() else { return Vec::new() };
-        entries
-            .flatten()
-            .map(|entry| entry.path())
-            .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
-            .map(|path| {
-                let text = std::fs::read(&path).unwrap_or_default();
-                let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                (name, String::from_utf8_lossy(&text).into_owned())
-            })
-            .collect()
-    }
-
     /// Keeps the logs in `SHARDMAN_TEST_LOGS`, if that is set: the cluster's
     /// directory goes, and a failure may be understood only later.
     fn save_logs(&self, logs: &[(String, String)]) {
@@ -389,25 +447,12 @@ impl Drop for Lost<'_> {
     }
 }
 
-/// Signs of a server process that crashed by itself. A server that a test
-/// kills has no time to write such a line; if the test kills single processes,
-/// that signal says nothing.
-fn crash_in(log: &str, kills_processes: bool) -> Option<&str> {
-    let is_crash = |line: &&str| {
-        let is_ended = line.contains("was terminated by signal")
-            && !(kills_processes && line.contains("was terminated by signal 9"));
-        is_ended || line.contains("PANIC:  ")
-    };
-    log.lines().find(is_crash)
-}
-
 impl Drop for TestCluster {
     fn drop(&mut self) {
         times::add_servers(&self.dir);
-        let logs = self.logs();
+        let logs = logs::read_all(&self.dir).expect("the servers' logs can be read");
         self.save_logs(&logs);
-        let is_panicking = std::thread::panicking();
-        if is_panicking {
+        if std::thread::panicking() {
             for (name, text) in &logs {
                 let lines: Vec<&str> = text.lines().collect();
                 let shown = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
@@ -423,32 +468,6 @@ impl Drop for TestCluster {
         {
             eprintln!("could not clean up {}: {error:#}", self.dir.display());
         }
-        // Whatever the test was about, no server may crash under it.
-        for (name, text) in &logs {
-            if let Some(line) = crash_in(text, self.kills_processes.load(Ordering::Relaxed))
-                && !is_panicking
-            {
-                panic!("a server crashed, says {name}: {line}");
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn crashes_are_told_from_ordinary_errors() {
-        let crash = "x [1] LOG:  server process (PID 7) was terminated by signal 11: Segmentation";
-        for kills_processes in [false, true] {
-            let log = format!("first\n{crash}\nlast");
-            assert_eq!(crash_in(&log, kills_processes), Some(crash));
-            let farewell = "FATAL:  terminating connection due to administrator command";
-            assert!(crash_in(farewell, kills_processes).is_none());
-        }
-        let killed = "x [1] LOG:  server process (PID 7) was terminated by signal 9: Killed";
-        assert_eq!(crash_in(killed, false), Some(killed));
-        assert!(crash_in(killed, true).is_none());
+        logs::assert_no_fault(&logs, &self.tolerated());
     }
 }

@@ -9,6 +9,7 @@ use anyhow::{Context, ensure};
 
 use crate::account;
 use crate::places;
+use crate::logs::{self, Tolerated};
 use crate::ports::PortBlock;
 use crate::session::Session;
 
@@ -44,6 +45,7 @@ impl Installed {
                 &format!("unix_socket_directories = '{}'", servers.directory.display()),
             )?;
             servers.set(server, "fsync = off")?;
+            servers.set(server, &format!("log_line_prefix = '{}'", logs::LINE_PREFIX))?;
             servers.control(server, "start")?;
         }
         Ok(servers)
@@ -79,7 +81,7 @@ impl Installed {
     }
 
     fn log_file(&self, server: u16) -> PathBuf {
-        self.directory.join(format!("log{server}"))
+        self.directory.join(format!("server{server}.log"))
     }
 
     /// Its port.
@@ -178,9 +180,11 @@ impl Drop for Installed {
                 eprintln!("{error:#}");
             }
         }
+        let logs = logs::read_all(&self.directory).expect("the servers' logs can be read");
         if let Err(error) = fs::remove_dir_all(&self.directory) {
             eprintln!("could not remove {}: {error}", self.directory.display());
         }
+        logs::assert_no_fault(&logs, &Tolerated::default());
     }
 }
 

@@ -26,9 +26,11 @@ pub mod jobs;
 mod keys;
 #[cfg(test)]
 mod layers;
+mod like_users;
 pub mod linearizability;
 #[cfg(test)]
 mod links;
+mod logs;
 mod originals;
 mod paused;
 mod pg_regress;

@@ -3,6 +3,11 @@
 use super::prng::Prng;
 use super::values::{CREATE_MOOD, Type, quoted};
 
+/// The names of the tables, as SQL. Two need quotes, and one of these is as long as a name can be,
+/// so that the names of its partitions are cut within characters of several bytes.
+pub const TABLE_NAMES: [&str; 4] =
+    ["t0", r#""Kunden's ""größte"" Aufträge 顧客の注文の明細と履歴""#, "t2", r#""order""#];
+
 /// A column.
 #[derive(Clone, Debug)]
 pub struct Column {
@@ -144,7 +149,8 @@ impl Table {
         for i in 0..2 + prng.below(5) {
             let kinds = if prng.one_in(2) { Type::ALL } else { Type::COMMON };
             let kind = *prng.pick(kinds);
-            let mut new = column(format!("c{i}"), kind, false, prng.one_in(5));
+            let name = if i == 1 { r#""Größe, ""c1""""#.to_owned() } else { format!("c{i}") };
+            let mut new = column(name, kind, false, prng.one_in(5));
             if prng.one_in(4) {
                 new.default = Some(format!("{}::{}", quoted(&kind.draw(prng)), kind.name()));
             }
@@ -158,7 +164,7 @@ impl Table {
         let is_replicated = !key.is_empty() && colocated_with.is_none() && prng.one_in(4);
         let n_rows = prng.below(60);
         let mut table = Self {
-            name: format!("t{number}"),
+            name: TABLE_NAMES[number].to_owned(),
             columns,
             key,
             distributed_by,
@@ -208,7 +214,7 @@ impl Table {
             sql.push_str(" WITH (replicated)");
         } else if is_sharded {
             let rest = match &self.colocated_with {
-                Some(other) => format!("colocate_with = '{other}'"),
+                Some(other) => format!("colocate_with = {}", quoted(other)),
                 None => format!("num_parts = {}", self.parts),
             };
             sql.push_str(&format!(" WITH (distributed_by = '{}', {rest})", self.distributed_by));

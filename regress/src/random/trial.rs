@@ -9,7 +9,7 @@ use super::draw_point::Point;
 use super::generator::Generator;
 use super::prng::Prng;
 use super::query::Query;
-use super::schema::Schema;
+use super::schema::{Schema, TABLE_NAMES};
 use crate::cluster::TestCluster;
 use crate::session::{Session, db_error};
 
@@ -268,14 +268,14 @@ impl Trial {
 
     /// Makes and fills the tables; returns how the cluster's sessions plan.
     fn prepare(&self, prng: &mut Prng, schema: &Schema) -> anyhow::Result<Vec<&'static str>> {
-        let names = "DROP TABLE IF EXISTS t3; DROP TABLE IF EXISTS t2; DROP TABLE IF EXISTS t1; DROP TABLE IF EXISTS t0";
         let switches: Vec<&str> = SWITCHES.iter().filter(|_| prng.one_in(5)).copied().collect();
         for session in self.cluster.iter().chain([&self.plain]) {
             session.run("ROLLBACK; RESET ALL; DEALLOCATE ALL")?;
             session.run(ON_BOTH)?;
         }
         let first = self.cluster.first().context("a cluster has a node")?;
-        for statement in names.split("; ") {
+        for name in TABLE_NAMES.iter().rev() {
+            let statement = &format!("DROP TABLE IF EXISTS {name}");
             match self.is_foreign {
                 true => first.run(&statement.replace("DROP TABLE", "DROP FOREIGN TABLE"))?,
                 false => first.run(statement)?,

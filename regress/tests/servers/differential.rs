@@ -8,8 +8,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use regress::TestCluster;
 use regress::random::compare_with_plain;
+
+use crate::twins::cluster_and_plain;
 
 const STATEMENTS_PER_SEED: usize = 40;
 const FIXED: std::ops::Range<u64> = 1..13;
@@ -29,7 +30,7 @@ fn sharded_tables_are_like_plain_ones_whatever_is_done_to_them() -> anyhow::Resu
         }
         Err(_) => (FIXED, FIXED_BOUND),
     };
-    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
+    let (cluster, plain) = cluster_and_plain()?;
     let start = Instant::now();
     let tally = compare_with_plain(&cluster, &plain, seeds.start, STATEMENTS_PER_SEED, |seed| {
         seeds.contains(&seed) && (AT_LEAST.contains(&seed) || start.elapsed() < bound)
@@ -44,7 +45,7 @@ fn sharded_tables_are_like_plain_ones_whatever_is_done_to_them() -> anyhow::Resu
 #[ignore = "takes half an hour: other seeds each time"]
 fn more_is_done_to_tables_that_are_like_plain_ones() -> anyhow::Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
-    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
+    let (cluster, plain) = cluster_and_plain()?;
     let start = Instant::now();
     compare_with_plain(&cluster, &plain, now.as_secs() * 1000, STATEMENTS_PER_SEED, |_| {
         start.elapsed() < LONG

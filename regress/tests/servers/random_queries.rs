@@ -9,6 +9,8 @@ use anyhow::Context;
 use regress::random::{explore, explore_foreign};
 use regress::{Shape, TestCluster};
 
+use crate::twins::cluster_and_plain;
+
 const STATEMENTS_PER_SEED: usize = 60;
 /// The seeds of every run, and how long they may take; the first of them run however
 /// busy the machine is.
@@ -29,7 +31,7 @@ fn generated_statements_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
         Some(seed) => seed..seed + 1,
         None => FIXED,
     };
-    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
+    let (cluster, plain) = cluster_and_plain()?;
     let start = Instant::now();
     explore(&cluster, &plain, seeds.start, STATEMENTS_PER_SEED, |seed| {
         seeds.contains(&seed) && (AT_LEAST.contains(&seed) || start.elapsed() < FIXED_BOUND)
@@ -75,7 +77,7 @@ fn more_generated_queries_mean_the_same_on_foreign_tables() -> anyhow::Result<()
 fn more_generated_statements_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
     let bound = Duration::from_secs(number("SHARDMAN_RANDOM_SECONDS")?.unwrap_or(LONG_SECONDS));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
-    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
+    let (cluster, plain) = cluster_and_plain()?;
     let start = Instant::now();
     explore(&cluster, &plain, now.as_secs() * 1000, STATEMENTS_PER_SEED, |_| {
         start.elapsed() < bound

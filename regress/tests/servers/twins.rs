@@ -2,6 +2,12 @@
 
 use regress::{Answer, Session, TestCluster, db_error};
 
+/// A cluster and one plain server to compare it with, whose clients are no superusers.
+pub fn cluster_and_plain() -> anyhow::Result<(TestCluster, TestCluster)> {
+    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
+    Ok((cluster.with_ordinary_clients()?, plain.with_ordinary_clients()?))
+}
+
 /// Tables of the same names in the schemas `public` and `plain`.
 pub struct Twins {
     pub nodes: Vec<Session>,

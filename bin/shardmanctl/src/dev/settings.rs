@@ -34,7 +34,7 @@ pub fn postgresql_conf(state: &State, node: &Node, run_dir: &Path, known: &str) 
         ("wal_level", "logical".into()),
         // For pg_rewind, with which a lost server becomes a standby.
         ("wal_log_hints", "on".into()),
-        ("log_line_prefix", "%m [%p] %q%u@%d %a ".into()),
+        ("log_line_prefix", "%m [%p] %e %q%u@%d %a ".into()),
     ];
     let load = Load { nodes: state.nodes.len().max(NODES) as u32, clients: CLIENTS, logs: LOGS };
     settings.extend(load.sizes().map(|size| (size.name, size.recommended.to_string())));

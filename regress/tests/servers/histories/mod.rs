@@ -116,6 +116,10 @@ fn under_faults(level: Level, seed: u64, rounds: usize) -> anyhow::Result<()> {
     holds(level, seed, |run| faults::strike(run, seed, rounds))
 }
 
+fn with_lost_disks(level: Level, seed: u64, rounds: u16) -> anyhow::Result<()> {
+    holds(level, seed, |run| lose_disks(&run.cluster, rounds, || run.wait_for_progress(100)))
+}
+
 fn holds(
     level: Level,
     seed: u64,
@@ -168,17 +172,25 @@ fn a_snapshot_of_the_cluster_holds_under_many_kills() -> anyhow::Result<()> {
 }
 
 #[test]
+fn read_committed_holds_with_replicas_when_a_disk_is_lost() -> anyhow::Result<()> {
+    with_lost_disks(Level::ReadCommitted, 21, 1)
+}
+
+#[test]
 #[ignore = "takes minutes"]
 fn read_committed_holds_with_replicas_when_disks_are_lost() -> anyhow::Result<()> {
-    holds(Level::ReadCommitted, 21, |run| {
-        lose_disks(&run.cluster, 3, || run.wait_for_progress(100))
-    })
+    with_lost_disks(Level::ReadCommitted, 21, 3)
+}
+
+#[test]
+fn a_snapshot_holds_with_replicas_when_a_disk_is_lost() -> anyhow::Result<()> {
+    with_lost_disks(Level::Snapshot, 12, 1)
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn a_snapshot_holds_with_replicas_when_disks_are_lost() -> anyhow::Result<()> {
-    holds(Level::Snapshot, 12, |run| lose_disks(&run.cluster, 3, || run.wait_for_progress(100)))
+    with_lost_disks(Level::Snapshot, 12, 3)
 }
 
 #[test]

@@ -171,6 +171,10 @@ fn under_faults(kind: Kind, seed: u64, rounds: usize) -> anyhow::Result<()> {
     holds(kind, seed, |run| faults::strike(run, seed, rounds))
 }
 
+fn with_lost_disks(rounds: u16) -> anyhow::Result<()> {
+    holds(Kind::Sharded, 21, |run| lose_disks(&run.cluster, rounds, || run.wait_for_progress(100)))
+}
+
 fn holds(
     kind: Kind,
     seed: u64,
@@ -210,7 +214,12 @@ fn rows_of_sharded_tables_are_linearizable_under_many_faults() -> anyhow::Result
 }
 
 #[test]
+fn rows_are_linearizable_with_replicas_when_a_disk_is_lost() -> anyhow::Result<()> {
+    with_lost_disks(1)
+}
+
+#[test]
 #[ignore = "takes minutes"]
 fn rows_are_linearizable_with_replicas_when_disks_are_lost() -> anyhow::Result<()> {
-    holds(Kind::Sharded, 21, |run| lose_disks(&run.cluster, 3, || run.wait_for_progress(100)))
+    with_lost_disks(3)
 }
