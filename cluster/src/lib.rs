@@ -29,6 +29,7 @@ pub mod sql_text;
 pub mod standby_sync;
 mod trigger_body;
 pub mod txn;
+pub mod verification;
 mod voters;
 
 pub use identity::{Credential, Identity};

@@ -63,6 +63,7 @@ mod transaction_end;
 mod triggers;
 mod unique;
 mod upsert;
+mod verification;
 mod worker;
 mod wrapper;
 

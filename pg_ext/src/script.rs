@@ -123,3 +123,8 @@ extension_sql_file!(
     name = "coming_from_polarx",
     requires = ["views", "functions"]
 );
+extension_sql_file!(
+    "../../catalog_sql/schema/verification.sql",
+    name = "verification",
+    requires = ["unique", "replicas"]
+);

@@ -31,6 +31,8 @@ pub enum Command {
     Join(JoinArguments),
     /// Whether each node reaches each other one, and what mends it if not; exit code 0 if all is well
     Check(Target),
+    /// Compare copies, replicas, keys and partition bounds while tables are in use; exit code 0 if all agree
+    Verify(VerifyArguments),
     /// Give this node's server a new certificate, which counts at once
     Certificate(CertificateArguments),
     /// A cluster for development: all nodes on this machine, no passwords
@@ -126,6 +128,19 @@ pub struct CertificateArguments {
     /// How this machine's server is reached, as a superuser [default: as psql does]
     #[arg(long, value_name = "CONNSTR", default_value = "", hide_default_value = true)]
     pub connstr: String,
+}
+
+/// `verify`. It reads all rows, and needs a superuser.
+#[derive(Args)]
+pub struct VerifyArguments {
+    /// Only this table, named as in SQL; can be given several times
+    #[arg(long, value_name = "TABLE")]
+    pub table: Vec<String>,
+    /// The share of the time in which rows are read, from 0.01 to 1; the rest is pauses
+    #[arg(long, value_name = "SHARE", default_value = "0.5")]
+    pub effort: f64,
+    #[command(flatten)]
+    pub target: Target,
 }
 
 /// `nodes drain`.

@@ -55,6 +55,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         Command::Certificate(arguments) => setup::renew_certificate(&arguments, output),
         Command::Status(target) => inspect::status(&target, output),
         Command::Check(target) => inspect::check(&target, output),
+        Command::Verify(arguments) => inspect::verify(&arguments, output),
         Command::Nodes(arguments) => match arguments.command {
             Some(cli::NodesCommand::Rm(removal)) => inspect::remove_node(&removal, output),
             Some(cli::NodesCommand::Move(place)) => inspect::move_node(&place, output),

@@ -110,7 +110,8 @@ fn query_rows(statement: &str) -> SetOfIterator<'static, String> {
 
 pub(super) type Row = Vec<Option<String>>;
 
-fn rows_here(statement: &str) -> Result<Vec<Row>, Report> {
+/// The rows of a statement on this node, each value as text.
+pub fn rows_here(statement: &str) -> Result<Vec<Row>, Report> {
     let query = CString::new(statement).map_err(|_| {
         Report::new(PgSqlErrorCode::ERRCODE_SYNTAX_ERROR, "the statement contains a zero byte")
     })?;

@@ -67,7 +67,7 @@ mod unique_keys;
 pub use crate::schema_change::lock_ddl;
 pub use add_serial::is_serial;
 pub use before::before_utility;
-pub use broadcast::is_broadcasting;
+pub use broadcast::{is_broadcasting, rows_here};
 pub use conversion::{Change, convert_together, put_aside, replace_old, storage_of};
 pub use deferral::{check_deferred, defer_constraints};
 pub use distribute::check_session;

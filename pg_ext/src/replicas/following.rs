@@ -164,7 +164,7 @@ fn let_go_if_late(table: TableId) -> Result<(), Report> {
 }
 
 /// False if what has been received of a node by now is not in the replicas in time.
-fn wait_until_applied(source: NodeId, deadline: Instant) -> Result<bool, Report> {
+pub fn wait_until_applied(source: NodeId, deadline: Instant) -> Result<bool, Report> {
     let Some(progress) = progress::of(source) else { return Ok(false) };
     let received = progress.received();
     while !progress.has_applied(received) {

@@ -102,4 +102,5 @@ mod unusual_queries;
 mod upgrading;
 mod upserts;
 mod vanished_nodes;
+mod verifying;
 mod wrapper;

@@ -94,8 +94,17 @@ impl Member {
         statement: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> anyhow::Result<Row> {
-        let rows = self.query(statement, parameters, LONGEST).await?;
+        let rows = self.obtain_all(statement, parameters).await?;
         rows.into_iter().next().with_context(|| format!("no row from: {statement}"))
+    }
+
+    /// All rows of a function that may take very long.
+    pub async fn obtain_all(
+        &self,
+        statement: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> anyhow::Result<Vec<Row>> {
+        self.query(statement, parameters, LONGEST).await
     }
 
     async fn query(

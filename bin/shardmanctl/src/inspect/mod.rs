@@ -3,7 +3,8 @@
 //! - [`overview`]: the cluster as one node sees it;
 //! - [`nodes`]: the nodes and whether they answer;
 //! - [`tables`]: sharded tables and the nodes of their partitions;
-//! - [`check()`]: whether each node reaches each other one.
+//! - [`check()`]: whether each node reaches each other one;
+//! - [`verify()`]: whether the rows that must be equal are.
 
 mod check;
 mod member;
@@ -11,10 +12,11 @@ mod nodes;
 mod overview;
 mod removal;
 mod tables;
+mod verify;
 
 use tokio_postgres::types::ToSql;
 
-use crate::cli::{AcceptArguments, MoveArguments, RmArguments, Target};
+use crate::cli::{AcceptArguments, MoveArguments, RmArguments, Target, VerifyArguments};
 use crate::connect;
 use crate::output::Output;
 pub use member::Member;
@@ -32,6 +34,14 @@ pub fn check(target: &Target, output: Output) -> anyhow::Result<()> {
     connect::runtime()?.block_on(async {
         let member = open(target).await?;
         check::check(&member, output).await
+    })
+}
+
+/// `shardmanctl verify`.
+pub fn verify(arguments: &VerifyArguments, output: Output) -> anyhow::Result<()> {
+    connect::runtime()?.block_on(async {
+        let member = open(&arguments.target).await?;
+        verify::verify(&member, arguments, output).await
     })
 }
 

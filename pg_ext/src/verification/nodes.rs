@@ -1,0 +1,213 @@
+//! Both ends of the requests that verification makes of a node, this one or another.
+
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use cluster::{NodeId, TableId, environment};
+use pgrx::pg_sys::Oid;
+use pgrx::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{ActingAs, no_such_table, owner_of, registry};
+use crate::copies::sleep;
+use crate::ddl::{rows_here, set_setting};
+use crate::membership::my_identity;
+use crate::report::{OrRaise, Report};
+use crate::{in_doubt, replicas, replicated};
+
+/// How long a replica may take to apply what it has received.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What queries need besides the fixed environment.
+const SETTINGS: [environment::Setting; 4] = [
+    // The planner would prove from a partition's bounds that no row is outside of them.
+    ("constraint_exclusion", "off"),
+    // The query of a foreign key must not see half of a transaction.
+    ("shardman.global_snapshot", "on"),
+    ("shardman.global_statement_snapshot", "on"),
+    ("shardman.read_replicas", "off"),
+];
+
+/// The values of a row as text.
+pub type Row = Vec<Option<String>>;
+
+/// Whose rights a query has.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub enum Role {
+    /// The superuser's, for queries that call no function of a user.
+    Caller,
+    /// Those of a table's owner, whose index and partition expressions the query may evaluate.
+    OwnerOf(TableId),
+}
+
+/// What a node is asked to do.
+#[derive(Serialize, Deserialize)]
+pub enum Request {
+    /// Runs a query and returns its rows.
+    Query(Role, String),
+    /// Keeps a table's definition and partitions as they are until the transaction ends, and waits
+    /// for the prepared transactions that have written it.
+    Settle(TableId),
+    /// Waits until a node has received all changes for its replicas of this node's partitions.
+    AwaitReceivedBy(NodeId),
+    /// Waits until the replicas on this node have all changes that were received from a node.
+    AwaitAppliedFrom(NodeId),
+}
+
+/// The nodes that hold tables, and the pace at which they are asked.
+pub struct Nodes {
+    ids: Vec<NodeId>,
+    this_node: NodeId,
+    /// The share of the time in which a query runs.
+    effort: f64,
+}
+
+impl Nodes {
+    /// All of them; an error if one cannot take part, since the result would not be whole.
+    pub fn all(effort: f64) -> Result<Nodes, Report> {
+        let (this_node, registry) = (my_identity()?.node_id, registry()?);
+        let members: Vec<_> = registry.members().iter().filter(|it| !it.is_witness).collect();
+        if let Some(missing) = members.iter().find(|member| !member.is_active) {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("cannot verify tables while node {} is not active", missing.id),
+            )
+            .hint("Try again when shardman.nodes shows all nodes as active."));
+        }
+        Ok(Nodes { ids: members.iter().map(|member| member.id).collect(), this_node, effort })
+    }
+
+    /// Their ids.
+    pub fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.ids.iter().copied()
+    }
+
+    /// The node of this session.
+    pub fn this_node(&self) -> NodeId {
+        self.this_node
+    }
+
+    /// Runs a query on a node, and then pauses in proportion to the time that it took.
+    pub fn query(&self, node: NodeId, role: Role, statement: &str) -> Result<Vec<Row>, Report> {
+        let start = Instant::now();
+        let rows = self.ask(node, &Request::Query(role, statement.to_owned()))?;
+        let end = start + start.elapsed().div_f64(self.effort);
+        while let left @ 1.. = end.saturating_duration_since(Instant::now()).as_millis() {
+            sleep(left as i64);
+        }
+        Ok(rows)
+    }
+
+    /// Sends [`Request::Settle`] to every node.
+    pub fn settle(&self, table: TableId) -> Result<(), Report> {
+        self.ids().try_for_each(|node| self.ask(node, &Request::Settle(table)).map(drop))
+    }
+
+    /// Has a node carry out a request.
+    pub fn ask(&self, node: NodeId, request: &Request) -> Result<Vec<Row>, Report> {
+        if node == self.this_node {
+            return answer(request);
+        }
+        let request = serde_json::to_string(request).map_err(unreadable)?;
+        let session = fdw::session::for_node(node)?;
+        let rows = session.query("SELECT shardman.verify_on_node($1)", &[Some(&request)])?;
+        let answer: String = field(rows.first().ok_or_else(|| unreadable("no row"))?, 0)?;
+        serde_json::from_str(&answer).map_err(unreadable)
+    }
+}
+
+/// One value of a row, which is not NULL.
+pub fn field<T: FromStr>(row: &Row, column: usize) -> Result<T, Report> {
+    let value = row.get(column).and_then(|value| value.as_ref()?.parse().ok());
+    value.ok_or_else(|| unreadable(format!("column {} of {row:?}", column + 1)))
+}
+
+fn unreadable(reason: impl ToString) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+        "could not read a message about the verification of tables",
+    )
+    .detail(reason.to_string())
+}
+
+/// Verification reads every row, whatever the rights and policies, and runs as tables' owners.
+#[allow(unsafe_code)]
+pub fn check_caller() -> Result<(), Report> {
+    // SAFETY: a catalogue look-up of the current user, within a transaction.
+    if unsafe { pg_sys::superuser() } {
+        return Ok(());
+    }
+    let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
+    Err(Report::new(code, "must be superuser to verify tables"))
+}
+
+#[pg_extern(sql = false)]
+fn verify_on_node(request: &str) -> String {
+    check_caller().or_raise();
+    let request = serde_json::from_str(request).map_err(unreadable).or_raise();
+    serde_json::to_string(&answer(&request).or_raise()).map_err(unreadable).or_raise()
+}
+
+fn answer(request: &Request) -> Result<Vec<Row>, Report> {
+    match request {
+        Request::Query(role, statement) => return query_here(*role, statement),
+        Request::Settle(table) => settle_here(rel_of(*table)?)?,
+        Request::AwaitReceivedBy(node) => {
+            if !replicas::late_holders(&[*node])?.is_empty() {
+                return Err(replica_is_behind(*node));
+            }
+        }
+        Request::AwaitAppliedFrom(source) => {
+            if !replicas::wait_until_applied(*source, Instant::now() + APPLY_TIMEOUT)? {
+                return Err(replica_is_behind(my_identity()?.node_id));
+            }
+        }
+    }
+    Ok(Vec::new())
+}
+
+fn rel_of(table: TableId) -> Result<Oid, Report> {
+    registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))
+}
+
+fn replica_is_behind(node: NodeId) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("could not verify the replicas on node {node}, which do not catch up"),
+    )
+    .hint("Look at shardman.replicas, and try again when they are in sync.")
+}
+
+/// Takes the lock of a reader, which a move or a change of the table has to wait for.
+#[allow(unsafe_code)]
+pub fn lock(rel: Oid) {
+    // SAFETY: any OID can be locked; the guarded call answers to cancel.
+    unsafe { pg_sys::LockRelationOid(rel, pg_sys::AccessShareLock as i32) };
+}
+
+fn settle_here(rel: Oid) -> Result<(), Report> {
+    lock(rel);
+    in_doubt::wait_for_prepared(&replicated::with_partitions(rel)?)
+}
+
+#[allow(unsafe_code)]
+fn query_here(role: Role, statement: &str) -> Result<Vec<Row>, Report> {
+    // SAFETY: the level ends below, or with the transaction that an error aborts.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    let fixed = environment::VALUES.iter().chain(environment::STATEMENTS).chain(environment::PLANNER);
+    for (name, value) in fixed.chain([&environment::SEARCH_PATH]).chain(&SETTINGS) {
+        set_setting(name, value)?;
+    }
+    let rows = match role {
+        Role::Caller => rows_here(statement),
+        Role::OwnerOf(table) => {
+            let owner = owner_of(rel_of(table)?);
+            let _restricted = ActingAs::restricted(owner);
+            let _without_policies = ActingAs::keeping_keys(owner);
+            rows_here(statement)
+        }
+    };
+    // SAFETY: `level` is the one that was begun above.
+    unsafe { pg_sys::AtEOXact_GUC(false, level) };
+    rows
+}

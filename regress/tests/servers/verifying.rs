@@ -1,0 +1,210 @@
+//! `shardman.verify()` and `shardmanctl verify` name each difference, and no other.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use regress::{Session, TestCluster};
+
+use crate::operations::lost_disk::have_replicas;
+use crate::twins::are_refused;
+
+/// Its partitions' names are cut, and everything about it needs quotes.
+const PERSON: &str = r#""Kunden's ""größte"" 顧客の注文の明細と履歴の記録""#;
+
+/// Tables of each kind, which belong to a role that is no superuser. Their values print differently
+/// under each node's defaults.
+fn cluster() -> anyhow::Result<(TestCluster, Vec<Session>)> {
+    let cluster = TestCluster::with_unusual_defaults(3)?.with_ordinary_clients()?;
+    let owner = cluster.session(1)?;
+    for statement in [
+        "CREATE FUNCTION folded(text) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$
+             BEGIN IF current_user <> 'app' THEN RAISE 'run by %', current_user; END IF; RETURN lower($1); END $$",
+        "CREATE TABLE land (code char(4) PRIMARY KEY, at timestamptz DEFAULT now(), n int) WITH (replicated)",
+        "CREATE TABLE remark (topic text, size float8) WITH (replicated)",
+        "CREATE TABLE city (id int PRIMARY KEY, at timestamptz DEFAULT now(), n int DEFAULT 0)
+             WITH (distributed_by = 'id', num_parts = 3, replicas = 1)",
+        &format!(
+            "CREATE TABLE {PERSON} (id int PRIMARY KEY, \"E-Mail\" text, city bigint CONSTRAINT lives REFERENCES city,
+                                    land varchar(4) REFERENCES land) WITH (distributed_by = 'id', num_parts = 6)"
+        ),
+        &format!("CREATE UNIQUE INDEX mail ON {PERSON} (folded(\"E-Mail\")) WHERE id > 1"),
+        "INSERT INTO land (code, n) VALUES ('NL', 0), ('FR', 0), ('IT', 0)",
+        "INSERT INTO remark VALUES ('twice', 0.1), ('twice', 0.1), (NULL, 1e-300)",
+        "INSERT INTO city (id) SELECT generate_series(1, 30)",
+        &format!("INSERT INTO {PERSON} SELECT i, 'Mail' || nullif(i, 2), nullif(i, 3), 'NL' FROM generate_series(1, 30) AS i"),
+        "ALTER TABLE city ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+        "CREATE POLICY visible ON city USING (id > 0)",
+    ] {
+        owner.run(statement)?;
+    }
+    let nodes = (1..=3).map(|node| cluster.superuser(node)).collect::<anyhow::Result<Vec<_>>>()?;
+    nodes[0].run("CREATE TABLE rate (code text PRIMARY KEY, n int) WITH (replicated, log = 'ledger')")?;
+    nodes[0].run("GRANT ALL ON rate TO app")?;
+    have_replicas(&nodes.iter().collect::<Vec<_>>())?;
+    Ok((cluster, nodes))
+}
+
+/// What is found, a line each.
+fn verify(session: &Session, relation: &str) -> anyhow::Result<Vec<String>> {
+    let rows = session.rows(&format!(
+        "SELECT concat_ws(' | ', \"check\", node_id, difference) FROM shardman.verify({relation}, effort => 1)"
+    ))?;
+    Ok(rows.into_iter().flatten().flatten().collect())
+}
+
+/// Changes the rows of one node alone, as a fault would: no trigger and no key sees it.
+fn damage(node: &Session, table: &str, statement: &str) -> anyhow::Result<()> {
+    node.run(&format!(
+        "BEGIN;
+         CREATE TEMP TABLE triggers ON COMMIT DROP AS SELECT oid, tgenabled FROM pg_trigger WHERE tgrelid = $${table}$$::regclass;
+         UPDATE pg_trigger SET tgenabled = 'D' WHERE oid IN (SELECT oid FROM triggers);
+         UPDATE pg_class SET relkind = relkind WHERE oid = $${table}$$::regclass;
+         {statement};
+         UPDATE pg_trigger AS t SET tgenabled = s.tgenabled FROM triggers AS s WHERE s.oid = t.oid;
+         UPDATE pg_class SET relkind = relkind WHERE oid = $${table}$$::regclass;
+         COMMIT"
+    ))
+}
+
+/// The node and the name of the partition with a key.
+fn place(session: &Session, table: &str, key: i32) -> anyhow::Result<(usize, String)> {
+    let place = format!("shardman.get_partition_for_value($${table}$$, {key})");
+    let node = session.integer(&format!("SELECT rgid FROM {place}"))?;
+    let name = session.value(&format!("SELECT quote_ident(local_relname) FROM {place}"))?;
+    Ok((usize::try_from(node)?, name))
+}
+
+#[test]
+fn each_kind_of_difference_is_named_and_its_repair_ends_it() -> anyhow::Result<()> {
+    let (cluster, nodes) = cluster()?;
+    let (one, person) = (&nodes[0], format!("$${PERSON}$$"));
+    assert_eq!(verify(one, "NULL")?, [""; 0]);
+    assert_eq!(cluster.ctl(&["verify", &cluster.superuser_connstr(2)])?, serde_json::json!([]));
+    let repair = |relation: &str| {
+        let sql = format!("SELECT DISTINCT substring(repair, 'SELECT .*\\)') FROM shardman.verify({relation})");
+        one.run(&one.value(&sql)?)
+    };
+
+    damage(&nodes[1], "land", "UPDATE land SET n = 1 WHERE code = 'FR'; DELETE FROM land WHERE code = 'IT'")?;
+    damage(&nodes[2], "remark", "INSERT INTO remark VALUES ('twice', 0.1)")?;
+    assert_eq!(
+        verify(one, "NULL")?,
+        [
+            r#"copies | 2 | Row ("FR  ") has other values in the copy on node 2 than in the copy on node 1."#,
+            r#"copies | 2 | Row ("IT  ") is in the copy on node 1, but not in the copy on node 2."#,
+            "copies | 3 | The count of row (twice,0.1) is 2 in the copy on node 1, and 3 in the copy on node 3.",
+        ]
+    );
+    let run = cluster.ctl_output(&["verify", "--table", "remark", &cluster.superuser_connstr(1)])?;
+    let found: serde_json::Value = serde_json::from_slice(&run.stdout)?;
+    assert_eq!((run.status.code(), &found[0]["node_id"]), (Some(1), &3.into()), "{found}");
+    repair("'land'")?;
+    repair("'remark'")?;
+
+    let (source, partition) = place(one, "city", 7)?;
+    let node = one.integer(&format!("SELECT node_id FROM shardman.replicas WHERE part_name = '{partition}'"))?;
+    let replica = format!("shardman_replica.{partition}");
+    damage(&nodes[node as usize - 1], &replica, &format!("DELETE FROM {replica} WHERE id = 7"))?;
+    let missing = format!("Row (7) is in partition {partition} on node {source}, but not in its replica on node {node}.");
+    assert_eq!(verify(one, "NULL")?, [format!("replicas | {node} | {missing}")]);
+    repair("'city'")?;
+    have_replicas(&nodes.iter().collect::<Vec<_>>())?;
+    assert_eq!(verify(&nodes[2], "NULL")?, [""; 0]);
+
+    let (node, partition) = place(one, PERSON, 5)?;
+    let (owner, partition) = (&nodes[node - 1], format!("shardman_data.{partition}"));
+    let update = |values: &str| {
+        let update = format!("SET ROLE app; UPDATE {partition} SET {values} WHERE id = 5; RESET ROLE");
+        damage(owner, &partition, &update)
+    };
+    update("\"E-Mail\" = 'Other', city = 99, land = 'XX'")?;
+    let land = one.value("SELECT conname FROM pg_constraint WHERE confrelid = 'land'::regclass AND connamespace = 'public'::regnamespace")?;
+    assert_eq!(
+        verify(one, &person)?,
+        [
+            format!("unique keys | Row (mail5,5) is in the hidden table of key \"mail\", but not in table public.{PERSON}."),
+            format!("unique keys | Row (other) is in table public.{PERSON}, but not in the hidden table of key \"mail\"."),
+            format!("foreign keys | Key (XX) of foreign key \"{land}\" is not present in table public.land."),
+            "foreign keys | Key (99) of foreign key \"lives\" is not present in table public.city.".to_owned(),
+        ]
+    );
+    update("\"E-Mail\" = 'Mail5', city = 5, land = 'NL'")?;
+    assert_eq!(verify(one, &person)?, [""; 0]);
+
+    owner.run(&format!(
+        "UPDATE pg_index SET indisvalid = false WHERE indrelid = {person}::regclass AND indisprimary;
+         UPDATE pg_trigger SET tgenabled = 'D' FROM pg_constraint AS k
+         WHERE k.oid = tgconstraint AND conname = 'lives' AND tgrelid = $${partition}$$::regclass"
+    ))?;
+    let found = verify(one, &person)?;
+    assert_eq!(found.len(), 2, "{found:#?}");
+    assert!(found[0].ends_with("_pkey\" is not enforced: its index is not valid."), "{found:#?}");
+    let unchecked = format!("enforced keys | {node} | Key \"lives\" is not enforced: partition ");
+    assert!(found[1].starts_with(&unchecked), "{found:#?}");
+    Ok(())
+}
+
+#[test]
+fn misplaced_rows_are_named_up_to_a_limit_and_for_superusers_only() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?.with_ordinary_clients()?;
+    let (owner, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    owner.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2); CREATE TABLE own ()")?;
+    owner.run("INSERT INTO t SELECT generate_series(1, 150)")?;
+    // The two partitions change places.
+    admin.run(
+        "UPDATE pg_class AS c SET relpartbound = o.relpartbound FROM pg_class AS o
+         WHERE c.oid <> o.oid AND ARRAY[c.oid, o.oid] <@ ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = 't'::regclass)",
+    )?;
+    admin.run("SET constraint_exclusion = on")?;
+    let found = verify(&admin, "'t'")?;
+    let first = "partition bounds | 1 | Row (1) is outside of the bounds of partition shardman_data.shard_1_t_0.";
+    let last = "partition bounds | There are more than these 100 differences.";
+    assert_eq!((found.len(), &*found[0], &*found[100]), (101, first, last));
+
+    admin.run("GRANT EXECUTE ON FUNCTION shardman.verify, shardman.verify_on_node TO app")?;
+    let calls = ["SELECT shardman.verify('t')", "SELECT shardman.verify_on_node('{}')"];
+    are_refused(&owner, &calls.map(|call| (call, "42501")))?;
+    are_refused(
+        &admin,
+        &[
+            ("SELECT shardman.verify('own')", "42809"),
+            ("SELECT shardman.verify('t', effort => 0)", "22023"),
+            ("SELECT shardman.verify('t', effort => NULL)", "22023"),
+            ("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT shardman.verify('t')", "0A000"),
+        ],
+    )
+}
+
+#[test]
+fn rows_that_are_being_written_are_no_differences() -> anyhow::Result<()> {
+    let (cluster, nodes) = cluster()?;
+    let is_over = AtomicBool::new(false);
+    let write = |node: u16| {
+        let (session, id) = (cluster.session(node)?, 100 + node);
+        let mut rounds = 0;
+        while !is_over.load(Ordering::Relaxed) {
+            for statement in [
+                format!("BEGIN; INSERT INTO city (id) VALUES ({id}); INSERT INTO {PERSON} VALUES ({id} * 7, 'new{id}', {id}); COMMIT"),
+                format!("UPDATE city SET n = n + 1 WHERE id = {node}"),
+                format!("INSERT INTO remark VALUES ('new', {id})"),
+                format!("INSERT INTO rate VALUES ('{id}', 0)"),
+                format!("BEGIN; DELETE FROM {PERSON} WHERE id = {id} * 7; DELETE FROM city WHERE id = {id}; COMMIT"),
+                format!("DELETE FROM remark WHERE size = {id}"),
+                format!("DELETE FROM rate WHERE code = '{id}'"),
+            ] {
+                session.run(&statement)?;
+            }
+            rounds += 1;
+        }
+        anyhow::Ok(rounds)
+    };
+    std::thread::scope(|scope| {
+        let writers = [2, 3].map(|node| scope.spawn(move || write(node)));
+        let found = nodes.iter().map(|node| verify(node, "NULL")).collect::<anyhow::Result<Vec<_>>>();
+        is_over.store(true, Ordering::Relaxed);
+        for writer in writers {
+            assert!(writer.join().expect("no writer panics")? > 0);
+        }
+        assert_eq!(found?.concat(), [""; 0]);
+        Ok(())
+    })
+}
