@@ -96,7 +96,7 @@ pub fn replicas(table: &str) -> String {
 /// the [`Projection`] that gives what that table should hold.
 pub fn unique_keys(table: &str) -> String {
     format!(
-        "SELECT k.name, format('shardman_unique.%I', k.kept_in)::regclass::oid, concat_ws(', ', own.list, placing.list), own.list,
+        "SELECT k.name, format('shardman_unique.%I', k.kept_in)::regclass::oid, concat_ws(', ', own.list, distribution.list), own.list,
                 concat_ws(' AND ', '(' || coalesce(pg_get_expr(i.indpred, i.indrelid), 'true') || ')',
                           CASE WHEN NOT i.indnullsnotdistinct THEN format('num_nulls(%s) = 0', own.list) END)
          FROM shardman.unique_keys AS k JOIN pg_index AS i ON i.indexrelid = k.index
@@ -104,7 +104,7 @@ pub fn unique_keys(table: &str) -> String {
               LATERAL (SELECT string_agg(pg_get_indexdef(i.indexrelid, place, false), ', ' ORDER BY place)
                        FROM generate_series(1, i.indnkeyatts) AS place) AS own(list),
               LATERAL (SELECT string_agg(quote_ident(name), ', ' ORDER BY place)
-                       FROM unnest(t.distribution_columns) WITH ORDINALITY AS d(name, place)) AS placing(list)
+                       FROM unnest(t.distribution_columns) WITH ORDINALITY AS d(name, place)) AS distribution(list)
          WHERE k.rel = {} ORDER BY 1",
         oid(table)
     )

@@ -183,10 +183,8 @@ fn bounds(table: &Table<'_>) -> Result<Vec<Found>, Report> {
                 found.push(Found {
                     node: Some(node),
                     differences: rows.iter().map(describe).collect::<Result<_, Report>>()?,
-                    repair: format!(
-                        "In one transaction on node {node}, delete the row from {partition} and insert it into {}. Foreign keys see a deletion.",
-                        table.name
-                    ),
+                    repair: "Give the table another num_parts with ALTER TABLE, which puts each row in its place."
+                        .to_owned(),
                 });
             }
         }

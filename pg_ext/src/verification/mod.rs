@@ -18,17 +18,22 @@ use crate::snapshot;
 use checks::Finding;
 use nodes::{Nodes, Role, field};
 
-/// The columns of `shardman.verify()`.
-type Row = (
-    name!(check, &'static str),
-    name!(rel, Oid),
-    name!(node_id, Option<i32>),
-    name!(difference, String),
-    name!(repair, String),
-);
-
 #[pg_extern(sql = false)]
-fn verify(rel: Option<Oid>, effort: Option<f64>) -> TableIterator<'static, Row> {
+// pgrx reads the columns from this signature, and takes no alias for them.
+#[allow(clippy::type_complexity)]
+fn verify(
+    rel: Option<Oid>,
+    effort: Option<f64>,
+) -> TableIterator<
+    'static,
+    (
+        name!(check, &'static str),
+        name!(rel, Oid),
+        name!(node_id, Option<i32>),
+        name!(difference, String),
+        name!(repair, String),
+    ),
+> {
     let row = |Finding { check, rel, node, difference, repair }| {
         (check, rel, node.map(|node: cluster::NodeId| node.0 as i32), difference, repair)
     };

@@ -37,6 +37,7 @@ fn cluster() -> anyhow::Result<(TestCluster, Vec<Session>)> {
         owner.run(statement)?;
     }
     let nodes = (1..=3).map(|node| cluster.superuser(node)).collect::<anyhow::Result<Vec<_>>>()?;
+    nodes[0].run("SELECT shardman.add_log('ledger')")?;
     nodes[0].run("CREATE TABLE rate (code text PRIMARY KEY, n int) WITH (replicated, log = 'ledger')")?;
     nodes[0].run("GRANT ALL ON rate TO app")?;
     have_replicas(&nodes.iter().collect::<Vec<_>>())?;
@@ -58,6 +59,7 @@ fn damage(node: &Session, table: &str, statement: &str) -> anyhow::Result<()> {
          CREATE TEMP TABLE triggers ON COMMIT DROP AS SELECT oid, tgenabled FROM pg_trigger WHERE tgrelid = $${table}$$::regclass;
          UPDATE pg_trigger SET tgenabled = 'D' WHERE oid IN (SELECT oid FROM triggers);
          UPDATE pg_class SET relkind = relkind WHERE oid = $${table}$$::regclass;
+         SET LOCAL shardman.restoring = on;
          {statement};
          UPDATE pg_trigger AS t SET tgenabled = s.tgenabled FROM triggers AS s WHERE s.oid = t.oid;
          UPDATE pg_class SET relkind = relkind WHERE oid = $${table}$$::regclass;
@@ -159,6 +161,9 @@ fn misplaced_rows_are_named_up_to_a_limit_and_for_superusers_only() -> anyhow::R
     let first = "partition bounds | 1 | Row (1) is outside of the bounds of partition shardman_data.shard_1_t_0.";
     let last = "partition bounds | There are more than these 100 differences.";
     assert_eq!((found.len(), &*found[0], &*found[100]), (101, first, last));
+    owner.run("ALTER TABLE t SET (num_parts = 3)")?;
+    assert_eq!(verify(&admin, "'t'")?, [""; 0]);
+    assert_eq!(owner.integer("SELECT count(*) FROM t WHERE id IN (1, 75, 150)")?, 3);
 
     admin.run("GRANT EXECUTE ON FUNCTION shardman.verify, shardman.verify_on_node TO app")?;
     let calls = ["SELECT shardman.verify('t')", "SELECT shardman.verify_on_node('{}')"];
