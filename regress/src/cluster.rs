@@ -189,7 +189,8 @@ impl TestCluster {
         }
         originals::copy(&original, &cluster.dir)?;
         if has_unusual_defaults {
-            (1..=nodes).try_for_each(|node| like_users::set_unusual_defaults(&cluster.dir, node))?;
+            (1..=nodes)
+                .try_for_each(|node| like_users::set_unusual_defaults(&cluster.dir, node))?;
         }
         cluster.dev(&["up"])?;
         Ok(cluster)
@@ -332,7 +333,8 @@ impl TestCluster {
     }
 
     fn connstr_of(&self, role: &str, node: u16) -> String {
-        let connstr = format!("host=127.0.0.1 port={} user={role} dbname=postgres", self.port(node));
+        let connstr =
+            format!("host=127.0.0.1 port={} user={role} dbname=postgres", self.port(node));
         match self.setup.has_unusual_defaults {
             true => format!("{connstr} {}", like_users::READ_COMMITTED),
             false => connstr,

@@ -8,8 +8,8 @@ use std::process::{Command, Output};
 use anyhow::{Context, ensure};
 
 use crate::account;
-use crate::places;
 use crate::logs::{self, Tolerated};
+use crate::places;
 use crate::ports::PortBlock;
 use crate::session::Session;
 

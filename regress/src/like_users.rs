@@ -12,7 +12,7 @@ pub const ORDINARY_ROLE: &str = "app";
 /// Legal defaults that few servers have.
 const UNUSUAL_DEFAULTS: &str = "\
 default_transaction_isolation = 'repeatable read'
-DateStyle = 'SQL, DMY'
+datestyle = 'SQL, DMY'
 IntervalStyle = 'sql_standard'
 extra_float_digits = 0
 bytea_output = 'escape'
@@ -31,7 +31,7 @@ pub fn set_unusual_defaults(dir: &Path, node: u16) -> anyhow::Result<()> {
     let zone = TIME_ZONES[usize::from(node - 1) % TIME_ZONES.len()];
     let file = OpenOptions::new().append(true).open(&path);
     let mut file = file.with_context(|| format!("could not open {}", path.display()))?;
-    Ok(writeln!(file, "{UNUSUAL_DEFAULTS}TimeZone = '{zone}'")?)
+    Ok(writeln!(file, "{UNUSUAL_DEFAULTS}timezone = '{zone}'")?)
 }
 
 /// Statements that use up another number of OIDs on each node and leave nothing behind. Servers

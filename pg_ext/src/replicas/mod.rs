@@ -33,7 +33,8 @@ use cluster::rebalance::Relocation;
 
 pub use finishing::decision_of_lost;
 pub use following::{
-    Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of, wait_until_applied,
+    Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of,
+    wait_until_applied,
 };
 pub use held::{adopt, are_possible, complete, drop_all, note_change};
 pub use keeping::{Keeper, levels, want};
@@ -41,8 +42,8 @@ pub use launcher::Launcher;
 pub use leases::{LEASES, watch as watch_lease};
 pub use progress::{PROGRESS, are_received};
 pub use publishing::{
-    add, decisions, hold, holder_of, holders_of, keep_changes, late_holders, name_of, publish, streams,
-    wait_for_holders,
+    add, decisions, hold, holder_of, holders_of, keep_changes, late_holders, name_of, publish,
+    streams, wait_for_holders,
 };
 pub use reading::replicas;
 pub use settling::{settle, settle_group};

@@ -252,7 +252,9 @@ fn foreign_keys(table: &Table<'_>) -> Result<Vec<Found>, Report> {
         let rows = table.nodes.query(table.nodes.this_node(), role, &field::<String>(&row, 2)?)?;
         let describe = |row: &Row| {
             let values: String = field(row, 0)?;
-            Ok(format!("Key {values} of foreign key \"{key}\" is not present in table {referenced}."))
+            Ok(format!(
+                "Key {values} of foreign key \"{key}\" is not present in table {referenced}."
+            ))
         };
         found.push(Found {
             node: None,

@@ -194,7 +194,8 @@ fn settle_here(rel: Oid) -> Result<(), Report> {
 fn query_here(role: Role, statement: &str) -> Result<Vec<Row>, Report> {
     // SAFETY: the level ends below, or with the transaction that an error aborts.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
-    let fixed = environment::VALUES.iter().chain(environment::STATEMENTS).chain(environment::PLANNER);
+    let fixed =
+        environment::VALUES.iter().chain(environment::STATEMENTS).chain(environment::PLANNER);
     for (name, value) in fixed.chain([&environment::SEARCH_PATH]).chain(&SETTINGS) {
         set_setting(name, value)?;
     }

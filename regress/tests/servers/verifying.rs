@@ -38,7 +38,9 @@ fn cluster() -> anyhow::Result<(TestCluster, Vec<Session>)> {
     }
     let nodes = (1..=3).map(|node| cluster.superuser(node)).collect::<anyhow::Result<Vec<_>>>()?;
     nodes[0].run("SELECT shardman.add_log('ledger')")?;
-    nodes[0].run("CREATE TABLE rate (code text PRIMARY KEY, n int) WITH (replicated, log = 'ledger')")?;
+    nodes[0].run(
+        "CREATE TABLE rate (code text PRIMARY KEY, n int) WITH (replicated, log = 'ledger')",
+    )?;
     nodes[0].run("GRANT ALL ON rate TO app")?;
     have_replicas(&nodes.iter().collect::<Vec<_>>())?;
     Ok((cluster, nodes))
@@ -82,11 +84,17 @@ fn each_kind_of_difference_is_named_and_its_repair_ends_it() -> anyhow::Result<(
     assert_eq!(verify(one, "NULL")?, [""; 0]);
     assert_eq!(cluster.ctl(&["verify", &cluster.superuser_connstr(2)])?, serde_json::json!([]));
     let repair = |relation: &str| {
-        let sql = format!("SELECT DISTINCT substring(repair, 'SELECT .*\\)') FROM shardman.verify({relation})");
+        let sql = format!(
+            "SELECT DISTINCT substring(repair, 'SELECT .*\\)') FROM shardman.verify({relation})"
+        );
         one.run(&one.value(&sql)?)
     };
 
-    damage(&nodes[1], "land", "UPDATE land SET n = 1 WHERE code = 'FR'; DELETE FROM land WHERE code = 'IT'")?;
+    damage(
+        &nodes[1],
+        "land",
+        "UPDATE land SET n = 1 WHERE code = 'FR'; DELETE FROM land WHERE code = 'IT'",
+    )?;
     damage(&nodes[2], "remark", "INSERT INTO remark VALUES ('twice', 0.1)")?;
     assert_eq!(
         verify(one, "NULL")?,
@@ -96,17 +104,22 @@ fn each_kind_of_difference_is_named_and_its_repair_ends_it() -> anyhow::Result<(
             "copies | 3 | The count of row (twice,0.1) is 2 in the copy on node 1, and 3 in the copy on node 3.",
         ]
     );
-    let run = cluster.ctl_output(&["verify", "--table", "remark", &cluster.superuser_connstr(1)])?;
+    let run =
+        cluster.ctl_output(&["verify", "--table", "remark", &cluster.superuser_connstr(1)])?;
     let found: serde_json::Value = serde_json::from_slice(&run.stdout)?;
     assert_eq!((run.status.code(), &found[0]["node_id"]), (Some(1), &3.into()), "{found}");
     repair("'land'")?;
     repair("'remark'")?;
 
     let (source, partition) = place(one, "city", 7)?;
-    let node = one.integer(&format!("SELECT node_id FROM shardman.replicas WHERE part_name = '{partition}'"))?;
+    let node = one.integer(&format!(
+        "SELECT node_id FROM shardman.replicas WHERE part_name = '{partition}'"
+    ))?;
     let replica = format!("shardman_replica.{partition}");
     damage(&nodes[node as usize - 1], &replica, &format!("DELETE FROM {replica} WHERE id = 7"))?;
-    let missing = format!("Row (7) is in partition {partition} on node {source}, but not in its replica on node {node}.");
+    let missing = format!(
+        "Row (7) is in partition {partition} on node {source}, but not in its replica on node {node}."
+    );
     assert_eq!(verify(one, "NULL")?, [format!("replicas | {node} | {missing}")]);
     repair("'city'")?;
     have_replicas(&nodes.iter().collect::<Vec<_>>())?;
@@ -115,7 +128,8 @@ fn each_kind_of_difference_is_named_and_its_repair_ends_it() -> anyhow::Result<(
     let (node, partition) = place(one, PERSON, 5)?;
     let (owner, partition) = (&nodes[node - 1], format!("shardman_data.{partition}"));
     let update = |values: &str| {
-        let update = format!("SET ROLE app; UPDATE {partition} SET {values} WHERE id = 5; RESET ROLE");
+        let update =
+            format!("SET ROLE app; UPDATE {partition} SET {values} WHERE id = 5; RESET ROLE");
         damage(owner, &partition, &update)
     };
     update("\"E-Mail\" = 'Other', city = 99, land = 'XX'")?;
@@ -123,10 +137,17 @@ fn each_kind_of_difference_is_named_and_its_repair_ends_it() -> anyhow::Result<(
     assert_eq!(
         verify(one, &person)?,
         [
-            format!("unique keys | Row (mail5,5) is in the hidden table of key \"mail\", but not in table public.{PERSON}."),
-            format!("unique keys | Row (other) is in table public.{PERSON}, but not in the hidden table of key \"mail\"."),
-            format!("foreign keys | Key (XX) of foreign key \"{land}\" is not present in table public.land."),
-            "foreign keys | Key (99) of foreign key \"lives\" is not present in table public.city.".to_owned(),
+            format!(
+                "unique keys | Row (mail5) is in the hidden table of key \"mail\", but not in table \"public\".{PERSON}."
+            ),
+            format!(
+                "unique keys | Row (other) is in table \"public\".{PERSON}, but not in the hidden table of key \"mail\"."
+            ),
+            format!(
+                "foreign keys | Key (XX) of foreign key \"{land}\" is not present in table public.land."
+            ),
+            "foreign keys | Key (99) of foreign key \"lives\" is not present in table public.city."
+                .to_owned(),
         ]
     );
     update("\"E-Mail\" = 'Mail5', city = 5, land = 'NL'")?;
@@ -149,7 +170,9 @@ fn each_kind_of_difference_is_named_and_its_repair_ends_it() -> anyhow::Result<(
 fn misplaced_rows_are_named_up_to_a_limit_and_for_superusers_only() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?.with_ordinary_clients()?;
     let (owner, admin) = (cluster.session(1)?, cluster.superuser(1)?);
-    owner.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2); CREATE TABLE own ()")?;
+    owner.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2); CREATE TABLE own ()",
+    )?;
     owner.run("INSERT INTO t SELECT generate_series(1, 150)")?;
     // The two partitions change places.
     admin.run(
@@ -188,11 +211,15 @@ fn rows_that_are_being_written_are_no_differences() -> anyhow::Result<()> {
         let mut rounds = 0;
         while !is_over.load(Ordering::Relaxed) {
             for statement in [
-                format!("BEGIN; INSERT INTO city (id) VALUES ({id}); INSERT INTO {PERSON} VALUES ({id} * 7, 'new{id}', {id}); COMMIT"),
+                format!(
+                    "BEGIN; INSERT INTO city (id) VALUES ({id}); INSERT INTO {PERSON} VALUES ({id} * 7, 'new{id}', {id}); COMMIT"
+                ),
                 format!("UPDATE city SET n = n + 1 WHERE id = {node}"),
                 format!("INSERT INTO remark VALUES ('new', {id})"),
                 format!("INSERT INTO rate VALUES ('{id}', 0)"),
-                format!("BEGIN; DELETE FROM {PERSON} WHERE id = {id} * 7; DELETE FROM city WHERE id = {id}; COMMIT"),
+                format!(
+                    "BEGIN; DELETE FROM {PERSON} WHERE id = {id} * 7; DELETE FROM city WHERE id = {id}; COMMIT"
+                ),
                 format!("DELETE FROM remark WHERE size = {id}"),
                 format!("DELETE FROM rate WHERE code = '{id}'"),
             ] {
@@ -204,7 +231,8 @@ fn rows_that_are_being_written_are_no_differences() -> anyhow::Result<()> {
     };
     std::thread::scope(|scope| {
         let writers = [2, 3].map(|node| scope.spawn(move || write(node)));
-        let found = nodes.iter().map(|node| verify(node, "NULL")).collect::<anyhow::Result<Vec<_>>>();
+        let found =
+            nodes.iter().map(|node| verify(node, "NULL")).collect::<anyhow::Result<Vec<_>>>();
         is_over.store(true, Ordering::Relaxed);
         for writer in writers {
             assert!(writer.join().expect("no writer panics")? > 0);

@@ -56,7 +56,9 @@ fn render(findings: &[Finding]) -> String {
         return "no differences".to_owned();
     }
     let mut text = String::new();
-    for alike in findings.chunk_by(|one, next| (&one.table, &one.repair) == (&next.table, &next.repair)) {
+    for alike in
+        findings.chunk_by(|one, next| (&one.table, &one.repair) == (&next.table, &next.repair))
+    {
         text += &format!("{}, {}:\n", alike[0].table, alike[0].check);
         for Finding { node_id, difference, .. } in alike {
             let place = node_id.map(|node| format!("node {node}: ")).unwrap_or_default();
