@@ -9,6 +9,8 @@ use crate::sql_text;
 
 /// Rows of one INSERT at most.
 const ROWS_TOGETHER: u64 = 200;
+/// An INSERT of several rows stays below this length. PostgreSQL cannot parse a statement of 1 GB.
+const BYTES_TOGETHER: usize = 1 << 20;
 
 /// Types of which equal values look the same, so that an index on them serves
 /// to find a row by all of its columns: bool, bytea, int8, int2, int4, text,
@@ -44,6 +46,12 @@ struct Insert {
     rows: u64,
 }
 
+impl Insert {
+    fn has_room_for(&self, values: &str) -> bool {
+        self.rows < ROWS_TOGETHER && self.sql.len() + values.len() < BYTES_TOGETHER
+    }
+}
+
 impl ChangesAsSql {
     /// For copies in this schema.
     pub fn within(schema: &'static str) -> Self {
@@ -56,7 +64,7 @@ impl ChangesAsSql {
         if let Change::Insert { relation, new } = &change {
             let values = self.row(*relation, new)?;
             match &mut self.insert {
-                Some(open) if open.relation == *relation && open.rows < ROWS_TOGETHER => {
+                Some(open) if open.relation == *relation && open.has_room_for(&values) => {
                     open.sql += &format!(", {values}");
                     open.rows += 1;
                 }
@@ -177,20 +185,28 @@ fn which(relation: &Relation, tuple: &Tuple, table: &str) -> Result<String, Malf
             continue;
         }
         let quoted = quote_identifier(&column.name);
-        let value = match value {
-            Value::Null => {
-                conditions.push(format!("{quoted} IS NULL"));
-                continue;
-            }
-            value => literal(value)?,
-        };
+        if *value == Value::Null {
+            // IS NULL would also be true of a composite value whose fields are all NULL.
+            conditions.push(format!("{quoted} IS NOT DISTINCT FROM NULL"));
+            continue;
+        }
+        // COALESCE gives the literal the column's type, which `=` does not do for composite types
+        // and aliases of oid. The planner reduces it to a constant.
+        let value = format!("COALESCE({}, {quoted})", literal(value)?);
         if !relation.is_full || PLAINLY_EQUAL.contains(&column.type_oid) {
             conditions.push(format!("{quoted} = {value}"));
+        } else {
+            // format() prints NULL as an empty string.
+            conditions.push(format!("{quoted} IS DISTINCT FROM NULL"));
         }
         if relation.is_full {
-            // Not a cast to text, which prints some types in another way.
+            // Both sides are printed on this node, so the source's settings do not matter. A cast to
+            // text would lose some differences, such as trailing blanks.
+            let print = |what: &str| format!("pg_catalog.format('%s', {what})");
             conditions.push(format!(
-                "pg_catalog.format('%s', {quoted}) COLLATE pg_catalog.\"C\" OPERATOR(pg_catalog.=) {value}"
+                "{} COLLATE pg_catalog.\"C\" OPERATOR(pg_catalog.=) {}",
+                print(&quoted),
+                print(&value)
             ));
         }
     }
@@ -267,11 +283,20 @@ mod tests {
     }
 
     #[test]
+    fn long_rows_are_inserted_by_several_statements() {
+        let long = "x".repeat(BYTES_TOGETHER * 2 / 5);
+        let insert = |id| Change::Insert { relation: 1, new: tuple([Some(id), Some(&long)], false) };
+        let statements = sql(false, ["1", "2", "3"].map(insert).into());
+        let rows: Vec<_> = statements.iter().map(|(_, rows)| *rows).collect();
+        assert_eq!(rows, [Some(2), Some(1)]);
+    }
+
+    #[test]
     fn a_row_is_found_by_its_old_key_and_long_values_that_stay_are_left_alone() {
         let old = Some(tuple([Some("1"), None], true));
         let new = tuple([Some("2"), Some("…")], false);
         let statements = sql(false, vec![Change::Update { relation: 1, old, new }]);
-        let expected = "UPDATE shardman_moving.\"Shard\" SET \"id\" = '2' WHERE \"id\" = '1'";
+        let expected = "UPDATE shardman_moving.\"Shard\" SET \"id\" = '2' WHERE \"id\" = COALESCE('1', \"id\")";
         assert_eq!(statements, [(expected.into(), Some(1))]);
     }
 
@@ -280,9 +305,10 @@ mod tests {
         let old = tuple([Some("1"), Some(r"a\'b")], false);
         let statements = sql(true, vec![Change::Delete { relation: 1, old }]);
         let expected = "DELETE FROM shardman_moving.\"Shard\" WHERE ctid = (SELECT ctid FROM shardman_moving.\"Shard\" \
-             WHERE \"id\" = '1' \
-             AND pg_catalog.format('%s', \"id\") COLLATE pg_catalog.\"C\" OPERATOR(pg_catalog.=) '1' \
-             AND pg_catalog.format('%s', \"It's\") COLLATE pg_catalog.\"C\" OPERATOR(pg_catalog.=) E'a\\\\''b' LIMIT 1)";
+             WHERE \"id\" = COALESCE('1', \"id\") \
+             AND pg_catalog.format('%s', \"id\") COLLATE pg_catalog.\"C\" OPERATOR(pg_catalog.=) pg_catalog.format('%s', COALESCE('1', \"id\")) \
+             AND \"It's\" IS DISTINCT FROM NULL \
+             AND pg_catalog.format('%s', \"It's\") COLLATE pg_catalog.\"C\" OPERATOR(pg_catalog.=) pg_catalog.format('%s', COALESCE(E'a\\\\''b', \"It's\")) LIMIT 1)";
         assert_eq!(statements, [(expected.into(), Some(1))]);
     }
 
@@ -298,8 +324,8 @@ mod tests {
         assert_eq!(
             statements[0].sql,
             "DELETE FROM shardman_moving.\"t\" \
-             WHERE ctid = (SELECT ctid FROM shardman_moving.\"t\" WHERE \"id\" IS NULL LIMIT 1) \
-             AND tableoid = (SELECT tableoid FROM shardman_moving.\"t\" WHERE \"id\" IS NULL LIMIT 1)"
+             WHERE ctid = (SELECT ctid FROM shardman_moving.\"t\" WHERE \"id\" IS NOT DISTINCT FROM NULL LIMIT 1) \
+             AND tableoid = (SELECT tableoid FROM shardman_moving.\"t\" WHERE \"id\" IS NOT DISTINCT FROM NULL LIMIT 1)"
         );
     }
 
@@ -319,7 +345,7 @@ mod tests {
         assert_eq!(statements[0].sql, "INSERT INTO shardman_moving.\"t\" (\"id\") VALUES ('1')");
         let update = &statements[1].sql;
         assert!(
-            update.contains("SET \"id\" = '3' WHERE") && update.contains("\"twice\" = '2'"),
+            update.contains("SET \"id\" = '3' WHERE") && update.contains("\"twice\" = COALESCE('2'"),
             "{update}"
         );
     }

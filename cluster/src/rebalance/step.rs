@@ -77,7 +77,9 @@ pub fn next_step(observed: &Observed) -> Step {
     if !is_registered {
         return Step::Register;
     }
-    if !source.has_slot && destination.is_copied {
+    // Also tables that look empty: an earlier attempt's copy may still commit, with a snapshot that
+    // is older than the next slot.
+    if !source.has_slot && destination.has_leaves {
         return Step::Discard;
     }
     if !source.has_publication {
@@ -160,6 +162,14 @@ mod tests {
                 prop_assert!(observed.source.has_slot && observed.destination.is_copied);
             }
         }
+    }
+
+    #[test]
+    fn no_slot_is_made_while_an_older_copy_may_still_run() {
+        let destination = ObservedDestination { has_leaves: true, ..Default::default() };
+        let source = ObservedSource { has_publication: true, has_slot: false };
+        let observed = Observed { is_registered: true, is_there: false, source, destination };
+        assert_eq!(next_step(&observed), Step::Discard);
     }
 
     #[test]

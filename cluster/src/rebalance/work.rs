@@ -169,6 +169,9 @@ pub struct Index {
     pub definition: String,
     /// `CREATE UNIQUE INDEX`.
     pub is_unique: bool,
+    /// Its tablespace, unless that is the database's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tablespace: Option<String>,
 }
 
 /// How far the copy has come.

@@ -1,7 +1,8 @@
 //! Making a copy a partition of its sharded table.
 #![allow(unsafe_code)]
 
-use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA, quote_identifier};
+use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REPLICA_SCHEMA, quote_identifier};
+use pgrx::pg_sys::AsPgCStr;
 use pgrx::prelude::*;
 
 use super::leaves::{Leaf, find};
@@ -12,6 +13,9 @@ use crate::report::Report;
 
 /// Of the check that spares ATTACH a look at every row.
 const BOUND: &str = "shardman_bound";
+/// PostgreSQL cuts the names that it chooses to 63 bytes, between characters of up to 4 bytes. A name
+/// of this length may therefore have lost the partition's number.
+const MAY_BE_CUT: usize = 59;
 
 /// Which rows of its parent a leaf has.
 pub struct Bound {
@@ -99,17 +103,55 @@ pub fn rename_taken_indexes(copy: pg_sys::Oid) -> Result<(), Report> {
     Ok(())
 }
 
+/// Gives the array type of a copy in this schema a name that no other partition's has in any schema.
+/// The name that PostgreSQL chooses is unique only within one, and SET SCHEMA refuses a duplicate.
+pub fn rename_array_type(leaf: &Leaf, schema: &str) -> Result<(), Report> {
+    let (Some(copy), Some(own)) = (find(schema, &leaf.name), LeafName::parse(&leaf.name)) else {
+        return Ok(());
+    };
+    if leaf.name.len() < MAY_BE_CUT {
+        return Ok(());
+    }
+    let name = format!("_shard_{}_{}", own.table, own.partition);
+    let array = plans::look_up::<pg_sys::Oid>(
+        "SELECT a.oid FROM pg_catalog.pg_class AS c
+              JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) c.reltype
+              JOIN pg_catalog.pg_type AS a ON a.oid OPERATOR(pg_catalog.=) t.typarray
+         WHERE c.oid OPERATOR(pg_catalog.=) $1 AND a.typname::pg_catalog.text OPERATOR(pg_catalog.<>) $2",
+        &[copy.into(), name.as_str().into()],
+    )?;
+    let Some(array) = array else { return Ok(()) };
+    // SAFETY: guarded calls; the name is a palloc'd C string, and an array type is in the schema of
+    // its table. ALTER TYPE would refuse to rename it.
+    unsafe {
+        pg_sys::RenameTypeInternal(array, name.as_pg_cstr(), pg_sys::get_rel_namespace(copy));
+        pg_sys::CommandCounterIncrement();
+    }
+    Ok(())
+}
+
+/// The name for an index of a copy that is called `at_source` on the partition. A long one gets the
+/// partition's number, because copies that are made at the same time cannot see each other's names.
+pub fn index_name(leaf: &Leaf, at_source: &str) -> String {
+    const KEPT: usize = 50;
+    match LeafName::parse(&leaf.name).filter(|_| at_source.len() >= MAY_BE_CUT) {
+        Some(own) => free_name(&format!("{}_p{}", cut(at_source, KEPT), own.partition)),
+        None => free_name(at_source),
+    }
+}
+
+fn cut(name: &str, bytes: usize) -> &str {
+    let end = (0..=bytes.min(name.len())).rfind(|end| name.is_char_boundary(*end));
+    &name[..end.unwrap_or(0)]
+}
+
 /// This name for an index of a copy, unless another leaf's has it here: it has to go to the schema
 /// of leaves.
-pub fn free_name(wanted: &str) -> String {
+fn free_name(wanted: &str) -> String {
     let schemas = [LEAF_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA];
     let is_free = |name: &str| schemas.iter().all(|schema| find(schema, name).is_none());
     if is_free(wanted) {
         return wanted.to_owned();
     }
-    let mut room = wanted.len().min(58);
-    while !wanted.is_char_boundary(room) {
-        room -= 1;
-    }
-    (1..).map(|n| format!("{}_{n}", &wanted[..room])).find(|name| is_free(name)).unwrap_or_default()
+    (1..).map(|n| format!("{}_{n}", cut(wanted, 58))).find(|name| is_free(name)).unwrap_or_default()
 }

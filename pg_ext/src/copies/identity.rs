@@ -26,12 +26,15 @@ pub fn make_finder(leaf: &Leaf, schema: &str) -> Result<(), Report> {
     Ok(Spi::run(&format!("CREATE INDEX {name} ON {table} USING hash ({column})"))?)
 }
 
-/// Whether PostgreSQL can tell the rows apart by the replica identity that a
-/// table has by default.
+/// Whether changes identify their rows by the replica identity that a table has by default. A key with
+/// a generated column does not serve: PostgreSQL sends no such column before version 18.
 pub fn has_key(leaf: pg_sys::Oid) -> Result<bool, Report> {
     let found = Spi::get_one_with_args::<bool>(
         "SELECT EXISTS (SELECT FROM pg_catalog.pg_index
-             WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary AND indimmediate AND indisvalid)",
+             WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary AND indimmediate AND indisvalid
+               AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute
+                               WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attgenerated OPERATOR(pg_catalog.<>) ''
+                                 AND attnum OPERATOR(pg_catalog.=) ANY (indkey[0:indnkeyatts OPERATOR(pg_catalog.-) 1])))",
         &[leaf.into()],
     )?;
     Ok(found == Some(true))

@@ -9,7 +9,7 @@ mod pace;
 mod slots;
 mod table;
 
-pub use attaching::{Bound, free_name, rename_taken_indexes};
+pub use attaching::{Bound, index_name, rename_array_type, rename_taken_indexes};
 pub use changes::{execute, mark_generated, set_up};
 pub use identity::{has_generated, has_key, identify, make_finder, tell_rows_apart};
 pub use leaves::{

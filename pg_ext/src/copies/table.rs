@@ -4,6 +4,7 @@ use cluster::sharding::{LeafName, subpart_statement};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
+use super::attaching::rename_array_type;
 use super::leaves::{Leaf, owner_of, role_name};
 use crate::ddl::{run_generated, tablespace_clause};
 use crate::report::Report;
@@ -23,6 +24,7 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
              INCLUDING CONSTRAINTS INCLUDING STORAGE INCLUDING COMPRESSION {more}){with}{}",
         tablespace_clause(leaf.parent)
     ))?;
+    rename_array_type(leaf, schema)?;
     // Rows may come that these would refuse. The copy gets them when it is attached.
     run_generated(&format!(
         "SELECT pg_catalog.format('ALTER TABLE %s DROP CONSTRAINT %I', {}, conname) FROM pg_catalog.pg_constraint

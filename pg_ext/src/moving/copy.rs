@@ -68,6 +68,9 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
         rows += copy_leaf(leaf, table, &source, &mut pace)?;
     }
     let _acting = ActingAs::owner_of_the_catalogs();
+    // Flushes the source's WAL. After a crash the source would otherwise assign transaction ids again
+    // that the snapshot counts as copied, and their changes would be skipped.
+    source.query("SELECT shardman.move_forward($1, '0/0')", &[Some(&relocation.name())])?;
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
         &format!("UPDATE shardman.move SET snapshot = $3, rows_copied = $4 WHERE {IS_IT}"),

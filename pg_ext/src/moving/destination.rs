@@ -9,7 +9,7 @@ use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
-use crate::copies::{Leaf, find, free_name, leaves, make_finder, make_like_parent};
+use crate::copies::{Leaf, find, has_key, index_name, leaves, make_finder, make_like_parent};
 use crate::replicas::is_held;
 use crate::report::Report;
 
@@ -86,11 +86,9 @@ pub fn make_indexes(
     for leaf in leaves(relocation)? {
         let indexes = &described(description, &leaf)?.indexes;
         for index in indexes {
-            make_index(&leaf, index)?;
+            in_tablespace(index.tablespace.as_deref(), || make_index(&leaf, index))?;
         }
-        let is_key =
-            |index: &Index| index.constraint.as_ref().is_some_and(|it| it.starts_with("PRIMARY "));
-        if !indexes.iter().any(is_key) {
+        if find(MOVING_SCHEMA, &leaf.name).map(has_key).transpose()? == Some(false) {
             make_finder(&leaf, MOVING_SCHEMA)?;
         }
         Spi::run(&format!("ANALYZE {}", leaf.within(MOVING_SCHEMA)))?;
@@ -101,9 +99,31 @@ pub fn make_indexes(
     )?)
 }
 
+/// Has indexes be made in a tablespace, if this node has one of that name.
+fn in_tablespace(
+    name: Option<&str>,
+    work: impl FnOnce() -> Result<(), Report>,
+) -> Result<(), Report> {
+    let set = |name: Option<&str>| {
+        Spi::run_with_args(
+            "SELECT pg_catalog.set_config('default_tablespace', (
+                 SELECT spcname::pg_catalog.text FROM pg_catalog.pg_tablespace
+                 WHERE spcname::pg_catalog.text OPERATOR(pg_catalog.=) $1), true)",
+            &[name.into()],
+        )
+    };
+    if name.is_none() {
+        return work();
+    }
+    set(name)?;
+    work()?;
+    // NULL restores the default.
+    Ok(set(None)?)
+}
+
 fn make_index(leaf: &Leaf, index: &Index) -> Result<(), Report> {
     let table = leaf.within(MOVING_SCHEMA);
-    let name = quote_identifier(&free_name(&index.name));
+    let name = quote_identifier(&index_name(leaf, &index.name));
     match &index.constraint {
         Some(constraint) => {
             Spi::run(&format!("ALTER TABLE {table} ADD CONSTRAINT {name} {constraint}"))?;

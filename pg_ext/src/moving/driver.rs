@@ -104,7 +104,7 @@ impl<'a> Driver<'a> {
                     phase: phase.to_owned(),
                 })?;
             }
-            last = Some(step);
+            let previous = last.replace(step);
             match step {
                 // A change of the schema may have ended an earlier attempt, and the wish for a replica.
                 Step::Register if self.relocation.stays => {
@@ -116,6 +116,10 @@ impl<'a> Driver<'a> {
                 Step::Publish => self.at_source(&MoveWork::Publish(self.relocation))?,
                 Step::MakeSlot => self.make_slot()?,
                 Step::MakeLeaves => {
+                    // An earlier attempt may have made the slot and ended before the wait that follows.
+                    if previous != Some(Step::MakeSlot) {
+                        self.make_slot()?;
+                    }
                     let (relocation, description) = (self.relocation, self.describe()?);
                     self.at_destination(&MoveWork::MakeLeaves { relocation, description })?;
                 }

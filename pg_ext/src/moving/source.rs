@@ -8,7 +8,7 @@ use cluster::rebalance::{
 use cluster::sharding::LEAF_SCHEMA;
 use pgrx::prelude::*;
 
-use crate::catalog::ActingAs;
+use crate::catalog::{ActingAs, plans};
 use crate::compat;
 use crate::copies::{
     Leaf, create_slot, drop_slot, find, has_generated, identify, leaves, lock_leftovers, sleep,
@@ -25,16 +25,24 @@ const PAUSE_MS: i64 = 20;
 pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let name = relocation.name();
-    let has = |query: &str| -> Result<bool, Report> {
-        Ok(Spi::get_one_with_args::<bool>(query, &[name.as_str().into()])? == Some(true))
-    };
-    Ok(ObservedSource {
-        has_publication: has("SELECT EXISTS (SELECT FROM pg_catalog.pg_publication
-             WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name)")?,
-        has_slot: has("SELECT EXISTS (SELECT FROM pg_catalog.pg_replication_slots
-             WHERE slot_name OPERATOR(pg_catalog.=) $1::pg_catalog.name
-               AND wal_status OPERATOR(pg_catalog.<>) 'lost')")?,
-    })
+    let has_publication = Spi::get_one_with_args::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_publication
+             WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name)",
+        &[name.as_str().into()],
+    )?;
+    Ok(ObservedSource { has_publication: has_publication == Some(true), has_slot: has_slot(&name)? })
+}
+
+/// Whether the slot keeps changes. One that is still being created has no position yet. Assigns no
+/// transaction id, so that a slot can be created afterwards.
+fn has_slot(name: &str) -> Result<bool, Report> {
+    let found = plans::look_up::<bool>(
+        "SELECT true FROM pg_catalog.pg_replication_slots
+         WHERE slot_name OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND wal_status OPERATOR(pg_catalog.<>) 'lost' AND confirmed_flush_lsn IS NOT NULL",
+        &[name.into()],
+    )?;
+    Ok(found.is_some())
 }
 
 /// Publishes the leaves' changes. A leaf without a primary key tells its rows
@@ -63,23 +71,37 @@ fn bound_locks() -> Result<(), Report> {
     Ok(Spi::run(&format!("SET LOCAL lock_timeout = '{milliseconds}ms'"))?)
 }
 
-/// Makes the slot. Waits until the transactions are over that were running.
+/// Creates the slot unless it exists, and waits for the transactions that are running then.
 pub fn make_slot(relocation: &Relocation) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let name = relocation.name();
-    drop_slot(&name)?;
-    create_slot(&name, "pgoutput", false);
+    if !has_slot(&name)? {
+        drop_slot(&name)?;
+        create_slot(&name, "pgoutput", false);
+    }
     // A transaction whose commit record precedes the slot's start may still count
     // as running for a moment, or for as long as a standby takes. The slot will not
     // bring it; so the copy must not begin before it is over.
-    let running = Spi::get_one::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(x::pg_catalog.text)
-         FROM pg_catalog.pg_snapshot_xip(pg_catalog.pg_current_snapshot()) AS x",
+    wait_for_running_transactions()
+}
+
+/// The calling transaction has no id, or it would wait for itself.
+fn wait_for_running_transactions() -> Result<(), Report> {
+    // SAFETY: reads shared memory under PostgreSQL's own lock.
+    let next = unsafe { pg_sys::ReadNextFullTransactionId().value } as i64;
+    // A snapshot lists running transactions only below its xmax, and all from there on may be running.
+    let running = plans::look_up::<Vec<i64>>(
+        "SELECT ARRAY(SELECT x::pg_catalog.text::pg_catalog.int8 FROM pg_catalog.pg_snapshot_xip(s) AS x
+                      UNION ALL
+                      SELECT pg_catalog.generate_series(
+                          pg_catalog.pg_snapshot_xmax(s)::pg_catalog.text::pg_catalog.int8, $1))
+         FROM pg_catalog.pg_current_snapshot() AS s",
+        &[(next - 1).into()],
     )?;
-    for xid in running.unwrap_or_default() {
-        while Spi::get_one_with_args::<bool>(
-            "SELECT pg_catalog.pg_xact_status($1::pg_catalog.xid8) OPERATOR(pg_catalog.=) 'in progress'",
-            &[xid.as_str().into()],
+    for xid in running.into_iter().flatten() {
+        while plans::look_up::<bool>(
+            "SELECT pg_catalog.pg_xact_status($1::pg_catalog.text::pg_catalog.xid8) OPERATOR(pg_catalog.=) 'in progress'",
+            &[xid.into()],
         )? == Some(true)
         {
             sleep(PAUSE_MS);
@@ -105,10 +127,16 @@ fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
     )?;
     let indexes = Spi::connect(|client| -> Result<Vec<Index>, Report> {
         let rows = client.select(
-            "SELECT c.relname::pg_catalog.text, pg_catalog.pg_get_constraintdef(k.oid), i.indisunique,
+            // The definition of a primary key or unique constraint lacks the index's storage parameters.
+            "SELECT c.relname::pg_catalog.text,
+                    CASE WHEN c.reloptions IS NULL OR k.contype OPERATOR(pg_catalog.=) 'x' THEN pg_catalog.pg_get_constraintdef(k.oid)
+                         ELSE pg_catalog.regexp_replace(pg_catalog.pg_get_constraintdef(k.oid), '( DEFERRABLE)?( INITIALLY DEFERRED)?$',
+                                  pg_catalog.format(E' WITH (%s)\\\\&', pg_catalog.array_to_string(c.reloptions, ', '))) END,
+                    i.indisunique,
                     pg_catalog.regexp_replace(pg_catalog.substr(pg_catalog.pg_get_indexdef(c.oid),
                         pg_catalog.length('CREATE ' || CASE WHEN i.indisunique THEN 'UNIQUE ' ELSE '' END
-                                          || 'INDEX ' || pg_catalog.quote_ident(c.relname)) + 1), '^ ON ONLY ', ' ON ')
+                                          || 'INDEX ' || pg_catalog.quote_ident(c.relname)) + 1), '^ ON ONLY ', ' ON '),
+                    (SELECT spcname::pg_catalog.text FROM pg_catalog.pg_tablespace WHERE oid OPERATOR(pg_catalog.=) c.reltablespace)
              FROM pg_catalog.pg_index AS i
                   JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
                   LEFT JOIN pg_catalog.pg_constraint AS k ON k.conindid OPERATOR(pg_catalog.=) i.indexrelid
@@ -125,6 +153,7 @@ fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
                 constraint: row.get(2)?,
                 is_unique: row.get(3)?.unwrap_or_default(),
                 definition: row.get(4)?.unwrap_or_default(),
+                tablespace: row.get(5)?,
             })
         })
         .collect()

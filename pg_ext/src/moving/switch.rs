@@ -16,7 +16,7 @@ use pgrx::prelude::*;
 use super::destination::{IS_IT, key};
 use crate::catalog::{ActingAs, move_partition};
 use crate::copies::{
-    Bound, Leaf, find, leaves, lock_all, owner_of, rename_taken_indexes, role_name,
+    Bound, Leaf, find, leaves, lock_all, owner_of, rename_array_type, rename_taken_indexes, role_name,
 };
 use crate::ddl::{Flip, OwnWork, RowTriggers, enforce_from_now_on};
 use crate::membership::my_identity;
@@ -174,6 +174,8 @@ pub fn take_over(leaf: &Leaf, copies: &str) -> Result<(), Report> {
         Spi::run(&format!("DROP INDEX {copies}.{}", leaf.finder()))?;
     }
     rename_taken_indexes(oid)?;
+    // Replicas that release 0.2.0 made still have the name that PostgreSQL chose.
+    rename_array_type(leaf, copies)?;
     Spi::run(&format!("ALTER TABLE {copy} SET SCHEMA {LEAF_SCHEMA}"))?;
     // The sharded table may have changed hands since the copy was made.
     let owner = role_name(owner_of(leaf.parent)?);

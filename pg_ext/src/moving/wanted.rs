@@ -24,8 +24,9 @@ const PAUSE_MS: i64 = 50;
 struct LocalParts {
     /// A digest of its shard map.
     map: String,
-    /// Group, partition and bytes of what it has.
-    sizes: Vec<(u64, u16, u64)>,
+    /// Group, partition and bytes of what it has. A partition has no size if it was moved or dropped
+    /// while the node was answering.
+    sizes: Vec<(u64, u16, Option<u64>)>,
 }
 
 /// As the job has it. The default is that pinned partitions are in their places.
@@ -112,11 +113,15 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
             .detail(error.to_string())
             .hint("All nodes must run the same version of shardman.")
         })?;
-        if answers.windows(2).all(|pair| pair[0].map == pair[1].map) {
-            let sizes = answers.into_iter().flat_map(|answer| answer.sizes);
-            let sized =
-                |(group, partition, bytes)| ((TableId(group), PartitionNumber(partition)), bytes);
-            return Ok(sizes.map(sized).collect());
+        let sizes = answers.iter().flat_map(|answer| &answer.sizes);
+        let sizes = sizes.map(|&(group, partition, bytes)| {
+            Some(((TableId(group), PartitionNumber(partition)), bytes?))
+        });
+        // An answer that lacks a size has an outdated shard map, too.
+        if let Some(sizes) = sizes.collect()
+            && answers.windows(2).all(|pair| pair[0].map == pair[1].map)
+        {
+            return Ok(sizes);
         }
         if Instant::now() > deadline {
             return Err(Report::new(

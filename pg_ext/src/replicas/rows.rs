@@ -228,14 +228,18 @@ impl Input {
     fn of(attribute: &pg_sys::FormData_pg_attribute) -> Input {
         let (mut input, mut argument) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
         let mut function = pg_sys::FmgrInfo::default();
+        let mut typmod = attribute.atttypmod;
         if !attribute.attisdropped {
             // SAFETY: guarded look-ups; the function's memory lives as long as the transaction.
             unsafe {
-                pg_sys::getTypeInputInfo(attribute.atttypid, &raw mut input, &raw mut argument);
+                // A domain's input function checks constraints that are NOT VALID, too, which rows
+                // of the partition need not satisfy.
+                let base = pg_sys::getBaseTypeAndTypmod(attribute.atttypid, &raw mut typmod);
+                pg_sys::getTypeInputInfo(base, &raw mut input, &raw mut argument);
                 pg_sys::fmgr_info(input, &raw mut function);
             }
         }
-        Input { function, argument, typmod: attribute.atttypmod }
+        Input { function, argument, typmod }
     }
 
     /// SAFETY: of a column that is not dropped.
