@@ -20,7 +20,7 @@ use super::maintenance::{self, is_concurrent};
 use super::managed_role::concerns_managed_role;
 use super::meaning::{current_settings, set};
 use super::named_together::KeptTo;
-use super::needed::{bring_along, changes_needed};
+use super::needed::{TypeChange, bring_along, changes_needed};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::role_password::{Password, password_of};
 use super::row_dependence::{ForCopies, for_copies, needs_every_node};
@@ -165,7 +165,12 @@ unsafe fn carry(
     coverage: &Coverage,
 ) -> Result<Step, Report> {
     let tag = coverage.tag;
+    // SAFETY: `pstmt` is a valid utility statement, by this function's contract.
+    let type_change = || unsafe { TypeChange::of((*pstmt).utilityStmt) };
     if is_broadcasting() && table.is_none() {
+        if !crate::schema_change::is_replaying() {
+            type_change()?.as_ref().map_or(Ok(()), TypeChange::check_in_broadcast)?;
+        }
         return Ok(Step::Pass);
     }
     if is_node_session() || is_broadcasting() {
@@ -183,6 +188,7 @@ unsafe fn carry(
     let (statement, node) = unsafe { (statement_text(pstmt, query), (*pstmt).utilityStmt) };
     if coverage.is_schema_change() {
         lock_ddl()?;
+        type_change()?.as_ref().map_or(Ok(()), TypeChange::prepare)?;
     }
     let mut here = CarriedHere {
         carried: CarriedStatement {

@@ -75,6 +75,7 @@ mod restored_dumps;
 mod router;
 mod row_locks;
 mod row_logs;
+mod rows_in_transit;
 mod savepoints;
 mod schema_crashes;
 mod schema_guards;

@@ -9,6 +9,7 @@
 mod changed;
 mod joining;
 mod schemas;
+mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -27,6 +28,7 @@ use crate::report::Report;
 pub use changed::changes_needed;
 pub use joining::{ForNewcomer, LIST_OF_OBJECTS};
 pub use schemas::is_about_one_of;
+pub use stored::TypeChange;
 
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
 type Need = (u32, u32, u32, u32, Option<char>);

@@ -1,0 +1,151 @@
+//! Changes of a type that change what the text of a stored value means.
+//!
+//! Rows travel between nodes as text. A row that was printed before such a change and is read after
+//! it would get another value, or be refused. So the change treats each table that stores the type as
+//! ALTER TABLE does: it is refused during a move or a redistribution, and otherwise waits until
+//! statements have ended and replicas and logs have applied the earlier rows.
+#![deny(unsafe_code)]
+
+use cluster::ddl::TableLock;
+use cluster::redistribution::job_of_schema;
+use pgrx::prelude::*;
+
+use super::changed::changed_object;
+use crate::catalog::{ActingAs, catalog, owner_of, plans, printed_name, registry};
+use crate::ddl::keep_off;
+use crate::moving::not_while_moving;
+use crate::report::Report;
+use crate::{replicas, replicated, row_log};
+
+/// A statement that changes how the values of a type are read.
+pub struct TypeChange {
+    type_name: String,
+    /// The sharded and replicated tables with a column that contains the type, and their schemas.
+    tables: Vec<(pg_sys::Oid, String)>,
+}
+
+impl TypeChange {
+    /// `None` for any other statement, and if the user does not own the type: PostgreSQL will refuse
+    /// that, and it must not make others wait.
+    ///
+    /// # Safety
+    /// `statement` is a valid utility statement.
+    #[allow(unsafe_code)]
+    pub unsafe fn of(statement: *mut pg_sys::Node) -> Result<Option<TypeChange>, Report> {
+        use pg_sys::NodeTag::{T_AlterDomainStmt, T_AlterEnumStmt, T_AlterTableStmt, T_Constraint};
+        // SAFETY: each arm casts to the struct that the statement's tag names; `def` is null or a node.
+        let (object, user) = unsafe {
+            let changes_values = match (*statement).type_ {
+                T_AlterEnumStmt => !(*statement.cast::<pg_sys::AlterEnumStmt>()).oldVal.is_null(),
+                T_AlterTableStmt => {
+                    (*statement.cast::<pg_sys::AlterTableStmt>()).objtype
+                        == pg_sys::ObjectType::OBJECT_TYPE
+                }
+                T_AlterDomainStmt => {
+                    let definition = (*statement.cast::<pg_sys::AlterDomainStmt>()).def.as_ref();
+                    definition.is_some_and(|node| node.type_ == T_Constraint)
+                }
+                _ => false,
+            };
+            (changes_values.then(|| changed_object(statement)).flatten(), pg_sys::GetUserId())
+        };
+        let Some(id) = object.map(|(_, id)| pg_sys::Oid::from(id)) else { return Ok(None) };
+        let type_name = plans::look_up::<String>(
+            "SELECT pg_catalog.format_type(oid, NULL) FROM pg_catalog.pg_type
+             WHERE oid OPERATOR(pg_catalog.=) $1 AND pg_catalog.pg_has_role($2, typowner, 'USAGE')",
+            &[id.into(), user.into()],
+        )?;
+        type_name.map(|type_name| Ok(TypeChange { type_name, tables: tables_with(id)? })).transpose()
+    }
+
+    /// Prepares all tables for the change. The transaction holds the DDL lock.
+    pub fn prepare(&self) -> Result<(), Report> {
+        self.refuse_while_copied()?;
+        // All locks come first: a writer of one table may wait for another.
+        self.as_owners(|rel| keep_off(rel, TableLock::AccessExclusive))?;
+        self.as_owners(|rel| {
+            row_log::before_change(rel)?;
+            replicated::before_change(rel)?;
+            match replicas::settle(rel)? {
+                true => replicas::align_everywhere(rel),
+                false => Ok(()),
+            }
+        })
+    }
+
+    /// Refuses the change within a broadcast if rows are on their way. A broadcast runs on each node
+    /// by itself, so it cannot wait for them.
+    pub fn check_in_broadcast(&self) -> Result<(), Report> {
+        self.refuse_while_copied()?;
+        let (registry, levels) = (registry()?, replicas::levels()?);
+        let has_replicas = |rel: &pg_sys::Oid| {
+            registry.logged_of(*rel).is_some()
+                || registry.table_of(*rel).is_some_and(|table| levels.contains_key(&table.group_id))
+        };
+        let Some(rel) = self.tables.iter().map(|(rel, _)| *rel).find(has_replicas) else {
+            return Ok(());
+        };
+        Err(Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, self.refusal(rel))
+            .detail("Other nodes apply the table's changes later, and a broadcast does not wait for them.")
+            .hint("Run the statement directly. It reaches every node by itself."))
+    }
+
+    fn refuse_while_copied(&self) -> Result<(), Report> {
+        let registry = registry()?;
+        for (rel, schema) in &self.tables {
+            if let Some(table) = registry.table_of(*rel) {
+                not_while_moving(table.group_id, &self.refusal(*rel))?;
+            }
+            // While an ordinary table is distributed, only the new table is known to the cluster.
+            if let Some(job) = job_of_schema(schema) {
+                let message = format!("cannot alter type {}", self.type_name);
+                return Err(Report::new(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, message)
+                    .detail(format!("Job {job} is copying a table that uses it."))
+                    .hint("Wait for it with shardman.wait_cmd(), or stop it with shardman.cancel_cmd()."));
+            }
+        }
+        Ok(())
+    }
+
+    fn refusal(&self, rel: pg_sys::Oid) -> String {
+        format!("cannot alter type {}, which table {} uses", self.type_name, printed_name(rel))
+    }
+
+    /// Only a table's owner may lock it, and the type may belong to another role.
+    fn as_owners(&self, work: impl Fn(pg_sys::Oid) -> Result<(), Report>) -> Result<(), Report> {
+        self.tables.iter().try_for_each(|(rel, _)| {
+            let _acting = ActingAs::client(owner_of(*rel));
+            work(*rel)
+        })
+    }
+}
+
+/// Follows arrays, domains, ranges and composite types.
+fn tables_with(type_id: pg_sys::Oid) -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+    let rows = plans::read_latest(
+        catalog(c"sharded_table")?,
+        "WITH RECURSIVE containing(id) AS (
+             SELECT $1
+             UNION
+             SELECT coalesce(c.reltype, d.objid)
+             FROM containing AS t
+                  JOIN pg_catalog.pg_depend AS d ON d.refobjid OPERATOR(pg_catalog.=) t.id
+                       AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_type'::pg_catalog.regclass
+                  LEFT JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) d.objid
+                       AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+             WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_type'::pg_catalog.regclass
+                OR c.oid IS NOT NULL AND d.objsubid OPERATOR(pg_catalog.>) 0)
+         SELECT y.typrelid, n.nspname
+         FROM containing AS t
+              JOIN pg_catalog.pg_type AS y ON y.oid OPERATOR(pg_catalog.=) t.id
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) y.typnamespace
+         ORDER BY y.typrelid",
+        &[type_id.into()],
+    )?;
+    let registry = registry()?;
+    let table = |row: &Vec<Option<String>>| {
+        let rel = pg_sys::Oid::from(row[0].as_ref()?.parse::<u32>().ok()?);
+        registry.managed_id(rel).and(row[1].clone()).map(|schema| (rel, schema))
+    };
+    Ok(rows.iter().filter_map(table).collect())
+}

@@ -1,0 +1,326 @@
+//! Rows keep their values on the way to a replica or to a partition's new node.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use regress::{Session, Shape, TestCluster, eventually, jobs};
+
+use crate::operations::lost_disk::{LostDisk, are_equal, have_replicas};
+
+const BOUND: Duration = Duration::from_secs(100);
+
+fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
+    eventually(condition, BOUND, || {
+        Ok((session.value(&format!("SELECT {condition}"))? == "t").then_some(()))
+    })
+}
+
+fn node_of(session: &Session, table: &str) -> anyhow::Result<u16> {
+    let node = format!("SELECT node_id FROM shardman.parts WHERE rel = '{table}'::regclass AND pnum = 0");
+    Ok(session.integer(&node)?.try_into()?)
+}
+
+/// Submits a move of the table's first partition to the next node.
+fn start_move(session: &Session, table: &str) -> anyhow::Result<i64> {
+    session.integer(&format!(
+        "SELECT shardman.move_part(part_name, node_id % (SELECT count(*)::int FROM shardman.nodes) + 1)
+         FROM shardman.parts WHERE rel = '{table}'::regclass AND pnum = 0"
+    ))
+}
+
+/// Moves the only partition of `t` between two nodes, and runs `work` between the copy and the cutover.
+fn during_move(
+    cluster: &TestCluster,
+    work: impl FnOnce(&Session) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let source = node_of(&cluster.session(1)?, "t")?;
+    let (session, reader) = (cluster.session(source)?, cluster.session(source)?);
+    reader.run("BEGIN; LOCK ONLY t IN ACCESS SHARE MODE")?;
+    let job = start_move(&session, "t")?;
+    until(&cluster.session(3 - source)?, "snapshot IS NOT NULL FROM shardman.move")?;
+    work(&session)?;
+    reader.run("COMMIT")?;
+    jobs::succeeded(cluster, job)
+}
+
+/// When each replica was made.
+fn made(all: &[&Session]) -> anyhow::Result<Vec<String>> {
+    let made = "SELECT ARRAY(SELECT made FROM shardman.held_replica ORDER BY group_id, pnum)::text";
+    all.iter().map(|session| session.value(made)).collect()
+}
+
+/// A table without a key whose rows differ only in NULL and values that print as nothing. The rows
+/// that `DELETE_SIMILAR` removes come first in one pair and last in the other.
+const SIMILAR: &str = r#"
+    CREATE DOMAIN note AS text; CREATE TYPE pair AS (a int, b int);
+    CREATE TABLE t (k int, "Nöte's" note, p pair) WITH (distributed_by = 'k', num_parts = 1);
+    INSERT INTO t VALUES (1, '', NULL), (1, NULL, NULL), (2, 'x', NULL), (2, 'x', ROW(NULL, NULL)),
+                         (3, NULL, NULL), (3, '', NULL), (4, 'x', ROW(NULL, NULL)), (4, 'x', NULL)"#;
+const DELETE_SIMILAR: &str =
+    r#"DELETE FROM t WHERE "Nöte's" = '' OR "Nöte's" = 'x' AND p::text IS NULL"#;
+const SIMILAR_LEFT: &str = r#"(1,,) (2,x,"(,)") (3,,) (4,x,"(,)")"#;
+
+fn rows_of(session: &Session, table: &str) -> anyhow::Result<String> {
+    session.value(&format!("SELECT string_agg(x::text, ' ' ORDER BY x::text COLLATE \"C\") FROM {table} AS x"))
+}
+
+#[test]
+fn a_move_changes_the_right_row_of_a_table_without_a_key() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(SIMILAR)?;
+    during_move(&cluster, |source| source.run(DELETE_SIMILAR))?;
+    assert_eq!(rows_of(&session, "t")?, SIMILAR_LEFT);
+    Ok(())
+}
+
+#[test]
+fn a_move_finds_rows_by_keys_of_any_type_and_keeps_the_options_of_keys() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TYPE pair AS (a int, b int);
+         CREATE TABLE t (k int, p pair, r regclass, v int, PRIMARY KEY (k, p, r) WITH (fillfactor = 70))
+             WITH (distributed_by = 'k', num_parts = 1);
+         CREATE TABLE g (k int, n int, twice int GENERATED ALWAYS AS (n * 2) STORED, v int, PRIMARY KEY (k, twice))
+             WITH (distributed_by = 'k', colocate_with = 't');
+         INSERT INTO t VALUES (1, '(1,)', 'pg_class', 0), (1, '(1,2)', 'pg_type', 0), (2, '(,)', 'pg_proc', 0);
+         INSERT INTO g (k, n, v) VALUES (1, 1, 0), (1, 2, 0), (1, 3, 0)",
+    )?;
+    during_move(&cluster, |source| {
+        source.run(
+            "UPDATE t SET v = 1 WHERE (p).b = 2; DELETE FROM t WHERE k = 2;
+             UPDATE g SET v = 1 WHERE n = 1; DELETE FROM g WHERE n = 2",
+        )
+    })?;
+    assert_eq!(rows_of(&session, "t")?, r#"(1,"(1,)",pg_class,0) (1,"(1,2)",pg_type,1)"#);
+    assert_eq!(rows_of(&session, "g")?, "(1,1,2,1) (1,3,6,0)");
+    let options = "SELECT reloptions::text FROM pg_class WHERE relname ~ '^shard_[0-9]+_t_0_pkey'";
+    assert_eq!(cluster.session(node_of(&session, "t")?)?.value(options)?, "{fillfactor=70}");
+    Ok(())
+}
+
+#[test]
+fn a_type_keeps_its_values_while_rows_with_it_are_copied() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TYPE plan AS ENUM ('free', 'pro'); CREATE TYPE offer AS (plans plan[], price int);
+         CREATE DOMAIN deal AS offer;
+         CREATE TABLE t (k int PRIMARY KEY, d deal) WITH (distributed_by = 'k', num_parts = 1);
+         INSERT INTO t VALUES (1, '({pro},5)')",
+    )?;
+    let rename = "ALTER TYPE plan RENAME VALUE 'pro' TO 'legacy'";
+    let are_refused = |session: &Session| {
+        for statement in [
+            rename,
+            &format!("SELECT shardman.broadcast_all_sql($${rename}$$)"),
+            "ALTER TYPE offer DROP ATTRIBUTE price",
+            "ALTER DOMAIN deal ADD CHECK ((VALUE).price > 5) NOT VALID",
+        ] {
+            let error = session.failure(statement)?;
+            ensure!(error.code().code() == "55006", "{statement}: {error:?}");
+        }
+        Ok(())
+    };
+    during_move(&cluster, |source| {
+        are_refused(source)?;
+        source.run("ALTER TYPE plan ADD VALUE 'gold'")
+    })?;
+
+    let reader = cluster.session(1)?;
+    reader.run("BEGIN; LOCK t IN ACCESS SHARE MODE")?;
+    let other = cluster.session(2)?;
+    std::thread::scope(|scope| {
+        let job = scope.spawn(move || other.run("ALTER TABLE t SET (num_parts = 2)"));
+        let refused = until(&session, "count(*) > 1 FROM shardman.sharded_table")
+            .and_then(|()| are_refused(&session));
+        reader.run("COMMIT")?;
+        job.join().expect("the session's thread").and(refused)
+    })?;
+    session.run(rename)?;
+    assert_eq!(cluster.session(2)?.value("SELECT d::text FROM t")?, "({legacy},5)");
+    Ok(())
+}
+
+#[test]
+fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
+    let config = &["synchronous_commit=local"];
+    let cluster = TestCluster::start(&Shape { nodes: 2, is_plain: false, config })?;
+    cluster.session(1)?.run(
+        "CREATE TABLE t (k int PRIMARY KEY) WITH (distributed_by = 'k', num_parts = 1); INSERT INTO t VALUES (0)",
+    )?;
+    let node = node_of(&cluster.session(1)?, "t")?;
+    let (source, destination) = (cluster.session(node)?, cluster.session(3 - node)?);
+    let standbys = |names: &str| {
+        source.run(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"))?;
+        source.run("SELECT pg_reload_conf()")
+    };
+    // The creation of a slot waits for running transactions twice.
+    let (first, second, writer) =
+        (cluster.session(node)?, cluster.session(node)?, cluster.session(node)?);
+    let begin = |session: &Session| {
+        session.run("BEGIN; SELECT pg_current_xact_id()")?;
+        let pid = session.integer("SELECT pg_backend_pid()")?;
+        anyhow::Ok(format!("count(*) > 0 FROM pg_stat_activity WHERE {pid} = ANY (pg_blocking_pids(pid))"))
+    };
+    let is_first_awaited = begin(&first)?;
+    let job = start_move(&destination, "t")?;
+    until(&source, &is_first_awaited)?;
+    let is_second_awaited = begin(&second)?;
+    first.run("ROLLBACK")?;
+    until(&source, &is_second_awaited)?;
+    standbys("late")?;
+    writer.run("SET synchronous_commit = on")?;
+    let next = std::sync::atomic::AtomicBool::new(true);
+    let written = std::thread::scope(|scope| {
+        // Commits wait for the standby only when the checkpointer has read the setting.
+        let writing = scope.spawn(|| {
+            let mut rows = 0;
+            while next.load(std::sync::atomic::Ordering::SeqCst) {
+                rows += 1;
+                writer.run(&format!("INSERT INTO t VALUES ({rows})"))?;
+            }
+            anyhow::Ok(rows)
+        });
+        let waits = until(&source, "count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep'");
+        next.store(false, std::sync::atomic::Ordering::SeqCst);
+        let goes_on = waits.and_then(|()| second.run("ROLLBACK")).and_then(|()| {
+            eventually("the move has copied the rows, or waits for the commit", BOUND, || {
+                let copies = destination.integer("SELECT count(snapshot) FROM shardman.move")?;
+                let waiting = source.integer(
+                    "SELECT count(*) FROM pg_stat_activity WHERE query ~ 'make_slot' AND wait_event = 'Extension'",
+                )?;
+                Ok((copies + waiting > 0).then_some(()))
+            })
+        });
+        standbys("")?;
+        goes_on.and(writing.join().expect("the writer's thread"))
+    })?;
+    jobs::succeeded(&cluster, job)?;
+    assert_eq!(destination.integer("SELECT count(*) FROM t WHERE k > 0")?, written);
+    Ok(())
+}
+
+#[test]
+fn moves_are_planned_while_a_partition_is_dropped() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two, dropper) = (cluster.session(1)?, cluster.session(2)?, cluster.session(1)?);
+    one.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 2)")?;
+    dropper.run("BEGIN; DROP TABLE t")?;
+    let moves = std::thread::scope(|scope| {
+        let planning = scope.spawn(|| two.integer("SELECT count(*) FROM shardman.rebalance_plan()"));
+        let waits = until(
+            &one,
+            "count(*) > 0 FROM pg_stat_activity WHERE query ~ 'local_part_sizes' AND wait_event = 'relation'",
+        );
+        dropper.run("COMMIT")?;
+        waits.and(planning.join().expect("the session's thread"))
+    })?;
+    assert_eq!(moves, 0);
+    Ok(())
+}
+
+#[test]
+fn replicas_change_the_right_row_of_a_table_without_a_key() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(SIMILAR)?;
+    one.run("ALTER TABLE t SET (replicas = 1)")?;
+    have_replicas(&[&one, &two])?;
+    one.run(DELETE_SIMILAR)?;
+    let holder = cluster.session(3 - node_of(&one, "t")?)?;
+    let replica = one.value("SELECT 'shardman_replica.' || part_name FROM shardman.replicas")?;
+    until(&holder, &format!("count(*) = 4 FROM {replica}"))?;
+    assert_eq!(rows_of(&holder, &replica)?, SIMILAR_LEFT);
+    Ok(())
+}
+
+#[test]
+fn replicas_follow_generated_keys_and_rows_older_than_a_domain_constraint() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let all = [&one, &two];
+    one.run(
+        "CREATE DOMAIN positive AS int;
+         CREATE TABLE t (k int PRIMARY KEY, p positive, v int) WITH (distributed_by = 'k', num_parts = 1, replicas = 1);
+         CREATE TABLE g (k int, name text, low text GENERATED ALWAYS AS (lower(name)) STORED, v int, PRIMARY KEY (k, low))
+             WITH (distributed_by = 'k', colocate_with = 't');
+         INSERT INTO t VALUES (1, -1, 0); INSERT INTO g (k, name, v) VALUES (1, 'A', 0), (1, 'B', 0)",
+    )?;
+    have_replicas(&all)?;
+    let before = made(&all)?;
+    let node = node_of(&one, "t")?;
+    let (source, holder) = (cluster.session(node)?, cluster.session(3 - node)?);
+    source.run("ALTER DOMAIN positive ADD CHECK (VALUE > 0) NOT VALID")?;
+    for statement in
+        ["UPDATE g SET v = 1 WHERE name = 'A'; DELETE FROM g WHERE name = 'B'", "UPDATE t SET v = 1"]
+    {
+        source.run(statement)?;
+        are_equal(&all)?;
+        ensure!(made(&all)? == before, "{statement}: replicas were rebuilt");
+    }
+    let replica = one.value("SELECT part_name FROM shardman.replicas WHERE rel = 't'::regclass")?;
+    assert_eq!(rows_of(&holder, &format!("shardman_replica.{replica}"))?, "(1,-1,1)");
+    Ok(())
+}
+
+#[test]
+fn replicas_get_earlier_rows_before_a_label_of_an_enum_changes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    // The type's owner does not own the table.
+    one.run(
+        "SET shardman.broadcast_ddl = on; CREATE ROLE designer; GRANT CREATE ON SCHEMA public TO designer;
+         RESET shardman.broadcast_ddl;
+         CREATE TYPE plan AS ENUM ('free', 'pro'); ALTER TYPE plan OWNER TO designer;
+         CREATE TABLE t (k int PRIMARY KEY, p plan) WITH (distributed_by = 'k', num_parts = 1, replicas = 1)",
+    )?;
+    have_replicas(&[&one, &two])?;
+    let before = made(&[&one, &two])?;
+    let node = node_of(&one, "t")?;
+    let (source, holder) = (cluster.session(node)?, cluster.session(3 - node)?);
+    let replica = one.value("SELECT 'shardman_replica.' || part_name FROM shardman.replicas")?;
+    let blocker = cluster.session(3 - node)?;
+    blocker.run(&format!("BEGIN; LOCK {replica} IN SHARE MODE"))?;
+    source.run("INSERT INTO t VALUES (1, 'pro')")?;
+    std::thread::scope(|scope| {
+        let renaming = scope.spawn(|| {
+            source.run(
+                "SET ROLE designer; ALTER TYPE plan RENAME VALUE 'pro' TO 'legacy';
+                 ALTER TYPE plan RENAME VALUE 'free' TO 'pro'; RESET ROLE",
+            )
+        });
+        let has_come = until(
+            &holder,
+            "'legacy' IN (SELECT enumlabel FROM pg_enum)
+             OR EXISTS (SELECT FROM pg_stat_activity WHERE query ~ '^SET shardman.apply.*align_replicas')",
+        );
+        blocker.run("COMMIT")?;
+        has_come.and(renaming.join().expect("the session's thread"))
+    })?;
+    source.run("INSERT INTO t VALUES (2, 'pro')")?;
+    until(&holder, &format!("count(*) = 2 FROM {replica}"))?;
+    assert_eq!(rows_of(&holder, &replica)?, "(1,legacy) (2,pro)");
+    ensure!(made(&[&one, &two])? == before, "the replica was rebuilt");
+    Ok(())
+}
+
+#[test]
+fn a_table_with_a_long_name_moves_and_fails_over() -> anyhow::Result<()> {
+    const TABLE: &str = r#""Änderungen der Abonnements von Kunden in zeitlicher Folge""#;
+    let cluster = TestCluster::up(3)?;
+    let all = [&cluster.session(1)?, &cluster.session(2)?, &cluster.session(3)?];
+    all[0].run(&format!(
+        "CREATE TABLE {TABLE} (k int PRIMARY KEY) WITH (distributed_by = 'k', num_parts = 4);
+         INSERT INTO {TABLE} SELECT generate_series(1, 100)"
+    ))?;
+    jobs::succeeded(&cluster, start_move(all[0], TABLE)?)?;
+    all[0].run(&format!("ALTER TABLE {TABLE} SET (replicas = 1)"))?;
+    have_replicas(&all)?;
+    let _lost = LostDisk::of(&cluster, 3)?;
+    assert_eq!(all[0].integer(&format!("SELECT sum(k) FROM {TABLE}"))?, 5050);
+    let failed = "SELECT count(*) FROM shardman.cmd_log WHERE message ~ '42710|23505'";
+    assert_eq!(all[0].integer(failed)?, 0);
+    Ok(())
+}
