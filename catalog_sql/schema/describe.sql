@@ -75,6 +75,19 @@ CREATE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
             SELECT 1, x.stxname::text, pg_get_statisticsobjdef(x.oid)
             FROM pg_statistic_ext AS x WHERE x.stxrelid = rel
             UNION ALL
+            SELECT 2, x.stxname, format('ALTER STATISTICS %s.%I SET STATISTICS %s', x.stxnamespace::regnamespace, x.stxname, x.stxstattarget)
+            FROM pg_statistic_ext AS x WHERE x.stxrelid = rel AND x.stxstattarget >= 0
+            UNION ALL
+            SELECT 2, i.indexrelid::regclass::text, format('ALTER INDEX %s ALTER COLUMN %s SET STATISTICS %s', i.indexrelid::regclass, a.attnum, a.attstattarget)
+            FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indexrelid
+            WHERE i.indrelid = rel AND a.attstattarget >= 0
+            UNION ALL
+            SELECT 2, '', format('ALTER TABLE %s REPLICA IDENTITY %s', rel::regclass, CASE relreplident WHEN 'f' THEN 'FULL' ELSE coalesce(
+                       -- Without its index the identity is as NOTHING.
+                       (SELECT 'USING INDEX ' || quote_ident(c.relname) FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid
+                        WHERE i.indrelid = rel AND i.indisreplident), 'NOTHING') END)
+            FROM pg_class WHERE oid = rel AND relkind IN ('r', 'p') AND relreplident <> 'd'
+            UNION ALL
             SELECT 2, tgname, pg_get_triggerdef(oid)
             FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal AND tgparentid = 0
             UNION ALL
@@ -115,7 +128,7 @@ CREATE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
             FROM commented JOIN pg_description AS d USING (classoid, objoid, objsubid))
         SELECT coalesce(jsonb_agg(sql ORDER BY step, name, sql), '[]') FROM statements);
     END $$;
-COMMENT ON FUNCTION shardman.describe_attachments(oid) IS 'internal: statements that give a copy of a table its statistics objects, triggers, policies, grants and comments';
+COMMENT ON FUNCTION shardman.describe_attachments(oid) IS 'internal: statements that give a copy of a table its statistics objects and targets, replica identity, triggers, policies, grants and comments';
 REVOKE ALL ON FUNCTION shardman.describe_attachments(oid) FROM PUBLIC;
 
 CREATE FUNCTION shardman.describe_sequence(sequence oid) RETURNS jsonb
@@ -218,9 +231,13 @@ CREATE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
                      LEFT JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
                 WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
             'constraints', coalesce((
-                SELECT jsonb_agg(jsonb_build_object('name', k.conname, 'definition', pg_get_constraintdef(k.oid))
+                SELECT jsonb_agg(jsonb_build_object('name', k.conname, 'definition', CASE
+                           WHEN ic.reloptions IS NULL THEN pg_get_constraintdef(k.oid)
+                           -- PostgreSQL prints a key without the storage parameters of its index.
+                           ELSE regexp_replace(pg_get_constraintdef(k.oid), '( DEFERRABLE)?( INITIALLY DEFERRED)?$',
+                                               format(E' WITH (%s)\\&', array_to_string(ic.reloptions, ', '))) END)
                                  ORDER BY k.contype, k.conname)
-                FROM pg_constraint AS k
+                FROM pg_constraint AS k LEFT JOIN pg_class AS ic ON ic.oid = k.conindid AND k.contype IN ('p', 'u')
                 -- From 18 on NOT NULL has a name, too.
                 WHERE k.conrelid = c.oid AND k.contype IN ('c', 'n', 'p', 'u', 'x')), '[]'),
             'indexes', coalesce((

@@ -15,3 +15,201 @@ CREATE FUNCTION shardman.verify_on_node(request text) RETURNS text
 COMMENT ON FUNCTION shardman.verify_on_node(text) IS 'internal: one step of shardman.verify() on this node';
 
 REVOKE ALL ON FUNCTION shardman.verify(regclass, double precision), shardman.verify_on_node(text) FROM PUBLIC;
+
+-- Descriptions of tables have the replica identity, statistics targets and storage parameters of keys.
+CREATE OR REPLACE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
+    LANGUAGE plpgsql STABLE STRICT PARALLEL SAFE
+    SET plan_cache_mode = force_generic_plan SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
+    AS $$
+    #variable_conflict use_column
+    BEGIN RETURN (
+        WITH commented(kind, name, classoid, objoid, objsubid) AS (
+            SELECT CASE relkind WHEN 'f' THEN 'FOREIGN TABLE' ELSE 'TABLE' END, '', 'pg_class'::regclass, oid, 0
+            FROM pg_class WHERE oid = rel
+            UNION ALL
+            SELECT 'COLUMN', '.' || quote_ident(attname), 'pg_class'::regclass, rel, attnum
+            FROM pg_attribute WHERE attrelid = rel AND attnum > 0 AND NOT attisdropped
+            UNION ALL
+            SELECT 'INDEX', indexrelid::regclass::text, 'pg_class'::regclass, indexrelid, 0
+            FROM pg_index WHERE indrelid = rel
+            UNION ALL
+            SELECT 'CONSTRAINT', quote_ident(conname) || ' ON ', 'pg_constraint'::regclass, oid, 0
+            -- A foreign key's comment is part of its definition.
+            FROM pg_constraint WHERE conrelid = rel AND contype <> 'f'
+            UNION ALL
+            SELECT 'TRIGGER', quote_ident(tgname) || ' ON ', 'pg_trigger'::regclass, oid, 0
+            FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal
+            UNION ALL
+            SELECT 'POLICY', quote_ident(polname) || ' ON ', 'pg_policy'::regclass, oid, 0
+            FROM pg_policy WHERE polrelid = rel
+            UNION ALL
+            SELECT 'STATISTICS', quote_ident(n.nspname) || '.' || quote_ident(x.stxname), 'pg_statistic_ext'::regclass, x.oid, 0
+            FROM pg_statistic_ext AS x JOIN pg_namespace AS n ON n.oid = x.stxnamespace WHERE x.stxrelid = rel),
+        granted(columns, acl) AS (
+            SELECT '', relacl FROM pg_class WHERE oid = rel
+            UNION ALL
+            SELECT ' (' || quote_ident(attname) || ')', attacl
+            FROM pg_attribute WHERE attrelid = rel AND attnum > 0 AND NOT attisdropped),
+        statements(step, name, sql) AS (
+            SELECT 1, x.stxname::text, pg_get_statisticsobjdef(x.oid)
+            FROM pg_statistic_ext AS x WHERE x.stxrelid = rel
+            UNION ALL
+            SELECT 2, x.stxname, format('ALTER STATISTICS %s.%I SET STATISTICS %s', x.stxnamespace::regnamespace, x.stxname, x.stxstattarget)
+            FROM pg_statistic_ext AS x WHERE x.stxrelid = rel AND x.stxstattarget >= 0
+            UNION ALL
+            SELECT 2, i.indexrelid::regclass::text, format('ALTER INDEX %s ALTER COLUMN %s SET STATISTICS %s', i.indexrelid::regclass, a.attnum, a.attstattarget)
+            FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indexrelid
+            WHERE i.indrelid = rel AND a.attstattarget >= 0
+            UNION ALL
+            SELECT 2, '', format('ALTER TABLE %s REPLICA IDENTITY %s', rel::regclass, CASE relreplident WHEN 'f' THEN 'FULL' ELSE coalesce(
+                       -- Without its index the identity is as NOTHING.
+                       (SELECT 'USING INDEX ' || quote_ident(c.relname) FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid
+                        WHERE i.indrelid = rel AND i.indisreplident), 'NOTHING') END)
+            FROM pg_class WHERE oid = rel AND relkind IN ('r', 'p') AND relreplident <> 'd'
+            UNION ALL
+            SELECT 2, tgname, pg_get_triggerdef(oid)
+            FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal AND tgparentid = 0
+            UNION ALL
+            SELECT 3, tgname, format('ALTER TABLE %s %s TRIGGER %I', rel::regclass, CASE tgenabled
+                       WHEN 'D' THEN 'DISABLE' WHEN 'R' THEN 'ENABLE REPLICA' ELSE 'ENABLE ALWAYS' END, tgname)
+            FROM pg_trigger WHERE tgrelid = rel AND NOT tgisinternal AND tgenabled <> 'O'
+            UNION ALL
+            SELECT 4, polname, format('CREATE POLICY %I ON %s AS %s FOR %s TO %s', polname, rel::regclass,
+                       CASE WHEN polpermissive THEN 'PERMISSIVE' ELSE 'RESTRICTIVE' END,
+                       CASE polcmd WHEN 'r' THEN 'SELECT' WHEN 'a' THEN 'INSERT' WHEN 'w' THEN 'UPDATE'
+                                   WHEN 'd' THEN 'DELETE' ELSE 'ALL' END,
+                       (SELECT string_agg(CASE r WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(r)) END, ', ' ORDER BY pg_get_userbyid(r))
+                        FROM unnest(polroles) AS r))
+                   || coalesce(' USING (' || pg_get_expr(polqual, polrelid) || ')', '')
+                   || coalesce(' WITH CHECK (' || pg_get_expr(polwithcheck, polrelid) || ')', '')
+            FROM pg_policy WHERE polrelid = rel
+            UNION ALL
+            SELECT 5, '1', format('ALTER TABLE %s ENABLE ROW LEVEL SECURITY', rel::regclass)
+            FROM pg_class WHERE oid = rel AND relrowsecurity
+            UNION ALL
+            SELECT 5, '2', format('ALTER TABLE %s FORCE ROW LEVEL SECURITY', rel::regclass)
+            FROM pg_class WHERE oid = rel AND relforcerowsecurity
+            UNION ALL
+            -- What the owner has by default goes first, since it may have been given away.
+            SELECT 6, '', format('REVOKE ALL ON %s FROM %I', rel::regclass, pg_get_userbyid(relowner))
+            FROM pg_class WHERE oid = rel AND relacl IS NOT NULL
+            UNION ALL
+            SELECT 7, g.columns, format('GRANT %s ON %s TO %s', string_agg(a.privilege_type || g.columns, ', ' ORDER BY a.privilege_type),
+                       rel::regclass, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(a.grantee)) END)
+                   || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END
+            FROM granted AS g, aclexplode(g.acl) AS a
+            GROUP BY g.columns, a.grantee, a.is_grantable
+            UNION ALL
+            SELECT 8, kind || name, format('COMMENT ON %s %s IS %L', kind, CASE
+                       WHEN kind IN ('INDEX', 'STATISTICS') THEN name
+                       WHEN kind IN ('TABLE', 'FOREIGN TABLE', 'COLUMN') THEN rel::regclass || name
+                       ELSE name || rel::regclass END, d.description)
+            FROM commented JOIN pg_description AS d USING (classoid, objoid, objsubid))
+        SELECT coalesce(jsonb_agg(sql ORDER BY step, name, sql), '[]') FROM statements);
+    END $$;
+COMMENT ON FUNCTION shardman.describe_attachments(oid) IS 'internal: statements that give a copy of a table its statistics objects and targets, replica identity, triggers, policies, grants and comments';
+CREATE OR REPLACE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
+    LANGUAGE plpgsql STABLE STRICT PARALLEL SAFE
+    -- With nothing else on the path every printed name comes out qualified; constants are printed so
+    -- that every session reads them alike.
+    SET plan_cache_mode = force_generic_plan SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
+    AS $$
+    #variable_conflict use_column
+    BEGIN RETURN (
+        SELECT jsonb_build_object(
+            'schema', n.nspname,
+            'name', c.relname,
+            -- The name of partition 0's leaf, which a renamed table keeps.
+            'leaf', (SELECT lc.relname FROM pg_inherits AS li JOIN pg_class AS lc ON lc.oid = li.inhrelid
+                     WHERE li.inhparent = c.oid AND lc.relname LIKE '%\_0' LIMIT 1),
+            'partition_key', (SELECT pg_get_partkeydef(c.oid) FROM pg_partitioned_table AS p
+                              WHERE p.partrelid = c.oid
+                                AND (p.partexprs IS NOT NULL OR c.oid IN (SELECT r.rel FROM shardman.replicated_table AS r))),
+            'attaching', (SELECT format('ALTER TABLE %s ATTACH PARTITION %s %s', i.inhparent::regclass, c.oid::regclass,
+                                        pg_get_expr(c.relpartbound, c.oid))
+                          FROM pg_inherits AS i WHERE i.inhrelid = c.oid AND c.relispartition),
+            'columns', (
+                SELECT jsonb_agg(jsonb_build_object(
+                           'name', a.attname,
+                           'type_name', format_type(a.atttypid, a.atttypmod),
+                           'collation', CASE WHEN a.attcollation <> t.typcollation AND a.attcollation <> 0 THEN
+                               (SELECT quote_ident(cn.nspname) || '.' || quote_ident(co.collname)
+                                FROM pg_collation AS co JOIN pg_namespace AS cn ON cn.oid = co.collnamespace
+                                WHERE co.oid = a.attcollation) END,
+                           'not_null', a.attnotnull,
+                           'default', CASE WHEN a.attgenerated = '' THEN pg_get_expr(d.adbin, d.adrelid) END,
+                           'generated', CASE WHEN a.attgenerated <> '' THEN pg_get_expr(d.adbin, d.adrelid) END,
+                           'is_virtual', a.attgenerated = 'v')
+                       ORDER BY a.attnum)
+                FROM pg_attribute AS a
+                     JOIN pg_type AS t ON t.oid = a.atttypid
+                     LEFT JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+                WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
+            'constraints', coalesce((
+                SELECT jsonb_agg(jsonb_build_object('name', k.conname, 'definition', CASE
+                           WHEN ic.reloptions IS NULL THEN pg_get_constraintdef(k.oid)
+                           -- PostgreSQL prints a key without the storage parameters of its index.
+                           ELSE regexp_replace(pg_get_constraintdef(k.oid), '( DEFERRABLE)?( INITIALLY DEFERRED)?$',
+                                               format(E' WITH (%s)\\&', array_to_string(ic.reloptions, ', '))) END)
+                                 ORDER BY k.contype, k.conname)
+                FROM pg_constraint AS k LEFT JOIN pg_class AS ic ON ic.oid = k.conindid AND k.contype IN ('p', 'u')
+                -- From 18 on NOT NULL has a name, too.
+                WHERE k.conrelid = c.oid AND k.contype IN ('c', 'n', 'p', 'u', 'x')), '[]'),
+            'indexes', coalesce((
+                SELECT jsonb_agg(shardman.describe_index(i.indexrelid) ORDER BY ic.relname)
+                FROM pg_index AS i JOIN pg_class AS ic ON ic.oid = i.indexrelid
+                WHERE i.indrelid = c.oid
+                  AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conindid = i.indexrelid AND k.conrelid = c.oid AND k.contype <> 'f')),
+                '[]'),
+            'sequences', coalesce((
+                SELECT jsonb_agg(shardman.describe_sequence(q.rel) ORDER BY q.n) FROM shardman.owned_sequences(c.oid) WITH ORDINALITY AS q(rel, n)), '[]'),
+            -- Columns whose default draws from a sequence of one node alone.
+            'local_sequence_columns', coalesce((
+                SELECT jsonb_agg(DISTINCT a.attname)
+                FROM pg_attribute AS a
+                     JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+                     JOIN pg_depend AS p ON p.classid = 'pg_attrdef'::regclass AND p.objid = d.oid
+                          AND p.refclassid = 'pg_class'::regclass
+                     JOIN pg_class AS s ON s.oid = p.refobjid AND s.relkind = 'S'
+                WHERE a.attrelid = c.oid
+                  AND s.oid NOT IN (SELECT shardman.owned_sequences(c.oid))
+                  AND s.oid NOT IN (SELECT m.rel FROM shardman.managed_sequence AS m)), '[]'),
+            'foreign_keys', coalesce((
+                SELECT jsonb_agg(jsonb_build_object('name', k.conname, 'definition', pg_get_constraintdef(k.oid),
+                                                    'references', r.table_id,
+                                                    'comment', obj_description(k.oid, 'pg_constraint')) ORDER BY k.conname)
+                FROM pg_constraint AS k
+                     JOIN (SELECT table_id, rel FROM shardman.sharded_table
+                           UNION ALL SELECT table_id, rel FROM shardman.replicated_table) AS r ON r.rel = k.confrelid
+                WHERE k.conrelid = c.oid AND k.contype = 'f' AND k.conparentid = 0), '[]'),
+            'column_settings', (
+                SELECT coalesce(jsonb_agg(format('ALTER TABLE %s ALTER COLUMN %I SET %s', c.oid::regclass, a.attname, s.clause)
+                                          ORDER BY a.attnum, s.clause), '[]')
+                FROM pg_attribute AS a
+                     JOIN pg_type AS t ON t.oid = a.atttypid,
+                     LATERAL (VALUES
+                         (CASE WHEN a.attstattarget >= 0 THEN 'STATISTICS ' || a.attstattarget END),
+                         (CASE WHEN a.attstorage <> t.typstorage THEN 'STORAGE ' || CASE a.attstorage
+                             WHEN 'p' THEN 'PLAIN' WHEN 'e' THEN 'EXTERNAL' WHEN 'm' THEN 'MAIN' ELSE 'EXTENDED' END END),
+                         ('COMPRESSION ' || CASE a.attcompression WHEN 'p' THEN 'pglz' WHEN 'l' THEN 'lz4' END),
+                         -- Newer minor releases keep a version of their own among the options.
+                         ((SELECT '(' || string_agg(o, ', ') || ')' FROM unnest(a.attoptions) AS o
+                           WHERE o NOT LIKE 'pg\_attver=%'))) AS s(clause)
+                WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND s.clause IS NOT NULL)
+                || CASE WHEN c.reloftype = 0 THEN '[]'
+                        ELSE jsonb_build_array(format('ALTER TABLE %s OF %s', c.oid::regclass, c.reloftype::regtype)) END,
+            -- Of a replicated table; a partitioned one has none of its own.
+            'storage', coalesce((
+                SELECT jsonb_agg(o.prefix || quote_ident(split_part(o.option, '=', 1)) || ' = '
+                                 || quote_literal(substr(o.option, strpos(o.option, '=') + 1)) ORDER BY o.prefix, o.option)
+                FROM (SELECT '', unnest(c.reloptions)
+                      UNION ALL
+                      SELECT 'toast.', unnest(s.reloptions) FROM pg_class AS s WHERE s.oid = c.reltoastrelid)
+                     AS o(prefix, option)), '[]'),
+            -- Of a partitioned table: that of its partitions.
+            'tablespace', (SELECT spcname FROM pg_tablespace WHERE oid = c.reltablespace AND c.relkind = 'p'),
+            'attachments', shardman.describe_attachments(c.oid))
+        FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE c.oid = rel);
+    END $$;
+COMMENT ON FUNCTION shardman.describe_table(oid) IS 'internal: a table''s definition with every name qualified, to make it again on another node';

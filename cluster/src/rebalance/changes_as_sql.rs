@@ -285,7 +285,8 @@ mod tests {
     #[test]
     fn long_rows_are_inserted_by_several_statements() {
         let long = "x".repeat(BYTES_TOGETHER * 2 / 5);
-        let insert = |id| Change::Insert { relation: 1, new: tuple([Some(id), Some(&long)], false) };
+        let insert =
+            |id| Change::Insert { relation: 1, new: tuple([Some(id), Some(&long)], false) };
         let statements = sql(false, ["1", "2", "3"].map(insert).into());
         let rows: Vec<_> = statements.iter().map(|(_, rows)| *rows).collect();
         assert_eq!(rows, [Some(2), Some(1)]);
@@ -345,7 +346,8 @@ mod tests {
         assert_eq!(statements[0].sql, "INSERT INTO shardman_moving.\"t\" (\"id\") VALUES ('1')");
         let update = &statements[1].sql;
         assert!(
-            update.contains("SET \"id\" = '3' WHERE") && update.contains("\"twice\" = COALESCE('2'"),
+            update.contains("SET \"id\" = '3' WHERE")
+                && update.contains("\"twice\" = COALESCE('2'"),
             "{update}"
         );
     }

@@ -7,15 +7,19 @@ use std::time::Duration;
 
 mod changes;
 mod locally;
+mod replicas;
 mod views;
 
 pub use changes::{Changes, name_of_changes, table_of_changes, watch, watching_function};
 pub use locally::copy_locally;
+pub use replicas::ReplicaWait;
 pub use views::take_views_along;
 
 use crate::digits::parse_digits;
 use crate::jobs::JobId;
+use crate::metadata::SequenceBounds;
 use crate::sharding::{NOT_VALID, SequenceDefinition, TableDefinition, quote_identifier};
+use crate::sql_text::pieces;
 
 /// Where the new tables are until they take the places of the present ones.
 const SCHEMA: &str = "shardman_new_";
@@ -67,6 +71,8 @@ pub struct Remaking {
     pub release: Vec<String>,
     /// Puts the new table into the place of the present one, which is gone by then.
     pub replace: String,
+    /// Makes sequences of this node in the places of those that went with the present table.
+    pub local_sequences: Vec<String>,
     /// Its columns get their sequences back.
     pub sequences: Vec<String>,
     /// Gives it its foreign keys, when all tables are in their places.
@@ -81,7 +87,12 @@ pub enum Wanted {
     /// A sharded or replicated one, with these elements of a WITH list.
     Managed(Vec<String>),
     /// One of this node.
-    Ordinary,
+    Ordinary {
+        /// The table's owner, quoted.
+        owner: String,
+        /// The table's sequences that other objects use, too, by name. These stay on all nodes.
+        shared_sequences: Vec<String>,
+    },
 }
 
 /// Makes a table anew by way of a schema. `unused` is a value that a sequence has given to none.
@@ -91,10 +102,10 @@ pub fn remake<E>(
     schema: &str,
     mut unused: impl FnMut(&SequenceDefinition) -> Result<i64, E>,
 ) -> Result<Remaking, E> {
-    let (options, is_managed) = match wanted {
-        Wanted::Managed(options) => (options, true),
+    let (options, is_managed) = match &wanted {
+        Wanted::Managed(options) => (options.clone(), true),
         // Whatever new tables are by default.
-        Wanted::Ordinary => (vec!["is_local = true".to_owned()], false),
+        Wanted::Ordinary { .. } => (vec!["is_local = true".to_owned()], false),
     };
     let is_identity = |sequence: &&SequenceDefinition| sequence.identity.is_some();
     let table = present.qualified_name();
@@ -110,9 +121,10 @@ pub fn remake<E>(
     };
     let mut made = new.clone();
     made.sequences.iter_mut().for_each(|sequence| sequence.schema = schema.to_owned());
-    // The sequence of an ordinary table is its node's alone until that table is gone.
+    // The sequence of an ordinary table is its node's alone until that table is gone, and a table that
+    // becomes an ordinary one gets another sequence then.
     let mut defaults = Vec::new();
-    for column in made.columns.iter_mut().filter(|_| present.placement.is_empty()) {
+    for column in made.columns.iter_mut().filter(|_| present.placement.is_empty() || !is_managed) {
         let is_serial = present.sequences.iter().any(|it| it.column.as_ref() == Some(&column.name));
         if let Some(default) = column.default.take_if(|_| is_serial) {
             let name = quote_identifier(&column.name);
@@ -132,6 +144,10 @@ pub fn remake<E>(
         indexes: present.indexes.iter().map(|it| index_of(it, &new.qualified_name())).collect(),
         ..Remaking::default()
     };
+    // Before the rows: storage and compression apply only to rows that come later, and replicas
+    // could not follow such a change in the transaction that writes the last rows.
+    let settings = present.column_settings.iter();
+    remaking.create.extend(settings.map(|it| alteration_of(it, &new.qualified_name())));
     // It is forced again by an attachment.
     if present.attachments.iter().any(|it| it.ends_with(" FORCE ROW LEVEL SECURITY")) {
         remaking.open.push(format!("ALTER TABLE {table} NO FORCE ROW LEVEL SECURITY"));
@@ -144,24 +160,56 @@ pub fn remake<E>(
     remaking.replace = moved;
     remaking.sequences = defaults;
     for sequence in &present.sequences {
+        let name = sequence.qualified_name();
         if is_identity(&sequence) {
+            if is_managed && has_own_block_size(sequence) {
+                let size = sequence.block_size;
+                remaking.attach.push(format!("ALTER SEQUENCE {name} SET (block_size = {size})"));
+            }
             let next = unused(sequence)?;
-            let name = sequence.qualified_name();
             remaking.attach.push(format!("ALTER SEQUENCE {name} RESTART WITH {next}"));
-            remaking.attach.extend(sequence.attachments.iter().cloned());
         } else if let Some(owned) = sequence.owned_by_statement() {
-            let name = sequence.qualified_name();
-            remaking.release.push(format!("ALTER SEQUENCE {name} OWNED BY NONE"));
-            // A sequence of all nodes belongs to no table of one.
-            if is_managed {
-                remaking.sequences.push(owned);
+            let release = format!("ALTER SEQUENCE {name} OWNED BY NONE");
+            match &wanted {
+                Wanted::Managed(_) => {
+                    remaking.release.push(release);
+                    remaking.sequences.push(owned);
+                }
+                // A sequence of all nodes belongs to no table of one.
+                Wanted::Ordinary { shared_sequences, .. }
+                    if shared_sequences.contains(&sequence.name) =>
+                {
+                    remaking.release.push(release);
+                }
+                Wanted::Ordinary { owner, .. } => remaking.local_sequences.extend([
+                    sequence.create_statement(),
+                    format!("ALTER SEQUENCE {name} RESTART WITH {}", unused(sequence)?),
+                    format!("ALTER SEQUENCE {name} OWNER TO {owner}"),
+                    owned,
+                ]),
             }
         }
+        // Also of a sequence that stays: its grants are revoked with those that the new table has by default.
+        remaking.attach.extend(sequence.attachments.iter().cloned());
     }
-    remaking.attach.extend(present.column_settings.iter().chain(&present.attachments).cloned());
+    remaking.attach.extend(present.attachments.iter().cloned());
     let foreign_keys = present.foreign_keys.iter().flat_map(|key| key.statements(&table));
     remaking.foreign_keys.extend(foreign_keys);
     Ok(remaking)
+}
+
+fn has_own_block_size(sequence: &SequenceDefinition) -> bool {
+    let SequenceDefinition { start: first, increment, min, max, cycle, .. } = *sequence;
+    sequence.block_size != SequenceBounds { first, increment, min, max, cycle }.default_block_size()
+}
+
+/// An `ALTER TABLE schema.name …`, for another table.
+fn alteration_of(statement: &str, table: &str) -> String {
+    const PIECES_BEFORE_THE_ACTION: usize = 5;
+    match pieces(statement).nth(PIECES_BEFORE_THE_ACTION) {
+        Some((action, _)) => format!("ALTER TABLE {table} {}", &statement[action..]),
+        None => statement.to_owned(),
+    }
 }
 
 /// A `CREATE INDEX` as PostgreSQL prints it, for another table.
@@ -206,7 +254,8 @@ mod tests {
         SequenceDefinition {
             sequence_id: SequenceId(1),
             first: 1,
-            block_size: 1,
+            block_size: SequenceBounds { first: 1, increment: 1, min: 1, max: 100, cycle: false }
+                .default_block_size(),
             schema: "s".into(),
             name: format!("t_{column}_seq"),
             type_name: "bigint".into(),
@@ -345,8 +394,35 @@ mod tests {
                 "COMMENT ON CONSTRAINT \"k\" ON \"s\".\"t\" IS 'it''s a key'",
             ]
         );
-        let Ok::<_, Infallible>(made) = remake(&table(), Wanted::Ordinary, "new", |_| Ok(7));
-        assert_eq!(made.replace, "ALTER TABLE \"new\".\"t\" SET SCHEMA \"s\"");
-        assert_eq!(made.sequences, [""; 0]);
+    }
+
+    #[test]
+    fn an_ordinary_table_gets_a_sequence_of_its_own_unless_others_use_the_present_one() {
+        let remake_with = |shared_sequences| {
+            let wanted = Wanted::Ordinary { owner: "o".into(), shared_sequences };
+            let Ok::<_, Infallible>(made) = remake(&table(), wanted, "new", |_| Ok(7));
+            made
+        };
+        let alone = remake_with(vec![]);
+        assert_eq!(alone.release, [""; 0]);
+        assert_eq!(
+            alone.local_sequences[1..],
+            [
+                "ALTER SEQUENCE \"s\".\"t_b_seq\" RESTART WITH 7",
+                "ALTER SEQUENCE \"s\".\"t_b_seq\" OWNER TO o",
+                "ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY \"s\".\"t\".\"b\"",
+            ]
+        );
+        let shared = remake_with(vec!["t_b_seq".into()]);
+        assert_eq!(shared.release, ["ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY NONE"]);
+        assert_eq!(shared.local_sequences, [""; 0]);
+    }
+
+    #[test]
+    fn columns_get_their_settings_before_the_rows_come() {
+        let setting = r#"ALTER TABLE "a . b"."c ""d" ALTER COLUMN b SET STORAGE MAIN"#;
+        let table = TableDefinition { column_settings: vec![setting.into()], ..table() };
+        let Ok::<_, Infallible>(made) = remake(&table, Wanted::Managed(vec![]), "new", |_| Ok(7));
+        assert_eq!(made.create[1..], [r#"ALTER TABLE "new"."t" ALTER COLUMN b SET STORAGE MAIN"#]);
     }
 }

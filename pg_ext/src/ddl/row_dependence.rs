@@ -98,7 +98,8 @@ unsafe fn does_the_same_everywhere(command: *mut pg_sys::AlterTableCmd) -> bool 
     }
 }
 
-/// Whether a part of ALTER TABLE concerns the table's owner, triggers or policies.
+/// Whether a part of ALTER TABLE concerns the table's owner, triggers, policies or replica identity,
+/// which its partitions do not inherit.
 ///
 /// SAFETY: `command` is valid.
 #[allow(non_upper_case_globals)]
@@ -121,6 +122,7 @@ unsafe fn is_about_the_table(command: *mut pg_sys::AlterTableCmd) -> bool {
             | AT_DisableRowSecurity
             | AT_ForceRowSecurity
             | AT_NoForceRowSecurity
+            | AT_ReplicaIdentity
     )
 }
 
@@ -142,7 +144,7 @@ unsafe fn looks_at_rows(command: *mut pg_sys::AlterTableCmd) -> bool {
                     || is_domain((*column).typeName)
             }
             AT_ColumnDefault | AT_DropNotNull | AT_SetStatistics | AT_SetOptions
-            | AT_ResetOptions | AT_SetStorage | AT_SetCompression | AT_ReplicaIdentity => false,
+            | AT_ResetOptions | AT_SetStorage | AT_SetCompression => false,
             _ => true,
         }
     }

@@ -30,7 +30,10 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
              WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name)",
         &[name.as_str().into()],
     )?;
-    Ok(ObservedSource { has_publication: has_publication == Some(true), has_slot: has_slot(&name)? })
+    Ok(ObservedSource {
+        has_publication: has_publication == Some(true),
+        has_slot: has_slot(&name)?,
+    })
 }
 
 /// Whether the slot keeps changes. One that is still being created has no position yet. Assigns no

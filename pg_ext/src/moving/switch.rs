@@ -16,7 +16,8 @@ use pgrx::prelude::*;
 use super::destination::{IS_IT, key};
 use crate::catalog::{ActingAs, move_partition};
 use crate::copies::{
-    Bound, Leaf, find, leaves, lock_all, owner_of, rename_array_type, rename_taken_indexes, role_name,
+    Bound, Leaf, find, leaves, lock_all, owner_of, rename_array_type, rename_taken_indexes,
+    role_name,
 };
 use crate::ddl::{Flip, OwnWork, RowTriggers, enforce_from_now_on};
 use crate::membership::my_identity;

@@ -2,6 +2,7 @@
 
 mod crashes;
 mod drawn;
+mod keeping;
 mod kinds;
 mod splitting;
 

@@ -16,7 +16,8 @@ fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
 }
 
 fn node_of(session: &Session, table: &str) -> anyhow::Result<u16> {
-    let node = format!("SELECT node_id FROM shardman.parts WHERE rel = '{table}'::regclass AND pnum = 0");
+    let node =
+        format!("SELECT node_id FROM shardman.parts WHERE rel = '{table}'::regclass AND pnum = 0");
     Ok(session.integer(&node)?.try_into()?)
 }
 
@@ -61,7 +62,9 @@ const DELETE_SIMILAR: &str =
 const SIMILAR_LEFT: &str = r#"(1,,) (2,x,"(,)") (3,,) (4,x,"(,)")"#;
 
 fn rows_of(session: &Session, table: &str) -> anyhow::Result<String> {
-    session.value(&format!("SELECT string_agg(x::text, ' ' ORDER BY x::text COLLATE \"C\") FROM {table} AS x"))
+    session.value(&format!(
+        "SELECT string_agg(x::text, ' ' ORDER BY x::text COLLATE \"C\") FROM {table} AS x"
+    ))
 }
 
 #[test]
@@ -162,7 +165,9 @@ fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
     let begin = |session: &Session| {
         session.run("BEGIN; SELECT pg_current_xact_id()")?;
         let pid = session.integer("SELECT pg_backend_pid()")?;
-        anyhow::Ok(format!("count(*) > 0 FROM pg_stat_activity WHERE {pid} = ANY (pg_blocking_pids(pid))"))
+        anyhow::Ok(format!(
+            "count(*) > 0 FROM pg_stat_activity WHERE {pid} = ANY (pg_blocking_pids(pid))"
+        ))
     };
     let is_first_awaited = begin(&first)?;
     let job = start_move(&destination, "t")?;
@@ -183,7 +188,8 @@ fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
             }
             anyhow::Ok(rows)
         });
-        let waits = until(&source, "count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep'");
+        let waits =
+            until(&source, "count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep'");
         next.store(false, std::sync::atomic::Ordering::SeqCst);
         let goes_on = waits.and_then(|()| second.run("ROLLBACK")).and_then(|()| {
             eventually("the move has copied the rows, or waits for the commit", BOUND, || {
@@ -209,7 +215,8 @@ fn moves_are_planned_while_a_partition_is_dropped() -> anyhow::Result<()> {
     one.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 2)")?;
     dropper.run("BEGIN; DROP TABLE t")?;
     let moves = std::thread::scope(|scope| {
-        let planning = scope.spawn(|| two.integer("SELECT count(*) FROM shardman.rebalance_plan()"));
+        let planning =
+            scope.spawn(|| two.integer("SELECT count(*) FROM shardman.rebalance_plan()"));
         let waits = until(
             &one,
             "count(*) > 0 FROM pg_stat_activity WHERE query ~ 'local_part_sizes' AND wait_event = 'relation'",
@@ -253,9 +260,10 @@ fn replicas_follow_generated_keys_and_rows_older_than_a_domain_constraint() -> a
     let node = node_of(&one, "t")?;
     let (source, holder) = (cluster.session(node)?, cluster.session(3 - node)?);
     source.run("ALTER DOMAIN positive ADD CHECK (VALUE > 0) NOT VALID")?;
-    for statement in
-        ["UPDATE g SET v = 1 WHERE name = 'A'; DELETE FROM g WHERE name = 'B'", "UPDATE t SET v = 1"]
-    {
+    for statement in [
+        "UPDATE g SET v = 1 WHERE name = 'A'; DELETE FROM g WHERE name = 'B'",
+        "UPDATE t SET v = 1",
+    ] {
         source.run(statement)?;
         are_equal(&all)?;
         ensure!(made(&all)? == before, "{statement}: replicas were rebuilt");

@@ -55,7 +55,9 @@ impl TypeChange {
              WHERE oid OPERATOR(pg_catalog.=) $1 AND pg_catalog.pg_has_role($2, typowner, 'USAGE')",
             &[id.into(), user.into()],
         )?;
-        type_name.map(|type_name| Ok(TypeChange { type_name, tables: tables_with(id)? })).transpose()
+        type_name
+            .map(|type_name| Ok(TypeChange { type_name, tables: tables_with(id)? }))
+            .transpose()
     }
 
     /// Prepares all tables for the change. The transaction holds the DDL lock.

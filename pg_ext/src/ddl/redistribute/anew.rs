@@ -16,7 +16,7 @@ use crate::catalog::{
 };
 use crate::copies::role_name;
 use crate::ddl::next_layout::NextLayout;
-use crate::ddl::{OwnWork, keep_off, share_used_sequences, storage_of};
+use crate::ddl::{OwnWork, is_on_every_node, keep_off, share_used_sequences, storage_of};
 use crate::peers;
 use crate::report::Report;
 use crate::unique;
@@ -104,16 +104,52 @@ impl<'a> Anew<'a> {
                 let (table, rest) = (definition.qualified_name(), index.definition.trim_start());
                 definition.indexes.push(format!("CREATE UNIQUE INDEX {name} ON {table} {rest}"));
             }
-            remake(&definition, wanted(&definition)?, &self.schema, |sequence| {
+            let wanted = wanted(*rel, &definition)?;
+            let mut made = remake(&definition, wanted, &self.schema, |sequence| {
                 if definition.placement.is_empty() {
                     return Ok(sequence.first);
                 }
                 let name = quote_literal(sequence.qualified_name());
                 let unused = format!("SELECT shardman.unused_value({name}::pg_catalog.regclass)");
-                Ok(Spi::get_one::<i64>(&unused)?.unwrap_or(sequence.first))
-            })
+                Ok::<_, Report>(Spi::get_one::<i64>(&unused)?.unwrap_or(sequence.first))
+            })?;
+            made.indexes.extend(self.index_settings(*rel, &definition)?);
+            Ok(made)
         };
         self.rels.iter().map(describe).collect()
+    }
+
+    /// Statements for what a definition leaves out of indexes because not every table can have it: a
+    /// tablespace may be one node's, and PostgreSQL has no CLUSTER ON for partitioned tables.
+    fn index_settings(
+        &self,
+        rel: pg_sys::Oid,
+        present: &TableDefinition,
+    ) -> Result<Vec<String>, Report> {
+        let indexes = plans::read_latest(
+            pg_sys::IndexRelationId,
+            "SELECT pg_catalog.quote_ident(c.relname), s.spcname, i.indisclustered
+             FROM pg_catalog.pg_index AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
+                  LEFT JOIN pg_catalog.pg_tablespace AS s ON s.oid OPERATOR(pg_catalog.=) c.reltablespace
+             WHERE i.indrelid OPERATOR(pg_catalog.=) $1",
+            &[rel.into()],
+        )?;
+        let (schema, table) = (&self.schema, quote_identifier(&present.name));
+        let mut statements = Vec::new();
+        for row in &indexes {
+            let [Some(index), tablespace, is_clustered] = row.as_slice() else { continue };
+            if let Some(name) = tablespace
+                && (matches!(self.wanted.goal, Goal::Ordinary(_)) || is_on_every_node(name)?)
+            {
+                let name = quote_identifier(name);
+                statements.push(format!("ALTER INDEX {schema}.{index} SET TABLESPACE {name}"));
+            }
+            if is_clustered.as_deref() == Some("t") && matches!(self.wanted.goal, Goal::Replicated)
+            {
+                statements.push(format!("ALTER TABLE {schema}.{table} CLUSTER ON {index}"));
+            }
+        }
+        Ok(statements)
     }
 
     /// Makes the schema and the new ones, without rows and indexes. The owner acts.
@@ -127,7 +163,7 @@ impl<'a> Anew<'a> {
     }
 
     /// The colocation groups of the tables that have these names.
-    fn groups(&self) -> Result<Vec<TableId>, Report> {
+    pub fn groups(&self) -> Result<Vec<TableId>, Report> {
         let registry = registry()?;
         let mut groups = Vec::new();
         for name in &self.names {
@@ -173,6 +209,9 @@ impl<'a> Anew<'a> {
             // The owner may have lost the right to make tables in the schema.
             let _acting = ActingAs::owner_of_the_catalogs();
             made.iter().try_for_each(|it| run(&it.replace))?;
+            // Not broadcast, whatever the session's settings are.
+            let _own_work = OwnWork::begin();
+            each(|it| &it.local_sequences)?;
         }
         each(|it| &it.sequences)?;
         if matches!(self.wanted.goal, Goal::Ordinary(_) | Goal::Replicated) {

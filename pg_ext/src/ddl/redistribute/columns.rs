@@ -21,6 +21,12 @@ pub fn is_array(rel: pg_sys::Oid, column: &str) -> bool {
     unsafe { pg_sys::get_base_element_type(type_of(rel, column)) != pg_sys::InvalidOid }
 }
 
+/// `unnest()` in FROM spreads a composite value over several columns, so lists of rows cannot have one.
+pub fn is_composite(rel: pg_sys::Oid, column: &str) -> bool {
+    // SAFETY: a syscache look-up, which follows domains.
+    unsafe { pg_sys::type_is_rowtype(type_of(rel, column)) }
+}
+
 /// The operator that tells whether two values of a column are the same, as SQL.
 pub fn equality_of(rel: pg_sys::Oid, column: &str) -> Result<String, Report> {
     unique::equality_of(type_of(rel, column))

@@ -195,7 +195,17 @@ fn make_anew(wanted: Redistribution) -> Result<(), Report> {
         it.open.iter().chain([&it.copy]).chain(&it.indexes).try_for_each(|sql| run(sql))?;
     }
     tables.take_views_along()?;
-    tables.take_places(&made, &[])
+    tables.take_places(&made, &[])?;
+    let levels = replicas::levels()?;
+    if tables.groups()?.iter().any(|group| levels.get(group).is_some_and(|level| *level > 0)) {
+        ereport!(
+            PgLogLevel::WARNING,
+            PgSqlErrorCode::ERRCODE_WARNING,
+            format!("table {} lacks its replicas until they are rebuilt", wanted.relation),
+            "They can be made only after this transaction has committed. shardman.replicas shows when they are in sync."
+        );
+    }
+    Ok(())
 }
 
 /// Submits the job and waits for it.

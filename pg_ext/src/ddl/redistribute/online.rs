@@ -19,15 +19,15 @@ use super::columns::equality_of;
 use super::foreign_keys::{self, ForeignKey};
 use super::pacing::Pacing;
 use super::wanted::{layout, sharded};
-use super::watching::{Ours, key_of, watch_ordinary};
-use crate::catalog::{ActingAs, plans, registry};
+use super::watching::{Ours, changes_in, key_of, watch_ordinary};
+use crate::catalog::{ActingAs, ShardedTable, plans, registry};
 use crate::ddl::create_index::find;
 use crate::ddl::keyless::is_whole;
 use crate::ddl::{OwnWork, lock_ddl};
 use crate::lists::text;
 use crate::membership::my_identity;
 use crate::report::Report;
-use crate::{jobs, schema_change, snapshot, unique};
+use crate::{jobs, replicas, schema_change, snapshot, unique};
 
 /// A job's tables.
 pub struct Online<'a> {
@@ -148,16 +148,43 @@ impl<'a> Online<'a> {
     /// The colocation groups of the present tables and of the new ones.
     pub fn groups(&self) -> Result<Vec<TableId>, Report> {
         let registry = registry()?;
-        let is_ours = |rel| {
-            // SAFETY: syscache look-ups; a palloc'd name or null.
-            unsafe {
-                text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) == self.schema
-            }
-        };
         let tables = registry.tables().iter();
-        let tables = tables
-            .filter(|it| Present::Sharded(it.table_id) == self.wanted.table || is_ours(it.rel));
+        let tables = tables.filter(|it| {
+            Present::Sharded(it.table_id) == self.wanted.table || self.is_in_schema(it.rel)
+        });
         Ok(tables.map(|table| table.group_id).collect())
+    }
+
+    fn is_in_schema(&self, rel: pg_sys::Oid) -> bool {
+        // SAFETY: syscache look-ups; a palloc'd name or null.
+        unsafe { text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) == self.schema }
+    }
+
+    /// How many replicas in sync the new tables and the tables of their unique keys lack, of those
+    /// that the active nodes can hold.
+    pub fn missing_replicas(&self, is_switched: bool) -> Result<u64, Report> {
+        let registry = registry()?;
+        let named = plans::look_up::<pg_sys::Oid>(
+            "SELECT pg_catalog.to_regclass($1)::pg_catalog.oid",
+            &[self.wanted.relation.as_str().into()],
+        )?;
+        let is_new = |table: &&ShardedTable| match is_switched {
+            true => Some(table.rel) == named,
+            false => self.is_in_schema(table.rel) && changes_in(table).is_none(),
+        };
+        let Some(group) = registry.tables().iter().find(is_new).map(|table| table.group_id) else {
+            return Ok(0);
+        };
+        if replicas::levels()?.get(&group).is_none_or(|level| *level == 0) {
+            return Ok(0);
+        }
+        let active = registry.members().iter().filter(|it| it.is_active && !it.is_witness);
+        let active: Vec<_> = active.map(|member| member.id.0 as i32).collect();
+        let missing = plans::look_up::<i64>(
+            include_str!("missing_replicas.sql"),
+            &[(group.0 as i64).into(), active.into()],
+        )?;
+        Ok(missing.map_or(0, i64::unsigned_abs))
     }
 
     /// Whether the new tables are in their places, or were never made.

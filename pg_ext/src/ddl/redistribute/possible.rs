@@ -4,7 +4,7 @@
 use cluster::metadata::LogVersion;
 use pgrx::prelude::*;
 
-use super::columns::is_array;
+use super::columns::{is_array, is_composite};
 use super::wanted::is_in_distributed_schema;
 use super::watching::key_of;
 use crate::catalog::{plans, qualified_name, registry};
@@ -37,11 +37,15 @@ pub fn is_online(rels: &[pg_sys::Oid]) -> Result<bool, Report> {
 /// Why a job could not follow the changes of a table.
 pub fn obstacle(rel: pg_sys::Oid) -> Result<Option<&'static str>, Report> {
     let registry = registry()?;
-    let placing = registry.table_of(rel).into_iter().flat_map(|table| &table.distribution_columns);
+    let placing =
+        || registry.table_of(rel).into_iter().flat_map(|table| &table.distribution_columns);
     Ok(match key_of(rel)? {
         None => Some("It has no primary key, and no unique key whose columns are NOT NULL."),
-        Some(key) if key.iter().chain(placing).any(|it| is_array(rel, it)) => {
+        Some(key) if key.iter().chain(placing()).any(|it| is_array(rel, it)) => {
             Some("Its key has a column of an array type.")
+        }
+        Some(key) if key.iter().chain(placing()).any(|it| is_composite(rel, it)) => {
+            Some("Its key has a column of a composite type.")
         }
         Some(_) => forces_row_security(rel).then_some("Row security applies to its owner."),
     })

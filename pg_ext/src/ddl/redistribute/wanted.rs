@@ -3,12 +3,16 @@
 
 use cluster::jobs::{Goal, Present, Redistribution};
 use cluster::redistribution::Wanted;
-use cluster::sharding::{Layout, MAX_PARTITIONS, TableDefinition, quote_identifier};
+use cluster::sharding::{
+    LEAF_SCHEMA, Layout, MAX_PARTITIONS, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,
+    TableDefinition, quote_identifier,
+};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::watching::changes_in;
-use crate::catalog::{ShardedTable, printed_name, registry};
+use crate::catalog::{ShardedTable, owner_of, plans, printed_name, registry};
+use crate::copies::role_name;
 use crate::membership::my_identity;
 use crate::moving::{check_place, pins};
 use crate::report::Report;
@@ -82,11 +86,14 @@ pub fn layout(wanted: &Redistribution) -> Result<Option<Layout>, Report> {
 pub fn options<'a>(
     wanted: &'a Redistribution,
     schema: &'a str,
-) -> impl FnMut(&TableDefinition) -> Result<Wanted, Report> + use<'a> {
+) -> impl FnMut(pg_sys::Oid, &TableDefinition) -> Result<Wanted, Report> + use<'a> {
     let mut first = wanted.colocate_with.clone();
-    move |definition| {
+    move |rel, definition| {
         match wanted.goal {
-            Goal::Ordinary(_) => return Ok(Wanted::Ordinary),
+            Goal::Ordinary(_) => {
+                let (owner, shared_sequences) = (role_name(owner_of(rel)), shared_sequences(rel)?);
+                return Ok(Wanted::Ordinary { owner, shared_sequences });
+            }
             Goal::Replicated => return Ok(Wanted::Managed(vec!["replicated".to_owned()])),
             _ => {}
         }
@@ -106,6 +113,28 @@ pub fn options<'a>(
         }
         Ok(Wanted::Managed(options))
     }
+}
+
+/// The names of a table's sequences on which more depends than the default of their own column. That
+/// default is repeated in partitions and their copies.
+fn shared_sequences(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
+    let names = plans::look_up::<Vec<String>>(
+        "SELECT ARRAY(
+             SELECT DISTINCT s.relname::pg_catalog.text
+             FROM shardman.owned_sequences($1) AS o(id)
+                  JOIN pg_catalog.pg_class AS s ON s.oid OPERATOR(pg_catalog.=) o.id
+                  JOIN pg_catalog.pg_depend AS own ON own.objid OPERATOR(pg_catalog.=) s.oid
+                       AND own.classid OPERATOR(pg_catalog.=) s.tableoid AND own.refobjsubid OPERATOR(pg_catalog.>) 0
+                  JOIN pg_catalog.pg_depend AS d ON d.refobjid OPERATOR(pg_catalog.=) s.oid
+                       AND d.refclassid OPERATOR(pg_catalog.=) s.tableoid
+             WHERE NOT EXISTS (
+                 SELECT FROM pg_catalog.pg_attrdef AS a JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) a.adrelid
+                 WHERE d.classid OPERATOR(pg_catalog.=) a.tableoid AND d.objid OPERATOR(pg_catalog.=) a.oid
+                   AND (c.oid OPERATOR(pg_catalog.=) $1 AND a.adnum OPERATOR(pg_catalog.=) own.refobjsubid
+                        OR c.relnamespace::pg_catalog.regnamespace::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2))))",
+        &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA].into()],
+    )?;
+    Ok(names.into_iter().flatten().collect())
 }
 
 /// Why a table stays as it is.

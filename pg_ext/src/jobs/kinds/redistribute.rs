@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::jobs::{JobKind, JobStatus, Present, Redistribution};
-use cluster::redistribution::is_close;
+use cluster::jobs::{Job, JobKind, JobStatus, Present, Redistribution};
+use cluster::redistribution::{ReplicaWait, is_close};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,8 @@ const WATCH: &str = "watch";
 const COPY: &str = "copy";
 /// For one look at the log.
 const LOOK: Duration = Duration::from_secs(30);
+/// Between two counts of replicas, unless the log changes earlier.
+const COUNT_AGAIN: Duration = Duration::from_secs(1);
 
 /// What it is to become.
 pub struct Redistribute(pub Redistribution);
@@ -67,14 +69,28 @@ impl Kind for Redistribute {
                 driving.save(&State::Switching { shape, keys })?;
             }
             State::Switching { shape, keys } => {
+                let mut are_replicas_coming = true;
                 if !is_over {
                     work::in_transaction(|| online.check_shape(&shape))?;
+                    are_replicas_coming = self.wait_until_in_sync(driving, &online, false)?;
+                    if driving.ending().is_some() {
+                        return Ok(Next::Again);
+                    }
                     wait_for_replicas(driving, &online)?;
                     self.catch_up(driving, &online)?;
                     self.switch(&online, &shape)?;
                 }
                 keys.iter().try_for_each(ForeignKey::validate)?;
-                return Ok(Next::Finished(String::new()));
+                // The switch drops replicas that cannot follow one of its statements.
+                let has_replicas =
+                    are_replicas_coming && self.wait_until_in_sync(driving, &online, true)?;
+                return Ok(Next::Finished(match has_replicas {
+                    true => String::new(),
+                    false => format!(
+                        "table {} lacks replicas that could not be made; see shardman.replicas and shardman.cmd_log",
+                        self.0.relation
+                    ),
+                }));
             }
         }
         Ok(Next::Again)
@@ -120,12 +136,18 @@ fn wait_for_replicas(driving: &mut Driving, online: &Online<'_>) -> Result<(), R
         let making = driving.metadata().jobs().all().find(|job| {
             let is_ours =
                 matches!(&job.kind, JobKind::CreateReplica { group, .. } if groups.contains(group));
-            is_ours && job.status == JobStatus::InProgress && job.driver.is_some()
+            is_ours && makes_replica(job)
         });
         let Some(job) = making.map(|job| job.id) else { return Ok(()) };
         driving.tell(&format!("waits for job {job}, which makes a replica"))?;
         driving.wait_for_news(LOOK)?;
     }
+}
+
+fn makes_replica(job: &Job) -> bool {
+    matches!(job.kind, JobKind::CreateReplica { .. })
+        && job.status == JobStatus::InProgress
+        && job.driver.is_some()
 }
 
 impl Redistribute {
@@ -135,6 +157,34 @@ impl Redistribute {
         let Some(node) = self.0.node().filter(|node| *node != me) else { return Ok(()) };
         let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
         Err(Report::new(code, format!("node {node}, which has to copy the rows, went down")))
+    }
+
+    /// Waits until the new tables have their replicas. False if some cannot be made, or the job is
+    /// canceled.
+    fn wait_until_in_sync(
+        &self,
+        driving: &mut Driving,
+        online: &Online<'_>,
+        is_switched: bool,
+    ) -> Result<bool, Report> {
+        // An ordinary table has no replicas to lose.
+        if matches!(self.0.table, Present::Ordinary(..)) {
+            return Ok(true);
+        }
+        let (mut wait, mut counted) = (ReplicaWait::default(), Instant::now());
+        loop {
+            let missing = work::in_transaction(|| online.missing_replicas(is_switched))?;
+            if missing == 0 {
+                return driving.tell("").map(|()| true);
+            }
+            let is_one_being_made = driving.metadata().jobs().all().any(makes_replica);
+            let elapsed = std::mem::replace(&mut counted, Instant::now()).elapsed();
+            if driving.ending().is_some() || !wait.goes_on(missing, is_one_being_made, elapsed) {
+                return Ok(false);
+            }
+            driving.tell(&format!("waits for replicas of the new table: {missing} missing"))?;
+            driving.wait_for_news(COUNT_AGAIN)?;
+        }
     }
 
     /// Until little is left.

@@ -1,0 +1,142 @@
+//! What a table keeps when it gets other partitions or becomes an ordinary one.
+
+use anyhow::Context;
+use regress::{Session, TestCluster, schemas_are_equal};
+
+use super::RETRYABLE;
+use crate::operations::lost_disk::have_replicas;
+
+const OWNER: &str = "SET shardman.broadcast_ddl = on; CREATE ROLE owner; CREATE ROLE app;
+    GRANT CREATE ON SCHEMA public TO owner; RESET shardman.broadcast_ddl; SET ROLE owner";
+
+/// Everything about table "Tä" that a new table has to be given.
+const SETTINGS: &str = r#"
+    SELECT concat_ws(E'\n', relreplident,
+        (SELECT string_agg(concat_ws(' ', x.relname, x.reloptions, i.indisreplident, obj_description(x.oid, 'pg_class'),
+                    (SELECT max(attstattarget) FROM pg_attribute WHERE attrelid = x.oid AND attstattarget > 0)), ', ' ORDER BY x.relname)
+         FROM pg_index AS i JOIN pg_class AS x ON x.oid = i.indexrelid WHERE i.indrelid = c.oid),
+        (SELECT string_agg(pg_get_constraintdef(oid), ', ' ORDER BY conname) FROM pg_constraint WHERE conrelid = c.oid AND contype <> 'n'),
+        (SELECT stxstattarget FROM pg_statistic_ext WHERE stxrelid = c.oid),
+        (SELECT string_agg(concat_ws(' ', attname, attstattarget, attstorage, attcompression, attidentity, attacl,
+                    'n_distinct=5' = ANY (attoptions), col_description(attrelid, attnum)), ', ' ORDER BY attnum)
+         FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0),
+        (SELECT string_agg(concat_ws(' ', s.relname, s.relowner::regrole, has_sequence_privilege('app', s.oid, 'USAGE'),
+                    obj_description(s.oid, 'pg_class')), ', ' ORDER BY s.relname)
+         FROM unnest('{id,n}'::text[]) AS a JOIN pg_class AS s ON s.oid = pg_get_serial_sequence('"Tä"', a)::regclass),
+        (SELECT string_agg(polname, ', ') FROM pg_policy WHERE polrelid = c.oid), relrowsecurity, relacl)
+    FROM pg_class AS c WHERE oid = '"Tä"'::regclass"#;
+
+#[test]
+fn a_table_keeps_the_settings_of_its_columns_indexes_and_sequences() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(OWNER)?;
+    one.run(
+        r#"CREATE TABLE "Tä" (id serial, n int GENERATED ALWAYS AS IDENTITY, a int NOT NULL, b text,
+               PRIMARY KEY (id) WITH (fillfactor = 70), UNIQUE (id, b) WITH (fillfactor = 60) DEFERRABLE INITIALLY DEFERRED,
+               CONSTRAINT "One a" UNIQUE (a)) WITH (distributed_by = 'id', num_parts = 2);
+           ALTER TABLE "Tä" REPLICA IDENTITY USING INDEX "One a";
+           CREATE STATISTICS "Both" ON a, b FROM "Tä"; ALTER STATISTICS "Both" SET STATISTICS 33;
+           CREATE INDEX "Lower" ON "Tä" (lower(b)); ALTER INDEX "Lower" ALTER COLUMN 1 SET STATISTICS 44;
+           COMMENT ON INDEX "Lower" IS 'small letters'; COMMENT ON COLUMN "Tä".b IS 'it''s b';
+           ALTER TABLE "Tä" ALTER b SET STORAGE MAIN, ALTER b SET STATISTICS 55, ALTER b SET (n_distinct = 5);
+           ALTER SEQUENCE "Tä_n_seq" SET (block_size = 7); COMMENT ON SEQUENCE "Tä_id_seq" IS 'ids';
+           GRANT INSERT, SELECT (id) ON "Tä" TO app; GRANT USAGE ON "Tä_id_seq" TO app;
+           ALTER TABLE "Tä" ENABLE ROW LEVEL SECURITY; CREATE POLICY everything ON "Tä" USING (true)"#,
+    )?;
+    one.run(r#"INSERT INTO "Tä" (a) SELECT generate_series(1, 20)"#)?;
+    let before = one.value(SETTINGS)?;
+    let is_kept = |session: &Session| {
+        assert_eq!(session.value(SETTINGS)?, before);
+        anyhow::Ok(())
+    };
+    for statement in [
+        r#"ALTER TABLE "Tä" SET (num_parts = 3)"#,
+        r#"BEGIN; ALTER TABLE "Tä" SET (num_parts = 4); COMMIT"#,
+    ] {
+        one.run(statement).context(statement)?;
+        is_kept(&one).and_then(|()| is_kept(&two))?;
+        let size = r#"SELECT block_size FROM shardman.managed_sequence WHERE rel = '"Tä_n_seq"'::regclass"#;
+        assert_eq!(two.integer(size)?, 7);
+    }
+    schemas_are_equal(&[cluster.session(1)?, cluster.session(2)?])?;
+    one.run(r#"SELECT shardman.undistribute_table('"Tä"')"#)?;
+    is_kept(&one)?;
+    one.run(r#"SELECT shardman.distribute_table('"Tä"', 'id', 2)"#)?;
+    is_kept(&one).and_then(|()| is_kept(&two))
+}
+
+#[test]
+fn a_serial_column_keeps_its_sequence_in_an_ordinary_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(OWNER)?;
+    one.run(
+        "CREATE TABLE t (id serial PRIMARY KEY, shared serial) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
+         CREATE TABLE other (id int DEFAULT nextval('t_shared_seq')) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    have_replicas(&[&cluster.session(1)?, &two])?;
+    one.run("INSERT INTO t DEFAULT VALUES")?;
+    let last = two.integer("INSERT INTO t DEFAULT VALUES RETURNING id")?;
+    one.run("SET shardman.broadcast_ddl = on")?;
+    one.run("SELECT shardman.undistribute_table('t')")?;
+    one.run("RESET shardman.broadcast_ddl")?;
+    let sequence = "SELECT coalesce(pg_get_serial_sequence('t', 'id'), 'none')";
+    assert_eq!(one.value(sequence)?, "public.t_id_seq");
+    assert!(one.integer("INSERT INTO t DEFAULT VALUES RETURNING id")? > last);
+    one.run("TRUNCATE t RESTART IDENTITY")?;
+    assert_eq!(one.integer("INSERT INTO t DEFAULT VALUES RETURNING id")?, 1);
+    one.run("DROP TABLE t")?;
+    for session in [&one, &two] {
+        let left =
+            "SELECT string_agg(sequencename, ' ') FROM pg_sequences WHERE schemaname = 'public'";
+        assert_eq!(session.value(left)?, "t_shared_seq");
+        session.run("INSERT INTO other DEFAULT VALUES")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_new_table_has_its_replicas_when_the_statement_returns() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    // Two nodes can hold only one replica of each partition.
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 2, replicas = 2);
+         INSERT INTO t SELECT i, i FROM generate_series(1, 100) AS i",
+    )?;
+    one.run("ALTER TABLE t SET (num_parts = 5)")?;
+    let in_sync = "SELECT count(*) FROM shardman.replicas WHERE rel = 't'::regclass AND in_sync";
+    assert_eq!(two.integer(in_sync)?, 5);
+    let status = "SELECT status FROM shardman.cmd_log WHERE cmd_type = 'redistribute_table'";
+    assert_eq!(one.value(status)?, "success");
+    Ok(())
+}
+
+#[test]
+fn a_table_with_a_composite_key_keeps_rows_that_are_written_meanwhile() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TYPE pair AS (a int, b int);
+         CREATE TABLE t (k int, p pair, PRIMARY KEY (k, p)) WITH (distributed_by = 'k', num_parts = 2)",
+    )?;
+    let written = std::thread::scope(|scope| {
+        let changing = scope.spawn(|| one.run("ALTER TABLE t SET (num_parts = 3)"));
+        let mut rows = 0;
+        while !changing.is_finished() {
+            match two.run(&format!("INSERT INTO t VALUES ({rows}, '(1,2)')")) {
+                Ok(()) => rows += 1,
+                Err(error) if is_to_be_repeated(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        changing.join().expect("the session's thread").map(|()| rows)
+    })?;
+    assert_eq!(one.integer("SELECT count(*) FROM t")?, written);
+    Ok(())
+}
+
+fn is_to_be_repeated(error: &anyhow::Error) -> bool {
+    regress::db_error(error).is_some_and(|error| RETRYABLE.contains(&error.code().code()))
+}
