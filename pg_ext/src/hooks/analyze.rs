@@ -6,7 +6,7 @@
 //! anyone, so the check on the leaf is left out there.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, c_char, c_void};
 
 use cluster::sharding::Share;
 use pgrx::prelude::*;
@@ -66,7 +66,7 @@ unsafe fn look_at_leaves(pstate: *mut pg_sys::ParseState, query: *mut pg_sys::Qu
                 return Ok(());
             }
             if is_node_session() && (*pstate).p_sourcetext == pg_sys::debug_query_string {
-                trust_the_coordinator(query);
+                trust_the_coordinator(query.cast(), std::ptr::null_mut());
                 compat::take_identity_as_given(query);
                 if is_for_own_partitions((*pstate).p_sourcetext) {
                     fdw::node_statement::trust(query);
@@ -90,24 +90,33 @@ unsafe fn is_for_own_partitions(source: *const c_char) -> bool {
     text.to_str().is_ok_and(|text| Share::begins(text).is_some())
 }
 
-/// SAFETY: `query` is valid.
-unsafe fn trust_the_coordinator(query: *mut pg_sys::Query) {
-    // SAFETY: the caller's; the range table holds RangeTblEntry nodes.
+/// A walker that drops the privilege check of every leaf in a statement: in FROM, in WITH queries
+/// and in sub-selects.
+#[pg_guard]
+unsafe extern "C-unwind" fn trust_the_coordinator(
+    node: *mut pg_sys::Node,
+    context: *mut c_void,
+) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: the cast follows the tag, and a range table holds RangeTblEntry nodes.
     unsafe {
+        if (*node).type_ != pg_sys::NodeTag::T_Query {
+            return pg_sys::expression_tree_walker(node, Some(trust_the_coordinator), context);
+        }
+        let query: *mut pg_sys::Query = node.cast();
+        let mut has_others = (*query).hasSubLinks || !(*query).cteList.is_null();
         for entry in crate::lists::elements::<pg_sys::RangeTblEntry>((*query).rtable) {
-            match (*entry).rtekind {
-                pg_sys::RTEKind::RTE_RELATION if is_leaf_schema((*entry).relid) => {
-                    if let Some(permissions) = compat::permissions(query, entry).as_mut() {
-                        permissions.requiredPerms = 0;
-                    }
-                }
-                pg_sys::RTEKind::RTE_SUBQUERY => trust_the_coordinator((*entry).subquery),
-                _ => {}
+            has_others |= (*entry).rtekind == pg_sys::RTEKind::RTE_SUBQUERY;
+            if (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
+                && is_leaf_schema((*entry).relid)
+                && let Some(permissions) = compat::permissions(query, entry).as_mut()
+            {
+                permissions.requiredPerms = 0;
             }
         }
-        for cte in crate::lists::elements::<pg_sys::CommonTableExpr>((*query).cteList) {
-            trust_the_coordinator((*cte).ctequery.cast());
-        }
+        has_others && pg_sys::query_tree_walker(query, Some(trust_the_coordinator), context, 0)
     }
 }
 
