@@ -611,12 +611,18 @@ impl Running {
 
     /// Closes what is open on other nodes, and has them keep no rows any more.
     pub fn end(&mut self) -> Result<(), Error> {
+        let unfinished: Vec<NodeId> = self.remotes.iter().map(|remote| remote.node).collect();
         while !self.remotes.is_empty() {
             self.end_last();
         }
         if !self.fragment.exchanged.is_empty()
             && let Some((name, false)) = self.columns.first()
         {
+            // After a LIMIT some nodes are still at work, and read the files of the others. Each
+            // answers this query when it has stopped; only then may any file go.
+            for node in unfinished {
+                session::for_node(node)?.query("SELECT", &[])?;
+            }
             // SAFETY: a text; guarded.
             exchange::end(&unsafe { text_of(pg_sys::text_to_cstring(name.cast_mut_ptr())) })?;
         }

@@ -15,7 +15,7 @@ use crate::cluster_map;
 use crate::router::gather::{AGGKIND_NORMAL, FROM_PARAMETERS};
 use crate::router::partition_key::KeyColumn;
 use crate::router::rows::{node, select_from, subquery_entry};
-use crate::types::{Format, base_type, wire_format};
+use crate::types::{Format, base_type, is_builtin, wire_format};
 
 /// As many arguments as a function has, without those in front of the columns, and the aggregate's state.
 const MOST_COLUMNS: usize = pg_sys::FUNC_MAX_ARGS as usize - 4;
@@ -50,6 +50,20 @@ pub unsafe fn name_of(entry: *const RangeTblEntry, key: &[KeyColumn]) -> Vec<u8>
         let columns: Vec<String> = key.iter().map(column).collect();
         format!("{} by {}", text_of(names.aliasname), columns.join(" and ")).into_bytes()
     }
+}
+
+/// The operator family, type and collation that hash a key column, as OIDs that mean the same on every
+/// node; `None` if there are none such. Only OIDs from PostgreSQL's sources do.
+fn same_on_all_nodes(column: &KeyColumn) -> Option<[pg_sys::Oid; 3]> {
+    let collation = match column.collation {
+        own if own == pg_sys::InvalidOid || is_builtin(own) => own,
+        // All deterministic collations hash the bytes of a string.
+        // SAFETY: a guarded look-up of a collation that the statement uses.
+        own if unsafe { pg_sys::get_collation_isdeterministic(own) } => pg_sys::C_COLLATION_OID,
+        _ => return None,
+    };
+    let are_builtin = is_builtin(column.family) && is_builtin(column.input_type);
+    are_builtin.then_some([column.family, column.input_type, collation])
 }
 
 /// The exchange of a statement.
@@ -201,7 +215,7 @@ impl Exchanging {
             let part = |column: &KeyColumn| {
                 let at = read.iter().position(|output| (**output).resno == column.attribute)?;
                 column.hash_function_for(types[at].0)?;
-                let oids = [column.family, column.input_type, column.collation];
+                let oids = same_on_all_nodes(column)?;
                 Some(format!("{at}.{}.{}.{}", oids[0].to_u32(), oids[1].to_u32(), oids[2].to_u32()))
             };
             let parts = key.iter().map(part).collect::<Option<Vec<_>>>()?.join(",");
