@@ -16,6 +16,8 @@ mod account;
 mod balancer;
 pub mod certificates;
 mod cluster;
+#[cfg(test)]
+mod column_levels;
 mod dispatcher;
 #[cfg(test)]
 mod errors;

@@ -2,6 +2,7 @@
 //! the newest signature.
 #![allow(unsafe_code)]
 
+mod clauses;
 mod executor;
 mod groups;
 mod paths;
@@ -12,6 +13,7 @@ mod tuples;
 
 use pgrx::pg_sys;
 
+pub use clauses::{Clause, Clauses};
 pub use executor::{
     begin_range_table, fire_before_delete, fire_before_update, fire_before_update_guarded,
     forget_generated, map_to_partition, returns_old,

@@ -20,6 +20,8 @@ use crate::types::TransmissionModes;
 pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
     // SAFETY: per the contract; guarded.
     unsafe {
+        // The body of a function would be printed as `RETURN x`, which is no statement.
+        (*query).isReturn = false;
         fold_keys(query.cast(), null_mut());
         if sorts_by_hidden_column(query) {
             qualify(query);

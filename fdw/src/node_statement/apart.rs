@@ -9,9 +9,11 @@
 use pgrx::pg_sys;
 use pgrx::pg_sys::{JoinType, Node, NodeTag};
 
+use super::order::order_is_visible;
 use crate::backend::cells;
+use crate::compat::{Clause, Clauses};
 use crate::error::Error;
-use crate::router::column_pins::{Column, ColumnPins, KeyValue, Place};
+use crate::router::column_pins::{ColumnPins, KeyValue, Place, equates};
 use crate::router::decision::refuse;
 use crate::router::keys::same_hashing;
 use crate::router::levels::{Levels, Role};
@@ -145,7 +147,7 @@ impl Apart<'_> {
             let Some(value) = value else { return false };
             let Some(found) = self.pins.column_of(0, (*value).expr.cast()) else { return false };
             let its = KeyColumn { attribute: found.2, ..*column };
-            is_never_missing(self.levels, &self.pins, found)
+            self.pins.is_never_missing(found)
                 && self.pins.equals((found.0, found.1), &its, (self.anchor, wanted.attribute))
         };
         Ok(same_hashing(&key, &self.key)
@@ -254,21 +256,6 @@ unsafe fn is_in_each_row(levels: &Levels, place: Place) -> bool {
     }
 }
 
-/// Whether a column is that of a table in each row, and not NULL because there is no such row.
-unsafe fn is_never_missing(levels: &Levels, pins: &ColumnPins<'_>, column: Column) -> bool {
-    let mut column = Some(column);
-    while let Some(here) = column {
-        // SAFETY: the statement lives.
-        unsafe {
-            if !is_always_there((*levels.level(here.0).query).jointree.cast(), here.1) {
-                return false;
-            }
-            column = pins.column_behind(here);
-        }
-    }
-    true
-}
-
 /// Whether nothing that a query does with its rows brings together those of several keys.
 unsafe fn stays_apart(
     levels: &Levels,
@@ -288,24 +275,33 @@ unsafe fn stays_apart(
                     let Some(found) = pins.column_of(at, (*entry).expr.cast()) else {
                         return false;
                     };
+                    let collation = pg_sys::exprCollation((*entry).expr.cast());
                     let place = (found.0, found.1);
                     let its = KeyColumn { attribute: found.2, ..*column };
                     found.0 == at
-                        && is_never_missing(levels, pins, found)
+                        // A cast that only renames the type may bring another equality with it.
+                        && equates((*clause).eqop, collation, column).is_some()
+                        && pins.is_never_missing(found)
                         && pins.equals(place, &its, (anchor, column.attribute))
                 })
             })
         };
-        let is_grouped = query.hasAggs || !query.groupClause.is_null();
         let is_the_whole = at == 0;
-        query.setOperations.is_null()
-            && query.groupingSets.is_null()
-            && (!is_grouped || has_key(query.groupClause))
-            && (query.distinctClause.is_null() || has_key(query.distinctClause))
-            && (!query.hasWindowFuncs
-                || cells::<pg_sys::WindowClause>(query.windowClause)
-                    .all(|window| has_key((*window).partitionClause)))
-            // The first rows of all nodes are those of the whole query, and cut once more.
-            && (is_the_whole || (query.limitCount.is_null() && query.limitOffset.is_null()))
+        Clauses::of_query(query).all(|clause| match clause {
+            Clause::With | Clause::SubSelect | Clause::SetReturning => true,
+            Clause::Aggregate | Clause::GroupBy | Clause::Having | Clause::FunctionalDependency => {
+                has_key(query.groupClause)
+            }
+            Clause::Distinct | Clause::DistinctOn => has_key(query.distinctClause),
+            Clause::Window => {
+                !query.hasWindowFuncs
+                    || cells::<pg_sys::WindowClause>(query.windowClause)
+                        .all(|window| has_key((*window).partitionClause))
+            }
+            // The rows of all nodes are sorted and cut once more, but only for the whole query.
+            Clause::Limit | Clause::WithTies => is_the_whole,
+            Clause::OrderBy => is_the_whole || !order_is_visible(levels, pins, at),
+            _ => false,
+        })
     }
 }

@@ -13,19 +13,42 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{
-    CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLinkType, Var,
-};
+use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLinkType};
 
 use super::correlated::{Groups, add_entry, select, selects_in};
-use super::distinct::make_distinct;
+use super::distinct::return_each_once;
 use super::outer_joins::{exists, is_of_tables, is_sharded_table, parts};
-use super::rewrite::{is_joined_in, no_limit, reaches_out, refused};
+use super::rewrite::{has_join_alias, no_limit, reaches_out, refused};
 use super::split::{Place, split};
-use crate::backend::{cells, list_of};
-use crate::compat;
+use crate::backend::{cells, list_of, type_of};
+use crate::compat::{self, Clause, Clauses};
 use crate::error::Error;
+use crate::router::column_ref::{ColumnRef, OwnColumn, repointed};
 use crate::router::rows::{node, select_from, subquery_entry};
+
+/// The clauses that a query may have. They all work on the rows that FROM and WHERE produce, and
+/// those stay the same.
+const HANDLED: &[Clause] = &[
+    Clause::Update,
+    Clause::Delete,
+    Clause::Returning,
+    Clause::CheckOption,
+    Clause::With,
+    Clause::RecursiveWith,
+    Clause::SubSelect,
+    Clause::Aggregate,
+    Clause::GroupBy,
+    Clause::GroupingSets,
+    Clause::Having,
+    Clause::FunctionalDependency,
+    Clause::Window,
+    Clause::SetReturning,
+    Clause::Distinct,
+    Clause::DistinctOn,
+    Clause::OrderBy,
+    Clause::Limit,
+    Clause::WithTies,
+];
 
 /// Has such sub-selects ask once. Whether there was one.
 ///
@@ -35,11 +58,8 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
     // SAFETY: per the contract; casts follow the tags.
     unsafe {
         let q = &mut *query;
-        let is_taken = matches!(
-            q.commandType,
-            CmdType::CMD_SELECT | CmdType::CMD_UPDATE | CmdType::CMD_DELETE
-        );
-        if !is_taken || !q.hasSubLinks || !q.rowMarks.is_null() || !q.setOperations.is_null() {
+        let clauses = Clauses::of_query(q);
+        if !clauses.has(Clause::SubSelect) || !clauses.are_among(HANDLED) {
             return Ok(false);
         }
         let mut items = cells::<Node>((*q.jointree).fromlist).peekable();
@@ -51,7 +71,8 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
                 return Ok(false);
             }
         }
-        let is_grouped = q.hasAggs || !q.groupClause.is_null() || !q.groupingSets.is_null();
+        // What is asked once cannot depend on a row of a query further out.
+        let cannot_be_repeated = reaches_out(query) || has_join_alias(query);
         // The first joins change what is read.
         let around: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let mut has_changed = false;
@@ -59,9 +80,13 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
         let filters = selects_in((*q.jointree).quals).into_iter().map(|link| (link, false));
         for (link, is_shown) in targets.chain(filters).collect::<Vec<_>>() {
             has_changed |= match (*link).subLinkType {
-                SubLinkType::EXISTS_SUBLINK => meet(around, link)?,
                 SubLinkType::ANY_SUBLINK => list(link)?,
-                SubLinkType::EXPR_SUBLINK if !(is_grouped && is_shown) => {
+                _ if cannot_be_repeated => false,
+                // Grouping sets put NULL into columns, which no row of FROM need have.
+                SubLinkType::EXISTS_SUBLINK if !(is_shown && clauses.has(Clause::GroupingSets)) => {
+                    meet(around, link)?
+                }
+                SubLinkType::EXPR_SUBLINK if !(is_shown && clauses.is_grouped()) => {
                     join(query, around, link, is_shown)?
                 }
                 _ => false,
@@ -75,19 +100,21 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
 unsafe fn compares_rows(inner: *mut Query) -> bool {
     // SAFETY: a valid query; guarded.
     unsafe {
-        let q = &mut *inner;
-        let has_aggregates = std::mem::take(&mut q.hasAggs);
-        let is_plain = is_joined_in(inner);
-        q.hasAggs = has_aggregates;
-        is_plain
-            && q.commandType == CmdType::CMD_SELECT
-            && !q.hasSubLinks
-            && q.rowMarks.is_null()
+        let q = &*inner;
+        let is_table = |entry: *mut RangeTblEntry| {
+            Clauses::of_entry(&*entry).are_among(&[
+                Clause::Table,
+                Clause::Only,
+                Clause::Policy,
+                Clause::JoinColumns,
+            ])
+        };
+        Clauses::of_query(q).are_among(&[Clause::Aggregate])
             && reaches_out(inner)
             && !pg_sys::contain_volatile_functions(inner.cast())
             && !pg_sys::contain_vars_of_level((*q.jointree).fromlist.cast(), 1)
-            && cells::<RangeTblEntry>(q.rtable)
-                .all(|entry| matches!((*entry).rtekind, RTEKind::RTE_RELATION | RTEKind::RTE_JOIN))
+            && !pg_sys::contain_aggs_of_level(q.jointree.cast(), 1)
+            && cells::<RangeTblEntry>(q.rtable).all(is_table)
     }
 }
 
@@ -120,10 +147,13 @@ unsafe extern "C-unwind" fn turn(node: *mut Node, context: *mut c_void) -> *mut 
     }
     // SAFETY: the cast follows the tag.
     unsafe {
-        if (*node).type_ == NodeTag::T_Var {
-            let variable: *mut Var = pg_sys::copyObjectImpl(node.cast()).cast();
-            (*variable).varlevelsup = 1 - (*variable).varlevelsup;
-            return variable.cast();
+        if let Some(column) = ColumnRef::of(node) {
+            if let Some(inner) = column.at(0) {
+                return repointed(node, 1, inner.entry);
+            }
+            if let Some(outer) = column.at(1) {
+                return repointed(node, 0, outer.entry);
+            }
         }
         compat::mutate_expression(node, turn, context)
     }
@@ -168,14 +198,15 @@ unsafe fn meet(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
         let mut read = Read { columns: Vec::new() };
         let kept = comparisons.iter().map(|part| collect(*part, (&raw mut read).cast()));
         let kept = list_of(kept.collect::<Vec<_>>());
-        if read.columns.is_empty() || !read.columns.iter().all(|column| is_column(*column)) {
+        let is_ordinary = |it: &*mut Node| OwnColumn::of(*it).is_some_and(OwnColumn::is_ordinary);
+        if read.columns.is_empty() || !read.columns.iter().all(is_ordinary) {
             return Ok(false);
         }
         own.push(is_met(around, &comparisons));
         let asked = select(inner, own, &read.columns, 0);
         (*asked).hasSubLinks = true;
         if comparisons.iter().all(|comparison| is_equality(*comparison)) {
-            make_distinct(asked);
+            return_each_once(asked);
         }
         let Some(asked) = answered(asked)? else { return Ok(false) };
         let reading = select_from(subquery_entry(c"asked", asked));
@@ -204,20 +235,15 @@ unsafe fn list(link: *mut SubLink) -> Result<bool, Error> {
     // SAFETY: a sub-select of the caller's copy; nodes made here; guarded.
     unsafe {
         let inner: *mut Query = (*link).subselect.cast();
-        if !is_joined_in(inner) || reaches_out(inner) {
+        if !Clauses::of_query(&*inner).are_among(&[Clause::SubSelect]) || reaches_out(inner) {
             return Ok(false);
         }
         let asked: *mut Query = pg_sys::copyObjectImpl(inner.cast()).cast();
-        make_distinct(asked);
+        return_each_once(asked);
         let Some(asked) = answered(asked)? else { return Ok(false) };
         (*link).subselect = asked.cast();
         Ok(true)
     }
-}
-
-unsafe fn is_column(node: *mut Node) -> bool {
-    // SAFETY: a Var.
-    unsafe { (*node.cast::<Var>()).varattno > 0 }
 }
 
 /// Columns of the sub-select's tables become those of the one subquery that it reads.
@@ -228,16 +254,15 @@ unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> *m
     }
     // SAFETY: the cast follows the tag; `context` is the Read of `meet`.
     unsafe {
-        if (*node).type_ == NodeTag::T_Var && (*node.cast::<Var>()).varlevelsup == 0 {
+        if OwnColumn::of(node).is_some() {
             let columns = &mut (*context.cast::<Read>()).columns;
             let known = columns.iter().position(|c| pg_sys::equal((*c).cast(), node.cast()));
             let at = known.unwrap_or_else(|| {
                 columns.push(node);
                 columns.len() - 1
             });
-            let v = &*node.cast::<Var>();
-            let number = at as i16 + 1;
-            return pg_sys::makeVar(1, number, v.vartype, v.vartypmod, v.varcollid, 0).cast();
+            let (kind, modifier, collation) = type_of(node);
+            return pg_sys::makeVar(1, at as i16 + 1, kind, modifier, collation, 0).cast();
         }
         compat::mutate_expression(node, collect, context)
     }

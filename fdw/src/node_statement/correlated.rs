@@ -9,10 +9,9 @@ use std::ffi::{CStr, c_void};
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
 
-use super::rewrite::is_joined_in;
-use super::split::clause_for;
+use super::split::{clause_for, has_equality};
 use crate::backend::{cells, list_of, string_node};
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
 use crate::router::gather::FROM_PARAMETERS;
 use crate::router::merge::conjuncts;
 use crate::router::rows::{node, subquery_entry};
@@ -150,14 +149,12 @@ unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> bo
 unsafe fn aggregates_what_was_read(query: *mut Query) -> bool {
     // SAFETY: a valid query; casts follow the tags; guarded.
     unsafe {
-        let q = &mut *query;
-        let has_aggregates = std::mem::take(&mut q.hasAggs);
-        let is_plain = is_joined_in(query) && !q.hasSubLinks && q.rowMarks.is_null();
-        q.hasAggs = has_aggregates;
+        let q = &*query;
+        let clauses = Clauses::of_query(q);
         let mut entries = cells::<RangeTblEntry>(q.rtable);
         let (Some(entry), None) = (entries.next(), entries.next()) else { return false };
-        is_plain
-            && has_aggregates
+        clauses.has(Clause::Aggregate)
+            && clauses.are_among(&[Clause::Aggregate])
             && (*entry).rtekind == RTEKind::RTE_SUBQUERY
             && (*(*entry).subquery).querySource == FROM_PARAMETERS
             && cells::<Node>((*q.jointree).fromlist).count() == 1
@@ -194,6 +191,7 @@ impl Groups {
             };
             let kind = pg_sys::exprType(own);
             let is_equality = is_builtin(kind)
+                && has_equality(own)
                 && pg_sys::op_hashjoinable((*comparison).opno, pg_sys::exprType(left))
                 && pg_sys::equality_ops_are_compatible((*comparison).opno, (*clause_for(own)).eqop)
                 && (*comparison).inputcollid == pg_sys::exprCollation(own);
@@ -275,7 +273,11 @@ unsafe extern "C-unwind" fn replace(node: *mut Node, context: *mut c_void) -> *m
         if node == (*groups).link.cast() {
             let inner: *mut Query = (*(*groups).link).subselect.cast();
             let output = cells::<pg_sys::TargetEntry>((*inner).targetList).next();
-            return output.map_or(node, |output| replace((*output).expr.cast(), context));
+            let Some(output) = output else { return node };
+            // The value moves into the query around, whose columns it may use beside its aggregates.
+            let value = replace((*output).expr.cast(), context);
+            pg_sys::IncrementVarSublevelsUp(value, -1, 1);
+            return value;
         }
         match (*node).type_ {
             NodeTag::T_Aggref => (*groups).aggregate(node.cast()),

@@ -10,6 +10,7 @@ use pgrx::pg_sys::{Aggref, Node, NodeTag, Query, TargetEntry};
 
 use super::split::clause_for;
 use crate::backend::cells;
+use crate::compat::Clauses;
 use crate::shippable::is_extreme;
 
 /// The support function of btree operator classes that tells whether equal values are the same.
@@ -22,30 +23,29 @@ const SAME_IF_EQUAL: i16 = 4;
 pub unsafe fn return_once(outer: *mut Query, fragment: *mut Query) {
     // SAFETY: per the contract; nodes made here; guarded.
     unsafe {
-        let q = &*outer;
-        let is_grouped = q.hasAggs || !q.groupClause.is_null();
-        if !is_grouped
-            || (*fragment).targetList.is_null()
-            || pg_sys::contain_volatile_functions(outer.cast())
-            || counts_rows((*outer).targetList.cast(), null_mut())
-            || counts_rows((*outer).havingQual, null_mut())
-            || !cells::<TargetEntry>((*fragment).targetList)
-                .all(|e| is_same_if_equal((*e).expr.cast()))
+        if Clauses::of_query(&*outer).is_grouped()
+            && !pg_sys::contain_volatile_functions(outer.cast())
+            && !counts_rows((*outer).targetList.cast(), null_mut())
+            && !counts_rows((*outer).havingQual, null_mut())
         {
-            return;
+            return_each_once(fragment);
         }
-        make_distinct(fragment);
     }
 }
 
-/// SELECT DISTINCT.
+/// Makes a query a SELECT DISTINCT, unless that could drop a value that differs from the one kept,
+/// as 1.0 does from 1.00, or a column has no equality.
 ///
 /// # Safety
-/// The caller's own query, which has columns of types with an equality operator and no keys yet.
-pub unsafe fn make_distinct(select: *mut Query) {
+/// `select` is the caller's own query, and neither sorts nor groups.
+pub unsafe fn return_each_once(select: *mut Query) {
     // SAFETY: per the contract; nodes made here; guarded.
     unsafe {
-        for (number, entry) in (1..).zip(cells::<TargetEntry>((*select).targetList)) {
+        let outputs = || cells::<TargetEntry>((*select).targetList);
+        if !outputs().all(|entry| is_same_if_equal((*entry).expr.cast())) {
+            return;
+        }
+        for (number, entry) in (1..).zip(outputs()) {
             (*entry).ressortgroupref = number;
             let clause = clause_for((*entry).expr.cast());
             (*clause).tleSortGroupRef = number;

@@ -2,11 +2,28 @@
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind, RangeTblEntry};
+use pgrx::pg_sys::{Node, NodeTag, Query, RangeTblEntry};
 
-use super::rewrite::{is_joined_in, reaches_out};
+use super::rewrite::reaches_out;
 use crate::backend::cells;
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
+
+/// The clauses that mean the same when the subquery's expressions replace its columns. Grouping sets
+/// do not: they tell two columns apart that have the same expression.
+const HANDLED: &[Clause] = &[
+    Clause::With,
+    Clause::SubSelect,
+    Clause::Aggregate,
+    Clause::GroupBy,
+    Clause::Having,
+    Clause::Window,
+    Clause::SetReturning,
+    Clause::Distinct,
+    Clause::DistinctOn,
+    Clause::OrderBy,
+    Clause::Limit,
+    Clause::WithTies,
+];
 
 /// The query without subqueries that do nothing but join and filter; `None` if there are none.
 ///
@@ -32,18 +49,17 @@ unsafe fn take_in(query: *mut Query) -> Option<*mut Query> {
         let (Some(item), None) = (items.next(), items.next()) else { return None };
         let is_alone = (*item).type_ == NodeTag::T_RangeTblRef
             && cells::<RangeTblEntry>((*query).rtable).count() == 1
-            && (*query).rowMarks.is_null();
+            && Clauses::of_query(&*query).are_among(HANDLED);
         if !is_alone {
             return None;
         }
         let copy: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*copy).rtable, 0).cast();
-        if (*entry).rtekind != RTEKind::RTE_SUBQUERY || (*entry).security_barrier {
+        if !Clauses::of_entry(&*entry).are_among(&[Clause::Subquery, Clause::Lateral]) {
             return None;
         }
         let inner = (*entry).subquery;
-        let is_plain = is_joined_in(inner)
-            && (*inner).rowMarks.is_null()
+        let is_plain = Clauses::of_query(&*inner).are_among(&[Clause::SubSelect])
             && !(*(*inner).jointree).fromlist.is_null()
             && !reaches_out(inner)
             && !pg_sys::contain_volatile_functions((*inner).targetList.cast());

@@ -18,7 +18,7 @@ use super::correlated::join_with_selects;
 use super::exchange::{Exchanged, Exchanging, beginning, is_forced, name_of};
 use super::lists::{IMPLIED, LONG};
 use super::private::{Cut, CutColumn};
-use super::rewrite::reaches_out;
+use super::rewrite::{is_joined_in, reaches_out};
 use super::selects::{Selects, read_nothing_for_exists};
 use super::source::{
     ask_more, is_one_of, order_conditions, put_entry_apart, read_each_once, values_of_column,
@@ -26,6 +26,7 @@ use super::source::{
 use super::tables::{Read, columns_of, distinct_values, estimate, tables_of};
 use crate::backend::cells;
 use crate::cluster_map;
+use crate::compat::{Clause, Clauses};
 use crate::error::Error;
 use crate::router::column_pins::{Column, ColumnPins};
 use crate::router::gather::FIRST;
@@ -168,8 +169,14 @@ pub unsafe fn bring_by(query: *mut Query, meeting: &Meeting) -> Result<Option<Ga
         for (part, rows) in moving {
             let Part::Entry(at, index) = part else { return Ok(None) };
             let level = levels.level(at);
-            // EXISTS looks for a row, however many there are.
-            let is_test = level.role == Role::Expression && (*level.query).targetList.is_null();
+            // Rows that were read first have no primary key for other columns to depend on.
+            if at != 0 && Clauses::of_query(&*level.query).has(Clause::FunctionalDependency) {
+                return Ok(None);
+            }
+            // A plain EXISTS looks for a row, however many there are. HAVING and OFFSET count them.
+            let is_test = level.role == Role::Expression
+                && (*level.query).targetList.is_null()
+                && is_joined_in(level.query);
             if tables.put_apart(level.query, (at, index), rows, is_test).is_none() {
                 return Ok(None);
             }
@@ -464,13 +471,21 @@ impl Moving<'_> {
         (conditions, share)
     }
 
-    /// The table at a place, if it stays and its column has the type of another one.
+    /// The table at a place, if it stays and its column has the type and the collation of another one.
     fn staying(&self, place: (usize, u32), number: i16, like: &KeyColumn) -> Option<&Read> {
-        self.staying.iter().find(|table| {
-            // SAFETY: a guarded syscache look-up.
-            table.place == place
-                && has_type(like, unsafe { pg_sys::get_atttype(table.relid, number) })
-        })
+        let table = self.staying.iter().find(|table| table.place == place)?;
+        let (mut kind, mut modifier, mut collation) = (pg_sys::InvalidOid, -1, pg_sys::InvalidOid);
+        // SAFETY: a guarded look-up of a column that a condition of the statement names.
+        unsafe {
+            pg_sys::get_atttypetypmodcoll(
+                table.relid,
+                number,
+                &mut kind,
+                &mut modifier,
+                &mut collation,
+            );
+        }
+        (has_type(like, kind) && like.collation == collation).then_some(table)
     }
 
     /// Has tables that stay say which values of theirs can meet the rows of an entry.

@@ -14,6 +14,7 @@ use super::states::COMBINED;
 use crate::backend::cells;
 use crate::compat;
 use crate::placement::Placement;
+use crate::router::column_ref::OwnColumn;
 use crate::router::hoist::Hoist;
 use crate::router::rows::node;
 use crate::router::security::is_always_there;
@@ -151,14 +152,14 @@ impl Lift {
 
     /// A row of a table as a whole, put together here of its columns. Not in groups, and not where
     /// the table may be left out: a row of NULLs is not the same as none.
-    unsafe fn whole_row(&mut self, variable: *const pg_sys::Var) -> Option<*mut Node> {
+    unsafe fn whole_row(&mut self, variable: *mut Node, index: u32) -> Option<*mut Node> {
         // SAFETY: a Var of the query's own range table; nodes made here; guarded.
         unsafe {
-            let number = (*variable).varno;
+            let number = index as i32;
             let entry: *mut RangeTblEntry =
                 pg_sys::list_nth((*self.query).rtable, number - 1).cast();
             let is_table = (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
-                && is_always_there((*self.query).jointree.cast(), number as u32);
+                && is_always_there((*self.query).jointree.cast(), index);
             if self.kind == Kind::Groups || !is_table {
                 return None;
             }
@@ -172,7 +173,7 @@ impl Lift {
             }
             let row: *mut pg_sys::RowExpr = node(NodeTag::T_RowExpr);
             (*row).args = values;
-            (*row).row_typeid = (*variable).vartype;
+            (*row).row_typeid = pg_sys::exprType(variable);
             (*row).row_format = pg_sys::CoercionForm::COERCE_IMPLICIT_CAST;
             (*row).colnames = names;
             (*row).location = -1;
@@ -197,7 +198,7 @@ impl Lift {
                 };
             }
             let state = self.column(call.cast(), here.cast(), false);
-            let number = (*state.cast::<pg_sys::Var>()).varattno;
+            let number = OwnColumn::of(state)?.number;
             if is_marked && !self.states.contains(&number) {
                 self.states.push(number);
             }
@@ -259,27 +260,27 @@ unsafe extern "C-unwind" fn lift(node: *mut Node, context: *mut c_void) -> *mut 
         if !reads_rows && !pg_sys::contain_aggs_of_level(node, 0) {
             return pg_sys::copyObjectImpl(node.cast()).cast();
         }
-        match (*node).type_ {
-            NodeTag::T_Var if (*node.cast::<pg_sys::Var>()).varattno == 0 => {
-                return (*this).whole_row(node.cast()).unwrap_or_else(|| {
+        match OwnColumn::of(node) {
+            Some(OwnColumn { entry, number: 0 }) => {
+                return (*this).whole_row(node, entry).unwrap_or_else(|| {
                     (*this).refusal = Some("it reads a row as a whole");
                     node
                 });
             }
-            NodeTag::T_Var if (*node.cast::<pg_sys::Var>()).varattno < 0 => {
+            Some(column) if !column.is_ordinary() => {
                 (*this).refusal = Some("it reads a system column");
                 return node;
             }
             // In groups: right by functional dependence on what is grouped by.
-            NodeTag::T_Var => {
+            Some(_) => {
                 let is_key = (*this).kind == Kind::Groups;
                 return (*this).column(node, node, is_key);
             }
-            NodeTag::T_SubLink | NodeTag::T_Query => {
+            None if matches!((*node).type_, NodeTag::T_SubLink | NodeTag::T_Query) => {
                 (*this).refusal = Some("a sub-select reads its rows");
                 return node;
             }
-            _ => {}
+            None => {}
         }
         compat::mutate_expression(node, lift, context)
     }

@@ -5,10 +5,11 @@
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{AppendPath, Node, NodeTag, OpExpr, Path, RelOptInfo, RestrictInfo, Var};
+use pgrx::pg_sys::{AppendPath, Node, NodeTag, OpExpr, Path, RelOptInfo, RestrictInfo};
 
 use crate::backend::cells;
 use crate::router::column_pins::equates;
+use crate::router::column_ref::OwnColumn;
 use crate::router::partition_key::{KeyColumn, hash_key};
 
 /// Counts one partition where PostgreSQL counts all.
@@ -58,10 +59,7 @@ unsafe fn gives_value(condition: *mut Node, rel: *const RelOptInfo, column: &Key
                 NodeTag::T_RelabelType => (*side.cast::<pg_sys::RelabelType>()).arg.cast(),
                 _ => side,
             };
-            let variable: *mut Var = side.cast();
-            (*side).type_ == NodeTag::T_Var
-                && (*variable).varno == (*rel).relid as i32
-                && (*variable).varattno == column.attribute
+            OwnColumn::of(side) == Some(OwnColumn { entry: (*rel).relid, number: column.attribute })
         })
     }
 }

@@ -27,6 +27,7 @@ mod lift;
 mod lists;
 mod lookups;
 mod meeting;
+mod order;
 mod outer_joins;
 mod own_partitions;
 mod path;

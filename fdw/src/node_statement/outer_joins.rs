@@ -10,17 +10,38 @@ use std::ffi::{c_char, c_void};
 use std::ptr::null_mut;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, Var};
+use pgrx::pg_sys::{JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
-use super::rewrite::refused;
+use super::rewrite::{has_join_alias, reaches_out, refused};
+use super::source::columns_read;
 use super::split::{Place, split};
 use crate::backend::cells;
 use crate::cluster_map;
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
 use crate::error::Error;
-use crate::router::expressions::conditions;
+use crate::router::column_ref::{OwnColumn, repointed};
 use crate::router::rows::{node, put_subquery, select_from};
 use crate::router::security::is_always_there;
+
+/// The clauses that a query may have. They all work on the rows that FROM and WHERE produce, and
+/// those stay the same.
+const HANDLED: &[Clause] = &[
+    Clause::With,
+    Clause::RecursiveWith,
+    Clause::SubSelect,
+    Clause::Aggregate,
+    Clause::GroupBy,
+    Clause::GroupingSets,
+    Clause::Having,
+    Clause::FunctionalDependency,
+    Clause::Window,
+    Clause::SetReturning,
+    Clause::Distinct,
+    Clause::DistinctOn,
+    Clause::OrderBy,
+    Clause::Limit,
+    Clause::WithTies,
+];
 
 /// One table of an outer join, and what its rows may be left out for.
 struct Joined {
@@ -37,11 +58,15 @@ struct Joined {
 pub unsafe fn read_apart(query: *mut Query) -> Result<bool, Error> {
     // SAFETY: per the contract.
     unsafe {
-        if (*query).jointree.is_null() || !(*query).rowMarks.is_null() {
+        if (*query).jointree.is_null() || !Clauses::of_query(&*query).are_among(HANDLED) {
             return Ok(false);
         }
         let mut joined = Vec::new();
         find(query, (*query).jointree.cast(), &mut joined)?;
+        // A query of its own cannot repeat conditions on a row of a query further out.
+        if joined.is_empty() || reaches_out(query) || has_join_alias(query) {
+            return Ok(false);
+        }
         let selects = joined.iter().map(|table| (table.index, select(query, table)));
         let selects: Vec<_> = selects.collect();
         let mut has_changed = false;
@@ -136,22 +161,35 @@ pub unsafe fn is_of_tables(query: *const Query, at: *mut Node) -> bool {
         match (*at).type_ {
             NodeTag::T_RangeTblRef => {
                 let entry = entry(query, (*at.cast::<pg_sys::RangeTblRef>()).rtindex);
-                match (*entry).rtekind {
-                    RTEKind::RTE_RELATION => true,
-                    RTEKind::RTE_FUNCTION | RTEKind::RTE_VALUES => {
-                        !(*entry).lateral
-                            && !pg_sys::contain_volatile_functions((*entry).functions.cast())
-                            && !pg_sys::contain_volatile_functions((*entry).values_lists.cast())
-                    }
+                Clauses::of_entry(&*entry).all(|clause| match clause {
+                    Clause::Table | Clause::Only => true,
+                    Clause::Policy => is_repeatable((*entry).securityQuals.cast()),
+                    Clause::Function => is_repeatable((*entry).functions.cast()),
+                    Clause::Values => is_repeatable((*entry).values_lists.cast()),
                     _ => false,
-                }
+                })
             }
             NodeTag::T_JoinExpr => {
                 let join = &*at.cast::<JoinExpr>();
-                is_of_tables(query, join.larg) && is_of_tables(query, join.rarg)
+                let kinds = [Clause::InnerJoin, Clause::OneSidedJoin, Clause::FullJoin];
+                Clauses::of_join(join).are_among(&kinds)
+                    && is_repeatable(join.quals)
+                    && is_of_tables(query, join.larg)
+                    && is_of_tables(query, join.rarg)
             }
             _ => false,
         }
+    }
+}
+
+/// Whether a copy of an expression gives the same in another query. A sub-select in it may read a
+/// WITH query, which is not copied along.
+///
+/// SAFETY: `expression` is null, or a valid expression or list.
+unsafe fn is_repeatable(expression: *mut Node) -> bool {
+    // SAFETY: both functions only read the expression, and take null.
+    unsafe {
+        !pg_sys::checkExprHasSubLink(expression) && !pg_sys::contain_volatile_functions(expression)
     }
 }
 
@@ -187,14 +225,16 @@ unsafe fn select(query: *mut Query, table: &Joined) -> Option<(*mut Query, Vec<C
     unsafe {
         let index = table.index;
         let original = entry(query, index);
-        if (*original).rtekind != RTEKind::RTE_RELATION || !(*original).tablesample.is_null() {
+        if !Clauses::of_entry(&*original).are_among(&[Clause::Table, Clause::Only, Clause::Policy])
+        {
             return None;
         }
-        let wanted = wanted_columns(query, index)?;
+        let wanted = columns_read(query, index as u32)?;
         let copy: *mut RangeTblEntry = pg_sys::copyObjectImpl(original.cast()).cast();
         pg_sys::ChangeVarNodes((*copy).securityQuals.cast(), index, 1, 0);
         let select = select_from(copy);
         compat::take_permissions(select, query, copy);
+        (*select).hasSubLinks = pg_sys::checkExprHasSubLink((*copy).securityQuals.cast());
         let (names, columns) = compat::columns_of(copy, true);
         let mut all = Vec::new();
         for (number, (name, column)) in
@@ -202,7 +242,7 @@ unsafe fn select(query: *mut Query, table: &Joined) -> Option<(*mut Query, Vec<C
         {
             let name = (*name).sval;
             let is_there = (*column).type_ == NodeTag::T_Var;
-            if is_there && wanted.as_ref().is_none_or(|wanted| wanted.contains(&number)) {
+            if is_there && wanted.contains(&i32::from(number)) {
                 let place = cells::<Node>((*select).targetList).count() as i16 + 1;
                 let output = pg_sys::makeTargetEntry(column.cast(), place, name, false);
                 (*select).targetList = pg_sys::lappend((*select).targetList, output.cast());
@@ -307,9 +347,7 @@ pub unsafe fn parts(query: *mut Query, condition: *mut Node) -> Vec<*mut Node> {
         }
         let plain = compat::without_joins(query, condition);
         cells::<Node>(pg_sys::make_ands_implicit(plain.cast()))
-            .filter(|part| {
-                !pg_sys::checkExprHasSubLink(*part) && !pg_sys::contain_volatile_functions(*part)
-            })
+            .filter(|part| is_repeatable(*part))
             .collect()
     }
 }
@@ -318,8 +356,8 @@ pub unsafe fn parts(query: *mut Query, condition: *mut Node) -> Vec<*mut Node> {
 unsafe fn entries_of(expression: *mut Node) -> Vec<i32> {
     // SAFETY: a valid expression; guarded.
     unsafe {
-        let variables = pg_sys::pull_vars_of_level(expression, 0);
-        let mut entries: Vec<_> = cells::<Var>(variables).map(|v| (*v).varno).collect();
+        let columns = OwnColumn::all_in(expression).into_iter();
+        let mut entries: Vec<_> = columns.map(|column| column.entry as i32).collect();
         entries.sort_unstable();
         entries.dedup();
         entries
@@ -343,31 +381,6 @@ unsafe fn members_of(at: *mut Node, members: &mut Vec<i32>) {
     }
 }
 
-/// The columns of a table that a query reads: `Some(None)` for all, `None` if it reads a row as a
-/// whole or a system column.
-unsafe fn wanted_columns(query: *mut Query, index: i32) -> Option<Option<Vec<i16>>> {
-    // SAFETY: the caller's valid query; guarded.
-    unsafe {
-        let q = &*query;
-        let mut places: Vec<*mut Node> = vec![q.targetList.cast(), q.havingQual];
-        places.extend(conditions(query));
-        let mut wanted = Vec::new();
-        for place in places.into_iter().filter(|place| !place.is_null()) {
-            let plain = compat::without_joins(query, place);
-            let variables = pg_sys::pull_vars_of_level(plain, 0);
-            for variable in cells::<Var>(variables).filter(|v| (**v).varno == index) {
-                if (*variable).varattno <= 0 {
-                    return None;
-                }
-                wanted.push((*variable).varattno);
-            }
-        }
-        // A subquery that stands beside the table may read it, too.
-        let is_alone = !cells::<RangeTblEntry>(q.rtable).any(|entry| (*entry).lateral);
-        Some(is_alone.then_some(wanted))
-    }
-}
-
 /// A copy of a condition as it stands in a sub-select: the table is number 1 of the query around.
 unsafe fn from_outside(condition: *mut Node, index: i32) -> *mut Node {
     let mut index = index;
@@ -382,13 +395,9 @@ unsafe extern "C-unwind" fn move_out(node: *mut Node, context: *mut c_void) -> *
     }
     // SAFETY: casts follow the tag; `context` is the index of `from_outside`.
     unsafe {
-        if (*node).type_ == NodeTag::T_Var && (*node.cast::<Var>()).varno == *context.cast::<i32>()
-        {
-            let variable: *mut Var = pg_sys::copyObjectImpl(node.cast()).cast();
-            (*variable).varno = 1;
-            (*variable).varnosyn = 1;
-            (*variable).varlevelsup = 1;
-            return variable.cast();
+        let index = *context.cast::<i32>() as u32;
+        if OwnColumn::of(node).is_some_and(|column| column.entry == index) {
+            return repointed(node, 1, 1);
         }
         compat::mutate_expression(node, move_out, context)
     }

@@ -7,11 +7,27 @@
 use std::ptr::null_mut;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, Query, RTEKind, RangeTblEntry};
+use pgrx::pg_sys::{Node, Query, RangeTblEntry};
 
+use super::rewrite::uses_outer_queries;
 use crate::backend::cells;
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
+use crate::router::column_ref::OwnColumn;
 use crate::router::security::is_always_there;
+
+/// The clauses of a subquery that let a condition on its result filter its rows or groups instead.
+const TAKES_CONDITIONS: &[Clause] = &[
+    Clause::With,
+    Clause::RecursiveWith,
+    Clause::SubSelect,
+    Clause::Aggregate,
+    Clause::GroupBy,
+    Clause::Having,
+    Clause::FunctionalDependency,
+    Clause::Distinct,
+    Clause::OrderBy,
+    Clause::RowLocks,
+];
 
 /// Copies conditions into the subqueries that they are about.
 ///
@@ -23,12 +39,16 @@ pub unsafe fn push_down(query: *mut Query) {
         if (*query).jointree.is_null() || (*(*query).jointree).quals.is_null() {
             return;
         }
+        // Before PostgreSQL 17 the ON of a MERGE stands there. Rows of the source that fail it are
+        // not dropped: they match nothing.
+        if (*query).commandType == pg_sys::CmdType::CMD_MERGE && compat::inserts_unmatched(query) {
+            return;
+        }
         let conditions = pg_sys::make_ands_implicit((*(*query).jointree).quals.cast());
         for (index, entry) in (1..).zip(cells::<RangeTblEntry>((*query).rtable)) {
-            if (*entry).rtekind != RTEKind::RTE_SUBQUERY
-                || (*entry).security_barrier
+            if !Clauses::of_entry(&*entry).are_among(&[Clause::Subquery, Clause::Lateral])
                 || !is_always_there((*query).jointree.cast(), index as u32)
-                || !takes_conditions((*entry).subquery)
+                || !Clauses::of_query(&*(*entry).subquery).are_among(TAKES_CONDITIONS)
             {
                 continue;
             }
@@ -42,37 +62,27 @@ pub unsafe fn push_down(query: *mut Query) {
     }
 }
 
-unsafe fn takes_conditions(subquery: *const Query) -> bool {
-    // SAFETY: a valid query.
-    let q = unsafe { &*subquery };
-    q.setOperations.is_null()
-        && q.groupingSets.is_null()
-        && q.limitCount.is_null()
-        && q.limitOffset.is_null()
-        && !q.hasWindowFuncs
-        && !q.hasTargetSRFs
-        && !q.hasDistinctOn
-}
-
 /// Whether a condition reads columns of one entry only, such as can be computed before its rows
 /// are grouped.
 unsafe fn is_about(condition: *mut Node, index: i32, subquery: *const Query) -> bool {
     // SAFETY: an expression of the query around; guarded.
     unsafe {
-        if pg_sys::checkExprHasSubLink(condition) || pg_sys::contain_volatile_functions(condition) {
+        if pg_sys::checkExprHasSubLink(condition)
+            || pg_sys::contain_volatile_functions(condition)
+            || uses_outer_queries(condition)
+        {
             return false;
         }
-        let mut variables =
-            cells::<pg_sys::Var>(pg_sys::pull_vars_of_level(condition, 0)).peekable();
-        variables.peek().is_some()
-            && variables.all(|variable| {
-                (*variable).varno == index && (*variable).varattno > 0 && {
-                    let number = i32::from((*variable).varattno) - 1;
+        let columns = OwnColumn::all_in(condition);
+        !columns.is_empty()
+            && columns.into_iter().all(|column| {
+                column.entry == index as u32 && column.is_ordinary() && {
+                    let number = i32::from(column.number) - 1;
                     let entry: *mut pg_sys::TargetEntry =
                         pg_sys::list_nth((*subquery).targetList, number).cast();
                     let expression: *mut Node = (*entry).expr.cast();
-                    !pg_sys::contain_agg_clause(expression)
-                        && !pg_sys::checkExprHasSubLink(expression)
+                    !pg_sys::checkExprHasSubLink(expression)
+                        && !pg_sys::contain_aggs_of_level(expression, 0)
                         && !pg_sys::contain_volatile_functions(expression)
                 }
             })
@@ -90,8 +100,7 @@ unsafe fn add(entry: *mut RangeTblEntry, index: i32, condition: *mut Node) {
             (*subquery).targetList,
             null_mut(),
         );
-        let is_grouped = (*subquery).hasAggs || !(*subquery).groupClause.is_null();
-        let place = if is_grouped {
+        let place = if Clauses::of_query(&*subquery).is_grouped() {
             &raw mut (*subquery).havingQual
         } else {
             &raw mut (*(*subquery).jointree).quals

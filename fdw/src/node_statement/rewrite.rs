@@ -14,10 +14,11 @@ use super::split::{Place, split};
 use super::write::{Write, write};
 use super::write_from::write_from;
 use crate::backend::cells;
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
 use crate::error::{Error, Refusal, SqlState};
+use crate::router::column_ref::ColumnRef;
 use crate::router::levels::Levels;
-use crate::router::plan::row_marks;
+use crate::router::plan::{names_relation, row_marks};
 
 /// What became of a statement.
 pub enum Rewritten {
@@ -103,7 +104,7 @@ pub unsafe fn depend_on(planned: *mut pg_sys::PlannedStmt, query: *mut Query) {
         (*planned).dependsOnRole |= depends_on_role;
         for (_, level) in Levels::of(query).iter() {
             for entry in cells::<RangeTblEntry>((*level.query).rtable) {
-                if (*entry).rtekind == RTEKind::RTE_RELATION {
+                if names_relation(&*entry) {
                     compat::add_to_plan(planned, level.query, entry);
                 }
             }
@@ -258,19 +259,19 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
 /// `query` is valid.
 pub unsafe fn is_joined_in(query: *const Query) -> bool {
     // SAFETY: a valid query.
-    let q = unsafe { &*query };
-    !q.hasAggs
-        && !q.hasWindowFuncs
-        && !q.hasTargetSRFs
-        && q.setOperations.is_null()
-        && q.groupClause.is_null()
-        && q.groupingSets.is_null()
-        && q.havingQual.is_null()
-        && q.sortClause.is_null()
-        && q.distinctClause.is_null()
-        && q.limitCount.is_null()
-        && q.limitOffset.is_null()
-        && q.cteList.is_null()
+    Clauses::of_query(unsafe { &*query }).are_among(&[Clause::SubSelect, Clause::RowLocks])
+}
+
+/// Whether a query has a join with an alias, so that its conditions can be printed only where they stand.
+///
+/// # Safety
+/// `query` is valid.
+pub unsafe fn has_join_alias(query: *const Query) -> bool {
+    // SAFETY: the range table of a valid query holds valid entries.
+    unsafe {
+        cells::<RangeTblEntry>((*query).rtable)
+            .any(|entry| Clauses::of_entry(&*entry).has(Clause::JoinAlias))
+    }
 }
 
 /// Whether a query refers to those around it.
@@ -283,8 +284,18 @@ pub unsafe fn reaches_out(query: *mut Query) -> bool {
     unsafe { refers_out(query.cast(), (&raw mut depth).cast()) }
 }
 
+/// Whether an expression refers to a query around the one that it stands in.
+///
+/// # Safety
+/// `expression` is null or valid.
+pub unsafe fn uses_outer_queries(expression: *mut Node) -> bool {
+    let mut depth: u32 = 1;
+    // SAFETY: the expression is valid, and the walker gets the depth back as its context.
+    unsafe { refers_out(expression, (&raw mut depth).cast()) }
+}
+
 #[pgrx::pg_guard]
-pub unsafe extern "C-unwind" fn refers_out(node: *mut Node, context: *mut c_void) -> bool {
+unsafe extern "C-unwind" fn refers_out(node: *mut Node, context: *mut c_void) -> bool {
     if node.is_null() {
         return false;
     }
@@ -292,7 +303,9 @@ pub unsafe extern "C-unwind" fn refers_out(node: *mut Node, context: *mut c_void
     unsafe {
         let depth: *mut u32 = context.cast();
         match (*node).type_ {
-            NodeTag::T_Var => return (*node.cast::<pg_sys::Var>()).varlevelsup >= *depth,
+            NodeTag::T_Var => {
+                return ColumnRef::of(node).is_some_and(|it| it.levels_up() >= *depth);
+            }
             NodeTag::T_Aggref if (*node.cast::<pg_sys::Aggref>()).agglevelsup >= *depth => {
                 return true;
             }

@@ -8,10 +8,11 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::distinct::is_same_if_equal;
-use super::rewrite::{reaches_out, refers_out};
+use super::rewrite::{has_join_alias, reaches_out, uses_outer_queries};
 use super::split::clause_for;
 use crate::backend::{cells, list_of};
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
+use crate::router::column_ref::{ColumnRef, OwnColumn};
 use crate::router::gather::put_apart;
 use crate::router::merge::conjuncts;
 use crate::router::rows::node;
@@ -25,6 +26,20 @@ use crate::router::security::is_always_there;
 pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Option<*mut Query> {
     // SAFETY: per the contract; guarded.
     unsafe {
+        let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, index as i32 - 1).cast();
+        let stands_alone = Clauses::of_entry(&*entry).all(|clause| match clause {
+            Clause::Table | Clause::Only | Clause::WithReference => true,
+            // The copy of the entry keeps these.
+            Clause::Policy | Clause::Barrier => true,
+            Clause::Subquery => !reaches_out((*entry).subquery),
+            // A table is lateral if its sample depends on another table.
+            Clause::Lateral => (*entry).tablesample.is_null(),
+            Clause::Sample => !uses_outer_queries((*entry).tablesample.cast()),
+            _ => false,
+        });
+        if !stands_alone || has_join_alias(query) {
+            return None;
+        }
         let mut conditions = Vec::new();
         if let Some(place) = place_of_conditions((*query).jointree.cast(), index) {
             // What is asked of the entry alone need not be asked again.
@@ -34,11 +49,8 @@ pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Opti
             conditions.extend(its);
             *place = all_of(rest);
         }
-        let mut used =
-            Used { index: index as i32, rtable: null_mut(), depth: 0, found: Some(Vec::new()) };
-        used.look_at(query);
-        let list = list_of(conditions);
-        put_apart(query, index, &used.found?, list, first)
+        let read = columns_read(query, index)?;
+        put_apart(query, index, &read, list_of(conditions), first)
     }
 }
 
@@ -87,6 +99,9 @@ pub unsafe fn read_each_once(source: *mut Query) {
 pub unsafe fn values_of_column(query: *mut Query, index: u32, number: i16) -> Option<*mut Query> {
     // SAFETY: what is changed is a copy; guarded.
     unsafe {
+        if has_join_alias(query) {
+            return None;
+        }
         let copy: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let place = place_of_conditions((*copy).jointree.cast(), index)?;
         let all = conjuncts(*place);
@@ -181,15 +196,13 @@ unsafe fn is_about(condition: *mut Node, index: u32) -> bool {
 
 /// The same, if need be with sub-selects that refer to nothing around them.
 unsafe fn can_be_asked_of(condition: *mut Node, index: u32) -> bool {
-    let mut depth: u32 = 1;
-    // SAFETY: a valid condition; the depth comes back as the context; guarded.
+    // SAFETY: a valid condition; guarded.
     unsafe {
-        let variables = pg_sys::pull_vars_of_level(condition, 0);
-        let mut variables = cells::<pg_sys::Var>(variables).peekable();
-        variables.peek().is_some()
-            && variables.all(|variable| (*variable).varno == index as i32)
+        let columns = OwnColumn::all_in(condition);
+        !columns.is_empty()
+            && columns.iter().all(|column| column.entry == index)
             && !pg_sys::contain_volatile_functions(condition)
-            && !refers_out(condition, (&raw mut depth).cast())
+            && !uses_outer_queries(condition)
             && !selects_by_row(condition, null_mut())
     }
 }
@@ -275,7 +288,7 @@ pub unsafe fn is_one_of(
 
 /// Collects the columns of an entry that a query reads; `None` if it takes a row as a whole.
 struct Used {
-    index: i32,
+    index: u32,
     /// Of the query itself.
     rtable: *mut List,
     /// Queries between it and the node that is looked at.
@@ -283,15 +296,18 @@ struct Used {
     found: Option<Vec<i32>>,
 }
 
-impl Used {
-    unsafe fn look_at(&mut self, query: *mut Query) {
-        // SAFETY: the caller's copy; `self` comes back as the context.
-        unsafe {
-            let flags = pg_sys::QTW_IGNORE_JOINALIASES as i32;
-            self.rtable = (*query).rtable;
-            let context: *mut Used = self;
-            pg_sys::query_tree_walker(query, Some(visit_used), context.cast(), flags);
-        }
+/// The columns of the entry `index` that a query reads anywhere; `None` if it reads the whole row or a
+/// system column.
+///
+/// # Safety
+/// `query` is valid.
+pub unsafe fn columns_read(query: *mut Query, index: u32) -> Option<Vec<i32>> {
+    // SAFETY: the query is valid, and the walker gets `used` back as its context.
+    unsafe {
+        let mut used = Used { index, rtable: (*query).rtable, depth: 0, found: Some(Vec::new()) };
+        let flags = pg_sys::QTW_IGNORE_JOINALIASES as i32;
+        pg_sys::query_tree_walker(query, Some(visit_used), (&raw mut used).cast(), flags);
+        used.found
     }
 }
 
@@ -305,13 +321,12 @@ unsafe extern "C-unwind" fn visit_used(node: *mut Node, context: *mut c_void) ->
         let used: *mut Used = context.cast();
         match (*node).type_ {
             NodeTag::T_Var => {
-                let variable = &*node.cast::<pg_sys::Var>();
-                if variable.varlevelsup != (*used).depth {
+                let Some(column) = ColumnRef::of(node).and_then(|it| it.at((*used).depth)) else {
                     return false;
-                }
-                let number = i32::from(variable.varattno);
+                };
+                let number = i32::from(column.number);
                 let entry: *mut RangeTblEntry =
-                    pg_sys::list_nth((*used).rtable, variable.varno - 1).cast();
+                    pg_sys::list_nth((*used).rtable, column.entry as i32 - 1).cast();
                 if (*entry).rtekind == RTEKind::RTE_JOIN && number > 0 {
                     // A join's column is a column of one of its sides, or made of both.
                     let depth = std::mem::take(&mut (*used).depth);
@@ -322,7 +337,7 @@ unsafe extern "C-unwind" fn visit_used(node: *mut Node, context: *mut c_void) ->
                     (*used).depth = depth;
                 } else if (*entry).rtekind == RTEKind::RTE_JOIN {
                     (*used).found = None;
-                } else if variable.varno == (*used).index {
+                } else if column.entry == (*used).index {
                     match &mut (*used).found {
                         Some(found) if number > 0 => found.push(number),
                         _ => (*used).found = None,

@@ -21,11 +21,11 @@ use super::lists::join_with_lists;
 use super::meeting::exchange;
 use super::own_partitions::mark;
 use super::private::{Cut, Fragment, Travelling, Writing};
-use super::rewrite::{no_limit, refused};
+use super::rewrite::{has_join_alias, no_limit, reaches_out, refused};
 use super::spread::Spread;
 use super::values::{from_sources, is_read_once, steady};
 use crate::backend::{cells, string_node};
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
 use crate::deparse::{state_function, statement};
 use crate::error::Error;
 use crate::router::column_pins::KeyValue;
@@ -39,6 +39,25 @@ use crate::router::routed::Key;
 use crate::router::rows::{from_first, node};
 use crate::router::security::Secured;
 use crate::router::shape::{check_level, check_range_table};
+
+/// The clauses of a query that can be cut in two. `whole` sends them all and repeats the last five
+/// here; `grouped` and `rows` keep here all but the first two.
+const DIVIDED: &[Clause] = &[
+    Clause::With,
+    Clause::SubSelect,
+    Clause::Aggregate,
+    Clause::GroupBy,
+    Clause::GroupingSets,
+    Clause::Having,
+    Clause::FunctionalDependency,
+    Clause::Window,
+    Clause::SetReturning,
+    Clause::Distinct,
+    Clause::DistinctOn,
+    Clause::OrderBy,
+    Clause::Limit,
+    Clause::WithTies,
+];
 
 /// A fragment: the same query for this node and, in words for them, for the others.
 struct Parts {
@@ -80,10 +99,13 @@ struct Whereabouts {
 /// The query with a fragment in place of its FROM; `None` if there is no sharded table in it.
 ///
 /// # Safety
-/// `query` is a valid SELECT that nothing around it is referred to from; it is not changed.
+/// `query` is a valid SELECT; it is not changed.
 pub unsafe fn split(query: *mut Query, place: Place) -> Result<Option<*mut Query>, Error> {
     // SAFETY: per the contract.
     unsafe {
+        if reaches_out(query) {
+            return refuse("it refers to a query around it");
+        }
         match split_alone(query, place, None) {
             Err(error) => {
                 let flat = flatten(query);
@@ -159,6 +181,10 @@ unsafe fn split_alone(
             divided.extend(tables);
         }
         let apart = Apart::of_select(&levels, &divided)?;
+        let clauses = Clauses::of_query(&*query);
+        if !clauses.are_among(DIVIDED) {
+            return refuse("it has a clause that cannot be divided among the nodes");
+        }
         let (key, is_list) = apart.key_values();
         let columns = apart.key().to_vec();
         let mut tables: Vec<_> = named.tables.iter().map(|table| table.relid).collect();
@@ -180,15 +206,20 @@ unsafe fn split_alone(
             }),
             is_once: q.querySource == FROM_PARAMETERS,
         };
-        let is_grouped = q.hasAggs || !q.groupClause.is_null();
-        let is_plain = !is_grouped && !q.hasWindowFuncs && q.groupingSets.is_null();
+        let is_grouped = clauses.is_grouped();
+        let is_plain = !is_grouped && !q.hasWindowFuncs;
+        // Rows that were read first have no primary key for other columns to depend on.
+        let lacks_key = gathered.is_some() && clauses.has(Clause::FunctionalDependency);
         // One that is made to be run by each node.
-        let is_whole = apart.is_whole() || q.querySource == FROM_PARAMETERS;
+        let is_whole = (apart.is_whole() && !lacks_key) || q.querySource == FROM_PARAMETERS;
         if is_whole || is_plain {
             let whole = finish(whole(query, is_whole), &whereabouts);
             if whole.is_ok() || !is_plain && !is_grouped {
                 return whole.map(Some);
             }
+        }
+        if has_join_alias(query) {
+            return refuse("it computes something here from the columns of a join with an alias");
         }
         if is_grouped
             && !q.hasTargetSRFs
@@ -352,10 +383,15 @@ unsafe fn grouped(query: *mut Query) -> Option<Parts> {
             let known = clauses.iter().find(|(e, _)| pg_sys::equal((*e).cast(), wanted.cast()));
             let clause: *mut SortGroupClause = match known {
                 Some((_, clause)) => pg_sys::copyObjectImpl((*clause).cast()).cast(),
-                None => clause_for(wanted),
+                None if has_equality(wanted) => clause_for(wanted),
+                None => return None,
             };
             (*clause).tleSortGroupRef = number as pg_sys::Index;
             keys = pg_sys::lappend(keys, clause.cast());
+        }
+        // Grouping sets may have one column that can only be sorted and another only hashed.
+        if !pg_sys::grouping_is_sortable(keys) && !pg_sys::grouping_is_hashable(keys) {
+            return None;
         }
         (*here).groupClause = keys;
         // Columns that come along by functional dependence are grouped by here, too.
@@ -370,6 +406,17 @@ unsafe fn grouped(query: *mut Query) -> Option<Parts> {
         (*there).targetList = there_list;
         Some(Parts { here, there, outer, states: lift.states })
     }
+}
+
+/// Whether the type of an expression has an equality operator, which `json` and `point` lack.
+///
+/// # Safety
+/// `expression` is valid.
+pub unsafe fn has_equality(expression: *mut Node) -> bool {
+    let wanted = pg_sys::TYPECACHE_EQ_OPR as i32;
+    // SAFETY: entries of the type cache live as long as the process.
+    let kind = unsafe { &*pg_sys::lookup_type_cache(pg_sys::exprType(expression), wanted) };
+    kind.eq_opr != pg_sys::InvalidOid
 }
 
 /// How to tell values of an expression apart, and to sort by them.
@@ -470,7 +517,10 @@ unsafe fn fragment(query: *mut Query, columns: *mut List) -> *mut Query {
         (*here).hasWindowFuncs = false;
         (*here).hasTargetSRFs = false;
         (*here).hasDistinctOn = false;
+        (*here).groupDistinct = false;
+        (*here).limitOption = pg_sys::LimitOption::LIMIT_OPTION_COUNT;
         for list in [
+            &raw mut (*here).constraintDeps,
             &raw mut (*here).groupClause,
             &raw mut (*here).groupingSets,
             &raw mut (*here).windowClause,
@@ -553,12 +603,33 @@ unsafe fn ask_for_state(output: *mut pg_sys::TargetEntry) -> Result<(), Error> {
     Ok(())
 }
 
+/// Whether what stays on this node reads a WITH query, all of which have gone with the fragment.
+///
+/// SAFETY: `outer` is valid.
+unsafe fn reads_missing_with(outer: *mut Query) -> bool {
+    // SAFETY: the query outlives its levels, and each entry is asked for at its own level.
+    unsafe {
+        let levels = Levels::of(outer);
+        levels.iter().any(|(at, level)| {
+            cells::<RangeTblEntry>((*level.query).rtable).any(|entry| {
+                (*entry).rtekind == RTEKind::RTE_CTE && levels.behind(at, entry).is_none()
+            })
+        })
+    }
+}
+
 /// Puts the fragment under the query, with the SQL for the other nodes, if all of it means the same
 /// there.
 unsafe fn finish(parts: Parts, whereabouts: &Whereabouts) -> Result<*mut Query, Error> {
     // SAFETY: the caller's own copies; nodes made here; guarded.
     unsafe {
         let Parts { here, there, outer, states } = parts;
+        if cells::<Node>((*there).targetList).count() > pg_sys::MaxTupleAttributeNumber as usize {
+            return refuse("the nodes would return more columns than a row can have");
+        }
+        if reads_missing_with(outer) {
+            return refuse("a sub-select that is computed here reads one of its WITH queries");
+        }
         join_with_lists(here);
         join_with_lists(there);
         let secured = Secured::of(there, Levels::of(there))?;

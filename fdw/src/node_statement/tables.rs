@@ -12,6 +12,7 @@ use crate::backend::cells;
 use crate::cluster_map;
 use crate::compat;
 use crate::error::Error;
+use crate::router::column_ref::OwnColumn;
 use crate::router::gather::ARRAY_AGG;
 use crate::router::levels::Levels;
 use crate::router::partition_key::KeyColumn;
@@ -67,11 +68,11 @@ pub unsafe fn columns_of(entry: *mut RangeTblEntry) -> Vec<KeyColumn> {
     unsafe {
         let (_, values) = compat::columns_of(entry, false);
         let column = |value: *mut Node| {
-            let variable = value.cast::<pg_sys::Var>();
+            let attribute = OwnColumn::of(value)?.number;
             let wanted = pg_sys::TYPECACHE_HASH_OPFAMILY as i32;
             let kind = &*pg_sys::lookup_type_cache(pg_sys::exprType(value), wanted);
             (kind.hash_opf != pg_sys::InvalidOid).then(|| KeyColumn {
-                attribute: (*variable).varattno,
+                attribute,
                 family: kind.hash_opf,
                 input_type: pg_sys::exprType(value),
                 collation: pg_sys::exprCollation(value),

@@ -3,7 +3,7 @@
 //! Those are read first, here, once, and sent to the nodes that have rows to change.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys::{CmdType, PlannedStmt, Query, TargetEntry, Var};
+use pgrx::pg_sys::{CmdType, PlannedStmt, Query, TargetEntry};
 
 use super::callbacks::SCAN_METHODS;
 use super::gather::{Gathered, MOST_ROWS, bring_to};
@@ -18,7 +18,7 @@ use crate::router::column_pins::ColumnPins;
 use crate::router::decision::Named;
 use crate::router::gather::gather as merge_from_parameters;
 use crate::router::levels::Levels;
-use crate::router::merge::matched;
+use crate::router::merge::{SourceKey, matched};
 use crate::router::partition_key::{KeyColumn, hash_key};
 use crate::router::plan::{frame, returning};
 use crate::router::routed::Table;
@@ -70,10 +70,10 @@ unsafe fn source_of_merge(query: *mut Query) -> Result<Option<Gathered>, Error> 
         let pins = ColumnPins::of(&levels)?;
         let key = hash_key(table.relid)?;
         let keys = matched(apart.query, &levels, &pins, &[table], &key)?.keys;
-        let part = |(column, value): (&KeyColumn, &*const Var)| {
+        let part = |(column, value): (&KeyColumn, &SourceKey)| {
             Some(CutColumn {
-                column: (**value).varattno as usize - 1,
-                function: column.hash_function_for((**value).vartype)?,
+                column: value.column.number as usize - 1,
+                function: column.hash_function_for(value.kind.0)?,
                 collation: column.collation,
             })
         };

@@ -5,13 +5,16 @@
 use std::cell::RefCell;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pgrx::pg_sys::Node;
 
+use super::column_ref::OwnColumn;
 pub use super::equalities::{Column, Place, same_for_all_rows};
 use super::equalities::{Equalities, Pin, Reach, makes_rows_apart};
 use super::levels::{Levels, Role};
 use super::partition_key::KeyColumn;
+use super::security::is_always_there;
 use crate::backend::cells;
+use crate::compat::{Clause, Clauses};
 use crate::error::Refusal;
 
 const EQUAL: i32 = pg_sys::HTEqualStrategyNumber as i32;
@@ -74,17 +77,67 @@ impl ColumnPins<'_> {
         unsafe { self.search(table, first, column, &mut Vec::new(), &Self::value(column)) }
     }
 
-    /// The array of values that a key column of a table may have.
+    /// The array of values that a key column of a table may have. Each node may be given only its own
+    /// values of it.
     pub fn values_of(&self, table: Place, column: &KeyColumn) -> Option<KeyValue> {
         let first = (table.0, table.1, column.attribute);
         let found = |met: Met<'_>| match met {
-            Met::List(list) => {
+            Met::List(list) if list.level == table.0 || self.keeps_rows_apart(list.level) => {
                 Some(KeyValue { value: list.value, function: hash_function(list, column)? })
             }
             _ => None,
         };
         // SAFETY: as above.
         unsafe { self.search(table, first, column, &mut Vec::new(), &found) }
+    }
+
+    /// Whether leaving out the rows of some values in the query at `level` changes no other row, in
+    /// that query and in the subqueries around it.
+    fn keeps_rows_apart(&self, level: usize) -> bool {
+        let handled = [
+            Clause::With,
+            Clause::SubSelect,
+            Clause::SetReturning,
+            Clause::Distinct,
+            Clause::OrderBy,
+            // A column that comes out of a grouped query is one that it groups by.
+            Clause::Aggregate,
+            Clause::GroupBy,
+            Clause::Having,
+            Clause::FunctionalDependency,
+        ];
+        let around = std::iter::successors(Some(level), |at| {
+            let level = self.levels.level(*at);
+            match level.role {
+                // SAFETY: the statement lives, by the contract of `of`.
+                Role::With => unsafe { self.only_reference(*at) }.map(|(reader, _)| reader),
+                _ => level.outer,
+            }
+        });
+        // A WITH query with several readers ends the chain before the statement itself.
+        let around: Vec<usize> = around.collect();
+        let Some((0, inner)) = around.split_last() else { return false };
+        inner.iter().all(|at| {
+            // SAFETY: the statement lives, by the contract of `of`.
+            Clauses::of_query(unsafe { &*self.levels.level(*at).query }).are_among(&handled)
+        })
+    }
+
+    /// Whether a column always comes from a row of its table, and is never the NULL that an outer
+    /// join or a grouping set puts in its place.
+    ///
+    /// # Safety
+    /// The statement lives.
+    pub unsafe fn is_never_missing(&self, column: Column) -> bool {
+        // SAFETY: the caller keeps the statement alive, and `column` names an entry of its level.
+        unsafe {
+            let query = self.levels.level(column.0).query;
+            is_always_there((*query).jointree.cast(), column.1)
+                && self.column_behind(column).is_none_or(|inner| {
+                    let source = Clauses::of_query(&*self.levels.level(inner.0).query);
+                    !source.has(Clause::GroupingSets) && self.is_never_missing(inner)
+                })
+        }
     }
 
     /// Whether a column of a table equals another one wherever the table's rows count.
@@ -158,6 +211,9 @@ impl ColumnPins<'_> {
                 return constant(node, column);
             }
             let found = self.equalities.column_of(level, node)?;
+            if !self.is_never_missing(found) {
+                return None;
+            }
             let start = (found.0, found.1);
             self.search(start, found, column, &mut Vec::new(), &Self::value(column))
         }
@@ -266,7 +322,7 @@ impl ColumnPins<'_> {
     ///
     /// # Safety
     /// The statement lives.
-    pub unsafe fn column_behind(&self, column: Column) -> Option<Column> {
+    unsafe fn column_behind(&self, column: Column) -> Option<Column> {
         // SAFETY: per the contract.
         match unsafe { self.source(column) } {
             Some(Output::Column(inner)) => Some(inner),
@@ -355,15 +411,12 @@ impl ColumnPins<'_> {
 unsafe fn only_value(query: *const pg_sys::Query, node: *mut Node) -> Option<*mut Node> {
     // SAFETY: an expression of that query; casts follow the tags.
     unsafe {
-        let variable = node.cast::<pg_sys::Var>();
-        if (*node).type_ != NodeTag::T_Var || (*variable).varlevelsup != 0 {
-            return None;
-        }
+        let column = OwnColumn::of(node).filter(|column| column.is_ordinary())?;
         let entry: *const pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, (*variable).varno - 1).cast();
+            pg_sys::list_nth((*query).rtable, column.entry as i32 - 1).cast();
         let mut rows = cells::<pg_sys::List>((*entry).values_lists);
         let (Some(row), None) = (rows.next(), rows.next()) else { return None };
-        let value = pg_sys::list_nth(row, i32::from((*variable).varattno) - 1).cast();
+        let value = pg_sys::list_nth(row, i32::from(column.number) - 1).cast();
         same_for_all_rows(value).then_some(value)
     }
 }

@@ -10,7 +10,8 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{AttrMap, CmdType, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
-use crate::backend::cells;
+use super::column_ref::ColumnRef;
+use crate::backend::{cells, int_list, ints};
 use crate::compat;
 
 /// Where each column of `parent` stands in `leaf`; `None` if where it stood.
@@ -57,6 +58,7 @@ pub unsafe fn renumber(query: *mut Query, index: i32, leaf: pg_sys::Oid, map: *c
                 *columns = numbers(*columns, map);
             }
         }
+        renumber_in_joins(query, (*query).jointree.cast(), index, map);
         let is_target = (*query).resultRelation == index;
         if is_target && matches!((*query).commandType, CmdType::CMD_INSERT | CmdType::CMD_UPDATE) {
             (*query).targetList = targets((*query).targetList, map);
@@ -79,6 +81,35 @@ pub unsafe fn renumber(query: *mut Query, index: i32, leaf: pg_sys::Oid, map: *c
     }
 }
 
+/// Renumbers the columns that joins take from the entry `index`. PostgreSQL's printer goes by these
+/// lists when it names the columns of USING.
+///
+/// SAFETY: `item` is part of the join tree of `query`, which is a copy.
+unsafe fn renumber_in_joins(query: *mut Query, item: *mut Node, index: i32, map: *const AttrMap) {
+    // SAFETY: casts follow the tags, and each join has its entry in the range table.
+    unsafe {
+        if (*item).type_ == NodeTag::T_FromExpr {
+            for item in cells::<Node>((*item.cast::<pg_sys::FromExpr>()).fromlist) {
+                renumber_in_joins(query, item, index, map);
+            }
+        } else if (*item).type_ == NodeTag::T_JoinExpr {
+            let join = &*item.cast::<pg_sys::JoinExpr>();
+            let entry: *mut RangeTblEntry =
+                pg_sys::list_nth((*query).rtable, join.rtindex - 1).cast();
+            let (left, right) = (&raw mut (*entry).joinleftcols, &raw mut (*entry).joinrightcols);
+            for (side, columns) in [(join.larg, left), (join.rarg, right)] {
+                if (*side).type_ == NodeTag::T_RangeTblRef
+                    && (*side.cast::<pg_sys::RangeTblRef>()).rtindex == index
+                {
+                    let numbers = ints(*columns).into_iter().map(|column| number(map, column));
+                    *columns = int_list(&numbers.collect::<Vec<_>>());
+                }
+                renumber_in_joins(query, side, index, map);
+            }
+        }
+    }
+}
+
 /// Whether a statement names a row as a whole somewhere.
 ///
 /// # Safety
@@ -96,7 +127,7 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
     // SAFETY: casts follow the tag.
     unsafe {
         match (*node).type_ {
-            NodeTag::T_Var => (*node.cast::<pg_sys::Var>()).varattno == 0,
+            NodeTag::T_Var => ColumnRef::of(node).is_some_and(ColumnRef::is_whole_row),
             NodeTag::T_Query => pg_sys::query_tree_walker(node.cast(), Some(visit), context, 0),
             // All that could be asked for of EXCLUDED, its row too, is listed beside.
             NodeTag::T_OnConflictExpr => {

@@ -147,7 +147,17 @@ unsafe fn take(
             check_range_table(&levels, at, tables)?;
         }
         let complete = rows::complete(query)?;
-        let levels = if complete == query { levels } else { Levels::of(complete) };
+        // Completing an INSERT may wrap its SELECT in another query, which moves its tables one
+        // level down. The plan is made from the original statement, the checks look at the copy.
+        let original = tables.to_vec();
+        let (levels, moved) = if complete == query {
+            (levels, None)
+        } else {
+            let levels = Levels::of(complete);
+            let moved = Named::in_levels(&levels)?;
+            (levels, moved)
+        };
+        let tables = moved.as_ref().map_or(tables, |named| &named.tables);
         let secured = Secured::of(complete, levels)?;
         let (query, levels) = (secured.query, secured.levels);
         let mut hoist = Hoist::default();
@@ -222,7 +232,7 @@ unsafe fn take(
             None => Repetition::Once,
             Some(_) => Repetition::EachPartition(partition.map(|p| hoist.index_or_add(p))),
         };
-        let tables = tables.to_vec();
+        let tables = original;
         Ok(Routed { query: rewritten, values: hoist.values, tables, keys, checks, repetition })
     }
 }

@@ -10,9 +10,10 @@ use std::rc::Rc;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
+use super::column_ref::ColumnRef;
 use super::levels::Levels;
 use crate::backend::cells;
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
 use crate::error::Refusal;
 
 /// A range table entry of one of the statement's queries.
@@ -146,17 +147,39 @@ impl Equalities<'_> {
                                 [left, right].map(|side| Some(entries_of(side).into()));
                             self.look_at_join(left, &on_left)?;
                             self.look_at_join(right, &on_right)?;
-                            let known = (self.pins.len(), self.lists.len());
+                            let known = (self.pins.len(), self.lists.len(), self.links.len());
                             self.look_at_condition((*join).quals, &on_right);
                             // No value: rows with others stay.
                             self.pins.truncate(known.0);
                             self.lists.truncate(known.1);
+                            self.keep_links_across(known.2, &entries_of(right));
                         }
                         _ => return Err(Refusal::not_supported("it contains a full join")),
                     }
                     Ok(())
                 }
                 _ => Err(Refusal::not_supported("its FROM contains more than tables and joins")),
+            }
+        }
+    }
+
+    /// Keeps, of the links of a full join's condition (those from `first` on), one for each column of
+    /// the left side. More would make columns of the right side equal to each other, which they need not
+    /// be in its rows that meet nothing.
+    fn keep_links_across(&mut self, first: usize, right: &[u32]) {
+        let level = self.level;
+        let is_right = |column: &Column| column.0 == level && right.contains(&column.1);
+        let mut linked = Vec::new();
+        for link in self.links.split_off(first) {
+            let left = match link.columns {
+                // It belongs to a sub-select of the condition.
+                _ if link.level != level => None,
+                (a, b) if is_right(&a) == is_right(&b) => continue,
+                (a, b) => Some(if is_right(&a) { b } else { a }),
+            };
+            if left.is_none_or(|left| !linked.contains(&left)) {
+                linked.extend(left);
+                self.links.push(link);
             }
         }
     }
@@ -292,26 +315,18 @@ impl Equalities<'_> {
         // SAFETY: a valid expression; casts follow the tags; range table indexes
         // and alias lists are the analysis's own.
         unsafe {
-            let node = under_relabelling(node);
-            if node.is_null() || (*node).type_ != NodeTag::T_Var {
-                return None;
-            }
-            let variable = &*node.cast::<pg_sys::Var>();
-            if variable.varattno <= 0 || variable.varno <= 0 {
-                return None;
-            }
-            let level = self.levels.around(level, variable.varlevelsup)?;
+            let named = ColumnRef::of(under_relabelling(node)).filter(|it| it.is_ordinary())?;
+            let level = self.levels.around(level, named.levels_up())?;
+            let column = named.at(named.levels_up())?;
             let query = self.levels.level(level).query;
             let entry: *const pg_sys::RangeTblEntry =
-                pg_sys::list_nth((*query).rtable, variable.varno - 1).cast();
+                pg_sys::list_nth((*query).rtable, column.entry as i32 - 1).cast();
             match (*entry).rtekind {
                 pg_sys::RTEKind::RTE_RELATION
                 | pg_sys::RTEKind::RTE_SUBQUERY
-                | pg_sys::RTEKind::RTE_CTE => {
-                    Some((level, variable.varno as u32, variable.varattno))
-                }
+                | pg_sys::RTEKind::RTE_CTE => Some((level, column.entry, column.number)),
                 pg_sys::RTEKind::RTE_JOIN => {
-                    let number = i32::from(variable.varattno) - 1;
+                    let number = i32::from(column.number) - 1;
                     self.column_of(level, pg_sys::list_nth((*entry).joinaliasvars, number).cast())
                 }
                 _ => None,
@@ -342,21 +357,24 @@ pub unsafe fn under_relabelling(node: *mut Node) -> *mut Node {
 pub unsafe fn makes_rows_apart(query: &pg_sys::Query, output: *const pg_sys::TargetEntry) -> bool {
     // SAFETY: an entry of the query's target list.
     let reference = unsafe { (*output).ressortgroupref };
-    let is_grouped = query.hasAggs || !query.groupClause.is_null();
+    // SAFETY: a target entry has an expression. A cast may group by a coarser equality than the column's.
+    let is_cast = unsafe { (*(*output).expr).type_ } == NodeTag::T_RelabelType;
     let is_group_key = reference != 0
+        && !is_cast
         // SAFETY: the query's own list.
         && unsafe {
             cells::<pg_sys::SortGroupClause>(query.groupClause)
                 .any(|clause| (*clause).tleSortGroupRef == reference)
         };
-    query.commandType == pg_sys::CmdType::CMD_SELECT
-        && query.setOperations.is_null()
-        && query.limitCount.is_null()
-        && query.limitOffset.is_null()
-        && query.groupingSets.is_null()
-        && !query.hasWindowFuncs
-        && !query.hasDistinctOn
-        && (!is_grouped || is_group_key)
+    Clauses::of_query(query).all(|clause| match clause {
+        Clause::With | Clause::SubSelect | Clause::SetReturning | Clause::RowLocks => true,
+        // The other rows keep their order, and equal rows have the same value in the column.
+        Clause::OrderBy | Clause::Distinct => true,
+        Clause::Aggregate | Clause::GroupBy | Clause::Having | Clause::FunctionalDependency => {
+            is_group_key
+        }
+        _ => false,
+    })
 }
 
 /// The range table entries of a join tree, without those of the joins themselves.

@@ -6,6 +6,7 @@ use std::ffi::c_char;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag};
 
+use super::column_ref::ColumnRef;
 use super::decision::refuse;
 use super::gather::FROM_PARAMETERS;
 use super::levels::Level;
@@ -160,10 +161,8 @@ unsafe fn set_clauses(node: *mut Node) -> Vec<*mut pg_sys::SortGroupClause> {
 unsafe fn is_plain_column(entry: *const pg_sys::TargetEntry) -> bool {
     // SAFETY: a valid entry.
     unsafe {
-        let expression: *const Node = (*entry).expr.cast();
         (*entry).ressortgroupref == 0
-            && (*expression).type_ == NodeTag::T_Var
-            && (*expression.cast::<pg_sys::Var>()).varattno > 0
+            && ColumnRef::of((*entry).expr.cast()).is_some_and(ColumnRef::is_ordinary)
     }
 }
 

@@ -13,6 +13,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
+use super::column_ref::OwnColumn;
 use super::drawn::draw_with_source;
 use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
@@ -140,20 +141,12 @@ unsafe fn depth(query: *mut Query, at: usize) -> usize {
 unsafe fn columns_read(query: *const Query, source: u32) -> Option<Vec<i32>> {
     // SAFETY: a valid query; guarded.
     unsafe {
-        let mut read: *mut pg_sys::Bitmapset = null_mut();
-        let mut pull = |node: *mut Node| pg_sys::pull_varattnos(node, source, &raw mut read);
-        pull(compat::merge_condition(query));
-        pull((*query).returningList.cast());
+        let mut places = vec![compat::merge_condition(query), (*query).returningList.cast()];
         for action in actions(query) {
-            pull((*action).qual);
-            pull((*action).targetList.cast());
+            places.extend([(*action).qual, (*action).targetList.cast()]);
         }
-        let mut columns = Vec::new();
-        let mut member = pg_sys::bms_next_member(read, -1);
-        while member >= 0 {
-            columns.push(member + pg_sys::FirstLowInvalidHeapAttributeNumber);
-            member = pg_sys::bms_next_member(read, member);
-        }
+        let numbers = places.into_iter().flat_map(|place| OwnColumn::numbers_in(place, source));
+        let columns: Vec<i32> = numbers.map(i32::from).collect();
         columns.iter().all(|number| *number > 0).then_some(columns)
     }
 }
@@ -178,6 +171,10 @@ impl Column {
         unsafe {
             let kind = pg_sys::getBaseType(pg_sys::exprType(value));
             let collation = pg_sys::exprCollation(value);
+            // No node can read an anonymous record from a parameter.
+            if pg_sys::get_typtype(kind) as u8 == pg_sys::TYPTYPE_PSEUDO {
+                return None;
+            }
             let own = pg_sys::get_array_type(kind);
             if is_builtin(kind) && own != pg_sys::InvalidOid {
                 return Some(Column {

@@ -4,9 +4,10 @@
 use std::ffi::c_void;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
+use pgrx::pg_sys::{CmdType, Node, RTEKind};
 
 use super::column_pins::{ColumnPins, KeyValue, same_for_all_rows};
+use super::column_ref::OwnColumn;
 use super::decision::refuse;
 use super::hoist::Hoist;
 use super::levels::Levels;
@@ -143,7 +144,7 @@ unsafe fn inserted_keys(
         let is_one_row = from.is_null() || (*from).fromlist.is_null();
         let mut keys = Vec::new();
         for column in columns {
-            let Some(function) = column.hash_function(column.input_type) else {
+            let Some(mut function) = column.hash_function(column.input_type) else {
                 return refuse("a key column's type has no extended hash function");
             };
             let value = cells::<pg_sys::TargetEntry>((*query).targetList)
@@ -173,7 +174,11 @@ unsafe fn inserted_keys(
                         }
                     },
                     None => match pins.value_of_expression(0, value, column) {
-                        Some(found) => Some(found.value),
+                        // The value of a condition may have another type than the column.
+                        Some(found) => {
+                            function = found.function;
+                            Some(found.value)
+                        }
                         None => {
                             return refuse(
                                 "it inserts rows of more than one value of a distribution column",
@@ -192,11 +197,10 @@ unsafe fn inserted_keys(
 unsafe fn values_of_rows(query: *const pg_sys::Query, node: *mut Node) -> Option<Vec<*mut Node>> {
     // SAFETY: a valid query, completed; casts follow the tags.
     unsafe {
-        let (_, entry) = rows::values_of(query)?;
-        if (*node).type_ != NodeTag::T_Var {
-            return None;
-        }
-        let at = i32::from((*node.cast::<pg_sys::Var>()).varattno) - 1;
+        let (index, entry) = rows::values_of(query)?;
+        let column =
+            OwnColumn::of(node).filter(|it| it.entry == index as u32 && it.is_ordinary())?;
+        let at = i32::from(column.number) - 1;
         let rows = cells::<pg_sys::List>((*entry).values_lists);
         Some(rows.map(|row| pg_sys::list_nth(row, at).cast()).collect())
     }

@@ -12,9 +12,10 @@ use std::ffi::CStr;
 use std::ptr::null_mut;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry, Var};
+use pgrx::pg_sys::{CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
 
 use super::column_pins::{ColumnPins, equates};
+use super::column_ref::OwnColumn;
 use super::decision::refuse;
 use super::equalities::under_relabelling;
 use super::levels::Levels;
@@ -23,7 +24,7 @@ use super::plan::{partitions, repeats_leaf};
 use super::routed::Table;
 use super::rows::{put_subquery, select_from};
 use super::security::is_always_there;
-use crate::backend::{cells, oids, string_node};
+use crate::backend::{cells, oids, string_node, type_of};
 use crate::compat;
 use crate::error::Error;
 use crate::types::is_builtin;
@@ -91,12 +92,21 @@ pub unsafe fn by_partition(
     }
 }
 
+/// A column of a MERGE's source that is compared with a distribution column.
+#[derive(Clone, Copy)]
+pub struct SourceKey {
+    /// Which column it is.
+    pub column: OwnColumn,
+    /// Its type, modifier and collation.
+    pub kind: (pg_sys::Oid, i32, pg_sys::Oid),
+}
+
 /// How the source of a MERGE goes with its target.
 pub struct Matched {
     /// The source's range table index.
     pub source: u32,
     /// Its columns that the distribution columns are compared with, in their order.
-    pub keys: Vec<*const Var>,
+    pub keys: Vec<SourceKey>,
     /// It is, or is made of, a table whose partitions are where the target's are.
     pub is_colocated: bool,
 }
@@ -128,7 +138,7 @@ pub unsafe fn matched(
                     .and_then(|entry| {
                         column_of(pg_sys::strip_implicit_coercions((*entry).expr.cast()))
                     });
-                if inserts.is_none_or(|new| !is_same_column(new, *key)) {
+                if inserts != Some(key.column) {
                     return refuse(
                         "it inserts another value of a distribution column than the one it compares with",
                     );
@@ -141,7 +151,7 @@ pub unsafe fn matched(
             (Some(other), None) => {
                 for (column, key) in hash_key(other.relid)?.iter().zip(&keys) {
                     let inner = (other.place.0, other.place.1, column.attribute);
-                    let outer = (0, source, (**key).varattno);
+                    let outer = (0, source, key.column.number);
                     if !pins.is_passed_on(inner, outer, |at, index| {
                         at == 0 || is_always_there((*levels.level(at).query).jointree.cast(), index)
                     }) {
@@ -179,14 +189,11 @@ unsafe fn matched_with(
     query: *const Query,
     source: u32,
     column: &KeyColumn,
-) -> Result<*const Var, Error> {
+) -> Result<SourceKey, Error> {
     // SAFETY: a valid MERGE; casts follow the tags; guarded.
     unsafe {
-        let is_key = |node: *mut Node| {
-            column_of(node).is_some_and(|v| {
-                (*v).varno == (*query).resultRelation && (*v).varattno == column.attribute
-            })
-        };
+        let key = OwnColumn { entry: (*query).resultRelation as u32, number: column.attribute };
+        let is_key = |node: *mut Node| column_of(node) == Some(key);
         for condition in conjuncts(compat::merge_condition(query)) {
             if (*condition).type_ != NodeTag::T_OpExpr {
                 continue;
@@ -195,15 +202,15 @@ unsafe fn matched_with(
             let mut sides = cells::<Node>(comparison.args);
             let (Some(left), Some(right)) = (sides.next(), sides.next()) else { continue };
             let other = match (is_key(left), is_key(right)) {
-                (true, false) => column_of(right),
-                (false, true) => column_of(left),
-                _ => None,
+                (true, false) => right,
+                (false, true) => left,
+                _ => continue,
             };
-            if let Some(other) =
-                other.filter(|v| (**v).varno as u32 == source && (**v).varattno > 0)
+            if let Some(found) =
+                column_of(other).filter(|it| it.entry == source && it.is_ordinary())
                 && equates(comparison.opno, comparison.inputcollid, column).is_some()
             {
-                return Ok(other);
+                return Ok(SourceKey { column: found, kind: type_of(under_relabelling(other)) });
             }
         }
         refuse("its condition does not equate a distribution column with a column of the source")
@@ -232,20 +239,9 @@ pub unsafe fn conjuncts(node: *mut Node) -> Vec<*mut Node> {
 }
 
 /// A column of the statement's own tables, under relabelling.
-unsafe fn column_of(node: *mut Node) -> Option<*const Var> {
-    // SAFETY: null or a valid expression; casts follow the tags.
-    unsafe {
-        let node = under_relabelling(node);
-        let is_column = !node.is_null()
-            && (*node).type_ == NodeTag::T_Var
-            && (*node.cast::<Var>()).varlevelsup == 0;
-        is_column.then_some(node.cast_const().cast())
-    }
-}
-
-unsafe fn is_same_column(a: *const Var, b: *const Var) -> bool {
-    // SAFETY: valid Vars.
-    unsafe { (*a).varno == (*b).varno && (*a).varattno == (*b).varattno }
+unsafe fn column_of(node: *mut Node) -> Option<OwnColumn> {
+    // SAFETY: the callers pass expressions of the statement, or null.
+    unsafe { OwnColumn::of(under_relabelling(node)) }
 }
 
 /// `SELECT FROM source`, to stand in its place, and the source in it.
@@ -279,7 +275,7 @@ unsafe fn cut(
     query: *const Query,
     source: u32,
     columns: &[KeyColumn],
-    keys: &[*const Var],
+    keys: &[SourceKey],
 ) -> Result<ByPartition, Error> {
     // SAFETY: a copy of a valid MERGE, and nodes made here; guarded.
     unsafe {
@@ -308,12 +304,12 @@ unsafe fn cut(
         let partition = constant(pg_sys::INT4OID, pg_sys::Datum::from(0));
         add(partition);
         for (column, key) in columns.iter().zip(keys) {
-            let v = &**key;
-            let value = pg_sys::makeVar(1, v.varattno, v.vartype, v.vartypmod, v.varcollid, 0);
+            let (kind, modifier, collation) = key.kind;
+            let value = pg_sys::makeVar(1, key.column.number, kind, modifier, collation, 0);
             let value = pg_sys::coerce_to_target_type(
                 null_mut(),
                 value.cast(),
-                v.vartype,
+                kind,
                 pg_sys::get_atttype(relid, column.attribute),
                 -1,
                 pg_sys::CoercionContext::COERCION_IMPLICIT,

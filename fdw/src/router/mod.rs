@@ -25,6 +25,7 @@
 
 mod callbacks;
 pub(crate) mod column_pins;
+pub(crate) mod column_ref;
 pub(crate) mod columns;
 pub(crate) mod decision;
 mod drawn;

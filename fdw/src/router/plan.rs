@@ -88,7 +88,7 @@ unsafe fn kept(plan: *mut pg_sys::Plan) -> *mut pg_sys::Plan {
         let top = &raw mut (*material).plan;
         for entry in cells::<pg_sys::TargetEntry>((*plan).targetlist) {
             let copy: *mut pg_sys::TargetEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
-            (*(*copy).expr.cast::<pg_sys::Var>()).varno = pg_sys::OUTER_VAR;
+            (*copy).expr = pg_sys::makeVarFromTargetEntry(pg_sys::OUTER_VAR, entry).cast();
             (*top).targetlist = pg_sys::lappend((*top).targetlist, copy.cast());
         }
         (*top).startup_cost = (*plan).startup_cost;
@@ -193,12 +193,19 @@ unsafe fn add_range_table(plan: *mut pg_sys::PlannedStmt, query: *mut pg_sys::Qu
         }
         for (_, level) in Levels::of(query).iter().skip(1) {
             for entry in cells::<pg_sys::RangeTblEntry>((*level.query).rtable) {
-                if (*entry).rtekind == RTEKind::RTE_RELATION {
+                if names_relation(&*entry) {
                     compat::add_to_plan(plan, level.query, entry);
                 }
             }
         }
     }
+}
+
+/// Whether an entry has a relation to lock and to check privileges on. From PostgreSQL 16 on, that of
+/// a view is the subquery that took its place.
+pub fn names_relation(entry: &pg_sys::RangeTblEntry) -> bool {
+    entry.rtekind == RTEKind::RTE_RELATION
+        || (entry.rtekind == RTEKind::RTE_SUBQUERY && entry.relid != pg_sys::InvalidOid)
 }
 
 /// FOR UPDATE and its kin: done at the leaf, and told here so that the statement

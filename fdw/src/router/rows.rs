@@ -11,6 +11,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, List, Node, NodeTag, RTEKind, TargetEntry};
 
+use super::column_ref::OwnColumn;
 use crate::backend::{cells, depends_on_rows, list_of};
 use crate::error::{Error, Refusal};
 
@@ -105,16 +106,12 @@ unsafe fn passes_on_all(
         let mut columns = 0;
         for target in cells::<TargetEntry>((*query).targetList) {
             columns += 1;
-            let expression: *const Node = (*target).expr.cast();
-            let variable = expression.cast::<pg_sys::Var>();
-            if (*expression).type_ != NodeTag::T_Var
-                || (*variable).varno != index
-                || i32::from((*variable).varattno) != columns
-            {
+            let passed_on = OwnColumn { entry: index as u32, number: columns };
+            if OwnColumn::of((*target).expr.cast()) != Some(passed_on) {
                 return false;
             }
         }
-        outputs.count() as i32 == columns
+        outputs.count() as i16 == columns
     }
 }
 
@@ -230,11 +227,11 @@ pub unsafe fn select_from(entry: *mut pg_sys::RangeTblEntry) -> *mut pg_sys::Que
 unsafe fn cell(row: *mut List, index: i32, expression: *mut Node) -> Result<*mut Node, Error> {
     // SAFETY: the caller's valid copy; casts follow the tag; guarded.
     unsafe {
-        if (*expression).type_ == NodeTag::T_Var {
-            let variable = &*expression.cast::<pg_sys::Var>();
-            if variable.varno == index && variable.varattno > 0 {
-                return Ok(pg_sys::list_nth(row, i32::from(variable.varattno) - 1).cast());
-            }
+        if let Some(column) = OwnColumn::of(expression)
+            && column.entry == index as u32
+            && column.is_ordinary()
+        {
+            return Ok(pg_sys::list_nth(row, i32::from(column.number) - 1).cast());
         }
         if depends_on_rows(expression) {
             return Err(Refusal::not_supported("it computes something from its rows").into());

@@ -14,12 +14,13 @@ use std::ffi::c_void;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
 
+use super::column_ref::{ColumnRef, OwnColumn};
 use super::decision::refuse;
 use super::expressions::conditions;
 use super::levels::{Level, Levels, Role};
-use super::merge::actions;
+use super::merge::{actions, conjuncts};
 use super::routed::Violation;
-use crate::backend::{cells, depends_on_rows, string_node, text_of};
+use crate::backend::{cells, depends_on_rows, string_node, text_of, type_of};
 use crate::compat;
 use crate::error::Error;
 use crate::types::is_builtin;
@@ -58,8 +59,11 @@ impl Secured {
             }
             for (at, level) in levels.iter() {
                 if !is_behind_barrier(&levels, at) {
-                    for condition in conditions(level.query) {
-                        if !condition.is_null() && pg_sys::contain_leaked_vars(condition) {
+                    // The planner moves a HAVING condition without aggregates to WHERE.
+                    let having = conjuncts((*level.query).havingQual).into_iter();
+                    let having = having.filter(|part| !pg_sys::contain_aggs_of_level(*part, 0));
+                    for condition in conditions(level.query).into_iter().chain(having) {
+                        if may_leak(&levels, at, condition) {
                             return refuse("row security must come before one of its conditions");
                         }
                     }
@@ -76,6 +80,80 @@ impl Secured {
             }
             Ok(Secured { query, levels, checks })
         }
+    }
+}
+
+/// Whether an expression of the query `at` may reveal a row that it is evaluated for. The planner
+/// replaces a column of a subquery by the expression behind it, so that expression counts, too.
+///
+/// SAFETY: the statement lives; `expression` is null or belongs to that query.
+unsafe fn may_leak(levels: &Levels, at: usize, expression: *mut Node) -> bool {
+    // SAFETY: the expression is valid, and the columns that it reads are of the levels around it.
+    unsafe {
+        if expression.is_null() {
+            return false;
+        }
+        if pg_sys::contain_leaked_vars(expression) {
+            return true;
+        }
+        let mut around = (0..).zip(std::iter::successors(Some(at), |at| levels.level(*at).outer));
+        around.any(|(levels_up, level)| {
+            let columns = ColumnRef::all_in(expression, levels_up);
+            columns.into_iter().any(|column| column_may_leak(levels, level, column))
+        })
+    }
+}
+
+/// Whether a column of the query `at` is computed by a subquery in a way that may reveal a row.
+///
+/// SAFETY: the statement lives; `column` belongs to that query.
+unsafe fn column_may_leak(levels: &Levels, at: usize, column: OwnColumn) -> bool {
+    // SAFETY: the column's entry is in the range table, and lists hold what analysis put there.
+    unsafe {
+        let rtable = (*levels.level(at).query).rtable;
+        let entry: *mut pg_sys::RangeTblEntry =
+            pg_sys::list_nth(rtable, column.entry as i32 - 1).cast();
+        let is_meant = |number: i16| column.number == 0 || column.number == number;
+        if (*entry).rtekind == RTEKind::RTE_JOIN {
+            let sources = (1..).zip(cells::<Node>((*entry).joinaliasvars));
+            let mut read = sources
+                .filter(|(number, _)| is_meant(*number))
+                .flat_map(|(_, source)| OwnColumn::all_in(source));
+            return read.any(|column| column_may_leak(levels, at, column));
+        }
+        let Some(inner) = levels.behind(at, entry) else { return false };
+        if !(*entry).lateral && !has_hidden_rows(levels, at, entry) {
+            return false;
+        }
+        let query = &*levels.level(inner).query;
+        if !query.setOperations.is_null() {
+            let arms = 1..=cells::<Node>(query.rtable).count() as u32;
+            let mut columns = arms.map(|entry| OwnColumn { entry, ..column });
+            return columns.any(|column| column_may_leak(levels, inner, column));
+        }
+        cells::<pg_sys::TargetEntry>(query.targetList).any(|output| {
+            let value: *mut Node = (*output).expr.cast();
+            // Aggregates and window functions are computed after all conditions on rows.
+            is_meant((*output).resno)
+                && !pg_sys::contain_aggs_of_level(value, 0)
+                && !pg_sys::contain_windowfuncs(value)
+                && may_leak(levels, inner, value)
+        })
+    }
+}
+
+/// Whether an entry of the query `at`, or anything that it reads, hides rows by a policy or a barrier.
+///
+/// SAFETY: the statement lives; `entry` belongs to that query.
+unsafe fn has_hidden_rows(levels: &Levels, at: usize, entry: *const pg_sys::RangeTblEntry) -> bool {
+    // SAFETY: the range tables of the statement's queries hold valid entries.
+    unsafe {
+        (*entry).security_barrier
+            || !(*entry).securityQuals.is_null()
+            || levels.behind(at, entry).is_some_and(|inner| {
+                cells::<pg_sys::RangeTblEntry>((*levels.level(inner).query).rtable)
+                    .any(|entry| has_hidden_rows(levels, inner, entry))
+            })
     }
 }
 
@@ -265,12 +343,10 @@ unsafe fn guard(
         let target = (*query).resultRelation;
         let entry: *const pg_sys::RangeTblEntry =
             pg_sys::list_nth((*query).rtable, target - 1).cast();
-        let mut read: *mut pg_sys::Bitmapset = std::ptr::null_mut();
-        pg_sys::pull_varattnos((*option).qual, target as pg_sys::Index, &raw mut read);
-        let offset = pg_sys::FirstLowInvalidHeapAttributeNumber;
-        let reads = |attribute: i16| pg_sys::bms_is_member(i32::from(attribute) - offset, read);
+        let read = OwnColumn::numbers_in((*option).qual, target as u32);
+        let reads = |attribute: i16| read.contains(&attribute);
         let command = (*action).commandType;
-        if (offset + 1..=0).any(|attribute| reads(attribute as i16))
+        if read.iter().any(|attribute| *attribute <= 0)
             || pg_sys::checkExprHasSubLink((*option).qual)
             || !is_old && has_generated_or_triggers((*entry).relid, &reads, command)
         {
@@ -350,11 +426,9 @@ unsafe fn reads_assigned(
     // SAFETY: a valid query; guarded.
     unsafe {
         let target = (*query).resultRelation;
-        let mut read: *mut pg_sys::Bitmapset = std::ptr::null_mut();
-        pg_sys::pull_varattnos(condition, target as pg_sys::Index, &raw mut read);
-        let offset = pg_sys::FirstLowInvalidHeapAttributeNumber;
-        let reads = |attribute: i16| pg_sys::bms_is_member(i32::from(attribute) - offset, read);
-        let reads_below_columns = (offset + 1..=0).any(|attribute| reads(attribute as i16));
+        let read = OwnColumn::numbers_in(condition, target as u32);
+        let reads = |attribute: i16| read.contains(&attribute);
+        let reads_below_columns = read.iter().any(|attribute| *attribute <= 0);
         let has_subquery = pg_sys::checkExprHasSubLink(condition);
         let assigned = cells::<pg_sys::TargetEntry>(assigned)
             .any(|entry| !(*entry).resjunk && reads((*entry).resno));
@@ -410,21 +484,14 @@ unsafe fn is_check_of_conflict(
         if !lets_in || conflict.is_null() || pg_sys::checkExprHasSubLink((*option).qual) {
             return refuse("a check of new rows cannot be made on another node");
         }
-        let mut read: *mut pg_sys::Bitmapset = std::ptr::null_mut();
-        let target = (*query).resultRelation as pg_sys::Index;
-        pg_sys::pull_varattnos((*option).qual, target, &raw mut read);
-        let offset = pg_sys::FirstLowInvalidHeapAttributeNumber;
-        let mut common: *mut pg_sys::Bitmapset = std::ptr::null_mut();
-        for element in cells::<pg_sys::InferenceElem>((*conflict).arbiterElems) {
-            if (*(*element).expr).type_ == NodeTag::T_Var {
-                let column = (*(*element).expr.cast::<pg_sys::Var>()).varattno;
-                common = pg_sys::bms_add_member(common, i32::from(column) - offset);
-            }
-        }
-        for assigned in cells::<pg_sys::TargetEntry>((*conflict).onConflictSet) {
-            common = pg_sys::bms_del_member(common, i32::from((*assigned).resno) - offset);
-        }
-        match pg_sys::bms_is_subset(read, common) {
+        let read = OwnColumn::numbers_in((*option).qual, (*query).resultRelation as u32);
+        let is_common = |number: &i16| {
+            let mut arbiters = cells::<pg_sys::InferenceElem>((*conflict).arbiterElems);
+            let mut assigned = cells::<pg_sys::TargetEntry>((*conflict).onConflictSet);
+            arbiters.any(|it| OwnColumn::of((*it).expr).is_some_and(|it| it.number == *number))
+                && !assigned.any(|entry| (*entry).resno == *number)
+        };
+        match read.iter().all(is_common) {
             true => Ok(true),
             false => refuse("a check of new rows cannot be made on another node"),
         }
@@ -476,24 +543,21 @@ unsafe extern "C-unwind" fn substitute(node: *mut Node, context: *mut c_void) ->
     }
     // SAFETY: casts follow the tag; `context` is the `Values` of the caller.
     unsafe {
-        if (*node).type_ == NodeTag::T_Var {
-            let variable = &*node.cast::<pg_sys::Var>();
-            let values = &*context.cast::<Values>();
-            if variable.varno == values.target && variable.varlevelsup == 0 && variable.varattno > 0
-            {
-                let value = cells::<pg_sys::TargetEntry>(values.list)
-                    .find(|entry| (**entry).resno == variable.varattno && !(**entry).resjunk);
-                return match value {
-                    Some(entry) => pg_sys::copyObjectImpl((*entry).expr.cast()).cast(),
-                    None if values.keeps_others => pg_sys::copyObjectImpl(node.cast()).cast(),
-                    None => pg_sys::makeNullConst(
-                        variable.vartype,
-                        variable.vartypmod,
-                        variable.varcollid,
-                    )
-                    .cast(),
-                };
-            }
+        let values = &*context.cast::<Values>();
+        if let Some(column) = OwnColumn::of(node)
+            && column.entry == values.target as u32
+            && column.is_ordinary()
+        {
+            let value = cells::<pg_sys::TargetEntry>(values.list)
+                .find(|entry| (**entry).resno == column.number && !(**entry).resjunk);
+            return match value {
+                Some(entry) => pg_sys::copyObjectImpl((*entry).expr.cast()).cast(),
+                None if values.keeps_others => pg_sys::copyObjectImpl(node.cast()).cast(),
+                None => {
+                    let (kind, modifier, collation) = type_of(node);
+                    pg_sys::makeNullConst(kind, modifier, collation).cast()
+                }
+            };
         }
         compat::mutate_expression(node, substitute, context)
     }

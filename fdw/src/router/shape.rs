@@ -15,10 +15,55 @@ use super::merge::actions;
 use super::routed::Table;
 use crate::backend::cells;
 use crate::cluster_map;
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
 use crate::error::Error;
 use crate::row_triggers::fire_before;
 use crate::types::is_builtin;
+
+/// The clauses that PostgreSQL's printer writes out, so that they mean the same on another node.
+/// Their expressions are checked later. Check options and policies cannot be printed: `security`
+/// turns them into conditions or refuses the statement.
+const SENT: &[Clause] = &[
+    Clause::Insert,
+    Clause::Update,
+    Clause::Delete,
+    Clause::Merge,
+    Clause::OnConflict,
+    Clause::Returning,
+    Clause::CheckOption,
+    Clause::With,
+    Clause::SubSelect,
+    Clause::Aggregate,
+    Clause::GroupBy,
+    Clause::GroupingSets,
+    Clause::Having,
+    Clause::FunctionalDependency,
+    Clause::Window,
+    Clause::SetReturning,
+    Clause::Distinct,
+    Clause::DistinctOn,
+    Clause::OrderBy,
+    Clause::Limit,
+    Clause::WithTies,
+    Clause::RowLocks,
+    Clause::SetOperation,
+    Clause::Table,
+    Clause::Subquery,
+    Clause::JoinColumns,
+    Clause::JoinAlias,
+    Clause::Function,
+    Clause::Values,
+    Clause::WithReference,
+    Clause::Placeholder,
+    Clause::Only,
+    Clause::Sample,
+    Clause::Lateral,
+    Clause::Barrier,
+    Clause::Policy,
+    Clause::InnerJoin,
+    Clause::OneSidedJoin,
+    Clause::FullJoin,
+];
 
 /// What makes a statement something else than one statement on another node.
 ///
@@ -64,7 +109,32 @@ pub unsafe fn check_level(level: &Level) -> Result<(), Error> {
                 return refuse("it locks rows of a subquery");
             }
         }
+        if !Clauses::of_query(q).are_among(SENT) || !joins_are_sent(q.jointree.cast()) {
+            return refuse("it has a clause that cannot be sent to other nodes");
+        }
         Ok(())
+    }
+}
+
+/// Whether all joins of a join tree can be sent.
+///
+/// SAFETY: `item` is null or part of a valid join tree.
+unsafe fn joins_are_sent(item: *mut Node) -> bool {
+    // SAFETY: casts follow the tags.
+    unsafe {
+        match item.as_ref().map(|item| item.type_) {
+            None | Some(NodeTag::T_RangeTblRef) => true,
+            Some(NodeTag::T_FromExpr) => {
+                cells((*item.cast::<pg_sys::FromExpr>()).fromlist).all(|item| joins_are_sent(item))
+            }
+            Some(NodeTag::T_JoinExpr) => {
+                let join = &*item.cast::<pg_sys::JoinExpr>();
+                Clauses::of_join(join).are_among(SENT)
+                    && joins_are_sent(join.larg)
+                    && joins_are_sent(join.rarg)
+            }
+            Some(_) => false,
+        }
     }
 }
 
@@ -81,6 +151,9 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
         let excluded = (*query).onConflict.as_ref().map_or(0, |c| c.exclRelIndex as u32);
         for (index, entry) in (1u32..).zip(cells::<pg_sys::RangeTblEntry>((*query).rtable)) {
             let e = &*entry;
+            if !Clauses::of_entry(e).are_among(SENT) {
+                return refuse("it reads more than sharded and replicated tables");
+            }
             // A view that has been expanded is left for the check of rights alone.
             let is_view = e.rtekind == RTEKind::RTE_RELATION
                 && e.relkind == pg_sys::RELKIND_VIEW as c_char

@@ -8,6 +8,7 @@ use pgrx::pg_sys::NodeTag;
 
 use super::rescans::plan_writes;
 use crate::backend::depends_on_rows;
+use crate::compat::{Clause, Clauses};
 use crate::deparse::Bound;
 
 /// More rows than there are; two of it still are a bigint.
@@ -73,14 +74,23 @@ unsafe fn bound(root: *const pg_sys::PlannerInfo) -> Option<Usable> {
     // SAFETY: the caller's.
     unsafe {
         let query = &*(*root).parse;
-        let passes_rows_on = query.commandType == pg_sys::CmdType::CMD_SELECT
-            && query.limitOption == pg_sys::LimitOption::LIMIT_OPTION_COUNT
-            && query.groupingSets.is_null()
-            && query.distinctClause.is_null()
-            && query.setOperations.is_null()
-            && !query.hasWindowFuncs
-            && !query.hasTargetSRFs
-            && query.rowMarks.is_null()
+        let handled = [
+            Clause::OrderBy,
+            Clause::Limit,
+            // These are computed apart from the relation.
+            Clause::With,
+            Clause::RecursiveWith,
+            Clause::WritingWith,
+            Clause::SubSelect,
+            // The callers have checked that the relation returns the query's groups, if it has any.
+            Clause::Aggregate,
+            Clause::GroupBy,
+            Clause::Having,
+            Clause::FunctionalDependency,
+            Clause::GroupEntry,
+        ];
+        let passes_rows_on = query.limitOption == pg_sys::LimitOption::LIMIT_OPTION_COUNT
+            && Clauses::of_query(query).are_among(&handled)
             && (*root).rowMarks.is_null();
         if !passes_rows_on {
             return None;

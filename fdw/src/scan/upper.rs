@@ -15,7 +15,7 @@ use super::rescans::waits_in_vain;
 use super::source::Source;
 use crate::backend::cells;
 use crate::compat;
-use crate::compat::ForeignPath;
+use crate::compat::{Clause, Clauses, ForeignPath};
 use crate::deparse::{Bound, Parameters, RemoteQuery, SortKey, query_statement};
 use crate::error::{Error, callback};
 use crate::shippable::{NotShippable, is_comparable};
@@ -104,13 +104,19 @@ unsafe fn add_distinct_path(
     // SAFETY: the planner's pointers; guarded.
     unsafe {
         let query = &*(*root).parse;
-        let rows_are_those_of_from = query.groupClause.is_null()
-            && query.groupingSets.is_null()
-            && !query.hasAggs
-            && !query.hasWindowFuncs
-            && !query.hasTargetSRFs
-            && !query.hasDistinctOn
-            && !(*root).hasHavingQual;
+        let handled = [
+            Clause::Distinct,
+            // These come after DISTINCT, or are computed apart from the relation.
+            Clause::OrderBy,
+            Clause::Limit,
+            Clause::WithTies,
+            Clause::With,
+            Clause::RecursiveWith,
+            Clause::WritingWith,
+            Clause::SubSelect,
+        ];
+        let rows_are_those_of_from =
+            Clauses::of_query(query).are_among(&handled) && !(*root).hasHavingQual;
         let target = (*root).upper_targets[pg_sys::UpperRelationKind::UPPERREL_DISTINCT as usize];
         if !rows_are_those_of_from || target.is_null() {
             return;

@@ -72,6 +72,7 @@ mod replicated_without_key;
 mod reports;
 mod restored;
 mod restored_dumps;
+mod rewrites;
 mod router;
 mod row_locks;
 mod row_logs;

@@ -9,6 +9,7 @@ use pgrx::pg_sys::{List, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEnt
 use super::super::lift::shown;
 use super::super::rewrite::no_limit;
 use crate::backend::{cells, int_list, ints, parameter};
+use crate::compat::{Clause, Clauses};
 use crate::error::Error;
 use crate::router::gather::FIRST;
 use crate::router::hoist::Hoist;
@@ -60,13 +61,16 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
         else {
             return Ok(None);
         };
-        let is_plain = q.limitOption == pg_sys::LimitOption::LIMIT_OPTION_COUNT
+        let is_table = |index: u32| {
+            let entry: *const RangeTblEntry = pg_sys::list_nth(q.rtable, index as i32 - 1).cast();
+            Clauses::of_entry(&*entry).are_among(&[Clause::Table, Clause::Only, Clause::Policy])
+        };
+        let handled = [Clause::OrderBy, Clause::Limit, Clause::RowLocks];
+        let is_plain = Clauses::of_query(q).are_among(&handled)
             && !q.limitCount.is_null()
             && q.limitOffset.is_null()
-            && q.cteList.is_null()
-            && !q.hasSubLinks
-            && !q.hasTargetSRFs
-            && (**lock).rti == table.place.1
+            && table.place == (0, (**lock).rti)
+            && is_table(table.place.1)
             && reads_only(query, table.place.1)
             && !pg_sys::contain_volatile_functions(query.cast());
         let key = primary_key(table.relid);
