@@ -54,5 +54,7 @@ pub use session::{
     LookingAhead, RESERVED as RESERVED_NAMES, at_subtransaction, at_transaction, init,
     leave_prepared,
 };
-pub use transport::{CHANGED_ROW, CROWDED, ConnectionsLeft, end_watch, wait_in_kernel, watch};
+pub use transport::{
+    CHANGED_ROW, CROWDED, ConnectionsLeft, abandon_nodes_if, end_watch, wait_in_kernel, watch,
+};
 pub use types::{TransmissionModes, base_type, find_within, is_stored_as_oid};

@@ -126,8 +126,9 @@ impl Session {
         name: Rc<str>,
         node: Option<NodeId>,
         generation: u64,
-        connection: Connection,
+        mut connection: Connection,
     ) -> Session {
+        connection.set_node(node);
         Session {
             id,
             name,

@@ -138,6 +138,13 @@ impl Connection {
         is_at_rest && pool::put(server, self.stream.raw_fd(), keys, note)
     }
 
+    /// Names the node at the other end, so that waits for it end when it fails over.
+    pub fn set_node(&mut self, node: Option<cluster::NodeId>) {
+        // The login has been watched without the node.
+        super::silence::forget(self.stream.raw_fd());
+        self.stream.node = node;
+    }
+
     /// What the server has last said of that.
     pub fn left_there(&self) -> ConnectionsLeft {
         self.left_there

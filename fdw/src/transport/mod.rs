@@ -27,6 +27,6 @@ pub use opening::{Opening, OpeningError, Parameters};
 pub use pool::{LONGEST_NOTE, Patience, close_idle, init as init_pool, take as take_from_pool};
 pub use reply::Reply;
 pub use rows::{RowBuffer, fields};
-pub use silence::{end_watch, watch};
+pub use silence::{abandon_nodes_if, end_watch, watch};
 pub use stream::{SignsOfLife, wait_in_kernel};
 pub use wait::{Interrupts, Readiness, Stop, pause_for, wait_for_any};

@@ -22,6 +22,8 @@ pub struct Stream {
     socket: Socket,
     /// How long the other end's machine may be silent.
     longest_silence: Option<Duration>,
+    /// The node at the other end, if this is a node session.
+    pub node: Option<cluster::NodeId>,
     encrypted: Option<Box<Encrypted>>,
     _counted: ExternalFd,
 }
@@ -61,7 +63,7 @@ impl Stream {
             Address::Tcp(address) => connect_tcp(address)?,
             Address::Unix(path) => connect_unix(path)?,
         };
-        Ok(Stream { socket, longest_silence: None, encrypted: None, _counted: counted })
+        Ok(Stream { socket, longest_silence: None, node: None, encrypted: None, _counted: counted })
     }
 
     /// One that another process of this server has connected, with the keys it had there.
@@ -77,7 +79,8 @@ impl Stream {
             Ok(_) => (Socket::Tcp(stream), Some(silence)),
             Err(_) => (Socket::Unix(UnixStream::from(OwnedFd::from(stream))), None),
         };
-        let mut stream = Stream { socket, longest_silence, encrypted: None, _counted: counted };
+        let mut stream =
+            Stream { socket, longest_silence, node: None, encrypted: None, _counted: counted };
         if let Some(keys) = keys {
             stream.encrypt(Records::new(keys)?);
         }
@@ -171,7 +174,7 @@ impl Stream {
     /// Somebody is about to wait for it.
     pub fn watch(&self) {
         if let Some(longest) = self.longest_silence {
-            silence::watch(self.raw_fd(), longest);
+            silence::watch_node(self.raw_fd(), longest, self.node);
         }
     }
 
