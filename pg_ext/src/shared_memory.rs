@@ -31,7 +31,7 @@ static ROW_LOGS: Shared<Memory> =
     unsafe { Shared::made(c"shardman row logs", Memory::begin) };
 
 /// Everything of ours in shared memory.
-static AREAS: [&(dyn Area + Sync); 9] = [
+static AREAS: [&(dyn Area + Sync); 10] = [
     &PLACES,
     &COUNTERS,
     &STANDING,
@@ -41,6 +41,7 @@ static AREAS: [&(dyn Area + Sync); 9] = [
     &sequence::LOCK,
     &replicas::PROGRESS,
     &replicas::LEASES,
+    &crate::recovery::FAILING_OVER,
 ];
 
 /// The hooks that were there before us.

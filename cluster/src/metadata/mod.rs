@@ -3,6 +3,7 @@
 mod command;
 mod ddl;
 mod decided;
+mod failover;
 #[cfg(test)]
 mod founded;
 mod limits;
@@ -20,6 +21,7 @@ pub use ddl::{
     DdlStep, DdlTail, EntryKind, Fate, Settlement, Token, TokenHolder, TokenId,
 };
 pub use decided::Decided;
+pub use failover::{FailoverOutcome, RemovalObstacle};
 pub use limits::LogLimits;
 pub use node::{NodeRecord, NodeState};
 pub use replicas::{ReplicaCommand, ReplicaHolders};

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Metadata, NodeState, Outcome, Refusal};
+use super::{FailoverOutcome, Metadata, NodeState, Outcome, Refusal};
 use crate::NodeId;
 use crate::txn::Life;
 
@@ -39,7 +39,9 @@ pub enum ReplicaCommand {
     /// The node is down, and its partitions go on from their replicas. It does not come back
     /// before that is done.
     BeginTakeover,
-    /// That is done.
+    /// Settles the transactions that the node has coordinated. Accepted only during its failover.
+    RecordOutcome(FailoverOutcome),
+    /// The failover is over, and the node may return.
     EndTakeover,
 }
 
@@ -88,6 +90,7 @@ impl Metadata {
                 }
                 self.replica_holders.entry(id).or_default().are_taking_over = true;
             }
+            ReplicaCommand::RecordOutcome(outcome) => self.record_outcome(id, outcome)?,
             ReplicaCommand::EndTakeover => {
                 let holders = self.replica_holders.entry(id).or_default();
                 holders.are_taking_over = false;
@@ -99,7 +102,9 @@ impl Metadata {
 
     /// Another server has the node's place: it may lack replicas, and nobody receives from it.
     pub(super) fn doubt_replicas(&mut self, id: NodeId) {
-        if let Some(holders) = self.replica_holders.get_mut(&id) {
+        // Once participants follow the outcome of a failover, only the replicas agree with them.
+        let must_fail_over = self.is_failing_over(id) && self.failover_outcome(id).is_some();
+        if !must_fail_over && let Some(holders) = self.replica_holders.get_mut(&id) {
             holders.in_sync.clear();
         }
         for holders in self.replica_holders.values_mut() {

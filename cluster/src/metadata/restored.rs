@@ -128,6 +128,7 @@ pub fn restore(
     metadata.accepted.clear();
     metadata.standbys.clear();
     metadata.replica_holders.clear();
+    metadata.forget_outcomes_of_active_nodes();
     metadata.epoch += 1;
     Ok(decided)
 }

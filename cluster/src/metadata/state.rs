@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DdlCommand, DdlLog, DdlPosition, DdlRefusal, Exhausted, LogLimits, LogVersion, MetadataCommand,
-    NodeRecord, NodeState, Outcome, Refusal, ReplicaHolders, SequenceBlock, SequenceBounds,
-    SequencePosition, Standby, TokenId,
+    DdlCommand, DdlLog, DdlPosition, DdlRefusal, Exhausted, FailoverOutcome, LogLimits, LogVersion,
+    MetadataCommand, NodeRecord, NodeState, Outcome, Refusal, ReplicaHolders, SequenceBlock,
+    SequenceBounds, SequencePosition, Standby, TokenId,
 };
 use crate::copies::{Claim, Lack, WalPosition, lack};
 use crate::jobs::{JobCommand, Jobs};
@@ -51,6 +51,9 @@ pub struct Metadata {
     /// Those that have replicas of nodes' partitions.
     #[serde(default)]
     pub(super) replica_holders: BTreeMap<NodeId, ReplicaHolders>,
+    /// By failed node, until it is active again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) failover_outcomes: BTreeMap<NodeId, FailoverOutcome>,
     #[serde(default)]
     pub(super) ddl: DdlLog,
     jobs: Jobs,
@@ -72,6 +75,7 @@ impl Default for Metadata {
             accepted: BTreeMap::new(),
             standbys: BTreeMap::new(),
             replica_holders: BTreeMap::new(),
+            failover_outcomes: BTreeMap::new(),
             ddl: DdlLog::default(),
             jobs: Jobs::default(),
         }
@@ -166,6 +170,7 @@ impl Metadata {
         let before = self.active_nodes();
         let outcome = self.apply_command(command);
         self.epoch += u64::from(self.active_nodes() != before);
+        self.forget_outcomes_of_active_nodes();
         for sequence in self.ddl.take_ended() {
             self.sequences.remove(&sequence);
         }

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DdlCommand, Metadata, MetadataCommand};
+use super::{DdlCommand, Metadata, MetadataCommand, ReplicaCommand};
 use crate::NodeId;
 use crate::jobs::{JobCommand, JobKind};
 
@@ -100,6 +100,9 @@ impl MetadataCommand {
                 | JobKind::RelieveNode { .. } => LogVersion(2),
             },
             MetadataCommand::Job(_) => LogVersion(1),
+            MetadataCommand::Replicas { command: ReplicaCommand::RecordOutcome(_), .. } => {
+                LogVersion(3)
+            }
             MetadataCommand::AddWitness { .. }
             | MetadataCommand::SetAddress { .. }
             | MetadataCommand::NoteStop { .. }

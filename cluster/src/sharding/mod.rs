@@ -4,6 +4,7 @@
 mod bounds;
 mod definition;
 mod exchange;
+mod failover;
 mod identifier;
 mod leaf_name;
 mod options;
@@ -19,6 +20,9 @@ pub use definition::{
     ColumnDefinition, ConstraintDefinition, ForeignKeyDefinition, NOT_VALID, TableDefinition,
 };
 pub use exchange::{Exchange, Kept};
+pub use failover::{
+    AwaitedLock, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey, eviction, plan_failover,
+};
 pub use identifier::{IdentifierError, parse_identifiers, parse_qualified_name, quote_identifier};
 pub use leaf_name::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
 pub use options::{

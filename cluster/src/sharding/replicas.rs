@@ -1,7 +1,8 @@
 //! Replicas of partitions: where they are to be made, and which take the place of a node that is
 //! lost.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{NodeId, PartitionNumber, TableId};
 
@@ -34,7 +35,7 @@ pub struct Place {
 }
 
 impl Replicated {
-    fn place(&self, destination: NodeId) -> Place {
+    pub(super) fn place(&self, destination: NodeId) -> Place {
         let Replicated { group, partition, node: source, .. } = *self;
         Place { group, partition, source, destination }
     }
@@ -60,30 +61,65 @@ pub fn after_loss(all: &[Replicated], lost: NodeId, active: &[NodeId]) -> Vec<Pl
     promoted
 }
 
-/// Replicas that are missing. They go to the nodes whose ids follow that of the partition's node:
-/// so each node sends its changes, and waits for others with each commit, as few times as possible.
+/// For each active node, the other nodes in the order in which they get its replicas: those that have
+/// most of them first, then those whose ids follow its own. Nodes that are down but hold replicas are
+/// among them.
+///
+/// The first is to have a replica of every partition, so that a failover can promote them all on one
+/// node. Keeping replicas together also has a commit wait for as few nodes as possible.
+fn preferences(all: &[Replicated], active: &[NodeId]) -> BTreeMap<NodeId, Vec<NodeId>> {
+    let of_source = |source: NodeId| {
+        let partitions = all.iter().filter(|one| one.node == source && one.wanted > 0);
+        let held: Vec<NodeId> = partitions.flat_map(|one| &one.replicas).copied().collect();
+        let nodes: BTreeSet<NodeId> = active.iter().chain(&held).copied().collect();
+        let mut nodes: Vec<_> = nodes.into_iter().filter(|node| *node != source).collect();
+        nodes.sort_by_cached_key(|node| {
+            (Reverse(held.iter().filter(|it| *it == node).count()), *node < source, *node)
+        });
+        nodes
+    };
+    active.iter().map(|source| (*source, of_source(*source))).collect()
+}
+
+/// Replicas that are missing: a partition has too few, or none on the node that is to have all of
+/// its source's replicas.
 pub fn missing(all: &[Replicated], active: &[NodeId]) -> Vec<Place> {
+    let preferences = preferences(all, active);
     let mut missing = Vec::new();
-    for one in all.iter().filter(|one| active.contains(&one.node)) {
-        let (before, behind): (Vec<NodeId>, Vec<NodeId>) =
-            active.iter().partition(|node| **node < one.node);
-        let free = behind.into_iter().chain(before).filter(|node| !one.is_on(*node));
+    for one in all.iter().filter(|one| one.wanted > 0) {
+        let Some(preferred) = preferences.get(&one.node) else { continue };
+        let is_free = |node: &&NodeId| active.contains(node) && !one.is_on(**node);
+        let lacks_first = preferred.first().filter(is_free).is_some();
         let due = usize::from(one.wanted).saturating_sub(one.replicas.len());
-        missing.extend(free.take(due).map(|node| one.place(node)));
+        let free = preferred.iter().filter(is_free).take(due.max(usize::from(lacks_first)));
+        missing.extend(free.map(|node| one.place(*node)));
     }
     missing
 }
 
-/// Replicas that are more than wanted: those on nodes that are gone, then the oldest. A partition
-/// whose node is down may have to go on from any of them. Where none are wanted, a user has made them.
-pub fn surplus(all: &[Replicated], active: &[NodeId]) -> Vec<Place> {
-    let of = |one: &Replicated| {
-        let (present, gone): (Vec<NodeId>, Vec<NodeId>) =
-            one.replicas.iter().partition(|node| active.contains(node));
-        let places = present.into_iter().chain(gone).skip(usize::from(one.wanted));
-        places.map(|node| one.place(node)).collect::<Vec<_>>()
-    };
-    all.iter().filter(|one| one.wanted > 0 && active.contains(&one.node)).flat_map(of).collect()
+/// Replicas that are more than wanted: those on nodes that are down, then the oldest, but never the
+/// one on the node that is to have all. A replica in sync goes only when those that stay are in sync
+/// too; `is_in_sync` is given the source and the replica node.
+///
+/// A partition whose node is down may need any of its replicas. Where none are wanted, a user has
+/// made them.
+pub fn surplus(
+    all: &[Replicated],
+    active: &[NodeId],
+    is_in_sync: impl Fn(NodeId, NodeId) -> bool,
+) -> Vec<Place> {
+    let preferences = preferences(all, active);
+    let mut surplus = Vec::new();
+    for one in all.iter().filter(|one| one.wanted > 0) {
+        let Some(preferred) = preferences.get(&one.node) else { continue };
+        let mut nodes = one.replicas.clone();
+        nodes.sort_by_key(|node| (!active.contains(node), Some(node) != preferred.first()));
+        let Some((kept, extra)) = nodes.split_at_checked(usize::from(one.wanted)) else { continue };
+        let is_safe = kept.iter().all(|node| is_in_sync(one.node, *node));
+        let dropped = extra.iter().filter(|node| is_safe || !is_in_sync(one.node, **node));
+        surplus.extend(dropped.map(|node| one.place(*node)));
+    }
+    surplus
 }
 
 #[cfg(test)]
@@ -115,10 +151,10 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_replicas_on_nodes_that_are_there_stay() {
+    fn replicas_on_nodes_that_are_there_stay() {
         let surplus = |replicas, wanted| {
             let all = [replicated(0, 1, replicas, wanted)];
-            let surplus = surplus(&all, &nodes(&[1, 2, 3])).into_iter();
+            let surplus = surplus(&all, &nodes(&[1, 2, 3]), |_, _| true).into_iter();
             surplus.map(|place| place.destination.0).collect::<Vec<_>>()
         };
         assert!(surplus(&[2, 3], 2).is_empty());
@@ -134,7 +170,47 @@ mod tests {
         assert!(missing.len() == 6 && missing.iter().all(|it| it.destination == NodeId(1)));
     }
 
+    #[test]
+    fn new_replicas_join_the_others_after_a_node_was_added() {
+        let all = [replicated(0, 3, &[1], 1), replicated(1, 3, &[], 1)];
+        assert_eq!(missing(&all, &nodes(&[1, 2, 3, 4])), [all[1].place(NodeId(1))]);
+    }
+
+    #[test]
+    fn a_node_that_is_down_for_a_moment_keeps_its_replicas() {
+        let all = [replicated(0, 1, &[2], 1), replicated(1, 1, &[2], 1)];
+        assert_eq!(missing(&all, &nodes(&[1, 3])), []);
+    }
+
+    #[test]
+    fn the_only_replica_in_sync_is_no_surplus() {
+        let (all, active) = ([replicated(0, 1, &[2, 3], 1)], nodes(&[1, 2, 3]));
+        assert_eq!(surplus(&all, &active, |_, node| node == NodeId(3)), []);
+        assert_eq!(surplus(&all, &active, |_, _| false), [all[0].place(NodeId(3))]);
+    }
+
     proptest! {
+        #[test]
+        fn scattered_replicas_come_together_on_one_node(
+            start in prop::collection::vec((prop::sample::subsequence(vec![2u32, 3, 4], 0..=3), 1u16..3), 1..8),
+        ) {
+            let active = nodes(&[1, 2, 3, 4]);
+            let mut all: Vec<_> = (0u16..).zip(&start)
+                .map(|(number, (replicas, wanted))| replicated(number, 1, replicas, *wanted)).collect();
+            // One replica at a time, as jobs make them.
+            for _ in 0..4 * all.len() {
+                for place in surplus(&all, &active, |_, _| true) {
+                    all[usize::from(place.partition.0)].replicas.retain(|it| *it != place.destination);
+                }
+                if let Some(place) = missing(&all, &active).first() {
+                    all[usize::from(place.partition.0)].replicas.insert(0, place.destination);
+                }
+            }
+            prop_assert_eq!(missing(&all, &active), vec![]);
+            prop_assert!(all.iter().all(|one| one.replicas.len() == usize::from(one.wanted)));
+            prop_assert!(active.iter().any(|node| all.iter().all(|one| one.replicas.contains(node))));
+        }
+
         #[test]
         fn all_replicas_are_made_and_none_too_many(
             owners in prop::collection::vec(1u32..5, 1..12), wanted in 0u16..4, count in 1u32..5,

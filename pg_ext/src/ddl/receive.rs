@@ -71,7 +71,10 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         NodeCommand::Run { statement, settings } => broadcast::apply(&statement, &settings),
         NodeCommand::Move(command) => moving::apply(&command),
         NodeCommand::RecreatePartition(lost) => moving::recreate_partition(&lost),
-        NodeCommand::PromoteReplica(promoted) => moving::apply_promotion(&promoted),
+        NodeCommand::PromoteReplica(promoted) => {
+            crate::recovery::mark_promotion()?;
+            moving::apply_promotion(&promoted)
+        }
         NodeCommand::DropReplicas(dropped) => replicas::let_go(&dropped),
         NodeCommand::AlignReplicas { table } => replicas::align(table),
         NodeCommand::WantReplicas { group, count } => replicas::want(group, count),

@@ -5,6 +5,7 @@
 use std::panic::AssertUnwindSafe;
 
 use cluster::NodeId;
+use cluster::sharding::REPLICA_SCHEMA;
 use cluster::txn::{Gid, Life, TransactionName};
 use pgrx::prelude::*;
 
@@ -99,13 +100,29 @@ pub fn decision_of(transaction: TransactionName) -> Result<Option<Decision>, Rep
     Ok(found.into_iter().next())
 }
 
+/// The commit decisions of another node that have come with the changes of its partitions, including
+/// those that the current transaction has applied.
+pub fn replicated_decisions(coordinator: NodeId) -> Result<Vec<Decision>, Report> {
+    // SAFETY: a guarded call in a transaction; the next snapshot sees what the applier has written.
+    unsafe {
+        pg_sys::CommandCounterIncrement();
+        pg_sys::InvalidateCatalogSnapshot();
+    }
+    let condition = format!("WHERE coordinator OPERATOR(pg_catalog.=) {coordinator}");
+    read_decisions_in(REPLICA_SCHEMA, &condition)
+}
+
 fn read_decisions(condition: &str) -> Result<Vec<Decision>, Report> {
+    read_decisions_in("shardman", condition)
+}
+
+fn read_decisions_in(schema: &str, condition: &str) -> Result<Vec<Decision>, Report> {
     let rows = read_latest(
         catalog(c"commit_decision")?,
         &format!(
             "SELECT coordinator, life, xid, pg_catalog.array_to_json(participants),
                     promised_by IS NULL
-             FROM shardman.commit_decision {condition}"
+             FROM {schema}.commit_decision {condition}"
         ),
     )?;
     let read = |row: Vec<Option<String>>| {

@@ -1,9 +1,11 @@
 //! The fate of a transaction of which this node holds a part that it has not prepared itself.
 
+use cluster::NodeId;
 use cluster::metadata::Fate;
 use cluster::txn::{Answer, Gid, Verdict, decide_without_coordinator};
 use raft::{Request, Response};
 
+use super::failover::decided_by_failover;
 use super::nodes::Sessions;
 use crate::catalog::registry;
 use crate::membership::my_identity;
@@ -11,8 +13,8 @@ use crate::report::Report;
 use crate::worker;
 
 /// Whether a transaction is committed, as other nodes know; none if it is not decided, or nobody
-/// can say.
-pub fn decided_elsewhere(gid: &Gid) -> Result<Option<bool>, Report> {
+/// can say. `failed` is the node that has prepared the part.
+pub fn decided_elsewhere(gid: &Gid, failed: NodeId) -> Result<Option<bool>, Report> {
     if let Some(token) = gid.token {
         return Ok(match worker::ask(&Request::Fates(vec![token]))? {
             Response::Fates(fates) => match fates.first() {
@@ -23,8 +25,19 @@ pub fn decided_elsewhere(gid: &Gid) -> Result<Option<bool>, Report> {
             _ => None,
         });
     }
+    if let Some(is_committed) = decided_by_failover(gid)? {
+        return Ok(Some(is_committed));
+    }
     let (me, registry, mut sessions) = (my_identity()?.node_id, registry()?, Sessions::default());
     let coordinator = gid.transaction.coordinator;
+    // A removed node's part is lost. If the failed node's part is the only one left, either outcome is whole.
+    let is_gone = |node: &NodeId| *node == failed || registry.member(*node).is_none();
+    if registry.member(coordinator).is_none()
+        && !gid.participants.is_empty()
+        && gid.participants.iter().all(is_gone)
+    {
+        return Ok(Some(false));
+    }
     let mut answers = Vec::new();
     let others = gid.participants.iter().copied().filter(|node| *node != coordinator);
     for node in std::iter::once(coordinator).chain(others) {

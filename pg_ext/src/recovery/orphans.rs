@@ -4,12 +4,13 @@ use cluster::NodeId;
 use cluster::txn::{Answer, Gid, Verdict, decide_without_coordinator, is_committed_nowhere};
 use pgrx::prelude::*;
 
+use super::failover::decided_by_failover;
 use super::life::is_forgotten;
 use super::nodes::Prepared;
 use super::pass::Pass;
 use crate::catalog::ActingAs;
-use crate::replicas;
 use crate::report::Report;
+use crate::schema_change;
 
 /// Finishes those whose fate another participant knows, and notes for
 /// `shardman.in_doubt` what is known of the rest.
@@ -22,11 +23,18 @@ pub fn finish(pass: &mut Pass<'_>) -> Result<(), Report> {
     let mut notes = Vec::new();
     for found in mine.iter().filter(|found| found.is_old && found.gid.token.is_none()) {
         let coordinator = found.gid.transaction.coordinator;
-        if pass.listing.has(coordinator) {
+        if pass.listing.has(coordinator) && pass.member(coordinator).is_some_and(|it| it.is_active)
+        {
             continue;
         }
-        if let Some(is_committed) = replicas::decision_of_lost(&found.gid)? {
+        // Before this server is recognised the metadata log does not answer it.
+        if schema_change::is_confirmed()
+            && let Some(is_committed) = decided_by_failover(&found.gid)?
+        {
             pass.finish(found, if is_committed { "COMMIT" } else { "ROLLBACK" });
+            continue;
+        }
+        if pass.listing.has(coordinator) {
             continue;
         }
         let answers = ask_others(pass, &found.gid);

@@ -1,17 +1,22 @@
 //! What this node answers when another one asks for a transaction's outcome.
 
+use std::time::Duration;
+
 use cluster::txn::{Answer, Gid, LocalOutcome};
 use pgrx::prelude::*;
 
 use super::decision::{decision_of, promise_abort};
+use super::failover::decided_by_failover;
 use super::local::outcome_here;
 use crate::catalog::ActingAs;
 use crate::membership::my_identity;
-use crate::replicas;
 use crate::report::Report;
+use crate::{schema_change, standby};
 
 /// How long a promise waits for a PREPARE that is under way.
 const PROMISE_BOUND: &str = "1s";
+/// How long a coordinator waits for its standby and replica nodes before it reports a commit.
+const FOLLOWERS_BOUND: Duration = Duration::from_secs(1);
 
 /// The answer. If it is that the transaction is aborted, that has been made
 /// sure of in the running transaction.
@@ -23,8 +28,8 @@ pub fn answer(gid: &Gid) -> Result<Answer, Report> {
     if let Some(answer) = decided(gid)? {
         return Ok(answer);
     }
-    if let Some(is_committed) = replicas::decision_of_lost(gid)? {
-        return Ok(if is_committed { Answer::Committed } else { Answer::Aborted });
+    if let Some(answer) = after_failover(gid)? {
+        return Ok(answer);
     }
     if is_prepared_here(gid)? {
         return Ok(Answer::Prepared);
@@ -42,12 +47,28 @@ pub fn answer(gid: &Gid) -> Result<Answer, Report> {
 fn as_coordinator(gid: &Gid) -> Result<Answer, Report> {
     let outcome = outcome_here(gid.transaction)?;
     let is_committed = decision_of(gid.transaction)?.is_some();
+    // A failover would undo a commit that the followers lack.
+    if is_committed && !standby::has_standby_all(FOLLOWERS_BOUND) {
+        return Ok(Answer::Prepared);
+    }
+    // Asked last: this node stops waiting for its followers when it learns of its failover.
+    if let Some(answer) = after_failover(gid)? {
+        return Ok(answer);
+    }
     Ok(match (outcome, is_committed) {
         (LocalOutcome::InProgress, _) => Answer::Prepared,
         (_, true) => Answer::Committed,
         (LocalOutcome::Over, false) => Answer::Aborted,
         (LocalOutcome::Unknown, false) => Answer::Unknown,
     })
+}
+
+fn after_failover(gid: &Gid) -> Result<Option<Answer>, Report> {
+    if !schema_change::is_confirmed() {
+        return Ok(None);
+    }
+    let answer = |is_committed| if is_committed { Answer::Committed } else { Answer::Aborted };
+    Ok(decided_by_failover(gid)?.map(answer))
 }
 
 fn decided(gid: &Gid) -> Result<Option<Answer>, Report> {

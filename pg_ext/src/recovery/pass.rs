@@ -7,6 +7,7 @@ use cluster::NodeId;
 use cluster::txn::{CoordinatorRecord, Leftovers, Listing, Verdict, decide};
 
 use super::decision::{decisions, forget};
+use super::failover::decided_by_failover;
 use super::local::outcome_here;
 use super::nodes::{Prepared, Sessions, is_absence};
 use super::orphans;
@@ -155,6 +156,13 @@ impl Pass<'_> {
             outcomes.insert(found.gid.transaction, outcome_here(found.gid.transaction)?);
         }
         let decided = if mine.is_empty() { Vec::new() } else { decisions()? };
+        // A commit may have become visible since the pass began, without the followers having it.
+        if mine.iter().any(|found| found.is_old)
+            && !standby::has_standby_all(STANDBY_ANSWERS_WITHIN)
+        {
+            self.tally.leftovers = Leftovers::Some;
+            return Ok(());
+        }
         for found in &mine {
             if found.gid.token.is_some() {
                 // That node's queue does it, as the metadata log says.
@@ -163,6 +171,12 @@ impl Pass<'_> {
                     (false, other) => other,
                     (true, _) => Leftovers::Some,
                 };
+                continue;
+            }
+            if found.is_old
+                && let Some(is_committed) = decided_by_failover(&found.gid)?
+            {
+                self.finish(found, if is_committed { "COMMIT" } else { "ROLLBACK" });
                 continue;
             }
             let record = CoordinatorRecord {

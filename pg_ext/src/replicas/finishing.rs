@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::txn::Gid;
+use cluster::metadata::Metadata;
+use cluster::txn::{Gid, Life};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pgrx::prelude::*;
 
@@ -10,27 +11,29 @@ use super::applying::Applier;
 use super::held;
 use super::journal::Journal;
 use super::receiver;
-use crate::catalog::ActingAs;
-use crate::recovery::decided_elsewhere;
+use crate::catalog::{ActingAs, registry};
+use crate::recovery::{confirmed_metadata, decided_elsewhere, mark_finishing, record_outcome};
 use crate::report::{OrRaise, Report};
 
 /// For the worker that receives changes to end.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Brings everything into the replicas that was received of a node, and returns which are complete.
-/// Of one that was lost in a life, if that is not 0, nothing more comes.
+/// Applies everything that was received of a node, and returns which replicas are complete. `lost_life`
+/// is the incarnation in which the source has failed, or 0 for a planned switchover. After a failure its
+/// transactions are resolved, too.
 #[pg_extern(sql = false)]
 fn finish_replicas(source: i32, lost_life: i64) -> String {
-    let finished = finish(NodeId(source as u32), lost_life).or_raise();
+    let lost = (lost_life != 0).then_some(Life(lost_life as u64));
+    let finished = finish(NodeId(source as u32), lost).or_raise();
     let held = finished.into_iter().map(|(group, partition)| (group.0, partition.0));
-    serde_json::to_string(&held.collect::<Vec<_>>()).unwrap_or_default()
+    serde_json::json!(held.collect::<Vec<_>>()).to_string()
 }
 
-fn finish(source: NodeId, lost_life: i64) -> Result<Vec<(TableId, PartitionNumber)>, Report> {
-    if lost_life == 0 {
-        receiver::end(source)?;
-    }
+fn finish(source: NodeId, lost: Option<Life>) -> Result<Vec<(TableId, PartitionNumber)>, Report> {
+    mark_finishing(source)?;
+    let failure = lost.map(|life| fenced(source).map(|metadata| (metadata, life))).transpose()?;
+    receiver::end(source)?;
     held::watch();
     let mut journal = open_journal(source)?;
     let mut applier = Applier::begin(source, &journal)?;
@@ -38,20 +41,46 @@ fn finish(source: NodeId, lost_life: i64) -> Result<Vec<(TableId, PartitionNumbe
         pgrx::check_for_interrupts!();
         Ok(())
     })?;
-    if lost_life != 0 && !has_ended(source, lost_life)? {
-        end_prepared(&mut applier, &mut journal)?;
-        note_end(source, lost_life)?;
-    }
     let held = held::all()?.into_iter().filter(|held| held.source == source && held.is_complete);
-    Ok(held.map(|held| (held.group, held.partition)).collect())
+    let held: Vec<_> = held.map(|held| (held.group, held.partition)).collect();
+    // A node that has given its replicas up has lost the source's decisions with them.
+    if let Some((metadata, life)) = failure.filter(|_| !held.is_empty()) {
+        // The source may have been restarted since an earlier attempt.
+        let life = metadata.failover_outcome(source).map_or(life, |outcome| outcome.life);
+        record_outcome(&metadata, source, life)?;
+        if !has_ended(source, life.0 as i64)? {
+            end_prepared(source, &mut applier, &mut journal)?;
+            note_end(source, life.0 as i64)?;
+        }
+    }
+    Ok(held)
+}
+
+/// The current metadata, once it is certain that nothing more is received from `source`: the node cannot
+/// return, and this node starts no worker for it.
+fn fenced(source: NodeId) -> Result<Metadata, Report> {
+    let metadata = confirmed_metadata()?;
+    let is_active = registry()?.member(source).is_some_and(|member| member.is_active);
+    if metadata.is_failing_over(source) && !is_active {
+        return Ok(metadata);
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!("node {source} is not fenced for a failover"),
+    )
+    .hint("This is tried again while the node is down."))
 }
 
 /// What is still prepared over there ends as its coordinator has decided, and so does what the node
 /// itself has coordinated.
-fn end_prepared(applier: &mut Applier, journal: &mut Journal) -> Result<(), Report> {
+fn end_prepared(
+    source: NodeId,
+    applier: &mut Applier,
+    journal: &mut Journal,
+) -> Result<(), Report> {
     for text in applier.prepared() {
         let is_committed = match Gid::parse(&text) {
-            Some(gid) => decided_elsewhere(&gid)?.ok_or_else(|| undecided(&text))?,
+            Some(gid) => decided_elsewhere(&gid, source)?.ok_or_else(|| undecided(&text))?,
             // Not of the cluster: nobody can say.
             None => false,
         };
@@ -79,7 +108,7 @@ fn note_end(source: NodeId, lost_life: i64) -> Result<(), Report> {
     )?)
 }
 
-/// Waits for the worker that has it: it ends when the node is down.
+/// Waits for the worker that has the journal open to end.
 fn open_journal(source: NodeId) -> Result<Journal, Report> {
     let begun = Instant::now();
     loop {
@@ -100,11 +129,12 @@ fn undecided(gid: &str) -> Report {
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("transaction \"{gid}\" is not decided yet"),
     )
-    .detail("It has written to a partition that is to go on from its replica.")
+    .detail("It has written to a partition that is failing over, and its coordinator is down or still at work.")
 }
 
 /// What a node that was lost has decided about a transaction that it coordinated in that life or
-/// before, if this node knows.
+/// before, if this node knows. Only for clusters with nodes of release 0.2.0, whose metadata log cannot
+/// record the outcome of a failover.
 pub fn decision_of_lost(gid: &Gid) -> Result<Option<bool>, Report> {
     if !held::are_possible() {
         return Ok(None);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use cluster::ddl::DroppedReplicas;
-use cluster::jobs::{JobKind, may_make_replica, room_for_replicas};
+use cluster::jobs::{JobKind, JobStatus, may_make_replica, room_for_replicas};
 use cluster::metadata::{Metadata, NodeState};
 use cluster::sharding::{Place, Replicated, missing, surplus};
 use cluster::{NodeId, PartitionNumber, TableId};
@@ -58,14 +58,17 @@ impl Keeper {
     /// Has partitions go on elsewhere whose node is down, and replicas be made and dropped, if this
     /// node is the one that does.
     pub fn look_after(&mut self, metadata: &Metadata, me: NodeId) -> Result<(), Report> {
-        submit_takeovers(metadata, me)?;
+        // The look below may wait for the failed node, and the caller starts the job only afterwards.
+        if submit_takeovers(metadata, me)? {
+            return Ok(());
+        }
         let interval = if self.is_busy { SOON } else { LOOK };
         if self.looked.is_some_and(|looked| looked.elapsed() < interval) {
             return Ok(());
         }
         self.looked = Some(Instant::now());
         // All look, so that each knows what was on a node that is gone.
-        let (due, owner) = in_transaction(|| Ok((self.look()?, current_user())))?;
+        let (due, owner) = in_transaction(|| Ok((self.look(metadata)?, current_user())))?;
         let mut active = metadata.nodes().filter(|node| node.state == NodeState::Active);
         if active.next().map(|node| node.id) != Some(me) {
             return Ok(());
@@ -90,17 +93,24 @@ impl Keeper {
         if due.surplus.is_empty() {
             return Ok(());
         }
-        in_transaction(|| {
+        let dropped = in_transaction(|| {
+            // The caller also starts the jobs, failovers among them.
+            Spi::run("SET LOCAL lock_timeout = '1s'")?;
             lock_ddl()?;
             due.surplus.iter().try_for_each(|place| {
                 let Place { group, partition, destination, .. } = *place;
                 let (partition, node) = (Some(partition), Some(destination));
                 drop_everywhere(DroppedReplicas { group, partition, node })
             })
-        })
+        });
+        match dropped {
+            // The next look finds the same surplus.
+            Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => Ok(()),
+            other => other,
+        }
     }
 
-    fn look(&mut self) -> Result<Due, Report> {
+    fn look(&mut self, metadata: &Metadata) -> Result<Due, Report> {
         let wanted = levels()?;
         if wanted.is_empty() {
             self.nodes = Observers::default();
@@ -141,7 +151,9 @@ impl Keeper {
         let missing = missing.map(|it| Ok((it, part_name(it.group, it.partition)?)));
         Ok(Due {
             missing: missing.collect::<Result<_, Report>>()?,
-            surplus: surplus(&all, &active),
+            surplus: surplus(&all, &active, |source, node| {
+                metadata.in_sync_replica_nodes(source).contains(&node)
+            }),
         })
     }
 }
@@ -153,20 +165,28 @@ fn unreadable(error: serde_json::Error) -> Report {
 }
 
 /// Nodes that are down are replaced at once. All nodes submit it, under a key that makes it one job.
-fn submit_takeovers(metadata: &Metadata, me: NodeId) -> Result<(), Report> {
+/// Returns whether such a job has yet to be started.
+fn submit_takeovers(metadata: &Metadata, me: NodeId) -> Result<bool, Report> {
+    let mut is_due = metadata.jobs().all().any(|job| {
+        matches!(job.kind, JobKind::ReplaceNode { .. }) && job.status == JobStatus::Waiting
+    });
     for node in metadata.nodes().filter(|node| metadata.needs_takeover(node.id)) {
         let node = node.id;
-        let key = format!("replace node {node} in epoch {}", metadata.epoch());
-        let owner = in_transaction(|| Ok(current_user()))?;
+        let mut key = format!("replace node {node} in epoch {}", metadata.epoch());
+        // A removal waits for the failover, also if an earlier one was canceled.
+        if let Some(removal) = metadata.forced_removal(node) {
+            key.push_str(&format!(" for job {removal}"));
+        }
         let is_known = metadata.jobs().all().any(|job| {
-            matches!(job.kind, JobKind::ReplaceNode { node: of } if of == node)
-                && !job.status.is_over()
+            job.kind == JobKind::ReplaceNode { node } && (job.key == key || !job.status.is_over())
         });
         if !is_known {
+            let owner = in_transaction(|| Ok(current_user()))?;
             outside(|| submit_as(JobKind::ReplaceNode { node }, key, owner, me))?;
+            is_due = true;
         }
     }
-    Ok(())
+    Ok(is_due)
 }
 
 /// How many replicas there are to be of the partitions of each group; none for those without.

@@ -9,8 +9,9 @@ use pgrx::prelude::*;
 
 use super::{held, journal, publishing, receiver};
 use crate::catalog::{is_installed, registry};
-use crate::jobs::{end_orphans, in_transaction};
+use crate::jobs::{end_orphans, in_transaction, outside};
 use crate::membership::my_identity_if_any;
+use crate::recovery::Unblocker;
 use crate::report::Report;
 use crate::settings;
 use crate::worker::process::{LastTrouble, has_ended};
@@ -28,7 +29,9 @@ pub struct Launcher {
     swept: Option<Instant>,
     /// Since when nobody receives from a stream of this node.
     idle: HashMap<String, Instant>,
+    unblocker: Unblocker,
     trouble: LastTrouble,
+    trouble_of_unblocking: LastTrouble,
     trouble_of_sweeping: LastTrouble,
 }
 
@@ -46,7 +49,12 @@ impl Launcher {
             let done = self.look();
             self.trouble.note("could not look after replicas", done);
         }
-        LOOK
+        let due = outside(|| match my_identity_if_any()? {
+            Some(_) => self.unblocker.look(),
+            None => Ok(None),
+        });
+        let due = self.trouble_of_unblocking.note("could not look after failovers", due);
+        due.flatten().unwrap_or(LOOK)
     }
 
     fn look(&mut self) -> Result<(), Report> {

@@ -17,7 +17,7 @@ use crate::jobs;
 use crate::peers;
 use crate::peers::active;
 use crate::report::{OrRaise, Report};
-use crate::{subparts, worker};
+use crate::{schema_change, subparts, worker};
 
 #[pg_extern(sql = false)]
 fn set_replevel(rel: pg_sys::Oid, replevel: i32) {
@@ -137,7 +137,12 @@ fn check_sources(dropped: &DroppedReplicas) -> Result<(), Report> {
     let is_dropped = |number: u16| dropped.partition.is_none_or(|partition| partition.0 == number);
     let sources = (0u16..).zip(placement).filter(|(number, _)| is_dropped(*number));
     let mut sources = sources.filter_map(|(_, node)| registry.member(*node));
-    let Some(lost) = sources.find(|member| !member.is_active) else { return Ok(()) };
+    // A node that has just died counts as active for some seconds.
+    let missing = schema_change::missing_members()?;
+    let Some(lost) = sources.find(|member| !member.is_active || missing.contains(&member.id))
+    else {
+        return Ok(());
+    };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("replicas cannot be dropped while node \"{}\" is down", lost.name),

@@ -66,15 +66,14 @@ impl Kind for RelieveNode {
 }
 
 fn in_sync(driving: &Driving, node: NodeId) -> Vec<NodeId> {
-    let holders = driving.metadata().replica_holders(node);
-    holders.into_iter().flat_map(|it| it.in_sync.iter().copied()).collect()
+    driving.metadata().in_sync_replica_nodes(node)
 }
 
 impl RelieveNode {
     fn hand_over(&self, holders: &[NodeId]) -> Result<(), Report> {
         lock_ddl()?;
         // What is found now stays so: nothing else changes the schema.
-        let chosen = choose(self.node, &finish(self.node, None, holders)?)?;
+        let chosen = choose(self.node, &finish(self.node, holders)?)?;
         for relocation in &chosen {
             keep_users_off(*relocation, settings::move_lock_timeout())?;
         }
@@ -83,7 +82,7 @@ impl RelieveNode {
             let taking_over = chosen.iter().map(|it| it.destination).collect();
             let work = MoveWork::WaitForHolders { holders: taking_over };
             have_done(&mut Dialog::open_member_session(&member)?, &work)?;
-            finish(self.node, None, holders)?;
+            finish(self.node, holders)?;
         }
         promote(&chosen)
     }

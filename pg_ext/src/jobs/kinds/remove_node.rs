@@ -3,17 +3,19 @@
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
-use cluster::metadata::{MetadataCommand, Outcome, Refusal};
+use cluster::metadata::{MetadataCommand, Outcome, Refusal, RemovalObstacle};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 use serde::{Deserialize, Serialize};
 
+use super::promoting::{choose, partitions_of, replicas_on};
 use crate::catalog::registry;
 use crate::jobs::driving::Driving;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::work;
 use crate::membership::{Dialog, my_identity};
 use crate::moving::forget_pins_to;
+use crate::recovery::confirmed_metadata;
 use crate::replicated;
 use crate::report::Report;
 use crate::schema_change::lock_ddl;
@@ -21,6 +23,8 @@ use crate::worker;
 
 /// For logging in to the node that goes, and for its answer.
 const BOUND: Duration = Duration::from_secs(5);
+/// Between two looks at a failover that the removal waits for.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 /// The node.
 pub struct RemoveNode {
@@ -51,6 +55,11 @@ impl Kind for RemoveNode {
                     let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
                     return Err(Report::new(code, format!("node {} is the only one", self.node)));
                 }
+                if let Some(reason) = work::in_transaction(|| self.reason_to_wait(&name))? {
+                    driving.tell(&reason)?;
+                    work::pause(LOOK_AGAIN);
+                    return Ok(Next::Again);
+                }
                 driving.save(&State::Removing { connstr, name })?;
                 Ok(Next::Again)
             }
@@ -75,6 +84,57 @@ impl Kind for RemoveNode {
 }
 
 impl RemoveNode {
+    /// The failover that has to come first: a removal makes the log forget which replicas are in sync.
+    fn reason_to_wait(&self, name: &str) -> Result<Option<String>, Report> {
+        let (node, metadata) = (self.node, confirmed_metadata()?);
+        let has_partitions = partitions_of(&[])?.iter().any(|it| it.node == node);
+        // Without force, `check_empty` refuses a node with partitions.
+        Ok(match metadata.removal_obstacle(node, has_partitions && self.force) {
+            None => None,
+            Some(RemovalObstacle::OwnFailover) if metadata.has_standby_in_sync(node) => {
+                Some(format!(
+                    "waits for the standby of node {node} to take over; after shardman.rm_standby({node}) its replicas are promoted"
+                ))
+            }
+            Some(RemovalObstacle::OwnFailover) => Some(format!(
+                "waits for the failover of node {node} to its replicas; see its job replace_node"
+            )),
+            Some(RemovalObstacle::FailoverOf(failed)) => Some(format!(
+                "waits for the failover of node {failed}, whose replicas are on node {node}"
+            )),
+            // Any question shows whether the node is alive.
+            Some(RemovalObstacle::ActiveWithReplicas) => match replicas_on(node, node)? {
+                None => Some(format!(
+                    "waits for node {node} to be marked down, so that its replicas are promoted"
+                )),
+                Some(_) => {
+                    self.check_no_replica_is_lost(&metadata.in_sync_replica_nodes(node), name)?;
+                    None
+                }
+            },
+        })
+    }
+
+    /// Refuses to remove a running node whose partitions have replicas on the nodes `in_sync`.
+    fn check_no_replica_is_lost(&self, in_sync: &[NodeId], name: &str) -> Result<(), Report> {
+        let node = self.node;
+        let mut replicas = Vec::new();
+        for replica_node in in_sync {
+            // A running node takes a replica node that does not answer out of sync.
+            replicas.extend(replicas_on(*replica_node, node)?.into_iter().flatten());
+        }
+        if choose(node, &replicas)?.is_empty() {
+            return Ok(());
+        }
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+            format!("node \"{name}\" is running, and its partitions have replicas in sync"),
+        )
+        .detail(format!(
+            "Removing it would lose them; promote them first, with shardman.drain_node({node}, promote => true)."
+        )))
+    }
+
     /// Takes its record out of the log, while no table can be given to it.
     fn take_out(&self, name: &str) -> Result<(), Report> {
         lock_ddl()?;

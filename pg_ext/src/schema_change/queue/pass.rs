@@ -75,6 +75,7 @@ impl Queue {
             && position >= view.tail.position
             && !standing::has_stepped_down()
         {
+            in_transaction(crate::recovery::forget_overruled_decisions)?;
             shard_map::compare(&own)?;
             replicated::catch_up(&own, || {
                 propose(MetadataCommand::ReturnNode { node: me, position })

@@ -11,6 +11,7 @@ pub mod lost_disk;
 mod newcomers;
 mod old_servers;
 mod pins;
+mod promotion;
 mod replicas;
 mod schedule;
 mod server;

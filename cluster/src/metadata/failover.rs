@@ -1,0 +1,218 @@
+//! What the metadata log knows of a failover to replicas, and what others have to wait for meanwhile.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Metadata, NodeState, Refusal};
+use crate::NodeId;
+use crate::jobs::{Job, JobId, JobKind};
+use crate::txn::{Life, TransactionName};
+
+/// The fate of all distributed transactions that a failed node has coordinated.
+///
+/// A transaction is committed if its commit has reached the promotion target, since the failed node's own
+/// part of it is there exactly then. This overrules the failed node's decision rows. The record is
+/// kept until the node is active again, and the node deletes the overruled rows before that.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverOutcome {
+    /// The replica node whose copy of the decision rows was read.
+    pub target: NodeId,
+    /// The incarnation in which the node failed.
+    pub life: Life,
+    /// Incarnation and id of each committed transaction that may still have a prepared part.
+    pub committed: BTreeSet<(Life, u64)>,
+}
+
+impl FailoverOutcome {
+    /// Whether the prepared parts of a transaction of the failed node are to be committed.
+    pub fn commits(&self, transaction: TransactionName) -> bool {
+        self.committed.contains(&(transaction.life, transaction.xid))
+    }
+}
+
+/// Why removing a node now would lose replicas that are in sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemovalObstacle {
+    /// The node is down, and its replicas have not been promoted yet.
+    OwnFailover,
+    /// The node counts as active, and other nodes have replicas of its partitions in sync.
+    ActiveWithReplicas,
+    /// The node holds replicas of this other node, which is down.
+    FailoverOf(NodeId),
+}
+
+impl Metadata {
+    /// The outcome of the node's transactions, if it has failed over and has not been active since.
+    pub fn failover_outcome(&self, id: NodeId) -> Option<&FailoverOutcome> {
+        self.failover_outcomes.get(&id)
+    }
+
+    /// Whether a failover of the node has begun and not ended. The node cannot return meanwhile.
+    pub fn is_failing_over(&self, id: NodeId) -> bool {
+        self.replica_holders(id).is_some_and(|holders| holders.are_taking_over)
+    }
+
+    /// The nodes whose replicas of the node's partitions are in sync.
+    pub fn in_sync_replica_nodes(&self, id: NodeId) -> Vec<NodeId> {
+        self.replica_holders(id).into_iter().flat_map(|it| &it.in_sync).copied().collect()
+    }
+
+    /// The unfinished job by which the operator removes the node by force.
+    pub fn forced_removal(&self, id: NodeId) -> Option<JobId> {
+        let removes_it = |job: &&Job| job.kind == JobKind::RemoveNode { node: id, force: true };
+        self.running_jobs().find(removes_it).map(|job| job.id)
+    }
+
+    /// Whether the node is down and the operator has said that it will not come back.
+    pub fn is_given_up(&self, id: NodeId) -> bool {
+        self.is_down(id) && self.forced_removal(id).is_some()
+    }
+
+    /// Whether the node that drives a failover has a request in the queue for the DDL lock.
+    pub fn failover_awaits_ddl_lock(&self) -> bool {
+        self.running_jobs().any(|job| {
+            matches!(job.kind, JobKind::ReplaceNode { node } if self.is_failing_over(node))
+                && self.ddl.line().any(|request| Some(request.node) == job.driver)
+        })
+    }
+
+    /// What has to happen before a node is removed. `has_partitions` says whether it still holds some.
+    pub fn removal_obstacle(&self, id: NodeId, has_partitions: bool) -> Option<RemovalObstacle> {
+        if has_partitions && !self.in_sync_replica_nodes(id).is_empty() {
+            return Some(match self.is_down(id) {
+                true => RemovalObstacle::OwnFailover,
+                false => RemovalObstacle::ActiveWithReplicas,
+            });
+        }
+        let mut failed = self.nodes.keys().copied().filter(|node| self.needs_takeover(*node));
+        let source = failed.find(|node| self.in_sync_replica_nodes(*node).contains(&id));
+        source.filter(|_| !self.is_given_up(id)).map(RemovalObstacle::FailoverOf)
+    }
+
+    fn is_down(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|member| member.state == NodeState::Down)
+    }
+
+    fn running_jobs(&self) -> impl Iterator<Item = &Job> {
+        self.jobs().all().filter(|job| !job.status.is_over() && job.ending.is_none())
+    }
+
+    /// The first outcome stays: participants may have acted on it.
+    pub(super) fn record_outcome(
+        &mut self,
+        id: NodeId,
+        outcome: FailoverOutcome,
+    ) -> Result<(), Refusal> {
+        if !self.is_failing_over(id) {
+            return Err(Refusal::NotInState { id, wanted: NodeState::Down });
+        }
+        self.failover_outcomes.entry(id).or_insert(outcome);
+        Ok(())
+    }
+
+    /// An active node answers for its transactions itself. The outcome of a removed node stays, for
+    /// participants that are down.
+    pub(super) fn forget_outcomes_of_active_nodes(&mut self) {
+        let nodes = &self.nodes;
+        let is_active = |id| nodes.get(&id).is_some_and(|it| it.state == NodeState::Active);
+        self.failover_outcomes.retain(|id, _| !is_active(*id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SystemIdentifier;
+    use crate::jobs::JobCommand;
+    use crate::metadata::founded::founded;
+    use crate::metadata::{DdlCommand, LogVersion, MetadataCommand, Outcome, ReplicaCommand};
+
+    const FAILED: NodeId = NodeId(1);
+    const TARGET: NodeId = NodeId(2);
+    const LIFE: Life = Life(10);
+
+    /// Two active nodes; the second has replicas of the first in sync.
+    fn cluster() -> Metadata {
+        let mut metadata = founded();
+        let (name, connstr) = (String::new(), "host=two".into());
+        let system_identifier = SystemIdentifier(2);
+        metadata.apply(MetadataCommand::AddNode { name, connstr, system_identifier });
+        metadata.apply(MetadataCommand::ActivateNode { node: TARGET });
+        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginLife { node: FAILED, life: LIFE }));
+        let in_sync = BTreeSet::from([TARGET]);
+        metadata.apply(about_failed(ReplicaCommand::NoteSync { life: LIFE, in_sync, note: 1 }));
+        metadata
+    }
+
+    fn about_failed(command: ReplicaCommand) -> MetadataCommand {
+        MetadataCommand::Replicas { node: FAILED, command }
+    }
+
+    fn record(xid: u64) -> MetadataCommand {
+        let committed = BTreeSet::from([(LIFE, xid)]);
+        let outcome = FailoverOutcome { target: TARGET, life: LIFE, committed };
+        about_failed(ReplicaCommand::RecordOutcome(outcome))
+    }
+
+    fn commits(metadata: &Metadata, life: Life, xid: u64) -> Option<bool> {
+        let transaction = TransactionName { coordinator: FAILED, life, xid };
+        metadata.failover_outcome(FAILED).map(|outcome| outcome.commits(transaction))
+    }
+
+    /// The failover has begun, and transaction 5 is recorded as committed.
+    fn failing_over() -> Metadata {
+        let mut metadata = cluster();
+        metadata.apply(MetadataCommand::MarkDown { node: FAILED });
+        assert!(matches!(metadata.apply(record(4)), Outcome::Refused(_)), "it is not fenced");
+        metadata.apply(about_failed(ReplicaCommand::BeginTakeover));
+        assert_eq!(metadata.apply(record(5)), Outcome::Applied);
+        metadata
+    }
+
+    #[test]
+    fn the_first_outcome_holds_until_the_node_is_active_again() {
+        let mut metadata = failing_over();
+        metadata.apply(record(6));
+        metadata.apply(about_failed(ReplicaCommand::EndTakeover));
+        let stored = serde_json::to_string(&metadata).expect("JSON");
+        let mut metadata: Metadata = serde_json::from_str(&stored).expect("readable");
+        assert_eq!(commits(&metadata, LIFE, 5), Some(true));
+        assert_eq!([commits(&metadata, LIFE, 6), commits(&metadata, Life(9), 5)], [Some(false); 2]);
+        metadata.apply(MetadataCommand::ReturnNode { node: FAILED, position: Default::default() });
+        assert_eq!(commits(&metadata, LIFE, 5), None);
+        assert_eq!(record(5).since(), LogVersion(3));
+    }
+
+    #[test]
+    fn the_outcome_outlives_the_removal_of_the_node() {
+        let mut metadata = failing_over();
+        metadata.apply(MetadataCommand::RemoveNode { node: FAILED });
+        assert_eq!(commits(&metadata, LIFE, 5), Some(true));
+    }
+
+    #[test]
+    fn a_copy_of_the_failed_node_does_not_stop_a_failover_whose_outcome_is_recorded() {
+        let mut metadata = failing_over();
+        metadata.doubt_replicas(FAILED);
+        assert_eq!(metadata.in_sync_replica_nodes(FAILED), [TARGET]);
+    }
+
+    #[test]
+    fn no_removal_loses_replicas_in_sync_unless_their_node_is_given_up() {
+        use RemovalObstacle::{ActiveWithReplicas, FailoverOf, OwnFailover};
+        let mut metadata = cluster();
+        assert_eq!(metadata.removal_obstacle(FAILED, true), Some(ActiveWithReplicas));
+        assert_eq!(metadata.removal_obstacle(FAILED, false), None);
+        assert_eq!(metadata.removal_obstacle(TARGET, true), None);
+        metadata.apply(MetadataCommand::MarkDown { node: FAILED });
+        assert_eq!(metadata.removal_obstacle(FAILED, true), Some(OwnFailover));
+        let kind = JobKind::RemoveNode { node: TARGET, force: true };
+        let (key, owner) = ("k".to_owned(), "alice".to_owned());
+        let submit = JobCommand::Submit { key, kind, owner, home: TARGET, at: 0 };
+        metadata.apply(MetadataCommand::Job(submit));
+        assert_eq!(metadata.removal_obstacle(TARGET, true), Some(FailoverOf(FAILED)));
+        metadata.apply(MetadataCommand::MarkDown { node: TARGET });
+        assert_eq!(metadata.removal_obstacle(TARGET, true), None);
+    }
+}

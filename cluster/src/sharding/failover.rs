@@ -1,0 +1,249 @@
+//! Failover: which replicas are promoted when a node is down, and what becomes of the transactions
+//! that stand in the way.
+//!
+//! The last commit of a failed node may have reached one replica node and not another. It is whole
+//! or absent only if all partitions are promoted on one node, the *target*, and if that node's copy
+//! of the commit decisions settles what the failed node has left prepared elsewhere.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Place, Replicated};
+use crate::NodeId;
+
+/// What is known about the replicas of a failed node.
+#[derive(Clone, Copy, Debug)]
+pub struct Survey<'a> {
+    /// The failed node's partitions that may have replicas. Each lists the in-sync replica nodes that
+    /// have answered and hold a complete replica of it.
+    pub partitions: &'a [Replicated],
+    /// In-sync replica nodes that have not answered, and that the operator has not given up.
+    pub unreachable: &'a [NodeId],
+    /// The target whose commit decisions an earlier attempt has put into the metadata log.
+    pub recorded_target: Option<NodeId>,
+    /// Whether the operator gives the failed node up, so that its own data will not come back.
+    pub is_forced: bool,
+}
+
+/// What a failover is to do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FailoverPlan {
+    /// No partition has a replica in sync.
+    NothingToPromote,
+    /// Promote these replicas.
+    Promote {
+        /// The node whose commit decisions count.
+        target: NodeId,
+        /// One replica for each partition that has any.
+        promotions: Vec<Place>,
+    },
+    /// Wait for these nodes: they may hold replicas that no other node has.
+    WaitForReplicaNodes(Vec<NodeId>),
+    /// Wait for the failed node or for the operator: promoting the replicas on these nodes could keep
+    /// a part of a transaction.
+    WaitForOperator(Vec<NodeId>),
+}
+
+/// Chooses the replicas to promote, or says what to wait for.
+///
+/// Replicas made by hand, of tables that are to have none, are promoted wherever they are. Such
+/// tables have the guarantees of tables without replicas, and must not keep the others waiting.
+pub fn plan_failover(survey: &Survey<'_>) -> FailoverPlan {
+    let Survey { partitions, unreachable, recorded_target, is_forced } = *survey;
+    let nodes: BTreeSet<NodeId> = partitions.iter().flat_map(|it| &it.replicas).copied().collect();
+    let held_by = |node: NodeId| partitions.iter().filter(move |it| it.replicas.contains(&node));
+    let rank = |node: &&NodeId| {
+        let wanted = held_by(**node).filter(|it| it.wanted > 0).count();
+        (Some(**node) == recorded_target, wanted, held_by(**node).count(), Reverse(**node))
+    };
+    let target = nodes.iter().max_by_key(rank).copied();
+    let is_on_target = |it: &Replicated| target.is_some_and(|node| it.replicas.contains(&node));
+    let is_spread =
+        partitions.iter().any(|it| it.wanted > 0 && !it.replicas.is_empty() && !is_on_target(it));
+    let lacks_replica = partitions.iter().any(|it| it.replicas.is_empty());
+    let is_other_target = recorded_target.is_some() && recorded_target != target;
+
+    if let Some(recorded) = recorded_target.filter(|node| unreachable.contains(node))
+        && !partitions.is_empty()
+    {
+        return FailoverPlan::WaitForReplicaNodes(vec![recorded]);
+    }
+    if !unreachable.is_empty() && (lacks_replica || is_spread) {
+        return FailoverPlan::WaitForReplicaNodes(unreachable.to_vec());
+    }
+    let Some(target) = target else { return FailoverPlan::NothingToPromote };
+    if (is_spread || is_other_target) && !is_forced {
+        return FailoverPlan::WaitForOperator(nodes.into_iter().collect());
+    }
+    let promotion = |it: &Replicated| {
+        let node = if is_on_target(it) { Some(&target) } else { it.replicas.iter().min() };
+        node.map(|node| it.place(*node))
+    };
+    FailoverPlan::Promote { target, promotions: partitions.iter().filter_map(promotion).collect() }
+}
+
+/// The kind of lock for which a failover waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AwaitedLock {
+    /// A lock of PostgreSQL. Statements on healthy partitions queue up behind the failover.
+    Local,
+    /// The cluster's DDL lock. Only other schema changes queue up behind the failover.
+    Ddl,
+}
+
+/// What to do with a process whose transaction blocks a failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Eviction {
+    /// Nothing yet: the transaction may end by itself.
+    Wait,
+    /// Cancel its statement.
+    Cancel,
+    /// End the process.
+    Terminate,
+}
+
+/// How long a promotion waits for one local lock before it lets the queue behind it go on.
+pub const PROMOTION_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCAL_LOCK_GRACE: Duration = Duration::from_millis(300);
+const DDL_LOCK_GRACE: Duration = Duration::from_secs(2);
+/// A statement can catch its cancellation and go on, with its locks.
+const CANCEL_GRACE: Duration = Duration::from_secs(2);
+
+/// Decides about a transaction that has blocked a failover for `blocking`. `is_cancelable` says that
+/// it belongs to a client and runs a statement.
+pub fn eviction(lock: AwaitedLock, blocking: Duration, is_cancelable: bool) -> Eviction {
+    let grace = match lock {
+        AwaitedLock::Local => LOCAL_LOCK_GRACE,
+        AwaitedLock::Ddl => DDL_LOCK_GRACE,
+    };
+    match blocking.checked_sub(grace) {
+        None => Eviction::Wait,
+        Some(overdue) if is_cancelable && overdue < CANCEL_GRACE => Eviction::Cancel,
+        Some(_) => Eviction::Terminate,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::FailoverPlan::{NothingToPromote, Promote, WaitForOperator, WaitForReplicaNodes};
+    use super::*;
+    use crate::{PartitionNumber, TableId};
+
+    const SURVEY: Survey<'static> =
+        Survey { partitions: &[], unreachable: &[], recorded_target: None, is_forced: false };
+
+    fn nodes(ids: &[u32]) -> Vec<NodeId> {
+        ids.iter().map(|id| NodeId(*id)).collect()
+    }
+
+    /// Partitions of node 9, each given by its replica nodes and the number of replicas wanted.
+    fn partitions(all: &[(&[u32], u16)]) -> Vec<Replicated> {
+        let partition = |(number, (replicas, wanted)): (u16, &(&[u32], u16))| Replicated {
+            group: TableId(1),
+            partition: PartitionNumber(number),
+            node: NodeId(9),
+            replicas: nodes(replicas),
+            wanted: *wanted,
+        };
+        (0u16..).zip(all).map(partition).collect()
+    }
+
+    /// The target, and the node of each promotion.
+    fn promoted(survey: Survey<'_>) -> (u32, Vec<u32>) {
+        match plan_failover(&survey) {
+            Promote { target, promotions } => {
+                (target.0, promotions.iter().map(|place| place.destination.0).collect())
+            }
+            other => panic!("nothing is promoted: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_node_with_all_partitions_is_the_target() {
+        let partitions = &partitions(&[(&[1, 2], 2), (&[2], 1), (&[], 1)]);
+        assert_eq!(promoted(Survey { partitions, ..SURVEY }), (2, vec![2, 2]));
+    }
+
+    #[test]
+    fn replicas_made_by_hand_are_promoted_wherever_they_are() {
+        let partitions = &partitions(&[(&[1], 0), (&[1], 0), (&[2], 1)]);
+        assert_eq!(promoted(Survey { partitions, ..SURVEY }), (2, vec![1, 1, 2]));
+    }
+
+    #[test]
+    fn replicas_on_several_nodes_are_promoted_only_by_force() {
+        let partitions = &partitions(&[(&[1], 1), (&[2], 1)]);
+        let survey = Survey { partitions, ..SURVEY };
+        assert_eq!(plan_failover(&survey), WaitForOperator(nodes(&[1, 2])));
+        assert_eq!(promoted(Survey { is_forced: true, ..survey }), (1, vec![1, 2]));
+    }
+
+    #[test]
+    fn a_replica_node_that_is_down_is_waited_for_unless_another_has_everything() {
+        let unreachable = &nodes(&[1]);
+        for is_forced in [false, true] {
+            let partitions = &partitions(&[(&[2], 2), (&[], 1)]);
+            let survey = Survey { partitions, unreachable, is_forced, ..SURVEY };
+            assert_eq!(plan_failover(&survey), WaitForReplicaNodes(nodes(&[1])));
+        }
+        let partitions = &partitions(&[(&[2], 2)]);
+        assert_eq!(promoted(Survey { partitions, unreachable, ..SURVEY }), (2, vec![2]));
+        assert_eq!(plan_failover(&Survey { unreachable, ..SURVEY }), NothingToPromote);
+    }
+
+    #[test]
+    fn a_target_whose_decisions_are_recorded_stays_the_target() {
+        let recorded = Survey { recorded_target: Some(NodeId(2)), ..SURVEY };
+        let both = &partitions(&[(&[1, 2], 2)]);
+        assert_eq!(promoted(Survey { partitions: both, ..recorded }), (2, vec![2]));
+        let gone = Survey { partitions: &partitions(&[(&[1], 2)]), ..recorded };
+        let down = Survey { unreachable: &nodes(&[2]), ..gone };
+        assert_eq!(plan_failover(&down), WaitForReplicaNodes(nodes(&[2])));
+        assert_eq!(plan_failover(&gone), WaitForOperator(nodes(&[1])));
+        assert_eq!(promoted(Survey { is_forced: true, ..gone }), (1, vec![1]));
+        assert_eq!(plan_failover(&Survey { partitions: &[], ..down }), NothingToPromote);
+    }
+
+    #[test]
+    fn a_blocker_is_canceled_before_it_is_terminated() {
+        let at = |millis, is_cancelable| {
+            eviction(AwaitedLock::Local, Duration::from_millis(millis), is_cancelable)
+        };
+        assert_eq!([at(0, true), at(0, false)], [Eviction::Wait; 2]);
+        assert_eq!([at(500, true), at(500, false)], [Eviction::Cancel, Eviction::Terminate]);
+        assert_eq!(at(3000, true), Eviction::Terminate);
+        assert_eq!(eviction(AwaitedLock::Ddl, Duration::from_secs(1), false), Eviction::Wait);
+        assert!(2 * LOCAL_LOCK_GRACE < PROMOTION_LOCK_TIMEOUT, "the first attempt can succeed");
+    }
+
+    proptest! {
+        #[test]
+        fn no_plan_splits_a_transaction_or_leaves_a_replica_behind(
+            all in prop::collection::vec((prop::sample::subsequence(vec![1u32, 2, 3], 0..=3), 0u16..3), 0..6),
+            is_one_unreachable: bool, recorded in prop::option::of(1u32..5),
+        ) {
+            let all: Vec<_> = all.iter().map(|(replicas, wanted)| (&replicas[..], *wanted)).collect();
+            let partitions = &partitions(&all);
+            let unreachable = &nodes(if is_one_unreachable { &[4] } else { &[] });
+            let recorded_target = recorded.map(NodeId);
+            let promotions = match plan_failover(&Survey { partitions, unreachable, recorded_target, ..SURVEY }) {
+                WaitForOperator(_) | WaitForReplicaNodes(_) => return Ok(()),
+                NothingToPromote => Vec::new(),
+                Promote { target, promotions } => {
+                    prop_assert!(recorded_target.is_none_or(|recorded| recorded == target));
+                    for place in &promotions {
+                        let partition = &partitions[usize::from(place.partition.0)];
+                        prop_assert!(partition.replicas.contains(&place.destination));
+                        prop_assert!(partition.wanted == 0 || place.destination == target);
+                    }
+                    promotions
+                }
+            };
+            let may_have_replica = |it: &&Replicated| is_one_unreachable || !it.replicas.is_empty();
+            prop_assert_eq!(promotions.len(), partitions.iter().filter(may_have_replica).count());
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Failover to replicas at awkward moments: during a COMMIT, with several nodes down, behind locks.
+
+use std::thread::JoinHandle;
+
+use anyhow::{Context, ensure};
+use regress::{PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node};
+
+use super::bank::BOUND;
+
+const T: &str = "\"Überweisung t\"";
+
+/// Creates a table with one partition on each of `parts` nodes, and 100 rows whose `v` is 0.
+fn create(session: &Session, table: &str, parts: u16, replicas: u16) -> anyhow::Result<()> {
+    session.run(&format!(
+        "CREATE TABLE {table} (id int PRIMARY KEY, v int)
+             WITH (distributed_by = 'id', num_parts = {parts}, replicas = {replicas})"
+    ))?;
+    session.run(&format!("INSERT INTO {table} SELECT i, 0 FROM generate_series(1, 100) AS i"))?;
+    let in_sync = format!("rel = '{table}'::regclass AND in_sync");
+    until(
+        session,
+        &format!("count(*) = {} FROM shardman.replicas WHERE {in_sync}", parts * replicas),
+    )
+}
+
+/// A cluster with the table [`T`]. The replica of the last node's partition is on node 1.
+fn cluster_of(nodes: u16) -> anyhow::Result<(TestCluster, Session)> {
+    let cluster = TestCluster::up(nodes)?;
+    let one = cluster.session(1)?;
+    create(&one, T, nodes, 1)?;
+    ensure!(
+        one.integer(&format!("SELECT node_id FROM shardman.replicas WHERE source = {nodes}"))? == 1
+    );
+    Ok((cluster, one))
+}
+
+/// Waits until `SELECT condition` is true.
+fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
+    eventually(condition, BOUND, || {
+        Ok((session.value(&format!("SELECT {condition}"))? == "t").then_some(()))
+    })
+}
+
+fn until_failed_over(session: &Session, node: u16) -> anyhow::Result<()> {
+    let left = format!("rel = '{T}'::regclass AND node_id = {node}");
+    until(session, &format!("count(*) = 0 FROM shardman.parts WHERE {left}"))?;
+    until(
+        session,
+        &format!("in_sync = '{{}}' FROM shardman.replica_holders WHERE node_id = {node}"),
+    )
+}
+
+fn restart(cluster: &TestCluster, node: u16, witness: &Session) -> anyhow::Result<()> {
+    cluster.on_node("start", node)?;
+    until(witness, &format!("state = 'active' FROM shardman.nodes WHERE id = {node}"))
+}
+
+/// Stops the processes of a server that `pg_stat_activity` shows under a condition.
+fn pause(session: &Session, condition: &str) -> anyhow::Result<Vec<PausedProcess>> {
+    let pids = session.rows(&format!("SELECT pid FROM pg_stat_activity WHERE {condition}"))?;
+    ensure!(!pids.is_empty(), "no process has {condition}");
+    pids.into_iter().flatten().flatten().map(|pid| PausedProcess::stop(&pid)).collect()
+}
+
+/// Adds 1 to the given rows in one transaction, and returns when its coordinator has committed and
+/// waits for a replica node.
+fn commit_unacknowledged(
+    cluster: &TestCluster,
+    node: u16,
+    rows: &[(&str, i64)],
+) -> anyhow::Result<(String, JoinHandle<anyhow::Result<()>>)> {
+    let session = cluster.session(node)?;
+    let process = format!("pid = {}", session.value("SELECT pg_backend_pid()")?);
+    session.run("BEGIN")?;
+    for (table, key) in rows {
+        session.run(&format!("UPDATE {table} SET v = v + 1 WHERE id = {key}"))?;
+    }
+    let commit = std::thread::spawn(move || session.run("COMMIT"));
+    let waits = format!("wait_event = 'SyncRep' FROM pg_stat_activity WHERE {process}");
+    until(&cluster.session(node)?, &waits)?;
+    Ok((process, commit))
+}
+
+/// Kills `node` during two commits that it coordinates. That of `received` has reached the replica on
+/// node 1, that of `lost` has not. No participant has heard of either.
+fn kill_during_commits(
+    cluster: &TestCluster,
+    node: u16,
+    received: &[(&str, i64)],
+    lost: &[(&str, i64)],
+) -> anyhow::Result<()> {
+    let (victim, target) = (cluster.session(node)?, cluster.session(1)?);
+    let decisions = format!("FROM shardman_replica.commit_decision WHERE coordinator = {node}");
+    until(&target, &format!("count(*) = 0 {decisions}"))?;
+    // Otherwise the keeper would take the replica out of sync.
+    let _keeper = pause(&victim, "backend_type = 'shardman keeper'")?;
+    let sender = pause(&victim, "backend_type = 'walsender'")?;
+    let (process, first) = commit_unacknowledged(cluster, node, received)?;
+    let _backend = pause(&victim, &process)?;
+    drop(sender);
+    until(&target, &format!("count(*) = 1 {decisions}"))?;
+    let _sender = pause(&victim, "backend_type = 'walsender'")?;
+    let (_, second) = commit_unacknowledged(cluster, node, lost)?;
+    cluster.on_node("kill", node)?;
+    for commit in [first, second] {
+        ensure!(commit.join().expect("no panic").is_err(), "the commit was acknowledged");
+    }
+    Ok(())
+}
+
+/// Checks that exactly these rows of a table have been changed, once.
+fn ensure_changed(session: &Session, table: &str, keys: &[i64]) -> anyhow::Result<()> {
+    let changed = eventually("the table can be read", BOUND, || {
+        session
+            .rows(&format!("SELECT id || '=' || v FROM {table} WHERE v <> 0 ORDER BY id"))
+            .map(Some)
+    })?;
+    let changed: Vec<_> = changed.into_iter().flatten().flatten().collect();
+    let mut keys = keys.to_vec();
+    keys.sort_unstable();
+    let expected: Vec<_> = keys.iter().map(|key| format!("{key}=1")).collect();
+    ensure!(changed == expected, "{table} has {changed:?}, not {expected:?}");
+    Ok(())
+}
+
+/// The participant's recovery worker sleeps through the failover, and through the coordinator's return
+/// if there is one.
+fn fail_over_during_commits(coordinator_returns: bool) -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let two = cluster.session(2)?;
+    let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
+    let recovery = pause(&two, "backend_type = 'shardman recovery worker'")?;
+    kill_during_commits(&cluster, 3, &[(T, own[0]), (T, other[0])], &[(T, own[1]), (T, other[1])])?;
+    until_failed_over(&one, 3)?;
+    // The target has cleared away what it had received.
+    until(&one, "applied = 0 FROM shardman.replica_source WHERE node_id = 3")?;
+    if coordinator_returns {
+        restart(&cluster, 3, &one)?;
+    }
+    drop(recovery);
+    until(&two, "count(*) = 0 FROM pg_prepared_xacts")?;
+    ensure_changed(&one, T, &[own[0], other[0]])
+}
+
+#[test]
+fn no_transaction_stays_in_doubt_after_a_failover() -> anyhow::Result<()> {
+    fail_over_during_commits(false)
+}
+
+#[test]
+fn a_coordinator_that_returns_follows_the_outcome_of_its_failover() -> anyhow::Result<()> {
+    fail_over_during_commits(true)
+}
+
+/// Node 2 takes part with a partition that fails over and with one that waits for it.
+#[test]
+fn a_participant_that_fails_with_its_coordinator_gets_the_same_outcome() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(4)?;
+    create(&one, "u", 4, 0)?;
+    let (own, other) = (keys_on_node(&cluster, T, 4)?, keys_on_node(&cluster, T, 2)?);
+    let plain = keys_on_node(&cluster, "u", 2)?;
+    let rows = |at: usize| [(T, own[at]), (T, other[at]), ("u", plain[at])];
+    let recovery = pause(&cluster.session(2)?, "backend_type = 'shardman recovery worker'")?;
+    kill_during_commits(&cluster, 4, &rows(0), &rows(1))?;
+    cluster.on_node("kill", 2)?;
+    drop(recovery);
+    until_failed_over(&one, 4)?;
+    until_failed_over(&one, 2)?;
+    ensure_changed(&one, T, &[own[0], other[0]])?;
+    // The log forgets the outcome when the coordinator is back.
+    restart(&cluster, 4, &one)?;
+    restart(&cluster, 2, &one)?;
+    until(&cluster.session(2)?, "count(*) = 0 FROM pg_prepared_xacts")?;
+    ensure_changed(&one, "u", &[plain[0]])
+}
+
+#[test]
+fn replicas_of_a_node_stay_together_after_another_has_joined() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    cluster.dev(&["add"])?;
+    create(&one, "u", 4, 1)?;
+    let nodes =
+        "SELECT string_agg(DISTINCT node_id::text, ' ') FROM shardman.replicas WHERE source = 3";
+    let nodes = one.value(nodes)?;
+    ensure!(nodes == "1", "the replicas of node 3 are on nodes {nodes}");
+    Ok(())
+}
+
+#[test]
+fn removing_a_node_by_force_promotes_its_replicas_first() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let remove = || {
+        let job = one.integer("SELECT shardman.rm_node(3, force => true)")?;
+        regress::jobs::ended(&cluster, job)
+    };
+    let (status, message) = remove()?;
+    ensure!(status == "failed" && message.contains("promote => true"), "{status}: {message}");
+    cluster.on_node("kill", 3)?;
+    let (status, message) = remove()?;
+    ensure!(status == "done", "{status}: {message}");
+    ensure!(one.integer("SELECT count(*) FROM shardman.lost_parts")? == 0);
+    ensure!(one.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    Ok(())
+}
+
+#[test]
+fn a_schema_change_drops_no_replicas_of_a_node_that_has_just_died() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    cluster.on_node("kill", 3)?;
+    // It succeeds if the failover was faster.
+    if let Err(error) = one.run(&format!("ALTER TABLE {T} ADD note text")) {
+        let refusal = db_error(&error).context("the server has answered")?;
+        ensure!(["55000", "40001"].contains(&refusal.code().code()), "{refusal:?}");
+    }
+    until_failed_over(&one, 3)?;
+    ensure!(one.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    Ok(())
+}
+
+#[test]
+fn a_failover_waits_for_a_replica_node_that_is_down() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(4)?;
+    drop(one);
+    // Node 4 must not notice that node 1 dies a moment before it.
+    let keeper = pause(&cluster.session(4)?, "backend_type = 'shardman keeper'")?;
+    cluster.on_node("kill", 1)?;
+    cluster.on_node("kill", 4)?;
+    drop(keeper);
+    let two = cluster.session(2)?;
+    let job = "FROM shardman.cmd_log WHERE cmd_type = 'replace_node' AND cmd_opts::text = '{4}'";
+    until(
+        &two,
+        &format!("bool_or(status = 'success' OR message LIKE 'waits for replicas%') {job}"),
+    )?;
+    restart(&cluster, 1, &two)?;
+    until_failed_over(&two, 4)?;
+    ensure!(two.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    Ok(())
+}
+
+#[test]
+fn a_failover_ends_the_transactions_that_block_it() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    create(&one, "u", 3, 0)?;
+    let (here, there) = (keys_on_node(&cluster, T, 1)?[0], keys_on_node(&cluster, T, 2)?[0]);
+    let (idle, busy, changer) = (cluster.session(1)?, cluster.session(1)?, cluster.session(2)?);
+    idle.run(&format!("BEGIN; UPDATE {T} SET v = 1 WHERE id = {here}"))?;
+    busy.run(&format!("BEGIN; UPDATE {T} SET v = 1 WHERE id = {there}"))?;
+    changer.run("BEGIN; CREATE TABLE w (id int) WITH (distributed_by = 'id', num_parts = 3)")?;
+    let bystander = cluster.session(1)?;
+    bystander.run(&format!(
+        "BEGIN; UPDATE u SET v = 1 WHERE id = {}",
+        keys_on_node(&cluster, "u", 1)?[0]
+    ))?;
+    let sleeper = std::thread::spawn(move || busy.failure("SELECT pg_sleep(600)"));
+    cluster.on_node("kill", 3)?;
+    until_failed_over(&one, 3)?;
+    let canceled = sleeper.join().expect("no panic")?;
+    ensure!(canceled.code().code() == "40001", "{canceled:?}");
+    ensure!(idle.run("COMMIT").is_err() && changer.run("COMMIT").is_err());
+    bystander.run("COMMIT")?;
+    ensure_changed(&one, T, &[])
+}
+
+#[test]
+fn a_frozen_node_fails_over_while_statements_wait_for_it() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (frozen, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
+    let (reader, writer) = (cluster.session(1)?, cluster.session(2)?);
+    let read = format!("SELECT v FROM {T} WHERE id = {}", frozen[0]);
+    reader.run(&read)?;
+    writer
+        .run(&format!("BEGIN; UPDATE {T} SET v = 1 WHERE id IN ({}, {})", frozen[1], other[0]))?;
+    cluster.on_node("pause", 3)?;
+    let reader = std::thread::spawn(move || reader.failure(&read));
+    let writer = std::thread::spawn(move || writer.failure("COMMIT"));
+    let failed_over = until_failed_over(&one, 3);
+    // Both have to be answered while the server is still frozen.
+    let failures = [reader, writer].map(|client| client.join().expect("no panic"));
+    cluster.on_node("resume", 3)?;
+    failed_over?;
+    for failure in failures {
+        let failure = failure?;
+        ensure!(["08006", "40001"].contains(&failure.code().code()), "{failure:?}");
+    }
+    until(&one, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
+    ensure_changed(&one, T, &[])
+}
