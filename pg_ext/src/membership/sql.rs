@@ -8,6 +8,7 @@ use super::{
     address_change, create, credential, describe, join, leave, my_identity, my_identity_if_any,
     restore,
 };
+use crate::catalog::plans;
 use crate::moving;
 use crate::node_session::is_node_session;
 use crate::report::{OrRaise, Report};
@@ -111,16 +112,18 @@ fn version_info() -> TableIterator<
     'static,
     (name!(library, String), name!(catalog, Option<String>), name!(cluster, Option<String>)),
 > {
-    let catalog = Spi::get_one::<String>(
+    // Not by `Spi`, which assigns a transaction id: nodes ask their standbys, too.
+    let catalog = plans::look_up::<String>(
         "SELECT extversion FROM pg_catalog.pg_extension
          WHERE extname OPERATOR(pg_catalog.=) 'shardman'",
+        &[],
     );
     let cluster = match worker::try_ask(&Request::Metadata) {
         Ok(Ok(Response::Metadata { metadata, .. })) => Some(metadata.version().release().into()),
         _ => None,
     };
     let library = env!("CARGO_PKG_VERSION").to_owned();
-    TableIterator::once((library, catalog.map_err(Report::from).or_raise(), cluster))
+    TableIterator::once((library, catalog.or_raise(), cluster))
 }
 
 #[pg_extern(sql = false)]
