@@ -89,10 +89,11 @@ pub const PLANNER: &[Setting] = &[
 ];
 
 /// Settings that users' constraints, index expressions and generated columns depend on: their
-/// functions look names up in the search path, and compute days and amounts of money. A process
-/// that evaluates such expressions keeps the values that the database gives its clients. Values
-/// stay exact if the process that prints them uses the same time zone and currency as the reader.
-pub const OF_USERS_CODE: [&str; 3] = ["search_path", "TimeZone", "lc_monetary"];
+/// functions look names up in the search path, compute days and amounts of money, and may read
+/// tables with policies, as the validation of a foreign key does. A process that evaluates such
+/// expressions keeps the values that the database gives its clients. Values stay exact if the
+/// process that prints them uses the same time zone and currency as the reader.
+pub const OF_USERS_CODE: [&str; 4] = ["search_path", "TimeZone", "lc_monetary", "row_security"];
 
 /// [`TRANSACTIONS`] as a server of this major version knows them.
 pub fn transactions(major: u32) -> impl Iterator<Item = Setting> {

@@ -278,6 +278,7 @@ fn read<T: DeserializeOwned>(
 ) -> Result<Vec<T>, Report> {
     // Prints stored expressions, evaluates none of them.
     let json = plans::look_up::<String>(query, arguments)?;
+    json.as_deref().map_or(Ok(()), crate::catalog::check_literals)?;
     serde_json::from_str(json.as_deref().unwrap_or("[]")).map_err(|error| {
         Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read what tables need")
             .detail(error.to_string())
