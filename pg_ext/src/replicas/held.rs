@@ -261,6 +261,18 @@ pub fn count_anew(source: NodeId) -> Result<(), Report> {
     )?)
 }
 
+/// Forgets that a node's prepared transactions were resolved in a failover, if the node is active again.
+/// A server that was only frozen can fail a second time in the same incarnation.
+pub fn forget_failover(source: NodeId) -> Result<(), Report> {
+    plans::write(
+        "UPDATE shardman.replica_source SET lost_life = 0
+         WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.<>) 0
+           AND EXISTS (SELECT FROM shardman.node
+                       WHERE id OPERATOR(pg_catalog.=) $1 AND state OPERATOR(pg_catalog.=) 'active')",
+        &[(source.0 as i32).into()],
+    )
+}
+
 /// Whether something that was received of a node is in replicas.
 pub fn has_applied(source: NodeId) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();

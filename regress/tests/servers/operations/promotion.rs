@@ -187,6 +187,32 @@ fn replicas_of_a_node_stay_together_after_another_has_joined() -> anyhow::Result
 }
 
 #[test]
+fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    create(&one, T, 6, 0)?;
+    let parts = one.rows("SELECT part_name FROM shardman.parts WHERE node_id = 3")?;
+    for (node, part) in (1..).zip(parts.into_iter().flatten().flatten()) {
+        let job = one.integer(&format!("SELECT shardman.create_replica('{part}', {node})"))?;
+        regress::jobs::succeeded(&cluster, job)?;
+    }
+    until(&one, "count(*) = 2 FROM shardman.replicas WHERE in_sync")?;
+    // Node 1 would bring the replicas together.
+    let launcher = pause(&one, "backend_type = 'shardman job launcher'")?;
+    two.run(&format!("SELECT shardman.set_replevel('{T}', 1)"))?;
+    cluster.on_node("kill", 3)?;
+    let job = "FROM shardman.cmd_log WHERE cmd_type = 'replace_node'";
+    until(&two, &format!("bool_or(status = 'success' OR message LIKE '%promotes them anyway') {job}"))?;
+    drop(launcher);
+    ensure!(two.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")? == 2);
+    let removal = two.integer("SELECT shardman.rm_node(3, force => true)")?;
+    let (status, message) = regress::jobs::ended(&cluster, removal)?;
+    ensure!(status == "done", "{status}: {message}");
+    ensure!(two.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    Ok(())
+}
+
+#[test]
 fn removing_a_node_by_force_promotes_its_replicas_first() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let remove = || {
