@@ -147,7 +147,8 @@ impl ReplaceNode {
     }
 
     /// Has the chosen replica nodes apply the last changes. The target goes first, because it records
-    /// the outcome of the failed node's transactions. Returns a node whose replicas turn out damaged.
+    /// the outcome of the failed node's transactions. Returns a node whose replicas turn out damaged
+    /// or incomplete.
     ///
     /// This comes before the DDL lock, whose holder may wait for a transaction in doubt.
     fn finish(&self, metadata: &Metadata, plan: &FailoverPlan) -> Result<Option<NodeId>, Report> {
@@ -162,7 +163,14 @@ impl ReplaceNode {
                     warning!("shardman: the replicas on node {node} are not promoted: {reason}");
                     return Ok(Some(node));
                 }
-                finished => drop(finished?),
+                Err(report) => return Err(report),
+                Ok(complete) => {
+                    let is_complete =
+                        |it: &Place| complete.contains(&(it.group.0, it.partition.0, node));
+                    if !promotions.iter().filter(|it| it.destination == node).all(is_complete) {
+                        return Ok(Some(node));
+                    }
+                }
             }
         }
         Ok(None)

@@ -202,7 +202,10 @@ fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
     two.run(&format!("SELECT shardman.set_replevel('{T}', 1)"))?;
     cluster.on_node("kill", 3)?;
     let job = "FROM shardman.cmd_log WHERE cmd_type = 'replace_node'";
-    until(&two, &format!("bool_or(status = 'success' OR message LIKE '%promotes them anyway') {job}"))?;
+    until(
+        &two,
+        &format!("bool_or(status = 'success' OR message LIKE '%promotes them anyway') {job}"),
+    )?;
     drop(launcher);
     ensure!(two.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")? == 2);
     let removal = two.integer("SELECT shardman.rm_node(3, force => true)")?;
