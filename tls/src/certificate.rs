@@ -9,7 +9,8 @@ use x509_parser::oid_registry::{
 };
 use x509_parser::prelude::X509Certificate;
 
-fn read<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+/// Parses a certificate of any X.509 version.
+pub fn read<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     x509_parser::parse_x509_certificate(certificate).ok().map(|(_, certificate)| certificate)
 }
 
@@ -29,20 +30,23 @@ pub fn end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     }
 }
 
-/// The common name, by which old certificates name their host: those without alternative names.
-pub fn only_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let certificate = read(certificate)?;
-    if certificate.subject_alternative_name().is_ok_and(|names| names.is_some()) {
-        return None;
+/// Whether a certificate without alternative names names a host by its common name. As in libpq,
+/// a leading `*` stands for one label.
+pub fn has_common_name(certificate: &X509Certificate<'_>, host: &str) -> bool {
+    if !matches!(certificate.subject_alternative_name(), Ok(None)) {
+        return false;
     }
-    certificate.subject().iter_common_name().last()?.as_str().ok().map(str::to_owned)
+    let name = certificate.subject().iter_common_name().last();
+    let Some(name) = name.and_then(|name| name.as_str().ok()) else { return false };
+    match (name.strip_prefix("*."), host.split_once('.')) {
+        (Some(domain), Some((_, own))) => domain.eq_ignore_ascii_case(own),
+        _ => name.eq_ignore_ascii_case(host),
+    }
 }
 
-/// Whether it is valid at that time.
-pub fn is_valid_at(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
-    let Ok(now) = i64::try_from(now.as_secs()) else { return false };
-    read(certificate).is_some_and(|certificate| {
-        let validity = certificate.validity();
-        (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now)
-    })
+/// Whether a certificate is valid at that time.
+pub fn is_valid_at(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
+    let validity = certificate.validity();
+    let period = validity.not_before.timestamp()..=validity.not_after.timestamp();
+    i64::try_from(now.as_secs()).is_ok_and(|now| period.contains(&now))
 }

@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use tokio_postgres::Client;
 use tokio_postgres::config::{ChannelBinding, Host, SslMode};
+use tokio_postgres::error::SqlState;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::{Binding, Options, Problem, Way};
@@ -66,11 +67,11 @@ impl Config {
             Binding::Require => ChannelBinding::Require,
         });
         let is_local = |host: &Host| matches!(host, Host::Unix(_));
-        if self.driver.get_hosts().iter().all(is_local) {
+        if driver.get_hostaddrs().is_empty() && driver.get_hosts().iter().all(is_local) {
             driver.ssl_mode(SslMode::Disable);
             return open(&driver, &self.tls).await;
         }
-        let mut ways = self.tls.mode().ways().iter();
+        let mut ways = self.tls.ways()?.iter();
         loop {
             let way = ways.next().copied().unwrap_or(Way::Plain);
             driver.ssl_mode(match way {
@@ -79,7 +80,7 @@ impl Config {
                 Way::Encrypted => SslMode::Require,
             });
             match open(&driver, &self.tls).await {
-                Err(Error::Driver(error)) if ways.len() > 0 && is_about_encryption(&error) => {}
+                Err(Error::Driver(error)) if ways.len() > 0 && is_refused_by_rules(&error) => {}
                 outcome => return outcome,
             }
         }
@@ -96,12 +97,7 @@ async fn open(driver: &tokio_postgres::Config, tls: &Options) -> Result<(Client,
     Ok((client, Box::pin(connection)))
 }
 
-/// Whether another way may lead further: the handshake has failed, or `pg_hba.conf` wants it
-/// otherwise.
-fn is_about_encryption(error: &tokio_postgres::Error) -> bool {
-    use tokio_postgres::error::SqlState;
-    match error.code() {
-        Some(code) => *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
-        None => error.to_string().contains("TLS"),
-    }
+/// Whether the server has refused the login as `pg_hba.conf` does when it wants another way.
+fn is_refused_by_rules(error: &tokio_postgres::Error) -> bool {
+    error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
 }

@@ -6,6 +6,7 @@
 //! process with the socket.
 
 mod certificate;
+mod chain;
 #[cfg(feature = "driver")]
 pub mod driver;
 mod goodbye;

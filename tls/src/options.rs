@@ -7,14 +7,30 @@ use std::sync::Arc;
 
 use cluster::conninfo;
 use rustls::ClientConfig;
+use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use crate::verifier::{Check, Verifier};
+use crate::certificate::read;
+use crate::chain::read_list;
+use crate::verifier::{Trust, Verifier};
 
 /// The keywords of [`Options`], as libpq names them.
-pub const KEYWORDS: [&str; 5] = ["sslmode", "sslrootcert", "sslcert", "sslkey", "channel_binding"];
+pub const KEYWORDS: [&str; 6] =
+    ["sslmode", "sslrootcert", "sslcrl", "sslcert", "sslkey", "channel_binding"];
+
+/// The value of `sslrootcert` that stands for the authorities of the operating system.
+const SYSTEM: &str = "system";
+
+/// Where operating systems keep their authorities, unless `SSL_CERT_FILE` names a file.
+const SYSTEM_BUNDLES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
 
 /// libpq's `sslmode`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -44,8 +60,7 @@ const MODES: [(&str, Mode); 6] = [
 ];
 
 impl Mode {
-    /// How to try, one after the other.
-    pub fn ways(self) -> &'static [Way] {
+    fn ways(self) -> &'static [Way] {
         match self {
             Mode::Disable => &[Way::Plain],
             Mode::Allow => &[Way::Plain, Way::Encrypted],
@@ -124,6 +139,9 @@ pub enum Problem {
         /// What asks for it.
         mode: Mode,
     },
+    /// Anybody can get a certificate from a public authority, so only the host name proves something.
+    #[error("sslmode={0} is too weak for sslrootcert=system; use sslmode=verify-full")]
+    WeakForSystem(Mode),
     /// A file that is there and cannot be used.
     #[error("could not read \"{}\": {reason}", path.display())]
     File {
@@ -153,6 +171,8 @@ pub struct Options {
     pub mode: Option<Mode>,
     /// `sslrootcert`: the authorities that are trusted.
     pub root: Option<PathBuf>,
+    /// `sslcrl`: the authorities' revocation lists; by default `root.crl` beside a `root.crt`.
+    pub revocations: Option<PathBuf>,
     /// `sslcert`: the client's certificate.
     pub certificate: Option<PathBuf>,
     /// `sslkey`: its key.
@@ -178,6 +198,7 @@ impl Options {
         match keyword {
             "sslmode" => self.mode = (!value.is_empty()).then(|| value.parse()).transpose()?,
             "sslrootcert" => self.root = path(),
+            "sslcrl" => self.revocations = path(),
             "sslcert" => self.certificate = path(),
             "sslkey" => self.key = path(),
             "channel_binding" => {
@@ -194,6 +215,7 @@ impl Options {
         self.binding = self.binding.or(more.binding);
         for (own, more) in [
             (&mut self.root, &more.root),
+            (&mut self.revocations, &more.revocations),
             (&mut self.certificate, &more.certificate),
             (&mut self.key, &more.key),
         ] {
@@ -205,9 +227,10 @@ impl Options {
 
     /// Adds the files that libpq looks for in a user's folder `.postgresql`.
     pub fn fill_from_folder(&mut self, folder: &Path) {
-        let certificate = folder.join("postgresql.crt");
+        let (certificate, revocations) = (folder.join("postgresql.crt"), folder.join("root.crl"));
         self.fill(&Options {
             root: Some(folder.join("root.crt")),
+            revocations: revocations.exists().then_some(revocations),
             key: Some(folder.join("postgresql.key")),
             certificate: certificate.exists().then_some(certificate),
             ..Options::default()
@@ -223,8 +246,10 @@ impl Options {
             Binding::Require => "require".to_owned(),
         });
         let values = [
-            self.mode.map(|mode| mode.to_string()),
-            path(&self.root),
+            self.chosen_mode().map(|mode| mode.to_string()),
+            // libpq before version 16 takes "system" for the name of a file.
+            path(&self.root_file()),
+            path(&self.revocations),
             path(&self.certificate),
             path(&self.key),
             binding,
@@ -236,7 +261,37 @@ impl Options {
 
     /// `sslmode`, or its default.
     pub fn mode(&self) -> Mode {
-        self.mode.unwrap_or_default()
+        self.chosen_mode().unwrap_or_default()
+    }
+
+    /// `sslmode`, or the `verify-full` that `sslrootcert=system` implies.
+    pub fn chosen_mode(&self) -> Option<Mode> {
+        self.mode.or(self.trusts_system().then_some(Mode::VerifyFull))
+    }
+
+    /// How to try, one after the other. Clear text may follow encryption only if the server has
+    /// refused the login, never because the handshake has failed: libpq speaks more versions of TLS
+    /// than we do, and might have encrypted the connection.
+    pub fn ways(&self) -> Result<&'static [Way], Problem> {
+        match self.mode() {
+            mode if self.trusts_system() && mode != Mode::VerifyFull => {
+                Err(Problem::WeakForSystem(mode))
+            }
+            mode => Ok(mode.ways()),
+        }
+    }
+
+    fn trusts_system(&self) -> bool {
+        self.root.as_deref() == Some(Path::new(SYSTEM))
+    }
+
+    fn root_file(&self) -> Option<PathBuf> {
+        if !self.trusts_system() {
+            return self.root.clone();
+        }
+        let installed = SYSTEM_BUNDLES.into_iter().find(|path| Path::new(path).exists());
+        let bundle = installed.unwrap_or(SYSTEM_BUNDLES[0]);
+        Some(std::env::var_os("SSL_CERT_FILE").map_or_else(|| bundle.into(), PathBuf::from))
     }
 
     /// `channel_binding`, or its default.
@@ -247,20 +302,18 @@ impl Options {
     /// The client that does what they say. Reads the files.
     pub fn client(&self) -> Result<Arc<ClientConfig>, Problem> {
         let provider = Arc::new(default_provider());
-        let verifier = Verifier::new(self.check()?, &provider).map_err(|error| {
+        let verifier = Verifier::new(self.trust()?, &provider).map_err(|error| {
             Problem::file(self.root.as_deref().unwrap_or(Path::new("")), &error)
         })?;
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(Problem::Client)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut client = match (&self.certificate, &self.key) {
             (Some(certificate), Some(key)) => {
-                let chain = certificates(certificate)?;
-                let key = PrivateKeyDer::from_pem_file(key)
-                    .map_err(|error| Problem::file(key, &error))?;
-                builder.with_client_auth_cert(chain, key).map_err(Problem::Client)?
+                let own = SingleCertAndKey::from(certified_key(certificate, key, &provider)?);
+                builder.with_client_cert_resolver(Arc::new(own))
             }
             _ => builder.with_no_client_auth(),
         };
@@ -270,25 +323,58 @@ impl Options {
         Ok(Arc::new(client))
     }
 
-    /// As libpq: a root certificate that is there is used by every mode.
-    fn check(&self) -> Result<Check, Problem> {
+    /// As in libpq, a root certificate that exists is used even if the mode does not demand it.
+    /// The exception is `prefer`: there libpq answers a certificate that it cannot verify by
+    /// connecting in clear text, and unverified encryption is better than that.
+    fn trust(&self) -> Result<Option<Trust>, Problem> {
         let mode = self.mode();
         let demands = matches!(mode, Mode::VerifyCa | Mode::VerifyFull);
-        let root = self.root.clone().unwrap_or_default();
-        if !root.exists() {
-            return if demands { Err(Problem::NoRoot { root, mode }) } else { Ok(Check::Nothing) };
+        let root = self.root_file().unwrap_or_default();
+        if mode == Mode::Prefer || !root.exists() {
+            return if demands { Err(Problem::NoRoot { root, mode }) } else { Ok(None) };
         }
-        let roots = certificates(&root)?;
+        let roots = pem_objects(&root)?;
         if roots.is_empty() {
             return Err(Problem::file(&root, &"it has no certificate"));
         }
-        Ok(Check::Authority { roots, names_host: mode == Mode::VerifyFull })
+        let beside = root.ends_with("root.crt").then(|| root.with_extension("crl"));
+        let revocations = match self.revocations.clone().or(beside).filter(|it| it.exists()) {
+            Some(path) => revocation_lists(&path)?,
+            None => Vec::new(),
+        };
+        Ok(Some(Trust { roots, revocations, names_host: mode == Mode::VerifyFull }))
     }
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Problem> {
-    let found = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+fn pem_objects<T: PemObject>(path: &Path) -> Result<Vec<T>, Problem> {
+    let found = T::pem_file_iter(path).and_then(Iterator::collect);
     found.map_err(|error| Problem::file(path, &error))
+}
+
+fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, Problem> {
+    let lists = pem_objects(path)?;
+    if lists.is_empty() || lists.iter().any(|list| read_list(list).is_none()) {
+        return Err(Problem::file(path, &"it is not a certificate revocation list in PEM format"));
+    }
+    Ok(lists)
+}
+
+/// The client's certificate with its key. They are compared here because rustls would refuse a
+/// certificate of X.509 version 1 when it compares them.
+fn certified_key(
+    certificate: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, Problem> {
+    let chain = pem_objects(certificate)?;
+    let key = PrivateKeyDer::from_pem_file(key).map_err(|error| Problem::file(key, &error))?;
+    let key = provider.key_provider.load_private_key(key).map_err(Problem::Client)?;
+    let own = chain.first().and_then(read);
+    let own = own.ok_or_else(|| Problem::file(certificate, &"it has no certificate"))?;
+    if key.public_key().is_some_and(|public| public.as_ref() != own.public_key().raw) {
+        return Err(Problem::Client(rustls::InconsistentKeys::KeyMismatch.into()));
+    }
+    Ok(CertifiedKey::new(chain, key))
 }
 
 #[cfg(test)]
@@ -308,6 +394,18 @@ mod tests {
         );
         assert!(Options::take_out("sslmode=no").is_err());
         assert_eq!(Options::take_out("sslmode=''").unwrap().1, Options::default());
+    }
+
+    #[test]
+    fn the_authorities_of_the_system_need_verify_full() {
+        let options = |written: &str| Options::take_out(written).unwrap().1;
+        let system = options("sslrootcert=system");
+        assert_eq!(system.ways().unwrap(), [Way::Encrypted]);
+        assert!(system.conninfo().starts_with(" sslmode=verify-full sslrootcert=/"));
+        for weak in ["disable", "prefer", "require", "verify-ca"] {
+            let refused = options(&format!("sslrootcert=system sslmode={weak}")).ways();
+            assert!(matches!(refused, Err(Problem::WeakForSystem(_))), "{weak}");
+        }
     }
 
     #[test]

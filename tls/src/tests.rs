@@ -9,6 +9,7 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, ServerConnection};
 
 use crate::{Content, Goodbye, Handshake, Keys, Options, Records};
@@ -44,13 +45,15 @@ impl Authority {
 }
 
 fn server(pems: &Pems) -> ServerConnection {
-    let chain = vec![CertificateDer::from_pem_slice(pems.certificate.as_bytes()).unwrap()];
+    let chain = CertificateDer::pem_slice_iter(pems.certificate.as_bytes()).map(Result::unwrap).collect();
     let key = PrivateKeyDer::from_pem_slice(pems.key.as_bytes()).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let key = provider.key_provider.load_private_key(key).unwrap();
     let server = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap();
-    let server = server.with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let own = SingleCertAndKey::from(CertifiedKey::new(chain, key));
+    let server = server.with_no_client_auth().with_cert_resolver(Arc::new(own));
     ServerConnection::new(Arc::new(server)).unwrap()
 }
 
@@ -175,6 +178,7 @@ fn each_sslmode_checks_what_it_says() {
         ("verify-ca", &foreign, "db.example", &with_names, false),
         ("require", &known, "other.example", &with_names, true),
         ("require", &foreign, "db.example", &with_names, false),
+        ("prefer", &foreign, "db.example", &with_names, true),
     ];
     for (mode, root, host, pems, is_accepted) in cases {
         let written = options(folder.path(), mode, root);
@@ -183,4 +187,112 @@ fn each_sslmode_checks_what_it_says() {
     }
     let without_root = agree("sslmode=require", "other.example", &mut server(&with_names));
     assert!(without_root.is_ok());
+}
+
+/// Runs commands of `openssl` in a folder.
+fn openssl(folder: &Path, commands: &[&str]) {
+    for command in commands {
+        let mut openssl = std::process::Command::new("openssl");
+        let output = openssl.args(command.split(' ')).current_dir(folder).output().unwrap();
+        assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+/// Writes `name`.crt and `name`.key. Without extensions, OpenSSL before 3.2 makes an X.509 version 1
+/// certificate, as in the recipe of PostgreSQL's manual.
+fn issue(folder: &Path, name: &str, common_name: &str, issuer: &str, extensions: &str) {
+    let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+    let signer = match issuer == name {
+        true => format!("-signkey {name}.key"),
+        false => format!("-CA {issuer}.crt -CAkey {issuer}.key -CAcreateserial"),
+    };
+    std::fs::write(folder.join("extensions"), extensions).unwrap();
+    let file = if extensions.is_empty() { "" } else { " -extfile extensions" };
+    let request = format!("req -new -nodes {key} -keyout {name}.key -out csr -subj /CN={common_name}");
+    openssl(folder, &[&request, &format!("x509 -req -in csr {signer} -out {name}.crt{file}")]);
+}
+
+/// What a client that trusts root.crt says to a server with this chain of certificates.
+fn verdict(folder: &Path, mode: &str, host: &str, chain: &[&str]) -> Result<(), String> {
+    let read = |name: String| std::fs::read_to_string(folder.join(name)).unwrap();
+    let certificate = chain.iter().map(|name| read(format!("{name}.crt"))).collect();
+    let pems = Pems { certificate, key: read(format!("{}.key", chain[0])) };
+    let written = format!("sslmode={mode} sslrootcert={}", folder.join("root.crt").display());
+    agree(&written, host, &mut server(&pems)).map(drop).map_err(|error| error.to_string())
+}
+
+const AUTHORITY: &str = "basicConstraints=critical,CA:true";
+
+#[test]
+fn version_1_certificates_are_verified() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    for (name, common_name, issuer, extensions) in [
+        ("root", "root", "root", AUTHORITY),
+        ("namesake", "root", "namesake", AUTHORITY),
+        ("middle", "middle", "root", "basicConstraints=critical,CA:true,pathlen:0"),
+        ("too_deep", "too_deep", "middle", AUTHORITY),
+        ("direct", "db.example", "root", ""),
+        ("wildcard", "*.example", "root", ""),
+        ("below_middle", "db.example", "middle", ""),
+        ("below_too_deep", "db.example", "too_deep", ""),
+        ("below_server", "db.example", "wildcard", ""),
+        ("below_namesake", "db.example", "namesake", ""),
+    ] {
+        issue(folder, name, common_name, issuer, extensions);
+    }
+    let cases: [(&str, &str, &[&str], bool); 12] = [
+        ("verify-full", "db.example", &["direct"], true),
+        ("verify-full", "other.example", &["direct"], false),
+        ("verify-ca", "other.example", &["direct"], true),
+        ("verify-full", "db.example", &["wildcard"], true),
+        ("verify-full", "a.db.example", &["wildcard"], false),
+        ("verify-full", "db.example", &["below_middle", "middle"], true),
+        ("verify-ca", "db.example", &["below_middle"], false),
+        ("verify-ca", "db.example", &["below_too_deep", "too_deep", "middle"], false),
+        ("verify-ca", "db.example", &["below_server", "wildcard"], false),
+        ("verify-ca", "db.example", &["below_namesake", "namesake"], false),
+        ("require", "db.example", &["below_namesake"], false),
+        ("prefer", "db.example", &["below_namesake"], true),
+    ];
+    for (mode, host, chain, is_accepted) in cases {
+        let outcome = verdict(folder, mode, host, chain);
+        assert_eq!(outcome.is_ok(), is_accepted, "{mode} {host} {chain:?}: {outcome:?}");
+    }
+    let client = |key: &str| {
+        let (certificate, key) = (Some(folder.join("direct.crt")), Some(folder.join(key)));
+        Options { certificate, key, ..Options::default() }.client()
+    };
+    assert!(client("direct.key").is_ok());
+    assert!(client("wildcard.key").is_err());
+}
+
+#[test]
+fn revoked_certificates_are_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let named = "subjectAltName=DNS:db.example";
+    issue(folder, "root", "root", "root", AUTHORITY);
+    issue(folder, "middle", "middle", "root", AUTHORITY);
+    issue(folder, "good", "good", "root", named);
+    issue(folder, "stolen", "stolen", "root", named);
+    issue(folder, "old", "db.example", "root", "");
+    issue(folder, "below_middle", "below", "middle", named);
+    let config = "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1";
+    std::fs::write(folder.join("ca.conf"), config).unwrap();
+    std::fs::write(folder.join("index"), "").unwrap();
+    let check = |chain: &[&str]| verdict(folder, "verify-full", "db.example", chain);
+    assert_eq!(check(&["stolen"]), Ok(()));
+    for action in ["-revoke stolen.crt", "-revoke old.crt", "-gencrl -out root.crl"] {
+        openssl(folder, &[&format!("ca -config ca.conf -cert root.crt -keyfile root.key {action}")]);
+    }
+    assert_eq!(check(&["good"]), Ok(()));
+    assert!(check(&["stolen"]).unwrap_err().contains("Revoked"));
+    assert!(check(&["old"]).unwrap_err().contains("Revoked"));
+    let without_list = check(&["below_middle", "middle"]).unwrap_err();
+    assert!(without_list.contains("UnknownRevocationStatus"), "{without_list}");
+    std::fs::write(folder.join("root.crl"), "damaged").unwrap();
+    let root = Some(folder.join("root.crt"));
+    let damaged = Options { mode: Some(crate::Mode::Require), root, ..Options::default() }.client();
+    assert!(damaged.unwrap_err().to_string().contains("root.crl"));
 }

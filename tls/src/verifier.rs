@@ -4,66 +4,49 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
+};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, PeerIncompatible, RootCertStore,
     SignatureScheme,
 };
+use x509_parser::prelude::X509Version;
 
-use crate::certificate::{is_valid_at, only_name};
+use crate::certificate::{has_common_name, is_valid_at, read};
+use crate::chain::{Chain, read_list, revokes};
 
-/// How much is checked.
-pub enum Check {
-    /// Encryption alone.
-    Nothing,
-    /// That an authority has signed it.
-    Authority { roots: Vec<CertificateDer<'static>>, names_host: bool },
+/// What a server's certificate is checked against.
+#[derive(Debug)]
+pub struct Trust {
+    /// The authorities. A server's own certificate may be in the place of an authority's.
+    pub roots: Vec<CertificateDer<'static>>,
+    /// The authorities' revocation lists. Without any, revocation is not checked.
+    pub revocations: Vec<CertificateRevocationListDer<'static>>,
+    /// Whether the certificate has to name the host.
+    pub names_host: bool,
 }
 
 #[derive(Debug)]
 pub struct Verifier {
-    authority: Option<Arc<WebPkiServerVerifier>>,
-    /// A server's own certificate may be in the place of an authority's.
-    roots: Vec<CertificateDer<'static>>,
-    names_host: bool,
+    /// `None` if any certificate is accepted.
+    trust: Option<(Trust, Arc<WebPkiServerVerifier>)>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    pub fn new(check: Check, provider: &Arc<CryptoProvider>) -> Result<Verifier, String> {
+    pub fn new(trust: Option<Trust>, provider: &Arc<CryptoProvider>) -> Result<Verifier, String> {
         let algorithms = provider.signature_verification_algorithms;
-        let Check::Authority { roots, names_host } = check else {
-            let (authority, roots) = (None, Vec::new());
-            return Ok(Verifier { authority, roots, names_host: false, algorithms });
-        };
+        let Some(trust) = trust else { return Ok(Verifier { trust: None, algorithms }) };
         let mut store = RootCertStore::empty();
-        for root in &roots {
-            store.add(root.clone()).map_err(|error| error.to_string())?;
-        }
+        // A system's bundle may contain authorities that rustls cannot use. If none is left, `build` fails.
+        store.add_parsable_certificates(trust.roots.iter().cloned());
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider.clone());
-        let authority = Some(verifier.build().map_err(|error| error.to_string())?);
-        Ok(Verifier { authority, roots, names_host, algorithms })
-    }
-
-    fn check_name(
-        &self,
-        certificate: &CertificateDer<'_>,
-        host: &ServerName<'_>,
-    ) -> Result<(), Error> {
-        if !self.names_host {
-            return Ok(());
-        }
-        let refused = match verify_server_name(&ParsedCertificate::try_from(certificate)?, host) {
-            Ok(()) => return Ok(()),
-            Err(refused) => refused,
-        };
-        match only_name(certificate) {
-            Some(name) if name.eq_ignore_ascii_case(&host.to_str()) => Ok(()),
-            _ => Err(refused),
-        }
+        let verifier = verifier.build().map_err(|error| error.to_string())?;
+        Ok(Verifier { trust: Some((trust, verifier)), algorithms })
     }
 }
 
@@ -76,25 +59,45 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(authority) = &self.authority else { return Ok(ServerCertVerified::assertion()) };
-        if self.roots.contains(certificate) {
-            if !is_valid_at(certificate, now) {
+        let Some((trust, webpki)) = &self.trust else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let parsed = read(certificate).ok_or(CertificateError::BadEncoding)?;
+        let is_version_1 = parsed.version() == X509Version::V1;
+        let chain = || Chain::build(certificate, intermediates, &trust.roots, self.algorithms, now);
+        if trust.roots.contains(certificate) {
+            if !is_valid_at(&parsed, now) {
                 return Err(CertificateError::Expired.into());
             }
+            if trust.revocations.iter().filter_map(read_list).any(|list| revokes(&list, &parsed)) {
+                return Err(CertificateError::Revoked.into());
+            }
         } else {
-            let checked =
-                authority.verify_server_cert(certificate, intermediates, host, ocsp_response, now);
-            match checked {
-                // The name is looked at last, and once more below.
-                Ok(_)
-                | Err(Error::InvalidCertificate(
-                    CertificateError::NotValidForName
-                    | CertificateError::NotValidForNameContext { .. },
-                )) => {}
-                Err(error) => return Err(error),
+            if is_version_1 {
+                chain()?.check_authorities()?;
+            } else {
+                match webpki.verify_server_cert(certificate, intermediates, host, ocsp_response, now)
+                {
+                    // The name is looked at last, and once more below.
+                    Ok(_)
+                    | Err(Error::InvalidCertificate(
+                        CertificateError::NotValidForName
+                        | CertificateError::NotValidForNameContext { .. },
+                    )) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            if !trust.revocations.is_empty() {
+                chain()?.check_revocations(&trust.revocations)?;
             }
         }
-        self.check_name(certificate, host)?;
+        if trust.names_host && !has_common_name(&parsed, &host.to_str()) {
+            if is_version_1 {
+                let (expected, presented) = (host.to_owned(), vec![parsed.subject().to_string()]);
+                return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
+            }
+            verify_server_name(&ParsedCertificate::try_from(certificate)?, host)?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 
@@ -113,7 +116,10 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        // Only the key is handed to rustls, which cannot parse a version 1 certificate.
+        let parsed = read(certificate).ok_or(CertificateError::BadEncoding)?;
+        let key = parsed.public_key().raw.into();
+        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -73,7 +73,7 @@ impl Agreement {
                     handshake.write(&mut self.output)?;
                     if let Err(error) = taken {
                         self.flush(stream).ok();
-                        return Err(error);
+                        return Err(io::Error::other(format!("TLS 1.3 handshake failed: {error}")));
                     }
                 }
                 Stage::Asking if buffer[0] == b'S' => {
@@ -81,6 +81,9 @@ impl Agreement {
                         .map_err(io::Error::other)?;
                     handshake.write(&mut self.output)?;
                     self.stage = Stage::Shaking(Box::new(handshake));
+                }
+                Stage::Asking if buffer[0] != b'N' => {
+                    return Err(io::Error::other("the server did not accept the connection"));
                 }
                 Stage::Asking if self.way == Way::EncryptedIfOffered => {
                     return Ok(Some(Agreed::Plain));

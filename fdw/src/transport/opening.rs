@@ -84,7 +84,9 @@ struct Attempt {
     is_bound: bool,
     output: BytesMut,
     input: BytesMut,
+    /// A SCRAM exchange that has begun, until the server has proved that it knows the password.
     scram: Option<ScramSha256>,
+    is_authenticated: bool,
     asked_for_password: bool,
     key: (i32, i32),
 }
@@ -99,7 +101,7 @@ impl Opening {
     /// Resolves the host name, and reads the certificates.
     pub fn start(parameters: Parameters) -> std::io::Result<Opening> {
         let addresses = Address::resolve(&parameters.host, parameters.port)?;
-        let ways = parameters.tls.mode().ways();
+        let ways = parameters.tls.ways().map_err(std::io::Error::other)?;
         let mut left = Vec::new();
         for address in addresses.into_iter().rev() {
             match address {
@@ -186,11 +188,10 @@ impl Opening {
         Some((attempt.stream.raw_fd(), attempt.readiness(), attempt.deadline))
     }
 
-    /// Gives an attempt up, and its address if nobody answers there.
+    /// Gives up an attempt and its address. A handshake that fails is never followed by a
+    /// connection in clear text: see [`tls::Options::ways`].
     fn fail(&mut self, attempt: Attempt, stop: Stop) {
-        if matches!((&attempt.stage, &stop), (Stage::Connecting, _) | (_, Stop::TimedOut)) {
-            self.left.retain(|(address, _)| *address != attempt.address);
-        }
+        self.left.retain(|(address, _)| *address != attempt.address);
         self.last_failure = Some(match stop {
             Stop::Lost(reason) => reason,
             Stop::TimedOut | Stop::Interrupted => "timeout expired".into(),
@@ -214,6 +215,7 @@ impl Opening {
                         output: BytesMut::new(),
                         input: BytesMut::new(),
                         scram: None,
+                        is_authenticated: false,
                         asked_for_password: false,
                         key: (0, 0),
                     });
@@ -366,13 +368,38 @@ impl Attempt {
         }
     }
 
+    /// Refuses a server that leaves out a step of the login. Only the last message of SCRAM proves
+    /// that the server knows the password and that the binding holds.
+    fn check_order(&self, message: &Message) -> Result<(), Failure> {
+        match message {
+            Message::ErrorResponse(_)
+            | Message::NoticeResponse(_)
+            | Message::AuthenticationSaslContinue(_)
+            | Message::AuthenticationSaslFinal(_) => Ok(()),
+            _ if self.scram.is_some() => Err(not_proved()),
+            Message::AuthenticationCleartextPassword
+            | Message::AuthenticationMd5Password(_)
+            | Message::AuthenticationSasl(_)
+                if self.asked_for_password || self.is_authenticated =>
+            {
+                Err(Failure::Other("the server begins a second authentication".into()))
+            }
+            Message::ReadyForQuery(_) if !self.is_authenticated => {
+                Err(Failure::Other("the server has skipped authentication".into()))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// True once the server is ready for queries.
     fn accept(&mut self, message: Message, parameters: &Parameters) -> Result<bool, Failure> {
+        self.check_order(&message)?;
         match message {
             Message::AuthenticationOk => {
                 if parameters.tls.binding() == Binding::Require && !self.is_bound {
                     return Err(not_bound());
                 }
+                self.is_authenticated = true;
             }
             Message::AuthenticationCleartextPassword => {
                 frontend::password_message(
@@ -404,10 +431,8 @@ impl Attempt {
                 frontend::sasl_response(scram.message(), &mut self.output)?;
             }
             Message::AuthenticationSaslFinal(body) => {
-                let scram = self.scram.as_mut().ok_or_else(unexpected)?;
-                scram.finish(body.data()).map_err(|_| {
-                    Failure::Other("the server could not prove that it knows the password".into())
-                })?;
+                let mut scram = self.scram.take().ok_or_else(unexpected)?;
+                scram.finish(body.data()).map_err(|_| not_proved())?;
             }
             Message::BackendKeyData(body) => self.key = (body.process_id(), body.secret_key()),
             Message::ParameterStatus(_) | Message::NoticeResponse(_) => {}
@@ -425,6 +450,10 @@ fn not_bound() -> Failure {
     let reason =
         "channel_binding is required, and the server does not bind the password to its certificate";
     Failure::Other(reason.into())
+}
+
+fn not_proved() -> Failure {
+    Failure::Other("the server could not prove that it knows the password".into())
 }
 
 fn unexpected() -> Failure {

@@ -48,6 +48,8 @@ impl Address {
         let config: Config = connstr.parse().map_err(|_| {
             invalid("It is neither a list of libpq's keywords with values nor a URI.".into())
         })?;
+        // The metadata log keeps the mode without the files, so the mode that a file implies is written out.
+        tls.mode = tls.chosen_mode();
         // The cluster's own authority, or whoever else the administrators trust.
         tls.fill(&Options { root: Some(folder().join("root.crt")), ..Options::default() });
         let host = match config.get_hosts() {
