@@ -75,6 +75,7 @@ impl Surroundings {
             ("options", "PGOPTIONS"),
             ("sslmode", "PGSSLMODE"),
             ("sslrootcert", "PGSSLROOTCERT"),
+            ("sslcrl", "PGSSLCRL"),
             ("sslcert", "PGSSLCERT"),
             ("sslkey", "PGSSLKEY"),
             ("channel_binding", "PGCHANNELBINDING"),
@@ -82,6 +83,17 @@ impl Surroundings {
         let options: Vec<_> =
             options.into_iter().filter_map(|(option, name)| variable(option, name)).collect();
         fill(&mut config, &parse(&options.join(" "))?);
+        let value = |name: &str| self.variables.get(name).map_or("", String::as_str);
+        if value("PGREQUIRESSL").starts_with('1') {
+            fill(&mut config, &parse("sslmode=require")?);
+        }
+        // To ignore these would make the connection less safe than libpq's.
+        if value("PGGSSENCMODE") == "require" {
+            return Err(BadUsage("PGGSSENCMODE=require is not supported; use sslmode".into()).into());
+        }
+        if !value("PGSSLCRLDIR").is_empty() {
+            return Err(BadUsage("PGSSLCRLDIR is not supported; use PGSSLCRL".into()).into());
+        }
         if let Some(home) = self.variables.get("HOME") {
             config.tls.fill_from_folder(&Path::new(home).join(".postgresql"));
         }
@@ -220,6 +232,15 @@ mod tests {
         }
         assert_eq!(crate::exit::code_of(&around.complete("service=none").unwrap_err()), 2);
         assert!(around.name_a_server());
+    }
+
+    #[test]
+    fn no_variable_about_encryption_is_ignored() {
+        let tls = |name, value| around(&[(name, value)]).complete("").map(|it| it.tls.conninfo());
+        assert_eq!(tls("PGREQUIRESSL", "1").unwrap(), " sslmode=require");
+        assert_eq!(tls("PGSSLCRL", "list").unwrap(), " sslcrl=list");
+        assert!(tls("PGGSSENCMODE", "require").is_err());
+        assert!(tls("PGSSLCRLDIR", "lists").is_err());
     }
 
     #[test]

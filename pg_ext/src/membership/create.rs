@@ -1,16 +1,24 @@
 //! The first node of a cluster.
 
+use std::net::UdpSocket;
+use std::time::Duration;
+
 use cluster::metadata::{NodeRecord, NodeState};
 use cluster::{ClusterId, Credential, Identity, NodeId};
+use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 use raft::Request;
 
 use super::address::Address;
 use super::describe::describe_this_server;
+use super::dialog::Dialog;
 use super::role::{random_hex, set_credential};
 use super::{my_identity_if_any, system_identifier};
 use crate::report::Report;
 use crate::{schema_change, worker};
+
+/// For logging in at the new cluster's address, and for the answer.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The way out of another encoding.
 pub const UNICODE_NEEDED: &str =
@@ -38,6 +46,7 @@ pub fn create_cluster(connstr: &str) -> Result<NodeId, Report> {
         .detail("Commits over several nodes need prepared transactions.")
         .hint("Set max_prepared_transactions to max_connections or more and restart the server."));
     }
+    check_leads_here(&address)?;
     let identity = Identity {
         cluster_id: ClusterId(random_hex(16)?),
         node_id: NodeId(1),
@@ -58,6 +67,40 @@ pub fn create_cluster(connstr: &str) -> Result<NodeId, Report> {
     schema_change::begin_to_serve();
     worker::wait_until_listed(id)?;
     Ok(id)
+}
+
+/// Refuses the address of another server. Where no login is possible, the address may still be
+/// right: a password may be missing, or the address may work only from other machines.
+fn check_leads_here(address: &Address) -> Result<(), Report> {
+    let server = address.without_user();
+    match Dialog::open_within(address, Some(CHECK_TIMEOUT)).and_then(|mut it| it.leads_here()) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("the address {server} leads to another server"),
+        )
+        .detail("A new cluster begins with this server, under the address at which other nodes reach it.")
+        .hint("Give this server's own host and port. To join the other server's cluster, use shardman.join_cluster().")),
+        Err(_) if has_own_host_and_port(address) => Ok(()),
+        Err(report) => {
+            let why = [Some(report.message), report.detail].into_iter().flatten();
+            let message = format!("could not check that the address {server} leads to this server");
+            ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, message, pgrx::function_name!())
+                .set_detail(why.collect::<Vec<_>>().join(": "))
+                .set_hint("If the address is wrong, correct it with shardman.set_node_address() before other nodes join.")
+                .report(PgLogLevel::WARNING);
+            Ok(())
+        }
+    }
+}
+
+/// Whether an address names this machine and the port that this server listens on.
+#[allow(unsafe_code)]
+fn has_own_host_and_port(address: &Address) -> bool {
+    // SAFETY: the postmaster sets the variable before there are backends.
+    let port = unsafe { pg_sys::PostPortNumber };
+    // A socket can be bound only to an address of this machine.
+    i32::from(address.port) == port && UdpSocket::bind((address.host.as_str(), 0)).is_ok()
 }
 
 /// The refusal of a second membership.

@@ -22,13 +22,18 @@ pub struct Dialog {
 impl Dialog {
     /// Logs in as the address says; by default as the user who asks.
     pub fn open(address: &Address) -> Result<Self, Report> {
+        Self::open_within(address, None)
+    }
+
+    /// Logs in as [`Dialog::open`] does. `timeout` is for logging in and for each query.
+    pub fn open_within(address: &Address, timeout: Option<Duration>) -> Result<Self, Report> {
         let user = address.user.clone().unwrap_or_else(super::join::current_user);
         let mut passwords: Vec<_> = address.password.clone().into_iter().collect();
         if user.as_bytes() == NODE_ROLE.to_bytes() {
             // A server that an earlier attempt has brought in asks for the cluster's.
             passwords.extend(credentials()?.into_iter().map(|it| it.0));
         }
-        Self::login(address, address.without_user(), user, passwords, false, None)
+        Self::login(address, address.without_user(), user, passwords, false, timeout)
     }
 
     /// Logs in to a member as the node role.
@@ -60,15 +65,21 @@ impl Dialog {
         Ok(session)
     }
 
-    /// Refused if the other end is another server than this one: that which this one
-    /// is a copy of.
-    fn check_is_here(&mut self) -> Result<(), Report> {
+    /// Whether the other end is this very server. A copy of it has the same system identifier, but
+    /// another start time.
+    pub fn leads_here(&mut self) -> Result<bool, Report> {
         let started = self.value(
             "SELECT pg_catalog.encode(pg_catalog.timestamptz_send(pg_catalog.pg_postmaster_start_time()), 'hex')",
         )?;
         // SAFETY: set in the postmaster, before there are backends.
         let here = unsafe { pg_sys::PgStartTime };
-        if started == format!("{here:016x}") {
+        Ok(started == format!("{here:016x}"))
+    }
+
+    /// Refused if the other end is another server than this one: that which this one
+    /// is a copy of.
+    fn check_is_here(&mut self) -> Result<(), Report> {
+        if self.leads_here()? {
             return Ok(());
         }
         Err(Report::new(
