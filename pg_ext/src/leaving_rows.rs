@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 use pgrx::{AnyElement, FromDatum};
 
 use crate::compat;
+use crate::lists::elements;
 use crate::node_session::is_node_session;
 use crate::report::Report;
 
@@ -20,7 +21,9 @@ fn before_update(
     proposed: AnyElement,
     assigned: Vec<String>,
 ) -> Option<AnyElement> {
-    if !is_node_session() {
+    // SAFETY: a guarded syscache look-up; it gives an invalid OID for a type that is no row.
+    let relid = unsafe { pg_sys::typeidTypeRelid(existing.oid()) };
+    if !is_node_session() || !statement_locks_rows_of(relid) {
         Report::new(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "only nodes of the cluster may run triggers of leaving rows",
@@ -30,7 +33,6 @@ fn before_update(
     // SAFETY: both are rows of one table, as declared; what the executor sets up for a
     // relation, with guarded calls, in the current context.
     unsafe {
-        let relid = pg_sys::typeidTypeRelid(existing.oid());
         let relation = pg_sys::table_open(relid, pg_sys::RowExclusiveLock as i32);
         let estate = pg_sys::CreateExecutorState();
         let mut updated = std::ptr::null_mut();
@@ -55,6 +57,22 @@ fn before_update(
         pg_sys::FreeExecutorState(estate);
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         AnyElement::from_polymorphic_datum(row?, false, existing.oid())
+    }
+}
+
+/// Whether the running statement reads a table FOR UPDATE, as the one of another node does. A user's
+/// own SQL runs in node sessions too, by `shardman.node_query()`, but cannot lock a row that the user
+/// may not update.
+fn statement_locks_rows_of(relid: pg_sys::Oid) -> bool {
+    // SAFETY: each pointer is null or valid while the portal runs; a row mark has an index of the range table.
+    unsafe {
+        let statement = pg_sys::ActivePortal.as_ref().and_then(|portal| portal.queryDesc.as_ref());
+        let Some(plan) = statement.and_then(|it| it.plannedstmt.as_ref()) else { return false };
+        elements::<pg_sys::PlanRowMark>(plan.rowMarks).any(|mark| {
+            let entry = pg_sys::list_nth(plan.rtable, (*mark).rti as i32 - 1);
+            (*mark).strength == pg_sys::LockClauseStrength::LCS_FORUPDATE
+                && (*entry.cast::<pg_sys::RangeTblEntry>()).relid == relid
+        })
     }
 }
 

@@ -11,6 +11,7 @@ use std::cell::RefCell;
 use pgrx::prelude::*;
 use pgrx::{AnyElement, FromDatum};
 
+use crate::compat;
 use crate::report::Report;
 
 /// A row that kept another from being inserted.
@@ -20,6 +21,8 @@ struct Noted {
     existing: Option<String>,
     /// The other one, as a value of the table's row type.
     proposed: Vec<u8>,
+    /// The next transaction of a node session may be another user's, who must not see the row.
+    transaction: pg_sys::LocalTransactionId,
 }
 
 thread_local! {
@@ -66,6 +69,7 @@ fn note_conflict(existing: AnyElement, proposed: AnyElement) -> bool {
         Noted {
             existing: Some(format!("({block},{offset})")),
             proposed: std::slice::from_raw_parts(row.cast::<u8>(), size).to_vec(),
+            transaction: compat::local_transaction_id(),
         }
     };
     NOTED.set(noted);
@@ -83,7 +87,7 @@ fn take_conflict() -> Option<String> {
 #[pg_extern(sql = false)]
 fn proposed_row(like: AnyElement) -> Option<AnyElement> {
     NOTED.with_borrow(|noted| {
-        if noted.proposed.is_empty() {
+        if noted.proposed.is_empty() || noted.transaction != compat::local_transaction_id() {
             return None;
         }
         // SAFETY: a fresh copy of a row value, whose header names its type; guarded.

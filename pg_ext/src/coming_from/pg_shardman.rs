@@ -1,7 +1,9 @@
 //! pg_shardman: a command that another node may have to carry out, and what users may not do by hand.
 
+use cluster::NodeId;
 use cluster::jobs::JobKind;
 use cluster::sharding::{StorageParameter, parse_identifiers, separate_options};
+use cluster::sql_text::literal;
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, registry};
@@ -56,6 +58,7 @@ fn distribute_on(
             )
             .hint("Call it in a statement of its own."));
         }
+        check_owner_on(node, relation)?;
         let (relation, columns) = (relation.to_owned(), columns.to_owned());
         let job = JobKind::DistributeTable { node, relation, columns, num_parts, stays };
         if waits {
@@ -65,6 +68,24 @@ fn distribute_on(
         }
     };
     distributed().or_raise()
+}
+
+/// Refuses a job for a table that the current user does not own on `node`.
+fn check_owner_on(node: NodeId, relation: &str) -> Result<(), Report> {
+    let question = format!(
+        "SELECT pg_catalog.pg_has_role(relowner, 'USAGE') FROM pg_catalog.pg_class
+         WHERE oid OPERATOR(pg_catalog.=) {}::pg_catalog.regclass",
+        literal(relation)
+    );
+    let is_owner = Spi::get_one_with_args::<bool>(
+        "SELECT pg_catalog.bool_and(owns) FROM shardman.node_query($1, $2) AS answer (owns boolean)",
+        &[node.to_string().into(), question.into()],
+    )?;
+    if is_owner == Some(true) {
+        return Ok(());
+    }
+    let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
+    Err(Report::new(code, format!("must be owner of table {relation}")))
 }
 
 /// For `wipe_state()`: drops a table that a move has filled half-way, or has a partition send again

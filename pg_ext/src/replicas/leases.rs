@@ -8,7 +8,7 @@ use cluster::NodeId;
 use pgrx::prelude::*;
 
 use crate::gate::now;
-use crate::node_session::is_node_session;
+use crate::node_session::is_called_by_node;
 use crate::report::{OrRaise, Report};
 use crate::schema_change;
 use crate::shared_memory::Shared;
@@ -64,7 +64,7 @@ fn extend(holder: NodeId) -> bool {
 
 #[pg_extern(sql = false)]
 fn lease_replicas(holder: i32) -> bool {
-    let is_allowed = is_node_session().then_some(());
+    let is_allowed = is_called_by_node("lease_replicas").then_some(());
     is_allowed
         .ok_or_else(|| {
             Report::new(
