@@ -113,6 +113,25 @@ pub fn first_statement(text: &str) -> Option<(&str, &str)> {
     None
 }
 
+/// A text with blanks in place of the ONLY before the table name at byte `name_at`, in the statement
+/// that begins at byte `start`. Everything else keeps its position. `None` if there is no such ONLY.
+pub fn without_only(text: &str, start: usize, name_at: usize) -> Option<String> {
+    let before: Vec<_> = pieces(text.get(start..name_at)?).collect();
+    let blanked = match before[..] {
+        [.., (at, word)] if word.is("only") => vec![(start + at, 4)],
+        [.., (at, word), (open, Piece::Sign('('))] if word.is("only") => {
+            let (close, _) = pieces(&text[name_at..]).find(|(_, it)| *it == Piece::Sign(')'))?;
+            vec![(start + at, 4), (start + open, 1), (name_at + close, 1)]
+        }
+        _ => return None,
+    };
+    let mut text = text.to_owned();
+    for (at, length) in blanked {
+        text.replace_range(at..at + length, &" ".repeat(length));
+    }
+    Some(text)
+}
+
 /// A text as a string of SQL, whatever `standard_conforming_strings` says.
 pub fn literal(text: &str) -> String {
     let quoted = text.replace('\'', "''");
@@ -173,6 +192,16 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn only_is_blanked_in_place() {
+        let blanked = |text: &str| without_only(text, 0, text.find("\"ä").unwrap());
+        let plain = blanked("ALTER TABLE Only /* only */ \"ä\" ADD b int");
+        assert_eq!(plain.unwrap(), "ALTER TABLE      /* only */ \"ä\" ADD b int");
+        let enclosed = blanked("CREATE INDEX \"only\" ON ONLY(\"ä)\".t) (b)");
+        assert_eq!(enclosed.unwrap(), "CREATE INDEX \"only\" ON      \"ä)\".t  (b)");
+        assert_eq!(blanked("CREATE INDEX \"only\" ON \"ä\" (b)"), None);
+    }
 
     #[test]
     fn pieces_are_told_apart() {

@@ -9,12 +9,13 @@ use cluster::txn::GateRequest;
 use pgrx::prelude::*;
 
 use super::meaning::set as set_setting;
+use super::only::WholeTable;
 use super::step::{Finish, Received, Step};
 use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
     distribute, drop, fences, foreign_keys, guards, keyless, maintenance, major_upgrade,
     named_together, node_role, own_extension, reach, receive, restoring, sequence_options,
-    sequences, storage, tablespace, truncate,
+    sequences, storage, subscriptions, tablespace, truncate,
 };
 use crate::coming_from::polarx_server;
 use crate::deadlock;
@@ -156,6 +157,9 @@ unsafe fn step_for(
     use pg_sys::NodeTag;
     // SAFETY: the caller's; each arm casts to the struct that the tag names.
     unsafe {
+        if let Some(whole) = WholeTable::of(pstmt, query)? {
+            return Ok(whole.run_in(step_for(whole.statement, whole.query, context)?));
+        }
         let statement = (*pstmt).utilityStmt;
         let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
         match (*statement).type_ {
@@ -261,6 +265,9 @@ unsafe fn step_for(
                 replicated::before_truncate(statement.cast())?;
                 let step = truncate::before(pstmt)?;
                 sequences::before_truncate(statement.cast(), step)
+            }
+            NodeTag::T_CreateSubscriptionStmt | NodeTag::T_AlterSubscriptionStmt => {
+                subscriptions::before(statement)
             }
             NodeTag::T_VacuumStmt | NodeTag::T_ClusterStmt => maintenance::before(pstmt, at_top),
             NodeTag::T_ConstraintsSetStmt if !is_node_session() => deferral::before(pstmt),

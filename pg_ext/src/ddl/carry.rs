@@ -21,6 +21,7 @@ use super::managed_role::concerns_managed_role;
 use super::meaning::{current_settings, set};
 use super::named_together::KeptTo;
 use super::needed::{TypeChange, bring_along, changes_needed};
+use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::role_password::{Password, password_of};
 use super::row_dependence::{ForCopies, for_copies, needs_every_node};
@@ -66,6 +67,8 @@ pub struct CarriedHere {
     replicas_follow: bool,
     /// The name of a view that is made; null for anything else.
     view: *mut pg_sys::RangeVar,
+    /// The ordinary tables that are made.
+    ordinary_tables: Vec<String>,
 }
 
 /// Looks at a statement that no other part of managed DDL has taken.
@@ -213,6 +216,8 @@ unsafe fn carry(
                 _ => std::ptr::null_mut(),
             }
         },
+        // SAFETY: `node` is the utility statement of `pstmt`, which is valid.
+        ordinary_tables: unsafe { new_ordinary_tables(node) }?,
         table,
         aside: None,
         constraints_before: Vec::new(),
@@ -349,6 +354,7 @@ impl CarriedHere {
         if !self.is_foreign_keys_only {
             peers::tell_all(&NodeCommand::Carry(carried))?;
         }
+        after_ordinary_tables(&self.ordinary_tables);
         sequences::forget_dropped()?;
         self.serials.as_ref().map_or(Ok(()), AddedSerials::finish)?;
         if let (true, Some(rel), Some(table)) = (is_new, self.table, self.carried.table) {

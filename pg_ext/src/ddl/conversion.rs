@@ -18,7 +18,7 @@ use super::create_table::CreatedTable;
 use super::leaves::parent;
 use super::table_kind::is_upgraded;
 use super::{
-    OwnWork, attach, create_from_definition, foreign_keys, sequences, set_setting,
+    OwnWork, attach, create_from_definition, foreign_keys, refuse_subscribed, sequences, set_setting,
     share_used_sequences,
 };
 use crate::catalog::{
@@ -284,6 +284,8 @@ pub fn storage_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
 /// Gives the table, its indexes, types, constraints and sequences names out of
 /// the way. Returns the table's.
 pub fn put_aside(rel: pg_sys::Oid, sequences: &[pg_sys::Oid]) -> Result<String, Report> {
+    // The table will be dropped, which takes it out of its subscriptions without a message.
+    refuse_subscribed(rel)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let arguments = [rel.into(), sequences.to_vec().into()];
     Spi::run_with_args(

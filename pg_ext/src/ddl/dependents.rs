@@ -4,6 +4,7 @@
 use pgrx::prelude::*;
 
 use super::meaning::set;
+use super::refuse_subscribed;
 use crate::catalog::{ActingAs, plans};
 use crate::report::Report;
 
@@ -18,6 +19,7 @@ pub struct Referencing {
 /// Refuses tables that something refers to which would be lost. Views may be taken along to other tables, if
 /// they can be replaced: they are no session's own, and no type of a column goes with the table.
 pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
+    rels.iter().copied().try_for_each(refuse_subscribed)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     // The transaction gets no id: others would wait for its end.
     let obstacle = plans::look_up::<String>(

@@ -39,9 +39,11 @@ mod meaning;
 mod named_together;
 mod needed;
 mod next_layout;
+mod node_local;
 mod node_query;
 mod node_role;
 mod one_node;
+mod only;
 mod own_extension;
 mod own_work;
 mod reach;
@@ -58,6 +60,7 @@ mod sequence_options;
 mod sequences;
 mod step;
 mod storage;
+mod subscriptions;
 mod table_kind;
 mod tablespace;
 mod target;
@@ -88,6 +91,8 @@ pub use needed::{
     ForNewcomer, LIST_OF_OBJECTS, is_about_one_of, needed_for, note_everywhere, objects_everywhere,
     schema_everywhere,
 };
+pub use node_local::after_large_object;
+pub use only::{include_partitions, may_say_only};
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};
 pub use redistribute::{ForeignKey, Online, is_redistributing, try_online, watch_here};
@@ -99,6 +104,7 @@ pub use sequences::{
     forget_dropped as forget_dropped_sequences, register_owned as register_owned_sequences,
 };
 pub use step::{Finish, Received, Step};
+pub use subscriptions::refuse_subscribed;
 pub use table_kind::{REPLICATED, is_upgraded, needs_upgrade};
 pub use tablespace::clause_of as tablespace_clause;
 pub use tablespace::{common_tablespace_of, is_on_every_node};

@@ -13,6 +13,7 @@ use super::maintenance::{self, MaintainedHere};
 use super::major_upgrade::Restored;
 use super::reach::Reach;
 use super::sequences::SequenceChange;
+use super::subscriptions::Subscription;
 use crate::replicated::CreatedReplicated;
 use crate::report::Report;
 use crate::schemas;
@@ -66,6 +67,8 @@ pub enum Finish {
     Drop(DroppedObjects),
     /// Registration, other nodes.
     Sequence(SequenceChange),
+    /// A check of the tables that a subscription has got.
+    Subscription(Subscription),
     /// A COPY has drawn its identity values.
     Copy(IdentityDefaults),
     /// Other nodes, outside of the transaction.
@@ -107,6 +110,7 @@ impl Finish {
             Finish::Copy(_)
             | Finish::Maintain(_)
             | Finish::EndMaintenance
+            | Finish::Subscription(_)
             | Finish::Restored(_)
             | Finish::Isolation { .. } => Reach::ThisNode,
             _ => Reach::EveryNode,
@@ -124,6 +128,7 @@ impl Finish {
             Finish::Distribute(filled) => filled.finish(),
             Finish::Drop(dropped) => dropped.finish(),
             Finish::Sequence(change) => change.finish(),
+            Finish::Subscription(subscription) => subscription.finish(),
             Finish::Copy(defaults) => {
                 defaults.take_back();
                 Ok(())

@@ -1,5 +1,5 @@
 //! object_access_hook: managed tables, and what belongs to them, disappear on every
-//! node; never through a cascade from something local.
+//! node; never through a cascade from something local. The hook also tells of new large objects.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
@@ -7,6 +7,9 @@ use std::ffi::{c_int, c_void};
 use pgrx::prelude::*;
 
 use crate::{ddl, schema_change, sequence};
+
+/// The OID of `pg_largeobject`, which the bindings lack.
+const LARGE_OBJECTS: pg_sys::Oid = pg_sys::Oid::from_u32(2613);
 
 static mut PREVIOUS: pg_sys::object_access_hook_type = None;
 
@@ -32,6 +35,11 @@ unsafe extern "C-unwind" fn object_access(
         }
         if access == pg_sys::ObjectAccessType::OAT_NAMESPACE_SEARCH {
             before_names();
+        }
+        if access == pg_sys::ObjectAccessType::OAT_POST_CREATE && class == LARGE_OBJECTS {
+            fdw::callback(|| {
+                if crate::in_cluster_database() { Ok(ddl::after_large_object()?) } else { Ok(()) }
+            });
         }
         if access == pg_sys::ObjectAccessType::OAT_DROP {
             let flags = (*argument.cast::<pg_sys::ObjectAccessDrop>()).dropflags;

@@ -76,6 +76,7 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
     unsafe {
         let relation = pg_sys::table_open(rel, pg_sys::AccessExclusiveLock as i32);
         check_kind(relation)?;
+        crate::ddl::refuse_subscribed(rel)?;
         // The other copies are to have the same owner.
         let _acting = ActingAs::user((*(*relation).rd_rel).relowner);
         let shape = TokenId::default();

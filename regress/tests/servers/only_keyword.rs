@@ -1,0 +1,77 @@
+//! ONLY before the name of a sharded table has no effect, as before that of a plain table.
+
+use regress::{Session, TestCluster};
+
+const TABLE: &str = "public.\"Bestellungen (größer) only\"";
+
+/// A schema as pg_dump writes it for a plain table.
+const DUMPED: &str = "
+    ALTER TABLE ONLY {t} ALTER COLUMN note SET DEFAULT 'ä';
+    ALTER TABLE ONLY {t}
+        ADD CONSTRAINT \"schlüssel\" PRIMARY KEY (id);
+    ALTER TABLE ONLY /* ONLY */ ({t}) ADD CONSTRAINT one_code UNIQUE (code);
+    CREATE UNIQUE INDEX one_serial ON ONLY {t} (serial);
+    CREATE INDEX by_note ON ONLY {t} (note);
+    ALTER TABLE ONLY {t} ADD CONSTRAINT positive CHECK (id > 0), ADD COLUMN number serial;
+    ALTER TABLE ONLY {t} ALTER COLUMN code SET NOT NULL;
+    ALTER TABLE ONLY {t} RENAME COLUMN note TO remark;
+    ALTER TABLE ONLY line ADD CONSTRAINT of_order FOREIGN KEY (id) REFERENCES {t}(id)";
+
+#[test]
+fn only_means_the_whole_sharded_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE ROLE owner LOGIN IN ROLE global; SET shardman.broadcast_ddl = on;
+         GRANT CREATE ON SCHEMA public TO owner",
+    )?;
+    let open = |node| {
+        let port = cluster.port(node);
+        Session::open(&format!("host=127.0.0.1 port={port} user=owner dbname=postgres"))
+    };
+    let nodes = [open(1)?, open(2)?];
+    let sql = |text: &str| text.replace("{t}", TABLE);
+    nodes[0].run(&sql(
+        "CREATE TABLE {t} (id int NOT NULL, code int, serial int, note text) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE line (id int) WITH (distributed_by = 'id', num_parts = 4)",
+    ))?;
+    nodes[0].run(&sql(DUMPED))?;
+    nodes[0].run(&sql("INSERT INTO {t} SELECT g, g, g FROM generate_series(1, 8) AS g"))?;
+
+    for node in &nodes {
+        assert_eq!(node.integer("SELECT count(*) FROM pg_index WHERE NOT indisvalid")?, 0);
+        for id in 1..=8 {
+            for (row, constraint) in [
+                (format!("{id}, 100, 100"), "schlüssel"),
+                (format!("100, {id}, 100"), "one_code"),
+                (format!("100, 100, {id}"), "one_serial"),
+                (format!("-{id}, 100, 100"), "positive"),
+            ] {
+                let error = node.failure(&sql(&format!("INSERT INTO {{t}} VALUES ({row})")))?;
+                assert_eq!(error.constraint(), Some(constraint), "{row}: {error:?}");
+            }
+        }
+        assert_eq!(node.failure("INSERT INTO line VALUES (9)")?.constraint(), Some("of_order"));
+        assert_eq!(node.integer(&sql("SELECT count(*) FROM ONLY {t} WHERE remark = 'ä'"))?, 8);
+        let nested = "SELECT count(*) FROM generate_series(1, 9) AS g WHERE g IN (SELECT id FROM ONLY {t})";
+        assert_eq!(node.integer(&sql(nested))?, 8);
+    }
+
+    nodes[1].run(&sql(
+        "CREATE FUNCTION shout() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.remark := ''!''; RETURN new; END';
+         CREATE TRIGGER shout BEFORE UPDATE ON {t} FOR EACH ROW EXECUTE FUNCTION shout();
+         ALTER TABLE ONLY {t} DISABLE TRIGGER shout",
+    ))?;
+    assert_eq!(nodes[1].answer(&sql("UPDATE ONLY {t} SET remark = 'quiet'"))?.counts, [8]);
+    assert_eq!(nodes[0].integer(&sql("SELECT count(*) FROM {t} WHERE remark = 'quiet'"))?, 8);
+    nodes[0].run(&sql("CREATE TABLE copied AS SELECT id FROM ONLY {t}"))?;
+    assert_eq!(nodes[0].integer("SELECT count(*) FROM copied")?, 8);
+    assert_eq!(nodes[1].answer(&sql("DELETE FROM ONLY {t} WHERE id > 2"))?.counts, [6]);
+
+    // Partitions that the user has made are left out, as ever.
+    nodes[0].run(
+        "CREATE TABLE own (id int) PARTITION BY LIST (id); CREATE TABLE own_1 PARTITION OF own DEFAULT;
+         INSERT INTO own VALUES (1)",
+    )?;
+    assert_eq!(nodes[0].integer("SELECT count(*) FROM ONLY own")?, 0);
+    Ok(())
+}
