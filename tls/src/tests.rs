@@ -45,7 +45,8 @@ impl Authority {
 }
 
 fn server(pems: &Pems) -> ServerConnection {
-    let chain = CertificateDer::pem_slice_iter(pems.certificate.as_bytes()).map(Result::unwrap).collect();
+    let chain =
+        CertificateDer::pem_slice_iter(pems.certificate.as_bytes()).map(Result::unwrap).collect();
     let key = PrivateKeyDer::from_pem_slice(pems.key.as_bytes()).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let key = provider.key_provider.load_private_key(key).unwrap();
@@ -208,7 +209,8 @@ fn issue(folder: &Path, name: &str, common_name: &str, issuer: &str, extensions:
     };
     std::fs::write(folder.join("extensions"), extensions).unwrap();
     let file = if extensions.is_empty() { "" } else { " -extfile extensions" };
-    let request = format!("req -new -nodes {key} -keyout {name}.key -out csr -subj /CN={common_name}");
+    let request =
+        format!("req -new -nodes {key} -keyout {name}.key -out csr -subj /CN={common_name}");
     openssl(folder, &[&request, &format!("x509 -req -in csr {signer} -out {name}.crt{file}")]);
 }
 
@@ -278,13 +280,17 @@ fn revoked_certificates_are_refused() {
     issue(folder, "stolen", "stolen", "root", named);
     issue(folder, "old", "db.example", "root", "");
     issue(folder, "below_middle", "below", "middle", named);
-    let config = "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1";
+    let config =
+        "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1";
     std::fs::write(folder.join("ca.conf"), config).unwrap();
     std::fs::write(folder.join("index"), "").unwrap();
     let check = |chain: &[&str]| verdict(folder, "verify-full", "db.example", chain);
     assert_eq!(check(&["stolen"]), Ok(()));
     for action in ["-revoke stolen.crt", "-revoke old.crt", "-gencrl -out root.crl"] {
-        openssl(folder, &[&format!("ca -config ca.conf -cert root.crt -keyfile root.key {action}")]);
+        openssl(
+            folder,
+            &[&format!("ca -config ca.conf -cert root.crt -keyfile root.key {action}")],
+        );
     }
     assert_eq!(check(&["good"]), Ok(()));
     assert!(check(&["stolen"]).unwrap_err().contains("Revoked"));

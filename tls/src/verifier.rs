@@ -76,8 +76,13 @@ impl ServerCertVerifier for Verifier {
             if is_version_1 {
                 chain()?.check_authorities()?;
             } else {
-                match webpki.verify_server_cert(certificate, intermediates, host, ocsp_response, now)
-                {
+                match webpki.verify_server_cert(
+                    certificate,
+                    intermediates,
+                    host,
+                    ocsp_response,
+                    now,
+                ) {
                     // The name is looked at last, and once more below.
                     Ok(_)
                     | Err(Error::InvalidCertificate(

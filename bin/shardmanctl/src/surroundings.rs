@@ -89,7 +89,9 @@ impl Surroundings {
         }
         // To ignore these would make the connection less safe than libpq's.
         if value("PGGSSENCMODE") == "require" {
-            return Err(BadUsage("PGGSSENCMODE=require is not supported; use sslmode".into()).into());
+            return Err(
+                BadUsage("PGGSSENCMODE=require is not supported; use sslmode".into()).into()
+            );
         }
         if !value("PGSSLCRLDIR").is_empty() {
             return Err(BadUsage("PGSSLCRLDIR is not supported; use PGSSLCRL".into()).into());

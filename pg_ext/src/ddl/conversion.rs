@@ -18,8 +18,8 @@ use super::create_table::CreatedTable;
 use super::leaves::parent;
 use super::table_kind::is_upgraded;
 use super::{
-    OwnWork, attach, create_from_definition, foreign_keys, refuse_subscribed, sequences, set_setting,
-    share_used_sequences,
+    OwnWork, attach, create_from_definition, foreign_keys, refuse_subscribed, sequences,
+    set_setting, share_used_sequences,
 };
 use crate::catalog::{
     ActingAs, future_definition_of_sequence, note_table_id, owned_sequences, plans, printed_name,

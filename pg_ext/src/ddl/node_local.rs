@@ -48,14 +48,16 @@ pub unsafe fn new_ordinary_tables(statement: *mut pg_sys::Node) -> Result<Vec<St
     unsafe {
         match (*statement).type_ {
             pg_sys::NodeTag::T_CreateSchemaStmt => {
-                for element in elements((*statement.cast::<pg_sys::CreateSchemaStmt>()).schemaElts) {
+                for element in elements((*statement.cast::<pg_sys::CreateSchemaStmt>()).schemaElts)
+                {
                     names.extend(new_ordinary_tables(element)?);
                 }
             }
             pg_sys::NodeTag::T_CreateStmt => {
                 let create = &*statement.cast::<pg_sys::CreateStmt>();
                 let asked = read_options(create.options)?;
-                let says_where = asked.is_local || asked.is_replicated || asked.distribution.is_some();
+                let says_where =
+                    asked.is_local || asked.is_replicated || asked.distribution.is_some();
                 let exists = create.if_not_exists && relation_of(create.relation).is_some();
                 if !says_where && !exists && create.partbound.is_null() {
                     names.push(text((*create.relation).relname));
@@ -79,6 +81,7 @@ pub fn after_ordinary_tables(names: &[String]) {
 }
 
 fn warn(message: String, detail: &str, hint: &str) {
-    let warning = ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, message, pgrx::function_name!());
+    let warning =
+        ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, message, pgrx::function_name!());
     warning.set_detail(detail).set_hint(hint).report(PgLogLevel::WARNING);
 }

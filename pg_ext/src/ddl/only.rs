@@ -146,7 +146,10 @@ unsafe extern "C-unwind" fn find_parents(node: *mut pg_sys::Node, parents: *mut 
         }
         let query: *mut pg_sys::Query = node.cast();
         if (*query).commandType == pg_sys::CmdType::CMD_UTILITY {
-            return find_parents(pg_sys::UtilityContainsQuery((*query).utilityStmt).cast(), parents);
+            return find_parents(
+                pg_sys::UtilityContainsQuery((*query).utilityStmt).cast(),
+                parents,
+            );
         }
         for (index, entry) in (1..).zip(elements::<pg_sys::RangeTblEntry>((*query).rtable)) {
             // The target of an INSERT never has `inh`: its rows are routed to the partitions.

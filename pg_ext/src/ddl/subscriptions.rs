@@ -82,7 +82,8 @@ impl Subscription {
         };
         let registry = registry()?;
         let mut added = tables_of(&name)?.into_iter().filter(|it| !self.tables_before.contains(it));
-        let is_managed = |rel: &pg_sys::Oid| registry.managed_id(*rel).is_some() || is_leaf_schema(*rel);
+        let is_managed =
+            |rel: &pg_sys::Oid| registry.managed_id(*rel).is_some() || is_leaf_schema(*rel);
         let Some(rel) = added.find(is_managed) else { return Ok(()) };
         if self.creates_slot {
             self.drop_with_slot();
@@ -102,7 +103,8 @@ impl Subscription {
         // SAFETY: a guarded call with zeroed nodes whose needed fields are set. A CREATE SUBSCRIPTION
         // that creates a slot runs at top level outside of a transaction block, as this must.
         unsafe {
-            let mut drop = PgBox::<pg_sys::DropSubscriptionStmt>::alloc_node(T_DropSubscriptionStmt);
+            let mut drop =
+                PgBox::<pg_sys::DropSubscriptionStmt>::alloc_node(T_DropSubscriptionStmt);
             drop.subname = self.name;
             let mut planned = PgBox::<pg_sys::PlannedStmt>::alloc_node(T_PlannedStmt);
             planned.commandType = pg_sys::CmdType::CMD_UTILITY;

@@ -49,7 +49,8 @@ unsafe extern "C-unwind" fn post_parse_analyze(
         }
         if may_say_only(query, (*pstate).p_sourcetext) {
             fdw::callback(|| {
-                let is_usable = !pg_sys::IsAbortedTransactionBlockState() && crate::in_cluster_database();
+                let is_usable =
+                    !pg_sys::IsAbortedTransactionBlockState() && crate::in_cluster_database();
                 if is_usable { Ok(include_partitions(query)?) } else { Ok(()) }
             });
         }

@@ -35,7 +35,8 @@ fn nothing_goes_in_clear_text_to_a_server_that_encrypts() -> anyhow::Result<()> 
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     let made = tempfile::tempdir()?;
     for command in RECIPE {
-        let output = Command::new("openssl").args(command.split(' ')).current_dir(&made).output()?;
+        let output =
+            Command::new("openssl").args(command.split(' ')).current_dir(&made).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
     let directory = PathBuf::from(two.value("SHOW data_directory")?);

@@ -112,7 +112,8 @@ fn internal_functions_check_their_caller() -> anyhow::Result<()> {
     for function in functions.iter().filter(|it| OPEN.iter().all(|(name, _)| it[0] != *name)) {
         let call = &function[1];
         // Any role can have its SQL run in a session between nodes.
-        let on_other_node = format!("SELECT * FROM shardman.node_query('2', $sql${call}$sql$) AS t (one int)");
+        let on_other_node =
+            format!("SELECT * FROM shardman.node_query('2', $sql${call}$sql$) AS t (one int)");
         for sql in [call, &on_other_node] {
             let outcome = outcome(&guest, sql)?;
             if !outcome.starts_with("42501") && !outcome.starts_with("0A000") {

@@ -23,8 +23,10 @@ fn no_subscription_writes_a_sharded_or_replicated_table() -> anyhow::Result<()> 
         ))?;
         one.run(&format!("CREATE TABLE {table} (id int PRIMARY KEY) {options}"))?;
     }
-    let subscribe = |to: &str| format!("CREATE SUBSCRIPTION way_in CONNECTION '{source}' PUBLICATION {to}");
-    let slots = || old.integer("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'way_in'");
+    let subscribe =
+        |to: &str| format!("CREATE SUBSCRIPTION way_in CONNECTION '{source}' PUBLICATION {to}");
+    let slots =
+        || old.integer("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'way_in'");
     for table in ["sharded", "replicated"] {
         let error = one.failure(&subscribe(table))?;
         assert_eq!(error.code().code(), "0A000", "{error:?}");

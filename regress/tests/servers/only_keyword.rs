@@ -52,7 +52,8 @@ fn only_means_the_whole_sharded_table() -> anyhow::Result<()> {
         }
         assert_eq!(node.failure("INSERT INTO line VALUES (9)")?.constraint(), Some("of_order"));
         assert_eq!(node.integer(&sql("SELECT count(*) FROM ONLY {t} WHERE remark = 'ä'"))?, 8);
-        let nested = "SELECT count(*) FROM generate_series(1, 9) AS g WHERE g IN (SELECT id FROM ONLY {t})";
+        let nested =
+            "SELECT count(*) FROM generate_series(1, 9) AS g WHERE g IN (SELECT id FROM ONLY {t})";
         assert_eq!(node.integer(&sql(nested))?, 8);
     }
 
