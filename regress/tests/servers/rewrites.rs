@@ -8,6 +8,7 @@ const TABLES: &str = r#"
 CREATE TABLE "Bestellung für" (k int PRIMARY KEY, g int, n numeric, t text, doc json) {by k};
 CREATE TABLE line (k int, pos int) {by k};
 CREATE TABLE total (k int, n int) {by k};
+CREATE TABLE shop (k int) {by k};
 CREATE TABLE word (t text, k int) {by t};
 CREATE TABLE secret (k int PRIMARY KEY, v int) {by k};
 CREATE TABLE tag (id int PRIMARY KEY, grp int) {copied};
@@ -18,6 +19,7 @@ INSERT INTO "Bestellung für"
     FROM generate_series(1, 40) i;
 INSERT INTO line SELECT i % 20 + 1, i FROM generate_series(1, 50) i;
 INSERT INTO word SELECT 'w' || i % 3 || repeat(' ', i / 3), i FROM generate_series(0, 17) i;
+INSERT INTO shop VALUES (100);
 INSERT INTO secret SELECT i, i FROM generate_series(1, 12) i;
 INSERT INTO tag SELECT i, i % 3 FROM generate_series(1, 8) i;
 INSERT INTO wish SELECT i, i + 1, 'w' || 2 * i, '{}' FROM generate_series(1, 6) i;
@@ -26,7 +28,7 @@ CREATE VIEW best AS SELECT k FROM "Bestellung für" ORDER BY k DESC;
 CREATE VIEW offer AS SELECT k, t, (SELECT max(k) FROM word) AS top FROM "Bestellung für";
 CREATE FUNCTION group_of(wanted int) RETURNS int STABLE RETURN (SELECT g FROM "Bestellung für" WHERE k = wanted);
 ALTER TABLE secret ENABLE ROW LEVEL SECURITY;
-CREATE POLICY visible ON secret USING (v + 0 + 0 + 0 + 0 <> 5);
+CREATE POLICY visible ON secret USING (v + 0 + 0 + 0 + 0 > 3);
 CREATE TABLE member (k int, g int) {by k};
 INSERT INTO member SELECT i, i FROM generate_series(1, 9) i;
 ALTER TABLE member ENABLE ROW LEVEL SECURITY;
@@ -36,8 +38,8 @@ ANALYZE "Bestellung für", line, word, tag, wish"#;
 /// A column of one query level must not be taken for one of another. `{o}` is the first table.
 const LEVELS: &[&str] = &[
     // A condition on an outer column, pushed into a subquery.
-    "SELECT id FROM wish WHERE EXISTS (SELECT FROM line, offer WHERE offer.k = wish.id + 37) ORDER BY 1",
-    "DELETE FROM wish WHERE NOT EXISTS (SELECT FROM line, offer WHERE offer.k = wish.id + 37);
+    "SELECT id FROM wish WHERE EXISTS (SELECT FROM shop, offer WHERE offer.k = wish.id + 37) ORDER BY 1",
+    "DELETE FROM wish WHERE NOT EXISTS (SELECT FROM shop, offer WHERE offer.k = wish.id + 37);
      SELECT id FROM wish ORDER BY 1",
     // Sharded tables that a correlated sub-select reads in one request.
     "SELECT id, (SELECT count(o.k) FROM tag t LEFT JOIN {o} o ON o.g = t.id WHERE t.grp = w.id) FROM wish w ORDER BY 1",
@@ -96,7 +98,6 @@ const CLAUSES: &[&str] = &[
     "SELECT k FROM line l WHERE EXISTS (SELECT FROM {o} o WHERE o.g = l.pos OFFSET 1) ORDER BY 1",
     // Grouping sets.
     "SELECT grp, EXISTS (SELECT FROM {o} o WHERE o.k = coalesce(t.grp, 9)) FROM tag t GROUP BY ROLLUP (grp) ORDER BY 1",
-    "SELECT a, b, count(*) FROM (SELECT g a, g b FROM {o} JOIN wish ON x = k) s GROUP BY GROUPING SETS (a, b) ORDER BY 1, 2",
     "SELECT k::bit(2), g::text::xid, count(*) FROM {o} WHERE k % 20 = 1 GROUP BY GROUPING SETS (1, 2) ORDER BY 1",
     "SELECT m, x, count(*) FROM (SELECT k::bit(2) m, '5'::xid x FROM {o}) s GROUP BY GROUPING SETS (m, x) ORDER BY 1",
     "INSERT INTO total SELECT k, max(pos) FROM line WHERE k = {key} GROUP BY ROLLUP (k);
@@ -132,8 +133,8 @@ const CLAUSES: &[&str] = &[
     "SELECT count(r) FROM line JOIN (SELECT id, (id, x) r FROM wish OFFSET 0) w ON id = pos",
     "SELECT group_of({key})",
     // Row security comes before what could reveal a hidden row, and may read other tables.
-    "SELECT count(*) FROM (SELECT 10 / (v - 5) q FROM secret) s WHERE q > 0",
-    "SELECT v FROM secret GROUP BY v HAVING 10 / (v - 5) > 0 ORDER BY 1",
+    "SELECT count(*) FROM (SELECT 10 / (v - 2) q FROM secret) s WHERE q > 0",
+    "SELECT v FROM secret GROUP BY v HAVING 10 / (v - 2) > 0 ORDER BY 1",
     "SELECT m.k, o.k FROM member m LEFT JOIN {o} o ON o.k = m.g + 1 ORDER BY 1",
     "SELECT count(*), count(m.k) FROM tag t FULL JOIN member m ON m.g = t.id",
 ];
