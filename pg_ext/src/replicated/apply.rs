@@ -124,7 +124,7 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
         let empties = changes.first() == Some(&Change::Truncate.code());
         // Entries of a log are made while others wait for their turn to commit,
         // whom a lock on the whole table would keep from it.
-        let done = if empties && table.log.is_none() && !has_other_referrers(table.rel)? {
+        let done = if empties && table.log.is_none() && can_be_truncated(table.rel)? {
             truncate(relation)
         } else if empties {
             let mut target = Target::begin(relation, checks)?;
@@ -467,6 +467,16 @@ unsafe fn truncate(relation: pg_sys::Relation) -> Result<(), Report> {
         });
     }
     Ok(())
+}
+
+/// Whether only replicated tables refer to it, directly or by way of others.
+fn can_be_truncated(rel: pg_sys::Oid) -> Result<bool, Report> {
+    for rel in with_referrers(rel)? {
+        if has_other_referrers(rel)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Whether tables refer to it that are not replicated: PostgreSQL would refuse

@@ -43,11 +43,12 @@ thread_local! {
 
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
-    _own: pg_sys::SubTransactionId,
+    own: pg_sys::SubTransactionId,
     _parent: pg_sys::SubTransactionId,
     _argument: *mut c_void,
 ) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
+        super::overlap::forget_since(own);
         HELD.with(|held| {
             if let Ok(mut held) = held.try_borrow_mut() {
                 held.locks.clear();

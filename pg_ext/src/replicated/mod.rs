@@ -17,8 +17,10 @@ mod key;
 mod letting_go;
 mod lock;
 mod missed;
+mod overlap;
 mod partitions;
 mod pinned;
+mod referrers;
 mod returning;
 mod ship;
 mod skipping;
@@ -40,8 +42,9 @@ pub use missed::{check_copy, see_what_was_missed};
 pub use partitions::{
     is_partitioned, parent_in, parents_first, root_of, with_partitions, with_rows,
 };
+pub use overlap::end_statement;
 pub use returning::{bring_up_to_date, catch_up};
-pub use ship::{Rows, changes, end_statement, present_rows};
+pub use ship::{Rows, changes, present_rows};
 pub use starting::{
     before_statement, before_truncate, concerns, is_referential_check, pass_over_locked,
 };

@@ -3,11 +3,11 @@
 //! They go as they were made, in the order in which they were made, and are
 //! made there in that order. Where statements nest (a trigger of the table, or
 //! a function of the statement, writes the table again) the inner one's changes
-//! would leave first: then keys go, each with the row that has it now.
+//! would leave first: then keys go, each with the row that has it now. That loses which row has taken
+//! which key, so it is avoided or refused where foreign keys need to know.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::ptr::null_mut;
 
 use cluster::replication::Change;
@@ -19,57 +19,15 @@ use pgrx::prelude::*;
 use super::by_content;
 use super::compare::BATCH_BYTES;
 use super::key::Key;
-use super::partitions::{is_partitioned, root_of};
+use super::overlap::{self, Overlap};
+use super::partitions::is_partitioned;
 use super::sorting::{Transition, each_partition};
-use super::{epoch, lock_table, standing};
+use super::{epoch, lock_table, referrers, standing};
 use crate::catalog::registry;
-use crate::compat;
 use crate::copy_progress::CopyProgress;
 use crate::membership;
 use crate::report::Report;
 use crate::row_log;
-
-/// Statements that have begun to write a table and not ended, and whether
-/// another one has written it meanwhile.
-#[derive(Default)]
-struct Running {
-    transaction: pg_sys::LocalTransactionId,
-    tables: HashMap<pg_sys::Oid, (u32, bool)>,
-}
-
-thread_local! {
-    static RUNNING: RefCell<Running> = RefCell::default();
-}
-
-/// A statement begins to write the table.
-pub fn begin_statement(rel: pg_sys::Oid) {
-    let rel = root_of(rel).unwrap_or(rel);
-    let transaction = compat::local_transaction_id();
-    RUNNING.with_borrow_mut(|running| {
-        if running.transaction != transaction {
-            *running = Running { transaction, tables: HashMap::new() };
-        }
-        let (count, overlaps) = running.tables.entry(rel).or_default();
-        *count += 1;
-        *overlaps |= *count > 1;
-    });
-}
-
-/// It has ended. Returns whether its changes overlap with another one's. One
-/// that failed within a savepoint is never noted as ended: then they are taken
-/// to overlap, which costs time and nothing else.
-pub fn end_statement(rel: pg_sys::Oid) -> bool {
-    let rel = root_of(rel).unwrap_or(rel);
-    RUNNING.with_borrow_mut(|running| {
-        let Some((count, overlaps)) = running.tables.get_mut(&rel) else { return true };
-        let overlapped = *overlaps;
-        *count = count.saturating_sub(1);
-        if *count == 0 {
-            running.tables.remove(&rel);
-        }
-        overlapped
-    })
-}
 
 /// After a statement has written: see [`super::triggers`].
 ///
@@ -85,14 +43,14 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         if let Some(log) = table.log {
             return row_log::after(data, table, log);
         }
-        let overlaps = end_statement(rel);
+        let overlap = overlap::end(rel);
         let rows = [(*data).tg_oldtable, (*data).tg_newtable];
         if !is_partitioned(rel) {
-            return send(relation, rows, overlaps, Change::Delete);
+            return send(relation, rows, overlap, Change::Delete);
         }
         let gone = if (*data).tg_newtable.is_null() { Change::Delete } else { Change::Moved };
-        each_partition(relation, rows, !overlaps, |partition, rows| {
-            send(partition, rows, overlaps, gone)
+        each_partition(relation, rows, overlap == Overlap::None, |partition, rows| {
+            send(partition, rows, overlap, gone)
         })
     }
 }
@@ -103,7 +61,7 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
 unsafe fn send(
     relation: pg_sys::Relation,
     [old, new]: Transition,
-    overlaps: bool,
+    overlap: Overlap,
     gone: Change,
 ) -> Result<(), Report> {
     // SAFETY: the caller's.
@@ -120,15 +78,20 @@ unsafe fn send(
         let takes_rows_away = match (old.is_null(), new.is_null()) {
             (_, true) => true,
             (true, false) => false,
-            (false, false) => overlaps || changes_keys(descriptor, &key, old, new)?,
+            (false, false) if !standing::is_anyone_down()? => false,
+            (false, false) => {
+                let columns = [key.columns.clone(), referrers::referenced_columns(rel)?].concat();
+                overlap != Overlap::None || changes_columns(descriptor, &columns, old, new)?
+            }
         };
         if takes_rows_away {
             standing::check_referrers(rel)?;
         }
+        let is_in_order = goes_in_order(relation, &key, [old, new], overlap, &outgoing.nodes)?;
         let mut writer = ImageWriter::new(descriptor, &key.columns);
         if old.is_null() && new.is_null() {
             writer.bytes.push(Change::Truncate.code());
-        } else if overlaps {
+        } else if !is_in_order {
             if key.index.is_none() {
                 // What others insert meanwhile may be alike.
                 lock_table(table.table_id)?;
@@ -142,6 +105,68 @@ unsafe fn send(
         outgoing.send(&mut writer.bytes)?;
         writer.finish();
         outgoing.wait()
+    }
+}
+
+/// Whether changes are sent as they were made, and not as keys with the rows that have them now.
+///
+/// The second form is right in any order, but shows a changed key as a deletion, and hides the deletion of a row
+/// whose key another one has taken. Foreign keys would then run the wrong action on the other nodes.
+///
+/// SAFETY: as for `send`.
+unsafe fn goes_in_order(
+    relation: pg_sys::Relation,
+    key: &Key,
+    [old, new]: Transition,
+    overlap: Overlap,
+    nodes: &[NodeId],
+) -> Result<bool, Report> {
+    // SAFETY: the caller's.
+    unsafe {
+        // No foreign key references a partition, or a table without a primary key.
+        let index = key.index.filter(|_| !(*(*relation).rd_rel).relispartition);
+        let Some(index) = index.filter(|_| overlap != Overlap::None && !old.is_null()) else {
+            return Ok(overlap == Overlap::None);
+        };
+        let is_update = !new.is_null();
+        if is_update && !changes_columns((*relation).rd_att, &key.columns, old, new)? {
+            return Ok(false);
+        }
+        let is_reused = has_any_key(relation, index, old);
+        if !is_update && !is_reused {
+            return Ok(false);
+        }
+        match overlap {
+            // The parts change different rows, and none that was sent has taken the place of one of these.
+            Overlap::Parts { is_first } if is_first || !is_reused => Ok(true),
+            _ => referrers::refuse_actions((*relation).rd_id, nodes).map(|()| false),
+        }
+    }
+}
+
+/// Whether the table has a row now with the primary key of one of these rows.
+///
+/// SAFETY: an open relation whose writer lock is held, its primary key's index, and a transition table of it.
+unsafe fn has_any_key(
+    relation: pg_sys::Relation,
+    index: pg_sys::Oid,
+    rows: *mut pg_sys::Tuplestorestate,
+) -> bool {
+    const LOCK: pg_sys::LockTupleMode::Type = pg_sys::LockTupleMode::LockTupleNoKeyExclusive;
+    // SAFETY: the caller's; both slots have the relation's descriptor.
+    unsafe {
+        let Some(mut rows) = Rows::of((*relation).rd_att, rows) else { return false };
+        pg_sys::CommandCounterIncrement();
+        let found = pg_sys::table_slot_create(relation, null_mut());
+        let mut is_there = false;
+        while !is_there && let Some(row) = rows.next() {
+            check_for_interrupts!();
+            pg_sys::slot_getallattrs(row);
+            is_there = pg_sys::RelationFindReplTupleByIndex(relation, index, LOCK, row, found);
+        }
+        pg_sys::ExecDropSingleTupleTableSlot(found);
+        rows.end();
+        is_there
     }
 }
 
@@ -189,21 +214,18 @@ pub unsafe fn all_rows(
     Ok(())
 }
 
-/// Whether an UPDATE gives a row another key. Looked at only while it matters.
+/// Whether an UPDATE gives a row another value in one of these columns; without any, in whatever column.
 ///
 /// SAFETY: transition tables, null or valid.
-unsafe fn changes_keys(
+unsafe fn changes_columns(
     descriptor: pg_sys::TupleDesc,
-    key: &Key,
+    columns: &[i16],
     old: *mut pg_sys::Tuplestorestate,
     new: *mut pg_sys::Tuplestorestate,
 ) -> Result<bool, Report> {
-    if !standing::is_anyone_down()? {
-        return Ok(false);
-    }
     // SAFETY: the caller's.
     unsafe {
-        let mut writer = ImageWriter::new(descriptor, &key.columns);
+        let mut writer = ImageWriter::new(descriptor, columns);
         let mut images = [Vec::new(), Vec::new()];
         for (store, images) in [old, new].into_iter().zip(&mut images) {
             let Some(mut rows) = Rows::of(descriptor, store) else { continue };

@@ -3,7 +3,7 @@
 
 use pgrx::prelude::*;
 
-use super::{apply, ship, starting};
+use super::{apply, overlap, ship, starting};
 use crate::node_session::is_node_session;
 use crate::report::Report;
 
@@ -81,7 +81,7 @@ unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
     // SAFETY: PostgreSQL's own, valid during the call.
     unsafe {
         let relation = (*data).tg_relation;
-        ship::begin_statement((*relation).rd_id);
+        overlap::begin((*relation).rd_id);
         starting::before_writing(relation)
     }
 }

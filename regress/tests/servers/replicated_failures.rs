@@ -129,6 +129,9 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
     let first = &nodes[0];
     first.run(
         "CREATE TABLE s (id integer PRIMARY KEY, t integer REFERENCES t) WITH (distributed_by = 'id', num_parts = 6);
+         CREATE TABLE coded (id integer PRIMARY KEY, code integer UNIQUE) WITH (replicated);
+         INSERT INTO coded VALUES (1, 1);
+         CREATE TABLE by_code (id integer, code integer REFERENCES coded (code)) WITH (distributed_by = 'id', num_parts = 3);
          CREATE TABLE untouched (id integer PRIMARY KEY) WITH (replicated);
          INSERT INTO untouched VALUES (1);
          CREATE TABLE alike (id integer, n integer) WITH (replicated);
@@ -166,6 +169,7 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
     )?;
     // Its leaves may hold rows that refer to this one.
     assert_eq!(first.failure("DELETE FROM t WHERE id = 5")?.code().code(), "55000");
+    assert_eq!(first.failure("UPDATE coded SET code = 2")?.code().code(), "55000");
     nodes[1].run(
         "DELETE FROM alike WHERE ctid = ANY (ARRAY(SELECT min(ctid) FROM alike GROUP BY id));
          UPDATE alike SET id = 1 WHERE id = 2; INSERT INTO alike VALUES (3, 1), (9, NULL), (9, NULL)",
