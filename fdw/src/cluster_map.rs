@@ -112,6 +112,25 @@ pub trait ClusterMap: Sync {
         false
     }
 
+    /// A part of the running statement has been started, which the hooks on the executor do not see.
+    ///
+    /// # Safety
+    /// `part` is valid and its executor started.
+    #[allow(unsafe_code)]
+    unsafe fn note_started(&self, _part: *mut pg_sys::QueryDesc) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    /// The column by which the partitions of a sharded table are divided into ranges, if they are.
+    fn range_column(&self, _parent: pg_sys::Oid) -> Result<Option<String>, Refusal> {
+        Ok(None)
+    }
+
+    /// Whether two rows of such a partition are in the same range, by the ctids that its node has given them.
+    fn are_in_one_range(&self, _rows: [pg_sys::ItemPointerData; 2]) -> bool {
+        true
+    }
+
     /// Whether a table has the same rows on every node.
     fn is_replicated(&self, _relid: pg_sys::Oid) -> Result<bool, Refusal> {
         Ok(false)

@@ -123,6 +123,11 @@ pub unsafe fn start(
         );
         let explains = (*estate).es_top_eflags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32;
         raw::standard_ExecutorStart(query, explains);
+        if matches!((*query).operation, CmdType::CMD_UPDATE | CmdType::CMD_MERGE)
+            && let Some(map) = crate::cluster_map::map()
+        {
+            crate::error::callback(|| Ok(map.note_started(query)?));
+        }
         query
     }
 }

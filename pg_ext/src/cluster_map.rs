@@ -109,6 +109,19 @@ impl ClusterMap for Catalogs {
         Ok(registry.nodes_by_remainder(group))
     }
 
+    unsafe fn note_started(&self, part: *mut pg_sys::QueryDesc) -> Result<(), Refusal> {
+        // SAFETY: the caller has started the executor.
+        unsafe { crate::triggers::row_moves::watch(part) }.map_err(Refusal::from)
+    }
+
+    fn range_column(&self, parent: pg_sys::Oid) -> Result<Option<String>, Refusal> {
+        crate::subparts::range_column(parent).map_err(Refusal::from)
+    }
+
+    fn are_in_one_range(&self, rows: [pg_sys::ItemPointerData; 2]) -> bool {
+        crate::subparts::are_in_one_range(rows)
+    }
+
     fn is_replicated(&self, relid: pg_sys::Oid) -> Result<bool, Refusal> {
         let registry = registry().map_err(Refusal::from)?;
         // A statement that reads one with a log is to roll it forward first, here.

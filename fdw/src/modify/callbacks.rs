@@ -169,6 +169,17 @@ unsafe fn update_row(
                     }
                     return row;
                 }
+                Done::InOtherRange => {
+                    let mut read = moving::old_row(info, plan_slot);
+                    let old = match old == plan_slot {
+                        true => read.as_mut().map_or(null_mut(), |row| &raw mut *row),
+                        false => callback(|| Ok(pg_sys::ExecFetchSlotHeapTuple(old, true, null_mut()))),
+                    };
+                    transition::collect(transition, operation, estate, info, old, slot);
+                    moving::fire_after_delete(estate, info, old);
+                    raw::ExecARInsertTriggers(estate, info, slot, null_mut(), null_mut());
+                    return slot;
+                }
                 Done::TakenAway => {
                     let mut old = moving::old_row(info, plan_slot);
                     let old = old.as_mut().map_or(null_mut(), |row| &raw mut *row);
@@ -230,7 +241,7 @@ unsafe fn delete_row(
                     (_, old) = look_again(estate, info, slot, plan_slot);
                 }
                 // Only an UPDATE moves rows.
-                Done::NotFound | Done::TakenAway => return null_mut(),
+                Done::NotFound | Done::TakenAway | Done::InOtherRange => return null_mut(),
             }
             if old.is_null() {
                 return old;

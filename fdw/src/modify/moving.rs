@@ -11,6 +11,7 @@ use pgrx::pg_sys;
 
 use super::state::ModifyState;
 use super::transition;
+use crate::cluster_map;
 use crate::compat;
 use crate::compat::raw;
 use crate::error::{Error, Refusal, callback};
@@ -74,6 +75,36 @@ pub unsafe fn take_away(
         }
         state.take_away(plan_slot)
     }
+}
+
+/// Whether the node has moved a row that it has updated to another range, and triggers here are to hear of it.
+///
+/// # Safety
+/// The executor's pointers; `slot` holds the row as it came back, `plan_slot` has the old row's ctid.
+pub unsafe fn has_changed_range(
+    state: &ModifyState,
+    info: *mut pg_sys::ResultRelInfo,
+    slot: *mut pg_sys::TupleTableSlot,
+    plan_slot: *mut pg_sys::TupleTableSlot,
+) -> Result<bool, Error> {
+    let Some(map) = cluster_map::map().filter(|_| state.watches_ranges) else { return Ok(false) };
+    // SAFETY: a ctid is passed by reference; ranges are watched only where triggers were installed.
+    let (rows, triggers) = unsafe {
+        let old: *const pg_sys::ItemPointerData = state.ctid_of(plan_slot)?.cast_mut_ptr();
+        ([*old, (*slot).tts_tid], &*(*info).ri_TrigDesc)
+    };
+    if map.are_in_one_range(rows) {
+        return Ok(false);
+    }
+    if triggers.trig_delete_before_row || triggers.trig_insert_before_row {
+        return Err(Refusal::not_supported(
+            "a BEFORE INSERT or DELETE trigger cannot fire for a row that another node moves to another range",
+        )
+        .with_detail("The table's BEFORE triggers use more than their row, so they run where the client is connected.")
+        .with_hint("Delete the row, and insert it with the new value.")
+        .into());
+    }
+    Ok(true)
 }
 
 /// Triggers for UPDATE that the executor runs around our call: that the row was

@@ -6,7 +6,7 @@ use pgrx::pg_sys::CmdType;
 
 use super::columns::looked_at;
 use super::private::ModifyPrivate;
-use crate::backend::{attributes, cells};
+use crate::backend::{Attribute, attributes, cells};
 use crate::compat;
 use crate::error::{Error, Refusal, callback};
 use crate::options;
@@ -105,7 +105,17 @@ unsafe fn private(
             cells::<pg_sys::List>(list).nth(subplan as usize).unwrap_or(std::ptr::null_mut())
         };
         let looks = [nth((*plan).returningLists), nth((*plan).withCheckOptionLists)];
-        let returning = looked_at(&looks, &[index], &attributes, after_row);
+        let may_change_range = operation == CmdType::CMD_UPDATE
+            && row_triggers::watched_range_column(relation)?.is_some_and(|column| {
+                let is_assigned = |a: &Attribute| targets.contains(&i32::from(a.number));
+                attributes.iter().any(|a| a.name == column.as_bytes() && is_assigned(a))
+                    || row_triggers::owner_changes_rows(relation, operation)
+            });
+        let mut returning = looked_at(&looks, &[index], &attributes, after_row || may_change_range);
+        // The ctid of the new row tells its range.
+        if may_change_range && !returning.contains(&pg_sys::SelfItemPointerAttributeNumber) {
+            returning.push(pg_sys::SelfItemPointerAttributeNumber);
+        }
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         let does_nothing_on_conflict =
             conflict_action((*plan).onConflictAction, (*plan).arbiterIndexes)?;

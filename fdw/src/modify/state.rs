@@ -50,6 +50,8 @@ pub struct ModifyState {
     leaving: Option<Leaving>,
     /// AFTER ROW triggers fire here and not over there.
     pub fires_triggers: bool,
+    /// They are to hear of rows that an UPDATE takes to another range of the partition.
+    pub watches_ranges: bool,
     /// Where changed rows are collected for triggers; null if they are not.
     pub transition: *mut Transition,
     /// What they count as there.
@@ -209,6 +211,7 @@ impl ModifyState {
                     .map(|n| relation.column_by_number(&all, *n))
                     .collect(),
                 fires_triggers: shape.fires_triggers,
+                watches_ranges: false,
                 transition: shape.transition,
                 collected_as: shape.operation,
                 copied_to: std::ptr::null_mut(),

@@ -8,7 +8,7 @@ use pgrx::pg_sys::CmdType;
 
 use super::ahead;
 use super::conflict::Conflict;
-use super::moving::{belongs_elsewhere, take_away};
+use super::moving::{belongs_elsewhere, has_changed_range, take_away};
 use super::private::ModifyPrivate;
 use super::state::{ModifyState, Shape};
 use super::transition::{self, Transition};
@@ -46,6 +46,9 @@ pub unsafe fn begin(
             private.returning.clear();
         }
         let fires_triggers = row_triggers::install(estate, info)?;
+        let watches_ranges = operation == CmdType::CMD_UPDATE
+            && private.returning.contains(&pg_sys::SelfItemPointerAttributeNumber)
+            && row_triggers::watched_range_column((*info).ri_RelationDesc)?.is_some();
         let state = ModifyState::create(Shape {
             operation,
             node: if ctid.is_some() { node } else { null_mut() },
@@ -60,6 +63,7 @@ pub unsafe fn begin(
             context: (*estate).es_query_cxt,
             buffered_for: None,
         })?;
+        (*state).watches_ranges = watches_ranges;
         (*info).ri_FdwState = state.cast();
         if goes_ahead {
             ahead::begin(node, state);
@@ -73,6 +77,8 @@ pub unsafe fn begin(
 pub enum Done {
     /// As the executor wants it: null if the row is no longer there.
     Row(*mut pg_sys::TupleTableSlot),
+    /// Its node has moved it to another range of the partition.
+    InOtherRange,
     /// It was deleted there and is to be inserted where it belongs now.
     TakenAway,
     /// It is not as it was read: see [`super::looking_again`].
@@ -108,6 +114,7 @@ pub unsafe fn one(
             None => reply.affected() > 0,
         };
         Ok(match is_there {
+            true if has_changed_range(state, info, slot, plan_slot)? => Done::InOtherRange,
             true => Done::Row(slot),
             false if state.may_have_changed => Done::NotFound,
             false => Done::Row(null_mut()),

@@ -65,6 +65,15 @@ impl FiredBySender {
         FiredBySender { before: reach(BEFORE), after: reach(AFTER) }
     }
 
+    /// Whether the triggers BEFORE UPDATE of each row are among them.
+    ///
+    /// # Safety
+    /// Null or a valid description, of the parent or of a leaf.
+    pub unsafe fn before_update(triggers: *const TriggerDesc) -> bool {
+        // SAFETY: per the contract.
+        unsafe { fire_before(triggers, CmdType::CMD_UPDATE) }
+    }
+
     /// What an alias says of them; `None` if it is another.
     pub fn said_by(alias: &CStr) -> Option<FiredBySender> {
         let (before, after) =
@@ -245,6 +254,27 @@ pub unsafe fn want_rows_of_leaf(relation: pg_sys::Relation, command: CmdType::Ty
     unsafe {
         let triggers = of_parent(relation);
         fire_for(triggers, command) || want_tables(triggers, command)
+    }
+}
+
+/// The column by which a leaf on another node is divided into ranges, if it is and triggers for its rows fire
+/// here. To them a row that goes to another range is deleted and inserted.
+///
+/// # Safety
+/// An open relation.
+pub unsafe fn watched_range_column(relation: pg_sys::Relation) -> Result<Option<String>, Error> {
+    use CmdType::{CMD_DELETE, CMD_INSERT, CMD_UPDATE};
+    // SAFETY: per the contract; the description is a copy.
+    unsafe {
+        let Some(map) = cluster_map::map() else { return Ok(None) };
+        if !is_leaf(relation)? {
+            return Ok(None);
+        }
+        let triggers = of_parent(relation);
+        if ![CMD_INSERT, CMD_UPDATE, CMD_DELETE].into_iter().any(|it| fire_for(triggers, it)) {
+            return Ok(None);
+        }
+        Ok(map.range_column(parent_of((*relation).rd_id))?)
     }
 }
 

@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 
 use super::{fired_elsewhere, partition_check};
 use crate::moving::{check_snapshot, may_be_old};
+use crate::triggers::row_moves;
 use crate::{
     advisory, in_doubt, lasting_user, replicated, row_log, schema_change, snapshot,
     statement_snapshot, told_time,
@@ -79,6 +80,12 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if sees_one_instant {
             fdw::callback(|| Ok(snapshot::before_statement(statement)?));
         }
+        if statement_snapshot::is_latest_wanted() {
+            fdw::callback(|| {
+                statement_snapshot::take_latest(statement);
+                Ok(())
+            });
+        }
         if has_named_snapshot {
             fdw::callback(|| Ok(statement_snapshot::after_checks(statement)?));
         }
@@ -107,6 +114,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         replicated::pass_over_locked(statement);
         fired_elsewhere::leave_out(statement);
+        if row_moves::concerns(statement) {
+            fdw::callback(|| Ok(row_moves::watch(statement)?));
+        }
         if partition_check::concerns(statement) {
             fdw::callback(|| Ok(partition_check::leave_out(statement)?));
         }

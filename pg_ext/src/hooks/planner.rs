@@ -20,7 +20,6 @@ use pgrx::prelude::*;
 use super::{explain, merge, partial_state, partitionwise, steady};
 use crate::catalog::registry;
 use crate::compat;
-use crate::ddl;
 use crate::lists::elements;
 use crate::node_session::{is_node_session, wait_in_recv};
 use crate::report::Report;
@@ -185,7 +184,6 @@ unsafe fn before(
             }
             return Ok(planning);
         }
-        ddl::refuse_moves(query)?;
         planning.merges = merge::is_into_sharded(query)?;
         let mut by_partition = std::ptr::null_mut();
         if settings::enable_router() {

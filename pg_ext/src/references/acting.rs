@@ -47,7 +47,7 @@ fn statement(
     table: &str,
 ) -> String {
     let equal =
-        |old: &Values| key.equal(End::Referencing, End::Referencing, |at| quote_literal(&old[at]));
+        |old: &Values| key.equal(End::Referencing, End::Referenced, |at| quote_literal(&old[at]));
     let all: Vec<_> = changes.iter().map(|(old, _)| format!("({})", equal(old))).collect();
     let condition = all.join(" OR ");
     if action == Action::Cascade && event == Event::Delete {
@@ -60,9 +60,11 @@ fn statement(
             Action::SetDefault => "DEFAULT".to_owned(),
             // All at once: a key may become one that another has had.
             _ => {
+                // The assignment converts the value, as it would not if it were read as the column's type.
+                let kind = &key.columns[at].column(End::Referenced).kind;
                 let cases = changes.iter().map(|(old, new)| {
                     let value = new[at].as_deref().map_or("NULL".to_owned(), quote_literal);
-                    format!("WHEN {} THEN {value}::{}", equal(old), column.kind)
+                    format!("WHEN {} THEN {value}::{kind}", equal(old))
                 });
                 format!("CASE {} END", cases.collect::<Vec<_>>().join(" "))
             }

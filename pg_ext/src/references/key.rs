@@ -67,6 +67,20 @@ pub struct Pair {
     referenced: Column,
     /// The operator that compares the referenced column with the other, as SQL.
     equals: String,
+    #[serde(skip)]
+    comparison: Comparison,
+}
+
+/// What it takes to have two columns compared as the constraint says, whatever their names would resolve to.
+#[derive(Debug, Default, Deserialize)]
+struct Comparison {
+    /// The types that the operator takes, as SQL: for the referenced value, and for the referencing one. None
+    /// stands for a polymorphic type.
+    operands: [Option<String>; 2],
+    /// The collation of the referenced column as SQL, if the referencing column has another.
+    collation: Option<String>,
+    /// That collation takes strings for equal that differ in their bytes.
+    is_nondeterministic: bool,
 }
 
 /// A column.
@@ -105,9 +119,12 @@ impl ForeignKey {
         let compare = |(at, pair): (usize, &Pair)| {
             let own = format!("x.{}", cluster::sharding::quote_identifier(&pair.column(end).name));
             let value = format!("({})::{}", value(at), pair.column(of).kind);
+            // Like PostgreSQL, a search for referencing rows keeps to their column's collation and index if it can.
             match (end, of) {
-                (End::Referenced, End::Referencing) => format!("{own} {} {value}", pair.equals),
-                (End::Referencing, End::Referenced) => format!("{value} {} {own}", pair.equals),
+                (End::Referenced, End::Referencing) => pair.compare([own, value], true),
+                (End::Referencing, End::Referenced) => {
+                    pair.compare([value, own], pair.needs_referenced_collation())
+                }
                 _ => format!("{own} {} {value}", pair.column(end).equals),
             }
         };
@@ -116,7 +133,27 @@ impl ForeignKey {
 }
 
 impl Pair {
-    fn column(&self, end: End) -> &Column {
+    /// Whether values may be equal for the foreign key that differ for the referencing column.
+    pub fn needs_referenced_collation(&self) -> bool {
+        self.comparison.collation.is_some() && self.comparison.is_nondeterministic
+    }
+
+    /// `referenced = referencing` as SQL; with `collates`, by the collation of the referenced column.
+    fn compare(&self, [referenced, referencing]: [String; 2], collates: bool) -> String {
+        let Comparison { operands: [left, right], collation, .. } = &self.comparison;
+        let cast = |value: String, column: &Column, operand: &Option<String>| match operand {
+            Some(kind) if *kind != column.kind => format!("{value}::{kind}"),
+            _ => value,
+        };
+        let referenced = cast(referenced, &self.referenced, left);
+        let referencing = cast(referencing, &self.referencing, right);
+        let collation = collation.as_ref().filter(|_| collates);
+        let collate = collation.map_or(String::new(), |name| format!(" COLLATE {name}"));
+        format!("{referenced} {} {referencing}{collate}", self.equals)
+    }
+
+    /// The column at one end.
+    pub fn column(&self, end: End) -> &Column {
         match end {
             End::Referencing => &self.referencing,
             End::Referenced => &self.referenced,
@@ -139,8 +176,39 @@ pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
         )?;
         let described = rows.into_iter().flatten().flatten().next();
         let key = described.and_then(|text| serde_json::from_str::<ForeignKey>(&text).ok());
-        Ok(Rc::new(key.ok_or_else(|| lost("Its constraint is not there."))?))
+        let mut key = key.ok_or_else(|| lost("Its constraint is not there."))?;
+        for (pair, comparison) in key.columns.iter_mut().zip(comparisons(constraint)?) {
+            pair.comparison = comparison;
+        }
+        Ok(Rc::new(key))
     })
+}
+
+/// One for each pair of columns. The query is part of the library, which also runs on the catalogue of 0.2.0.
+fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
+    let rows = plans::read_latest(
+        PG_CONSTRAINT,
+        "SELECT pg_catalog.json_build_object(
+                    'operands', ARRAY(
+                        SELECT CASE WHEN t.typtype OPERATOR(pg_catalog.<>) 'p' THEN shardman.base_type(t.oid) END
+                        FROM (VALUES (1, o.oprleft), (2, o.oprright)) AS operand(side, kind)
+                             JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) operand.kind
+                        ORDER BY operand.side),
+                    'collation', CASE WHEN l.oid OPERATOR(pg_catalog.<>) a.attcollation THEN
+                        pg_catalog.format('%s.%I', l.collnamespace::pg_catalog.regnamespace, l.collname) END,
+                    'is_nondeterministic', l.collisdeterministic IS FALSE)
+         FROM pg_catalog.pg_constraint AS k
+              CROSS JOIN LATERAL ROWS FROM (pg_catalog.unnest(k.conkey), pg_catalog.unnest(k.confkey), pg_catalog.unnest(k.conpfeqop))
+                  WITH ORDINALITY AS c(own, other, equality, place)
+              JOIN pg_catalog.pg_operator AS o ON o.oid OPERATOR(pg_catalog.=) c.equality
+              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) k.conrelid AND a.attnum OPERATOR(pg_catalog.=) c.own
+              JOIN pg_catalog.pg_attribute AS r ON r.attrelid OPERATOR(pg_catalog.=) k.confrelid AND r.attnum OPERATOR(pg_catalog.=) c.other
+              LEFT JOIN pg_catalog.pg_collation AS l ON l.oid OPERATOR(pg_catalog.=) r.attcollation
+         WHERE k.oid OPERATOR(pg_catalog.=) $1 ORDER BY c.place",
+        &[constraint.into()],
+    )?;
+    let read = |text: String| serde_json::from_str(&text).map_err(|error| lost(&error.to_string()));
+    rows.into_iter().flatten().flatten().map(read).collect()
 }
 
 /// The one that a table has under this name.

@@ -7,10 +7,8 @@ use cluster::sharding::quote_identifier;
 use pgrx::pg_sys::{DependencyType, ObjectAddress, Oid};
 use pgrx::prelude::*;
 
-use super::key::{End, ForeignKey, PG_CONSTRAINT, key_of};
-use super::looking::Values;
-use super::violation::not_present;
-use crate::catalog::{ActingAs, owner_of, plans, qualified_name};
+use super::key::PG_CONSTRAINT;
+use crate::catalog::{ActingAs, plans, qualified_name};
 use crate::ddl::OwnWork;
 use crate::lists::list_of;
 use crate::report::Report;
@@ -145,57 +143,4 @@ fn kept(rel: Option<Oid>) -> Result<Vec<Oid>, Report> {
     )?;
     let oids = rows.into_iter().flatten().flatten().filter_map(|text| text.parse::<u32>().ok());
     Ok(oids.map(Oid::from).collect())
-}
-
-/// Has all rows of a table looked at, on all nodes, for those of these foreign keys that triggers of ours keep and
-/// that are valid. The tables are locked against writing.
-pub fn check_new(rel: Oid, names: &[String]) -> Result<(), Report> {
-    let keys = plans::look_up::<Vec<Oid>>(
-        "SELECT pg_catalog.array_agg(k.oid ORDER BY k.conname) FROM pg_catalog.pg_constraint AS k
-         WHERE k.conrelid OPERATOR(pg_catalog.=) $1 AND k.conname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2) AND k.convalidated
-           AND EXISTS (SELECT FROM pg_catalog.pg_trigger AS t
-                       WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid
-                         AND t.tgfoid OPERATOR(pg_catalog.=) pg_catalog.to_regproc('shardman.keep_reference'))",
-        &[rel.into(), names.to_vec().into()],
-    )?;
-    keys.unwrap_or_default().into_iter().try_for_each(check_rows)
-}
-
-/// The same for one. Both tables are locked against writing, or new rows obey the constraint already.
-pub fn check_rows(constraint: Oid) -> Result<(), Report> {
-    let key = key_of(constraint)?;
-    match violating(&key)? {
-        Some(values) => Err(not_present(&key, &values)),
-        None => Ok(()),
-    }
-}
-
-/// The values of a row that references none.
-fn violating(key: &ForeignKey) -> Result<Option<Values>, Report> {
-    let columns: Vec<_> = key
-        .columns(End::Referencing)
-        .map(|column| format!("y.{}", quote_identifier(&column.name)))
-        .collect();
-    let equal = key.equal(End::Referenced, End::Referencing, |at| columns[at].clone());
-    // Casts to text may be a user's.
-    let text: Vec<_> =
-        columns.iter().map(|column| format!("pg_catalog.format('%s', {column})")).collect();
-    let present: Vec<_> = columns.iter().map(|column| format!("{column} IS NOT NULL")).collect();
-    let query = format!(
-        "SELECT ARRAY[{}] FROM {} AS y WHERE {} AND NOT EXISTS (SELECT FROM {} AS x WHERE {equal}) LIMIT 1",
-        text.join(", "),
-        qualified_name(key.rel(End::Referencing)),
-        present.join(" AND "),
-        qualified_name(key.rel(End::Referenced)),
-    );
-    // Casts between types of users run their functions.
-    let is_built_in = |end| key.columns(end).all(|column| column.kind.starts_with("pg_catalog."));
-    let _acting = match is_built_in(End::Referencing) && is_built_in(End::Referenced) {
-        true => ActingAs::owner_of_the_catalogs(),
-        false => ActingAs::keeping_keys(owner_of(key.rel(End::Referencing))),
-    };
-    Spi::connect(|client| {
-        let mut rows = client.select(&query, Some(1), &[])?;
-        Ok(rows.next().map(|row| row.get::<Vec<String>>(1)).transpose()?.flatten())
-    })
 }

@@ -20,11 +20,18 @@ mod placing;
 mod scope;
 mod settling;
 mod trigger;
+mod validating;
 mod violation;
 
-pub use making::{align, align_all, check_new, keep};
-pub use memory::init;
+pub use making::{align, align_all, keep};
 pub use noted::{are_noted, at_subtransaction, at_transaction};
-pub use scope::{keep_lost, stays_on_a_node};
+pub use scope::{keep_lost, key_with_action_on, stays_on_a_node};
 pub use settling::settle;
+pub use validating::check_new;
 pub use violation::name_the_violated;
+
+/// Registers what foreign keys need; once, at load.
+pub fn init() {
+    memory::init();
+    crate::statement_snapshot::init();
+}

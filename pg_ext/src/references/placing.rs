@@ -22,7 +22,11 @@ pub fn partitions(
     let theirs: Vec<&Column> = foreign_key.columns(of).collect();
     let place = |name: &String| {
         let place = own.iter().position(|column| column.name == *name)?;
-        reads_as(&theirs[place].kind, &own[place].kind).then_some(place)
+        // Referencing values that equal a referenced one only by its collation have different hashes.
+        let is_scattered = at == End::Referencing
+            && of == End::Referenced
+            && foreign_key.columns[place].needs_referenced_collation();
+        (!is_scattered && reads_as(&theirs[place].kind, &own[place].kind)).then_some(place)
     };
     let places: Option<Vec<usize>> = table.distribution_columns.iter().map(place).collect();
     let Some(places) = places else { return Ok(None) };

@@ -1,8 +1,12 @@
 //! Which foreign keys triggers of ours have to keep.
 
+use std::cell::RefCell;
+
 use pgrx::prelude::*;
 
+use super::key::PG_CONSTRAINT;
 use super::making::keep;
+use super::memory::{Memory, recall};
 use crate::catalog::{plans, registry};
 use crate::ddl::key_columns;
 use crate::report::Report;
@@ -38,6 +42,25 @@ pub fn stays_on_a_node(
         &[constraint.into()],
     )?;
     Ok(stays.unwrap_or(true))
+}
+
+/// The name of a foreign key to this table that changes referencing rows when a referenced one is deleted or
+/// updated, if there is one.
+pub fn key_with_action_on(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
+    thread_local! {
+        static KNOWN: RefCell<Memory<pg_sys::Oid, Option<String>>> = RefCell::default();
+    }
+    recall(&KNOWN, rel, || {
+        let rows = plans::read_latest(
+            PG_CONSTRAINT,
+            "SELECT conname FROM pg_catalog.pg_constraint
+             WHERE confrelid OPERATOR(pg_catalog.=) $1
+               AND ARRAY[confdeltype, confupdtype] OPERATOR(pg_catalog.&&) '{c,n,d}'::pg_catalog.\"char\"[]
+             ORDER BY 1 LIMIT 1",
+            &[rel.into()],
+        )?;
+        Ok(rows.into_iter().flatten().flatten().next())
+    })
 }
 
 /// Makes the triggers that `pg_upgrade` knows nothing of: they are internal ones, and it makes constraints anew. To

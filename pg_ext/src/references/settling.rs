@@ -15,7 +15,7 @@ use crate::snapshot;
 use crate::triggers::depth;
 
 /// Values of rows that reference others, or were referenced.
-type Noted = (Rc<ForeignKey>, Vec<Values>);
+pub type Noted = (Rc<ForeignKey>, Vec<Values>);
 
 thread_local! {
     /// The depth of triggers at which actions run.
@@ -104,7 +104,7 @@ fn act_on(
 }
 
 /// Rows reference these keys.
-fn check_references(referencing: &[Noted]) -> Result<(), Report> {
+pub fn check_references(referencing: &[Noted]) -> Result<(), Report> {
     let wanted: Vec<(&ForeignKey, Vec<&Values>)> =
         referencing.iter().map(|(key, values)| (&**key, values.iter().collect())).collect();
     for ((key, values), found) in wanted.iter().zip(look_for_referenced(&wanted)?) {

@@ -96,7 +96,7 @@ fn note_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), 
 }
 
 /// The values, if none is NULL.
-fn whole(row: &[Option<String>]) -> Option<Values> {
+pub fn whole(row: &[Option<String>]) -> Option<Values> {
     row.iter().cloned().collect()
 }
 
@@ -116,20 +116,29 @@ unsafe fn row_of(
         let (mut values, mut nulls) = (vec![Datum::null(); count], vec![true; count]);
         pg_sys::heap_deform_tuple(row, descriptor, values.as_mut_ptr(), nulls.as_mut_ptr());
         let modes = fdw::TransmissionModes::enter(None);
-        let print = |column: &Column| {
+        let value_of = |column: &Column| {
             // Partitions may lack columns that their parent has dropped.
             let name = CString::new(column.name.as_str()).unwrap_or_default();
             let number = pg_sys::get_attnum((*table).rd_id, name.as_ptr());
             let at = number as usize - 1;
             let kind = pg_sys::get_atttype((*table).rd_id, number);
-            let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-            (!nulls[at]).then(|| {
-                pg_sys::getTypeOutputInfo(kind, &raw mut output, &raw mut is_varlena);
-                text(pg_sys::OidOutputFunctionCall(output, values[at]))
-            })
+            (!nulls[at]).then(|| print(kind, values[at]))
         };
-        let printed = key.columns(end).map(print).collect();
+        let printed = key.columns(end).map(value_of).collect();
         modes.leave();
         printed
+    }
+}
+
+/// A value as text. The caller has entered the transmission modes.
+///
+/// # Safety
+/// A value of this type that is not null.
+pub unsafe fn print(kind: pg_sys::Oid, value: Datum) -> String {
+    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+    // SAFETY: the type's own output function is called with the value, and returns a C string.
+    unsafe {
+        pg_sys::getTypeOutputInfo(kind, &raw mut output, &raw mut is_varlena);
+        text(pg_sys::OidOutputFunctionCall(output, value))
     }
 }

@@ -15,6 +15,15 @@ pub unsafe fn renew_snapshot(statement: *mut pg_sys::QueryDesc) -> bool {
     unsafe { exchange(statement, || pg_sys::GetTransactionSnapshot()) }
 }
 
+/// Gives a statement the latest snapshot, whatever the isolation level. One of a stable function keeps its caller's.
+///
+/// # Safety
+/// `statement` is about to be started.
+pub unsafe fn take_latest(statement: *mut pg_sys::QueryDesc) {
+    // SAFETY: the caller's; guarded.
+    unsafe { exchange(statement, || pg_sys::GetLatestSnapshot()) };
+}
+
 /// Gives a statement a snapshot that was taken before; false as above.
 ///
 /// # Safety

@@ -37,6 +37,13 @@ pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
     found.map(read).transpose()
 }
 
+/// The column by which the partitions of a sharded table are divided into ranges, if they are.
+pub fn range_column(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
+    let registry = crate::catalog::registry()?;
+    let Some(table) = registry.table_of(rel) else { return Ok(None) };
+    Ok(of(table.table_id)?.map(|level| level.column))
+}
+
 /// Enters the second level of a table that is registered as `rel`.
 pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
     plans::write(

@@ -65,6 +65,15 @@ fn ctid_of_place(place: pg_sys::ItemPointerData) -> pg_sys::ItemPointerData {
     ctid
 }
 
+/// Whether two places that one session has given have the number of the same table.
+pub fn are_in_one_range(places: [pg_sys::ItemPointerData; 2]) -> bool {
+    let [first, second] = places.map(|place| {
+        let (block, offset) = pgrx::itemptr::item_pointer_get_both(place);
+        (block >> BLOCK_BITS, offset >> OFFSET_BITS)
+    });
+    first == second
+}
+
 /// What the mutator knows.
 struct Names {
     place: pg_sys::Oid,

@@ -2,12 +2,14 @@
 //!
 //! Those for each row fire at a partition. `calls` puts the table in its place. A constraint
 //! trigger for a row of another node is `deferred` here, like one for a row of this node. What this
-//! node changes by itself for another is told there by `reporting`.
+//! node changes by itself for another is told there by `reporting`. A row that changes its partition is deleted
+//! and inserted for them; `row_moves` refuses that where it would do harm.
 
 mod calls;
 mod deferred;
 pub mod ranges;
 pub mod reporting;
+pub mod row_moves;
 
 pub use deferred::{at_subtransaction, at_transaction};
 

@@ -16,7 +16,8 @@ use crate::copies::find;
 use crate::ddl::check_key_type;
 use crate::lists::text;
 use crate::report::Report;
-use crate::{replicas, schema_change, snapshot, subparts};
+use crate::statement_snapshot::with_latest_rows;
+use crate::{replicas, schema_change, subparts};
 
 /// Rows that are read at a time when a key is made.
 const TOGETHER: i64 = 8192;
@@ -213,7 +214,9 @@ fn make(mut key: Key) -> Result<(), Report> {
         "CREATE TRIGGER truncate_{name} AFTER TRUNCATE ON {} FOR EACH STATEMENT EXECUTE FUNCTION shardman.keep_unique('{name}')",
         qualified_name(key.rel)
     ))?;
-    fill(&key)
+    // SAFETY: the transaction has locked the table.
+    let is_new = unsafe { PgRelation::open(key.rel) }.rd_createSubid != 0;
+    if is_new { fill(&key) } else { with_latest_rows(&[key.rel], || fill(&key)) }
 }
 
 /// For the table of a key; it needs no quotes.
@@ -252,14 +255,6 @@ fn fill(key: &Key) -> Result<(), Report> {
     let _written = Written::begin(&names);
     // SAFETY: the transaction has locked the table.
     let table = unsafe { PgRelation::open(key.rel) };
-    if snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ && table.rd_createSubid == 0 {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
-            "cannot make a unique key without the distribution columns under REPEATABLE READ or SERIALIZABLE",
-        )
-        .detail("Rows that were committed since the transaction began would not be compared.")
-        .hint("Use READ COMMITTED."));
-    }
     let rows = format!("SELECT t.*::{0} FROM {0} AS t", qualified_name(key.rel));
     let _without_policies = ActingAs::keeping_keys(owner);
     let mut cursor = Some(Spi::connect_mut(|client| {

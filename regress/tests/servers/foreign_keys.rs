@@ -4,6 +4,8 @@
 use regress::{Session, TestCluster, key_on_node};
 
 mod between_nodes;
+mod existing_rows;
+mod key_changes;
 
 const DIGEST: &str = "SELECT shardman.schema_digest()";
 
@@ -89,7 +91,7 @@ fn rows_reference_rows_through_every_node() -> anyhow::Result<()> {
     }
     nodes[2].run("DELETE FROM orders WHERE id > 20")?;
     assert_eq!(nodes[0].integer("SELECT count(*) FROM lines")?, 40);
-    stage.fails(0, "UPDATE orders SET id = id + 1000 WHERE id = 3", "0A000")?;
+    stage.fails(0, "UPDATE orders SET id = id + 1000", "0A000")?;
     stage.fails(1, "TRUNCATE orders", "0A000")?;
     nodes[1].run("BEGIN; TRUNCATE orders CASCADE")?;
     assert_eq!(nodes[1].integer("SELECT count(*) FROM lines")?, 0);

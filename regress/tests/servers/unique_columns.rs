@@ -234,11 +234,9 @@ fn upserts_of_all_nodes_are_counted(cluster: &TestCluster) -> anyhow::Result<()>
             "0A000",
         ),
         ("ALTER TABLE hit ALTER id TYPE bigint", "42P16"),
-        ("BEGIN ISOLATION LEVEL REPEATABLE READ; ALTER TABLE hit ADD UNIQUE (page, n)", "25001"),
     ] {
         assert_eq!(session.failure(statement)?.code().code(), code, "{statement}");
     }
-    session.run("ROLLBACK")?;
     assert_same(&session, "hit", "page, id")
 }
 

@@ -19,6 +19,7 @@ use crate::lists::list_of;
 use crate::peers;
 use crate::references;
 use crate::report::Report;
+use crate::statement_snapshot::LatestHere;
 use crate::subparts;
 
 /// Adds what a user's statement asks for to the sharded table `rel`, which has
@@ -127,6 +128,8 @@ fn add_to_parent(
     is_valid: bool,
     run: impl FnOnce() -> Result<(), Report>,
 ) -> Result<(), Report> {
+    // The partitions of a table may be newer than the transaction's snapshot.
+    let _latest = LatestHere::begin();
     let before = constraint_oids(rel)?;
     let own = Hidden::hide_all(rel)?;
     let other = (referenced != rel).then(|| Hidden::hide_all(referenced)).transpose()?;

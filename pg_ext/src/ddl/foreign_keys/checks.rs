@@ -5,9 +5,9 @@
 use pgrx::prelude::*;
 
 use super::taken::referenced_name;
-use crate::catalog::{ActingAs, printed_name, registry};
+use crate::catalog::{ActingAs, registry};
 use crate::ddl::fences::relation_of;
-use crate::ddl::keyless::{is_whole, is_whole_table};
+use crate::ddl::keyless::is_whole_table;
 use crate::lists::{elements, text};
 use crate::report::Report;
 use crate::{replicated, row_log, subparts};
@@ -167,7 +167,7 @@ unsafe fn references_in(
 }
 
 /// The sharded tables that reference one of `rels`, directly or by way of
-/// others, without `rels` themselves.
+/// other sharded or replicated ones, without `rels` themselves.
 pub fn referencing_tables(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
@@ -177,69 +177,12 @@ pub fn referencing_tables(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Repo
              SELECT k.conrelid FROM reached
                   JOIN pg_catalog.pg_constraint AS k ON k.confrelid OPERATOR(pg_catalog.=) reached.rel
                        AND k.contype OPERATOR(pg_catalog.=) 'f'
-                  JOIN shardman.sharded_table AS t ON t.rel OPERATOR(pg_catalog.=) k.conrelid)
+                  JOIN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
+                       ON t.rel OPERATOR(pg_catalog.=) k.conrelid)
          SELECT pg_catalog.array_agg(rel ORDER BY rel) FROM reached
-         WHERE rel OPERATOR(pg_catalog.<>) ALL ($1)",
+         WHERE rel OPERATOR(pg_catalog.<>) ALL ($1)
+           AND rel OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table)",
         &[rels.to_vec().into()],
     )?;
     Ok(found.unwrap_or_default())
-}
-
-/// `SET column = column`.
-///
-/// SAFETY: a valid TargetEntry of an UPDATE of one target.
-unsafe fn is_own_value(target: *mut pg_sys::TargetEntry) -> bool {
-    // SAFETY: the caller's; the tag names the struct.
-    unsafe {
-        let value: *mut pg_sys::Var = (*target).expr.cast();
-        (*value).xpr.type_ == pg_sys::NodeTag::T_Var && (*value).varattno == (*target).resno
-    }
-}
-
-/// Refuses an UPDATE that may take a referenced row to another partition where
-/// the referencing rows would have to follow or to change: to the partitions it
-/// is a deletion and an insertion, and ON DELETE would act.
-///
-/// # Safety
-/// `query` is a valid, analysed query.
-pub unsafe fn refuse_moves(query: *mut pg_sys::Query) -> Result<(), Report> {
-    // SAFETY: the caller's; resultRelation is an index into the range table.
-    let (rel, assigned) = unsafe {
-        if (*query).commandType != pg_sys::CmdType::CMD_UPDATE {
-            return Ok(());
-        }
-        let entry: *mut pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
-        if (*entry).relkind as u8 != pg_sys::RELKIND_PARTITIONED_TABLE {
-            return Ok(());
-        }
-        let rel = (*entry).relid;
-        let registry = registry()?;
-        let Some(table) = registry.table_of(rel) else { return Ok(()) };
-        if is_whole(table)? {
-            return Ok(());
-        }
-        let assigned = elements::<pg_sys::TargetEntry>((*query).targetList)
-            .filter(|target| !(**target).resjunk && !is_own_value(*target))
-            .map(|target| text(pg_sys::get_attname(rel, (*target).resno, true)))
-            .find(|column| table.distribution_columns.contains(column));
-        (rel, assigned)
-    };
-    let Some(column) = assigned else { return Ok(()) };
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let acting = Spi::get_one_with_args::<String>(
-        "SELECT conname::pg_catalog.text FROM pg_catalog.pg_constraint
-         WHERE confrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'
-           AND (confdeltype OPERATOR(pg_catalog.<>) ALL ('{a,r}'::pg_catalog.\"char\"[])
-                OR confupdtype OPERATOR(pg_catalog.<>) ALL ('{a,r}'::pg_catalog.\"char\"[]))
-         UNION ALL SELECT NULL LIMIT 1",
-        &[rel.into()],
-    )?;
-    let Some(constraint) = acting else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot change distribution column \"{column}\" of {}", printed_name(rel)),
-    )
-    .detail(format!("Foreign key constraint \"{constraint}\" references the table, and its ON DELETE or ON UPDATE action cannot follow a row to another partition."))
-    .hint("Insert a row with the new value, change the referencing rows, and delete the old row."))
 }

@@ -7,12 +7,15 @@ use crate::ddl::OwnWork;
 use crate::ddl::generated::run_generated;
 use crate::references;
 use crate::report::Report;
+use crate::statement_snapshot::LatestHere;
 
 /// After a statement changed parents: gives the foreign keys of real leaves the
 /// names and the deferrability of their parents', and checks the rows of those
 /// whose parents' was validated.
 pub fn follow() -> Result<(), Report> {
     let _own_work = OwnWork::begin();
+    // The foreign keys of leaves may be newer than the transaction's snapshot.
+    let _latest = LatestHere::begin();
     references::align_all()?;
     rename_and_defer()?;
     validate()
