@@ -173,7 +173,9 @@ unsafe fn update_row(
                     let mut read = moving::old_row(info, plan_slot);
                     let old = match old == plan_slot {
                         true => read.as_mut().map_or(null_mut(), |row| &raw mut *row),
-                        false => callback(|| Ok(pg_sys::ExecFetchSlotHeapTuple(old, true, null_mut()))),
+                        false => {
+                            callback(|| Ok(pg_sys::ExecFetchSlotHeapTuple(old, true, null_mut())))
+                        }
                     };
                     transition::collect(transition, operation, estate, info, old, slot);
                     moving::fire_after_delete(estate, info, old);

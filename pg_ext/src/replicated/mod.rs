@@ -39,10 +39,10 @@ pub use epoch::{check_before_decision, check_before_prepare, end_writing};
 pub use key::Key;
 pub use lock::{at_subtransaction, before_change, lock_at_once, lock_table};
 pub use missed::{check_copy, see_what_was_missed};
+pub use overlap::end_statement;
 pub use partitions::{
     is_partitioned, parent_in, parents_first, root_of, with_partitions, with_rows,
 };
-pub use overlap::end_statement;
 pub use returning::{bring_up_to_date, catch_up};
 pub use ship::{Rows, changes, present_rows};
 pub use starting::{

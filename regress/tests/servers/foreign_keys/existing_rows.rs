@@ -45,7 +45,8 @@ fn rows_count_that_are_newer_than_the_snapshot() -> anyhow::Result<()> {
     second.run("INSERT INTO c SELECT i, i - 3000 FROM generate_series(3001, 3012) AS i")?;
     fails(&first, "ALTER TABLE c ADD UNIQUE (p)", "23505")?;
     first.run(SNAPSHOT)?;
-    second.run("DELETE FROM c WHERE id > 3000; INSERT INTO p SELECT generate_series(4001, 4012)")?;
+    second
+        .run("DELETE FROM c WHERE id > 3000; INSERT INTO p SELECT generate_series(4001, 4012)")?;
     second.run("INSERT INTO c SELECT i, i FROM generate_series(4001, 4012) AS i")?;
     first.run("ALTER TABLE c ADD UNIQUE (p); COMMIT")?;
     for p in 4001..=4012 {
@@ -54,7 +55,9 @@ fn rows_count_that_are_newer_than_the_snapshot() -> anyhow::Result<()> {
 
     // The referenced table itself may be newer than the snapshot.
     first.run(SNAPSHOT)?;
-    second.run("CREATE TABLE late (id int PRIMARY KEY) WITH (distributed_by = 'id', colocate_with = 'c')")?;
+    second.run(
+        "CREATE TABLE late (id int PRIMARY KEY) WITH (distributed_by = 'id', colocate_with = 'c')",
+    )?;
     fails(&first, "ALTER TABLE c ADD FOREIGN KEY (id) REFERENCES late", "23503")
 }
 

@@ -47,9 +47,12 @@ fn no_form_of_update_moves_a_row_that_an_action_would_take_for_deleted() -> anyh
     };
     let moves = [
         r#"UPDATE "Projekt ä" SET org = org + 1"#.to_owned(),
-        r#"WITH m AS (UPDATE "Projekt ä" SET org = org + 1 RETURNING id) SELECT count(*) FROM m"#.to_owned(),
-        r#"WITH m AS (UPDATE "Projekt ä" SET org = org + 1) DELETE FROM org WHERE id = 0"#.to_owned(),
-        r#"CREATE TEMP VIEW v AS TABLE "Projekt ä"; WITH m AS (UPDATE v SET org = org + 1) SELECT"#.to_owned(),
+        r#"WITH m AS (UPDATE "Projekt ä" SET org = org + 1 RETURNING id) SELECT count(*) FROM m"#
+            .to_owned(),
+        r#"WITH m AS (UPDATE "Projekt ä" SET org = org + 1) DELETE FROM org WHERE id = 0"#
+            .to_owned(),
+        r#"CREATE TEMP VIEW v AS TABLE "Projekt ä"; WITH m AS (UPDATE v SET org = org + 1) SELECT"#
+            .to_owned(),
         format!(r#"{}; UPDATE "Projekt ä" SET next_org = 100"#, trigger("hand_over")),
         format!(r#"{}; UPDATE "Projekt ä" SET next_org = 100"#, trigger("look_up")),
         r#"ALTER TABLE "Projekt ä" ADD FOREIGN KEY (org) REFERENCES org (code) ON UPDATE CASCADE;
@@ -135,7 +138,9 @@ fn keys_of_replicated_tables_change_as_on_one_server() -> anyhow::Result<()> {
     is_refused(nodes, "DELETE FROM kind WHERE id = 6", "item_kind_fkey")?;
     // Only its own node knows the foreign key of an ordinary table.
     nodes[1].run("DROP TABLE item")?;
-    nodes[1].run("CREATE TABLE own (kind int REFERENCES kind ON DELETE CASCADE); INSERT INTO own VALUES (6)")?;
+    nodes[1].run(
+        "CREATE TABLE own (kind int REFERENCES kind ON DELETE CASCADE); INSERT INTO own VALUES (6)",
+    )?;
     is_refused(&nodes[..1], nested, "own_kind_fkey")?;
     nodes[1].run("DROP TABLE own")?;
     nodes[0].run(nested)?;
@@ -189,7 +194,8 @@ fn triggers_see_a_row_that_changes_its_range_deleted_and_inserted() -> anyhow::R
          CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS
              'BEGIN INSERT INTO trail SELECT ''fresh'' FROM fresh; RETURN NULL; END'",
     )?;
-    let row = |when: &str| format!("CREATE TRIGGER r {when} ON m FOR EACH ROW EXECUTE FUNCTION note()");
+    let row =
+        |when: &str| format!("CREATE TRIGGER r {when} ON m FOR EACH ROW EXECUTE FUNCTION note()");
     let whole = "CREATE TRIGGER s AFTER UPDATE ON m REFERENCING NEW TABLE AS fresh FOR EACH STATEMENT EXECUTE FUNCTION tally()";
     let trail = "SELECT string_agg(concat(what, ':', n), ' ' ORDER BY what COLLATE \"C\")
                  FROM (SELECT what, count(*) AS n FROM trail GROUP BY what) AS t";
@@ -246,7 +252,11 @@ fn actions_compare_and_assign_as_the_foreign_key_says() -> anyhow::Result<()> {
         let followed = format!("SELECT count(*) FROM c WHERE k = ({new})::{referencing}");
         assert_eq!(nodes[0].integer(&followed)?, 2, "{referenced} and {referencing}");
         nodes[0].run(&format!("DELETE FROM p; {fill}; DELETE FROM p"))?;
-        assert_eq!(nodes[1].integer("SELECT count(*) FROM c")?, 0, "{referenced} and {referencing}");
+        assert_eq!(
+            nodes[1].integer("SELECT count(*) FROM c")?,
+            0,
+            "{referenced} and {referencing}"
+        );
         nodes[0].run("DROP TABLE c, p")?;
     }
     Ok(())
