@@ -17,9 +17,9 @@ use crate::timing::Timing;
 
 /// Everything the Raft thread needs to know.
 pub struct Config {
-    /// `<data directory>/shardman`; created with mode 0700 if absent. Its path
-    /// must leave room for the socket's name: a Unix socket's path is short
-    /// (about 100 bytes).
+    /// `<data directory>/shardman`; created with mode 0700 if absent. Unless it
+    /// is below the working directory, its path must leave room for the socket's name:
+    /// a Unix socket's path is short (about 100 bytes).
     pub dir: PathBuf,
     /// Of this data directory: an identity made for another is not run.
     pub system_identifier: SystemIdentifier,

@@ -31,7 +31,7 @@ pub use error::RaftError;
 pub use event::{Event, Level};
 pub use local::{
     Client, DdlView, FrameReader, MAX_FRAME_BYTES, MatchedIndex, RaftState, RaftStatus, Request,
-    Response, RowLogView, RowLogsView, SOCKET_NAME, decode_request, decode_response,
+    Response, RowLogView, RowLogsView, SOCKET_NAME, socket_path, decode_request, decode_response,
     encode_request, encode_response,
 };
 pub use network::{BoxFuture, PeerAddress, PeerConnection, PeerConnector, PostgresConnector};

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::identity_file::remove_if_present;
-use crate::local::{FrameReader, Request, SOCKET_NAME, decode_request, encode_response};
+use crate::local::{FrameReader, Request, decode_request, encode_response, socket_path};
 use crate::node::Service;
 
 /// After a failed accept (no file descriptor left, usually).
@@ -27,7 +27,7 @@ pub(crate) fn bind(dir: &Path) -> io::Result<StdUnixListener> {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
         _ => fs::set_permissions(dir, Permissions::from_mode(0o700))?,
     }
-    let path = dir.join(SOCKET_NAME);
+    let path = socket_path(dir)?;
     remove_if_present(&path)?;
     let listener = StdUnixListener::bind(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;

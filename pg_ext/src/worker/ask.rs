@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 use raft::{
-    FrameReader, RaftError, Request, Response, SOCKET_NAME, decode_response, encode_request,
+    FrameReader, RaftError, Request, Response, decode_response, encode_request, socket_path,
 };
 
 use crate::membership;
@@ -72,7 +72,7 @@ pub fn tell(request: &Request) {
 
 impl Line {
     fn open() -> std::io::Result<Self> {
-        let stream = UnixStream::connect(membership::folder().join(SOCKET_NAME))?;
+        let stream = UnixStream::connect(socket_path(&membership::folder())?)?;
         stream.set_nonblocking(true)?;
         Ok(Line { stream, reader: FrameReader::new() })
     }

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{FrameReader, Request, Response, SOCKET_NAME, decode_response, encode_request};
+use super::{FrameReader, Request, Response, decode_response, encode_request, socket_path};
 use crate::error::RaftError;
 
 /// A blocking connection to a worker.
@@ -21,7 +21,7 @@ impl Client {
     /// longer than `patience` fails; requests that change the membership take
     /// up to [`crate::Timing::membership`].
     pub fn connect(dir: &Path, patience: Duration) -> io::Result<Self> {
-        let stream = UnixStream::connect(dir.join(SOCKET_NAME))?;
+        let stream = UnixStream::connect(socket_path(dir)?)?;
         stream.set_read_timeout(Some(patience))?;
         Ok(Client { stream, reader: FrameReader::new() })
     }

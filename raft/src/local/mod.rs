@@ -18,3 +18,12 @@ pub use status::{MatchedIndex, RaftState, RaftStatus};
 
 /// The socket's name inside [`crate::Config::dir`].
 pub const SOCKET_NAME: &str = "worker.sock";
+
+/// The path by which the socket in `dir` is bound and reached.
+///
+/// A socket's path may have only about 100 bytes. A server's processes work in its data directory,
+/// so for them the path is relative, and short wherever the data directory is.
+pub fn socket_path(dir: &std::path::Path) -> std::io::Result<std::path::PathBuf> {
+    let (resolved, here) = (dir.canonicalize()?, std::env::current_dir()?);
+    Ok(resolved.strip_prefix(here).unwrap_or(dir).join(SOCKET_NAME))
+}

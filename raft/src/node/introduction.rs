@@ -37,7 +37,7 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// For one answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// For the look at the node's address that it takes.
-const LOOK_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const LOOK_WITHIN: Duration = Duration::from_secs(1);
 
 /// What the others take a server for.
 pub(super) enum Recognised {

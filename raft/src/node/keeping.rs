@@ -13,6 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Member;
 use super::pauses::Pauses;
+use super::reachable::stay_reachable;
 use crate::error::RaftError;
 use crate::event::{Announcer, Event, Level};
 use crate::local::{Request, Response};
@@ -40,7 +41,8 @@ impl Member {
         let living = tokio::spawn(begin_life(self.clone(), announcer.clone()));
         let mut watchers = self.watchers.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let telling = tokio::spawn(tell_of_server(self.clone()));
-        watchers.extend([renewing, leading, leasing, living, telling]);
+        let reachable = tokio::spawn(stay_reachable(self.clone(), announcer.clone()));
+        watchers.extend([renewing, leading, leasing, living, telling, reachable]);
     }
 
     fn is_down(&self) -> bool {

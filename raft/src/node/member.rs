@@ -45,6 +45,8 @@ pub(crate) struct Member {
     pub(super) appending: tokio::sync::RwLock<()>,
     /// The last term in which this node stands for election as the leader's heir.
     pub(super) heir_in: Arc<AtomicU64>,
+    /// When a peer's message last reached this node.
+    pub(super) called: Mutex<std::time::Instant>,
     pub(super) proposals: Arc<Forwarding>,
     pub(super) questions: Arc<Forwarding>,
     /// Held by the leader while it changes the membership: openraft refuses a
@@ -98,6 +100,7 @@ impl Member {
             read_index: ReadIndex::default(),
             appending: tokio::sync::RwLock::new(()),
             heir_in,
+            called: Mutex::new(std::time::Instant::now()),
             proposals,
             questions,
             membership: tokio::sync::Mutex::new(()),

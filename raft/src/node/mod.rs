@@ -7,6 +7,7 @@ mod leading;
 mod member;
 mod membership;
 mod pauses;
+mod reachable;
 mod receive;
 mod restoring;
 mod routing;

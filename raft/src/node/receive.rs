@@ -20,6 +20,7 @@ impl Member {
     /// Serves a frame; whatever is wrong with it is in the reply, and in the
     /// server's log.
     pub(super) async fn receive(self: &Arc<Self>, frame: &[u8], announcer: &Announcer) -> Reply {
+        self.note_call();
         let metadata = self.applied.borrow().metadata.clone();
         match self.gatekeeper.admit(frame, &self.identity, &metadata) {
             Ok((from, Ask::Introduce)) => Reply::Introduced(self.acquaintance(from).await),

@@ -56,7 +56,16 @@ impl Member {
                     }
                 }
                 Some(leader) => {
-                    match self.way(&request).forward(leader, &request, deadline).await {
+                    let asked = leader.0;
+                    let forwarded = tokio::select! {
+                        biased;
+                        answer = self.way(&request).forward(leader, &request, deadline) => answer,
+                        // A leader that cannot be reached would use up the time that a lease has left.
+                        () = self.is_replaced(asked), if matches!(request, Request::Confirm) => {
+                            Err(Attempt::Again)
+                        }
+                    };
+                    match forwarded {
                         Ok(response) => return Ok(response),
                         Err(attempt) => attempt,
                     }
@@ -74,6 +83,16 @@ impl Member {
             // all the time, so a short pause comes in any case.
             tokio::time::sleep(RETRY_AFTER / 10).await;
             timeout_at(again, metrics.changed()).await.ok();
+        }
+    }
+
+    /// Completes when another node than `leader` is known to lead, or Raft has ended.
+    async fn is_replaced(&self, leader: NodeId) {
+        let mut metrics = self.raft.metrics();
+        while metrics.borrow_and_update().current_leader.is_none_or(|id| node_id(id) == leader) {
+            if metrics.changed().await.is_err() {
+                return;
+            }
         }
     }
 

@@ -37,6 +37,11 @@ impl Member {
         }
         // Logging in takes longer than an election: that is done before anybody has to wait.
         self.ask_heir(self.heir(to)?, Ask::MeetVoters).await?;
+        self.hand_over(to).await
+    }
+
+    /// Has another voter, `to` or any, stand for election, and returns the new leader.
+    pub(super) async fn hand_over(&self, to: Option<NodeId>) -> Result<Response, RaftError> {
         // Neither voters nor entries change meanwhile. What waits here finds this node not
         // leading, and goes to the heir.
         let _one_at_a_time = self.membership.lock().await;

@@ -117,6 +117,8 @@ impl StoreFile {
         }
         put(&transaction, OWNER, owner)?;
         transaction.commit()?;
+        // A vote in a new file is lost with the file unless its name is on disk, too.
+        std::fs::File::open(dir)?.sync_all()?;
         let (database, owner) = (Arc::new(database), raft_id(owner.node_id));
         Ok(StoreFile { database, owner, snapshotted: Arc::default() })
     }
@@ -152,7 +154,8 @@ impl StoreFile {
 
     /// Removes the file; an open handle keeps its content to itself.
     pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-        remove_if_present(&dir.join(NAME))
+        remove_if_present(&dir.join(NAME))?;
+        std::fs::File::open(dir)?.sync_all()
     }
 
     /// Commits what `change` writes; on return it survives a crash.

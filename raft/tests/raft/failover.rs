@@ -35,6 +35,17 @@ fn a_new_leader_follows_one_that_stops() {
 }
 
 #[test]
+fn a_leader_that_cannot_be_called_hands_over() {
+    let stage = Stage::cluster(3);
+    assert_eq!(stage.leader_among(&[1, 2, 3]), 1);
+    stage.net.deafen(1);
+    for number in [2, 3] {
+        eventually("the others accept proposals", || stage.node(number).propose(activate(2)).ok());
+    }
+    assert_ne!(stage.node(2).status().leader, Some(NodeId(1)));
+}
+
+#[test]
 fn a_minority_commits_nothing_and_says_so_in_time() {
     let stage = Stage::cluster(3);
     assert_eq!(stage.leader_among(&[1, 2, 3]), 1);

@@ -55,6 +55,8 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 pub struct Net {
     places: Mutex<HashMap<String, PathBuf>>,
     cut_off: Mutex<HashSet<String>>,
+    /// Nodes that can call others but cannot be called.
+    deaf: Mutex<HashSet<String>>,
     calls: Mutex<Vec<Call>>,
 }
 
@@ -69,7 +71,8 @@ pub struct Call {
 impl Net {
     fn allows(&self, from: &str, to: &str) -> io::Result<()> {
         let cut_off = self.cut_off.lock().expect("not poisoned");
-        if cut_off.contains(from) || cut_off.contains(to) {
+        let is_deaf = self.deaf.lock().expect("not poisoned").contains(to);
+        if cut_off.contains(from) || cut_off.contains(to) || is_deaf {
             return Err(io::Error::new(io::ErrorKind::HostUnreachable, "cut off"));
         }
         Ok(())
@@ -77,6 +80,10 @@ impl Net {
 
     pub fn cut_off(&self, node: u32) {
         self.cut_off.lock().expect("not poisoned").insert(connstr(node));
+    }
+
+    pub fn deafen(&self, node: u32) {
+        self.deaf.lock().expect("not poisoned").insert(connstr(node));
     }
 
     /// Those that began and were answered in that time.

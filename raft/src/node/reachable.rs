@@ -1,0 +1,98 @@
+//! A leader that can call its peers but cannot be called gives up the leadership.
+//!
+//! Raft notices only a leader that has stopped sending. This thread sends by connections of its own,
+//! but receives through the server's backends, which may all be blocked: behind a lock on a
+//! catalogue, for example. The other nodes would then keep their leader, get no lease from it, and
+//! stop serving.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use tokio::time::{sleep, timeout};
+
+use super::Member;
+use super::introduction::LOOK_WITHIN;
+use crate::event::{Announcer, Level};
+use crate::network::{Ask, Lane, Reply, ask};
+use crate::type_config::node_id;
+
+/// Between two checks.
+const TICK: Duration = Duration::from_millis(250);
+/// How long a leader may go without being called where nodes ask for no leases.
+const QUIET_WITHOUT_LEASES: Duration = Duration::from_secs(3);
+
+/// Hands the leadership over whenever this node leads and its peers cannot reach it.
+pub(super) async fn stay_reachable(member: Arc<Member>, announcer: Arc<Announcer>) {
+    let mut leads_since = None;
+    loop {
+        sleep(TICK).await;
+        if member.check_leading().is_err() {
+            leads_since = None;
+            continue;
+        }
+        let since = *leads_since.get_or_insert_with(Instant::now);
+        if member.last_called().max(since).elapsed() < member.longest_quiet() {
+            continue;
+        }
+        let Some(successor) = member.voter_that_cannot_call().await else { continue };
+        let message = format!(
+            "node {successor} cannot reach this node: the leadership of the metadata log is handed over"
+        );
+        announcer.log(Level::Warning, message);
+        // The new leader cannot tell this node of its election, so the end is not waited for long.
+        let handed_over = timeout(member.timing.election_max, member.hand_over(Some(successor)));
+        if let Ok(Err(error)) = handed_over.await {
+            announcer.log(Level::Warning, format!("could not hand the leadership over: {error}"));
+        }
+        leads_since = None;
+    }
+}
+
+impl Member {
+    /// Records that a peer's message has reached this node.
+    pub(super) fn note_call(&self) {
+        *self.called.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    fn last_called(&self) -> Instant {
+        *self.called.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How long a healthy leader goes without a call: followers renew their leases four times as
+    /// often as these run out.
+    fn longest_quiet(&self) -> Duration {
+        let metadata = self.applied.borrow().metadata.clone();
+        let has_short_lease = metadata.nodes().any(|node| {
+            node.id != self.identity.node_id
+                && (metadata.standby_of(node.id).is_some()
+                    || metadata.replica_holders(node.id).is_some())
+        });
+        let lease = self.server.limits.lease(self.voters_wanted(), has_short_lease);
+        lease.map_or(QUIET_WITHOUT_LEASES, |lease| lease / 4 + 2 * TICK)
+    }
+
+    /// Asks another voter to call back, and returns that voter if it has tried in vain.
+    ///
+    /// Returns none unless all other voters are alive and form a majority: a successor must be
+    /// elected without this node's vote.
+    async fn voter_that_cannot_call(&self) -> Option<NodeId> {
+        let members = self.members();
+        let is_other = |id: &u64| node_id(*id) != self.identity.node_id;
+        let others: Vec<_> = members.voter_ids().filter(is_other).collect();
+        let is_alive = |id: &u64| {
+            let heard = self.peers.last_heard(node_id(*id));
+            heard.is_some_and(|heard| heard.elapsed() < self.timing.election_min)
+        };
+        if others.len() < 2 || !others.iter().all(is_alive) {
+            return None;
+        }
+        let peer = (node_id(others[0]), members.get_node(&others[0])?.addr.as_str());
+        let asked_at = Instant::now();
+        // A node answers an introduction after it has called the address of the one that asks.
+        let (lane, limit) = (Lane::Forward, 2 * LOOK_WITHIN);
+        let reply = ask(&self.peers, &self.identity, peer, lane, Ask::Introduce, limit).await;
+        let has_tried = matches!(reply, Ok(Ok(Reply::Introduced(it))) if it.has_looked);
+        (has_tried && self.last_called() < asked_at).then_some(peer.0)
+    }
+}
