@@ -1,7 +1,10 @@
 //! Records on disk until they have been dealt with: written in order with one sync for many, read again
 //! by number, and forgotten a file at a time.
+//!
+//! A journal that has lost a synced record says so, with an error of kind `InvalidData`.
 
 mod segment;
+mod synced;
 
 use std::collections::VecDeque;
 use std::fs::{self, File, TryLockError};
@@ -9,6 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use segment::{Header, Segment};
+use synced::Synced;
 
 /// A file has so many bytes, or those of one record that is larger.
 const SEGMENT: u64 = 16 * 1024 * 1024;
@@ -24,6 +28,7 @@ pub struct Journal {
     mark: u64,
     /// Behind the record with it.
     complete: u64,
+    synced: Synced,
     /// Locked as long as it is open.
     _lock: File,
 }
@@ -43,6 +48,11 @@ impl From<io::Error> for OpenError {
     }
 }
 
+/// The error for records that were synced and cannot be read any more.
+fn damaged(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
 /// What was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
@@ -54,7 +64,8 @@ pub struct Record {
 
 impl Journal {
     /// Opens the journal in a directory, which is made if there is none. What an earlier owner has
-    /// written is dropped, and so are records behind the last one with a mark.
+    /// written is dropped, and so are records behind the last one with a mark. Fails, and changes
+    /// nothing, if a record is missing that was synced and has not been forgotten.
     pub fn open(dir: &Path, owner: &str) -> Result<Journal, OpenError> {
         if !dir.exists() {
             fs::create_dir_all(dir)?;
@@ -66,12 +77,19 @@ impl Journal {
             TryLockError::WouldBlock => OpenError::InUse,
             TryLockError::Error(error) => OpenError::Io(error),
         })?;
-        let dir = dir.to_owned();
-        let mut journal =
-            Journal { dir, owner, segments: VecDeque::new(), mark: 0, complete: 1, _lock: lock };
+        let (synced, expected) = Synced::open(dir, owner)?;
+        let (dir, segments) = (dir.to_owned(), VecDeque::new());
+        let mut journal = Journal { dir, owner, segments, mark: 0, complete: 1, synced, _lock: lock };
+        let mut useless = Vec::new();
         for path in journal.files()? {
             let next = journal.segments.back().map(Segment::end);
             match Segment::open(&path)? {
+                // It was forgotten, and a crash has undone its removal.
+                Some(segment)
+                    if expected.as_ref().is_some_and(|it| segment.header().first < it.start) =>
+                {
+                    useless.push(path);
+                }
                 // What follows a file that was not written to its end is of no use.
                 Some(segment)
                     if segment.header().owner == owner
@@ -79,7 +97,7 @@ impl Journal {
                 {
                     journal.segments.push_back(segment);
                 }
-                _ => fs::remove_file(path)?,
+                _ => useless.push(path),
             }
         }
         let marks = journal.segments.iter().flat_map(Segment::marks).max();
@@ -87,7 +105,18 @@ impl Journal {
         journal.mark = marks.max(before).unwrap_or_default();
         let last = journal.segments.iter().rev().find_map(Segment::last_marked);
         journal.complete = last.map_or(journal.first(), |last| last + 1);
+        let found = journal.first()..journal.complete;
+        if let Some(expected) = expected
+            && !expected.is_empty()
+            && (found.start > expected.start || found.end < expected.end)
+        {
+            let lost = if found.start > expected.start { expected.start } else { found.end };
+            let lost = lost.max(expected.start);
+            return Err(damaged(format!("record {lost} was synced and cannot be read")).into());
+        }
+        useless.into_iter().try_for_each(fs::remove_file)?;
         journal.drop_open_end()?;
+        journal.synced.write(found)?;
         Ok(journal)
     }
 
@@ -143,13 +172,14 @@ impl Journal {
                 self.complete = self.end();
             }
         }
-        match records.iter().any(|record| record.mark.is_some()) {
-            true => self.segments.iter_mut().try_for_each(Segment::sync),
-            false => Ok(()),
+        if records.iter().any(|record| record.mark.is_some()) {
+            self.segments.iter_mut().try_for_each(Segment::sync)?;
+            self.synced.write(self.first()..self.complete)?;
         }
+        Ok(())
     }
 
-    /// A record, if it is still there.
+    /// A record, unless it was forgotten or has not been written. An error if it is damaged.
     pub fn read(&self, number: u64) -> io::Result<Option<Record>> {
         let segment = self.segments.iter().rev().find(|it| it.header().first <= number);
         segment.map_or(Ok(None), |segment| segment.read(number))
@@ -169,6 +199,8 @@ impl Journal {
     /// Records before this number are not needed any more. They go when their whole file can.
     pub fn forget_before(&mut self, number: u64) -> io::Result<()> {
         while self.segments.len() > 1 && self.segments[1].header().first <= number {
+            self.synced.write(self.segments[1].header().first..self.complete)?;
+            self.synced.sync()?;
             self.remove_segment(0)?;
         }
         Ok(())
@@ -198,7 +230,7 @@ impl Journal {
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if path.file_name().is_some_and(|name| name != "lock") {
+            if path.file_name().is_some_and(|name| name != "lock" && name != synced::NAME) {
                 files.push(path);
             }
         }
@@ -283,14 +315,79 @@ mod tests {
     #[test]
     fn what_a_crash_has_left_half_written_is_not_there() {
         let dir = tempfile::tempdir().expect("a directory");
-        open(dir.path()).append(&[record(Some(1), 100), record(Some(2), 100)]).expect("written");
-        let path = open(dir.path()).files().expect("listed").remove(0);
-        let mut bytes = fs::read(&path).expect("read");
-        let last = bytes.iter().rposition(|byte| *byte != 0).expect("it is not empty");
-        bytes[last] ^= 1;
-        fs::write(&path, bytes).expect("written");
+        open(dir.path()).append(&[record(Some(1), 100)]).expect("written");
+        let before = fs::read(dir.path().join(synced::NAME)).expect("read");
+        open(dir.path()).append(&[record(Some(2), 100)]).expect("written");
+        // The crash came before the second record was synced.
+        fs::write(dir.path().join(synced::NAME), before).expect("written");
+        flip(&segment_files(dir.path())[0], 32 + 2 * 124 - 1);
         let journal = open(dir.path());
         assert_eq!((journal.mark(), journal.end()), (1, 2));
+    }
+
+    fn segment_files(dir: &Path) -> Vec<PathBuf> {
+        let names = (1..=5).map(|first| dir.join(format!("{first:020}")));
+        names.filter(|path| path.exists()).collect()
+    }
+
+    fn flip(path: &Path, at: u64) {
+        use std::os::unix::fs::FileExt;
+        let file = File::options().read(true).write(true).open(path).expect("it opens");
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, at).expect("read");
+        file.write_all_at(&[byte[0] ^ 1], at).expect("written");
+    }
+
+    fn is_damaged(dir: &Path) -> bool {
+        let opened = Journal::open(dir, "one");
+        matches!(opened, Err(OpenError::Io(error)) if error.kind() == io::ErrorKind::InvalidData)
+    }
+
+    #[test]
+    fn a_changed_byte_of_what_was_synced_is_damage_and_no_torn_end() {
+        let dir = tempfile::tempdir().expect("a directory");
+        open(dir.path()).append(&[record(Some(1), 2), record(Some(2), 2)]).expect("written");
+        let segment = segment_files(dir.path()).remove(0);
+        for (path, length) in [(segment, 32 + 2 * 26), (dir.path().join(synced::NAME), 32)] {
+            for at in 0..length {
+                flip(&path, at);
+                assert!(is_damaged(dir.path()), "byte {at} of {path:?}");
+                flip(&path, at);
+            }
+        }
+        assert_eq!(open(dir.path()).complete(), 3, "a refusal changes nothing");
+    }
+
+    #[test]
+    fn a_missing_file_is_damage() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let large = |mark| record(Some(mark), SEGMENT as usize / 2 + 1);
+        open(dir.path()).append(&[large(1), large(2), large(3)]).expect("written");
+        let aside = tempfile::tempdir().expect("a directory");
+        for path in segment_files(dir.path()) {
+            fs::rename(&path, aside.path().join("segment")).expect("moved");
+            assert!(is_damaged(dir.path()), "{path:?}");
+            fs::rename(aside.path().join("segment"), &path).expect("moved");
+        }
+    }
+
+    #[test]
+    fn damage_of_an_open_journal_is_an_error_of_the_read() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut journal = open(dir.path());
+        journal.append(&[record(Some(1), 10)]).expect("written");
+        flip(&segment_files(dir.path())[0], 60);
+        assert_eq!(journal.read(1).expect_err("damaged").kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn a_journal_of_release_0_2_0_opens_whole() {
+        let dir = tempfile::tempdir().expect("a directory");
+        open(dir.path()).append(&[record(Some(1), 10), record(Some(2), 10)]).expect("written");
+        fs::remove_file(dir.path().join(synced::NAME)).expect("removed");
+        assert_eq!(open(dir.path()).complete(), 3);
+        flip(&segment_files(dir.path())[0], 60);
+        assert!(is_damaged(dir.path()), "it is protected from its first opening on");
     }
 
     proptest! {

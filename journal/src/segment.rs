@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use siphasher::sip::SipHasher13;
 
-use crate::Record;
+use crate::{Record, damaged};
 
 /// Bytes of a file before its records: those of [`Header`], and their checksum.
 const HEADER: u64 = 32;
@@ -68,9 +68,10 @@ impl Segment {
         file.sync_data()?;
         let size = file.metadata()?.len();
         let mut bytes = [0; HEADER as usize];
-        if size < HEADER || file.read_exact_at(&mut bytes, 0).is_err() {
+        if size < HEADER {
             return Ok(None);
         }
+        file.read_exact_at(&mut bytes, 0)?;
         let [owner, first, mark, sum] = [0, 8, 16, 24].map(|at| number(&bytes, at));
         if checksum(&[&bytes[..24]]) != sum {
             return Ok(None);
@@ -138,7 +139,10 @@ impl Segment {
     pub(crate) fn read(&self, number: u64) -> io::Result<Option<Record>> {
         let at = number.checked_sub(self.header.first).map(|at| at as usize);
         match at.and_then(|at| self.records.get(at)) {
-            Some((begin, ..)) => self.read_at(*begin, number),
+            Some((begin, ..)) => match self.read_at(*begin, number)? {
+                None => Err(damaged(format!("record {number} fails its checksum"))),
+                record => Ok(record),
+            },
             None => Ok(None),
         }
     }
@@ -191,7 +195,7 @@ pub(crate) fn checksum(parts: &[&[u8]]) -> u64 {
     hasher.finish()
 }
 
-fn number(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn number(bytes: &[u8], at: usize) -> u64 {
     let mut eight = [0; 8];
     eight.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(eight)

@@ -9,11 +9,12 @@ use cluster::rebalance::{
     Change, ChangesAsSql, Lsn, Malformed, Piece, Relation, Statement, decode, messages,
 };
 use cluster::sharding::REPLICA_SCHEMA;
+use cluster::txn::Gid;
 use pgrx::prelude::*;
 
 use super::following::wait_for_shape;
 use super::held;
-use super::journal::Journal;
+use super::journal::{self, Journal};
 use super::rows::Rows;
 use crate::catalog::{ActingAs, plans};
 use crate::copies::{execute, find, mark_generated, owner_of, set_up};
@@ -77,11 +78,18 @@ impl Applier {
         applier.next = journal.first();
         // Of what is in the replicas, the transactions are of interest that are still prepared.
         let behind = applied.unwrap_or_default() as u64 + 1;
-        while applier.next < behind.min(journal.complete()) {
+        if behind > journal.complete() {
+            return Err(journal::damaged(format!(
+                "{} records of node {source} were applied, but it ends after {}.",
+                behind - 1,
+                journal.complete() - 1
+            )));
+        }
+        while applier.next < behind {
             let Some(unit) = applier.unit(journal)? else { break };
             applier.note_prepared(&unit);
         }
-        applier.next = applier.next.max(behind.min(journal.complete()));
+        applier.next = applier.next.max(behind);
         Ok(applier)
     }
 
@@ -137,6 +145,11 @@ impl Applier {
         self.prepared.keys().cloned().collect()
     }
 
+    /// Whether a part of a distributed transaction is prepared on the source.
+    pub fn has_prepared_part(&self) -> bool {
+        self.prepared.keys().any(|gid| Gid::parse(gid).is_some())
+    }
+
     /// Ends one as its coordinator has. In a transaction.
     pub fn end_prepared(
         &mut self,
@@ -159,7 +172,7 @@ impl Applier {
         while self.next < journal.complete() {
             let number = self.next;
             self.next += 1;
-            let Some(piece) = journal.piece(number)? else { continue };
+            let piece = journal.piece(number)?;
             if first.is_none() {
                 first = messages(&piece.bytes).next().transpose().map_err(damaged)?.map(decode);
             }
@@ -204,7 +217,7 @@ impl Applier {
         between: &mut dyn FnMut(&mut Journal) -> Result<(), Report>,
     ) -> Result<(), Report> {
         for number in pieces {
-            let Some(Piece { bytes, .. }) = journal.piece(*number)? else { continue };
+            let Piece { bytes, .. } = journal.piece(*number)?;
             for message in messages(&bytes) {
                 let change = decode(message.map_err(damaged)?).map_err(damaged)?;
                 self.take(change, at)?;

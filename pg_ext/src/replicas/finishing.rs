@@ -35,8 +35,15 @@ fn finish(source: NodeId, lost: Option<Life>) -> Result<Vec<(TableId, PartitionN
     let failure = lost.map(|life| fenced(source).map(|metadata| (metadata, life))).transpose()?;
     receiver::end(source)?;
     held::watch();
-    let mut journal = open_journal(source)?;
-    let mut applier = Applier::begin(source, &journal)?;
+    let opened = open_journal(source).and_then(|it| Ok((Applier::begin(source, &it)?, it)));
+    let (mut applier, mut journal) = match opened {
+        // None of these replicas is complete. Their tables stay: they may be all that is left.
+        Err(report) if report.code == PgSqlErrorCode::ERRCODE_DATA_CORRUPTED => {
+            warning!("shardman: replicas of node {source} are not promoted: {}", report.message);
+            return Ok(Vec::new());
+        }
+        opened => opened?,
+    };
     applier.apply(&mut journal, || false, &mut |_| {
         pgrx::check_for_interrupts!();
         Ok(())

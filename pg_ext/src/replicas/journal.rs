@@ -3,6 +3,7 @@
 //! The node that has sent it goes on when it is on disk here, and need not wait for locks that
 //! a session has on a replica.
 
+use std::io::{Error, ErrorKind};
 use std::path::PathBuf;
 
 use cluster::NodeId;
@@ -19,7 +20,7 @@ pub struct Journal(journal::Journal);
 
 impl Journal {
     /// Opens what was received of a node. What another server has received, which this one is a
-    /// copy of, is dropped.
+    /// copy of, is dropped. Fails with `DATA_CORRUPTED` if confirmed changes are missing.
     pub fn open(source: NodeId) -> Result<Journal, Report> {
         match journal::Journal::open(&path(source), &origin().map_err(failed)?) {
             Ok(journal) => Ok(Journal(journal)),
@@ -58,10 +59,12 @@ impl Journal {
         self.0.append(&records).map_err(failed)
     }
 
-    /// A piece, if it is still there.
-    pub fn piece(&self, number: u64) -> Result<Option<Piece>, Report> {
-        let record = self.0.read(number).map_err(failed)?;
-        Ok(record.map(|Record { mark, bytes }| Piece { bytes, end: mark.map(Lsn) }))
+    /// A piece that was appended and has not been forgotten.
+    pub fn piece(&self, number: u64) -> Result<Piece, Report> {
+        match self.0.read(number).map_err(failed)? {
+            Some(Record { mark, bytes }) => Ok(Piece { bytes, end: mark.map(Lsn) }),
+            None => Err(damaged(format!("Record {number} is missing."))),
+        }
     }
 
     /// Pieces before this one are not needed any more.
@@ -84,7 +87,24 @@ fn path(source: NodeId) -> PathBuf {
     folder().join(format!("changes_of_node_{source}"))
 }
 
-fn failed(error: std::io::Error) -> Report {
+/// Whether an error means that the journal may lack changes that were confirmed to their source.
+/// After an I/O error earlier writes may be lost, whatever a later sync says.
+pub fn is_loss(report: &Report) -> bool {
+    use PgSqlErrorCode::{ERRCODE_DATA_CORRUPTED, ERRCODE_IO_ERROR};
+    matches!(report.code, ERRCODE_DATA_CORRUPTED | ERRCODE_IO_ERROR)
+}
+
+/// The error for a journal that has lost confirmed changes.
+pub fn damaged(detail: String) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, "the journal of a replica is damaged")
+        .detail(detail)
+        .hint("The replica is rebuilt from its partition. Check this server's disk.")
+}
+
+fn failed(error: Error) -> Report {
+    if error.kind() == ErrorKind::InvalidData {
+        return damaged(format!("Reason: {error}."));
+    }
     Report::new(
         PgSqlErrorCode::ERRCODE_IO_ERROR,
         "could not read or write the changes that a replica has received",

@@ -1,7 +1,7 @@
 //! How far this server is with what other nodes have sent for its replicas, as all backends see it.
 #![allow(unsafe_code)]
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use cluster::NodeId;
 
@@ -21,6 +21,8 @@ pub struct Progress {
     applied: AtomicU64,
     /// The transaction of this node that has brought it there.
     applied_by: AtomicU64,
+    /// Whether the applied pieces leave a part of a distributed transaction prepared on the source.
+    has_prepared: AtomicBool,
     /// When a reader has last found something missing.
     awaited: AtomicU64,
     /// The node goes on with no commit that is not on disk here before this moment.
@@ -57,6 +59,12 @@ impl Progress {
         self.received.store(until, Ordering::Release);
     }
 
+    /// Records whether a part of a distributed transaction is prepared on the source. Called before
+    /// `note_applied`, so that a reader which sees the new position sees this, too.
+    pub fn note_prepared(&self, has_prepared: bool) {
+        self.has_prepared.store(has_prepared, Ordering::Release);
+    }
+
     /// Pieces before this one are in the replicas, by this transaction and earlier ones.
     pub fn note_applied(&self, until: u64, by: u64) {
         self.applied_by.store(by, Ordering::Release);
@@ -83,14 +91,18 @@ impl Progress {
     }
 
     /// The transaction after which the replicas have everything that has been received.
+    ///
+    /// There is none while a part of a distributed transaction is prepared on the source: its client
+    /// may have been told of the commit, and only the source makes readers wait for it.
     pub fn complete_since(&self) -> Option<u64> {
         let applied = self.applied.load(Ordering::Acquire);
         let by = self.applied_by.load(Ordering::Acquire);
+        let has_prepared = self.has_prepared.load(Ordering::Acquire);
         if applied == 0 || applied != self.received.load(Ordering::Acquire) {
             self.awaited.store(now(), Ordering::Relaxed);
             return None;
         }
-        Some(by)
+        (!has_prepared).then_some(by)
     }
 
     /// Whether the node still waits for this one with each commit.

@@ -108,7 +108,7 @@ pub fn late_holders(holders: &[NodeId]) -> Result<Vec<NodeId>, Report> {
 
 /// Only WAL that is on disk is sent, and on an idle server nothing else brings it there soon.
 #[allow(unsafe_code)]
-fn flush_all() -> Lsn {
+pub fn flush_all() -> Lsn {
     // SAFETY: guarded calls on a primary with logical WAL; the first returns the end of a record.
     unsafe {
         let end = pg_sys::LogStandbySnapshot();
@@ -130,11 +130,12 @@ fn take_turn() {
 pub fn publish(name: &str) -> Result<(), Report> {
     take_turn();
     let _acting = ActingAs::owner_of_the_catalogs();
-    if exists(name)? {
+    if exists(name)? && !has_gap(name)? {
         return Ok(());
     }
     if let Some(holder) = holder_of(name) {
-        // Of earlier times of the same server.
+        // Those of earlier timelines of the replica node, and one whose slot is lost. The replica node
+        // drops the replicas whose partitions the new publication lacks.
         run_generated(&format!(
             "SELECT pg_catalog.format('DROP PUBLICATION %I', pubname) FROM pg_catalog.pg_publication
              WHERE pg_catalog.starts_with(pubname::pg_catalog.text, '{PREFIX}{holder}_')"
@@ -147,14 +148,37 @@ pub fn publish(name: &str) -> Result<(), Report> {
     ))?)
 }
 
-/// Makes the slot, if there is none. Those of earlier times of the same server go.
+/// Whether a publication has partitions but no usable slot, so that their replicas have missed changes.
+fn has_gap(name: &str) -> Result<bool, Report> {
+    if streams()?.iter().any(|(slot, _)| slot == name) {
+        return Ok(false);
+    }
+    let partitions = plans::read_latest(
+        pg_sys::PublicationRelationId,
+        "SELECT 1 FROM pg_catalog.pg_publication_tables
+         WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name LIMIT 1",
+        &[name.into(), LEAF_SCHEMA.into()],
+    )?;
+    Ok(!partitions.is_empty())
+}
+
+/// Makes the slot, if there is no usable one. Slots of the same replica node that are invalidated or
+/// belong to an earlier timeline are dropped.
 pub fn keep_changes(name: &str) -> Result<(), Report> {
     take_turn();
     let _acting = ActingAs::owner_of_the_catalogs();
-    for (slot, _) in streams()? {
-        if slot == name {
-            return Ok(());
-        }
+    if streams()?.iter().any(|(slot, _)| slot == name) {
+        return Ok(());
+    }
+    if has_gap(name)? {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            format!("replication slot \"{name}\" was lost while a replica was being made"),
+        )
+        .hint("This is tried again. Raise max_slot_wal_keep_size if it happens often."));
+    }
+    for (slot, _) in read_streams("true")? {
         if holder_of(&slot) == holder_of(name) {
             drop_slot(&slot)?;
         }

@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 
 use super::applying::Applier;
 use super::held;
-use super::journal::Journal;
+use super::journal::{self, Journal};
 use super::progress::{self, Progress};
 use super::publishing::{name_of, sent_by};
 use super::stream::{Message, Stream};
@@ -89,9 +89,10 @@ pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
     loop {
         let received = outside(|| {
             let received = receive(source);
-            if received.as_ref().is_err_and(|it| it.code == PgSqlErrorCode::ERRCODE_IO_ERROR) {
-                // What was written before may be lost, too, whatever a later sync says.
-                in_transaction(|| held::let_go_all_of(source))?;
+            if let Err(report) = &received
+                && journal::is_loss(report)
+            {
+                give_up(source, report)?;
             }
             received
         });
@@ -103,6 +104,23 @@ pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
             })),
         }
     }
+}
+
+/// Drops the replicas of a node's partitions after an error that leaves them incomplete.
+fn give_up(source: NodeId, reason: &Report) -> Result<(), Report> {
+    let Report { message, detail, .. } = reason;
+    let detail = detail.as_deref().map(|detail| format!(". {detail}")).unwrap_or_default();
+    warning!("shardman: replicas of node {source} are rebuilt: {message}{detail}");
+    in_transaction(|| held::let_go_all_of(source))?;
+    // The launcher removes the journal next, and a crash must not bring the replicas back without it.
+    flush_commits();
+    Ok(())
+}
+
+/// Flushes this worker's commits, which are asynchronous.
+fn flush_commits() {
+    // SAFETY: `XactLastCommitEnd` is the end of a record that this process has inserted, or 0.
+    unsafe { pg_sys::XLogFlush(pg_sys::XactLastCommitEnd) };
 }
 
 /// Ends when there is nothing to receive any more, or with an error.
@@ -181,8 +199,7 @@ fn is_active(source: NodeId) -> Result<bool, Report> {
 
 /// What is applied is on disk before the journal forgets it.
 fn forget(applier: &Applier, journal: &mut Journal) -> Result<(), Report> {
-    // SAFETY: the end of what was written here; the worker's own variable.
-    unsafe { pg_sys::XLogFlush(pg_sys::XactLastCommitEnd) };
+    flush_commits();
     journal.forget_before(applier.done())
 }
 
@@ -209,12 +226,10 @@ fn apply(
     if let Err(report) = &done
         && !is_passing(report)
         && report.code != PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE
+        // The main function gives the replicas up for those.
+        && !journal::is_loss(report)
     {
-        warning!(
-            "shardman: replicas of node {source} are made anew, since a change could not be applied: {}",
-            report.message
-        );
-        in_transaction(|| held::let_go_all_of(source))?;
+        give_up(source, report)?;
     }
     done
 }
@@ -237,6 +252,7 @@ impl Receiver {
 
     fn note_applied(&self, applier: &Applier) {
         if let Some(progress) = self.progress {
+            progress.note_prepared(applier.has_prepared_part());
             progress.note_applied(applier.next(), applier.last_transaction());
         }
     }
