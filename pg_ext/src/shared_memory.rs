@@ -14,7 +14,7 @@ use crate::counters::Counters;
 use crate::deadlock::Place;
 use crate::row_log::Memory;
 use crate::schema_change::Standing;
-use crate::{gate, replicas, sequence};
+use crate::{gate, replicas, sequence, standby};
 
 static COUNTERS: Shared<Counters> =
     // SAFETY: atomics.
@@ -31,7 +31,7 @@ static ROW_LOGS: Shared<Memory> =
     unsafe { Shared::made(c"shardman row logs", Memory::begin) };
 
 /// Everything of ours in shared memory.
-static AREAS: [&(dyn Area + Sync); 10] = [
+static AREAS: [&(dyn Area + Sync); 11] = [
     &PLACES,
     &COUNTERS,
     &STANDING,
@@ -42,6 +42,7 @@ static AREAS: [&(dyn Area + Sync); 10] = [
     &replicas::PROGRESS,
     &replicas::LEASES,
     &crate::recovery::FAILING_OVER,
+    &standby::UNCONFIRMED,
 ];
 
 /// The hooks that were there before us.

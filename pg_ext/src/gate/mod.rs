@@ -12,4 +12,4 @@ pub use closing::{close, open};
 pub use incidents::{await_settlement, last_incident, note_incident, settle};
 pub use memory::{GATE, looks};
 pub use passing::{at_transaction, pass_freely};
-pub use state::{now, set_time_base};
+pub use state::{now, set_time_base, suspended};

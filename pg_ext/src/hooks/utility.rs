@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 use super::{copy, truncate};
 use crate::ddl::{self, Finish, Reach, Received, Step};
 use crate::unique::{self, Later};
-use crate::{advisory, references};
+use crate::{advisory, references, standby};
 
 /// The hook that was there before us.
 static mut PREVIOUS: pg_sys::ProcessUtility_hook_type = None;
@@ -152,6 +152,8 @@ unsafe fn before(
         later: ptr::null_mut(),
     };
     let decide = || {
+        // SAFETY: pstmt is a valid utility statement for the duration of the call.
+        unsafe { standby::before_utility((*pstmt).utilityStmt) };
         // SAFETY: as below.
         if unsafe { discards_all((*pstmt).utilityStmt) } {
             advisory::release_all()?;

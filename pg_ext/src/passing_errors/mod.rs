@@ -12,7 +12,7 @@ use std::ptr::null_mut;
 
 use pgrx::pg_sys;
 
-use crate::{coming_from, deadlock};
+use crate::{coming_from, deadlock, standby};
 
 /// Sees to it that this backend's errors pass by us. Everything that catches
 /// errors brings back the stack of error contexts as it was, and an error that
@@ -46,6 +46,7 @@ unsafe extern "C-unwind" fn on_error(_argument: *mut c_void) {
     // SAFETY: called by errfinish with a report open.
     unsafe {
         deadlock::pass_verdict();
+        standby::explain_timeout();
         names::speak_the_users();
         coming_from::lead_on();
     }

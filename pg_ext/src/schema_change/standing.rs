@@ -19,7 +19,7 @@ use crate::node_session::{is_known_user_session, is_node_session};
 use crate::report::Report;
 use crate::shared_memory::standing;
 use crate::worker;
-use crate::{gate, settings};
+use crate::{gate, settings, standby};
 
 /// How long a statement waits for a node that has just been started.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -48,6 +48,8 @@ pub struct Standing {
     /// When the lease ends, in milliseconds of [`gate::now`]; 0 if none was given,
     /// [`NEVER`] if none is needed.
     lease_until: AtomicU64,
+    /// How often a lease has begun after a time without one.
+    lease_term: AtomicU64,
     /// Whether a standby takes the node's place when it is cut off.
     has_standby: AtomicU32,
     /// Until when clients are shut out, in milliseconds of [`gate::now`].
@@ -133,7 +135,7 @@ pub fn is_confirmed() -> bool {
 
 /// Whether it may do everything: a look at shared memory and at the clock.
 pub fn is_serving() -> bool {
-    serving() == Serving::Yes && has_lease() && !is_shut()
+    serving() == Serving::Yes && has_lease() && !is_shut() && !standby::may_lack_commits()
 }
 
 /// Whether this node has a standby.
@@ -220,12 +222,30 @@ fn is_new() -> bool {
 /// For the metadata worker's other thread: the lease has been renewed, or none is
 /// needed.
 pub fn renew_lease(until: Option<Instant>) {
+    /// `gate::suspended` at the previous renewal, which came before this lease was asked for.
+    static SUSPENDED: AtomicU64 = AtomicU64::new(0);
+    let now = gate::now();
     let end = until.map_or(NEVER, |until| {
-        gate::now() + until.saturating_duration_since(Instant::now()).as_millis() as u64
+        let left = until.saturating_duration_since(Instant::now()).as_millis() as u64;
+        // `until` knows nothing of a suspend between the request and its answer.
+        let suspended = gate::suspended();
+        let slept = suspended.saturating_sub(SUSPENDED.swap(suspended, Ordering::Relaxed));
+        (now + left).saturating_sub(slept).max(1)
     });
     if let Some(standing) = standing() {
+        if standing.lease_until.load(Ordering::Acquire) <= gate::now() {
+            standing.lease_term.fetch_add(1, Ordering::AcqRel);
+        }
         standing.lease_until.store(end, Ordering::Release);
     }
+}
+
+/// A number that stays the same for as long as this node has a lease without interruption, so that
+/// the others cannot have gone on without it. `None` while it has no lease.
+pub fn lease_term() -> Option<u64> {
+    let standing = standing().filter(|_| has_lease())?;
+    let is_waived = settings::lease_timeout().is_some_and(|lease| lease.is_zero());
+    Some(if is_waived { 0 } else { standing.lease_term.load(Ordering::Acquire) })
 }
 
 /// For the queue: what this node may do from now on.
@@ -388,6 +408,7 @@ pub fn wait_until_served() -> Result<(), Report> {
             _ if began_on_standby => Duration::ZERO,
             (true, _) => PATIENCE,
             (false, Serving::Behind) => PATIENCE_BEHIND,
+            _ if has_lease() && !is_shut() && standby::may_lack_commits() => PATIENCE,
             _ if has_lease() && !is_shut() => Duration::ZERO,
             _ => PATIENCE_CUT_OFF,
         };
@@ -399,6 +420,9 @@ pub fn wait_until_served() -> Result<(), Report> {
     check_membership()?;
     let why = match serving() {
         Serving::Yes if is_shut() => "Another server may have its place.",
+        Serving::Yes if has_lease() && standby::may_lack_commits() => {
+            "Its standby or its replicas have not confirmed its last commits."
+        }
         Serving::Yes if has_lease() => return Ok(()),
         Serving::Yes => {
             "No majority of the nodes has confirmed lately that this node is one of them."

@@ -6,11 +6,14 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
-use std::ffi::c_void;
+use std::ffi::{CStr, c_void};
 use std::time::{Duration, Instant};
 
+use cluster::standby_sync::is_ours;
 use pgrx::prelude::*;
 
+use super::{catalog_locks, interrupts};
+use crate::lists::text;
 use crate::report::Report;
 use crate::{compat, schema_change};
 
@@ -19,34 +22,113 @@ thread_local! {
     static IS_UNSURE: Cell<bool> = const { Cell::new(false) };
 }
 
+const LOCAL_FLUSH: i32 = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_LOCAL_FLUSH as i32;
 const REMOTE_FLUSH: i32 = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_FLUSH as i32;
 
 /// Has the running transaction, or the prepared one that it ends, wait for the standby.
 pub fn wait_for_standby() {
     WAITS.set(true);
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::synchronous_commit } < REMOTE_FLUSH {
+        set_level(c"on");
+    }
+}
+
+/// Whether [`wait_for_standby`] was called in the running transaction.
+pub(super) fn is_wait_required() -> bool {
+    WAITS.get()
+}
+
+/// Has the running transaction commit without waiting for followers.
+pub(super) fn commit_locally() {
+    set_level(c"local");
+}
+
+/// Sets `synchronous_commit` until the transaction ends.
+fn set_level(level: &CStr) {
     // SAFETY: guarded; a valid value, which the transaction's end takes back.
     unsafe {
-        if pg_sys::synchronous_commit < REMOTE_FLUSH {
-            pg_sys::set_config_option(
-                c"synchronous_commit".as_ptr(),
-                c"on".as_ptr(),
-                pg_sys::GucContext::PGC_USERSET,
-                pg_sys::GucSource::PGC_S_SESSION,
-                pg_sys::GucAction::GUC_ACTION_LOCAL,
-                true,
-                0,
-                false,
-            );
+        pg_sys::set_config_option(
+            c"synchronous_commit".as_ptr(),
+            level.as_ptr(),
+            pg_sys::GucContext::PGC_USERSET,
+            pg_sys::GucSource::PGC_S_SESSION,
+            pg_sys::GucAction::GUC_ACTION_LOCAL,
+            true,
+            0,
+            false,
+        );
+    }
+}
+
+fn standby_names() -> String {
+    // SAFETY: the setting's value is null or a C string, and is copied at once.
+    unsafe { text(pg_sys::SyncRepStandbyNames) }
+}
+
+/// Whether `synchronous_standby_names` has a value that the keeper has set.
+pub(super) fn are_named_by_keeper() -> bool {
+    is_ours(&standby_names())
+}
+
+/// Whether commits may wait for followers that the keeper manages. Where another tool manages standbys,
+/// PostgreSQL's own rules hold. A backend learns of new names only with its client's next message.
+pub(super) fn may_wait_for_followers() -> bool {
+    match standby_names() {
+        names if names.is_empty() => schema_change::has_standby(),
+        names => is_ours(&names),
+    }
+}
+
+/// Called before each utility statement.
+///
+/// # Safety
+/// `statement` is a valid node.
+pub unsafe fn before_utility(statement: *const pg_sys::Node) {
+    use pg_sys::NodeTag::{T_ClusterStmt, T_LockStmt, T_ReindexStmt, T_TransactionStmt, T_VacuumStmt};
+    use pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED;
+    // SAFETY: the caller passes a valid node, and the cast follows its tag.
+    unsafe {
+        match (*statement).type_ {
+            // It commits and waits within the statement, where no transaction callback is called.
+            T_TransactionStmt
+                if (*statement.cast::<pg_sys::TransactionStmt>()).kind == TRANS_STMT_COMMIT_PREPARED
+                    && may_wait_for_followers() =>
+            {
+                interrupts::defer();
+            }
+            T_ClusterStmt | T_LockStmt | T_ReindexStmt | T_VacuumStmt if may_wait_for_followers() => {
+                catalog_locks::limit_waits();
+            }
+            _ => {}
         }
     }
 }
 
-/// Before anything is told to the client or to other nodes. PostgreSQL gives up its own wait
-/// when the client cancels, and answers as if nothing were the matter.
+/// The last step before the commit record: the waits of all others answer to cancel. A plain-old frame.
+pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+    // SAFETY: reads variables of the backend. PRE_COMMIT may raise, and this frame has nothing to drop.
+    unsafe {
+        if event == pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT
+            && pg_sys::synchronous_commit > LOCAL_FLUSH
+            && pg_sys::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId
+            && may_wait_for_followers()
+        {
+            fdw::callback(|| {
+                interrupts::defer();
+                Ok(())
+            });
+        }
+    }
+}
+
+/// Before anything is told to the client or to other nodes. PostgreSQL gives up its own wait at a
+/// cancel that is not deferred, and answers as if nothing were the matter.
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     match event {
         XACT_EVENT_COMMIT | XACT_EVENT_PREPARE => {
+            interrupts::resume();
             // SAFETY: reads of backend variables and of shared memory.
             let (wants, written) = unsafe {
                 // Where another tool looks after the standbys, PostgreSQL's own rule holds. A
@@ -69,6 +151,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
             }
         }
         XACT_EVENT_ABORT => {
+            interrupts::resume();
             WAITS.set(false);
             IS_UNSURE.set(false);
         }

@@ -132,6 +132,10 @@ impl Watch {
         let Some(known) = known(identity.node_id)? else { return Ok(false) };
         let followers = known.followers();
         schema_change::note_standby(!followers.is_empty());
+        if !followers.is_empty() && super::may_lack_commits() {
+            // Followers confirm their position only when they receive something.
+            replicas::flush_all();
+        }
         // SAFETY: the setting's value, copied at once.
         let names = unsafe { text(pg_sys::SyncRepStandbyNames) };
         // SAFETY: reads shared memory. What is not on disk here is not sent.

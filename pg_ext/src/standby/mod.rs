@@ -7,16 +7,24 @@
 //! for the place, and promotes the server when the log has given it. What to do when is in
 //! `cluster::standby_sync` and `cluster::metadata`; the rest of the way is that of every copy
 //! that takes a node's place.
+//!
+//! The wait of a commit (`commits`) is kept from ending early (`interrupts`, `unconfirmed`) and from
+//! never ending (`catalog_locks`).
 
+mod catalog_locks;
 mod commits;
 mod door;
 mod in_sync;
+mod interrupts;
 mod receiver;
 mod sql;
 mod switch;
 mod taking_over;
+mod unconfirmed;
 
-pub use commits::{at_transaction, check_has_all, has_standby_all, is_unsure, wait_for_standby};
+pub use catalog_locks::{at_transaction as check_catalog_locks, explain_timeout};
+pub use commits::{at_transaction, before_record, before_utility, check_has_all, has_standby_all, is_unsure, wait_for_standby};
 pub use door::{install as watch_logins, is_watched, refuse_clients};
 pub use in_sync::Watch;
 pub use taking_over::until_promoted;
+pub use unconfirmed::{UNCONFIRMED, may_lack_commits};

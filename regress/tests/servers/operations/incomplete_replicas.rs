@@ -1,0 +1,105 @@
+//! Replicas that lack a commit are neither promoted nor read.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use regress::{Moment, TestCluster, db_error, eventually};
+
+use super::bank::BOUND;
+use super::waiting_commits::{Replicated, TABLE};
+
+const MADE: &str = "SELECT made FROM shardman.held_replica WHERE is_complete";
+
+impl Replicated {
+    /// Waits until a replica is in sync that was made later than the one of `made`.
+    fn is_rebuilt(&self, made: &str) -> anyhow::Result<()> {
+        eventually("the replica is rebuilt", BOUND, || {
+            let mut all = Vec::new();
+            for node in 1..=3 {
+                all.extend(self.cluster.session(node)?.rows(MADE)?.into_iter().flatten().flatten());
+            }
+            Ok((all.len() == 1 && all[0] != made).then_some(()))
+        })?;
+        self.in_sync()
+    }
+}
+
+#[test]
+fn a_replica_with_a_damaged_journal_is_rebuilt() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let Replicated { cluster, source, replica } = &stage;
+    let (writer, locker) = (cluster.session(*source)?, cluster.session(*replica)?);
+    writer.run(&format!("INSERT INTO {TABLE} VALUES (1, 'first')"))?;
+    stage.in_sync()?;
+    let made = locker.value(MADE)?;
+    let directory = PathBuf::from(locker.value("SHOW data_directory")?);
+    let journal = directory.join(format!("shardman/changes_of_node_{}", cluster.member_id(*source)?));
+    // Behind this lock the next commits are only in the journal.
+    let part = locker.value("SELECT quote_ident(part_name) FROM shardman.replicas")?;
+    locker.run(&format!("BEGIN; LOCK shardman_replica.{part}"))?;
+    writer.run(&format!("INSERT INTO {TABLE} VALUES (2, 'MARKER')"))?;
+    writer.run(&format!("INSERT INTO {TABLE} VALUES (3, 'last')"))?;
+    let segment = journal.join(format!("{:020}", 1));
+    let find = |bytes: &[u8], text: &[u8]| bytes[..1 << 16].windows(text.len()).position(|it| it == text);
+    eventually("the journal has them", BOUND, || Ok(find(&std::fs::read(&segment)?, b"last")))?;
+    cluster.on_node("kill", *replica)?;
+    let mut bytes = std::fs::read(&segment)?;
+    let at = find(&bytes, b"MARKER").context("the row is in the journal")?;
+    bytes[at] ^= 1;
+    std::fs::write(&segment, bytes)?;
+    cluster.on_node("start", *replica)?;
+    stage.is_rebuilt(&made)
+}
+
+#[test]
+fn a_replica_whose_slot_was_invalidated_is_rebuilt() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let writer = stage.cluster.session(stage.source)?;
+    let made = stage.cluster.session(stage.replica)?.value(MADE)?;
+    writer.run("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'")?;
+    writer.run("SELECT pg_reload_conf()")?;
+    let paused = stage.pause(stage.replica, "replica worker")?;
+    let mut id = 0;
+    eventually("the slot is invalidated", BOUND, || {
+        id += 1;
+        writer.run(&format!("INSERT INTO {TABLE} VALUES ({id})"))?;
+        writer.run("SELECT pg_switch_wal(); CHECKPOINT")?;
+        Ok((writer.value("SELECT wal_status FROM pg_replication_slots")? == "lost").then_some(()))
+    })?;
+    writer.run("ALTER SYSTEM RESET max_slot_wal_keep_size")?;
+    writer.run("SELECT pg_reload_conf()")?;
+    drop(paused);
+    stage.is_rebuilt(&made)
+}
+
+#[test]
+fn a_replica_is_not_read_while_an_acknowledged_commit_is_prepared() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::with_proxies(3)?)?;
+    let Replicated { cluster, source, replica } = &stage;
+    let coordinator = 6 - source - replica;
+    let (writer, reader) = (cluster.session(coordinator)?, cluster.session(*replica)?);
+    writer.run("CREATE TABLE local (id int)")?;
+    writer.run(&format!("INSERT INTO {TABLE} VALUES (1, 'old')"))?;
+    let read = format!("SELECT v FROM {TABLE} WHERE id = 1");
+    reader.run("SET shardman.read_replicas = on")?;
+    let is_read = || {
+        eventually("the replica is read", BOUND, || {
+            let plan = reader.rows(&format!("EXPLAIN (ANALYZE, VERBOSE) {read}"))?;
+            Ok(format!("{plan:?}").contains("shardman_replica").then_some(()))
+        })
+    };
+    is_read()?;
+
+    let recovery = stage.pause(coordinator, "recovery worker")?;
+    let stop = cluster.proxy(*source).stop_at("COMMIT PREPARED 'sc_", Moment::Request);
+    writer.run(&format!("BEGIN; INSERT INTO local VALUES (1); UPDATE {TABLE} SET v = 'new'; COMMIT"))?;
+    ensure!(stop.is_held());
+    match reader.value(&read) {
+        Ok(value) => ensure!(value == "new", "an acknowledged commit is not seen"),
+        Err(error) => ensure!(db_error(&error).is_some_and(|it| it.code().code() == "40001"), "{error:#}"),
+    }
+    drop((stop, recovery));
+    is_read()?;
+    ensure!(reader.value(&read)? == "new");
+    Ok(())
+}

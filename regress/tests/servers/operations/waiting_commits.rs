@@ -1,0 +1,205 @@
+//! Commits that wait for replicas: nothing shows them early, and nothing makes them wait for ever.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use regress::{PausedProcess, Session, TestCluster, db_error, eventually};
+
+use super::bank::BOUND;
+use super::lost_disk::{are_equal, have_replicas};
+
+pub const TABLE: &str = "\"Bestellübersicht 注文\"";
+
+/// A table with one partition and one replica.
+pub struct Replicated {
+    pub cluster: TestCluster,
+    /// The node with the partition.
+    pub source: u16,
+    /// The node with the replica.
+    pub replica: u16,
+}
+
+impl Replicated {
+    /// No node is marked down, however long a restart takes.
+    pub fn set_up(cluster: TestCluster) -> anyhow::Result<Replicated> {
+        for node in 1..=3 {
+            let session = cluster.session(node)?;
+            session.run("ALTER SYSTEM SET shardman.node_timeout = '10min'")?;
+            session.run("SELECT pg_reload_conf()")?;
+        }
+        let session = cluster.session(1)?;
+        session.run(&format!(
+            "CREATE TABLE {TABLE} (id int PRIMARY KEY, v text)
+                 WITH (distributed_by = 'id', num_parts = 1, replicas = 1)"
+        ))?;
+        let mut stage = Replicated { cluster, source: 0, replica: 0 };
+        stage.in_sync()?;
+        let node = |column: &str| {
+            let id = session.integer(&format!("SELECT {column} FROM shardman.replicas"))?;
+            stage.cluster.node_with_id(id)
+        };
+        (stage.source, stage.replica) = (node("source")?, node("node_id")?);
+        Ok(stage)
+    }
+
+    /// Waits until the replica is in sync and equal to its partition.
+    pub fn in_sync(&self) -> anyhow::Result<()> {
+        let all = [self.cluster.session(1)?, self.cluster.session(2)?, self.cluster.session(3)?];
+        have_replicas(&all.each_ref())?;
+        are_equal(&all.each_ref())
+    }
+
+    /// Stops a background worker between two of its transactions, where it has no locks.
+    pub fn pause(&self, node: u16, worker: &str) -> anyhow::Result<PausedProcess> {
+        let session = self.cluster.session(node)?;
+        let idle = format!(
+            "SELECT pid FROM pg_stat_activity
+             WHERE backend_type = 'shardman {worker}' AND wait_event = 'Extension' AND xact_start IS NULL"
+        );
+        eventually("the worker is idle", BOUND, || {
+            let paused = PausedProcess::stop(&session.value(&idle)?)?;
+            session.value(&idle).map(|_| Some(paused))
+        })
+    }
+
+    /// Runs `meanwhile` with the process id of a backend whose commit waits, and will for as long as that runs.
+    fn while_commit_waits(
+        &self,
+        (before, commit): (&str, &str),
+        meanwhile: impl FnOnce(&Session, i64) -> anyhow::Result<()>,
+    ) -> anyhow::Result<anyhow::Result<()>> {
+        self.in_sync()?;
+        let (writer, other) = (self.cluster.session(self.source)?, self.cluster.session(self.source)?);
+        let pid = writer.integer("SELECT pg_backend_pid()")?;
+        writer.run(before)?;
+        std::thread::scope(|scope| {
+            let paused = (self.pause(self.source, "keeper")?, self.pause(self.replica, "replica worker")?);
+            let client = scope.spawn(move || writer.run(commit));
+            eventually("the commit waits", BOUND, || Ok(waits(&other, pid)?.then_some(())))?;
+            meanwhile(&other, pid)?;
+            drop(paused);
+            Ok(client.join().expect("no panic"))
+        })
+    }
+}
+
+fn waits(session: &Session, pid: i64) -> anyhow::Result<bool> {
+    let waiting = format!("SELECT FROM pg_stat_activity WHERE pid = {pid} AND wait_event = 'SyncRep'");
+    Ok(session.value(&format!("SELECT EXISTS ({waiting})"))? == "t")
+}
+
+/// Whether a row is seen. A node that makes the reader wait shows nothing.
+fn is_seen(session: &Session, id: i64) -> anyhow::Result<bool> {
+    session.run("SET statement_timeout = '2s'")?;
+    match session.integer(&format!("SELECT count(*) FROM {TABLE} WHERE id = {id}")) {
+        Err(error) if db_error(&error).is_some_and(|it| it.code().code() == "57014") => Ok(false),
+        count => Ok(count? == 1),
+    }
+}
+
+#[test]
+fn an_interrupted_commit_is_not_seen_before_its_replica_has_it() -> anyhow::Result<()> {
+    // Nothing announces that a signal has had no effect.
+    const TAKES_EFFECT: Duration = Duration::from_millis(500);
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let insert = |id: i64| format!("INSERT INTO {TABLE} VALUES ({id})");
+    let prepare = format!("BEGIN; {}; PREPARE TRANSACTION 'mine'", insert(2));
+    for (id, statements) in [(1, ("SELECT 1", &*insert(1))), (2, (&*prepare, "COMMIT PREPARED 'mine'"))] {
+        let answer = stage.while_commit_waits(statements, |other, pid| {
+            other.run(&format!("SELECT pg_cancel_backend({pid})"))?;
+            std::thread::sleep(TAKES_EFFECT);
+            ensure!(!is_seen(other, id)?, "a cancel has shown {statements:?}");
+            ensure!(waits(other, pid)?);
+            Ok(())
+        })?;
+        // It is committed, and the client is told so.
+        answer?;
+    }
+
+    // A termination ends the backend after a timeout, and the node hides the commit then.
+    let answer = stage.while_commit_waits(("SELECT 1", &insert(3)), |other, pid| {
+        other.run(&format!("SELECT pg_terminate_backend({pid})"))?;
+        std::thread::sleep(TAKES_EFFECT);
+        ensure!(!is_seen(other, 3)?, "a termination has shown the commit");
+        eventually("the backend ends", BOUND, || Ok((!waits(other, pid)?).then_some(())))?;
+        std::thread::sleep(TAKES_EFFECT);
+        ensure!(!is_seen(other, 3)?, "the end of the backend has shown the commit");
+        Ok(())
+    })?;
+    ensure!(answer.is_err(), "a commit that no replica had was acknowledged");
+    stage.in_sync()?;
+    ensure!(stage.cluster.session(stage.source)?.integer(&format!("SELECT count(*) FROM {TABLE}"))? == 3);
+    Ok(())
+}
+
+#[test]
+fn a_commit_that_a_crash_has_interrupted_is_not_seen_while_a_replica_in_sync_lacks_it() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let insert = format!("INSERT INTO {TABLE} VALUES (1)");
+    let answer = stage.while_commit_waits(("SELECT 1", &insert), |_, pid| {
+        // The postmaster waits for all its processes, also for the keeper that is stopped.
+        let keeper = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman keeper'";
+        let keeper = stage.cluster.session(stage.source)?.integer(keeper)?;
+        stage.cluster.kill_process(keeper)?;
+        let session = eventually("the node shows the row", BOUND, || {
+            let session = stage.cluster.session(stage.source)?;
+            Ok((!waits(&session, pid)? && is_seen(&session, 1)?).then_some(session))
+        })?;
+        let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
+        ensure!(session.integer(in_sync)? == 0, "a replica without the row would be promoted");
+        Ok(())
+    })?;
+    ensure!(answer.is_err());
+    stage.in_sync()
+}
+
+#[test]
+fn statements_on_system_catalogs_end_on_a_node_with_replicas() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let session = stage.cluster.session(stage.source)?;
+    let insert = |id: usize| format!("INSERT INTO {TABLE} VALUES ({id})");
+    let statements = [
+        "VACUUM FULL pg_class",
+        "VACUUM FULL pg_publication_rel, pg_attribute, shardman.held_replica",
+        "REINDEX TABLE pg_class",
+        "CLUSTER pg_namespace USING pg_namespace_oid_index",
+        "BEGIN; LOCK pg_class; COMMIT",
+    ];
+    for (id, statement) in statements.into_iter().enumerate() {
+        session.run(statement)?;
+        session.run(&insert(id))?;
+    }
+    stage.in_sync()?;
+
+    // These would have to wait for the replica with the lock.
+    for end in [format!("{}; COMMIT", insert(10)), "PREPARE TRANSACTION 'mine'".into()] {
+        let refused = session.failure(&format!("BEGIN; LOCK pg_publication_rel; {end}"))?;
+        ensure!(refused.code().code() == "0A000", "{refused:?}");
+        ensure!(refused.message().contains("\"pg_publication_rel\""), "{refused:?}");
+    }
+
+    // The commit of this transaction needs the walsender, which would queue behind the VACUUM.
+    stage.in_sync()?;
+    session.run(&format!("BEGIN; SELECT count(*) FROM pg_class; {}", insert(11)))?;
+    let vacuum = stage.cluster.session(stage.source)?;
+    vacuum.run("SET lock_timeout = 0")?;
+    let refused = vacuum.failure("VACUUM FULL pg_class")?;
+    ensure!(refused.code().code() == "55P03", "{refused:?}");
+    session.run("COMMIT")?;
+    ensure!(session.integer(&format!("SELECT count(*) FROM {TABLE}"))? == 6);
+    stage.in_sync()
+}
+
+#[test]
+fn the_others_go_on_when_the_leader_of_the_log_cannot_be_reached() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(3)?;
+    let (leader, two) = (cluster.member_id(1)?, cluster.session(2)?);
+    two.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3)")?;
+    let key = regress::key_on_node(&cluster, "t", 2)?;
+    two.run(&format!("SELECT shardman.transfer_leadership({leader})"))?;
+    cluster.proxy(1).refuse(true);
+    eventually("another node leads", BOUND, || {
+        Ok((two.integer("SELECT leader FROM shardman.raft_status")? != leader).then_some(()))
+    })?;
+    two.run(&format!("INSERT INTO t VALUES ({key})"))
+}
