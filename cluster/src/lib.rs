@@ -4,6 +4,7 @@
 //! decision of the cluster is a unit test that runs in microseconds.
 #![forbid(unsafe_code)]
 
+pub mod advisory;
 pub mod coming_from;
 pub mod conninfo;
 pub mod copies;

@@ -79,7 +79,8 @@ impl Journal {
         })?;
         let (synced, expected) = Synced::open(dir, owner)?;
         let (dir, segments) = (dir.to_owned(), VecDeque::new());
-        let mut journal = Journal { dir, owner, segments, mark: 0, complete: 1, synced, _lock: lock };
+        let mut journal =
+            Journal { dir, owner, segments, mark: 0, complete: 1, synced, _lock: lock };
         let mut useless = Vec::new();
         for path in journal.files()? {
             let next = journal.segments.back().map(Segment::end);

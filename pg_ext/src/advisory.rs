@@ -1,31 +1,43 @@
 //! Advisory locks over all nodes: `shardman.advisory_lock` and its like.
 //!
-//! They are taken on the two active nodes with the lowest ids, as PostgreSQL's own advisory locks
-//! with classes apart from those, by the client's session here or by the ones that it has there.
-//! So the deadlock detectors see them, and they end with the transaction or the savepoint, or,
-//! those of the session, with it. When one of the two nodes is lost, the other still has them.
+//! They are PostgreSQL's own advisory locks, with classes apart from those, taken by the client's
+//! session here or by the ones that it has on other nodes. So the deadlock detectors see them, and they
+//! end with the transaction or the savepoint, or, those of the session, with it.
+//!
+//! `cluster::advisory` says on which nodes a lock is taken, and `held` checks that it is still there.
+//! Those nodes may free it before its holder's commit has reached all nodes. So each lock has a
+//! *guard*, a second lock that a writing transaction holds on the nodes where it writes, and that
+//! stays with its prepared parts. A new holder waits for the guard on every active node.
 //!
 //! With `shardman.global_advisory_locks` they take the place of PostgreSQL's functions.
 //! Those have a planner support function that replaces the calls.
 #![allow(unsafe_code)]
 
-use std::cell::{Cell, RefCell};
+mod held;
+
 use std::ffi::{CStr, c_void};
+use std::panic::AssertUnwindSafe;
 
 use cluster::NodeId;
+use cluster::advisory::{arbiters, keeps_others_out};
 use pgrx::prelude::*;
 
+use self::held::{Held, Place};
+pub use self::held::{
+    are_to_be_looked_after, at_subtransaction, at_transaction, look_after, release_all,
+};
 use crate::catalog::registry;
-use crate::compat;
 use crate::lists::{elements, list_of};
-use crate::membership;
 use crate::node_session::is_called_by_node;
 use crate::report::{OrRaise, Report};
-use crate::settings;
+use crate::{membership, schema_change, settings};
 
 /// In the place of an advisory lock that tells a pair of numbers from one.
 const ONE_NUMBER: u16 = 0x5331;
 const TWO_NUMBERS: u16 = 0x5332;
+/// A guard's key differs from its lock's by these arbitrary bits. So guards need no call that nodes of
+/// release 0.2.0 lack, and a user's key that happens to be a guard's only waits longer.
+const GUARD: i64 = 0x5ad3_9c17_e86b_42f1;
 
 /// What is locked, and how.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,76 +47,41 @@ struct Lock {
     is_shared: bool,
 }
 
-/// How many nodes have each lock, those with the lowest ids: the others can lose one, or get one
-/// back, and some node has both the old and the new locks.
-const PLACES: usize = 2;
-
-/// A lock of the session.
-struct Held {
-    lock: Lock,
-    /// Where it is, and by which session of ours.
-    places: Vec<(NodeId, Option<u64>)>,
-}
-
-thread_local! {
-    /// Those that other nodes have, too, in the order in which they were taken.
-    static HELD: RefCell<Vec<Held>> = const { RefCell::new(Vec::new()) };
-    /// The transaction in which they were last looked after.
-    static LOOKED_AFTER_IN: Cell<pg_sys::LocalTransactionId> = const { Cell::new(0) };
+/// The cluster as far as locks are concerned.
+struct Nodes {
+    me: NodeId,
+    arbiters: Vec<NodeId>,
+    /// In the order of their ids.
+    active: Vec<NodeId>,
+    /// `schema_change::lease_term` from before any node was asked.
+    lease_term: Option<u64>,
 }
 
 /// Until the transaction ends.
 #[pg_extern(sql = false)]
 fn take_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
-    let Some(places) = places_for("take_advisory_lock").or_raise() else {
-        return lock.acquire(false, waits);
-    };
-    places.into_iter().all(|place| lock.take(place, waits).or_raise())
+    match nodes_for("take_advisory_lock").or_raise() {
+        Some(nodes) => take_for_transaction(lock, &nodes, waits).or_raise(),
+        None => lock.acquire(false, waits),
+    }
 }
 
 /// Until it is released, or the session ends.
 #[pg_extern(sql = false)]
 fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
-    let Some(places) = places_for("hold_advisory_lock").or_raise() else {
-        return lock.acquire(true, waits);
-    };
-    // The first ones have it for this transaction alone until all do: then an error leaves nothing.
-    let Some((last, first)) = places.split_last() else { return lock.acquire(true, waits) };
-    if !first.iter().all(|place| lock.take(*place, waits).or_raise()) {
-        return false;
+    match nodes_for("hold_advisory_lock").or_raise() {
+        Some(nodes) => take_for_session(lock, &nodes, waits).or_raise(),
+        None => lock.acquire(true, waits),
     }
-    let Some(session) = lock.hold(*last, waits).or_raise() else { return false };
-    let mut held = Held { lock, places: vec![(*last, session)] };
-    for place in first {
-        // It is this session's already.
-        match lock.hold(*place, false) {
-            Ok(Some(session)) => held.places.push((*place, session)),
-            Ok(None) => {}
-            Err(report) => {
-                held.release().or_raise();
-                report.raise()
-            }
-        }
-    }
-    HELD.with_borrow_mut(|all| all.push(held));
-    true
 }
 
 /// Whether it was held; a WARNING says if not.
 #[pg_extern(sql = false)]
 fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
-    release(lock).or_raise()
-}
-
-fn release(lock: Lock) -> Result<bool, Report> {
-    let held = HELD.with_borrow_mut(|all| {
-        let at = all.iter().rposition(|held| held.lock == lock)?;
-        Some(all.remove(at))
-    });
-    held.map_or_else(|| Ok(lock.release_here()), Held::release)
+    held::remove(lock).map_or_else(|| Ok(lock.release_here()), Held::release).or_raise()
 }
 
 #[pg_extern(sql = false)]
@@ -114,96 +91,88 @@ fn release_advisory_locks() {
     unsafe { pg_sys::LockReleaseSession(pg_sys::USER_LOCKMETHOD as u16) }
 }
 
-/// Gives back what this session holds on other nodes.
-pub fn release_all() -> Result<(), Report> {
-    while let Some(held) = HELD.with_borrow_mut(Vec::pop) {
-        held.release()?;
+fn take_for_transaction(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
+    if !lock.take_with_guards(nodes, waits)? {
+        return Ok(false);
     }
-    Ok(())
+    let places = nodes.places().map(|node| Place::of(node, nodes)).collect::<Result<_, _>>()?;
+    held::add(Held::of_transaction(lock, places, nodes));
+    Ok(true)
 }
 
-/// Whether locks are to be looked after before the transaction goes on. Raises nothing.
-pub fn are_to_be_looked_after() -> bool {
-    HELD.with_borrow(|all| !all.is_empty())
-        && LOOKED_AFTER_IN.get() != compat::local_transaction_id()
-}
-
-/// Has locks of the session stay where others look for them, though nodes were lost, restarted or
-/// have come back. Tells the client of one that is lost, as nobody had it for a while.
-pub fn look_after() -> Result<(), Report> {
-    LOOKED_AFTER_IN.set(compat::local_transaction_id());
-    let wanted = places()?;
-    let away = |node: NodeId| Ok::<_, Report>(!fdw::session::unreachable(&[node])?.is_empty());
-    for at in 0..HELD.with_borrow(Vec::len) {
-        let (lock, mut places) = HELD.with_borrow(|all| (all[at].lock, all[at].places.clone()));
-        places.retain(|(node, session)| is_alive(*node, *session));
-        for node in &wanted {
-            // A session that waits for the others may have it here: then the next transaction tries.
-            if !places.is_empty()
-                && !places.iter().any(|(known, _)| known == node)
-                && (is_here(*node)? || !away(*node)?)
-                && let Some(session) = lock.hold(*node, false)?
-            {
-                places.push((*node, session));
+/// All waiting is done for locks of a subtransaction, so that an error leaves nothing behind. Its
+/// rollback then leaves only the session's locks: PostgreSQL cannot prepare a transaction that has both
+/// kinds on one key.
+fn take_for_session(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
+    let mut held = Held::of_session(lock, nodes);
+    let taken = in_rolled_back_subtransaction(|| {
+        if !lock.take_with_guards(nodes, waits)? {
+            return Ok(false);
+        }
+        for node in nodes.places() {
+            if !held.extend_to(node, nodes)? {
+                return Ok(false);
             }
         }
-        HELD.with_borrow_mut(|all| all[at].places = places);
-    }
-    let lost = HELD.with_borrow_mut(|all| {
-        let lost = all.iter().find(|held| held.places.is_empty()).map(|held| held.lock);
-        all.retain(|held| !held.places.is_empty());
-        lost
+        Ok(true)
     });
-    let Some(lock) = lost else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("this session has lost its advisory lock on {}", lock.name()),
-    )
-    .detail("The nodes that had it were lost or restarted.")
-    .hint("Others may have had it since. Take it again."))
-}
-
-/// Whether the session that took a lock is still there.
-fn is_alive(node: NodeId, session: Option<u64>) -> bool {
-    session.is_none() || fdw::session::alive(node) == session
-}
-
-/// The nodes that are to have a lock; `None` if it is to be taken here alone, for another node or
-/// outside of a cluster.
-fn places_for(function: &str) -> Result<Option<Vec<NodeId>>, Report> {
-    if is_called_by_node(function) || membership::my_identity_if_any()?.is_none() {
-        return Ok(None);
+    if matches!(taken, Ok(true)) {
+        held::add(held);
+        return taken;
     }
-    places().map(Some)
+    let released = held.release();
+    taken.and(released).map(|_| false)
 }
 
-/// By their ids, in which order all take locks.
-fn places() -> Result<Vec<NodeId>, Report> {
-    let registry = registry()?;
-    let active = registry.members().iter().filter(|member| member.is_active);
-    Ok(active.map(|member| member.id).take(PLACES).collect())
+fn in_rolled_back_subtransaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    // SAFETY: the subtransaction ends on every path, and the executor that has called this function gets
+    // its memory context and resource owner back.
+    unsafe {
+        let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
+        pg_sys::BeginInternalSubTransaction(std::ptr::null());
+        let done = PgTryBuilder::new(AssertUnwindSafe(work))
+            .catch_others(|error| Err(Report::from(error)))
+            .execute();
+        pg_sys::RollbackAndReleaseCurrentSubTransaction();
+        pg_sys::MemoryContextSwitchTo(context);
+        pg_sys::CurrentResourceOwner = owner;
+        done
+    }
 }
 
-fn is_here(node: NodeId) -> Result<bool, Report> {
-    Ok(membership::my_identity()?.node_id == node)
+/// `None` if a lock is to be taken here alone: for another node, or outside of a cluster.
+fn nodes_for(function: &str) -> Result<Option<Nodes>, Report> {
+    if is_called_by_node(function) { Ok(None) } else { Nodes::now() }
 }
 
-impl Held {
-    /// Gives it back everywhere. Where its session is gone, so is the lock.
-    fn release(self) -> Result<bool, Report> {
-        let mut was_held = false;
-        for (node, session) in self.places {
-            if session.is_none() {
-                was_held |= self.lock.release_here();
-            } else if is_alive(node, session) {
-                was_held |= self.lock.ask(node, "release_advisory_lock", None)?;
-                let is_other = |held: &Held| held.places.iter().any(|(other, _)| *other == node);
-                if !HELD.with_borrow(|all| all.iter().any(is_other)) {
-                    fdw::session::for_node(node)?.keep(false)?;
-                }
-            }
+impl Nodes {
+    /// `None` outside of a cluster.
+    fn now() -> Result<Option<Nodes>, Report> {
+        let Some(identity) = membership::my_identity_if_any()? else { return Ok(None) };
+        let registry = registry()?;
+        let members = || registry.members().iter().filter(|member| !member.is_witness);
+        let arbiters = arbiters(members().filter(|it| it.is_active || it.is_down).map(|it| it.id));
+        let active = members().filter(|it| it.is_active).map(|it| it.id).collect();
+        let (me, lease_term) = (identity.node_id, schema_change::lease_term());
+        Ok((!arbiters.is_empty()).then_some(Nodes { me, arbiters, active, lease_term }))
+    }
+
+    /// The nodes on which a new lock is taken.
+    fn places(&self) -> impl Iterator<Item = NodeId> {
+        self.arbiters.iter().copied().filter(|node| self.active.contains(node))
+    }
+
+    fn check_enough_are_active(&self) -> Result<(), Report> {
+        if keeps_others_out(&self.arbiters, &self.active, self.lease_term.map(|_| self.me)) {
+            return Ok(());
         }
-        Ok(was_held)
+        let arbiters: Vec<_> = self.arbiters.iter().map(NodeId::to_string).collect();
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+            "too few of the nodes that keep advisory locks are active",
+        )
+        .detail(format!("Advisory locks need a majority of nodes {}.", arbiters.join(", ")))
+        .hint("Start the nodes that are down, or remove them with shardman.rm_node()."))
     }
 }
 
@@ -216,24 +185,28 @@ impl Lock {
         }
     }
 
+    fn guard(self) -> Lock {
+        Lock { key: self.key ^ GUARD, ..self }
+    }
+
+    /// Takes the lock on the arbiters and then its guard on all active nodes, until the transaction ends.
+    fn take_with_guards(self, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
+        nodes.check_enough_are_active()?;
+        let guards = nodes.active.iter().map(|node| (self.guard(), *node));
+        for (lock, node) in nodes.places().map(|node| (self, node)).chain(guards) {
+            if !lock.take(node, nodes, waits)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// On one node, until the transaction ends.
-    fn take(self, node: NodeId, waits: bool) -> Result<bool, Report> {
-        match is_here(node)? {
+    fn take(self, node: NodeId, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
+        match node == nodes.me {
             true => Ok(self.acquire(false, waits)),
             false => self.ask(node, "take_advisory_lock", Some(waits)),
         }
-    }
-
-    /// The same for the session: with that which holds it there, if it is another node.
-    fn hold(self, node: NodeId, waits: bool) -> Result<Option<Option<u64>>, Report> {
-        if is_here(node)? {
-            return Ok(self.acquire(true, waits).then_some(None));
-        }
-        if !self.ask(node, "hold_advisory_lock", Some(waits))? {
-            return Ok(None);
-        }
-        fdw::session::for_node(node)?.keep(true)?;
-        Ok(Some(fdw::session::alive(node)))
     }
 
     fn release_here(self) -> bool {

@@ -10,9 +10,9 @@ use std::ptr::null_mut;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use crate::{
-    gate, hooks, lasting_user, node_session, passing_errors, postmaster_death, references,
-    replicated, row_log, schema_change, sequence, snapshot, standby, statement_snapshot, triggers,
-    unique,
+    advisory, gate, hooks, lasting_user, node_session, passing_errors, postmaster_death,
+    references, replicated, row_log, schema_change, sequence, snapshot, standby,
+    statement_snapshot, triggers, unique,
 };
 
 type Step = unsafe extern "C-unwind" fn(XactEvent::Type, *mut c_void);
@@ -23,7 +23,7 @@ type PartStep = unsafe extern "C-unwind" fn(
     *mut c_void,
 );
 
-const AT_TRANSACTION: [Step; 17] = [
+const AT_TRANSACTION: [Step; 20] = [
     // Writes what deferred triggers have left to be written, before anything else looks.
     unique::at_transaction,
     // Likewise; then it looks at other nodes for what deferred foreign keys need.
@@ -33,6 +33,8 @@ const AT_TRANSACTION: [Step; 17] = [
     statement_snapshot::at_transaction,
     // Refuses what the isolation level does not allow, before anything is prepared.
     snapshot::at_transaction,
+    // Refuses a commit whose advisory lock is lost. All writes are done, and nothing is prepared.
+    advisory::at_transaction,
     // After the commit: what others are told next must outlive this server.
     standby::at_transaction,
     // Prepares the parts on other nodes; after the commit, the second phase.
@@ -40,6 +42,8 @@ const AT_TRANSACTION: [Step; 17] = [
     fdw::node_statement::at_transaction,
     // Is passed when all is prepared, and left when the second phase is over.
     gate::at_transaction,
+    // It is known by now whether other nodes depend on this commit.
+    standby::check_catalog_locks,
     // The answer of the metadata log decides: from here on nothing may fail.
     schema_change::at_transaction,
     row_log::at_transaction,
@@ -49,9 +53,12 @@ const AT_TRANSACTION: [Step; 17] = [
     node_session::at_transaction,
     lasting_user::at_transaction,
     postmaster_death::at_transaction,
+    // Defers cancels, so nothing that waits may come behind it.
+    standby::before_record,
 ];
 
-const AT_PART: [PartStep; 11] = [
+const AT_PART: [PartStep; 12] = [
+    advisory::at_subtransaction,
     hooks::at_subtransaction,
     replicated::at_subtransaction,
     sequence::at_subtransaction,

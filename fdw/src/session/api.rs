@@ -2,9 +2,11 @@
 //! transactions that foreign scans and modifications use.
 
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 
+use super::exchange::collect_until;
 use super::{Request, Slot, Statement, Target, acquire, collect, idle, opening, registry};
 use crate::error::{Error, Report, SqlState, emit, quietly};
 
@@ -83,11 +85,42 @@ pub fn for_node(node: NodeId) -> Result<Remote, Error> {
     Ok(Remote { slot: acquire(Target::Node(node))? })
 }
 
-/// What names the session with a node, if one is open and has not been lost.
-pub fn alive(node: NodeId) -> Option<u64> {
-    let slot = registry::slots().into_iter().find(|slot| slot.target == Target::Node(node))?;
-    let mut session = slot.try_lease().ok()??;
-    session.connection.check_alive().then_some(session.id)
+fn slot_of(node: NodeId) -> Option<Rc<Slot>> {
+    registry::slots().into_iter().find(|slot| slot.target == Target::Node(node))
+}
+
+/// Whether the session with a node is still the one with this [`Remote::id`], and has not been seen to end.
+pub fn is_open(node: NodeId, id: u64) -> bool {
+    slot_of(node).is_some_and(|slot| match slot.try_lease() {
+        Ok(Some(mut session)) => session.id == id && session.connection.check_alive(),
+        Ok(None) => false,
+        // It is being used at this moment.
+        Err(_) => true,
+    })
+}
+
+/// Whether the session with this [`Remote::id`] answers in time; it is given up if not. The node does
+/// not become a participant of the transaction.
+pub fn answers(node: NodeId, id: u64) -> Result<bool, Error> {
+    const QUESTION: &str = "SHOW server_version_num";
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    idle::begin_use();
+    let Some(slot) = slot_of(node).filter(|_| is_open(node, id)) else { return Ok(false) };
+    let ticket = slot.lease()?.simple(QUESTION)?;
+    match collect_until(&slot, ticket, QUESTION, Instant::now() + TIMEOUT) {
+        Ok(_) => Ok(true),
+        Err(Error::ConnectionLost { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// The nodes on which the running transaction has written.
+pub fn node_writers() -> Vec<NodeId> {
+    let writer = |slot: Rc<Slot>| match slot.try_lease() {
+        Ok(Some(session)) if session.wrote => session.node,
+        _ => None,
+    };
+    registry::participants().into_iter().filter_map(writer).collect()
 }
 
 /// Those of some nodes with which no session can be opened now. Sessions are
@@ -172,6 +205,11 @@ impl Remote {
         self.slot.enter_for(statement.look())?.holds = true;
         let ticket = self.slot.send(&request)?;
         Ok(collect(&self.slot, ticket, sql)?.rows.to_text())
+    }
+
+    /// Tells this session from all others that the backend has had.
+    pub fn id(&self) -> Result<u64, Error> {
+        Ok(self.slot.lease()?.id)
     }
 
     /// Has the session stay open, or no longer: something there lasts as long as it does.

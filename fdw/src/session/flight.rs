@@ -29,7 +29,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::NodeTag;
 
 use super::exchange::finish;
-use super::registry::participants;
+use super::registry::{participants, slots};
 use super::session::portal_of_time;
 use super::{Request, Slot};
 use crate::backend::{cells, check_for_interrupts};
@@ -84,6 +84,7 @@ pub unsafe fn is_whole_transaction(estate: *mut pg_sys::EState) -> bool {
             && pg_sys::GetTopTransactionIdIfAny() == pg_sys::InvalidTransactionId
             && is_the_clients(plan)
             && has_no_company()
+            && !holds_session_locks()
     }
 }
 
@@ -122,6 +123,11 @@ pub unsafe fn reads_committed(estate: *mut pg_sys::EState) -> bool {
             && !is_a_cursors(estate)
             && !participants().iter().any(has_written)
     }
+}
+
+/// Whether other nodes hold advisory locks for this session. They are checked before a write commits.
+fn holds_session_locks() -> bool {
+    slots().iter().any(|slot| matches!(slot.try_lease(), Ok(Some(session)) if session.has_to_stay))
 }
 
 fn has_no_company() -> bool {

@@ -28,8 +28,8 @@ mod variables;
 mod waiting;
 
 pub use api::{
-    OpenSession, Remote, alive, disconnect, execute_on_all, execute_on_all_beside, for_node,
-    open_sessions, unreachable,
+    OpenSession, Remote, answers, disconnect, execute_on_all, execute_on_all_beside, for_node,
+    is_open, node_writers, open_sessions, unreachable,
 };
 pub use callbacks::{at_subtransaction, at_transaction, init};
 pub use commit::leave_prepared;

@@ -105,7 +105,8 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
     unsafe {
         match event {
             XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE
-                if pg_sys::MyXactFlags as u32 & pg_sys::XACT_FLAGS_ACQUIREDACCESSEXCLUSIVELOCK != 0 =>
+                if pg_sys::MyXactFlags as u32 & pg_sys::XACT_FLAGS_ACQUIREDACCESSEXCLUSIVELOCK
+                    != 0 =>
             {
                 fdw::callback(|| Ok(before_commit(event == XACT_EVENT_PRE_PREPARE)?));
             }
@@ -171,7 +172,8 @@ fn locks() -> Locks {
             continue;
         }
         // SAFETY: syscache look-ups in a transaction; a relation that is dropped has no schema.
-        let schema = unsafe { text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(relation))) };
+        let schema =
+            unsafe { text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(relation))) };
         match schema.as_str() {
             // A rewrite leaves locks on its dropped copy and on TOAST tables.
             "" | "pg_toast" => {}

@@ -85,19 +85,24 @@ pub(super) fn may_wait_for_followers() -> bool {
 /// # Safety
 /// `statement` is a valid node.
 pub unsafe fn before_utility(statement: *const pg_sys::Node) {
-    use pg_sys::NodeTag::{T_ClusterStmt, T_LockStmt, T_ReindexStmt, T_TransactionStmt, T_VacuumStmt};
+    use pg_sys::NodeTag::{
+        T_ClusterStmt, T_LockStmt, T_ReindexStmt, T_TransactionStmt, T_VacuumStmt,
+    };
     use pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED;
     // SAFETY: the caller passes a valid node, and the cast follows its tag.
     unsafe {
         match (*statement).type_ {
             // It commits and waits within the statement, where no transaction callback is called.
             T_TransactionStmt
-                if (*statement.cast::<pg_sys::TransactionStmt>()).kind == TRANS_STMT_COMMIT_PREPARED
+                if (*statement.cast::<pg_sys::TransactionStmt>()).kind
+                    == TRANS_STMT_COMMIT_PREPARED
                     && may_wait_for_followers() =>
             {
                 interrupts::defer();
             }
-            T_ClusterStmt | T_LockStmt | T_ReindexStmt | T_VacuumStmt if may_wait_for_followers() => {
+            T_ClusterStmt | T_LockStmt | T_ReindexStmt | T_VacuumStmt
+                if may_wait_for_followers() =>
+            {
                 catalog_locks::limit_waits();
             }
             _ => {}

@@ -109,7 +109,8 @@ unsafe extern "C-unwind" fn check_termination() {
             return;
         }
         let now = gate::now();
-        let first = TERMINATION_NOTICED.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
+        let first =
+            TERMINATION_NOTICED.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
         let is_due = now - first.err().unwrap_or(now) >= TERMINATION_WAITS_MS;
         // It is 0 until the wait has begun, and the commit's position is not known before.
         let commit = (&raw const (*pg_sys::MyProc).waitLSN).read_volatile();

@@ -23,7 +23,10 @@ mod taking_over;
 mod unconfirmed;
 
 pub use catalog_locks::{at_transaction as check_catalog_locks, explain_timeout};
-pub use commits::{at_transaction, before_record, before_utility, check_has_all, has_standby_all, is_unsure, wait_for_standby};
+pub use commits::{
+    at_transaction, before_record, before_utility, check_has_all, has_standby_all, is_unsure,
+    wait_for_standby,
+};
 pub use door::{install as watch_logins, is_watched, refuse_clients};
 pub use in_sync::Watch;
 pub use taking_over::until_promoted;

@@ -34,7 +34,8 @@ pub fn note(commit: pg_sys::XLogRecPtr) {
 #[allow(unsafe_code)]
 pub fn may_lack_commits() -> bool {
     let Some(position) = UNCONFIRMED.get() else { return false };
-    let replace = |old, new| position.compare_exchange(old, new, Ordering::SeqCst, Ordering::SeqCst);
+    let replace =
+        |old, new| position.compare_exchange(old, new, Ordering::SeqCst, Ordering::SeqCst);
     let mut wanted = position.load(Ordering::SeqCst);
     if wanted == NOT_CHECKED {
         if schema_change::is_standby() {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use regress::{Session, Shape, TestCluster, eventually};
+use regress::{Moment, Session, Shape, TestCluster, eventually, key_on_node};
 
 const BOUND: Duration = Duration::from_secs(30);
 
@@ -46,7 +46,6 @@ fn they_are_kept_through_the_loss_of_one_node_after_the_other() -> anyhow::Resul
         cluster.on_node("start", node)?;
         knows_all_as_active(&other)?;
         assert!(!is_free(&other)?);
-        knows_all_as_active(&holder)?;
         // Whatever it runs, its locks are looked after.
         holder.run("SELECT 1")?;
     }
@@ -65,4 +64,110 @@ fn they_are_kept_through_the_loss_of_one_node_after_the_other() -> anyhow::Resul
         Ok(is_free(&other).unwrap_or(false).then_some(()))
     })?;
     holder.run("SELECT 1")
+}
+
+fn assert_is_lost(holder: &Session, statement: &str) -> anyhow::Result<()> {
+    let error = holder.failure(statement)?;
+    assert_eq!(error.code().code(), "55000", "{error:?}");
+    assert!(error.message().contains("advisory lock on 7"), "{error:?}");
+    Ok(())
+}
+
+#[test]
+fn a_rolling_restart_gives_no_lock_to_a_second_session() -> anyhow::Result<()> {
+    let config = &["shardman.node_timeout=3s"];
+    let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config })?;
+    let (holder, other) = (cluster.session(3)?, cluster.session(3)?);
+    let are_active = |count: i64| {
+        eventually("the log has noted it", BOUND, || {
+            let active =
+                other.integer("SELECT count(*) FROM shardman.nodes WHERE state = 'active'")?;
+            Ok((active == count).then_some(()))
+        })
+    };
+    cluster.on_node("stop", 1)?;
+    are_active(2)?;
+    holder.run("SELECT shardman.advisory_lock(7)")?;
+    cluster.on_node("start", 1)?;
+    are_active(3)?;
+    cluster.on_node("stop", 2)?;
+    cluster.on_node("start", 2)?;
+    are_active(3)?;
+    assert!(!is_free(&other)?);
+    // One node of three is no proof that nobody else has had it.
+    assert_is_lost(&holder, "SELECT 1")?;
+    assert!(is_free(&other)?);
+    Ok(())
+}
+
+#[test]
+fn a_lock_protects_its_holders_commit_on_all_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(4)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT i, 0 FROM generate_series(1, 50) AS i",
+    )?;
+    let counter = format!("SELECT v FROM t WHERE id = {}", key_on_node(&cluster, "t", 4)?);
+
+    // The nodes that keep the lock commit their parts before node 4 does. In the second round the server
+    // of a session with a lock crashes in between.
+    for (round, function) in [(1, "advisory_xact_lock"), (2, "advisory_lock")] {
+        let (first, second) = (cluster.session(3)?, cluster.session(2)?);
+        let pid = first.integer("SELECT pg_backend_pid()")?;
+        first.run(&format!("BEGIN; SELECT shardman.{function}(7); UPDATE t SET v = {round}"))?;
+        std::thread::scope(|scope| {
+            let stop = cluster.proxy(4).stop_at("COMMIT PREPARED 'sc_", Moment::Request);
+            let commit = scope.spawn(move || first.run("COMMIT"));
+            stop.wait(BOUND)?;
+            if round == 2 {
+                cluster.kill_process(pid)?;
+            }
+            eventually("the lock can be had", BOUND, || {
+                second.run("ROLLBACK; BEGIN; SELECT shardman.advisory_xact_lock(7)").map(Some)
+            })?;
+            assert_eq!(second.integer(&counter)?, round, "under {function}");
+            drop(stop);
+            let committed = commit.join().expect("no panic");
+            if round == 1 { committed } else { Ok(()) }
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_transaction_that_has_lost_its_lock_fails() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let holder = cluster.session(3)?;
+    holder.run("CREATE TABLE local (id int)")?;
+    let lose_lock = || {
+        for node in [1, 2] {
+            cluster.session(node)?.run(
+                "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks
+                 WHERE locktype = 'advisory' AND classid = 0 AND objid = 7 AND objsubid > 2",
+            )?;
+        }
+        anyhow::Ok(())
+    };
+    holder.run("SELECT shardman.advisory_lock(7)")?;
+    holder.run("BEGIN; INSERT INTO local VALUES (1)")?;
+    lose_lock()?;
+    assert_is_lost(&holder, "COMMIT")?;
+
+    holder.run("BEGIN; SELECT shardman.advisory_xact_lock(7)")?;
+    lose_lock()?;
+    assert_is_lost(&holder, "INSERT INTO local VALUES (2)")?;
+    holder.run("ROLLBACK")?;
+
+    // To catch the error does not help.
+    holder.run("SELECT shardman.advisory_lock(7)")?;
+    holder.run("BEGIN; INSERT INTO local VALUES (3); SAVEPOINT s")?;
+    lose_lock()?;
+    assert_is_lost(&holder, "SELECT 1")?;
+    assert_is_lost(&holder, "ROLLBACK TO s; COMMIT")?;
+    assert_eq!(holder.integer("SELECT count(*) FROM local")?, 0);
+
+    // A lock that has ended with its savepoint is not missed.
+    holder.run("BEGIN; SAVEPOINT s; SELECT shardman.advisory_xact_lock(7); ROLLBACK TO s")?;
+    assert!(is_free(&cluster.session(1)?)?);
+    holder.run("INSERT INTO local VALUES (4); COMMIT")
 }

@@ -33,14 +33,16 @@ fn a_replica_with_a_damaged_journal_is_rebuilt() -> anyhow::Result<()> {
     stage.in_sync()?;
     let made = locker.value(MADE)?;
     let directory = PathBuf::from(locker.value("SHOW data_directory")?);
-    let journal = directory.join(format!("shardman/changes_of_node_{}", cluster.member_id(*source)?));
+    let journal =
+        directory.join(format!("shardman/changes_of_node_{}", cluster.member_id(*source)?));
     // Behind this lock the next commits are only in the journal.
     let part = locker.value("SELECT quote_ident(part_name) FROM shardman.replicas")?;
     locker.run(&format!("BEGIN; LOCK shardman_replica.{part}"))?;
     writer.run(&format!("INSERT INTO {TABLE} VALUES (2, 'MARKER')"))?;
     writer.run(&format!("INSERT INTO {TABLE} VALUES (3, 'last')"))?;
     let segment = journal.join(format!("{:020}", 1));
-    let find = |bytes: &[u8], text: &[u8]| bytes[..1 << 16].windows(text.len()).position(|it| it == text);
+    let find =
+        |bytes: &[u8], text: &[u8]| bytes[..1 << 16].windows(text.len()).position(|it| it == text);
     eventually("the journal has them", BOUND, || Ok(find(&std::fs::read(&segment)?, b"last")))?;
     cluster.on_node("kill", *replica)?;
     let mut bytes = std::fs::read(&segment)?;
@@ -92,11 +94,15 @@ fn a_replica_is_not_read_while_an_acknowledged_commit_is_prepared() -> anyhow::R
 
     let recovery = stage.pause(coordinator, "recovery worker")?;
     let stop = cluster.proxy(*source).stop_at("COMMIT PREPARED 'sc_", Moment::Request);
-    writer.run(&format!("BEGIN; INSERT INTO local VALUES (1); UPDATE {TABLE} SET v = 'new'; COMMIT"))?;
+    writer.run(&format!(
+        "BEGIN; INSERT INTO local VALUES (1); UPDATE {TABLE} SET v = 'new'; COMMIT"
+    ))?;
     ensure!(stop.is_held());
     match reader.value(&read) {
         Ok(value) => ensure!(value == "new", "an acknowledged commit is not seen"),
-        Err(error) => ensure!(db_error(&error).is_some_and(|it| it.code().code() == "40001"), "{error:#}"),
+        Err(error) => {
+            ensure!(db_error(&error).is_some_and(|it| it.code().code() == "40001"), "{error:#}")
+        }
     }
     drop((stop, recovery));
     is_read()?;

@@ -69,11 +69,13 @@ impl Replicated {
         meanwhile: impl FnOnce(&Session, i64) -> anyhow::Result<()>,
     ) -> anyhow::Result<anyhow::Result<()>> {
         self.in_sync()?;
-        let (writer, other) = (self.cluster.session(self.source)?, self.cluster.session(self.source)?);
+        let (writer, other) =
+            (self.cluster.session(self.source)?, self.cluster.session(self.source)?);
         let pid = writer.integer("SELECT pg_backend_pid()")?;
         writer.run(before)?;
         std::thread::scope(|scope| {
-            let paused = (self.pause(self.source, "keeper")?, self.pause(self.replica, "replica worker")?);
+            let paused =
+                (self.pause(self.source, "keeper")?, self.pause(self.replica, "replica worker")?);
             let client = scope.spawn(move || writer.run(commit));
             eventually("the commit waits", BOUND, || Ok(waits(&other, pid)?.then_some(())))?;
             meanwhile(&other, pid)?;
@@ -84,7 +86,8 @@ impl Replicated {
 }
 
 fn waits(session: &Session, pid: i64) -> anyhow::Result<bool> {
-    let waiting = format!("SELECT FROM pg_stat_activity WHERE pid = {pid} AND wait_event = 'SyncRep'");
+    let waiting =
+        format!("SELECT FROM pg_stat_activity WHERE pid = {pid} AND wait_event = 'SyncRep'");
     Ok(session.value(&format!("SELECT EXISTS ({waiting})"))? == "t")
 }
 
@@ -104,7 +107,9 @@ fn an_interrupted_commit_is_not_seen_before_its_replica_has_it() -> anyhow::Resu
     let stage = Replicated::set_up(TestCluster::up(3)?)?;
     let insert = |id: i64| format!("INSERT INTO {TABLE} VALUES ({id})");
     let prepare = format!("BEGIN; {}; PREPARE TRANSACTION 'mine'", insert(2));
-    for (id, statements) in [(1, ("SELECT 1", &*insert(1))), (2, (&*prepare, "COMMIT PREPARED 'mine'"))] {
+    for (id, statements) in
+        [(1, ("SELECT 1", &*insert(1))), (2, (&*prepare, "COMMIT PREPARED 'mine'"))]
+    {
         let answer = stage.while_commit_waits(statements, |other, pid| {
             other.run(&format!("SELECT pg_cancel_backend({pid})"))?;
             std::thread::sleep(TAKES_EFFECT);
@@ -128,12 +133,16 @@ fn an_interrupted_commit_is_not_seen_before_its_replica_has_it() -> anyhow::Resu
     })?;
     ensure!(answer.is_err(), "a commit that no replica had was acknowledged");
     stage.in_sync()?;
-    ensure!(stage.cluster.session(stage.source)?.integer(&format!("SELECT count(*) FROM {TABLE}"))? == 3);
+    ensure!(
+        stage.cluster.session(stage.source)?.integer(&format!("SELECT count(*) FROM {TABLE}"))?
+            == 3
+    );
     Ok(())
 }
 
 #[test]
-fn a_commit_that_a_crash_has_interrupted_is_not_seen_while_a_replica_in_sync_lacks_it() -> anyhow::Result<()> {
+fn a_commit_that_a_crash_has_interrupted_is_not_seen_while_a_replica_in_sync_lacks_it()
+-> anyhow::Result<()> {
     let stage = Replicated::set_up(TestCluster::up(3)?)?;
     let insert = format!("INSERT INTO {TABLE} VALUES (1)");
     let answer = stage.while_commit_waits(("SELECT 1", &insert), |_, pid| {
