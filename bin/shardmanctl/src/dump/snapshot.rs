@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use cluster::sql_text::literal;
 use futures_util::StreamExt;
 use tokio_postgres::error::SqlState;
 
@@ -38,8 +39,17 @@ WHERE c.relkind IN ('r', 'p') AND n.nspname !~ '^pg_' AND n.nspname <> 'informat
   AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
 ORDER BY c.oid";
 
-/// Changes with each schema change of the cluster, TRUNCATE included, and when one of the tables
-/// `$1` of this node gets other files or another name.
+/// Each node that has partitions of the sharded tables among `$1`, with the names of those tables.
+const NODES: &str = "\
+SELECT p.node_id, array_agg(DISTINCT t.rel::regclass::text)::text
+FROM shardman.sharded_table AS t JOIN shardman.placement AS p USING (group_id)
+WHERE t.rel = ANY ($1) GROUP BY p.node_id ORDER BY p.node_id";
+
+/// Release 0.1.0 can only ask all nodes.
+const CAN_ASK_ONE_NODE: &str = "SELECT to_regproc('shardman.node_query') IS NOT NULL";
+
+/// Changes with each schema change of the cluster, and when one of the tables `$1` of this node
+/// gets other files or another name.
 const SCHEMA_VERSION: &str = "\
 SELECT concat_ws(' ',
     (SELECT applied_index FROM shardman.log_position WHERE queue = 'ddl') + (SELECT count(*) FROM shardman.ddl_done),
@@ -115,6 +125,9 @@ impl<'a> Snapshot<'a> {
         }
         run(session, &locks).await?;
         // A table that was truncated or rewritten between the snapshot and its lock would look empty.
+        if !lock_partitions(session, &tables).await? {
+            bail!(Outdated("a table was truncated each time before it was locked".into()));
+        }
         let then: String = session.obtain(SCHEMA_VERSION, &[&tables]).await?.try_get(0)?;
         let now: String = observer.obtain(SCHEMA_VERSION, &[&tables]).await?.try_get(0)?;
         if then != now {
@@ -142,8 +155,34 @@ impl<'a> Snapshot<'a> {
 
     /// Ends the transaction. Fails if the session, and with it the locks, was lost meanwhile.
     pub async fn release(self) -> anyhow::Result<()> {
-        run(self.session, "COMMIT").await
+        // Nothing was written, and COMMIT would prepare the parts of the other nodes.
+        run(self.session, "ROLLBACK").await
     }
+}
+
+/// Locks the partitions of sharded tables where they are: TRUNCATE locks nothing else on nodes other
+/// than its own. Returns whether all still have the files that they had in the snapshot.
+async fn lock_partitions(session: &Member, tables: &[u32]) -> anyhow::Result<bool> {
+    let can_ask_one: bool = session.one(CAN_ASK_ONE_NODE).await?.try_get(0)?;
+    for row in session.client().query(NODES, &[&tables]).await.map_err(classified)? {
+        // pg_partition_tree() locks the partitions before it returns any.
+        let rewritten = literal(&format!(
+            "SELECT count(*)
+             FROM unnest({}::regclass[]) AS t, pg_partition_tree(t) AS p JOIN pg_class AS c ON c.oid = p.relid
+             WHERE c.relfilenode <> pg_relation_filenode(p.relid)",
+            literal(row.try_get(1)?)
+        ));
+        let call = match can_ask_one {
+            true => format!("node_query('{}', {rewritten})", row.try_get::<_, i32>(0)?),
+            false => format!("broadcast_query({rewritten})"),
+        };
+        let query = format!("SELECT bool_and(n = 0) FROM shardman.{call} AS r(n bigint)");
+        let answer = session.client().query_one(&query, &[]).await.map_err(classified)?;
+        if !answer.try_get::<_, bool>(0)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 async fn reads_of_logged_tables(session: &Member, scope: &Scope) -> anyhow::Result<String> {
@@ -158,15 +197,18 @@ async fn reads_of_logged_tables(session: &Member, scope: &Scope) -> anyhow::Resu
 
 /// Runs statements whose waits the server bounds.
 async fn run(session: &Member, statements: &str) -> anyhow::Result<()> {
+    session.client().batch_execute(statements).await.map_err(classified)
+}
+
+/// An error of the server, as [`Outdated`] if a concurrent change explains it.
+fn classified(error: tokio_postgres::Error) -> anyhow::Error {
     let concurrent = [
         SqlState::T_R_SERIALIZATION_FAILURE,
         SqlState::T_R_DEADLOCK_DETECTED,
         SqlState::UNDEFINED_TABLE,
     ];
-    session.client().batch_execute(statements).await.map_err(|error| {
-        match error.code().is_some_and(|code| concurrent.contains(code)) {
-            true => Outdated(describe(&error)).into(),
-            false => anyhow!("{}", describe(&error)),
-        }
-    })
+    match error.code().is_some_and(|code| concurrent.contains(code)) {
+        true => Outdated(describe(&error)).into(),
+        false => anyhow!("{}", describe(&error)),
+    }
 }

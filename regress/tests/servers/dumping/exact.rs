@@ -122,6 +122,9 @@ fn settings_change_no_value(cluster: &TestCluster) -> anyhow::Result<()> {
     let got = load_elsewhere(cluster, &file, "bill")?
         .value("SELECT DISTINCT concat_ws('|', due, late, part, kind) FROM shop.bill")?;
     ensure!(got == "2026-02-01|-1 days -02:00:00|0.3333333333333333|shop.bill", "{got}");
+    // Other commands find tables in the user's search path, too.
+    let connstr = format!("{} options='-c search_path=shop'", cluster.connstr(1));
+    cluster.ctl(&["rebalance", "--dry-run", "--table", "bill", &connstr])?;
     Ok(())
 }
 
@@ -216,30 +219,33 @@ fn later_commits_are_not_seen(cluster: &TestCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A snapshot from before a TRUNCATE sees neither the old rows nor the new ones.
+/// A snapshot from before a TRUNCATE sees neither the old rows nor the new ones. Here the TRUNCATE
+/// locks nothing on the node that is dumped.
 fn a_table_that_is_refilled_is_not_empty(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (one, writer) = (cluster.session(1)?, cluster.session(2)?);
-    one.run(
+    let (watcher, writer) = (cluster.session(2)?, cluster.session(2)?);
+    writer.run(
         "CREATE ROLE reader LOGIN IN ROLE global, pg_read_all_data;
-         CREATE TABLE stock (id int) WITH (distributed_by = 'id', num_parts = 4); INSERT INTO stock VALUES (1)",
+         CREATE SCHEMA far; CREATE TABLE far.stock (id int); INSERT INTO far.stock VALUES (1);
+         SELECT shardman.distribute_schema('far', node => 2)",
     )?;
-    writer.run("BEGIN; TRUNCATE stock; INSERT INTO stock SELECT generate_series(1, 20)")?;
+    writer.run("BEGIN; TRUNCATE far.stock; INSERT INTO far.stock SELECT generate_series(1, 20)")?;
     // This role sees no statistics, so the dump's first wait for the table comes after its snapshot.
     let connstr = format!("{} user=reader", cluster.connstr(1));
+    let arguments = ["dump", "--plain", "-t", "far.stock", &connstr];
     let output = std::thread::scope(|scope| {
-        let dumping =
-            scope.spawn(|| cluster.ctl_output(&["dump", "--plain", "-t", "stock", &connstr]));
-        let waits =
-            "SELECT count(*) FROM pg_locks WHERE relation = 'stock'::regclass AND NOT granted";
-        let waited =
-            eventually("the dump waits", TIMEOUT, || Ok((one.integer(waits)? > 0).then_some(())));
+        let dumping = scope.spawn(|| cluster.ctl_output(&arguments));
+        let waits = "SELECT count(*) FROM pg_locks WHERE locktype = 'relation' AND NOT granted";
+        let waited = eventually("the dump waits", TIMEOUT, || {
+            Ok((dumping.is_finished() || watcher.integer(waits)? > 0).then_some(()))
+        });
         writer.run("COMMIT")?;
         waited.and(dumping.join().expect("no panic"))
     })?;
     succeeded(&output)?;
     let file = cluster.dir().join("stock");
-    std::fs::write(&file, output.stdout)?;
-    let rows = load_elsewhere(cluster, &file, "stock")?.integer("SELECT count(*) FROM stock")?;
+    std::fs::write(&file, [b"CREATE SCHEMA far;\n".as_slice(), &output.stdout].concat())?;
+    let rows =
+        load_elsewhere(cluster, &file, "stock")?.integer("SELECT count(*) FROM far.stock")?;
     ensure!(rows == 20, "{rows} rows");
     Ok(())
 }
