@@ -508,10 +508,14 @@ CREATE FUNCTION shardman.describe_managed_roles() RETURNS text[]
             FROM managed AS m JOIN pg_auth_members AS am ON am.member = m.oid JOIN pg_roles AS g ON g.oid = am.roleid
             WHERE g.rolname = 'global' OR g.oid < 16384 OR g.oid IN (SELECT oid FROM managed)
             UNION ALL
-            -- The values of lists are stored as they are to be written.
+            -- Each element of a list is a literal: SET … FROM CURRENT stores any text that the setting accepts.
             SELECT 4, role, format('ALTER ROLE %I SET %I TO %s', role, name, CASE
                        WHEN name IN ('search_path', 'temp_tablespaces', 'local_preload_libraries', 'session_preload_libraries')
-                       THEN value ELSE quote_literal(value) END)
+                       THEN coalesce((
+                           SELECT string_agg(quote_literal(coalesce(replace(e.m[1], '""', '"'),
+                                      CASE WHEN name LIKE '%libraries' THEN e.m[2] ELSE lower(e.m[2] COLLATE "C") END) COLLATE "C"), ', ' ORDER BY e.n)
+                           FROM regexp_matches(value COLLATE "C", '"((?:[^"]|"")*)"|([^",[:space:]](?:[^,]*[^,[:space:]])?)', 'g') WITH ORDINALITY AS e(m, n)), quote_literal(''))
+                       ELSE quote_literal(value) END)
             FROM settings
             UNION ALL
             SELECT 5, rolname, format('COMMENT ON ROLE %I IS %L', rolname, shobj_description(oid, 'pg_authid'))

@@ -1,6 +1,24 @@
 -- What pg_dump took from a node of another cluster, as psql restores it: hash-partitioned tables that this
 -- cluster does not know, whose partitions have names of leaves and lie in the schemas of leaves.
 
+CREATE TABLE shardman.restored_foreign_key (
+    rel       oid,
+    name      name,
+    statement text NOT NULL,
+    PRIMARY KEY (rel, name)
+);
+COMMENT ON TABLE shardman.restored_foreign_key IS 'foreign keys between restored tables, as the dump adds them; shardman.repair() runs the statements';
+
+-- Names are in hexadecimal: where this table is missing, psql takes its rows for statements.
+CREATE TABLE shardman.restored_schema (
+    name_in_hex text NOT NULL
+);
+COMMENT ON TABLE shardman.restored_schema IS 'schemas that were distributed where a restored dump was taken; shardman.repair() distributes them again';
+GRANT SELECT ON shardman.restored_schema TO PUBLIC;
+-- pg_dump appends the condition to its query of the table, and so writes the schemas that are distributed now.
+SELECT pg_catalog.pg_extension_config_dump('shardman.restored_schema',
+    'UNION SELECT pg_catalog.encode(pg_catalog.convert_to(schema::pg_catalog.text, ''UTF8''), ''hex'') FROM shardman.distributed_schema');
+
 CREATE FUNCTION shardman.restored_tables()
     RETURNS TABLE (rel oid, distribution_columns text, num_parts integer, leaves oid[], kin text, obstacle text)
     LANGUAGE sql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp
@@ -53,9 +71,11 @@ REVOKE ALL ON FUNCTION shardman.restored_tables() FROM PUBLIC;
 CREATE FUNCTION shardman.restored_foreign_keys() RETURNS SETOF text
     LANGUAGE sql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp
     AS $$
-        -- As the leaves have them: the parents' are lost, since their keys are not valid without all partitions.
+        -- Those that were postponed, and the others as the leaves have them.
         WITH leaf AS (SELECT t.rel, l.oid FROM shardman.restored_tables() AS t, unnest(t.leaves) AS l(oid))
-        SELECT DISTINCT ON (l.rel, k.conname)
+       (SELECT statement FROM shardman.restored_foreign_key WHERE rel IN (SELECT rel FROM leaf) ORDER BY rel, name)
+        UNION ALL
+       (SELECT DISTINCT ON (l.rel, k.conname)
                format('ALTER TABLE %s ADD CONSTRAINT %I %s', l.rel::regclass, k.conname,
                       overlay(pg_get_constraintdef(k.oid) PLACING coalesce(r.rel, k.confrelid)::regclass::text
                               FROM length(format('FOREIGN KEY (%s) REFERENCES ', n.columns)) + 1
@@ -66,7 +86,8 @@ CREATE FUNCTION shardman.restored_foreign_keys() RETURNS SETOF text
                  SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY e.n) AS columns
                  FROM unnest(k.conkey) WITH ORDINALITY AS e(attnum, n)
                       JOIN pg_attribute AS a ON a.attrelid = k.conrelid AND a.attnum = e.attnum) AS n
-        ORDER BY l.rel, k.conname, l.oid
+        WHERE (l.rel, k.conname) NOT IN (SELECT rel, name FROM shardman.restored_foreign_key)
+        ORDER BY l.rel, k.conname, l.oid)
     $$;
 COMMENT ON FUNCTION shardman.restored_foreign_keys() IS 'internal: the foreign keys of restored tables, to be added when the tables are sharded';
 REVOKE ALL ON FUNCTION shardman.restored_foreign_keys() FROM PUBLIC;

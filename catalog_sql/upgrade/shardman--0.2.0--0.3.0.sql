@@ -213,3 +213,92 @@ CREATE OR REPLACE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
         WHERE c.oid = rel);
     END $$;
 COMMENT ON FUNCTION shardman.describe_table(oid) IS 'internal: a table''s definition with every name qualified, to make it again on another node';
+
+CREATE TABLE shardman.restored_foreign_key (
+    rel       oid,
+    name      name,
+    statement text NOT NULL,
+    PRIMARY KEY (rel, name)
+);
+COMMENT ON TABLE shardman.restored_foreign_key IS 'foreign keys between restored tables, as the dump adds them; shardman.repair() runs the statements';
+
+-- Names are in hexadecimal: where this table is missing, psql takes its rows for statements.
+CREATE TABLE shardman.restored_schema (
+    name_in_hex text NOT NULL
+);
+COMMENT ON TABLE shardman.restored_schema IS 'schemas that were distributed where a restored dump was taken; shardman.repair() distributes them again';
+GRANT SELECT ON shardman.restored_schema TO PUBLIC;
+-- pg_dump appends the condition to its query of the table, and so writes the schemas that are distributed now.
+SELECT pg_catalog.pg_extension_config_dump('shardman.restored_schema',
+    'UNION SELECT pg_catalog.encode(pg_catalog.convert_to(schema::pg_catalog.text, ''UTF8''), ''hex'') FROM shardman.distributed_schema');
+
+CREATE OR REPLACE FUNCTION shardman.restored_foreign_keys() RETURNS SETOF text
+    LANGUAGE sql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$
+        -- Those that were postponed, and the others as the leaves have them.
+        WITH leaf AS (SELECT t.rel, l.oid FROM shardman.restored_tables() AS t, unnest(t.leaves) AS l(oid))
+       (SELECT statement FROM shardman.restored_foreign_key WHERE rel IN (SELECT rel FROM leaf) ORDER BY rel, name)
+        UNION ALL
+       (SELECT DISTINCT ON (l.rel, k.conname)
+               format('ALTER TABLE %s ADD CONSTRAINT %I %s', l.rel::regclass, k.conname,
+                      overlay(pg_get_constraintdef(k.oid) PLACING coalesce(r.rel, k.confrelid)::regclass::text
+                              FROM length(format('FOREIGN KEY (%s) REFERENCES ', n.columns)) + 1
+                              FOR length(k.confrelid::regclass::text)))
+        FROM leaf AS l JOIN pg_constraint AS k ON k.conrelid = l.oid AND k.contype = 'f'
+             LEFT JOIN leaf AS r ON r.oid = k.confrelid
+             CROSS JOIN LATERAL (
+                 SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY e.n) AS columns
+                 FROM unnest(k.conkey) WITH ORDINALITY AS e(attnum, n)
+                      JOIN pg_attribute AS a ON a.attrelid = k.conrelid AND a.attnum = e.attnum) AS n
+        WHERE (l.rel, k.conname) NOT IN (SELECT rel, name FROM shardman.restored_foreign_key)
+        ORDER BY l.rel, k.conname, l.oid)
+    $$;
+
+CREATE OR REPLACE FUNCTION shardman.describe_managed_roles() RETURNS text[]
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO'
+    AS $$
+        WITH managed AS (
+            SELECT r.* FROM pg_authid AS r JOIN pg_auth_members AS m ON m.member = r.oid
+            WHERE m.roleid = 'global'::regrole),
+        settings(role, name, value) AS (
+            SELECT m.rolname, split_part(c, '=', 1), substr(c, strpos(c, '=') + 1)
+            FROM managed AS m JOIN pg_db_role_setting AS s ON s.setrole = m.oid AND s.setdatabase = 0,
+                 unnest(s.setconfig) AS c),
+        statements(step, role, sql) AS (
+            -- One of that name may be there from an earlier attempt.
+            SELECT 1, rolname, format('DO %L', format(
+                       'BEGIN IF NOT EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname OPERATOR(pg_catalog.=) %L)
+                        THEN CREATE ROLE %I; END IF; END', rolname, rolname))
+            FROM managed
+            UNION ALL
+            SELECT 2, rolname, format('ALTER ROLE %I WITH %s %s %s %s %s %s %s CONNECTION LIMIT %s PASSWORD %L%s', rolname,
+                       CASE WHEN rolsuper THEN 'SUPERUSER' ELSE 'NOSUPERUSER' END,
+                       CASE WHEN rolinherit THEN 'INHERIT' ELSE 'NOINHERIT' END,
+                       CASE WHEN rolcreaterole THEN 'CREATEROLE' ELSE 'NOCREATEROLE' END,
+                       CASE WHEN rolcreatedb THEN 'CREATEDB' ELSE 'NOCREATEDB' END,
+                       CASE WHEN rolcanlogin THEN 'LOGIN' ELSE 'NOLOGIN' END,
+                       CASE WHEN rolreplication THEN 'REPLICATION' ELSE 'NOREPLICATION' END,
+                       CASE WHEN rolbypassrls THEN 'BYPASSRLS' ELSE 'NOBYPASSRLS' END,
+                       rolconnlimit, rolpassword, CASE WHEN rolvaliduntil IS NULL THEN '' ELSE format(' VALID UNTIL %L', rolvaliduntil) END)
+            FROM managed
+            UNION ALL
+            -- Of other roles those exist on every node that PostgreSQL makes itself.
+            SELECT 3, m.rolname, format('GRANT %I TO %I%s', g.rolname, m.rolname,
+                       CASE WHEN am.admin_option THEN ' WITH ADMIN OPTION' ELSE '' END)
+            FROM managed AS m JOIN pg_auth_members AS am ON am.member = m.oid JOIN pg_roles AS g ON g.oid = am.roleid
+            WHERE g.rolname = 'global' OR g.oid < 16384 OR g.oid IN (SELECT oid FROM managed)
+            UNION ALL
+            -- Each element of a list is a literal: SET … FROM CURRENT stores any text that the setting accepts.
+            SELECT 4, role, format('ALTER ROLE %I SET %I TO %s', role, name, CASE
+                       WHEN name IN ('search_path', 'temp_tablespaces', 'local_preload_libraries', 'session_preload_libraries')
+                       THEN coalesce((
+                           SELECT string_agg(quote_literal(coalesce(replace(e.m[1], '""', '"'),
+                                      CASE WHEN name LIKE '%libraries' THEN e.m[2] ELSE lower(e.m[2] COLLATE "C") END) COLLATE "C"), ', ' ORDER BY e.n)
+                           FROM regexp_matches(value COLLATE "C", '"((?:[^"]|"")*)"|([^",[:space:]](?:[^,]*[^,[:space:]])?)', 'g') WITH ORDINALITY AS e(m, n)), quote_literal(''))
+                       ELSE quote_literal(value) END)
+            FROM settings
+            UNION ALL
+            SELECT 5, rolname, format('COMMENT ON ROLE %I IS %L', rolname, shobj_description(oid, 'pg_authid'))
+            FROM managed WHERE shobj_description(oid, 'pg_authid') IS NOT NULL)
+        SELECT coalesce(array_agg(sql ORDER BY step, role, sql), '{}') FROM statements
+    $$;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use thiserror::Error;
 
 use crate::conninfo::quoted;
-use crate::sql_text::{Piece, pieces};
+use crate::sql_text::{Piece, literal, pieces};
 
 /// What a statement asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ pub fn read(text: &str) -> Result<Statement, Problem> {
         Kind::Leave => return Err(Problem::TooMuch),
         Kind::CreateDistributed => {
             let (key, without) = take_key(rest)?;
-            let option = format!("distributed_by = '{}'", key.trim().replace('\'', "''"));
+            let option = format!("distributed_by = {}", literal(key.trim()));
             Statement::Create { sql: format!("CREATE TABLE{}", with_option(&without, &option)) }
         }
         Kind::CreateReplicated => {

@@ -7,6 +7,7 @@ use super::definition::TableDefinition;
 use super::options::OptionError;
 use super::{LEAF_SCHEMA, LeafName, quote_identifier};
 use crate::digits::parse_digits;
+use crate::sql_text::literal;
 
 /// From a value, up to but not with another one; as PostgreSQL has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +74,7 @@ impl Range {
     /// `FOR VALUES FROM (…) TO (…)`.
     pub fn clause(&self) -> String {
         let print = |bound: &Option<String>, open: &str| match bound {
-            Some(value) => format!("'{}'", value.replace('\'', "''")),
+            Some(value) => literal(value),
             None => open.to_owned(),
         };
         let (lower, upper) = (print(&self.lower, "MINVALUE"), print(&self.upper, "MAXVALUE"));
@@ -221,6 +222,12 @@ mod tests {
         {
             assert_eq!(parse_ranges(wrong), Err(OptionError::Bounds(wrong.into())), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_bound_means_the_same_without_standard_conforming_strings() {
+        let range = Range { lower: Some(r"a\'b".into()), upper: None };
+        assert_eq!(range.clause(), r"FOR VALUES FROM (E'a\\''b') TO (MAXVALUE)");
     }
 
     #[test]

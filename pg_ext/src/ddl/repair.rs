@@ -12,7 +12,9 @@ use pgrx::prelude::*;
 use super::conversion::{make_sharded, storage_of};
 use super::distribute::check_session;
 use super::lock_ddl;
-use crate::catalog::{ActingAs, owner_name, owner_of, printed_name, qualified_name};
+use crate::catalog::{
+    ActingAs, find_catalog, owner_name, owner_of, plans, printed_name, qualified_name,
+};
 use crate::lists::text;
 use crate::replicated;
 use crate::report::{OrRaise, Report};
@@ -34,7 +36,7 @@ fn repair() -> i32 {
 
 fn repair_all() -> Result<i32, Report> {
     check_session()?;
-    if restored()?.is_empty() {
+    if restored()?.is_empty() && restored_schemas()?.is_empty() {
         return Ok(0);
     }
     lock_ddl()?;
@@ -61,7 +63,34 @@ fn repair_all() -> Result<i32, Report> {
         roots.entry(&table.kin).or_insert(name);
     }
     foreign_keys.iter().try_for_each(|statement| Spi::run(statement))?;
+    for schema in restored_schemas()? {
+        let distribute = "SELECT shardman.distribute_schema($1::pg_catalog.regnamespace)";
+        Spi::run_with_args(distribute, &[schema.into()])?;
+    }
+    if has_notes_of_dumps() {
+        plans::write("DELETE FROM shardman.restored_foreign_key", &[])?;
+        plans::write("DELETE FROM shardman.restored_schema", &[])?;
+    }
     Ok(i32::try_from(tables.len()).unwrap_or(i32::MAX))
+}
+
+/// Whether the catalogue keeps a dump's foreign keys and distributed schemas; that of an earlier
+/// release does not.
+fn has_notes_of_dumps() -> bool {
+    find_catalog(c"restored_schema").is_some()
+}
+
+/// The schemas that were distributed where the dump was taken.
+fn restored_schemas() -> Result<Vec<pg_sys::Oid>, Report> {
+    if !has_notes_of_dumps() {
+        return Ok(Vec::new());
+    }
+    list(
+        "SELECT n.oid FROM pg_catalog.pg_namespace AS n
+         WHERE pg_catalog.encode(pg_catalog.convert_to(n.nspname::pg_catalog.text, 'UTF8'), 'hex')
+               OPERATOR(pg_catalog.=) ANY (SELECT name_in_hex FROM shardman.restored_schema)
+         ORDER BY n.oid",
+    )
 }
 
 fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {

@@ -3,15 +3,15 @@
 //! sharded tables of them.
 #![allow(unsafe_code)]
 
-use cluster::sharding::REMOTE_SCHEMA;
+use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
 use pgrx::prelude::*;
 
 use super::fences::{is_leaf_schema, relation_of, table_of_index};
 use super::requested::read_options;
 use super::step::Step;
 use super::target::relations_of;
-use crate::catalog::{ActingAs, registry};
-use crate::lists::text;
+use crate::catalog::{ActingAs, check_owner, find_catalog, plans, registry};
+use crate::lists::{elements, text};
 use crate::report::Report;
 
 /// How a statement runs while a dump is restored: on this node, by PostgreSQL
@@ -38,6 +38,9 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Re
                 return Ok((!is_ours).then_some(Step::Pass));
             }
             NodeTag::T_CreateSeqStmt | NodeTag::T_ViewStmt => return Ok(Some(Step::Pass)),
+            NodeTag::T_AlterTableStmt if postpone_foreign_key(statement.cast())? => {
+                return Ok(Some(Step::Done));
+            }
             NodeTag::T_AlterTableStmt => {
                 ((*statement.cast::<pg_sys::AlterTableStmt>()).relation, false)
             }
@@ -73,6 +76,84 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Re
         }
         Ok(Some(alter_as_table(pstmt)))
     }
+}
+
+/// Keeps pg_dump's statement that adds a foreign key between two restored tables for
+/// `shardman.repair()`, and says whether it did. PostgreSQL would refuse the statement: the
+/// referenced key is not valid, since the partitions of other nodes come without indexes.
+///
+/// # Safety
+/// `alter` is the valid statement that is about to run.
+unsafe fn postpone_foreign_key(alter: *mut pg_sys::AlterTableStmt) -> Result<bool, Report> {
+    // SAFETY: `cmds` is a list of AlterTableCmd, and `def` of AT_AddConstraint is a Constraint.
+    let (name, ends) = unsafe {
+        let commands: Vec<_> = elements::<pg_sys::AlterTableCmd>((*alter).cmds).collect();
+        let [command] = commands[..] else { return Ok(false) };
+        if (*command).subtype != pg_sys::AlterTableType::AT_AddConstraint {
+            return Ok(false);
+        }
+        let key: *mut pg_sys::Constraint = (*command).def.cast();
+        if (*key).contype != pg_sys::ConstrType::CONSTR_FOREIGN || (*key).conname.is_null() {
+            return Ok(false);
+        }
+        // With qualified names the statement means the same under any search path.
+        let find = |range: *mut pg_sys::RangeVar| {
+            relation_of(range).filter(|_| !(*range).schemaname.is_null())
+        };
+        (text((*key).conname), [(*alter).relation, (*key).pktable].map(find))
+    };
+    let [Some(rel), Some(referenced)] = ends else { return Ok(false) };
+    // The catalogue of an earlier release has no place for it.
+    if find_catalog(c"restored_foreign_key").is_none()
+        || !awaits_repair(rel)?
+        || !awaits_repair(referenced)?
+    {
+        return Ok(false);
+    }
+    // SAFETY: `alter` is a valid node.
+    let Some(statement) = (unsafe { text_from_client(alter.cast()) }) else { return Ok(false) };
+    check_owner(rel)?;
+    check_owner(referenced)?;
+    plans::write(
+        "INSERT INTO shardman.restored_foreign_key VALUES ($1, $2, $3)
+         ON CONFLICT (rel, name) DO UPDATE SET statement = excluded.statement",
+        &[rel.into(), name.into(), statement.into()],
+    )?;
+    Ok(true)
+}
+
+/// The client's query, if it is this statement alone, as psql sends the statements of a dump.
+///
+/// # Safety
+/// `statement` is a valid node.
+unsafe fn text_from_client(statement: *mut pg_sys::Node) -> Option<String> {
+    // SAFETY: `debug_query_string` is null or the client's query, which PostgreSQL has parsed
+    // before; the parser returns a list of RawStmt.
+    unsafe {
+        let query = pg_sys::debug_query_string;
+        if query.is_null() {
+            return None;
+        }
+        let parsed: Vec<_> = elements::<pg_sys::RawStmt>(pg_sys::pg_parse_query(query)).collect();
+        let [only] = parsed[..] else { return None };
+        pg_sys::equal((*only).stmt.cast(), statement.cast()).then(|| text(query))
+    }
+}
+
+/// Whether a table is the parent of a sharded table of another cluster, which `shardman.repair()`
+/// will shard again.
+fn awaits_repair(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let has_leaves = plans::look_up::<bool>(
+        "SELECT EXISTS (
+             SELECT FROM pg_catalog.pg_partitioned_table AS p
+                  JOIN pg_catalog.pg_inherits AS i ON i.inhparent OPERATOR(pg_catalog.=) p.partrelid
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+             WHERE p.partrelid OPERATOR(pg_catalog.=) $1
+               AND p.partstrat OPERATOR(pg_catalog.=) 'h' AND p.partexprs IS NULL
+               AND c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))",
+        &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
+    )?;
+    Ok(has_leaves == Some(true) && registry()?.managed_id(rel).is_none())
 }
 
 /// Whether it is a partition of a table of this cluster.

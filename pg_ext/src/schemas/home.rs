@@ -78,18 +78,17 @@ pub fn found(schema: pg_sys::Oid, name: &str, node: Option<NodeId>) -> Result<()
     note(name, Home { group, node })
 }
 
-/// Where the tables of a schema are that are sharded already, if they are together on one node: a
-/// restored dump has such.
+/// Where the tables of a schema are that are sharded already with one partition, if they are
+/// together: a restored dump has such.
 fn present_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
     let found = plans::look_up::<Vec<i64>>(
         "SELECT ARRAY[pg_catalog.min(t.group_id), pg_catalog.min(p.node_id)]
          FROM shardman.sharded_table AS t
               JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
               JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) t.group_id
-         WHERE c.relnamespace OPERATOR(pg_catalog.=) $1
+         WHERE c.relnamespace OPERATOR(pg_catalog.=) $1 AND t.num_parts OPERATOR(pg_catalog.=) 1
            AND NOT EXISTS (SELECT FROM shardman.distributed_schema AS s WHERE s.group_id OPERATOR(pg_catalog.=) t.group_id)
-         HAVING pg_catalog.count(DISTINCT t.group_id) OPERATOR(pg_catalog.=) 1
-            AND pg_catalog.max(t.num_parts) OPERATOR(pg_catalog.=) 1",
+         HAVING pg_catalog.count(DISTINCT t.group_id) OPERATOR(pg_catalog.=) 1",
         &[schema.into()],
     )?;
     Ok(match found.as_deref() {

@@ -98,11 +98,9 @@ fn what_pg_dump_took_from_a_node_is_sharded_again() -> anyhow::Result<()> {
     one.run("CREATE ROLE clerk IN ROLE global")?;
     assert_eq!(one.integer("SELECT shardman.repair()")?, 0);
     let errors = restore(&cluster, &file)?;
-    // Keys of parents are not valid before all partitions have them; those foreign keys that can be
-    // added to parents come to their partitions at once.
+    // Foreign keys to ordinary tables come to the partitions with their parents.
     let known = |error: &String| {
         error.contains("schema \"shardman\" already exists")
-            || error.contains("there is no unique constraint matching given keys")
             || (error.starts_with("constraint ") && error.ends_with(" already exists"))
     };
     assert!(errors.iter().all(known), "{errors:?}");
@@ -126,5 +124,39 @@ fn what_pg_dump_took_from_a_node_is_sharded_again() -> anyhow::Result<()> {
                   AND relkind IN ('r', 'f')";
     assert_eq!(one.integer(leaves)?, 5 + 5 + 3);
     assert_eq!(one.integer("SELECT count(*) FROM shardman.health() WHERE NOT ok")?, 0);
+    Ok(())
+}
+
+/// The dumped node has none of these foreign keys on its partitions.
+#[test]
+fn distributed_schemas_and_foreign_keys_to_other_nodes_come_back() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE SCHEMA \"Mandant ü\"; SET search_path = \"Mandant ü\";
+         CREATE TABLE client (id int PRIMARY KEY, email text UNIQUE);
+         CREATE TABLE bill (id int PRIMARY KEY, email text REFERENCES client (email) ON UPDATE CASCADE);
+         INSERT INTO client VALUES (1, 'ann'); INSERT INTO bill VALUES (1, 'ann');
+         SELECT shardman.distribute_schema('\"Mandant ü\"', node => 2);
+         CREATE TABLE large (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         RESET search_path;
+         CREATE TABLE author (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE book (id int PRIMARY KEY, author int REFERENCES author) WITH (distributed_by = 'id', num_parts = 3)",
+    )?;
+    let file = cluster.dir().join("dump.sql");
+    dump(&cluster, 1, &file, true)?;
+    one.run("DROP SCHEMA \"Mandant ü\" CASCADE; DROP TABLE book, author")?;
+    let errors = restore(&cluster, &file)?;
+    assert_eq!(one.integer("SELECT shardman.repair()")?, 5);
+    two.run("SET search_path = \"Mandant ü\", public")?;
+    for orphan in ["INSERT INTO bill VALUES (2, 'nobody')", "INSERT INTO book VALUES (1, 1)"] {
+        assert_eq!(two.failure(orphan)?.code().code(), "23503", "{orphan}");
+    }
+    assert!(errors.iter().all(|error| error.ends_with("already exists")), "{errors:?}");
+    two.run("UPDATE client SET email = 'bob'; CREATE TABLE later (email text REFERENCES client (email))")?;
+    assert_eq!(two.value("SELECT email FROM bill")?, "bob");
+    let schemas =
+        "SELECT string_agg(schema || ' ' || tables, ',') FROM shardman.distributed_schemas";
+    assert_eq!(one.value(schemas)?, "Mandant ü 3");
     Ok(())
 }

@@ -62,3 +62,23 @@ fn roles_of_another_cluster_leave_the_nodes_their_login() -> anyhow::Result<()> 
     cluster.node_session(1)?;
     Ok(())
 }
+
+/// A superuser runs these statements on a node that joins.
+#[test]
+fn a_roles_search_path_reaches_a_new_node_as_text() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE ROLE clerk IN ROLE global")?;
+    let path = "SELECT rolconfig[1] FROM pg_roles WHERE rolname = 'clerk'";
+    for (stored, described) in
+        [(r#"$user, Shop ,"Grö,""ße",a;b"#, r#""$user", shop, "Grö,""ße", "a;b""#), ("", r#""""#)]
+    {
+        one.run(&format!("SELECT set_config('search_path', '{stored}', false)"))?;
+        one.run("ALTER ROLE clerk SET search_path FROM CURRENT; RESET search_path")?;
+        one.run(&one.value(
+            "SELECT s FROM unnest(shardman.describe_managed_roles()) AS s WHERE s ~ 'search_path'",
+        )?)?;
+        assert_eq!(one.value(path)?, format!("search_path={described}"));
+    }
+    Ok(())
+}
