@@ -104,6 +104,8 @@ pub struct Column {
     pub type_oid: u32,
     /// The copy computes it; not part of the message.
     pub is_generated: bool,
+    /// The OID of its type in the copy, if that is a domain; not part of the message.
+    pub domain: Option<u32>,
 }
 
 /// A value in a tuple.
@@ -246,7 +248,7 @@ impl<'a> Reader<'a> {
             let name = self.string()?;
             let type_oid = self.long()?;
             self.skip(4)?;
-            Ok(Column { name, is_key, type_oid, is_generated: false })
+            Ok(Column { name, is_key, type_oid, is_generated: false, domain: None })
         };
         let columns = (0..count).map(column).collect::<Result<_, _>>()?;
         Ok(Relation { id, name, is_full, has_ranges: false, columns })
@@ -309,7 +311,7 @@ mod tests {
     fn a_message_that_is_cut_off_is_malformed() {
         let whole = b"R\0\0\0\x07s\0t\0d\0\x01\x01id\0\0\0\0\x14\xff\xff\xff\xff";
         let (name, is_generated) = ("id".into(), false);
-        let column = Column { name, is_key: true, type_oid: 20, is_generated };
+        let column = Column { name, is_key: true, type_oid: 20, is_generated, domain: None };
         let relation = Relation {
             id: 7,
             name: "t".into(),

@@ -26,6 +26,18 @@ pub struct Statement {
     pub relation: String,
     /// The number of rows that it must change; `None` for any.
     pub rows: Option<u64>,
+    /// The values of `$1`, `$2`, ….
+    pub parameters: Vec<DomainValue>,
+}
+
+/// A value that is written to a column of a domain. As a literal it would be checked against all
+/// constraints of the domain, also those that are NOT VALID and younger than the row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DomainValue {
+    /// The domain's OID on this node.
+    pub domain: u32,
+    /// As the source has printed it; `None` for NULL.
+    pub text: Option<String>,
 }
 
 /// Turns messages into statements, in their order.
@@ -41,15 +53,31 @@ pub struct ChangesAsSql {
 #[derive(Debug)]
 struct Insert {
     relation: u32,
-    name: String,
-    sql: String,
+    statement: Statement,
     rows: u64,
+    /// Of the values in it.
+    bytes: usize,
 }
 
 impl Insert {
-    fn has_room_for(&self, values: &str) -> bool {
-        self.rows < ROWS_TOGETHER && self.sql.len() + values.len() < BYTES_TOGETHER
+    fn has_room_for(&self, row: &Tuple) -> bool {
+        self.rows < ROWS_TOGETHER && self.bytes + bytes_of(row) < BYTES_TOGETHER
     }
+
+    fn add(&mut self, relation: &Relation, row: &Tuple) -> Result<(), Malformed> {
+        let Statement { sql, parameters, .. } = &mut self.statement;
+        let stored = columns(relation, row)?.filter(|(column, _)| !column.is_generated);
+        let values = stored.map(|(column, value)| written(column, value, parameters));
+        let values = values.collect::<Result<Vec<_>, _>>()?.join(", ");
+        *sql += &format!("{}({values})", if self.rows == 0 { "" } else { ", " });
+        self.rows += 1;
+        self.bytes += bytes_of(row);
+        Ok(())
+    }
+}
+
+fn bytes_of(row: &Tuple) -> usize {
+    row.values.iter().map(|value| if let Value::Text(text) = value { text.len() } else { 0 }).sum()
 }
 
 impl ChangesAsSql {
@@ -62,19 +90,16 @@ impl ChangesAsSql {
     pub fn take(&mut self, change: Change) -> Result<Vec<Statement>, Malformed> {
         let mut ready = Vec::new();
         if let Change::Insert { relation, new } = &change {
-            let values = self.row(*relation, new)?;
-            match &mut self.insert {
-                Some(open) if open.relation == *relation && open.has_room_for(&values) => {
-                    open.sql += &format!(", {values}");
-                    open.rows += 1;
-                }
-                _ => {
+            let fits = |open: &mut Insert| open.relation == *relation && open.has_room_for(new);
+            let mut insert = match self.insert.take_if(fits) {
+                Some(open) => open,
+                None => {
                     ready.extend(self.finish());
-                    let sql = self.insert_into(*relation)? + &values;
-                    let name = self.relation(*relation)?.name.clone();
-                    self.insert = Some(Insert { relation: *relation, name, sql, rows: 1 });
+                    self.insert_into(*relation)?
                 }
-            }
+            };
+            insert.add(self.relation(*relation)?, new)?;
+            self.insert = Some(insert);
             return Ok(ready);
         }
         ready.extend(self.finish());
@@ -109,8 +134,8 @@ impl ChangesAsSql {
 
     /// The statement that would have taken more rows.
     pub fn finish(&mut self) -> Option<Statement> {
-        let Insert { name: relation, sql, rows, .. } = self.insert.take()?;
-        Some(Statement { sql, relation, rows: Some(rows) })
+        let Insert { statement, rows, .. } = self.insert.take()?;
+        Some(Statement { rows: Some(rows), ..statement })
     }
 
     fn name(&self, relation: &Relation) -> String {
@@ -121,18 +146,12 @@ impl ChangesAsSql {
         self.relations.get(&id).ok_or(Malformed)
     }
 
-    fn insert_into(&self, id: u32) -> Result<String, Malformed> {
+    fn insert_into(&self, id: u32) -> Result<Insert, Malformed> {
         let relation = self.relation(id)?;
         let written = relation.columns.iter().filter(|column| !column.is_generated);
         let columns: Vec<_> = written.map(|column| quote_identifier(&column.name)).collect();
-        Ok(format!("INSERT INTO {} ({}) VALUES ", self.name(relation), columns.join(", ")))
-    }
-
-    fn row(&self, id: u32, tuple: &Tuple) -> Result<String, Malformed> {
-        let written =
-            columns(self.relation(id)?, tuple)?.filter(|(column, _)| !column.is_generated);
-        let values = written.map(|(_, value)| literal(value)).collect::<Result<Vec<_>, _>>()?;
-        Ok(format!("({})", values.join(", ")))
+        let sql = format!("INSERT INTO {} ({}) VALUES ", self.name(relation), columns.join(", "));
+        Ok(Insert { relation: id, statement: statement(relation, sql, None), rows: 0, bytes: 0 })
     }
 
     fn update(
@@ -142,13 +161,13 @@ impl ChangesAsSql {
         new: Tuple,
     ) -> Result<Option<Statement>, Malformed> {
         let relation = self.relation(id)?;
-        let mut assignments = Vec::new();
+        let (mut assignments, mut parameters) = (Vec::new(), Vec::new());
         for (column, value) in columns(relation, &new)? {
             if *value != Value::Unchanged && !column.is_generated {
                 assignments.push(format!(
                     "{} = {}",
                     quote_identifier(&column.name),
-                    literal(value)?
+                    written(column, value, &mut parameters)?
                 ));
             }
         }
@@ -158,12 +177,12 @@ impl ChangesAsSql {
         let table = self.name(relation);
         let which = which(relation, &old.unwrap_or(Tuple { is_key: true, ..new }), &table)?;
         let sql = format!("UPDATE {table} SET {} WHERE {which}", assignments.join(", "));
-        Ok(Some(statement(relation, sql, Some(1))))
+        Ok(Some(Statement { parameters, ..statement(relation, sql, Some(1)) }))
     }
 }
 
 fn statement(relation: &Relation, sql: String, rows: Option<u64>) -> Statement {
-    Statement { sql, relation: relation.name.clone(), rows }
+    Statement { sql, relation: relation.name.clone(), rows, parameters: Vec::new() }
 }
 
 fn columns<'a>(
@@ -227,6 +246,22 @@ fn which(relation: &Relation, tuple: &Tuple, table: &str) -> Result<String, Malf
     Ok(conditions)
 }
 
+/// A value for a column: a literal, or for a domain the next parameter.
+fn written(
+    column: &Column,
+    value: &Value,
+    parameters: &mut Vec<DomainValue>,
+) -> Result<String, Malformed> {
+    let Some(domain) = column.domain else { return literal(value) };
+    let text = match value {
+        Value::Null => None,
+        Value::Unchanged => return Err(Malformed),
+        Value::Text(text) => Some(text.clone()),
+    };
+    parameters.push(DomainValue { domain, text });
+    Ok(format!("${}", parameters.len()))
+}
+
 fn literal(value: &Value) -> Result<String, Malformed> {
     match value {
         Value::Null => Ok("NULL".into()),
@@ -240,7 +275,7 @@ mod tests {
     use super::*;
 
     fn column(name: &str, is_key: bool, type_oid: u32) -> Column {
-        Column { name: name.into(), is_key, type_oid, is_generated: false }
+        Column { name: name.into(), is_key, type_oid, is_generated: false, domain: None }
     }
 
     fn relation(is_full: bool) -> Change {
@@ -280,6 +315,21 @@ mod tests {
         let statements = sql(false, vec![insert("1"), insert("2")]);
         let expected = "INSERT INTO shardman_moving.\"Shard\" (\"id\", \"It's\") VALUES ('1', NULL), ('2', NULL)";
         assert_eq!(statements, [(expected.into(), Some(2))]);
+    }
+
+    #[test]
+    fn values_of_domains_are_parameters() {
+        let columns = vec![column("id", true, 20), Column { domain: Some(7), ..column("d", false, 9) }];
+        let relation = Relation { id: 1, name: "t".into(), is_full: false, has_ranges: false, columns };
+        let mut converter = ChangesAsSql::within("s");
+        converter.take(Change::Relation(relation)).unwrap();
+        for values in [[Some("1"), Some("x")], [Some("2"), None]] {
+            converter.take(Change::Insert { relation: 1, new: tuple(values, false) }).unwrap();
+        }
+        let insert = converter.finish().unwrap();
+        assert_eq!(insert.sql, r#"INSERT INTO s."t" ("id", "d") VALUES ('1', $1), ('2', $2)"#);
+        let value = |text: Option<&str>| DomainValue { domain: 7, text: text.map(Into::into) };
+        assert_eq!(insert.parameters, [value(Some("x")), value(None)]);
     }
 
     #[test]

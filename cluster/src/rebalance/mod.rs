@@ -14,7 +14,7 @@ mod work;
 
 pub use campaign::{Campaign, CampaignStep};
 pub use change::{Change, Malformed, Relation, Tuple, Value, decode};
-pub use changes_as_sql::{ChangesAsSql, Statement};
+pub use changes_as_sql::{ChangesAsSql, DomainValue, Statement};
 pub use copied::CopiedSnapshot;
 pub use pins::{Pin, open_nodes, owed_to_pins, plan_around};
 pub use plan::{Balance, Group, PlannedMove, choose_next};

@@ -4,6 +4,7 @@
 mod attaching;
 mod changes;
 mod identity;
+mod input;
 mod leaves;
 mod pace;
 mod slots;
@@ -12,6 +13,7 @@ mod table;
 pub use attaching::{Bound, index_name, rename_array_type, rename_taken_indexes};
 pub use changes::{execute, mark_generated, set_up};
 pub use identity::{has_generated, has_key, identify, make_finder, tell_rows_apart};
+pub use input::{Input, with_base_types};
 pub use leaves::{
     Leaf, find, leaf_of, leaves, leaves_here, leaves_of, lock_all, lock_leaves, owner_of,
     part_name, partition_of, partitions_here, role_name,

@@ -14,7 +14,7 @@ use super::destination::{IS_IT, evict_others, key};
 use crate::catalog::ActingAs;
 use crate::copies;
 use crate::copies::Pace;
-use crate::copies::{Leaf, find, leaves, owner_of};
+use crate::copies::{Leaf, find, leaves, owner_of, with_base_types};
 use crate::report::{OrRaise, Report};
 
 /// What COPY FROM reads.
@@ -108,7 +108,7 @@ fn copy_leaf(
     let _acting = ActingAs::restricted(owner_of(leaf.parent)?);
     INPUT.set(Some(Input { from, data: Vec::new(), taken: 0, pace: *pace }));
     let leftover = Leftover;
-    let rows = copy_from(table, &columns);
+    let rows = copy_from(table, &columns)?;
     if let Some(input) = INPUT.with_borrow(|input| input.as_ref().map(|input| input.pace)) {
         *pace = input;
     }
@@ -126,7 +126,7 @@ impl Drop for Leftover {
 }
 
 /// COPY FROM, without PostgreSQL's check of rights on leaves, which nobody has.
-fn copy_from(table: pg_sys::Oid, columns: &[String]) -> u64 {
+fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
     const LOCK: c_int = pg_sys::RowExclusiveLock as c_int;
     // SAFETY: guarded calls, in the order in which PostgreSQL's COPY makes them; the
     // list holds String nodes of palloc'd names.
@@ -147,7 +147,7 @@ fn copy_from(table: pg_sys::Oid, columns: &[String]) -> u64 {
             let name = pg_sys::makeString(pg_sys::pstrdup(name.as_ptr()));
             names = pg_sys::lappend(names, name.cast());
         }
-        let copy = pg_sys::BeginCopyFrom(
+        let copy = with_base_types(table, || pg_sys::BeginCopyFrom(
             state,
             relation,
             std::ptr::null_mut(),
@@ -156,12 +156,12 @@ fn copy_from(table: pg_sys::Oid, columns: &[String]) -> u64 {
             Some(next_bytes),
             names,
             std::ptr::null_mut(),
-        );
+        ))?;
         let rows = pg_sys::CopyFrom(copy);
         pg_sys::EndCopyFrom(copy);
         pg_sys::table_close(relation, pg_sys::NoLock as c_int);
         pg_sys::free_parsestate(state);
-        rows
+        Ok(rows)
     }
 }
 

@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
 use crate::compat;
+use crate::copies::Input;
 
 /// A table that is being written, until the transaction ends.
 pub struct Rows {
@@ -18,8 +19,8 @@ pub struct Rows {
     owner: pg_sys::Oid,
     /// For each column that is sent: its place here, unless it is computed here.
     columns: Vec<Option<usize>>,
-    /// For each column here.
-    inputs: Vec<Input>,
+    /// For each column here; none for one that is dropped.
+    inputs: Vec<Option<Input>>,
     estate: *mut pg_sys::EState,
     result: *mut pg_sys::ResultRelInfo,
     epq: pg_sys::EPQState,
@@ -29,13 +30,6 @@ pub struct Rows {
     found: *mut pg_sys::TupleTableSlot,
     /// The row as it is to be.
     row: *mut pg_sys::TupleTableSlot,
-}
-
-/// Reads a type's values.
-struct Input {
-    function: pg_sys::FmgrInfo,
-    argument: pg_sys::Oid,
-    typmod: i32,
 }
 
 impl Rows {
@@ -58,7 +52,10 @@ impl Rows {
                 attributes.iter().position(is_it).filter(|_| !is_generated)
             };
             let columns = sent.columns.iter().map(|it| place(&it.name, it.is_generated)).collect();
-            let inputs = attributes.iter().map(Input::of).collect();
+            let input = |it: &pg_sys::FormData_pg_attribute| {
+                (!it.attisdropped).then(|| Input::of(it.atttypid, it.atttypmod))
+            };
+            let inputs = attributes.iter().map(input).collect();
             let estate = pg_sys::CreateExecutorState();
             fdw::compat::begin_range_table(estate, relation, std::ptr::null_mut());
             let result =
@@ -209,49 +206,18 @@ impl Rows {
             }
             for (place, value) in self.columns.iter().zip(&sent.values) {
                 let Some(at) = *place else { continue };
+                let Some(input) = &mut self.inputs[at] else { continue };
                 match value {
                     Value::Unchanged => {}
                     Value::Null => *(*slot).tts_isnull.add(at) = true,
                     Value::Text(text) => {
                         let text = CString::new(text.as_str()).unwrap_or_default();
-                        *(*slot).tts_values.add(at) = self.inputs[at].read(&text);
+                        *(*slot).tts_values.add(at) = input.read(&text);
                         *(*slot).tts_isnull.add(at) = false;
                     }
                 }
             }
             pg_sys::ExecStoreVirtualTuple(slot);
-        }
-    }
-}
-
-impl Input {
-    fn of(attribute: &pg_sys::FormData_pg_attribute) -> Input {
-        let (mut input, mut argument) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-        let mut function = pg_sys::FmgrInfo::default();
-        let mut typmod = attribute.atttypmod;
-        if !attribute.attisdropped {
-            // SAFETY: guarded look-ups; the function's memory lives as long as the transaction.
-            unsafe {
-                // A domain's input function checks constraints that are NOT VALID, too, which rows
-                // of the partition need not satisfy.
-                let base = pg_sys::getBaseTypeAndTypmod(attribute.atttypid, &raw mut typmod);
-                pg_sys::getTypeInputInfo(base, &raw mut input, &raw mut argument);
-                pg_sys::fmgr_info(input, &raw mut function);
-            }
-        }
-        Input { function, argument, typmod }
-    }
-
-    /// SAFETY: of a column that is not dropped.
-    unsafe fn read(&mut self, text: &std::ffi::CStr) -> pg_sys::Datum {
-        // SAFETY: the caller's; a C string that the function copies from.
-        unsafe {
-            pg_sys::InputFunctionCall(
-                &raw mut self.function,
-                text.as_ptr().cast_mut(),
-                self.argument,
-                self.typmod,
-            )
         }
     }
 }

@@ -104,6 +104,38 @@ fn a_move_finds_rows_by_keys_of_any_type_and_keeps_the_options_of_keys() -> anyh
 }
 
 #[test]
+fn rows_move_that_are_older_than_a_constraint_of_their_domain() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE DOMAIN positive AS numeric(4, 1); CREATE DOMAIN code AS char(3); CREATE DOMAIN own_code AS code;
+         CREATE TABLE t (k int PRIMARY KEY, p positive CHECK (p < 9), c own_code, v int,
+                         twice positive GENERATED ALWAYS AS (k * 2) STORED) WITH (distributed_by = 'k', num_parts = 1);
+         CREATE TABLE bare (k int, p positive, c own_code) WITH (distributed_by = 'k', colocate_with = 't');
+         INSERT INTO t VALUES (1, -1, 'a', 0), (2, -2, NULL, 0), (3, -3, 'c', 0); INSERT INTO bare SELECT k, p, c FROM t",
+    )?;
+    session.run("ALTER DOMAIN positive ADD CHECK (VALUE > 0) NOT VALID")?;
+    session.run("ALTER DOMAIN code ADD CHECK (VALUE IS NOT NULL) NOT VALID")?;
+    during_move(&cluster, |source| {
+        source.run(
+            "UPDATE t SET v = 1 WHERE k < 3; DELETE FROM bare WHERE k = 3;
+             INSERT INTO bare SELECT k + 10, p, c FROM t WHERE k < 3",
+        )
+    })?;
+    let destination = cluster.session(node_of(&session, "t")?)?;
+    assert_eq!(
+        rows_of(&destination, "t")?,
+        r#"(1,-1.0,"a  ",1,2.0) (2,-2.0,,1,4.0) (3,-3.0,"c  ",0,6.0)"#
+    );
+    assert_eq!(
+        rows_of(&destination, "bare")?,
+        r#"(1,-1.0,"a  ") (11,-1.0,"a  ") (12,-2.0,) (2,-2.0,)"#
+    );
+    assert_eq!(destination.failure("UPDATE t SET p = -5")?.code().code(), "23514");
+    Ok(())
+}
+
+#[test]
 fn a_type_keeps_its_values_while_rows_with_it_are_copied() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;

@@ -114,26 +114,31 @@ fn the_new_table_has_its_replicas_when_the_statement_returns() -> anyhow::Result
 }
 
 #[test]
-fn a_table_with_a_composite_key_keeps_rows_that_are_written_meanwhile() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+fn rows_that_are_written_meanwhile_are_kept_whatever_the_types_of_the_key() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run(
-        "CREATE TYPE pair AS (a int, b int);
-         CREATE TABLE t (k int, p pair, PRIMARY KEY (k, p)) WITH (distributed_by = 'k', num_parts = 2)",
-    )?;
-    let written = std::thread::scope(|scope| {
-        let changing = scope.spawn(|| one.run("ALTER TABLE t SET (num_parts = 3)"));
-        let mut rows = 0;
-        while !changing.is_finished() {
-            match two.run(&format!("INSERT INTO t VALUES ({rows}, '(1,2)')")) {
-                Ok(()) => rows += 1,
-                Err(error) if is_to_be_repeated(&error) => {}
-                Err(error) => return Err(error),
+    one.run("CREATE TYPE pair AS (a int, b int)")?;
+    for (columns, values) in
+        [("a timestamptz, b float8", "now(), 1 / 3::float8"), ("a pair, b int", "'(1,2)', 0")]
+    {
+        one.run(&format!(
+            "CREATE TABLE t (k int, {columns}, PRIMARY KEY (k, a, b)) WITH (distributed_by = 'k', num_parts = 2)"
+        ))?;
+        let written = std::thread::scope(|scope| {
+            let changing = scope.spawn(|| one.run("ALTER TABLE t SET (num_parts = 3)"));
+            let mut rows = 0;
+            while !changing.is_finished() {
+                match two.run(&format!("INSERT INTO t VALUES ({rows}, {values})")) {
+                    Ok(()) => rows += 1,
+                    Err(error) if is_to_be_repeated(&error) => {}
+                    Err(error) => return Err(error),
+                }
             }
-        }
-        changing.join().expect("the session's thread").map(|()| rows)
-    })?;
-    assert_eq!(one.integer("SELECT count(*) FROM t")?, written);
+            changing.join().expect("the session's thread").map(|()| rows)
+        })?;
+        assert_eq!(one.integer("SELECT count(*) FROM t")?, written, "{columns}");
+        one.run("DROP TABLE t")?;
+    }
     Ok(())
 }
 
