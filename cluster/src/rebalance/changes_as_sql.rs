@@ -319,8 +319,10 @@ mod tests {
 
     #[test]
     fn values_of_domains_are_parameters() {
-        let columns = vec![column("id", true, 20), Column { domain: Some(7), ..column("d", false, 9) }];
-        let relation = Relation { id: 1, name: "t".into(), is_full: false, has_ranges: false, columns };
+        let columns =
+            vec![column("id", true, 20), Column { domain: Some(7), ..column("d", false, 9) }];
+        let relation =
+            Relation { id: 1, name: "t".into(), is_full: false, has_ranges: false, columns };
         let mut converter = ChangesAsSql::within("s");
         converter.take(Change::Relation(relation)).unwrap();
         for values in [[Some("1"), Some("x")], [Some("2"), None]] {

@@ -19,7 +19,7 @@ use crate::digits::parse_digits;
 use crate::jobs::JobId;
 use crate::metadata::SequenceBounds;
 use crate::sharding::{NOT_VALID, SequenceDefinition, TableDefinition, quote_identifier};
-use crate::sql_text::pieces;
+use crate::sql_text::{Piece, pieces};
 
 /// Where the new tables are until they take the places of the present ones.
 const SCHEMA: &str = "shardman_new_";
@@ -205,8 +205,9 @@ fn has_own_block_size(sequence: &SequenceDefinition) -> bool {
 
 /// An `ALTER TABLE schema.name …`, for another table.
 fn alteration_of(statement: &str, table: &str) -> String {
-    const PIECES_BEFORE_THE_ACTION: usize = 5;
-    match pieces(statement).nth(PIECES_BEFORE_THE_ACTION) {
+    let from_the_dot = pieces(statement).skip_while(|(_, piece)| *piece != Piece::Sign('.'));
+    // A quoted name with a quote in it is several pieces, and none of them is a word.
+    match from_the_dot.skip(2).find(|(_, piece)| matches!(piece, Piece::Word(_))) {
         Some((action, _)) => format!("ALTER TABLE {table} {}", &statement[action..]),
         None => statement.to_owned(),
     }

@@ -43,7 +43,8 @@ pub fn set_up(schema: &str, leaves: &[Leaf], is_local: bool) -> Result<(), Repor
 pub fn execute(statement: &Statement, owner: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::user(owner);
     let changed = Spi::connect_mut(|client| -> Result<usize, Report> {
-        let parameters = statement.parameters.iter().map(parameter).collect::<Result<Vec<_>, _>>()?;
+        let parameters =
+            statement.parameters.iter().map(parameter).collect::<Result<Vec<_>, _>>()?;
         Ok(client.update(&statement.sql, None, &parameters)?.len())
     })?;
     match statement.rows {

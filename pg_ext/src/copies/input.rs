@@ -41,7 +41,9 @@ impl Input {
     pub unsafe fn read(&mut self, text: &CStr) -> pg_sys::Datum {
         let text = text.as_ptr().cast_mut();
         // SAFETY: the function's cache is in that context; input functions copy from the C string.
-        unsafe { pg_sys::InputFunctionCall(&raw mut self.function, text, self.argument, self.typmod) }
+        unsafe {
+            pg_sys::InputFunctionCall(&raw mut self.function, text, self.argument, self.typmod)
+        }
     }
 }
 

@@ -147,16 +147,18 @@ fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
             let name = pg_sys::makeString(pg_sys::pstrdup(name.as_ptr()));
             names = pg_sys::lappend(names, name.cast());
         }
-        let copy = with_base_types(table, || pg_sys::BeginCopyFrom(
-            state,
-            relation,
-            std::ptr::null_mut(),
-            std::ptr::null(),
-            false,
-            Some(next_bytes),
-            names,
-            std::ptr::null_mut(),
-        ))?;
+        let copy = with_base_types(table, || {
+            pg_sys::BeginCopyFrom(
+                state,
+                relation,
+                std::ptr::null_mut(),
+                std::ptr::null(),
+                false,
+                Some(next_bytes),
+                names,
+                std::ptr::null_mut(),
+            )
+        })?;
         let rows = pg_sys::CopyFrom(copy);
         pg_sys::EndCopyFrom(copy);
         pg_sys::table_close(relation, pg_sys::NoLock as c_int);
