@@ -208,6 +208,7 @@ fn query_here(role: Role, statement: &str) -> Result<Vec<Row>, Report> {
             rows_here(statement)
         }
     };
+    // Undoes what the owner's functions have set, too.
     // SAFETY: `level` is the one that was begun above.
     unsafe { pg_sys::AtEOXact_GUC(false, level) };
     rows

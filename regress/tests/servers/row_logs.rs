@@ -275,7 +275,7 @@ fn who_is_second_is_told_so_and_nobody_waits_for_a_row_that_is_decided() -> anyh
 
 #[test]
 fn a_majority_is_enough_and_a_node_that_was_away_catches_up() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let one = cluster.session(1)?;
     one.run("SELECT shardman.add_log('l')")?;
     one.run("CREATE TABLE t (id integer PRIMARY KEY, v text) WITH (replicated, log = 'l')")?;

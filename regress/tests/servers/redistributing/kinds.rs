@@ -25,7 +25,7 @@ pub fn account(cluster: &TestCluster) -> anyhow::Result<Session> {
 
 #[test]
 fn a_table_becomes_one_of_another_kind_while_it_is_written() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = account(&cluster)?;
     under_load(&cluster, 1, || {
         [
@@ -108,7 +108,7 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
 
 #[test]
 fn a_unique_key_is_made_while_the_table_is_written() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = account(&cluster)?;
     session.run(&format!("BEGIN; {DISTRIBUTE}; COMMIT"))?;
     let refused = session.failure("CREATE UNIQUE INDEX CONCURRENTLY ON account (owner)")?;
