@@ -1,6 +1,7 @@
 //! Remote SQL. Conditions are printed by PostgreSQL itself; the fixed shapes of
 //! modifications are written out.
 
+mod assignments;
 mod conflict;
 mod direct;
 mod from;

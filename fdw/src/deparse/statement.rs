@@ -9,6 +9,7 @@ use pgrx::pg_sys::{
     Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause, TargetEntry, Var,
 };
 
+use super::assignments::order_assignments;
 use super::at_owner;
 use crate::backend::{bytes_of, cells};
 use crate::types::TransmissionModes;
@@ -23,6 +24,7 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
         // The body of a function would be printed as `RETURN x`, which is no statement.
         (*query).isReturn = false;
         fold_keys(query.cast(), null_mut());
+        order_assignments(query.cast(), null_mut());
         if sorts_by_hidden_column(query) {
             qualify(query);
         }

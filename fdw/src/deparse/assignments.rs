@@ -1,0 +1,65 @@
+//! The order of `SET (a, b) = (SELECT …)` in remote SQL.
+//!
+//! The rewriter sorts assignments by column number. PostgreSQL's printer was made for queries that
+//! have not been rewritten: it pairs a sub-select's outputs with the columns in the order of the list.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+
+use pgrx::pg_sys;
+use pgrx::pg_sys::{List, Node, NodeTag, TargetEntry};
+
+use crate::backend::{cells, list_of};
+
+/// Puts the columns that a sub-select assigns next to each other, in the order of its outputs, in
+/// every SET clause of a statement.
+///
+/// # Safety
+/// `node` is NULL or a part of the caller's own copy of a query.
+#[pgrx::pg_guard]
+pub unsafe extern "C-unwind" fn order_assignments(node: *mut Node, context: *mut c_void) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: per the contract; casts follow the tags; guarded.
+    unsafe {
+        match (*node).type_ {
+            NodeTag::T_Query => {
+                let query = node.cast::<pg_sys::Query>();
+                order(&mut (*query).targetList);
+                return pg_sys::query_tree_walker(query, Some(order_assignments), context, 0);
+            }
+            NodeTag::T_OnConflictExpr => {
+                order(&mut (*node.cast::<pg_sys::OnConflictExpr>()).onConflictSet);
+            }
+            NodeTag::T_MergeAction => order(&mut (*node.cast::<pg_sys::MergeAction>()).targetList),
+            _ => {}
+        }
+        pg_sys::expression_tree_walker(node, Some(order_assignments), context)
+    }
+}
+
+/// Sorts a target list by [`output_of`]. The other entries stay in their order.
+unsafe fn order(targets: &mut *mut List) {
+    // SAFETY: a target list holds TargetEntries; guarded.
+    unsafe {
+        let mut entries: Vec<_> =
+            cells::<TargetEntry>(*targets).map(|entry| (output_of(entry), entry)).collect();
+        if entries.iter().any(|(output, _)| output.is_some()) {
+            entries.sort_by_key(|(output, _)| *output);
+            *targets = list_of(entries.into_iter().map(|(_, entry)| entry));
+        }
+    }
+}
+
+/// The sub-select's output that an entry assigns, if any: the number of the sub-select in the upper
+/// half, and that of the output in the lower one.
+unsafe fn output_of(entry: *const TargetEntry) -> Option<i32> {
+    // SAFETY: an entry has an expression; the cast follows the tag; guarded.
+    unsafe {
+        let value = pg_sys::strip_implicit_coercions((*entry).expr.cast());
+        let parameter =
+            ((*value).type_ == NodeTag::T_Param).then(|| &*value.cast::<pg_sys::Param>())?;
+        (parameter.paramkind == pg_sys::ParamKind::PARAM_MULTIEXPR).then_some(parameter.paramid)
+    }
+}
