@@ -71,8 +71,11 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
                 return Ok(false);
             }
         }
+        // A writer that has waited for a row evaluates its sub-selects again for the new version,
+        // whose values nobody has asked about.
+        let is_rechecked = clauses.has(Clause::Update) || clauses.has(Clause::Delete);
         // What is asked once cannot depend on a row of a query further out.
-        let cannot_be_repeated = reaches_out(query) || has_join_alias(query);
+        let cannot_be_repeated = is_rechecked || reaches_out(query) || has_join_alias(query);
         // The first joins change what is read.
         let around: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let mut has_changed = false;

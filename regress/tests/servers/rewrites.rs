@@ -1,7 +1,9 @@
 //! Statements that tempt the planners to mix up query levels or to overlook a clause. Each runs as an
 //! ordinary role on sharded tables and on plain tables with the same rows, and must give the same answer.
 
-use regress::{Session, TestCluster, has_icu, key_on_node};
+use std::time::Duration;
+
+use regress::{Session, TestCluster, eventually, has_icu, key_on_node};
 
 /// `{by k}` and `{copied}` stand for the options of a sharded and of a replicated table.
 const TABLES: &str = r#"
@@ -139,6 +141,19 @@ const CLAUSES: &[&str] = &[
     "SELECT count(*), count(m.k) FROM tag t FULL JOIN member m ON m.g = t.id",
 ];
 
+/// A sub-select's outputs go to the columns in the order of SET, which is not that of the table.
+const ASSIGNMENTS: &[&str] = &[
+    "UPDATE {o} SET (n, g) = (SELECT 1, 2); SELECT k, g, n FROM {o} ORDER BY 1",
+    "UPDATE {o} SET (n, g) = (SELECT 1, 2) WHERE k = {key} RETURNING g, n",
+    "UPDATE {o} o SET (t, g) = (SELECT 'w' || id, grp FROM tag WHERE id = o.k), n = 5;
+     SELECT k, g, n, t FROM {o} ORDER BY 1",
+    "UPDATE {o} SET (n, doc) = (SELECT 1, '{}'::json), (g, t) = (SELECT 2, 'x') WHERE k = {key} RETURNING *",
+    "WITH u AS (UPDATE {o} SET (n, g) = (SELECT 1, 2) WHERE k = {key} RETURNING g, n) SELECT * FROM u",
+    "INSERT INTO {o} (k) VALUES ({key}) ON CONFLICT (k) DO UPDATE SET (n, g) = (SELECT 1, 2) RETURNING g, n",
+    "MERGE INTO {o} o USING tag ON o.k = tag.id WHEN MATCHED THEN UPDATE SET (n, g) = (SELECT id, grp);
+     SELECT k, g, n FROM {o} ORDER BY 1",
+];
+
 /// Makes the schemas `sharded` and `plain`, and returns a session of a role that owns nothing.
 fn twins(cluster: &TestCluster) -> anyhow::Result<Session> {
     let session = cluster.session(1)?;
@@ -193,6 +208,43 @@ fn rewritten_statements_answer_as_on_plain_tables() -> anyhow::Result<()> {
 #[test]
 fn columns_of_other_levels_and_types_do_not_crash_the_backend() -> anyhow::Result<()> {
     compare(&[LEVELS_WITH_OTHER_TYPES])
+}
+
+#[test]
+fn a_sub_select_assigns_its_outputs_to_the_columns_named() -> anyhow::Result<()> {
+    compare(&[ASSIGNMENTS])
+}
+
+#[test]
+fn a_writer_that_has_waited_evaluates_sub_selects_for_the_new_version() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (first, observer) = (cluster.session(1)?, cluster.session(1)?);
+    first.run(
+        "CREATE TABLE many (id int PRIMARY KEY, x int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE few (x int, y int) WITH (replicated)",
+    )?;
+    first.run(
+        "INSERT INTO many SELECT i, i % 3000 FROM generate_series(1, 12000) i;
+         INSERT INTO few SELECT i, 0 FROM generate_series(1, 6) i",
+    )?;
+    first.run("ANALYZE many, few")?;
+    let writes = [
+        "UPDATE few f SET y = (SELECT count(*) FROM many m WHERE m.x = f.x)",
+        "DELETE FROM few f WHERE (SELECT count(*) FROM many m WHERE m.id = f.x AND m.x > 150) = 0",
+    ];
+    for write in writes {
+        first.run("BEGIN; UPDATE few SET x = x + 100")?;
+        let second = cluster.session(1)?;
+        let waiting = std::thread::spawn(move || second.run(write));
+        eventually("the second writer waits", Duration::from_secs(30), || {
+            let waits = observer.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")?;
+            Ok((waits > 0).then_some(()))
+        })?;
+        first.run("COMMIT")?;
+        waiting.join().expect("no panic")?;
+        assert_eq!(first.integer("SELECT count(*) FROM few WHERE y = 4")?, 6, "{write}");
+    }
+    Ok(())
 }
 
 #[test]
