@@ -21,7 +21,8 @@ struct Described {
     name: String,
     /// Partition 0's leaf, once there are leaves.
     leaf: Option<String>,
-    columns: Vec<ColumnDefinition>,
+    /// `None` for a table without columns.
+    columns: Option<Vec<ColumnDefinition>>,
     constraints: Vec<ConstraintDefinition>,
     indexes: Vec<String>,
     /// Those of an unfinished statement may not be managed yet.
@@ -49,6 +50,13 @@ pub fn read_definition(
 ) -> Result<TableDefinition, Report> {
     let described = describe(rel)?;
     refuse_sequences(&described)?;
+    let Some(columns) = described.columns else {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("cannot replicate table \"{}\" because it has no columns", described.name),
+        )
+        .hint("Give the table a column."));
+    };
     let leaf = described.leaf.as_deref().and_then(LeafName::parse);
     let leaf_name = leaf.map(|leaf| leaf.table_name().to_owned());
     Ok(TableDefinition {
@@ -57,7 +65,7 @@ pub fn read_definition(
         schema: described.schema,
         leaf_name: leaf_name.unwrap_or_else(|| described.name.clone()),
         name: described.name,
-        columns: described.columns,
+        columns,
         sequences: managed_among(described.sequences),
         constraints: described.constraints,
         foreign_keys: described.foreign_keys,

@@ -13,6 +13,8 @@ fn rows_that_are_alike_are_as_many_on_every_node() -> anyhow::Result<()> {
          SELECT shardman.replicate_table('plain')",
     )?;
     assert_eq!(stage.rows("plain")?, "(0) (0) (0) (1) (1) (1) (2) (2) (2)");
+    let refused = stage.nodes[0].failure("CREATE TABLE nothing () WITH (replicated)")?;
+    assert_eq!(refused.message(), "cannot replicate table \"nothing\" because it has no columns");
     let one = "ctid = (SELECT ctid FROM heard WHERE n = 1 LIMIT 1)";
     let writes = [
         "INSERT INTO heard VALUES (1, 'a', 1.0), (1, 'a', 1.0), (1, 'a', 1.0), (2, NULL, NULL), (2, NULL, NULL)",
