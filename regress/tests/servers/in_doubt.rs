@@ -15,6 +15,8 @@ struct CutOff {
     commit: JoinHandle<anyhow::Result<()>>,
     stopped: PausedProcess,
     pid: String,
+    /// Node 1's recovery worker, which would finish the participant two seconds after its PREPARE.
+    recovery: PausedProcess,
     /// The keys of node 3 and node 1 that it writes.
     keys: [i64; 2],
 }
@@ -44,13 +46,16 @@ impl CutOff {
             Ok((prepared == 1).then_some(()))
         })?;
         let stopped = PausedProcess::stop(&pid)?;
-        closer.run("ROLLBACK")?;
         let first = cluster.session(1)?;
+        let recovery = PausedProcess::stop(&first.value(
+            "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
+        )?)?;
+        closer.run("ROLLBACK")?;
         eventually("node 1 has committed", BOUND, || {
             let done = first.integer(&format!("SELECT count(*) FROM t WHERE id = {}", keys[1]))?;
             Ok((done == 1).then_some(()))
         })?;
-        Ok(CutOff { cluster, commit, stopped, pid, keys })
+        Ok(CutOff { cluster, commit, stopped, pid, recovery, keys })
     }
 
     /// Until the participant on node 3 is old enough to be in doubt.
@@ -131,6 +136,7 @@ fn commit_is_answered_when_recovery_has_finished_a_lost_participant() -> anyhow:
     let third = cut_off.cluster.session(3)?;
     third.run(&format!("SELECT pg_terminate_backend({})", cut_off.pid))?;
     cut_off.stopped.resume();
+    cut_off.recovery.resume();
     cut_off.commit.join().expect("no panic")?;
     let seen = third.integer(&format!("SELECT count(*) FROM t WHERE id = {}", cut_off.keys[0]))?;
     assert_eq!(seen, 1, "seen as soon as COMMIT was answered");

@@ -17,7 +17,7 @@ use regress::linearizability::{Model, Operation, Verdict, check};
 use regress::{TestCluster, eventually};
 use tables::{KEYS, Kind};
 
-use crate::operations::lost_disk::lose_disks;
+use crate::operations::lost_disk::{keep_replicas, lose_disks};
 
 const NODES: u16 = 3;
 const CLIENTS: u64 = 6;
@@ -168,20 +168,24 @@ fn explain<M: Model>(
 }
 
 fn under_faults(kind: Kind, seed: u64, rounds: usize) -> anyhow::Result<()> {
-    holds(kind, seed, |run| faults::strike(run, seed, rounds))
+    holds(&Run::set_up(kind)?, kind, seed, |run| faults::strike(run, seed, rounds))
 }
 
 fn with_lost_disks(rounds: u16) -> anyhow::Result<()> {
-    holds(Kind::Sharded, 21, |run| lose_disks(&run.cluster, rounds, || run.wait_for_progress(100)))
+    let run = Run::set_up(Kind::Sharded)?;
+    keep_replicas(&run.cluster, 1)?;
+    holds(&run, Kind::Sharded, 21, |run| {
+        lose_disks(&run.cluster, rounds, || run.wait_for_progress(100))
+    })
 }
 
 fn holds(
+    run: &Run,
     kind: Kind,
     seed: u64,
     during: impl FnOnce(&Run) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let run = Run::set_up(kind)?;
-    let history = run.history(seed, || during(&run))?;
+    let history = run.history(seed, || during(run))?;
     if kind == Kind::Logged {
         run.await_equal_copies()?;
     }
