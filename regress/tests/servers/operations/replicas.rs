@@ -193,10 +193,10 @@ fn a_node_that_is_about_to_be_restarted_hands_its_partitions_over() -> anyhow::R
             Ok(message.starts_with("waits for replicas").then_some(()))
         })?;
         drop(paused);
-        regress::jobs::succeeded(&cluster, job.parse()?)
+        let (status, message) = regress::jobs::ended(&cluster, job.parse()?)?;
+        ensure!(status == "success" && message.is_empty(), "{status}: {message}");
+        Ok(())
     })?;
-    let message = one.value("SELECT message FROM shardman.cmd_log ORDER BY id DESC LIMIT 1")?;
-    ensure!(message.is_empty(), "{message}");
     ensure!(one.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")? == 0);
     drop(three);
     // Nobody misses it.
