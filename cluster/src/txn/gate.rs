@@ -97,6 +97,8 @@ impl Turnstile {
 #[derive(Debug, Default)]
 pub struct SnapshotAttempts {
     made: usize,
+    /// How many of the short ones are left out.
+    skipped: usize,
 }
 
 /// One attempt.
@@ -121,9 +123,14 @@ const DRAINS: [Duration; 5] = [
 ];
 
 impl SnapshotAttempts {
+    /// For a transaction that cannot try again: its one attempt is the most patient.
+    pub fn only_one() -> Self {
+        SnapshotAttempts { made: 0, skipped: DRAINS.len() - 1 }
+    }
+
     /// The next attempt, or `None` when it is time to give up.
     pub fn next_attempt(&mut self) -> Option<Attempt> {
-        let drain = *DRAINS.get(self.made)?;
+        let drain = *DRAINS.get(self.skipped + self.made)?;
         // Pauses let the commits through that the last attempt held up.
         let pause = if self.made == 0 { Duration::ZERO } else { drain / 5 };
         self.made += 1;
@@ -209,6 +216,14 @@ mod tests {
             number += 1;
         }
         assert!(total > Duration::from_secs(4) && total < Duration::from_secs(20), "{total:?}");
+    }
+
+    #[test]
+    fn an_only_attempt_begins_at_once_and_outlasts_a_slow_commit() {
+        let mut attempts = SnapshotAttempts::only_one();
+        let attempt = attempts.next_attempt().unwrap();
+        assert!(attempt.pause.is_zero() && attempt.drain >= Duration::from_secs(2));
+        assert_eq!(attempts.next_attempt(), None);
     }
 
     #[test]

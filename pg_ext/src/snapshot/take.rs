@@ -105,7 +105,10 @@ pub fn at_one_instant(me: NodeId, others: &[NodeId], deed: &Deed<'_>) -> Result<
         },
         _ => Nodes { turnstile: None, rest: Everywhere::open(others)?, all },
     };
-    let mut attempts = SnapshotAttempts::default();
+    let mut attempts = match deed.may_begin_anew {
+        true => SnapshotAttempts::default(),
+        false => SnapshotAttempts::only_one(),
+    };
     let mut last = None;
     while let Some(attempt) = attempts.next_attempt() {
         pause(attempt.pause);
@@ -113,11 +116,9 @@ pub fn at_one_instant(me: NodeId, others: &[NodeId], deed: &Deed<'_>) -> Result<
             Ok(()) => return Ok(()),
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => {
                 gate::open();
-                if !deed.may_begin_anew {
-                    last = Some(report);
-                    break;
+                if deed.may_begin_anew {
+                    nodes.all.roll_back()?;
                 }
-                nodes.all.roll_back()?;
                 last = Some(report);
             }
             Err(report) => return Err(report),
