@@ -23,7 +23,6 @@ use anyhow::Context;
 use crate::binaries::Binaries;
 use crate::cli::DumpArguments;
 use crate::connect;
-use crate::exit::Refused;
 use crate::inspect::Member;
 use crate::output::Output;
 use crate::progress::{Progress, Unit};
@@ -48,11 +47,7 @@ pub fn dump(arguments: &DumpArguments, output: Output) -> anyhow::Result<()> {
     connect::runtime()?.block_on(async {
         let session = Member::open(config.clone(), arguments.target.connect_timeout).await?;
         let observer = Member::open(config, arguments.target.connect_timeout).await?;
-        let mut named = Vec::new();
-        for name in &arguments.tables {
-            let found = observer.find_table(name).await?;
-            named.push(found.ok_or_else(|| Refused(format!("table \"{name}\" does not exist")))?);
-        }
+        let named = observer.find_tables(&arguments.tables).await?;
         let binaries = Binaries::find(arguments.pg_bindir.as_deref())?;
         let scope = Scope::read(&observer, &named).await?;
         let expected = plan::estimate_rows(&observer, &scope).await?;

@@ -74,6 +74,16 @@ impl Member {
         Ok(rows.first().map(|row| row.try_get(0)).transpose()?.flatten())
     }
 
+    /// The same for several tables, each of which must exist.
+    pub async fn find_tables(&self, names: &[String]) -> anyhow::Result<Vec<String>> {
+        let mut tables = Vec::new();
+        for name in names {
+            let found = self.find_table(name).await?;
+            tables.push(found.ok_or_else(|| Refused(format!("table \"{name}\" does not exist")))?);
+        }
+        Ok(tables)
+    }
+
     /// All rows of `statement`, within a bound.
     pub async fn rows(&self, statement: &str) -> anyhow::Result<Vec<Row>> {
         self.query(statement, &[], QUERY_BOUND).await

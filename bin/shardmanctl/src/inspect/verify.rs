@@ -30,11 +30,7 @@ pub async fn verify(
     if !is_there.try_get::<_, bool>(0)? {
         bail!(Refused("run ALTER EXTENSION shardman UPDATE on each node first".to_owned()));
     }
-    let mut tables = Vec::new();
-    for name in &arguments.table {
-        let found = member.find_table(name).await?;
-        tables.push(found.ok_or_else(|| Refused(format!("table \"{name}\" does not exist")))?);
-    }
+    let mut tables = member.find_tables(&arguments.table).await?;
     if tables.is_empty() {
         let rows = member.rows(TABLES).await?;
         tables = rows.iter().map(|row| row.try_get(1)).collect::<Result<_, _>>()?;
