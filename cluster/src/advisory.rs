@@ -2,7 +2,7 @@
 //!
 //! The *arbiters* are the three members with the lowest ids, whether they are up or down. A lock is
 //! taken on all that are active, and counts while a majority of them holds it: any two majorities share
-//! a node, whatever each session believes about who is down.
+//! a node, whichever nodes each session believes to be down.
 //!
 //! Two arbiters have no majority without both. There a session's own node is enough for as long as
 //! that node keeps its lease: it is not marked down meanwhile, so the other node's sessions ask it, too.

@@ -21,7 +21,7 @@ struct Noted {
     existing: Option<String>,
     /// The other one, as a value of the table's row type.
     proposed: Vec<u8>,
-    /// The next transaction of a node session may be another user's, who must not see the row.
+    /// The next transaction of a node session may run as another role, which must not see the row.
     transaction: pg_sys::LocalTransactionId,
 }
 

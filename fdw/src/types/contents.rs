@@ -39,7 +39,7 @@ pub fn is_stored_as_oid(base: pg_sys::Oid) -> bool {
     names_an_object(base) || unsafe { pg_sys::get_typtype(base) } as u8 == pg_sys::TYPTYPE_ENUM
 }
 
-/// Who reads the text of a value.
+/// The reader of a value's text.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Audience {
     /// A session that runs this session's statement, and has its time zone and currency.

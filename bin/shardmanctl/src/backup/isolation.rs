@@ -63,7 +63,7 @@ pub struct Subscription {
 /// SUBSCRIPTION leaves those alone, too.
 pub async fn disable_subscriptions(client: &Client) -> anyhow::Result<Vec<Subscription>> {
     // The catalogue is shared, while ALTER SUBSCRIPTION needs a session in each database. No worker
-    // runs that would have to be told.
+    // runs that would have to be notified.
     let sql = "UPDATE pg_subscription AS s SET subenabled = false, subslotname = NULL
                FROM pg_subscription AS was JOIN pg_database AS d ON d.oid = was.subdbid
                WHERE was.oid = s.oid AND (was.subenabled OR was.subslotname IS NOT NULL)

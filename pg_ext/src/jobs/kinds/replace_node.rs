@@ -89,7 +89,7 @@ impl ReplaceNode {
                 return Ok(Progress::Waiting(reason));
             }
             if !metadata.is_failing_over(node) {
-                // Until this entry the node could change who is in sync, so the plan is made again.
+                // Until this entry the node could change the list of replicas in sync, so plan again.
                 self.propose(ReplicaCommand::BeginTakeover)?;
             } else if let Some(replica_node) = self.finish(&metadata, &plan)? {
                 damaged.push(replica_node);
