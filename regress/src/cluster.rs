@@ -42,6 +42,9 @@ pub struct Shape<'a> {
 }
 
 /// Servers of this test alone; dropped, they and their directory are gone.
+///
+/// Clients log in as [`ORDINARY_ROLE`], which is no superuser and may create schemas, and objects
+/// in the schema `public`. What only an administrator does takes [`superuser`](Self::superuser).
 pub struct TestCluster {
     program: PathBuf,
     dir: PathBuf,
@@ -50,8 +53,6 @@ pub struct TestCluster {
     ports: PortBlock,
     tolerated: Mutex<Tolerated>,
     setup: Setup,
-    /// The role that [`session`](Self::session) logs in as.
-    client_role: &'static str,
 }
 
 /// How the servers of a cluster were started, besides their number.
@@ -60,6 +61,8 @@ struct Setup {
     is_plain: bool,
     has_proxies: bool,
     has_unusual_defaults: bool,
+    /// The servers lack the ordinary role, so all clients are superusers.
+    is_untouched: bool,
 }
 
 impl TestCluster {
@@ -86,17 +89,16 @@ impl TestCluster {
         Self::start_in_any_ports(nodes, &[], setup)
     }
 
-    /// The same cluster, whose clients log in as a role that is no superuser from now on. The role
-    /// may create schemas, and objects in the schema `public`.
-    pub fn with_ordinary_clients(mut self) -> anyhow::Result<Self> {
-        self.session(1)?.run(&like_users::create_ordinary_role(self.setup.is_plain))?;
-        self.client_role = ORDINARY_ROLE;
-        Ok(self)
-    }
-
     /// What `shape` says.
     pub fn start(shape: &Shape<'_>) -> anyhow::Result<Self> {
         let setup = Setup { is_plain: shape.is_plain, ..Setup::default() };
+        Self::start_in_any_ports(shape.nodes, shape.config, setup)
+    }
+
+    /// What `shape` says, without the ordinary role: servers that are to join a cluster or to take
+    /// a dump, and get their roles that way. [`session`](Self::session) logs in as a superuser.
+    pub fn untouched(shape: &Shape<'_>) -> anyhow::Result<Self> {
+        let setup = Setup { is_plain: shape.is_plain, is_untouched: true, ..Setup::default() };
         Self::start_in_any_ports(shape.nodes, shape.config, setup)
     }
 
@@ -112,7 +114,7 @@ impl TestCluster {
         let ports = eventually("the ports of the stored cluster are free", PORTS_BOUND, || {
             PortBlock::at(first_port)
         })?;
-        let cluster = Self::new(ports, Setup::default())?;
+        let cluster = Self::new(ports, Setup { is_untouched: true, ..Setup::default() })?;
         originals::unpack(archive, &cluster.dir, bindir)?;
         cluster.dev(&["up"])?;
         Ok(cluster)
@@ -127,7 +129,6 @@ impl TestCluster {
             ports,
             tolerated: Mutex::default(),
             setup,
-            client_role: SUPERUSER,
         })
     }
 
@@ -150,10 +151,11 @@ impl TestCluster {
 
     fn try_start(nodes: u16, config: &[&str], setup: Setup) -> anyhow::Result<Self> {
         times::start();
-        let Setup { is_plain, has_proxies, has_unusual_defaults } = setup;
+        let Setup { is_plain, has_proxies, has_unusual_defaults, is_untouched } = setup;
         // Settings may count while nodes join.
         let (original, ports) = if config.is_empty() {
-            let (original, ports) = originals::reserve(Kind { nodes, is_plain, has_proxies })?;
+            let kind = Kind { nodes, is_plain, has_proxies, is_untouched };
+            let (original, ports) = originals::reserve(kind)?;
             (Some(original), ports)
         } else {
             (None, PortBlock::reserve()?)
@@ -199,11 +201,17 @@ impl TestCluster {
     /// Creates and starts new servers, which give different OIDs to the objects of a test.
     fn create(&self, nodes: u16, arguments: &[&str]) -> anyhow::Result<()> {
         self.dev(arguments)?;
-        (1..=nodes).try_for_each(|node| {
+        for node in 1..=nodes {
             let session = self.superuser(node)?;
             session.run("SET default_transaction_read_only = off")?;
-            session.run(&like_users::use_up_oids(node))
-        })
+            session.run(&like_users::use_up_oids(node))?;
+            // A cluster takes the role to its other nodes.
+            if !self.setup.is_untouched && (self.setup.is_plain || node == nodes) {
+                session.run("SET default_transaction_isolation = 'read committed'")?;
+                session.run(&like_users::create_ordinary_role(self.setup.is_plain))?;
+            }
+        }
+        Ok(())
     }
 
     /// Runs `shardmanctl dev` on this cluster; returns what it printed.
@@ -329,7 +337,7 @@ impl TestCluster {
 
     /// How psql would connect to node `node`.
     pub fn connstr(&self, node: u16) -> String {
-        self.connstr_of(self.client_role, node)
+        self.connstr_of(if self.setup.is_untouched { SUPERUSER } else { ORDINARY_ROLE }, node)
     }
 
     fn connstr_of(&self, role: &str, node: u16) -> String {

@@ -24,17 +24,18 @@ pub struct Kind {
     pub nodes: u16,
     pub is_plain: bool,
     pub has_proxies: bool,
+    pub is_untouched: bool,
 }
 
 impl Kind {
     fn name(self) -> String {
-        let Self { nodes, is_plain, has_proxies } = self;
+        let Self { nodes, is_plain, has_proxies, is_untouched } = self;
         let word = match (is_plain, has_proxies) {
             (true, _) => "plain",
             (false, true) => "proxies",
             (false, false) => "cluster",
         };
-        format!("{word}{nodes}")
+        format!("{}{word}{nodes}", if is_untouched { "untouched_" } else { "" })
     }
 }
 

@@ -73,7 +73,7 @@ fn plan(session: &Session, sql: &str) -> anyhow::Result<String> {
 
 #[test]
 fn exchanged_rows_give_the_answers_of_one_server() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?.with_ordinary_clients()?;
+    let cluster = TestCluster::up(3)?;
     let session = cluster.session(1)?;
     session.run(TABLES)?;
     session.run("SET shardman.exchange = force")?;

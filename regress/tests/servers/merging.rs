@@ -263,7 +263,7 @@ fn merge_means_the_same_as_on_a_plain_table() -> anyhow::Result<()> {
 
 #[test]
 fn each_node_merges_its_partitions_in_one_request() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?.with_ordinary_clients()?;
+    let cluster = TestCluster::up(3)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 12);

@@ -4,7 +4,7 @@ use regress::{Session, TestCluster};
 
 /// Two nodes, a session on the first, and tables of some rows on each.
 fn two_nodes() -> anyhow::Result<(TestCluster, Session)> {
-    let cluster = TestCluster::up(2)?.with_ordinary_clients()?;
+    let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE u (id integer PRIMARY KEY, filler text)

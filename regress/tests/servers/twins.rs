@@ -2,10 +2,9 @@
 
 use regress::{Answer, Session, TestCluster, db_error};
 
-/// A cluster and one plain server to compare it with, whose clients are no superusers.
+/// A cluster and one plain server to compare it with.
 pub fn cluster_and_plain() -> anyhow::Result<(TestCluster, TestCluster)> {
-    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
-    Ok((cluster.with_ordinary_clients()?, plain.with_ordinary_clients()?))
+    Ok((TestCluster::up(3)?, TestCluster::plain()?))
 }
 
 /// Tables of the same names in the schemas `public` and `plain`.

@@ -91,7 +91,7 @@ const QUERIES: &[&str] = &[
 
 #[test]
 fn unusual_queries_answer_as_over_one_table() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?.with_ordinary_clients()?;
+    let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TYPE feel AS ENUM ('sad', 'ok', 'glad');

@@ -107,7 +107,7 @@ const STATEMENTS: &[&str] = &[
 
 #[test]
 fn upserts_mean_the_same_as_on_a_plain_table() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?.with_ordinary_clients()?;
+    let cluster = TestCluster::up(3)?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
     nodes[0].run("SET shardman.broadcast_ddl = on; CREATE TYPE mood AS ENUM ('sad', 'ok');
                   CREATE FUNCTION plus(int, int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1 + $2 WHERE $1 IS NOT NULL';

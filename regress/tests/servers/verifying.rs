@@ -13,7 +13,7 @@ const PERSON: &str = r#""Kunden's ""größte"" 顧客の注文の明細と履歴
 /// Tables of each kind, which belong to a role that is no superuser. Their values print differently
 /// under each node's defaults.
 fn cluster() -> anyhow::Result<(TestCluster, Vec<Session>)> {
-    let cluster = TestCluster::with_unusual_defaults(3)?.with_ordinary_clients()?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let owner = cluster.session(1)?;
     for statement in [
         "CREATE FUNCTION folded(text) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$
@@ -168,7 +168,7 @@ fn each_kind_of_difference_is_named_and_its_repair_ends_it() -> anyhow::Result<(
 
 #[test]
 fn misplaced_rows_are_named_up_to_a_limit_and_for_superusers_only() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(1)?.with_ordinary_clients()?;
+    let cluster = TestCluster::up(1)?;
     let (owner, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     owner.run(
         "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2); CREATE TABLE own ()",
