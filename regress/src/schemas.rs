@@ -4,7 +4,7 @@ use anyhow::ensure;
 
 use crate::Session;
 
-/// An error unless the digest of the schema is the same on all nodes.
+/// An error unless the digest of the schema is the same on all nodes. The sessions are a superuser's.
 pub fn schemas_are_equal(sessions: &[Session]) -> anyhow::Result<()> {
     let digests: Vec<_> = sessions
         .iter()
