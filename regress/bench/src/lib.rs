@@ -25,7 +25,7 @@ pub fn rate(
         .args(["--no-vacuum", "--client=8", "--protocol=prepared", "--time"])
         .args([&seconds.to_string(), "--file"])
         .arg(script)
-        .arg(cluster.connstr(1))
+        .arg(cluster.superuser_connstr(1))
         .output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let printed = String::from_utf8(output.stdout)?;

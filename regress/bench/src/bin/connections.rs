@@ -55,15 +55,15 @@ fn main() -> anyhow::Result<()> {
     let config: Vec<&str> = config.iter().map(String::as_str).collect();
     let cluster =
         TestCluster::start(&Shape { nodes: options.nodes, is_plain: false, config: &config })?;
-    cluster.session(1)?.run(&format!(
+    cluster.superuser(1)?.run(&format!(
         "CREATE TABLE t (id bigint PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 24);
          INSERT INTO t SELECT i, 0 FROM generate_series(1, {ROWS}) AS i"
     ))?;
     println!("Load of the machine when it began: {}.\n", load()?);
     let watchers: Vec<Session> =
-        (1..=options.nodes).map(|node| cluster.session(node)).collect::<anyhow::Result<_>>()?;
+        (1..=options.nodes).map(|node| cluster.superuser(node)).collect::<anyhow::Result<_>>()?;
     let sessions: Vec<Session> = (0..options.clients * options.nodes)
-        .map(|client| cluster.session(client % options.nodes + 1))
+        .map(|client| cluster.superuser(client % options.nodes + 1))
         .collect::<anyhow::Result<_>>()?;
     let is_over = AtomicBool::new(false);
     let before = opened(&watchers)?;

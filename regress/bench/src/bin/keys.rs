@@ -49,7 +49,7 @@ const CHANGES: &[&str] = &[
 fn main() -> anyhow::Result<()> {
     let Options { rows, seconds, repetitions } = Options::parse();
     let cluster = TestCluster::up(3)?;
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     let create = |table: &str, code: &str, options: &str| {
         session.run(&format!("CREATE TABLE {table} (id bigint PRIMARY KEY, code bigint {code}, v int DEFAULT 0) {options}"))?;
         session.run(&format!(
@@ -84,7 +84,7 @@ fn main() -> anyhow::Result<()> {
 
 /// Of a client that updates one row after the other while a statement runs.
 fn longest_write(cluster: &TestCluster, change: &str, rows: u32) -> anyhow::Result<Duration> {
-    let (asking, writer) = (cluster.session(1)?, cluster.session(1)?);
+    let (asking, writer) = (cluster.superuser(1)?, cluster.superuser(1)?);
     std::thread::scope(|scope| {
         let job = scope.spawn(|| asking.run(change));
         let mut longest = Duration::ZERO;

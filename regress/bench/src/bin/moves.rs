@@ -46,7 +46,7 @@ fn main() -> anyhow::Result<()> {
     println!("Load of the machine when it began: {}.\n", load()?);
     println!("| what | figure |\n| --- | --- |");
     let cluster = TestCluster::up(3)?;
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     session.run(&format!(
         "CREATE TABLE a (id bigint PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 24);
          CREATE TABLE b (id bigint, n integer, w text, PRIMARY KEY (id, n)) WITH (distributed_by = 'id', colocate_with = 'a');
@@ -67,7 +67,7 @@ fn main() -> anyhow::Result<()> {
 /// Partitions move to a fourth node and back, beside clients that write.
 fn fourth_node(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
     cluster.dev(&["add"])?;
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     let planned = session.rows("SELECT FROM shardman.rebalance_plan()")?.len();
     println!(
         "| moves from 3 to 4 nodes, 24 partitions of 3 colocated tables | {planned} (least: 6) |"
@@ -119,7 +119,7 @@ fn fourth_node(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
 
 /// Runs a job that moves; returns when its moves ended, as time since 1970.
 fn moves_of(cluster: &TestCluster, function: &str) -> anyhow::Result<Vec<Duration>> {
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     let job = session.integer(&format!("SELECT {function}"))?;
     finished(&session, job)?;
     let ends = session.rows(&format!(
@@ -181,7 +181,7 @@ fn beside_clients<R>(
 }
 
 fn client(cluster: &TestCluster, number: u16, is_over: &AtomicBool) -> anyhow::Result<Vec<Done>> {
-    let session = cluster.session(number % 3 + 1)?;
+    let session = cluster.superuser(number % 3 + 1)?;
     session.run(
         "PREPARE change (bigint) AS UPDATE a SET v = v + 1 WHERE id = $1;
          PREPARE look (bigint) AS SELECT w FROM b WHERE id = $1",
@@ -225,10 +225,10 @@ fn wide(session: &Session, name: &str, megabytes: i64) -> anyhow::Result<String>
 }
 
 fn throttled(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     let part = wide(&session, "slow", options.throttled)?;
     for node in 1..=4 {
-        let session = cluster.session(node)?;
+        let session = cluster.superuser(node)?;
         session.run(&format!("ALTER SYSTEM SET shardman.move_rate = '{}MB'", options.rate))?;
         session.run("SELECT pg_reload_conf()")?;
     }
@@ -265,7 +265,7 @@ fn throttled(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
         between(during) / between(before)
     );
     for node in 1..=4 {
-        let session = cluster.session(node)?;
+        let session = cluster.superuser(node)?;
         session.run("ALTER SYSTEM RESET shardman.move_rate")?;
         session.run("SELECT pg_reload_conf()")?;
     }
@@ -274,7 +274,7 @@ fn throttled(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
 
 /// The same rows by a move, and by pg_dump and psql into another server.
 fn large(cluster: &TestCluster, megabytes: i64) -> anyhow::Result<()> {
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     let part = wide(&session, "large", megabytes)?;
     session.run("CHECKPOINT")?;
     let source =
@@ -285,17 +285,17 @@ fn large(cluster: &TestCluster, megabytes: i64) -> anyhow::Result<()> {
         folder => Command::new(format!("{folder}/{name}")),
     };
     let plain = TestCluster::plain()?;
-    plain.session(1)?.run("CREATE SCHEMA shardman_data")?;
+    plain.superuser(1)?.run("CREATE SCHEMA shardman_data")?;
     let start = Instant::now();
     let mut dump = tool("pg_dump")
         .args(["--no-owner", "--table", &format!("shardman_data.{part}"), "--dbname"])
-        .arg(cluster.connstr(u16::try_from(source)?))
+        .arg(cluster.superuser_connstr(u16::try_from(source)?))
         .stdout(Stdio::piped())
         .spawn()
         .context("could not run pg_dump")?;
     let out = dump.stdout.take().context("no output")?;
     let restored = tool("psql")
-        .args(["-Xq", "--dbname", &plain.connstr(1)])
+        .args(["-Xq", "--dbname", &plain.superuser_connstr(1)])
         .stdin(out)
         .stdout(Stdio::null())
         // There is no parent to attach it to.
@@ -306,7 +306,7 @@ fn large(cluster: &TestCluster, megabytes: i64) -> anyhow::Result<()> {
     let count =
         |session: &Session, table: &str| session.integer(&format!("SELECT count(*) FROM {table}"));
     let rows = count(&session, "large")?;
-    ensure!(count(&plain.session(1)?, &format!("shardman_data.{part}"))? == rows);
+    ensure!(count(&plain.superuser(1)?, &format!("shardman_data.{part}"))? == rows);
     drop(plain);
     let start = Instant::now();
     let job =

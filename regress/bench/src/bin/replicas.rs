@@ -37,11 +37,11 @@ fn main() -> anyhow::Result<()> {
     let durable = Shape { nodes: 3, is_plain: false, config: &["fsync=on"] };
     let (with, without) = (TestCluster::start(&durable)?, TestCluster::start(&durable)?);
     for (cluster, replicas) in [(&with, 1), (&without, 0)] {
-        cluster.session(1)?.run(&format!(
+        cluster.superuser(1)?.run(&format!(
             "CREATE TABLE {TABLE} WITH (distributed_by = 'id', num_parts = 6, replicas = {replicas})"
         ))?;
     }
-    let session = with.session(1)?;
+    let session = with.superuser(1)?;
     wait_for_replicas(&session)?;
     println!("{HEAD}");
     options.repeat("COPY, with one replica / without", || {
@@ -88,7 +88,7 @@ impl Options {
 
     /// Seconds that it takes to fill the table.
     fn copy(&self, cluster: &TestCluster) -> anyhow::Result<f64> {
-        let (session, file) = (cluster.session(1)?, cluster.dir().join("rows"));
+        let (session, file) = (cluster.superuser(1)?, cluster.dir().join("rows"));
         let rows = (1..=self.rows).map(|id| format!("{id}\t0\tnote {id}\n"));
         std::fs::write(&file, rows.collect::<String>())?;
         session.run("TRUNCATE t")?;
@@ -98,7 +98,7 @@ impl Options {
         // What is measured next has the machine to itself.
         let is_at_work = "SELECT count(*) FROM pg_stat_activity WHERE application_name ~ '^replicas of' AND backend_xid IS NOT NULL";
         for node in 1..=3 {
-            let holder = cluster.session(node)?;
+            let holder = cluster.superuser(node)?;
             eventually("replicas have the rows", BOUND, || {
                 Ok((holder.integer(is_at_work)? == 0).then_some(()))
             })?;
@@ -128,7 +128,7 @@ fn drain(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
 
 fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
     let session = balanced(cluster, node)?;
-    let clients = (0..4).map(|_| cluster.session(node % 3 + 1)).collect::<Result<Vec<_>, _>>()?;
+    let clients = (0..4).map(|_| cluster.superuser(node % 3 + 1)).collect::<Result<Vec<_>, _>>()?;
     let write = |at| format!("UPDATE t SET v = v + 1 WHERE id % 4 = {at}");
     (0..).zip(&clients).try_for_each(|(at, client)| client.run(&write(at)))?;
     let (begun, is_killed) = (Instant::now(), &AtomicBool::new(false));
@@ -154,7 +154,7 @@ fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
 
 /// A session on another node than this one, when all have partitions and replicas.
 fn balanced(cluster: &TestCluster, node: u16) -> anyhow::Result<Session> {
-    let session = cluster.session(node % 3 + 1)?;
+    let session = cluster.superuser(node % 3 + 1)?;
     wait_for_replicas(&session)?;
     session.run("SELECT shardman.wait_cmd(shardman.rebalance())")?;
     wait_for_replicas(&session)?;

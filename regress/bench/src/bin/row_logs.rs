@@ -56,7 +56,7 @@ fn main() -> anyhow::Result<()> {
     let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config: &config })?;
     let leader = leader(&cluster)?;
     let follower = leader % 3 + 1;
-    let first = cluster.session(leader)?;
+    let first = cluster.superuser(leader)?;
     first.run(
         "CREATE TABLE plain (id integer PRIMARY KEY, v integer);
          INSERT INTO plain SELECT i, 0 FROM generate_series(1, 1000) AS i",
@@ -133,7 +133,7 @@ fn with_slow_syncs(milliseconds: u32) -> anyhow::Result<()> {
 fn leader(cluster: &TestCluster) -> anyhow::Result<u16> {
     for node in 1..=3 {
         let state = "SELECT state = 'leader' FROM shardman.raft_status";
-        if cluster.session(node)?.value(state)? == "t" {
+        if cluster.superuser(node)?.value(state)? == "t" {
             return Ok(node);
         }
     }
@@ -150,7 +150,7 @@ fn per_second(
 ) -> anyhow::Result<f64> {
     let is_over = AtomicBool::new(false);
     let sessions: Vec<Session> =
-        nodes.iter().map(|node| cluster.session(*node)).collect::<anyhow::Result<_>>()?;
+        nodes.iter().map(|node| cluster.superuser(*node)).collect::<anyhow::Result<_>>()?;
     let (done, took) = thread::scope(|scope| {
         let start = Instant::now();
         let clients: Vec<_> = sessions

@@ -39,11 +39,11 @@ fn main() -> anyhow::Result<()> {
     println!("| what | figure |\n| --- | --- |");
     let stock = {
         let plain = TestCluster::plain()?;
-        let session = plain.session(1)?;
+        let session = plain.superuser(1)?;
         median(options.tables, |n| timed(&session, &stock_table(n)))?
     };
     let cluster = TestCluster::up(3)?;
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     let ours = median(options.tables, |n| {
         timed(
             &session,
@@ -76,7 +76,7 @@ fn main() -> anyhow::Result<()> {
         cluster.on_node("start", leader)?;
         thread::sleep(Duration::from_secs(5));
         let wait = longest_wait(&cluster, other, || {
-            cluster.session(other)?.run("SELECT shardman.transfer_leadership()")
+            cluster.superuser(other)?.run("SELECT shardman.transfer_leadership()")
         })?;
         println!("| the same while the leadership is transferred | {} ms |", wait.as_millis());
     }
@@ -121,7 +121,7 @@ fn at_once(cluster: &TestCluster, each: u32) -> anyhow::Result<()> {
     let start = Instant::now();
     let errors = thread::scope(|scope| {
         let create = |node: u16| -> anyhow::Result<u32> {
-            let session = cluster.session(node)?;
+            let session = cluster.superuser(node)?;
             let create = |n| {
                 session.run(&format!(
                     "CREATE TABLE b{node}_{n} (id bigint PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3)"
@@ -145,7 +145,7 @@ fn at_once(cluster: &TestCluster, each: u32) -> anyhow::Result<()> {
 /// while the schema changes: of their own table and of others.
 fn under_load(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
     const ROWS: u64 = 10_000;
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     session.run(&format!(
         "CREATE TABLE l (id bigint PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 24);
          INSERT INTO l SELECT i, 0 FROM generate_series(1, {ROWS}) AS i"
@@ -158,7 +158,7 @@ fn under_load(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
             .map(|client| {
                 let (done, failed, is_over) = (&done, &failed, &is_over);
                 scope.spawn(move || -> anyhow::Result<()> {
-                    let session = cluster.session(1 + client % 3)?;
+                    let session = cluster.superuser(1 + client % 3)?;
                     let mut id = u64::from(client) * 997;
                     while !is_over.load(Ordering::Relaxed) {
                         id = (id * 31 + 7) % ROWS + 1;
@@ -217,7 +217,8 @@ fn under_load(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
 
 /// The node that leads the metadata log, and one that does not.
 fn leader_and_other(cluster: &TestCluster) -> anyhow::Result<(u16, u16)> {
-    let leader = cluster.session(1)?.integer("SELECT leader FROM shardman.local_raft_status()")?;
+    let leader =
+        cluster.superuser(1)?.integer("SELECT leader FROM shardman.local_raft_status()")?;
     let leader = cluster.node_with_id(leader)?;
     Ok((leader, if leader == 1 { 2 } else { 1 }))
 }
@@ -229,7 +230,7 @@ fn longest_wait(
     node: u16,
     happens: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<Duration> {
-    let session = cluster.session(node)?;
+    let session = cluster.superuser(node)?;
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let changes = scope.spawn(|| {
@@ -253,7 +254,7 @@ fn longest_wait(
 /// The leader's node is killed; a session of another asks until it may.
 fn lose_the_leader(cluster: &TestCluster) -> anyhow::Result<Duration> {
     let (leader, other) = leader_and_other(cluster)?;
-    let session = cluster.session(other)?;
+    let session = cluster.superuser(other)?;
     session.run("COMMENT ON TABLE a0 IS 'before'")?;
     cluster.on_node("kill", leader)?;
     let start = Instant::now();

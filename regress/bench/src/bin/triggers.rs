@@ -79,7 +79,7 @@ const CASES: &[Case] = &[
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     let (plain, cluster) = (TestCluster::plain()?, TestCluster::up(3)?);
-    let (plain, ours) = (plain.session(1)?, cluster.session(1)?);
+    let (plain, ours) = (plain.superuser(1)?, cluster.superuser(1)?);
     prepare(&plain, &options, false)?;
     prepare(&ours, &options, true)?;
     println!("{} rows; medians of {} runs.\n", options.rows, options.repetitions);
