@@ -364,6 +364,11 @@ impl TestCluster {
         Session::open(&self.connstr(node))
     }
 
+    /// A new session of `role` on node `node`.
+    pub fn session_as(&self, role: &str, node: u16) -> anyhow::Result<Session> {
+        Session::open(&self.connstr_of(role, node))
+    }
+
     /// What nodes log in with on node `node`.
     pub fn credential(&self, node: u16) -> anyhow::Result<String> {
         let directory = self.superuser(node)?.value("SHOW data_directory")?;

@@ -50,7 +50,7 @@ pub use cluster::{CutOff, Lost, Shape, TestCluster};
 pub use harm::{end_sessions, kill_backend};
 pub use installed::Installed;
 pub use keys::{key_on_node, keys_on_node};
-pub use like_users::ORDINARY_ROLE;
+pub use like_users::{ODD_COLUMN, ODD_TABLE, ORDINARY_ROLE};
 pub use paused::PausedProcess;
 pub use pg_regress::Suite;
 pub use places::{caseless_collation, has_icu, pg_config, shardmanctl};

@@ -9,6 +9,12 @@ use anyhow::Context;
 /// The role of clients that are no superusers.
 pub const ORDINARY_ROLE: &str = "app";
 
+/// The name of a table as SQL: it needs quotes, and has so many bytes that names made of it are cut.
+pub const ODD_TABLE: &str = r#""Bestellung ""groß"" 日本語の注文と明細の記録です""#;
+
+/// Such a name for a column.
+pub const ODD_COLUMN: &str = r#""Größe, ""netto"" お客様が選んだ商品の大きさの値""#;
+
 /// Legal defaults that few servers have.
 const UNUSUAL_DEFAULTS: &str = "\
 default_transaction_isolation = 'repeatable read'

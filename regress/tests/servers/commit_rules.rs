@@ -157,11 +157,11 @@ fn the_end_of_a_reader_does_not_fail_what_the_writer_has_committed() -> anyhow::
 #[test]
 fn the_decision_is_on_disk_before_any_participant_commits() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
-    let session = stage.cluster.session(1)?;
+    let admin = stage.cluster.superuser(1)?;
     // Nothing but a commit that asks for it brings WAL to disk.
-    session.run("ALTER SYSTEM SET wal_writer_delay = '10s'")?;
-    session.run("ALTER SYSTEM SET wal_writer_flush_after = 0")?;
-    session.run("SELECT pg_reload_conf()")?;
+    admin.run("ALTER SYSTEM SET wal_writer_delay = '10s'")?;
+    admin.run("ALTER SYSTEM SET wal_writer_flush_after = 0")?;
+    admin.run("SELECT pg_reload_conf()")?;
     let transaction = format!(
         "SET synchronous_commit = off; BEGIN; {}; {}; {}; COMMIT",
         stage.write(1),

@@ -32,7 +32,7 @@ fn set(session: &Session, name: &str, value: &str) -> anyhow::Result<()> {
 #[test]
 fn nothing_goes_in_clear_text_to_a_server_that_encrypts() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let (one, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
     let made = tempfile::tempdir()?;
     for command in RECIPE {
         let output =
@@ -46,8 +46,8 @@ fn nothing_goes_in_clear_text_to_a_server_that_encrypts() -> anyhow::Result<()> 
     set(&two, "ssl", "on")?;
     let own = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
     let by_node = format!("SELECT * FROM shardman.node_query('2', '{own}') AS t (ssl bool)");
-    let by_program = || cluster.ctl(&["sql", &cluster.connstr(2), "--command", own]);
-    assert_eq!(cluster.session(1)?.value(&by_node)?, "t");
+    let by_program = || cluster.ctl(&["sql", &cluster.superuser_connstr(2), "--command", own]);
+    assert_eq!(cluster.superuser(1)?.value(&by_node)?, "t");
     let answer = by_program()?.to_string();
     assert!(answer.contains("\"t\""), "{answer}");
 
@@ -66,7 +66,7 @@ fn nothing_goes_in_clear_text_to_a_server_that_encrypts() -> anyhow::Result<()> 
 
     // libpq encrypts with TLS 1.2, which shardman does not speak.
     set(&two, "ssl_max_protocol_version", "TLSv1.2")?;
-    let refused = cluster.session(1)?.failure(&by_node)?;
+    let refused = cluster.superuser(1)?.failure(&by_node)?;
     assert!(format!("{refused:?}").contains("TLS 1.3 handshake failed"), "{refused:?}");
     let refused = by_program().expect_err("shardmanctl has connected in clear text");
     assert!(format!("{refused:#}").contains("TLS"), "{refused:#}");
@@ -106,12 +106,15 @@ fn a_server_that_skips_a_step_of_the_login_gets_nothing() -> anyhow::Result<()> 
     let session = cluster.session(1)?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     listener.set_nonblocking(true)?;
-    session.run(&format!(
+    cluster.superuser(1)?.run(&format!(
         "CREATE SERVER s FOREIGN DATA WRAPPER shardman_fdw OPTIONS (host '127.0.0.1', port '{}', sslmode 'disable');
-         CREATE USER MAPPING FOR postgres SERVER s OPTIONS (password 'secret');
-         CREATE FOREIGN TABLE f (id int) SERVER s",
+         GRANT USAGE ON FOREIGN SERVER s TO app",
         listener.local_addr()?.port()
     ))?;
+    session.run(
+        "CREATE USER MAPPING FOR app SERVER s OPTIONS (password 'secret');
+         CREATE FOREIGN TABLE f (id int) SERVER s",
+    )?;
     let ready = b"Z\0\0\0\x05I".to_vec();
     for (begins_scram, then, reason) in [
         (true, [request(0, b""), ready.clone()].concat(), "could not prove"),
@@ -132,7 +135,7 @@ fn a_server_that_skips_a_step_of_the_login_gets_nothing() -> anyhow::Result<()> 
 #[test]
 fn a_cluster_is_not_created_at_the_address_of_another_server() -> anyhow::Result<()> {
     let config = ["shared_preload_libraries=shardman"];
-    let servers = TestCluster::start(&Shape { nodes: 2, is_plain: true, config: &config })?;
+    let servers = TestCluster::untouched(&Shape { nodes: 2, is_plain: true, config: &config })?;
     let one = servers.session(1)?;
     one.run("CREATE EXTENSION shardman")?;
     let create = |node| format!("SELECT shardman.create_cluster('{}')", servers.connstr(node));

@@ -21,7 +21,7 @@ struct Console {
 impl Console {
     fn start(cluster: &TestCluster, node: u16) -> anyhow::Result<Console> {
         let mut child = Command::new(shardmanctl()?)
-            .args(["console", "--listen", "127.0.0.1:0", &cluster.connstr(node)])
+            .args(["console", "--listen", "127.0.0.1:0", &cluster.superuser_connstr(node)])
             .stdout(Stdio::piped())
             .spawn()
             .context("could not run the console")?;

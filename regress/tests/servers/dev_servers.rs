@@ -9,7 +9,7 @@ use regress::{Shape, TestCluster, eventually};
 const BOUND: Duration = Duration::from_secs(30);
 
 fn plain(nodes: u16) -> anyhow::Result<TestCluster> {
-    TestCluster::start(&Shape { nodes, is_plain: true, config: &["work_mem=5MB"] })
+    TestCluster::untouched(&Shape { nodes, is_plain: true, config: &["work_mem=5MB"] })
 }
 
 #[test]

@@ -5,7 +5,7 @@ mod exact;
 use std::path::Path;
 use std::process::Command;
 
-use regress::{Session, TestCluster};
+use regress::{ODD_COLUMN, ODD_TABLE, Session, TestCluster, schemas_are_equal};
 
 fn restore(file: &Path, connstr: &str) -> anyhow::Result<()> {
     let psql =
@@ -61,7 +61,7 @@ fn a_dump_is_restored_into_one_database_and_into_a_cluster() -> anyhow::Result<(
     let directory = tempfile::tempdir()?;
     let dump = |name: &str, option: Option<&str>| {
         let file = directory.path().join(name);
-        let connstr = cluster.connstr(1);
+        let connstr = cluster.superuser_connstr(1);
         let path = file.to_str().unwrap_or_default();
         let arguments: Vec<_> =
             ["dump", &connstr, "--file", path].into_iter().chain(option).collect();
@@ -74,10 +74,10 @@ fn a_dump_is_restored_into_one_database_and_into_a_cluster() -> anyhow::Result<(
     let tables = one.value(sharded)?;
 
     // Another database of the server: nothing of ours is in force there.
-    one.run("CREATE DATABASE elsewhere")?;
-    let elsewhere = cluster.connstr(1).replace("dbname=postgres", "dbname=elsewhere");
-    restore(&for_one, &elsewhere)?;
-    let session = Session::open(&elsewhere)?;
+    cluster.superuser(1)?.run("CREATE DATABASE elsewhere")?;
+    let elsewhere = |connstr: String| connstr.replace("dbname=postgres", "dbname=elsewhere");
+    restore(&for_one, &elsewhere(cluster.superuser_connstr(1)))?;
+    let session = Session::open(&elsewhere(cluster.connstr(1)))?;
     assert_eq!(contents(&session)?, before);
     let kind = "SELECT relkind FROM pg_class WHERE oid = 'public.\"T\"'::regclass";
     assert_eq!(session.value(kind)?, "r");
@@ -90,7 +90,7 @@ fn a_dump_is_restored_into_one_database_and_into_a_cluster() -> anyhow::Result<(
          DROP SCHEMA \"Shop\" CASCADE;
          SET shardman.broadcast_ddl = off; DROP TABLE plain",
     )?;
-    restore(&for_cluster, &cluster.connstr(1))?;
+    restore(&for_cluster, &cluster.superuser_connstr(1))?;
     assert_eq!(contents(&one)?, before);
     assert_eq!(two.value(sharded)?, tables);
     two.run("UPDATE \"Shop\".a SET name = 'y'; CREATE TABLE \"Shop\".c (name text REFERENCES \"Shop\".a (name))")?;
@@ -98,33 +98,31 @@ fn a_dump_is_restored_into_one_database_and_into_a_cluster() -> anyhow::Result<(
     assert_eq!(one.value("SELECT tables FROM shardman.distributed_schemas")?, "3");
     let next = two.integer("INSERT INTO public.\"T\" (v) VALUES (1) RETURNING id")?;
     assert!(next > largest, "{next} {largest}");
-    let digest = "SELECT shardman.schema_digest()";
-    assert_eq!(one.value(digest)?, two.value(digest)?);
-    Ok(())
+    schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
 }
 
 #[test]
 fn replicated_tables_come_back_as_such_and_one_table_can_be_dumped_alone() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run(
-        "SELECT shardman.add_log('events');
-         CREATE TABLE currency (code text PRIMARY KEY, rate numeric, n serial) WITH (replicated);
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
+    one.run(&format!(
+        "CREATE TABLE currency (code text PRIMARY KEY, rate numeric, n serial) WITH (replicated);
          CREATE TABLE seen (id integer PRIMARY KEY, code text REFERENCES currency) WITH (replicated);
-         CREATE TABLE heard (what text) WITH (replicated);
-         INSERT INTO heard VALUES ('a'), ('a');
+         CREATE TABLE {ODD_TABLE} ({ODD_COLUMN} text) WITH (replicated);
+         INSERT INTO {ODD_TABLE} VALUES ('a'), ('a');
          CREATE TABLE logged (id integer PRIMARY KEY) WITH (replicated, log = 'events');
          CREATE TABLE price (id integer PRIMARY KEY, code text REFERENCES currency)
              WITH (distributed_by = 'id', num_parts = 4);
          INSERT INTO currency VALUES ('EUR', 1), ('USD', 1.1);
          INSERT INTO seen VALUES (1, 'EUR');
          INSERT INTO logged VALUES (7);
-         INSERT INTO price SELECT i, 'EUR' FROM generate_series(1, 10) AS i",
-    )?;
+         INSERT INTO price SELECT i, 'EUR' FROM generate_series(1, 10) AS i"
+    ))?;
     let directory = tempfile::tempdir()?;
     let dump = |name: &str, options: &[&str]| {
         let file = directory.path().join(name);
-        let connstr = cluster.connstr(1);
+        let connstr = cluster.superuser_connstr(1);
         let path = file.to_str().unwrap_or_default();
         let arguments = [&["dump", &connstr, "--file", path], options].concat();
         let output = cluster.ctl_output(&arguments)?;
@@ -132,11 +130,14 @@ fn replicated_tables_come_back_as_such_and_one_table_can_be_dumped_alone() -> an
         Ok(file)
     };
     let (all, price) = (dump("all.sql", &[])?, dump("price.sql", &["-t", "price"])?);
-    one.run("DROP TABLE price, seen, currency, logged, heard")?;
-    restore(&all, &cluster.connstr(1))?;
-    let kinds = "SELECT string_agg(relname || ' ' || kind, ',' ORDER BY relname) FROM shardman.global_tables";
+    one.run(&format!("DROP TABLE price, seen, currency, logged, {ODD_TABLE}"))?;
+    restore(&all, &cluster.superuser_connstr(1))?;
+    let kinds = "SELECT string_agg(quote_ident(relname) || ' ' || kind, ',' ORDER BY relname) FROM shardman.global_tables";
     for session in [&one, &two] {
-        assert_eq!(session.value(kinds)?, "currency trigger,heard trigger,logged log,seen trigger");
+        assert_eq!(
+            session.value(kinds)?,
+            format!("{ODD_TABLE} trigger,currency trigger,logged log,seen trigger")
+        );
         assert_eq!(
             session.value("SELECT string_agg(code || n, ' ' ORDER BY n) FROM public.currency")?,
             "EUR1 USD2"
@@ -147,12 +148,15 @@ fn replicated_tables_come_back_as_such_and_one_table_can_be_dumped_alone() -> an
             10
         );
         assert_eq!(session.integer("SELECT count(*) FROM public.seen, public.logged")?, 1);
-        assert_eq!(session.integer("SELECT count(*) FROM public.heard")?, 2);
+        assert_eq!(
+            session.integer(&format!("SELECT count({ODD_COLUMN}) FROM public.{ODD_TABLE}"))?,
+            2
+        );
     }
     assert!(two.integer("INSERT INTO public.currency VALUES ('CHF', 2) RETURNING n")? > 2);
 
     one.run("DROP TABLE public.price")?;
-    restore(&price, &cluster.connstr(1))?;
+    restore(&price, &cluster.superuser_connstr(1))?;
     assert_eq!(two.integer("SELECT count(*) FROM public.price")?, 10);
     let text = std::fs::read_to_string(price)?;
     assert!(!text.contains("logged") && text.contains("distributed_by"), "{text}");

@@ -19,7 +19,7 @@ fn data_directory(session: &Session) -> anyhow::Result<PathBuf> {
 /// Has all nodes reach a node with an sslmode.
 fn reach(cluster: &TestCluster, node: u16, sslmode: &str) -> anyhow::Result<()> {
     let port = cluster.port(node);
-    cluster.session(1)?.run(&format!(
+    cluster.superuser(1)?.run(&format!(
         "SELECT shardman.set_node_address({node}, 'host={HOST} port={port} sslmode={sslmode}')"
     ))
 }
@@ -34,6 +34,7 @@ fn refusal(cluster: &TestCluster, sql: &str) -> anyhow::Result<String> {
 fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     let cluster = TestCluster::with_proxies(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let admins = [cluster.superuser(1)?, cluster.superuser(2)?];
     // The coordinator is late, so node 2 commits its part by a session with itself. That must not stay.
     let late = cluster.proxy(2).stop_at("COMMIT PREPARED", Moment::Request);
     thread::scope(|scope| {
@@ -57,7 +58,7 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     assert!(has(&cluster.proxy(2).recorded(), "in_clear_text"));
 
     let authority = Authority::new()?;
-    for session in [&one, &two] {
+    for session in &admins {
         let directory = data_directory(session)?;
         authority.certify(&directory, HOST)?;
         write(&directory.join("shardman"), "root.crt", &authority.certificate())?;
@@ -74,7 +75,7 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
                  WHERE usename = 'shardman_node' AND NOT ssl";
     // A client's own connections are renewed when they are used next.
     assert_eq!(one.value(&read)?, "in_clear_text");
-    for (node, session) in [(1, &one), (2, &two)] {
+    for (node, session) in (1..).zip(&admins) {
         eventually("connections from before are gone", BOUND, || {
             let left = session.rows(plain)?;
             ensure!(left.is_empty(), "node {node} has {left:?}");
@@ -98,11 +99,9 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     assert!(one.run(&format!("SELECT pg_sleep(60), v FROM note WHERE id = {far}")).is_err());
     one.run("RESET statement_timeout")?;
     let left = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%' AND state = 'active'";
-    eventually(
-        "the statement is cancelled",
-        BOUND,
-        || Ok((two.integer(left)? == 0).then_some(())),
-    )?;
+    eventually("the statement is cancelled", BOUND, || {
+        Ok((admins[1].integer(left)? == 0).then_some(()))
+    })?;
     for node in [1, 2] {
         let recorded = cluster.proxy(node).recorded();
         assert!(recorded.len() > 100_000, "node {node}: {} bytes", recorded.len());
@@ -116,11 +115,9 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     one.value(&read)?;
     let open = "SELECT count(*) FROM pg_stat_activity
                 WHERE query LIKE '%shard%note%' AND usename = 'shardman_node'";
-    eventually(
-        "the idle session is closed",
-        BOUND,
-        || Ok((two.integer(open)? == 0).then_some(())),
-    )?;
+    eventually("the idle session is closed", BOUND, || {
+        Ok((admins[1].integer(open)? == 0).then_some(()))
+    })?;
     let log = std::fs::read_to_string(cluster.dir().join("node2.log"))?;
     let of_sessions = log.lines().filter(|line| line.contains("shardman of node"));
     let is_complaint = |line: &&str| ["SSL error", "could not"].iter().any(|it| line.contains(it));
@@ -129,24 +126,24 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     a_users_server(&cluster, &authority)?;
 
     // A certificate for another host, and one of another authority.
-    let directory = data_directory(&two)?;
+    let directory = data_directory(&admins[1])?;
     authority.certify(&directory, "127.0.0.3")?;
-    two.run("SELECT pg_reload_conf()")?;
+    admins[1].run("SELECT pg_reload_conf()")?;
     let text = refusal(&cluster, &read)?;
     assert!(text.contains("certificate") && text.contains("127.0.0.3"), "{text}");
     Authority::new()?.certify(&directory, HOST)?;
-    two.run("SELECT pg_reload_conf()")?;
+    admins[1].run("SELECT pg_reload_conf()")?;
     let text = refusal(&cluster, &read)?;
     assert!(text.contains("certificate"), "{text}");
     authority.certify(&directory, HOST)?;
-    two.run("SELECT pg_reload_conf()")?;
+    admins[1].run("SELECT pg_reload_conf()")?;
     eventually("the certificate counts", BOUND, || {
         Ok(cluster.session(1)?.value(&read).ok().filter(|v| v.len() > 100_000))
     })?;
 
     // A server that does not encrypt any more gets nothing.
-    two.run("ALTER SYSTEM SET ssl = off")?;
-    two.run("SELECT pg_reload_conf()")?;
+    admins[1].run("ALTER SYSTEM SET ssl = off")?;
+    admins[1].run("SELECT pg_reload_conf()")?;
     let text = refusal(&cluster, &read)?;
     assert!(text.contains("the server does not encrypt connections"), "{text}");
     Ok(())
@@ -154,7 +151,7 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
 
 /// The wrapper by itself has the options of libpq.
 fn a_users_server(cluster: &TestCluster, authority: &Authority) -> anyhow::Result<()> {
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let (one, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
     two.run(
         "CREATE VIEW own_connection AS SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()",
     )?;

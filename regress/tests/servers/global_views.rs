@@ -32,23 +32,24 @@ fn views_have_the_rows_of_all_nodes() -> anyhow::Result<()> {
     let config = &["shared_preload_libraries=shardman,pg_stat_statements"];
     let cluster = TestCluster::start(&Shape { nodes: 2, is_plain: false, config })?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let admin = cluster.superuser(1)?;
     one.run(
         "CREATE TABLE t (id integer PRIMARY KEY, v text) WITH (distributed_by = 'id', num_parts = 4);
          INSERT INTO t SELECT i, 'row ' || i FROM generate_series(1, 1000) AS i",
     )?;
     for (view, is_filled) in VIEWS {
         let (all, own) = (format!("shardman.gv_{view}"), format!("pg_{view}"));
-        ensure!(columns(&one, &all)? == columns(&one, &own)?, "{view} has other columns");
-        let nodes = one.value(&format!(
+        ensure!(columns(&admin, &all)? == columns(&admin, &own)?, "{view} has other columns");
+        let nodes = admin.value(&format!(
             "SELECT coalesce(string_agg(DISTINCT node_id::text, ' '), '') FROM {all}"
         ))?;
         ensure!(nodes == if is_filled { "1 2" } else { "" }, "{view}: of nodes \"{nodes}\"");
     }
 
     two.run("CREATE TABLE own (id integer); BEGIN; INSERT INTO own VALUES (1); PREPARE TRANSACTION 'mine'")?;
-    let prepared = one.value("SELECT node_id || ' ' || gid FROM shardman.gv_prepared_xacts")?;
+    let prepared = admin.value("SELECT node_id || ' ' || gid FROM shardman.gv_prepared_xacts")?;
     ensure!(prepared == "2 mine", "{prepared}");
-    let servers = one.value(
+    let servers = admin.value(
         "SELECT string_agg(format('%s %s %s', node_id, oldest_prepared > '0 s',
                                   disk_free BETWEEN 1 AND disk_size AND connections BETWEEN 1 AND max_connections),
                            ', ' ORDER BY node_id)
@@ -59,7 +60,7 @@ fn views_have_the_rows_of_all_nodes() -> anyhow::Result<()> {
 
     // The counters of a session reach the server's a moment after it has counted.
     eventually("the partitions' rows are counted", BOUND, || {
-        let found = one.value(
+        let found = admin.value(
             "SELECT format('%s %s %s %s', count(*), count(DISTINCT node_id), sum(rows), sum(rows_written))
              FROM shardman.stat_parts WHERE rel = 't'::regclass AND bytes > 0",
         )?;
@@ -72,10 +73,10 @@ fn views_have_the_rows_of_all_nodes() -> anyhow::Result<()> {
 fn statements_of_all_nodes_are_shown_without_the_commits_between_them() -> anyhow::Result<()> {
     let config = &["shared_preload_libraries=shardman,pg_stat_statements"];
     let cluster = TestCluster::start(&Shape { nodes: 2, is_plain: false, config })?;
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let (one, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     one.run("CREATE TABLE t (id integer PRIMARY KEY, n integer) WITH (distributed_by = 'id', num_parts = 4)")?;
     one.run("INSERT INTO t SELECT i, 0 FROM generate_series(1, 100) AS i")?;
-    for node in [&one, &two] {
+    for node in [&admin, &cluster.superuser(2)?] {
         node.run(
             "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; SELECT pg_stat_statements_reset()",
         )?;
@@ -83,12 +84,12 @@ fn statements_of_all_nodes_are_shown_without_the_commits_between_them() -> anyho
     for _ in 0..20 {
         one.run("BEGIN; UPDATE t SET n = n + 1; COMMIT")?;
     }
-    let updates = one.value(
+    let updates = admin.value(
         "SELECT count(DISTINCT node_id) FROM shardman.gv_stat_statements
          WHERE query ILIKE '%UPDATE%' AND calls >= 20",
     )?;
     ensure!(updates == "2", "UPDATE is shown of {updates} nodes");
-    let others = one.value(
+    let others = admin.value(
         "SELECT coalesce(string_agg(query, '; '), '') FROM shardman.gv_stat_statements
          WHERE query ~* '^(prepare|commit prepared|rollback prepared)'",
     )?;
@@ -100,8 +101,6 @@ fn statements_of_all_nodes_are_shown_without_the_commits_between_them() -> anyho
 fn only_monitors_see_the_statistics_of_all_nodes() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let one = cluster.session(1)?;
-    one.run("CREATE ROLE anyone; CREATE ROLE watcher IN ROLE pg_monitor; GRANT USAGE ON SCHEMA shardman TO anyone")?;
-    one.run("SET ROLE anyone")?;
     for statement in [
         "SELECT * FROM shardman.gv_stat_activity",
         "SELECT * FROM shardman.servers",
@@ -112,8 +111,9 @@ fn only_monitors_see_the_statistics_of_all_nodes() -> anyhow::Result<()> {
         let error = one.run(statement).err().map(|error| format!("{error:#}")).unwrap_or_default();
         ensure!(error.contains("permission denied"), "{statement}: {error}");
     }
-    one.run("SET ROLE watcher")?;
-    let nodes = one.value("SELECT count(DISTINCT node_id) FROM shardman.gv_stat_activity")?;
+    cluster.superuser(1)?.run("CREATE ROLE watcher LOGIN IN ROLE pg_monitor")?;
+    let watcher = cluster.session_as("watcher", 1)?;
+    let nodes = watcher.value("SELECT count(DISTINCT node_id) FROM shardman.gv_stat_activity")?;
     ensure!(nodes == "2", "{nodes}");
     Ok(())
 }

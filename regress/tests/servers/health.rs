@@ -30,9 +30,9 @@ fn is_well(session: &Session) -> anyhow::Result<()> {
 #[test]
 fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let [one, two] = [1, 2].map(|node| cluster.session(node));
+    let [one, two] = [1, 2].map(|node| cluster.superuser(node));
     let (one, two) = (one?, two?);
-    one.run(
+    cluster.session(1)?.run(
         "CREATE TABLE t (id integer, s text) WITH (distributed_by = 'id', num_parts = 6);
              CREATE INDEX t_s ON t (s)",
     )?;
@@ -80,7 +80,7 @@ fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
     is_well(&one)?;
 
     // A setting that a restart has changed.
-    let three = cluster.session(3)?;
+    let three = cluster.superuser(3)?;
     three.run("ALTER SYSTEM SET max_prepared_transactions = 0")?;
     drop(three);
     cluster.on_node("stop", 3)?;

@@ -32,7 +32,7 @@ impl CutOff {
         )?;
         let keys = [key_on_node(&cluster, "t", 3)?, key_on_node(&cluster, "t", 1)?];
         writer.run(&format!("BEGIN; INSERT INTO t VALUES ({}, 1), ({}, 1)", keys[0], keys[1]))?;
-        let third = cluster.session(3)?;
+        let third = cluster.superuser(3)?;
         let pid = third.value(
             "SELECT pid FROM pg_stat_activity
              WHERE usename = 'shardman_node' AND state = 'idle in transaction'",
@@ -47,7 +47,7 @@ impl CutOff {
         })?;
         let stopped = PausedProcess::stop(&pid)?;
         let first = cluster.session(1)?;
-        let recovery = PausedProcess::stop(&first.value(
+        let recovery = PausedProcess::stop(&cluster.superuser(1)?.value(
             "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
         )?)?;
         closer.run("ROLLBACK")?;
@@ -115,7 +115,7 @@ fn a_read_that_waited_for_what_was_in_doubt_sees_it() -> anyhow::Result<()> {
             std::thread::spawn(move || reader.integer(&query))
         })
         .collect();
-    let third = cut_off.cluster.session(3)?;
+    let third = cut_off.cluster.superuser(3)?;
     eventually("both wait for the transaction in doubt", BOUND, || {
         let waiting = third.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")?;
         Ok((waiting == 2).then_some(()))
@@ -134,7 +134,7 @@ fn commit_is_answered_when_recovery_has_finished_a_lost_participant() -> anyhow:
     let cut_off = CutOff::arrange()?;
     // Its connection breaks, and nobody but recovery comes back to it.
     let third = cut_off.cluster.session(3)?;
-    third.run(&format!("SELECT pg_terminate_backend({})", cut_off.pid))?;
+    cut_off.cluster.superuser(3)?.run(&format!("SELECT pg_terminate_backend({})", cut_off.pid))?;
     cut_off.stopped.resume();
     cut_off.recovery.resume();
     cut_off.commit.join().expect("no panic")?;
@@ -149,10 +149,10 @@ fn a_read_whose_snapshot_is_older_than_the_end_of_what_was_in_doubt_sees_it() ->
     let cut_off = CutOff::arrange()?;
     cut_off.cluster.on_node("kill", 1)?;
     cut_off.age()?;
-    let third = cut_off.cluster.session(3)?;
+    let third = cut_off.cluster.superuser(3)?;
     let gid = third.value("SELECT gid FROM shardman.in_doubt")?;
     // The reader has its snapshot, and stands still before it looks for what is in doubt.
-    let holder = cut_off.cluster.session(3)?;
+    let holder = cut_off.cluster.superuser(3)?;
     holder.run("BEGIN; LOCK TABLE pg_catalog.pg_locks IN ACCESS EXCLUSIVE MODE")?;
     let reader = cut_off.cluster.session(3)?;
     let reader_pid = reader.integer("SELECT pg_backend_pid()")?;

@@ -93,15 +93,14 @@ fn outcome(session: &Session, sql: &str) -> anyhow::Result<String> {
 fn internal_functions_check_their_caller() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let one = cluster.session(1)?;
+    cluster.superuser(1)?.run("CREATE ROLE guest LOGIN IN ROLE global")?;
     one.run(
-        "CREATE ROLE guest LOGIN IN ROLE global;
-         CREATE TABLE t1 (id int PRIMARY KEY) WITH (replicated);
+        "CREATE TABLE t1 (id int PRIMARY KEY) WITH (replicated);
          CREATE TABLE sharded (id int PRIMARY KEY, n serial) WITH (distributed_by = 'id', num_parts = 2);
          CREATE TABLE ranged (id int, n int, at date DEFAULT '2026-01-15') WITH (distributed_by = 'id', num_parts = 2, partition_by = 'at');
          CREATE TABLE ordinary (id int PRIMARY KEY); CREATE SCHEMA private",
     )?;
-    let port = cluster.port(1);
-    let guest = Session::open(&format!("host=127.0.0.1 port={port} user=guest dbname=postgres"))?;
+    let guest = cluster.session_as("guest", 1)?;
     let functions: Vec<Vec<String>> =
         one.rows(CALLS)?.into_iter().map(|row| row.into_iter().flatten().collect()).collect();
     for (name, _) in OPEN {

@@ -6,28 +6,24 @@ use regress::{Session, TestCluster, eventually, schemas_are_equal};
 
 const BOUND: Duration = Duration::from_secs(60);
 
-/// Three nodes with a table `t` of 6 partitions, of role `owner`.
+/// Three nodes with a table `t` of 6 partitions, and a role `other` without rights.
 struct Stage {
     cluster: TestCluster,
     nodes: Vec<Session>,
+    admins: Vec<Session>,
 }
 
 impl Stage {
     fn set() -> anyhow::Result<Self> {
-        let cluster = TestCluster::up(3)?;
+        let cluster = TestCluster::with_unusual_defaults(3)?;
         let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
+        let admins = (1..=3).map(|node| cluster.superuser(node)).collect::<Result<Vec<_>, _>>()?;
+        admins[0].run("SET shardman.broadcast_ddl = on; CREATE ROLE other LOGIN; RESET shardman.broadcast_ddl")?;
         nodes[0].run(
-            "SET shardman.broadcast_ddl = on;
-             CREATE ROLE owner; CREATE ROLE other; GRANT CREATE ON SCHEMA public TO owner;
-             RESET shardman.broadcast_ddl",
+            "CREATE TABLE t (id integer, b integer, s text) WITH (distributed_by = 'id', num_parts = 6);
+             INSERT INTO t SELECT i, i / 2, 's' || i FROM generate_series(1, 300) AS i",
         )?;
-        nodes[0].run(
-            "SET ROLE owner;
-             CREATE TABLE t (id integer, b integer, s text) WITH (distributed_by = 'id', num_parts = 6);
-             INSERT INTO t SELECT i, i / 2, 's' || i FROM generate_series(1, 300) AS i;
-             RESET ROLE",
-        )?;
-        Ok(Stage { cluster, nodes })
+        Ok(Stage { cluster, nodes, admins })
     }
 
     /// The last job's row, which must be the same on all nodes.
@@ -46,7 +42,7 @@ impl Stage {
     fn is_clean(&self, count: i64) -> anyhow::Result<()> {
         let mut leaves = 0;
         let mut digests = Vec::new();
-        for node in &self.nodes {
+        for node in &self.admins {
             let invalid = node.value(
                 "SELECT count(*) FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid
                  WHERE NOT indisvalid OR NOT indisready
@@ -82,9 +78,10 @@ fn an_index_is_built_concurrently_everywhere_or_nowhere() -> anyhow::Result<()> 
     let [one, two, _] = &stage.nodes[..] else { anyhow::bail!("three sessions") };
 
     // From any node, as the owner.
-    two.run("SET ROLE owner")?;
-    two.run("CREATE INDEX CONCURRENTLY t_b ON t (b, lower(s)) WHERE b > 3")?;
-    two.run("RESET ROLE")?;
+    let admin = &stage.admins[1];
+    admin.run("SET ROLE app")?;
+    admin.run("CREATE INDEX CONCURRENTLY t_b ON t (b, lower(s)) WHERE b > 3")?;
+    admin.run("RESET ROLE")?;
     assert_eq!(stage.last()?, "1 create_index success ");
     stage.is_clean(6)?;
     let options = one
@@ -96,15 +93,14 @@ fn an_index_is_built_concurrently_everywhere_or_nowhere() -> anyhow::Result<()> 
         ("CREATE INDEX CONCURRENTLY ON t (nothing)", "42703"),
         ("CREATE INDEX CONCURRENTLY t_b ON t (s)", "42P07"),
         ("CREATE UNIQUE INDEX CONCURRENTLY ON t (b)", "0A000"),
-        ("SET ROLE other; CREATE INDEX CONCURRENTLY ON t (s)", "25001"),
+        ("SELECT 1; CREATE INDEX CONCURRENTLY ON t (s)", "25001"),
         ("BEGIN; CREATE INDEX CONCURRENTLY ON t (s)", "25001"),
     ] {
         assert_eq!(two.failure(sql)?.code().code(), code, "{sql}");
-        two.run("ROLLBACK; RESET ROLE")?;
+        two.run("ROLLBACK")?;
     }
-    two.run("SET ROLE other")?;
-    assert_eq!(two.failure("CREATE INDEX CONCURRENTLY ON t (s)")?.code().code(), "42501");
-    two.run("RESET ROLE")?;
+    let other = stage.cluster.session_as("other", 2)?;
+    assert_eq!(other.failure("CREATE INDEX CONCURRENTLY ON t (s)")?.code().code(), "42501");
     two.run("CREATE INDEX CONCURRENTLY IF NOT EXISTS t_b ON t (s)")?;
     assert_eq!(stage.last()?, "1 create_index success ");
 
@@ -163,7 +159,7 @@ fn a_job_goes_on_when_its_driver_or_a_worker_is_killed() -> anyhow::Result<()> {
         })?;
 
         // Any worker, anywhere.
-        for node in &stage.nodes {
+        for node in &stage.admins {
             node.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'shardman job worker'")?;
         }
         let attempt = "SELECT attempt FROM shardman.cmd_log WHERE driver = 1";
@@ -188,6 +184,7 @@ fn a_job_goes_on_when_its_driver_or_a_worker_is_killed() -> anyhow::Result<()> {
     drop(obstacle);
     assert_eq!(wait(&stage.nodes[1], 1)?, "success");
     stage.nodes[0] = eventually("node 1 is back", BOUND, || Ok(Some(stage.cluster.session(1)?)))?;
+    stage.admins[0] = stage.cluster.superuser(1)?;
     assert_eq!(stage.last()?, "1 create_index success ");
     stage.is_clean(6)?;
 
@@ -196,8 +193,8 @@ fn a_job_goes_on_when_its_driver_or_a_worker_is_killed() -> anyhow::Result<()> {
     stage.nodes[1].run("ROLLBACK")?;
 
     // Who has no part in it has no say.
-    stage.nodes[1].run("SET ROLE other")?;
-    assert_eq!(stage.nodes[1].failure("SELECT shardman.cancel_cmd(1)")?.code().code(), "42501");
+    let other = stage.cluster.session_as("other", 2)?;
+    assert_eq!(other.failure("SELECT shardman.cancel_cmd(1)")?.code().code(), "42501");
     Ok(())
 }
 
@@ -248,7 +245,7 @@ fn partitions_lie_there(stage: &Stage) -> anyhow::Result<()> {
         for node in &stage.nodes {
             assert_eq!(node.integer(&sql)?, expected, "{kind}");
         }
-        schemas_are_equal(&stage.nodes)
+        schemas_are_equal(&stage.admins)
     };
     one.run(
         "CREATE TABLE spaced (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 6);
@@ -276,7 +273,7 @@ fn partitions_lie_there(stage: &Stage) -> anyhow::Result<()> {
         for node in &stage.nodes {
             assert_eq!(node.value(sql)?, space);
         }
-        schemas_are_equal(&stage.nodes)
+        schemas_are_equal(&stage.admins)
     };
     lies("ts")?;
     two.run("ALTER TABLE copied SET TABLESPACE pg_default")?;
@@ -304,27 +301,30 @@ fn a_tablespace_is_made_on_every_node_or_on_none() -> anyhow::Result<()> {
     let sql = format!(
         "CREATE TABLESPACE ts LOCATION '{place}/n{{rgid}}' WITH (global, seq_page_cost = 2)"
     );
-    make(&stage.nodes[0], "n1")?;
-    make(&stage.nodes[0], "n2")?;
+    make(&stage.admins[0], "n1")?;
+    make(&stage.admins[0], "n2")?;
     // The third has no directory.
-    let failure = stage.nodes[0].failure(&sql)?;
+    let failure = stage.admins[0].failure(&sql)?;
     assert_eq!(failure.code().code(), "58P01", "{failure}");
     assert_eq!(spaces()?, 0);
-    make(&stage.nodes[0], "n3")?;
-    stage.nodes[1].run(&sql)?;
+    make(&stage.admins[0], "n3")?;
+    stage.admins[1].run(&sql)?;
     assert_eq!(spaces()?, 3);
-    assert_eq!(stage.nodes[2].failure(&sql)?.code().code(), "42710");
+    assert_eq!(stage.admins[2].failure(&sql)?.code().code(), "42710");
     assert_eq!(spaces()?, 3, "what another job has made stays");
     // It stays the same on every node, under its name.
-    stage.nodes[2].run("ALTER TABLESPACE ts SET (random_page_cost = 3)")?;
+    stage.admins[2].run("ALTER TABLESPACE ts SET (random_page_cost = 3)")?;
     let options = "SELECT array_to_string(spcoptions, ' ') FROM pg_tablespace WHERE spcname = 'ts'";
     for node in &stage.nodes {
         assert_eq!(node.value(options)?, "seq_page_cost=2 random_page_cost=3");
     }
-    let rename = stage.nodes[0].failure("ALTER TABLESPACE ts RENAME TO ts2")?;
+    let rename = stage.admins[0].failure("ALTER TABLESPACE ts RENAME TO ts2")?;
     assert_eq!(rename.code().code(), "2BP01", "{rename}");
+    stage.admins[0].run(
+        "SET shardman.broadcast_ddl = on; GRANT CREATE ON TABLESPACE ts TO app; RESET shardman.broadcast_ddl",
+    )?;
     partitions_lie_there(&stage)?;
-    stage.nodes[0].run("DROP TABLESPACE ts")?;
+    stage.admins[0].run("DROP TABLESPACE ts")?;
     assert_eq!(spaces()?, 0);
     Ok(())
 }

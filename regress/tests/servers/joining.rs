@@ -1,10 +1,10 @@
 //! Which servers may join, and what a newcomer receives.
 
 use anyhow::ensure;
-use regress::{Shape, TestCluster};
+use regress::{ORDINARY_ROLE, Shape, TestCluster};
 
 fn standalone(config: &[&str]) -> anyhow::Result<TestCluster> {
-    TestCluster::start(&Shape { nodes: 1, is_plain: true, config })
+    TestCluster::untouched(&Shape { nodes: 1, is_plain: true, config })
 }
 
 const PRELOADED: &str = "shared_preload_libraries=shardman";
@@ -27,9 +27,9 @@ fn the_extension_must_be_preloaded_and_in_its_database() -> anyhow::Result<()> {
 #[test]
 fn a_server_that_does_not_fit_is_refused_with_the_reason() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
-    let member = cluster.session(1)?;
+    let member = cluster.superuser(1)?;
     let refusal = |server: &TestCluster| {
-        let connstr = server.connstr(1);
+        let connstr = server.superuser_connstr(1);
         member.failure(&format!("SELECT shardman.add_node('{connstr}')"))
     };
 
@@ -83,9 +83,9 @@ fn a_newcomer_receives_every_sharded_table_and_serves_it() -> anyhow::Result<()>
     let cluster = TestCluster::up(2)?;
     let make_owner = "CREATE ROLE owner; GRANT CREATE ON SCHEMA public TO owner";
     for node in 1..=2 {
-        cluster.session(node)?.run(make_owner)?;
+        cluster.superuser(node)?.run(make_owner)?;
     }
-    let first = cluster.session(1)?;
+    let first = cluster.superuser(1)?;
     first.run(
         r#"SET ROLE owner;
            CREATE TABLE root (id integer PRIMARY KEY, note text DEFAULT 'none') WITH (distributed_by = 'id', num_parts = 4, fillfactor = 80);
@@ -119,10 +119,12 @@ fn a_newcomer_receives_every_sharded_table_and_serves_it() -> anyhow::Result<()>
     regress::jobs::succeeded(&cluster, first.integer(job)?)?;
     let share = "SELECT count(*) FROM shardman.parts WHERE rel = 'root'::regclass AND node_id = 3";
     assert_eq!(newcomer.integer(share)?, 1);
-    assert_eq!(newcomer.integer("SELECT sum(id) FROM root")?, 5050);
+    let owner = server.session(1)?;
+    owner.run("SET ROLE owner")?;
+    assert_eq!(owner.integer("SELECT sum(id) FROM root")?, 5050);
     let joined =
         r#"SELECT count(*) FROM root JOIN "With ""quotes""" ON id = "K" WHERE v = 'v' || id"#;
-    assert_eq!(newcomer.integer(joined)?, 100);
+    assert_eq!(owner.integer(joined)?, 100);
     for table in ["root", r#""With ""quotes""""#] {
         let describe = format!(
             "SELECT shardman.describe_table('{table}'::regclass)::text || relowner::regrole
@@ -134,12 +136,14 @@ fn a_newcomer_receives_every_sharded_table_and_serves_it() -> anyhow::Result<()>
     assert_eq!(newcomer.value(map)?, first.value(map)?);
 
     // New tables are spread over all three, and ids go on from where they were.
-    newcomer.run("CREATE TABLE later (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;
+    server
+        .session_as(ORDINARY_ROLE, 1)?
+        .run("CREATE TABLE later (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;
     for node in [&first, &cluster.session(2)?, &newcomer] {
         let held = "SELECT count(*) FROM shardman.parts WHERE rel = 'later'::regclass AND node_id = shardman.my_id()";
         assert_eq!(node.integer(held)?, 2);
     }
-    newcomer.run("UPDATE root SET note = 'seen' WHERE id <= 10")?;
+    owner.run("UPDATE root SET note = 'seen' WHERE id <= 10")?;
     assert_eq!(first.integer("SELECT count(*) FROM root WHERE note = 'seen'")?, 10);
     Ok(())
 }
@@ -148,7 +152,7 @@ fn a_newcomer_receives_every_sharded_table_and_serves_it() -> anyhow::Result<()>
 fn the_password_for_a_newcomer_is_shown_to_nobody() -> anyhow::Result<()> {
     let config = &["log_statement=all", "log_min_duration_statement=0"];
     let cluster = TestCluster::start(&Shape { nodes: 1, is_plain: false, config })?;
-    let one = cluster.session(1)?;
+    let one = cluster.superuser(1)?;
     // A server that is not there: the statement fails, and is logged with its error.
     one.failure("SELECT shardman.add_node('host=127.0.0.1 port=1 user=u password=open_sesame')")?;
     one.failure("SELECT shardman.add_node('postgresql://u:open_sesame@127.0.0.1:1/d')")?;

@@ -112,7 +112,7 @@ fn a_coordinator_that_only_seemed_lost_hears_that_it_was_given_up() -> anyhow::R
         stage.cluster.proxy(1).refuse(true);
         stage.wait_until_finished(&[2])?;
         // Nobody is prepared now, but what node 3 promised still matters.
-        stage.cluster.session(3)?.run("SELECT shardman.recover_xacts()")?;
+        stage.cluster.superuser(3)?.run("SELECT shardman.recover_xacts()")?;
         stop.release();
         Ok(())
     })?;
@@ -141,7 +141,7 @@ fn what_nobody_knows_is_shown_and_left_to_the_operator() -> anyhow::Result<()> {
         Ok(())
     })?;
     assert!(told.is_err(), "a killed server told something");
-    let two = stage.cluster.session(2)?;
+    let two = stage.cluster.superuser(2)?;
     let in_doubt = |session: &Session| -> anyhow::Result<Vec<Option<String>>> {
         eventually("what is known is noted", BOUND, || {
             let rows = session.rows(
@@ -187,7 +187,7 @@ fn an_operator_cannot_decide_against_a_node_that_knows() -> anyhow::Result<()> {
     let stop = stage.cluster.proxy(3).stop_at("COMMIT PREPARED 'sc_", Moment::Request);
     let ((), told) = stage.with_client(|| {
         stop.wait(BOUND)?;
-        let three = stage.cluster.session(3)?;
+        let three = stage.cluster.superuser(3)?;
         let gid = three.value("SELECT gid FROM shardman.in_doubt")?;
         let sql = format!("SELECT shardman.resolve_in_doubt('{gid}', 'abort')");
         let refused = three.failure(&sql)?;

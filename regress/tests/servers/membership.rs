@@ -37,7 +37,7 @@ fn status_nodes_and_tables_answer_from_any_node() -> anyhow::Result<()> {
     session
         .run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 6)")?;
     for node in 1..=3 {
-        let connstr = cluster.connstr(node);
+        let connstr = cluster.superuser_connstr(node);
         let status = cluster.ctl(&["status", &connstr])?;
         assert_eq!(status["asked_node"], cluster.member_id(node)?);
         assert_eq!(status["sharded_tables"], 1);
@@ -80,15 +80,16 @@ fn a_node_that_is_added_has_the_tables_that_exist() -> anyhow::Result<()> {
 #[test]
 fn a_second_founding_and_a_second_joining_are_refused() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let (first, second) = (cluster.session(1)?, cluster.session(2)?);
+    let (first, second) = (cluster.superuser(1)?, cluster.superuser(2)?);
     let address = |node| format!("host=127.0.0.1 port={} dbname=postgres", cluster.port(node));
     let again = first.failure(&format!("SELECT shardman.create_cluster('{}')", address(1)))?;
     assert_eq!(again.code().code(), "55000", "{again}");
-    let again = first.failure(&format!("SELECT shardman.add_node('{}')", cluster.connstr(2)))?;
+    let again =
+        first.failure(&format!("SELECT shardman.add_node('{}')", cluster.superuser_connstr(2)))?;
     assert!(!again.code().code().starts_with("XX"), "{again}");
     let again = second.failure(&format!(
         "SELECT shardman.join_cluster('{}', '{}')",
-        cluster.connstr(1),
+        cluster.superuser_connstr(1),
         address(2)
     ))?;
     assert!(!again.code().code().starts_with("XX"), "{again}");
@@ -100,7 +101,7 @@ fn a_second_founding_and_a_second_joining_are_refused() -> anyhow::Result<()> {
 fn a_newcomer_can_join_by_itself() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
     // A second set of servers, with a founder that knows of nobody yet.
-    let newcomer = TestCluster::start(&regress::Shape {
+    let newcomer = TestCluster::untouched(&regress::Shape {
         nodes: 1,
         is_plain: true,
         config: &["shared_preload_libraries=shardman", "shardman.database=postgres"],
@@ -108,7 +109,7 @@ fn a_newcomer_can_join_by_itself() -> anyhow::Result<()> {
     let session = newcomer.session(1)?;
     session.run("CREATE EXTENSION shardman")?;
     let own = format!("host=127.0.0.1 port={} dbname=postgres", newcomer.port(1));
-    let join = format!("SELECT shardman.join_cluster('{}', '{own}')", cluster.connstr(1));
+    let join = format!("SELECT shardman.join_cluster('{}', '{own}')", cluster.superuser_connstr(1));
     let id = session.integer(&join)?;
     for connection in [&session, &cluster.session(1)?] {
         eventually("the newcomer is active", BOUND, || {
@@ -123,7 +124,7 @@ fn a_newcomer_can_join_by_itself() -> anyhow::Result<()> {
 fn status_says_which_node_does_not_answer() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     cluster.on_node("kill", 3)?;
-    let nodes = cluster.ctl(&["nodes", &cluster.connstr(1)])?;
+    let nodes = cluster.ctl(&["nodes", &cluster.superuser_connstr(1)])?;
     let lost = cluster.member_id(3)?;
     for entry in nodes.as_array().context("a list of nodes")? {
         let is_lost = entry["id"].as_i64() == Some(lost);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use regress::{Session, Shape, TestCluster, db_error, eventually, jobs};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, db_error, eventually, jobs};
 
 const BOUND: Duration = Duration::from_secs(100);
 
@@ -12,17 +12,21 @@ const BOUND: Duration = Duration::from_secs(100);
 struct Stage {
     cluster: TestCluster,
     session: Session,
+    admin: Session,
 }
 
 impl Stage {
     fn set(config: &[&str]) -> anyhow::Result<Self> {
-        let cluster = TestCluster::start(&Shape { nodes: 2, is_plain: false, config })?;
-        let session = cluster.session(1)?;
+        Self::on(TestCluster::start(&Shape { nodes: 2, is_plain: false, config })?)
+    }
+
+    fn on(cluster: TestCluster) -> anyhow::Result<Self> {
+        let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
         session.run(
             "CREATE TABLE item (id bigint PRIMARY KEY, v integer, w text) WITH (distributed_by = 'id', num_parts = 2);
              INSERT INTO item SELECT i, i, 'w' || i FROM generate_series(1, 1000) AS i",
         )?;
-        Ok(Stage { cluster, session })
+        Ok(Stage { cluster, session, admin })
     }
 
     fn node_of(&self, partition: i64) -> anyhow::Result<i64> {
@@ -33,7 +37,7 @@ impl Stage {
 
     /// Begins to move a partition to the other node.
     fn moves(&self, partition: i64) -> anyhow::Result<i64> {
-        self.session.integer(&format!(
+        self.admin.integer(&format!(
             "SELECT shardman.move_part(part_name, 3 - node_id) FROM shardman.parts
              WHERE rel = 'item'::regclass AND pnum = {partition}"
         ))
@@ -69,7 +73,7 @@ impl Stage {
                 session.rows("SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid")?;
             ensure!(invalid.is_empty(), "not valid on node {node}: {invalid:?}");
         }
-        let left = self.session.rows("SELECT * FROM shardman.leftovers()")?;
+        let left = self.admin.rows("SELECT * FROM shardman.leftovers()")?;
         ensure!(left.is_empty(), "left: {left:?}");
         Ok(())
     }
@@ -85,7 +89,7 @@ fn a_move_names_the_transactions_that_it_waits_for() -> anyhow::Result<()> {
     manager.run("CREATE TABLE own (a integer); BEGIN; INSERT INTO own VALUES (1); PREPARE TRANSACTION 'of the manager'")?;
     std::thread::sleep(Duration::from_millis(1100));
     let job = stage.moves(0)?;
-    jobs::says(&stage.cluster, job, &format!("process {pid} of role \"postgres\""))?;
+    jobs::says(&stage.cluster, job, &format!("process {pid} of role \"{ORDINARY_ROLE}\""))?;
     jobs::says(&stage.cluster, job, "prepared transaction \"of the manager\"")?;
     writer.run("COMMIT")?;
     manager.run("COMMIT PREPARED 'of the manager'")?;
@@ -96,7 +100,7 @@ fn a_move_names_the_transactions_that_it_waits_for() -> anyhow::Result<()> {
     // One that has read keeps the switch waiting, and nobody else.
     let (reader, pid) = stage.transaction("SELECT count(*) FROM item")?;
     let job = stage.moves(0)?;
-    jobs::says(&stage.cluster, job, &format!("process {pid} of role \"postgres\""))?;
+    jobs::says(&stage.cluster, job, &format!("process {pid} of role \"{ORDINARY_ROLE}\""))?;
     eventually("statements go on between the tries", BOUND, || {
         Ok(stage.session.run("UPDATE item SET v = v + 1 WHERE id < 10").is_ok().then_some(()))
     })?;
@@ -133,7 +137,7 @@ fn a_move_begins_while_catalogs_change() -> anyhow::Result<()> {
 
 #[test]
 fn moves_and_index_builds_of_a_table_go_one_after_the_other() -> anyhow::Result<()> {
-    let stage = Stage::set(&[])?;
+    let stage = Stage::on(TestCluster::with_unusual_defaults(2)?)?;
     let last = stage.last_job()?;
     // The build waits for this one, and the move for the build.
     let (writer, _) = stage.transaction("UPDATE item SET v = v + 1 WHERE id = 1")?;
@@ -185,7 +189,7 @@ fn moves_and_index_builds_of_a_table_go_one_after_the_other() -> anyhow::Result<
 
 #[test]
 fn a_move_waits_for_a_change_of_the_schema() -> anyhow::Result<()> {
-    let stage = Stage::set(&[])?;
+    let stage = Stage::on(TestCluster::with_unusual_defaults(2)?)?;
     let (change, _) = stage.transaction("ALTER TABLE item ADD COLUMN x integer DEFAULT 7")?;
     let job = stage.moves(0)?;
     eventually("the move's driver is at work", BOUND, || {
@@ -204,7 +208,7 @@ fn a_rebalancing_tries_again_what_fails_and_says_why_it_did() -> anyhow::Result<
     let stage = Stage::set(&["item.is_refused=on"])?;
     let refuse = |is_refused: bool| -> anyhow::Result<()> {
         for node in 1..=2 {
-            let session = stage.cluster.session(node)?;
+            let session = stage.cluster.superuser(node)?;
             session.run(&format!("ALTER SYSTEM SET item.is_refused = '{is_refused}'"))?;
             session.run("SELECT pg_reload_conf()")?;
         }
@@ -232,7 +236,7 @@ fn a_rebalancing_tries_again_what_fails_and_says_why_it_did() -> anyhow::Result<
         }
     })?;
     refuse(true)?;
-    let connstr = stage.cluster.connstr(1);
+    let connstr = stage.cluster.superuser_connstr(1);
     let drained = ["nodes", "drain", "--id", "1", "--watch", "--connstr", &connstr];
     let drained = stage.cluster.ctl_output(&drained)?;
     ensure!(!drained.status.success(), "shardmanctl took it for a success");
@@ -247,7 +251,7 @@ fn a_rebalancing_tries_again_what_fails_and_says_why_it_did() -> anyhow::Result<
     ))?;
     ensure!(tries == 3, "{tries} tries");
 
-    let drain = stage.session.integer("SELECT shardman.drain_node(1)")?;
+    let drain = stage.admin.integer("SELECT shardman.drain_node(1)")?;
     eventually("a move has failed", BOUND, || {
         let rows = stage.session.rows(&format!(
             "SELECT FROM shardman.cmd_log WHERE id > {drain} AND cmd_type = 'move' AND status = 'failed'"
@@ -347,12 +351,14 @@ fn a_move_succeeds_though_its_publication_is_dropped_at_its_end() -> anyhow::Res
     let (reader, _) = stage.transaction("SELECT count(*) FROM item")?;
     let job = stage.moves(0)?;
     jobs::says(&stage.cluster, job, "the switch waits")?;
-    let (other, pid) = stage.transaction("")?;
+    let admin = || stage.cluster.superuser(u16::try_from(source)?);
+    let (other, watcher) = (admin()?, admin()?);
+    let pid = other.integer("BEGIN; SELECT pg_backend_pid()")?;
     let name = other.value("SELECT pubname FROM pg_publication")?;
     other.run(&format!("COMMENT ON PUBLICATION {name} IS 'locked'"))?;
     reader.run("COMMIT")?;
     eventually("the driver wants to drop it", BOUND, || {
-        let waiting = reader.integer(&format!(
+        let waiting = watcher.integer(&format!(
             "SELECT count(*) FROM pg_stat_activity WHERE {pid} = ANY (pg_blocking_pids(pid)) AND query ~ 'move_work'"
         ))?;
         Ok((waiting > 0).then_some(()))
@@ -365,7 +371,7 @@ fn a_move_succeeds_though_its_publication_is_dropped_at_its_end() -> anyhow::Res
 
 #[test]
 fn rows_move_that_a_check_which_is_not_valid_would_refuse() -> anyhow::Result<()> {
-    let stage = Stage::set(&[])?;
+    let stage = Stage::on(TestCluster::with_unusual_defaults(2)?)?;
     stage.session.run("ALTER TABLE item ADD CONSTRAINT small CHECK (v < 5) NOT VALID")?;
     for partition in [0, 1] {
         jobs::succeeded(&stage.cluster, stage.moves(partition)?)?;

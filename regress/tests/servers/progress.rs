@@ -32,7 +32,7 @@ fn all_nodes_see_how_far_a_table_is_replicated() -> anyhow::Result<()> {
 
 fn halfway_through(statement: &str) -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let (one, two, admin) = (cluster.session(1)?, cluster.session(2)?, cluster.superuser(2)?);
     one.run(SLOW_TABLE)?;
     let holders = [cluster.session(1)?, cluster.session(2)?];
     for holder in &holders {
@@ -42,7 +42,7 @@ fn halfway_through(statement: &str) -> anyhow::Result<()> {
         let running = scope.spawn(|| one.run(statement));
         let seen = eventually("half of it is shown", BOUND, || {
             ensure!(!running.is_finished(), "the statement has ended");
-            Ok((two.integer(HALFWAY)? == 1).then_some(()))
+            Ok((admin.integer(HALFWAY)? == 1).then_some(()))
         });
         for holder in &holders {
             holder.run("SELECT pg_advisory_unlock(7)")?;
@@ -51,14 +51,14 @@ fn halfway_through(statement: &str) -> anyhow::Result<()> {
         seen
     })?;
     assert_eq!(two.integer("SELECT count(*) FROM slow")?, 20_000);
-    assert_eq!(two.integer("SELECT count(*) FROM shardman.gv_stat_progress_copy")?, 0);
+    assert_eq!(admin.integer("SELECT count(*) FROM shardman.gv_stat_progress_copy")?, 0);
     Ok(())
 }
 
 #[test]
 fn progress_of_postgresql_is_shown_of_all_nodes() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let (one, two) = (cluster.session(1)?, cluster.superuser(2)?);
     one.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2)")?;
     for view in ["analyze", "basebackup", "cluster", "create_index", "vacuum"] {
         let none = format!("SELECT count(*) FROM shardman.gv_stat_progress_{view}");
@@ -88,7 +88,7 @@ fn commands_say_on_a_terminal_how_far_they_are() -> anyhow::Result<()> {
         "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
          INSERT INTO t SELECT generate_series(1, 3000)",
     )?;
-    let connstr = cluster.connstr(1);
+    let connstr = cluster.superuser_connstr(1);
     let path = |name| cluster.dir().join(name).display().to_string();
     let (saved, dumped) = (path("saved"), path("dump.sql"));
     for (command, option, file, expected) in [

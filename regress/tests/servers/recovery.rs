@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use regress::{Session, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(60);
 const TABLE: &str =
@@ -25,7 +25,7 @@ fn leaf_and_key(cluster: &TestCluster, node: u16) -> anyhow::Result<(String, i64
 
 /// The present life of node `node`.
 fn life(cluster: &TestCluster, node: u16) -> anyhow::Result<String> {
-    let directory = cluster.session(node)?.value("SHOW data_directory")?;
+    let directory = cluster.superuser(node)?.value("SHOW data_directory")?;
     let lives = std::fs::read_to_string(format!("{directory}/shardman/lives"))?;
     Ok(lives.lines().last().context("no life is entered")?.to_owned())
 }
@@ -40,7 +40,7 @@ fn prepare_by_hand(
 ) -> anyhow::Result<i64> {
     let (leaf, key) = leaf_and_key(cluster, node)?;
     cluster.node_session(node)?.run(&format!(
-        "BEGIN; SET shardman.effective_user TO 'postgres';
+        "BEGIN; SET shardman.effective_user TO '{ORDINARY_ROLE}';
          INSERT INTO shardman_data.{leaf} VALUES ({key}, 'late');
          PREPARE TRANSACTION 'sc_1_{name}_0_{participants}'"
     ))?;
@@ -73,7 +73,7 @@ fn a_participant_whose_coordinator_decided_is_committed() -> anyhow::Result<()> 
     // phase: its own transaction with the decision row, and a participant.
     let (xid, life) = (first.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
     let key = prepare_by_hand(&cluster, 2, &format!("{life}_{xid}"), "2")?;
-    first.run(&format!(
+    cluster.superuser(1)?.run(&format!(
         "INSERT INTO shardman.commit_decision VALUES (1, {life}, {xid}, '{{2}}', NULL, now())"
     ))?;
     wait_until_none_is_in_doubt(&cluster, 2)?;
@@ -107,7 +107,7 @@ fn a_running_coordinator_and_an_unknown_transaction_are_left_alone() -> anyhow::
     let second = cluster.session(2)?;
     // Older than the grace period, and looked at again by hand.
     wait_until_old(&second)?;
-    let other = cluster.session(1)?;
+    let other = cluster.superuser(1)?;
     assert_eq!(other.integer("SELECT shardman.recover_xacts()")?, 0);
     assert_eq!(second.integer("SELECT count(*) FROM shardman.in_doubt")?, 1);
     // Over without a decision: now it goes.
@@ -133,7 +133,7 @@ fn a_silent_node_does_not_keep_the_others_waiting() -> anyhow::Result<()> {
         let sessions =
             "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_prepared_xacts%'
                         AND usename = 'shardman_node'";
-        Ok((cluster.session(3)?.integer(sessions)? > 0).then_some(()))
+        Ok((cluster.superuser(3)?.integer(sessions)? > 0).then_some(()))
     })?;
     cluster.on_node("pause", 3)?;
     let (xid, life) = (first.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
@@ -161,7 +161,7 @@ fn a_transaction_id_that_a_crash_gave_again_does_not_decide_for_the_former_one()
     let present = life(&cluster, 1)?;
     assert_ne!(former, present);
     let third = cluster.session(3)?;
-    first.run(&format!(
+    cluster.superuser(1)?.run(&format!(
         "INSERT INTO shardman.commit_decision VALUES (1, {present}, {xid}, '{{3}}', NULL, now())"
     ))?;
     let key = prepare_by_hand(&cluster, 2, &format!("{former}_{xid}"), "2")?;
@@ -173,7 +173,7 @@ fn a_transaction_id_that_a_crash_gave_again_does_not_decide_for_the_former_one()
 #[test]
 fn killing_nodes_during_transfers_keeps_the_sum_and_leaves_nothing_prepared() -> anyhow::Result<()>
 {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE account (id integer PRIMARY KEY, balance bigint) WITH (distributed_by = 'id', num_parts = 6);

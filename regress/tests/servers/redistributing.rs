@@ -183,7 +183,7 @@ fn under_load(
 
 /// Nothing is left of jobs, and all nodes have the same.
 fn nothing_is_left(cluster: &TestCluster) -> anyhow::Result<()> {
-    let sessions = [cluster.session(1)?, cluster.session(2)?, cluster.session(3)?];
+    let sessions = [cluster.superuser(1)?, cluster.superuser(2)?, cluster.superuser(3)?];
     regress::schemas_are_equal(&sessions)?;
     for session in &sessions {
         let left = session.rows(
@@ -198,7 +198,7 @@ fn nothing_is_left(cluster: &TestCluster) -> anyhow::Result<()> {
 
 #[test]
 fn a_table_gets_other_partitions_while_it_is_written() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(&format!(
         "CREATE TABLE account (old int, id bigint PRIMARY KEY, owner bigint NOT NULL, sum bigint NOT NULL CHECK (sum > -1000000))
@@ -208,7 +208,7 @@ fn a_table_gets_other_partitions_while_it_is_written() -> anyhow::Result<()> {
          INSERT INTO account SELECT g, g % 50, 7 FROM generate_series(1, {ROWS}) AS g"
     ))?;
     // A moved partition has no trace of the dropped column.
-    let moved = session.integer(
+    let moved = cluster.superuser(1)?.integer(
         "SELECT shardman.move_part(part_name, 1 + node_id % 3) FROM shardman.parts
          WHERE rel = 'account'::regclass ORDER BY part_name LIMIT 1",
     )?;
@@ -293,7 +293,7 @@ fn a_job_that_makes_partitions_anew_survives_or_leaves_nothing() -> anyhow::Resu
         anyhow::Ok(std::thread::spawn(move || session.run(&sql)))
     };
     let end_workers = |node: u16| {
-        cluster.session(node)?.run(
+        cluster.superuser(node)?.run(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'shardman job worker'",
         )
     };
@@ -364,7 +364,7 @@ fn a_job_that_makes_partitions_anew_survives_or_leaves_nothing() -> anyhow::Resu
 
 #[test]
 fn truncated_and_cascaded_rows_do_not_come_back() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(GROUP)?;
     // Its snapshot lacks these rows.

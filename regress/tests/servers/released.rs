@@ -103,7 +103,7 @@ fn opens(folder: &Path) -> anyhow::Result<()> {
     }
     // One node after the other gets what is new in SQL, whatever the others have.
     let fresh = TestCluster::up(1)?;
-    let expected = catalog(&fresh.session(1)?)?;
+    let expected = catalog(&fresh.superuser(1)?)?;
     for node in 1..=3 {
         let session = cluster.session(node)?;
         session.run("ALTER EXTENSION shardman UPDATE")?;
@@ -129,7 +129,7 @@ fn opens(folder: &Path) -> anyhow::Result<()> {
 fn what_releases_offered_to_programs_is_still_there() -> anyhow::Result<()> {
     let fresh = TestCluster::up(1)?;
     let offered = std::fs::read_to_string(folder("offered.sql"))?;
-    let today = fresh.session(1)?.rows(&offered)?.concat();
+    let today = fresh.superuser(1)?.rows(&offered)?.concat();
     for release in releases()? {
         let promised = std::fs::read_to_string(folder(&release).join("offered.txt"))?;
         let missing: Vec<_> =

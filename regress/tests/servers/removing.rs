@@ -18,9 +18,10 @@ fn remove(session: &Session, arguments: &str) -> anyhow::Result<(String, String)
 #[test]
 fn a_node_leaves_and_is_no_member_any_more() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let [one, two, three] = [1, 2, 3].map(|node| cluster.session(node));
+    let [one, two, three] = [1, 2, 3].map(|node| cluster.superuser(node));
     let (one, two, three) = (one?, two?, three?);
-    one.run(
+    let owner = cluster.session(1)?;
+    owner.run(
         "CREATE TABLE t (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 6);
              INSERT INTO t SELECT generate_series(1, 60)",
     )?;
@@ -31,13 +32,11 @@ fn a_node_leaves_and_is_no_member_any_more() -> anyhow::Result<()> {
     assert!(refused.message().contains("holds 2 partitions"), "{refused}");
     assert_eq!(one.value("SELECT count(*) FROM shardman.nodes")?, "3");
     assert_eq!(one.failure("SELECT shardman.rm_node(9)")?.code().code(), "42704");
-    one.run("CREATE ROLE nobody; SET ROLE nobody")?;
-    assert_eq!(one.failure("SELECT shardman.rm_node(3)")?.code().code(), "42501");
-    one.run("RESET ROLE; DROP ROLE nobody")?;
+    assert_eq!(owner.failure("SELECT shardman.rm_node(3)")?.code().code(), "42501");
 
     // An empty one goes, also when it is asked itself.
     cluster.dev(&["add"])?;
-    let four = cluster.session(4)?;
+    let four = cluster.superuser(4)?;
     assert_eq!(four.failure("SELECT shardman.leave_cluster()")?.code().code(), "55000");
     let job = four.integer("SELECT shardman.rm_node(4)")?;
     let (status, message) = (
@@ -55,17 +54,18 @@ fn a_node_leaves_and_is_no_member_any_more() -> anyhow::Result<()> {
             Ok((voters == "{1,2,3}").then_some(()))
         })?;
     }
-    let four = cluster.session(4)?;
+    let four = cluster.superuser(4)?;
     assert_eq!(four.value("SELECT coalesce(shardman.my_id()::text, 'none')")?, "none");
-    one.run("CREATE TABLE u (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;
+    owner.run("CREATE TABLE u (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;
 
     // It may come back, as another node.
     four.run("DROP EXTENSION shardman CASCADE")?;
     drop(four);
-    let four = cluster.session(4)?;
+    let four = cluster.superuser(4)?;
     four.run("DROP TABLE IF EXISTS t; CREATE EXTENSION shardman")?;
     drop(four);
-    let id = one.integer(&format!("SELECT shardman.add_node('{}')", cluster.connstr(4)))?;
+    let id =
+        one.integer(&format!("SELECT shardman.add_node('{}')", cluster.superuser_connstr(4)))?;
     assert_eq!(id, 5);
 
     // One that is away does not hear of it, and is refused when it is back.
@@ -78,22 +78,22 @@ fn a_node_leaves_and_is_no_member_any_more() -> anyhow::Result<()> {
     assert_eq!(status, "done", "{message}");
     assert!(message.contains("could not be told"), "{message}");
     cluster.on_node("start", 4)?;
-    let four = eventually("its server is back", BOUND, || Ok(Some(cluster.session(4)?)))?;
+    let four = eventually("its server is back", BOUND, || Ok(Some(cluster.superuser(4)?)))?;
     eventually("it knows", BOUND, || {
         let status = four.value("SELECT shardman.raft_status_json()")?;
         Ok(status.contains("removed from the cluster").then_some(()))
     })?;
-    let failure = four.failure("SELECT count(*) FROM t")?;
+    let failure = cluster.session(4)?.failure("SELECT count(*) FROM t")?;
     let told = format!("{} {}", failure.message(), failure.detail().unwrap_or_default());
     assert!(told.contains("was removed from the cluster"), "{failure:?}");
     four.run("SELECT shardman.leave_cluster()")?;
-    let connstr = cluster.connstr(1);
+    let connstr = cluster.superuser_connstr(1);
     let refused = cluster.ctl_output(&["nodes", "rm", &connstr, "--id", "3"])?;
     assert!(!refused.status.success());
     let told = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(told.contains("\"node3\" holds 4 partitions"), "{told}");
-    assert_eq!(one.value("SELECT count(*) FROM t")?, "60");
-    one.run("CREATE TABLE v (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;
+    assert_eq!(owner.value("SELECT count(*) FROM t")?, "60");
+    owner.run("CREATE TABLE v (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;
     Ok(())
 }
 
@@ -110,7 +110,7 @@ fn the_extension_is_dropped_where_nobody_counts_on_it() -> anyhow::Result<()> {
         reader.run(second)?;
         reader.run("BEGIN; SELECT count(*) FROM shardman.sharded_table")?;
         thread::scope(|scope| {
-            let changing = scope.spawn(|| cluster.session(1)?.run(statement));
+            let changing = scope.spawn(|| cluster.superuser(1)?.run(statement));
             eventually("the statement waits", BOUND, || {
                 let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'";
                 Ok((reader.integer(waits)? == 1).then_some(()))
@@ -126,16 +126,17 @@ fn the_extension_is_dropped_where_nobody_counts_on_it() -> anyhow::Result<()> {
     assert_eq!(cluster.session(1)?.integer("SELECT count(*) FROM copied")?, 2);
 
     let cluster = TestCluster::up(2)?;
-    let two = cluster.session(2)?;
+    let two = cluster.superuser(2)?;
     let refused = two.failure("DROP EXTENSION shardman CASCADE")?;
     assert_eq!(refused.code().code(), "2BP01", "{refused}");
     // Also if it leads the metadata log: there is no other majority.
     two.run("SELECT shardman.transfer_leadership(2)")?;
     two.run("SELECT shardman.execute('LEAVE CLUSTER')")?;
     two.run("DROP EXTENSION shardman CASCADE")?;
-    let one = cluster.session(1)?;
+    let (one, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     one.run("CREATE TABLE t (id integer) WITH (distributed_by = 'id', num_parts = 2)")?;
-    let refused = one.failure("DROP EXTENSION shardman CASCADE")?;
+    let refused = admin.failure("DROP EXTENSION shardman CASCADE")?;
     assert!(refused.message().contains("while table t is sharded"), "{refused}");
-    one.run("DROP TABLE t; DROP EXTENSION shardman CASCADE")
+    one.run("DROP TABLE t")?;
+    admin.run("DROP EXTENSION shardman CASCADE")
 }

@@ -127,6 +127,10 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
     total: i64,
 ) -> anyhow::Result<()> {
     let first = &nodes[0];
+    cluster.superuser(1)?.run(
+        "SET shardman.broadcast_ddl = on; CREATE ROLE keeper LOGIN; GRANT CREATE ON SCHEMA public TO keeper",
+    )?;
+    let keeper = cluster.session_as("keeper", 1)?;
     first.run(
         "CREATE TABLE s (id integer PRIMARY KEY, t integer REFERENCES t) WITH (distributed_by = 'id', num_parts = 6);
          CREATE TABLE coded (id integer PRIMARY KEY, code integer UNIQUE) WITH (replicated);
@@ -137,18 +141,18 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
          CREATE TABLE alike (id integer, n integer) WITH (replicated);
          INSERT INTO alike SELECT i % 5, 1 FROM generate_series(1, 50) AS i;
          SET shardman.broadcast_ddl = on;
-         CREATE ROLE keeper; GRANT CREATE ON SCHEMA public TO keeper;
          CREATE FUNCTION as_keeper(n integer) RETURNS integer IMMUTABLE LANGUAGE sql
              AS 'SELECT n / (current_user = ''keeper'')::integer';
-         RESET shardman.broadcast_ddl;
-         SET ROLE keeper;
-         CREATE TABLE kept (id integer PRIMARY KEY, u integer UNIQUE) WITH (replicated);
+         RESET shardman.broadcast_ddl",
+    )?;
+    keeper.run(
+        "CREATE TABLE kept (id integer PRIMARY KEY, u integer UNIQUE) WITH (replicated);
          CREATE INDEX ON kept (as_keeper(u));
          INSERT INTO kept VALUES (1, 10), (2, 20);
          CREATE TABLE keeps (id integer PRIMARY KEY, kept integer REFERENCES kept ON DELETE CASCADE)
              WITH (distributed_by = 'id', num_parts = 6);
          INSERT INTO keeps SELECT i, i % 2 + 1 FROM generate_series(1, 20) AS i;
-         RESET ROLE",
+         GRANT SELECT ON kept, keeps TO app",
     )?;
     // While it is away and nobody has said so, writes fail at once with its
     // name; reads go on.
@@ -176,10 +180,9 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
     )?;
     nodes[1].run("DELETE FROM untouched; INSERT INTO untouched VALUES (7)")?;
     // Values change hands; and an index's function runs as the table's owner there, too.
-    first.run(
-        "SET ROLE keeper;
-         UPDATE kept SET u = 30 WHERE id = 1; UPDATE kept SET u = 10 WHERE id = 2;
-         UPDATE kept SET u = 20 WHERE id = 1; RESET ROLE",
+    keeper.run(
+        "UPDATE kept SET u = 30 WHERE id = 1; UPDATE kept SET u = 10 WHERE id = 2;
+         UPDATE kept SET u = 20 WHERE id = 1",
     )?;
 
     let done = AtomicBool::new(false);

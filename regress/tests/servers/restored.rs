@@ -20,7 +20,7 @@ fn copy(from: &PathBuf, to: &PathBuf) -> anyhow::Result<()> {
 #[test]
 fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let one = cluster.session(1)?;
+    let (one, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     one.run(
         "CREATE TABLE t (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3);
          CREATE TABLE lines (id integer REFERENCES t, line integer, PRIMARY KEY (id, line))
@@ -29,7 +29,7 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
          INSERT INTO t SELECT generate_series(1, 60)",
     )?;
     let id = cluster.member_id(3)?;
-    let directory = PathBuf::from(cluster.session(3)?.value("SHOW data_directory")?);
+    let directory = PathBuf::from(cluster.superuser(3)?.value("SHOW data_directory")?);
     let name = directory.file_name().context("a directory has a name")?.to_string_lossy();
     let copied = directory.with_file_name(format!("{name}-copy"));
 
@@ -67,7 +67,7 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
     let error = one.failure("SELECT count(*) FROM t")?;
     ensure!(error.message().contains("does not serve"), "{error:?}");
     eventually("health() tells of it", BOUND, || {
-        let row = one.value(&format!(
+        let row = admin.value(&format!(
             "SELECT count(*) FROM shardman.health() WHERE NOT ok AND detail LIKE '%node {id}%old copy%'"
         ))?;
         Ok((row != "0").then_some(()))
@@ -75,7 +75,7 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
     drop(three);
 
     // Declared lost, its partitions are missed by name.
-    let job = one.integer(&format!("SELECT shardman.rm_node({id}, force => true)"))?;
+    let job = admin.integer(&format!("SELECT shardman.rm_node({id}, force => true)"))?;
     let status = one.value(&format!("SELECT shardman.wait_cmd({job})"))?;
     ensure!(["done", "success"].contains(&status.as_str()), "{status}");
     for node in [1, 2] {
@@ -86,19 +86,19 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
     }
     ensure!(one.integer("SELECT count(*) FROM shardman.lost_parts")? == 3);
     ensure!(
-        one.integer(
+        admin.integer(
             "SELECT count(*) FROM shardman.health() WHERE NOT ok AND detail LIKE '%are lost%'"
         )? == 1
     );
     eventually("nothing is kept for it", BOUND, || {
-        Ok((one.integer("SELECT (shardman.schema_log()->>'kept')::bigint")? == 0).then_some(()))
+        Ok((admin.integer("SELECT (shardman.schema_log()->>'kept')::bigint")? == 0).then_some(()))
     })?;
     one.run("DROP TABLE gone")?;
 
     // Made anew they work like others, with all that hangs on them.
     let two = cluster.session(2)?;
-    ensure!(two.integer("SELECT shardman.recreate_lost_partitions('t')")? == 1);
-    ensure!(two.integer("SELECT shardman.recreate_lost_partitions('t')")? == 0);
+    ensure!(cluster.superuser(2)?.integer("SELECT shardman.recreate_lost_partitions('t')")? == 1);
+    ensure!(cluster.superuser(2)?.integer("SELECT shardman.recreate_lost_partitions('t')")? == 0);
     ensure!(two.integer("SELECT count(*) FROM t")? < 120);
     one.run("INSERT INTO t SELECT generate_series(1, 120) ON CONFLICT DO NOTHING")?;
     two.run(
@@ -112,20 +112,20 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
     }
     ensure!(one.integer("SELECT count(*) FROM shardman.lost_parts")? == 0);
     comes_back(&cluster, &one)?;
-    schemas_are_equal(&[one, two, cluster.session(3)?])
+    schemas_are_equal(&[admin, cluster.superuser(2)?, cluster.superuser(3)?])
 }
 
 /// The restored server joins anew, as a node without partitions.
 fn comes_back(cluster: &TestCluster, one: &Session) -> anyhow::Result<()> {
-    let three = cluster.session(3)?;
+    let (three, admin) = (cluster.session(3)?, cluster.superuser(1)?);
     // rm_node() has reached it: it has left.
     ensure!(three.value("SELECT coalesce(shardman.my_id()::text, 'none')")? == "none");
-    let add = format!("SELECT shardman.add_node('{}')", cluster.connstr(3));
-    let refused = one.failure(&add)?;
+    let add = format!("SELECT shardman.add_node('{}')", cluster.superuser_connstr(3));
+    let refused = admin.failure(&add)?;
     ensure!(refused.code().code() == "55000", "{refused:?}");
     ensure!(refused.hint().is_some_and(|hint| hint.contains("drop_tables")), "{refused:?}");
-    three.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
-    let id = one.integer(&add)?;
+    cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+    let id = admin.integer(&add)?;
     ensure!(three.integer("SELECT shardman.my_id()")? == id);
     ensure!(three.integer("SELECT count(*) FROM t JOIN lines USING (id)")? == 120);
     three.run("CREATE TABLE again (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;

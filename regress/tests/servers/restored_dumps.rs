@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use regress::{Session, TestCluster, schemas_are_equal};
+use regress::{ODD_COLUMN, ODD_TABLE, Session, TestCluster, schemas_are_equal};
 
 fn program(name: &str) -> Command {
     Command::new(
@@ -14,7 +14,7 @@ fn program(name: &str) -> Command {
 /// The dump of one node, with the rows of all of them or with its own.
 fn dump(cluster: &TestCluster, node: u16, file: &Path, has_all_rows: bool) -> anyhow::Result<()> {
     let mut command = program("pg_dump");
-    command.args(["--dbname", &cluster.connstr(node), "--file"]).arg(file);
+    command.args(["--dbname", &cluster.superuser_connstr(node), "--file"]).arg(file);
     if has_all_rows {
         command.arg("--include-foreign-data=shardman");
     }
@@ -26,7 +26,7 @@ fn dump(cluster: &TestCluster, node: u16, file: &Path, has_all_rows: bool) -> an
 /// The errors that psql prints.
 fn restore(cluster: &TestCluster, file: &Path) -> anyhow::Result<Vec<String>> {
     let output = program("psql")
-        .args(["-XAtq", "-d", &cluster.connstr(1), "-f"])
+        .args(["-XAtq", "-d", &cluster.superuser_connstr(1), "-f"])
         .arg(file)
         .env("PGOPTIONS", "-c shardman.restoring=on -c shardman.broadcast_ddl=on")
         .output()?;
@@ -71,7 +71,6 @@ const SCHEMA: &str = "
     CREATE INDEX noted ON \"T\" (note);
     CREATE TRIGGER stamping BEFORE INSERT ON \"T\" FOR EACH ROW EXECUTE FUNCTION stamp();
     GRANT SELECT ON \"T\" TO PUBLIC;
-    ALTER TABLE lines OWNER TO clerk;
     INSERT INTO kinds VALUES (1, 'one'), (2, 'two');
     INSERT INTO \"T\" (v, kind, note) SELECT g, 1 + g % 2, 'n' || g FROM generate_series(1, 200) g;
     INSERT INTO lines (t) SELECT id FROM \"T\" WHERE v <= 50;
@@ -84,8 +83,10 @@ fn what_pg_dump_took_from_a_node_is_sharded_again() -> anyhow::Result<()> {
     let (before, largest) = {
         let cluster = TestCluster::up(2)?;
         let one = cluster.session(1)?;
-        one.run("CREATE ROLE clerk IN ROLE global")?;
         one.run(SCHEMA)?;
+        cluster.superuser(1)?.run(
+            "CREATE ROLE clerk IN ROLE global; ALTER TABLE lines OWNER TO clerk; GRANT SELECT, INSERT ON lines TO app",
+        )?;
         // Of a block that node 1 knows nothing of.
         let two = cluster.session(2)?;
         let largest = two.integer("INSERT INTO \"T\" (v) VALUES (7) RETURNING id")?;
@@ -95,8 +96,9 @@ fn what_pg_dump_took_from_a_node_is_sharded_again() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let nodes = [cluster.session(1)?, cluster.session(2)?];
     let [one, two] = &nodes;
-    one.run("CREATE ROLE clerk IN ROLE global")?;
-    assert_eq!(one.integer("SELECT shardman.repair()")?, 0);
+    let admins = [cluster.superuser(1)?, cluster.superuser(2)?];
+    admins[0].run("CREATE ROLE clerk IN ROLE global")?;
+    assert_eq!(admins[0].integer("SELECT shardman.repair()")?, 0);
     let errors = restore(&cluster, &file)?;
     // Foreign keys to ordinary tables come to the partitions with their parents.
     let known = |error: &String| {
@@ -104,11 +106,11 @@ fn what_pg_dump_took_from_a_node_is_sharded_again() -> anyhow::Result<()> {
             || (error.starts_with("constraint ") && error.ends_with(" already exists"))
     };
     assert!(errors.iter().all(known), "{errors:?}");
-    assert_eq!(one.integer("SELECT shardman.repair()")?, 3);
+    assert_eq!(admins[0].integer("SELECT shardman.repair()")?, 3);
     assert_eq!(contents(one)?, before);
     assert_eq!(contents(two)?, before);
-    assert_eq!(one.integer("SELECT shardman.repair()")?, 0);
-    schemas_are_equal(&nodes)?;
+    assert_eq!(admins[0].integer("SELECT shardman.repair()")?, 0);
+    schemas_are_equal(&admins)?;
     for session in &nodes {
         let next = session.integer("INSERT INTO \"T\" (v) VALUES (1) RETURNING id")?;
         assert!(next > largest, "{next} {largest}");
@@ -123,7 +125,7 @@ fn what_pg_dump_took_from_a_node_is_sharded_again() -> anyhow::Result<()> {
     let leaves = "SELECT count(*) FROM pg_class WHERE relnamespace IN ('shardman_data'::regnamespace, 'shardman_remote'::regnamespace)
                   AND relkind IN ('r', 'f')";
     assert_eq!(one.integer(leaves)?, 5 + 5 + 3);
-    assert_eq!(one.integer("SELECT count(*) FROM shardman.health() WHERE NOT ok")?, 0);
+    assert_eq!(admins[0].integer("SELECT count(*) FROM shardman.health() WHERE NOT ok")?, 0);
     Ok(())
 }
 
@@ -132,7 +134,7 @@ fn what_pg_dump_took_from_a_node_is_sharded_again() -> anyhow::Result<()> {
 fn distributed_schemas_and_foreign_keys_to_other_nodes_come_back() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run(
+    one.run(&format!(
         "CREATE SCHEMA \"Mandant ü\"; SET search_path = \"Mandant ü\";
          CREATE TABLE client (id int PRIMARY KEY, email text UNIQUE);
          CREATE TABLE bill (id int PRIMARY KEY, email text REFERENCES client (email) ON UPDATE CASCADE);
@@ -140,14 +142,14 @@ fn distributed_schemas_and_foreign_keys_to_other_nodes_come_back() -> anyhow::Re
          SELECT shardman.distribute_schema('\"Mandant ü\"', node => 2);
          CREATE TABLE large (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
          RESET search_path;
-         CREATE TABLE author (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
-         CREATE TABLE book (id int PRIMARY KEY, author int REFERENCES author) WITH (distributed_by = 'id', num_parts = 3)",
-    )?;
+         CREATE TABLE {ODD_TABLE} ({ODD_COLUMN} int PRIMARY KEY) WITH (distributed_by = '{ODD_COLUMN}', num_parts = 2);
+         CREATE TABLE book (id int PRIMARY KEY, author int REFERENCES {ODD_TABLE}) WITH (distributed_by = 'id', num_parts = 3)"
+    ))?;
     let file = cluster.dir().join("dump.sql");
     dump(&cluster, 1, &file, true)?;
-    one.run("DROP SCHEMA \"Mandant ü\" CASCADE; DROP TABLE book, author")?;
+    one.run(&format!("DROP SCHEMA \"Mandant ü\" CASCADE; DROP TABLE book, {ODD_TABLE}"))?;
     let errors = restore(&cluster, &file)?;
-    assert_eq!(one.integer("SELECT shardman.repair()")?, 5);
+    assert_eq!(cluster.superuser(1)?.integer("SELECT shardman.repair()")?, 5);
     two.run("SET search_path = \"Mandant ü\", public")?;
     for orphan in ["INSERT INTO bill VALUES (2, 'nobody')", "INSERT INTO book VALUES (1, 1)"] {
         assert_eq!(two.failure(orphan)?.code().code(), "23503", "{orphan}");

@@ -4,7 +4,9 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use regress::{PausedProcess, Session, TestCluster, eventually};
+use regress::{ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
+
+use crate::twins::are_refused;
 
 const BOUND: Duration = Duration::from_secs(30);
 const SERIALIZATION_FAILURE: &str = "40001";
@@ -24,10 +26,10 @@ const ROWS: &str = "SELECT coalesce(string_agg(t::text, ' ' ORDER BY id), '') FR
 
 #[test]
 fn what_is_written_on_one_node_is_read_on_every_node_at_once() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let nodes = nodes(&cluster)?;
     let [one, two, three] = &nodes[..] else { unreachable!() };
-    one.run("SELECT shardman.add_log('events')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
     one.run(
         "CREATE TABLE t (id integer PRIMARY KEY, v text, u integer UNIQUE)
              WITH (replicated, log = 'events')",
@@ -122,14 +124,20 @@ fn what_is_written_on_one_node_is_read_on_every_node_at_once() -> anyhow::Result
     two.run("DROP TABLE k")?;
 
     // Constraints that hold at the end of a transaction, not before.
-    one.run(
-        "CREATE TABLE d (id integer PRIMARY KEY, v integer UNIQUE DEFERRABLE) WITH (replicated, log = 'events');
-         INSERT INTO d VALUES (1, 1), (2, 2);
+    one.run(&format!(
+        "CREATE TABLE {ODD_TABLE} (id integer PRIMARY KEY, {ODD_COLUMN} integer UNIQUE DEFERRABLE)
+             WITH (replicated, log = 'events');
+         INSERT INTO {ODD_TABLE} VALUES (1, 1), (2, 2);
          BEGIN; SET CONSTRAINTS ALL DEFERRED;
-         UPDATE d SET v = 2 WHERE id = 1; UPDATE d SET v = 1 WHERE id = 2; COMMIT",
-    )?;
-    all_see(&nodes, "SELECT string_agg(d::text, ' ' ORDER BY id) FROM d", "(1,2) (2,1)")?;
-    one.run("DROP TABLE t, d; SELECT shardman.remove_log('events')")?;
+         UPDATE {ODD_TABLE} SET {ODD_COLUMN} = 2 WHERE id = 1;
+         UPDATE {ODD_TABLE} SET {ODD_COLUMN} = 1 WHERE id = 2; COMMIT"
+    ))?;
+    let swapped = format!("SELECT string_agg(d::text, ' ' ORDER BY id) FROM {ODD_TABLE} AS d");
+    all_see(&nodes, &swapped, "(1,2) (2,1)")?;
+    // A log can be removed by the transaction that drops its tables.
+    cluster
+        .superuser(1)?
+        .run(&format!("DROP TABLE t, {ODD_TABLE}; SELECT shardman.remove_log('events')"))?;
     assert_eq!(one.integer("SELECT count(*) FROM shardman.logs")?, 0);
     Ok(())
 }
@@ -139,7 +147,7 @@ fn who_is_second_is_told_so_and_nobody_waits_for_a_row_that_is_decided() -> anyh
     let cluster = TestCluster::up(3)?;
     let nodes = nodes(&cluster)?;
     let [one, two, three] = &nodes[..] else { unreachable!() };
-    one.run("SELECT shardman.add_log('l')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
     one.run(
         "CREATE TABLE t (id integer PRIMARY KEY, n integer, u integer UNIQUE)
              WITH (replicated, log = 'l');
@@ -186,7 +194,7 @@ fn who_is_second_is_told_so_and_nobody_waits_for_a_row_that_is_decided() -> anyh
         b.run(second)?;
         // Not applied on the node of the second, as if it were far away.
         let pid = cluster
-            .session(2)?
+            .superuser(2)?
             .value("SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'")?;
         let paused = PausedProcess::stop(&pid)?;
         a.run("COMMIT")?;
@@ -254,8 +262,6 @@ fn who_is_second_is_told_so_and_nobody_waits_for_a_row_that_is_decided() -> anyh
     // Refused, with a reason.
     for (sql, code) in [
         ("CREATE TABLE x (id int PRIMARY KEY) WITH (replicated, log = 'none')", "42704"),
-        ("SELECT shardman.add_log('l')", "42710"),
-        ("SELECT shardman.remove_log('l')", "2BP01"),
         ("CREATE TABLE x (id int PRIMARY KEY REFERENCES t) WITH (replicated)", "0A000"),
         ("CREATE TABLE x (id int PRIMARY KEY REFERENCES t) WITH (distributed_by = 'id')", "0A000"),
         (
@@ -270,14 +276,17 @@ fn who_is_second_is_told_so_and_nobody_waits_for_a_row_that_is_decided() -> anyh
         assert_eq!(error.code().code(), code, "{sql}: {}", error.message());
         one.run("ROLLBACK")?;
     }
-    Ok(())
+    are_refused(
+        &cluster.superuser(1)?,
+        &[("SELECT shardman.add_log('l')", "42710"), ("SELECT shardman.remove_log('l')", "2BP01")],
+    )
 }
 
 #[test]
 fn a_majority_is_enough_and_a_node_that_was_away_catches_up() -> anyhow::Result<()> {
     let cluster = TestCluster::with_unusual_defaults(3)?;
     let one = cluster.session(1)?;
-    one.run("SELECT shardman.add_log('l')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
     one.run("CREATE TABLE t (id integer PRIMARY KEY, v text) WITH (replicated, log = 'l')")?;
     one.run("INSERT INTO t VALUES (0, 'begun')")?;
     assert_eq!(cluster.session(3)?.integer("SELECT count(*) FROM t")?, 1);

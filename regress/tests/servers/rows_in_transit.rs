@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{Session, Shape, TestCluster, eventually, jobs};
+use regress::{ODD_COLUMN, ODD_TABLE, Session, Shape, TestCluster, eventually, jobs};
 
 use crate::operations::lost_disk::{LostDisk, are_equal, have_replicas};
 
@@ -37,7 +37,7 @@ fn during_move(
     let source = node_of(&cluster.session(1)?, "t")?;
     let (session, reader) = (cluster.session(source)?, cluster.session(source)?);
     reader.run("BEGIN; LOCK ONLY t IN ACCESS SHARE MODE")?;
-    let job = start_move(&session, "t")?;
+    let job = start_move(&cluster.superuser(source)?, "t")?;
     until(&cluster.session(3 - source)?, "snapshot IS NOT NULL FROM shardman.move")?;
     work(&session)?;
     reader.run("COMMIT")?;
@@ -69,7 +69,7 @@ fn rows_of(session: &Session, table: &str) -> anyhow::Result<String> {
 
 #[test]
 fn a_move_changes_the_right_row_of_a_table_without_a_key() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let session = cluster.session(1)?;
     session.run(SIMILAR)?;
     during_move(&cluster, |source| source.run(DELETE_SIMILAR))?;
@@ -79,25 +79,25 @@ fn a_move_changes_the_right_row_of_a_table_without_a_key() -> anyhow::Result<()>
 
 #[test]
 fn a_move_finds_rows_by_keys_of_any_type_and_keeps_the_options_of_keys() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let session = cluster.session(1)?;
-    session.run(
+    session.run(&format!(
         "CREATE TYPE pair AS (a int, b int);
          CREATE TABLE t (k int, p pair, r regclass, v int, PRIMARY KEY (k, p, r) WITH (fillfactor = 70))
              WITH (distributed_by = 'k', num_parts = 1);
-         CREATE TABLE g (k int, n int, twice int GENERATED ALWAYS AS (n * 2) STORED, v int, PRIMARY KEY (k, twice))
-             WITH (distributed_by = 'k', colocate_with = 't');
+         CREATE TABLE {ODD_TABLE} (k int, n int, {ODD_COLUMN} int GENERATED ALWAYS AS (n * 2) STORED, v int,
+             PRIMARY KEY (k, {ODD_COLUMN})) WITH (distributed_by = 'k', colocate_with = 't');
          INSERT INTO t VALUES (1, '(1,)', 'pg_class', 0), (1, '(1,2)', 'pg_type', 0), (2, '(,)', 'pg_proc', 0);
-         INSERT INTO g (k, n, v) VALUES (1, 1, 0), (1, 2, 0), (1, 3, 0)",
-    )?;
+         INSERT INTO {ODD_TABLE} (k, n, v) VALUES (1, 1, 0), (1, 2, 0), (1, 3, 0)"
+    ))?;
     during_move(&cluster, |source| {
-        source.run(
+        source.run(&format!(
             "UPDATE t SET v = 1 WHERE (p).b = 2; DELETE FROM t WHERE k = 2;
-             UPDATE g SET v = 1 WHERE n = 1; DELETE FROM g WHERE n = 2",
-        )
+             UPDATE {ODD_TABLE} SET v = 1 WHERE n = 1; DELETE FROM {ODD_TABLE} WHERE n = 2"
+        ))
     })?;
     assert_eq!(rows_of(&session, "t")?, r#"(1,"(1,)",pg_class,0) (1,"(1,2)",pg_type,1)"#);
-    assert_eq!(rows_of(&session, "g")?, "(1,1,2,1) (1,3,6,0)");
+    assert_eq!(rows_of(&session, ODD_TABLE)?, "(1,1,2,1) (1,3,6,0)");
     let options = "SELECT reloptions::text FROM pg_class WHERE relname ~ '^shard_[0-9]+_t_0_pkey'";
     assert_eq!(cluster.session(node_of(&session, "t")?)?.value(options)?, "{fillfactor=70}");
     Ok(())
@@ -105,7 +105,7 @@ fn a_move_finds_rows_by_keys_of_any_type_and_keeps_the_options_of_keys() -> anyh
 
 #[test]
 fn rows_move_that_are_older_than_a_constraint_of_their_domain() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE DOMAIN positive AS numeric(4, 1); CREATE DOMAIN code AS char(3); CREATE DOMAIN own_code AS code;
@@ -137,7 +137,7 @@ fn rows_move_that_are_older_than_a_constraint_of_their_domain() -> anyhow::Resul
 
 #[test]
 fn a_type_keeps_its_values_while_rows_with_it_are_copied() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TYPE plan AS ENUM ('free', 'pro'); CREATE TYPE offer AS (plans plan[], price int);
@@ -186,7 +186,7 @@ fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
         "CREATE TABLE t (k int PRIMARY KEY) WITH (distributed_by = 'k', num_parts = 1); INSERT INTO t VALUES (0)",
     )?;
     let node = node_of(&cluster.session(1)?, "t")?;
-    let (source, destination) = (cluster.session(node)?, cluster.session(3 - node)?);
+    let (source, destination) = (cluster.superuser(node)?, cluster.session(3 - node)?);
     let standbys = |names: &str| {
         source.run(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"))?;
         source.run("SELECT pg_reload_conf()")
@@ -202,7 +202,7 @@ fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
         ))
     };
     let is_first_awaited = begin(&first)?;
-    let job = start_move(&destination, "t")?;
+    let job = start_move(&cluster.superuser(3 - node)?, "t")?;
     until(&source, &is_first_awaited)?;
     let is_second_awaited = begin(&second)?;
     first.run("ROLLBACK")?;
@@ -243,8 +243,8 @@ fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
 #[test]
 fn moves_are_planned_while_a_partition_is_dropped() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let (one, two, dropper) = (cluster.session(1)?, cluster.session(2)?, cluster.session(1)?);
-    one.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 2)")?;
+    let (one, two, dropper) = (cluster.superuser(1)?, cluster.superuser(2)?, cluster.session(1)?);
+    dropper.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 2)")?;
     dropper.run("BEGIN; DROP TABLE t")?;
     let moves = std::thread::scope(|scope| {
         let planning =
@@ -262,7 +262,7 @@ fn moves_are_planned_while_a_partition_is_dropped() -> anyhow::Result<()> {
 
 #[test]
 fn replicas_change_the_right_row_of_a_table_without_a_key() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     one.run(SIMILAR)?;
     one.run("ALTER TABLE t SET (replicas = 1)")?;
@@ -277,7 +277,7 @@ fn replicas_change_the_right_row_of_a_table_without_a_key() -> anyhow::Result<()
 
 #[test]
 fn replicas_follow_generated_keys_and_rows_older_than_a_domain_constraint() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     let all = [&one, &two];
     one.run(
@@ -307,14 +307,15 @@ fn replicas_follow_generated_keys_and_rows_older_than_a_domain_constraint() -> a
 
 #[test]
 fn replicas_get_earlier_rows_before_a_label_of_an_enum_changes() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     // The type's owner does not own the table.
+    cluster.superuser(1)?.run(
+        "SET shardman.broadcast_ddl = on; CREATE ROLE designer LOGIN; GRANT CREATE ON SCHEMA public TO designer",
+    )?;
+    cluster.session_as("designer", 1)?.run("CREATE TYPE plan AS ENUM ('free', 'pro')")?;
     one.run(
-        "SET shardman.broadcast_ddl = on; CREATE ROLE designer; GRANT CREATE ON SCHEMA public TO designer;
-         RESET shardman.broadcast_ddl;
-         CREATE TYPE plan AS ENUM ('free', 'pro'); ALTER TYPE plan OWNER TO designer;
-         CREATE TABLE t (k int PRIMARY KEY, p plan) WITH (distributed_by = 'k', num_parts = 1, replicas = 1)",
+        "CREATE TABLE t (k int PRIMARY KEY, p plan) WITH (distributed_by = 'k', num_parts = 1, replicas = 1)",
     )?;
     have_replicas(&[&one, &two])?;
     let before = made(&[&one, &two])?;
@@ -324,15 +325,16 @@ fn replicas_get_earlier_rows_before_a_label_of_an_enum_changes() -> anyhow::Resu
     let blocker = cluster.session(3 - node)?;
     blocker.run(&format!("BEGIN; LOCK {replica} IN SHARE MODE"))?;
     source.run("INSERT INTO t VALUES (1, 'pro')")?;
+    let watcher = cluster.superuser(3 - node)?;
     std::thread::scope(|scope| {
         let renaming = scope.spawn(|| {
-            source.run(
-                "SET ROLE designer; ALTER TYPE plan RENAME VALUE 'pro' TO 'legacy';
-                 ALTER TYPE plan RENAME VALUE 'free' TO 'pro'; RESET ROLE",
+            cluster.session_as("designer", node)?.run(
+                "ALTER TYPE plan RENAME VALUE 'pro' TO 'legacy';
+                 ALTER TYPE plan RENAME VALUE 'free' TO 'pro'",
             )
         });
         let has_come = until(
-            &holder,
+            &watcher,
             "'legacy' IN (SELECT enumlabel FROM pg_enum)
              OR EXISTS (SELECT FROM pg_stat_activity WHERE query ~ '^SET shardman.apply.*align_replicas')",
         );
@@ -349,17 +351,17 @@ fn replicas_get_earlier_rows_before_a_label_of_an_enum_changes() -> anyhow::Resu
 #[test]
 fn a_table_with_a_long_name_moves_and_fails_over() -> anyhow::Result<()> {
     const TABLE: &str = r#""Änderungen der Abonnements von Kunden in zeitlicher Folge""#;
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let all = [&cluster.session(1)?, &cluster.session(2)?, &cluster.session(3)?];
     all[0].run(&format!(
-        "CREATE TABLE {TABLE} (k int PRIMARY KEY) WITH (distributed_by = 'k', num_parts = 4);
+        "CREATE TABLE {TABLE} ({ODD_COLUMN} int PRIMARY KEY) WITH (distributed_by = '{ODD_COLUMN}', num_parts = 4);
          INSERT INTO {TABLE} SELECT generate_series(1, 100)"
     ))?;
-    jobs::succeeded(&cluster, start_move(all[0], TABLE)?)?;
+    jobs::succeeded(&cluster, start_move(&cluster.superuser(1)?, TABLE)?)?;
     all[0].run(&format!("ALTER TABLE {TABLE} SET (replicas = 1)"))?;
     have_replicas(&all)?;
     let _lost = LostDisk::of(&cluster, 3)?;
-    assert_eq!(all[0].integer(&format!("SELECT sum(k) FROM {TABLE}"))?, 5050);
+    assert_eq!(all[0].integer(&format!("SELECT sum({ODD_COLUMN}) FROM {TABLE}"))?, 5050);
     let failed = "SELECT count(*) FROM shardman.cmd_log WHERE message ~ '42710|23505'";
     assert_eq!(all[0].integer(failed)?, 0);
     Ok(())

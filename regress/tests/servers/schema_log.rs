@@ -10,7 +10,7 @@ const DIGEST: &str = "SELECT shardman.schema_digest()";
 
 fn digests_agree(cluster: &TestCluster) -> anyhow::Result<()> {
     eventually("the schema is the same on every node", BOUND, || {
-        let digests = (1..=3).map(|node| cluster.session(node)?.value(DIGEST));
+        let digests = (1..=3).map(|node| cluster.superuser(node)?.value(DIGEST));
         let digests = digests.collect::<Result<Vec<_>, _>>()?;
         Ok(digests.iter().all(|digest| *digest == digests[0]).then_some(()))
     })
@@ -25,7 +25,8 @@ fn the_log_brings_the_schema_to_nodes_that_were_away() -> anyhow::Result<()> {
         "CREATE TABLE t (id integer PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 6);
          INSERT INTO t SELECT i, i FROM generate_series(1, 100) AS i",
     )?;
-    let kept = || session.integer("SELECT (shardman.schema_log()->>'kept')::bigint");
+    let admin = cluster.superuser(1)?;
+    let kept = || admin.integer("SELECT (shardman.schema_log()->>'kept')::bigint");
     eventually("all nodes have said that they have the table", BOUND, || {
         Ok((kept()? == 0).then_some(()))
     })?;
@@ -87,7 +88,8 @@ fn the_log_brings_the_schema_to_nodes_that_were_away() -> anyhow::Result<()> {
         "CREATE TABLE s (id serial) WITH (distributed_by = 'id', num_parts = 3); INSERT INTO s DEFAULT VALUES;
          TRUNCATE s RESTART IDENTITY; INSERT INTO s DEFAULT VALUES",
     )?;
-    let sequences = || there.integer("SELECT (shardman.schema_log()->>'sequences')::bigint");
+    let admin_there = cluster.superuser(3)?;
+    let sequences = || admin_there.integer("SELECT (shardman.schema_log()->>'sequences')::bigint");
     assert!(sequences()? > 0);
     // Nor of those that were rolled back.
     there.run(

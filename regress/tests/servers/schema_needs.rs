@@ -66,19 +66,17 @@ const HAS_OTHERS: &str = "SELECT concat_ws(' ', 'o.<#(integer, integer)'::regope
 fn what_tables_need_comes_along() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let nodes = [cluster.session(1)?, cluster.session(2)?];
-    nodes[0].run(
-        "CREATE ROLE app LOGIN IN ROLE global; CREATE SCHEMA x AUTHORIZATION app;
-         GRANT USAGE ON SCHEMA x TO PUBLIC; CREATE EXTENSION citext SCHEMA x; SET ROLE app",
-    )?;
+    let admins = [cluster.superuser(1)?, cluster.superuser(2)?];
+    nodes[0].run("CREATE SCHEMA x; GRANT USAGE ON SCHEMA x TO PUBLIC")?;
+    admins[0].run("CREATE EXTENSION citext SCHEMA x")?;
     nodes[0].run(&format!("CREATE COLLATION x.ci ({})", caseless_collation()?))?;
     nodes[0].run(OBJECTS)?;
     nodes[0].run(TABLE)?;
-    nodes[0].run("RESET ROLE")?;
     nodes[1].run("INSERT INTO x.t (id) SELECT generate_series(1, 20)")?;
     // The sequence is one of all nodes, and goes on where it stood.
     assert_eq!(nodes[0].integer("SELECT count(DISTINCT n) FROM x.t WHERE n > 1010")?, 20);
     assert_eq!(nodes[0].value(HAS)?, nodes[1].value(HAS)?);
-    schemas_are_equal(&nodes)?;
+    schemas_are_equal(&admins)?;
 
     // What is there already is left alone, and a change may need something, too.
     nodes[1].run("CREATE TYPE later AS ENUM ('here')")?;
@@ -89,11 +87,11 @@ fn what_tables_need_comes_along() -> anyhow::Result<()> {
     nodes[0].run("CREATE TABLE own (u name)")?;
     let policy = "CREATE POLICY o ON x.t USING (EXISTS (SELECT FROM own WHERE u = current_user))";
     assert_eq!(nodes[0].failure(policy)?.code().code(), "42P01");
-    a_new_node_has_it_all(&cluster, &nodes)
+    a_new_node_has_it_all(&cluster, &admins)
 }
 
-fn a_new_node_has_it_all(cluster: &TestCluster, nodes: &[Session; 2]) -> anyhow::Result<()> {
-    nodes[0].run(
+fn a_new_node_has_it_all(cluster: &TestCluster, admins: &[Session; 2]) -> anyhow::Result<()> {
+    admins[0].run(
         "SET shardman.broadcast_ddl = on;
          CREATE ROLE reader; CREATE SCHEMA b AUTHORIZATION reader;
          CREATE TABLE b.o (id serial PRIMARY KEY, g integer GENERATED ALWAYS AS IDENTITY, m x.mood DEFAULT 'glad');
@@ -107,20 +105,20 @@ fn a_new_node_has_it_all(cluster: &TestCluster, nodes: &[Session; 2]) -> anyhow:
          RESET shardman.broadcast_ddl;
          ALTER TABLE x.t OWNER TO reader",
     )?;
-    nodes[0].run(&format!(
+    admins[0].run(&format!(
         "SET shardman.broadcast_ddl = on; {OTHERS}; RESET shardman.broadcast_ddl; CREATE INDEX down ON x.t (n o.down)"
     ))?;
-    for node in nodes {
+    for node in admins {
         node.run("CREATE MATERIALIZED VIEW o.m AS SELECT o.total(1) AS n")?;
     }
     cluster.dev(&["add"])?;
-    let newcomer = cluster.session(3)?;
+    let newcomer = cluster.superuser(3)?;
     let made = "SELECT string_agg(concat(c.oid::regclass, c.relkind, c.relowner::regrole, c.relacl), ' ' ORDER BY c.relname)
                     || (SELECT string_agg(pg_get_constraintdef(oid), ',' ORDER BY conname) FROM pg_constraint WHERE connamespace = 'b'::regnamespace)
                     || (SELECT string_agg(defaclacl::text, '') FROM pg_default_acl) || 'b.of'::regproc
                 FROM pg_class AS c WHERE c.relnamespace = 'b'::regnamespace";
     for what in [HAS, HAS_OTHERS, made, "SELECT shardman.schema_digest()"] {
-        assert_eq!(newcomer.value(what)?, nodes[0].value(what)?);
+        assert_eq!(newcomer.value(what)?, admins[0].value(what)?);
     }
     assert_eq!(newcomer.value("SELECT to_regclass('own') IS NULL")?, "t");
     assert_eq!(newcomer.integer("SELECT count(*) FROM x.t")?, 20);
@@ -129,7 +127,7 @@ fn a_new_node_has_it_all(cluster: &TestCluster, nodes: &[Session; 2]) -> anyhow:
 
 /// Function, type, view and schema that a table uses.
 const USED: &str = "
-    CREATE SCHEMA u; CREATE ROLE caller IN ROLE global;
+    CREATE SCHEMA u;
     CREATE FUNCTION u.f(integer) RETURNS integer LANGUAGE sql IMMUTABLE AS 'SELECT 1';
     CREATE TYPE u.mood AS ENUM ('glad');
     CREATE VIEW allowed AS SELECT 1 AS id;
@@ -141,6 +139,8 @@ const USED: &str = "
 fn what_tables_need_is_the_same_on_every_node() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let nodes = [cluster.session(1)?, cluster.session(2)?];
+    let admins = [cluster.superuser(1)?, cluster.superuser(2)?];
+    admins[0].run("CREATE ROLE caller IN ROLE global")?;
     nodes[0].run(USED)?;
     let state = "SELECT concat_ws(' ', 'allowed'::regclass, pg_get_viewdef('allowed'::regclass), f.oid::regprocedure, proacl, prosrc)
                  FROM pg_proc AS f WHERE proname = 'f' AND pronargs = 1";
@@ -159,7 +159,7 @@ fn what_tables_need_is_the_same_on_every_node() -> anyhow::Result<()> {
         nodes[node % 2].run(change)?;
         assert_ne!(nodes[0].value(state)?, before, "{change}");
         assert_eq!(nodes[0].value(state)?, nodes[1].value(state)?, "{change}");
-        schemas_are_equal(&nodes)?;
+        schemas_are_equal(&admins)?;
     }
     changes_at_the_same_time(&cluster, &nodes)
 }
@@ -198,6 +198,6 @@ fn changes_at_the_same_time(cluster: &TestCluster, nodes: &[Session; 2]) -> anyh
         nodes[0].run("COMMIT")?;
         change.join().map_err(|_| anyhow::anyhow!("a session panicked"))??;
         nodes[0].run("INSERT INTO t (id, y) SELECT i, 'b' FROM generate_series(1, 20) AS i")?;
-        schemas_are_equal(nodes)
+        schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
     })
 }

@@ -14,17 +14,17 @@ fn running_transactions_are_listed_and_ended_ones_counted() -> anyhow::Result<()
     let cluster = TestCluster::up(3)?;
     let ids = (1..=3).map(|node| cluster.member_id(node)).collect::<Result<Vec<_>, _>>()?;
     for node in 1..=3 {
-        cluster.session(node)?.run("CREATE ROLE alice LOGIN")?;
+        cluster.superuser(node)?.run("CREATE ROLE alice LOGIN")?;
     }
-    let admin = cluster.session(1)?;
-    admin.run(
+    let owner = cluster.session(1)?;
+    owner.run(
         "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
          GRANT SELECT, INSERT, UPDATE, DELETE ON t TO alice",
     )?;
     let keys = ids
         .iter()
         .map(|id| {
-            admin.integer(&format!(
+            owner.integer(&format!(
                 "SELECT min(g) FROM generate_series(1, 100) g JOIN shardman.parts p
                  ON p.rel = 't'::regclass AND satisfies_hash_partition('t'::regclass, 3, p.pnum, g)
                  WHERE p.node_id = {id}"
@@ -32,12 +32,12 @@ fn running_transactions_are_listed_and_ended_ones_counted() -> anyhow::Result<()
         })
         .collect::<Result<Vec<_>, _>>()?;
     // Anybody may look, from anywhere.
-    let watcher = Session::open(&cluster.connstr(3).replace("user=postgres", "user=alice"))?;
+    let watcher = cluster.session_as("alice", 3)?;
     let before = ["one_phase", "two_phase", "aborted"].map(|name| counter(&watcher, ids[0], name));
     let [one, two, aborted] = before;
     let (one, two, aborted) = (one?, two?, aborted?);
 
-    let session = Session::open(&cluster.connstr(1).replace("user=postgres", "user=alice"))?;
+    let session = cluster.session_as("alice", 1)?;
     let pid = session.integer("SELECT pg_backend_pid()")?;
     session.run(&format!("INSERT INTO t VALUES ({}, 0)", keys[1]))?;
     session.run(&format!("BEGIN; UPDATE t SET v = 1 WHERE id = {}; COMMIT", keys[1]))?;

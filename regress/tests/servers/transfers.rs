@@ -49,10 +49,10 @@ fn open(cluster: &TestCluster, node: u16) -> anyhow::Result<Session> {
 
 #[test]
 fn transfers_under_killed_sessions_keep_the_sum() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     for node in 1..=3 {
-        cluster.session(node)?.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
-        cluster.session(node)?.run("SELECT pg_reload_conf()")?;
+        cluster.superuser(node)?.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
+        cluster.superuser(node)?.run("SELECT pg_reload_conf()")?;
     }
     let session = cluster.session(1)?;
     session.run(
@@ -71,7 +71,7 @@ fn transfers_under_killed_sessions_keep_the_sum() -> anyhow::Result<()> {
         while start.elapsed() < TIME {
             for node in 1..=3 {
                 std::thread::sleep(Duration::from_millis(120));
-                cluster.session(node)?.run(
+                cluster.superuser(node)?.run(
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
                      WHERE usename = 'shardman_node' AND query LIKE '%account%' \
                      ORDER BY random() LIMIT 1",

@@ -31,7 +31,7 @@ fn nothing_is_left_open_and_locks_are_gone_at_once() -> anyhow::Result<()> {
         anyhow::ensure!(one.integer("SELECT count(*) FROM t WHERE id = 7")? == 1);
     }
     for node in 1..=3 {
-        let there = cluster.session(node)?;
+        let there = cluster.superuser(node)?;
         eventually("remote transactions have ended", BOUND, || {
             Ok((open_transactions(&there)? == 0).then_some(()))
         })?;

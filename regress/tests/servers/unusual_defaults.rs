@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{Session, Shape, TestCluster, eventually, jobs};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually, jobs};
 
 const BOUND: Duration = Duration::from_secs(120);
 
@@ -20,10 +20,10 @@ const UNUSUAL: &str = "
     default_transaction_read_only = on";
 
 /// A client that can work there: it writes, and waits as long as it takes.
-fn client(cluster: &TestCluster, node: u16) -> anyhow::Result<Session> {
+fn client(connstr: &str) -> anyhow::Result<Session> {
     let options = "-c default_transaction_read_only=off -c statement_timeout=0 -c lock_timeout=0 \
                    -c idle_in_transaction_session_timeout=0";
-    let session = Session::open(&format!("{} options='{options}'", cluster.connstr(node)))?;
+    let session = Session::open(&format!("{connstr} options='{options}'"))?;
     session.run("SET default_transaction_isolation = 'read committed'")?;
     Ok(session)
 }
@@ -34,7 +34,7 @@ fn restart_with_unusual_defaults(
     node: u16,
     zone: &str,
 ) -> anyhow::Result<()> {
-    let session = cluster.session(node)?;
+    let session = cluster.superuser(node)?;
     for setting in UNUSUAL.split(';').chain([format!("TimeZone = '{zone}'").as_str()]) {
         session.run(&format!("ALTER DATABASE postgres SET {setting}"))?;
     }
@@ -46,12 +46,8 @@ fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
     eventually(condition, BOUND, || Ok((session.value(condition)? == "t").then_some(())))
 }
 
-fn move_first_partition(
-    cluster: &TestCluster,
-    session: &Session,
-    table: &str,
-) -> anyhow::Result<()> {
-    let job = session.integer(&format!(
+fn move_first_partition(cluster: &TestCluster, table: &str) -> anyhow::Result<()> {
+    let job = client(&cluster.superuser_connstr(1))?.integer(&format!(
         "SELECT shardman.move_part(part_name, node_id % 3 + 1) FROM shardman.parts
          WHERE rel = '{table}'::regclass AND pnum = 0"
     ))?;
@@ -70,7 +66,7 @@ fn a_cluster_with_unusual_defaults_does_all_its_work() -> anyhow::Result<()> {
         "wal_level=logical",
         "max_worker_processes=24",
     ];
-    let newcomer = TestCluster::start(&Shape { nodes: 1, is_plain: true, config: &config })?;
+    let newcomer = TestCluster::untouched(&Shape { nodes: 1, is_plain: true, config: &config })?;
     newcomer.session(1)?.run("CREATE EXTENSION shardman")?;
     cluster
         .session(1)?
@@ -78,8 +74,8 @@ fn a_cluster_with_unusual_defaults_does_all_its_work() -> anyhow::Result<()> {
     restart_with_unusual_defaults(&cluster, 1, "Asia/Kolkata")?;
     restart_with_unusual_defaults(&cluster, 2, "America/St_Johns")?;
     restart_with_unusual_defaults(&newcomer, 1, "Europe/Berlin")?;
-    let nodes = [client(&cluster, 1)?, client(&cluster, 2)?, client(&newcomer, 1)?];
-    let [one, two, three] = &nodes;
+    let (one, two) = (&client(&cluster.connstr(1))?, &client(&cluster.connstr(2))?);
+    let admin = client(&cluster.superuser_connstr(1))?;
     // A node that has been restarted serves again when it has heard from the metadata log.
     until(one, "SELECT count(*) = 0 FROM probe")?;
     until(two, "SELECT count(*) = 0 FROM probe")?;
@@ -88,7 +84,7 @@ fn a_cluster_with_unusual_defaults_does_all_its_work() -> anyhow::Result<()> {
     one.run("CREATE TYPE stamp AS (at timestamptz, b bytea)")?;
     let escaped = r"CREATE TABLE t (v text DEFAULT E'a\\b') WITH (replicated)";
     assert_eq!(one.failure(escaped)?.code().code(), "0A000");
-    one.run("SELECT shardman.add_log('l')")?;
+    admin.run("SELECT shardman.add_log('l')")?;
     let tables = [
         ("\"Geteilt ä\"", "PRIMARY KEY", "distributed_by = 'id', num_parts = 3"),
         ("copied", "", "replicated"),
@@ -100,14 +96,16 @@ fn a_cluster_with_unusual_defaults_does_all_its_work() -> anyhow::Result<()> {
         ))?;
         one.run(&format!("INSERT INTO {table} (n, at, f, b, i, s) SELECT g, {VALUES} FROM generate_series(1, 20) g"))?;
     }
-    one.run(&format!("SELECT shardman.add_node('{}')", newcomer.connstr(1)))?;
+    admin.run(&format!("SELECT shardman.add_node('{}')", newcomer.connstr(1)))?;
+    let three = &client(&format!("{} user={ORDINARY_ROLE}", newcomer.connstr(1)))?;
+    let nodes = [one, two, three];
     for (table, ..) in tables {
         two.run(&format!("ALTER TABLE {table} ADD COLUMN day date DEFAULT '02/01/2026'"))?;
         three.run(&format!("INSERT INTO {table} (n, at, f, b, i, s) SELECT g, {VALUES} FROM generate_series(21, 40) g"))?;
         two.run(&format!("DELETE FROM {table} WHERE n % 2 = 0"))?;
     }
     one.run("CREATE INDEX CONCURRENTLY ON \"Geteilt ä\" (at)")?;
-    move_first_partition(&cluster, one, "\"Geteilt ä\"")?;
+    move_first_partition(&cluster, "\"Geteilt ä\"")?;
     for (node, (table, ..)) in nodes.iter().flat_map(|node| tables.map(|table| (node, table))) {
         let exact = format!(
             "SELECT count(DISTINCT id) || ' ' || count(*) FROM {table}
@@ -150,7 +148,7 @@ fn a_cluster_with_unusual_defaults_does_all_its_work() -> anyhow::Result<()> {
 fn jobs_lose_no_commit_and_evaluate_expressions_as_clients_do() -> anyhow::Result<()> {
     let config = ["default_transaction_isolation=repeatable read", "TimeZone=Asia/Kolkata"];
     let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config: &config })?;
-    let session = client(&cluster, 1)?;
+    let session = client(&cluster.connstr(1))?;
     // The check holds in the servers' time zone only, and `outer_part` needs their search path.
     session.run(
         "SET shardman.broadcast_ddl = on;
@@ -163,7 +161,7 @@ fn jobs_lose_no_commit_and_evaluate_expressions_as_clients_do() -> anyhow::Resul
          INSERT INTO t SELECT -g FROM generate_series(1, 2000) g",
     )?;
     let is_over = AtomicBool::new(false);
-    let writer = client(&cluster, 1)?;
+    let writer = client(&cluster.connstr(1))?;
     let acknowledged = thread::scope(|scope| {
         let is_over = &is_over;
         let writing = scope.spawn(move || {
@@ -183,7 +181,7 @@ fn jobs_lose_no_commit_and_evaluate_expressions_as_clients_do() -> anyhow::Resul
     assert_eq!(session.integer("SELECT count(*) FROM t WHERE id > 0")?, acknowledged);
 
     session.run("CREATE INDEX CONCURRENTLY ON t (outer_part(id))")?;
-    move_first_partition(&cluster, &session, "t")?;
+    move_first_partition(&cluster, "t")?;
     assert_eq!(session.integer("SELECT count(*) FROM t")?, 2000 + acknowledged);
     Ok(())
 }

@@ -182,7 +182,6 @@ fn next_programs() -> PathBuf {
 const FILL: &str = "
 SET shardman.broadcast_ddl = on;
 CREATE SCHEMA app;
-CREATE ROLE clerk LOGIN IN ROLE global;
 CREATE TYPE app.mood AS ENUM ('calm', 'cross');
 CREATE FUNCTION app.stamp() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN NEW.changed := coalesce(NEW.changed, 0) + 1; RETURN NEW; END $$;
@@ -249,14 +248,14 @@ fn upgrade_server(
 
     // Debian's PostgreSQL 15.20 notes an option with each column that later versions refuse: there
     // pg_upgrade fails with shardman or without.
-    cluster.session(node)?.run(
+    cluster.superuser(node)?.run(
         "UPDATE pg_attribute SET attoptions = nullif(ARRAY(
              SELECT option FROM unnest(attoptions) AS option WHERE option NOT LIKE 'pg\\_attver=%'), '{}')
          WHERE attoptions::text LIKE '%pg\\_attver=%'",
     )?;
 
     let begun = Instant::now();
-    let connstr = cluster.connstr(node);
+    let connstr = cluster.superuser_connstr(node);
     cluster.ctl(&["pg-upgrade", "prepare", &connstr, "--pg-bindir", &name(old)])?;
     // The others serve their own rows meanwhile.
     for other in (1..=3).filter(|other| *other != node) {
@@ -294,6 +293,7 @@ fn nodes_get_a_new_major_version_one_by_one() -> anyhow::Result<()> {
     let new = next_programs();
     ensure!(new.join("postgres").exists(), "there is no {}: run bin/setup --pg N", new.display());
     let cluster = TestCluster::up(3)?;
+    cluster.superuser(1)?.run("CREATE ROLE clerk LOGIN IN ROLE global")?;
     cluster.session(1)?.run(FILL)?;
     let expected = cluster.session(2)?.value(ANSWERS)?;
     for node in 1..=3 {
@@ -345,9 +345,10 @@ fn nodes_get_a_new_major_version_one_by_one() -> anyhow::Result<()> {
          ALTER TABLE app.customer ADD COLUMN since date;
          CREATE TABLE app.later (id int PRIMARY KEY) WITH (distributed_by = 'id')",
     )?;
-    let sessions: Vec<_> = (1..=3).map(|node| cluster.session(node)).collect::<Result<_, _>>()?;
+    let sessions: Vec<_> = (1..=3).map(|node| cluster.superuser(node)).collect::<Result<_, _>>()?;
     schemas_are_equal(&sessions)?;
-    let unwell = session.rows("SELECT \"check\", detail FROM shardman.health() WHERE NOT ok")?;
+    let unwell =
+        sessions[0].rows("SELECT \"check\", detail FROM shardman.health() WHERE NOT ok")?;
     ensure!(unwell.is_empty(), "{unwell:?}");
     Ok(())
 }

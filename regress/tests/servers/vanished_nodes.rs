@@ -15,7 +15,7 @@ const HEALING: Duration = Duration::from_secs(5);
 fn who_waits_for_a_node_that_vanished_is_told_in_time() -> anyhow::Result<()> {
     let cluster = TestCluster::with_proxies(3)?;
     for node in 1..=3 {
-        let session = cluster.session(node)?;
+        let session = cluster.superuser(node)?;
         session
             .run(&format!("ALTER SYSTEM SET shardman.node_timeout = '{}s'", TIMEOUT.as_secs()))?;
         session.run("SELECT pg_reload_conf()")?;
@@ -40,7 +40,8 @@ fn who_waits_for_a_node_that_vanished_is_told_in_time() -> anyhow::Result<()> {
     let vanishing = open(3)?;
     // Node 3 owes one to a client of node 1.
     let (local, waiting, asking, conflicting, inserting) =
-        (open(3)?, open(1)?, open(1)?, open(2)?, open(1)?);
+        (open(3)?, open(1)?, open(1)?, open(2)?, cluster.superuser(1)?);
+    inserting.run("SELECT count(*) FROM t")?;
     local.run(&format!("BEGIN; {}", change(there)))?;
     // Rows that fill all buffers wait for another transaction.
     let key = of_two[1];

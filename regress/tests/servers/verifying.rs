@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use regress::{Session, TestCluster};
+use regress::{ODD_COLUMN, ODD_TABLE, Session, TestCluster};
 
 use crate::operations::lost_disk::have_replicas;
 use crate::twins::are_refused;
@@ -38,10 +38,9 @@ fn cluster() -> anyhow::Result<(TestCluster, Vec<Session>)> {
     }
     let nodes = (1..=3).map(|node| cluster.superuser(node)).collect::<anyhow::Result<Vec<_>>>()?;
     nodes[0].run("SELECT shardman.add_log('ledger')")?;
-    nodes[0].run(
-        "CREATE TABLE rate (code text PRIMARY KEY, n int) WITH (replicated, log = 'ledger')",
-    )?;
-    nodes[0].run("GRANT ALL ON rate TO app")?;
+    owner.run(&format!(
+        "CREATE TABLE {ODD_TABLE} ({ODD_COLUMN} text PRIMARY KEY, n int) WITH (replicated, log = 'ledger')"
+    ))?;
     have_replicas(&nodes.iter().collect::<Vec<_>>())?;
     Ok((cluster, nodes))
 }
@@ -216,12 +215,12 @@ fn rows_that_are_being_written_are_no_differences() -> anyhow::Result<()> {
                 ),
                 format!("UPDATE city SET n = n + 1 WHERE id = {node}"),
                 format!("INSERT INTO remark VALUES ('new', {id})"),
-                format!("INSERT INTO rate VALUES ('{id}', 0)"),
+                format!("INSERT INTO {ODD_TABLE} VALUES ('{id}', 0)"),
                 format!(
                     "BEGIN; DELETE FROM {PERSON} WHERE id = {id} * 7; DELETE FROM city WHERE id = {id}; COMMIT"
                 ),
                 format!("DELETE FROM remark WHERE size = {id}"),
-                format!("DELETE FROM rate WHERE code = '{id}'"),
+                format!("DELETE FROM {ODD_TABLE} WHERE {ODD_COLUMN} = '{id}'"),
             ] {
                 session.run(&statement)?;
             }

@@ -112,7 +112,7 @@ impl Stage {
     pub fn clean_up(&self) -> anyhow::Result<()> {
         self.bring_back()?;
         for node in 1..=NODES {
-            let session = self.cluster.session(node)?;
+            let session = self.cluster.superuser(node)?;
             for row in session.rows("SELECT gid FROM pg_prepared_xacts")? {
                 let gid = row[0].clone().context("a gid is not null")?;
                 session.run(&format!("ROLLBACK PREPARED '{gid}'"))?;
@@ -180,7 +180,7 @@ impl Stage {
         match fault {
             Fault::KillCoordinatorBackend if boundary.is_in_recovery() => {
                 // The process at work is the recovery worker.
-                let worker = self.cluster.session(COORDINATOR)?.integer(
+                let worker = self.cluster.superuser(COORDINATOR)?.integer(
                     "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
                 )?;
                 self.cluster.kill_process(worker)?;
@@ -228,7 +228,7 @@ impl Stage {
     /// Has node 1 wait for a standby that does not exist: its commit record is
     /// written then, and nobody, its own backend included, goes on.
     fn hold_decisions(&self, hold: bool) -> anyhow::Result<()> {
-        let session = self.cluster.session(COORDINATOR)?;
+        let session = self.cluster.superuser(COORDINATOR)?;
         let standby = if hold { "absent" } else { "" };
         if session.rows("SHOW synchronous_standby_names")? == [[Some(standby.to_owned())]] {
             return Ok(());
@@ -236,13 +236,14 @@ impl Stage {
         session.run(&format!("ALTER SYSTEM SET synchronous_standby_names = '{standby}'"))?;
         session.run("SELECT pg_reload_conf()")?;
         eventually("the setting is in force", MESSAGE_BOUND, || {
-            let now = self.cluster.session(COORDINATOR)?.rows("SHOW synchronous_standby_names")?;
+            let now =
+                self.cluster.superuser(COORDINATOR)?.rows("SHOW synchronous_standby_names")?;
             Ok((now == [[Some(standby.to_owned())]]).then_some(()))
         })
     }
 
     fn wait_until_decided(&self, backend: i64) -> anyhow::Result<()> {
-        let session = self.cluster.session(COORDINATOR)?;
+        let session = self.cluster.superuser(COORDINATOR)?;
         eventually("the commit record is written", MESSAGE_BOUND, || {
             let waits = session.integer(&format!(
                 "SELECT count(*) FROM pg_stat_activity WHERE pid = {backend} AND wait_event = 'SyncRep'"

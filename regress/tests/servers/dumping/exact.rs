@@ -30,7 +30,7 @@ fn succeeded(output: &Output) -> anyhow::Result<()> {
 
 fn dump(cluster: &TestCluster, name: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
     let file = cluster.dir().join(name);
-    let (connstr, path) = (cluster.connstr(1), file.display().to_string());
+    let (connstr, path) = (cluster.superuser_connstr(1), file.display().to_string());
     succeeded(&cluster.ctl_output(&[&["dump", &connstr, "--file", &path], options].concat())?)?;
     Ok(file)
 }
@@ -44,8 +44,9 @@ fn load(file: &Path, connstr: &str) -> anyhow::Result<()> {
 
 /// Loads a plain dump into a new database, where shardman is not in force.
 fn load_elsewhere(cluster: &TestCluster, file: &Path, database: &str) -> anyhow::Result<Session> {
-    cluster.session(1)?.run(&format!("CREATE DATABASE {database} TEMPLATE template0"))?;
-    let connstr = cluster.connstr(1).replace("dbname=postgres", &format!("dbname={database}"));
+    cluster.superuser(1)?.run(&format!("CREATE DATABASE {database} TEMPLATE template0"))?;
+    let connstr =
+        cluster.superuser_connstr(1).replace("dbname=postgres", &format!("dbname={database}"));
     load(file, &connstr)?;
     Session::open(&connstr)
 }
@@ -55,7 +56,7 @@ const ODD: &str = "\"größe\r\nSELECT 1/0; \\q ' \"\" :x\"";
 
 fn names_stay_text(cluster: &TestCluster) -> anyhow::Result<()> {
     let one = cluster.session(1)?;
-    one.run("SELECT shardman.add_log('größe')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('größe')")?;
     one.run(&format!(
         "CREATE TABLE {ODD} ({ODD} int PRIMARY KEY, v int CONSTRAINT \"a\n ON b\" UNIQUE)
              WITH (distributed_by = {}, num_parts = 2);
@@ -72,7 +73,7 @@ fn names_stay_text(cluster: &TestCluster) -> anyhow::Result<()> {
     let (for_cluster, plain) = dumps?;
     let sum = format!("SELECT sum({ODD}) + (TABLE public.\"copied\n(\") FROM public.{ODD}");
     ensure!(load_elsewhere(cluster, &plain, "names")?.integer(&sum)? == 155);
-    load(&for_cluster, &cluster.connstr(1))?;
+    load(&for_cluster, &cluster.superuser_connstr(1))?;
     let two = cluster.session(2)?;
     ensure!(two.integer(&sum)? == 155);
     ensure!(two.failure(&format!("INSERT INTO {ODD} VALUES (11, 1)"))?.code().code() == "23505");
@@ -104,13 +105,14 @@ fn definitions_stay_as_they_are(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// The defaults of a role that dumps, which still decide what a table's name means.
 fn settings_change_no_value(cluster: &TestCluster) -> anyhow::Result<()> {
-    let one = cluster.session(1)?;
-    one.run(
+    cluster.superuser(1)?.run(
         "CREATE ROLE odd LOGIN IN ROLE global, pg_read_all_data, pg_monitor;
          ALTER ROLE odd SET datestyle = 'German'; ALTER ROLE odd SET intervalstyle = 'sql_standard';
          ALTER ROLE odd SET extra_float_digits = -3; ALTER ROLE odd SET quote_all_identifiers = on;
-         ALTER ROLE odd SET search_path = shop; ALTER ROLE odd SET default_transaction_isolation = 'serializable';
-         SET shardman.broadcast_ddl = on; CREATE SCHEMA shop; RESET shardman.broadcast_ddl;
+         ALTER ROLE odd SET search_path = shop; ALTER ROLE odd SET default_transaction_isolation = 'serializable'",
+    )?;
+    cluster.session(1)?.run(
+        "SET shardman.broadcast_ddl = on; CREATE SCHEMA shop; RESET shardman.broadcast_ddl;
          CREATE TABLE shop.bill (id int PRIMARY KEY, due date, late interval, part float8, kind regclass)
              WITH (distributed_by = 'id', num_parts = 2);
          INSERT INTO shop.bill SELECT g, '2026-02-01', '-1 day -2 hours', 1 / 3::float8, 'shop.bill' FROM generate_series(1, 4) AS g",
@@ -123,15 +125,17 @@ fn settings_change_no_value(cluster: &TestCluster) -> anyhow::Result<()> {
         .value("SELECT DISTINCT concat_ws('|', due, late, part, kind) FROM shop.bill")?;
     ensure!(got == "2026-02-01|-1 days -02:00:00|0.3333333333333333|shop.bill", "{got}");
     // Other commands find tables in the user's search path, too.
-    let connstr = format!("{} options='-c search_path=shop'", cluster.connstr(1));
+    let connstr = format!("{} options='-c search_path=shop'", cluster.superuser_connstr(1));
     cluster.ctl(&["rebalance", "--dry-run", "--table", "bill", &connstr])?;
     Ok(())
 }
 
 fn hidden_rows_are_an_error(cluster: &TestCluster) -> anyhow::Result<()> {
+    cluster
+        .superuser(1)?
+        .run("CREATE ROLE saver LOGIN IN ROLE global, pg_read_all_data, pg_monitor")?;
     cluster.session(1)?.run(
-        "CREATE ROLE saver LOGIN IN ROLE global, pg_read_all_data, pg_monitor;
-         CREATE TABLE note (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+        "CREATE TABLE note (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
          INSERT INTO note SELECT generate_series(1, 10);
          ALTER TABLE note ENABLE ROW LEVEL SECURITY; CREATE POLICY few ON note USING (id < 3)",
     )?;
@@ -163,7 +167,7 @@ fn the_clusters_own_objects_stay_out(cluster: &TestCluster) -> anyhow::Result<()
         "CREATE TABLE kept (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
          INSERT INTO kept SELECT generate_series(1, 30)",
     )?;
-    one.run("SELECT pgzlog_add_cluster('ceph', null)")?;
+    cluster.superuser(1)?.run("SELECT pgzlog_add_cluster('ceph', null)")?;
     eventually("the replicas are in sync", TIMEOUT, || {
         Ok((one.integer("SELECT count(*) FROM shardman.replicas WHERE in_sync")? == 2)
             .then_some(()))
@@ -188,7 +192,7 @@ fn a_dump_is_exact_or_fails() -> anyhow::Result<()> {
 /// The dump is held up by its reader while a transaction writes tables of all kinds.
 fn later_commits_are_not_seen(cluster: &TestCluster) -> anyhow::Result<()> {
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run("SELECT shardman.add_log('events')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
     one.run(
         "CREATE TABLE ballast AS SELECT repeat('x', 1000) FROM generate_series(1, 3000);
          CREATE TABLE product (id int PRIMARY KEY) WITH (replicated);
@@ -201,7 +205,7 @@ fn later_commits_are_not_seen(cluster: &TestCluster) -> anyhow::Result<()> {
     };
     sell("1, 10")?;
     let mut dumping = Command::new(regress::shardmanctl()?)
-        .args(["--json", "dump", "--plain", &cluster.connstr(1)])
+        .args(["--json", "dump", "--plain", &cluster.superuser_connstr(1)])
         .stdout(Stdio::piped())
         .spawn()?;
     let mut printed = BufReader::new(dumping.stdout.take().context("no output")?);
@@ -223,9 +227,9 @@ fn later_commits_are_not_seen(cluster: &TestCluster) -> anyhow::Result<()> {
 /// locks nothing on the node that is dumped.
 fn a_table_that_is_refilled_is_not_empty(cluster: &TestCluster) -> anyhow::Result<()> {
     let (watcher, writer) = (cluster.session(2)?, cluster.session(2)?);
+    cluster.superuser(2)?.run("CREATE ROLE reader LOGIN IN ROLE global, pg_read_all_data")?;
     writer.run(
-        "CREATE ROLE reader LOGIN IN ROLE global, pg_read_all_data;
-         CREATE SCHEMA far; CREATE TABLE far.stock (id int); INSERT INTO far.stock VALUES (1);
+        "CREATE SCHEMA far; CREATE TABLE far.stock (id int); INSERT INTO far.stock VALUES (1);
          SELECT shardman.distribute_schema('far', node => 2)",
     )?;
     writer.run("BEGIN; TRUNCATE far.stock; INSERT INTO far.stock SELECT generate_series(1, 20)")?;

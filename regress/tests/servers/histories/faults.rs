@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regress::{Moment, end_sessions, kill_backend};
+use regress::{Moment, ORDINARY_ROLE, end_sessions, kill_backend};
 
 use crate::histories::random::Random;
 use crate::histories::{NODES, Run};
@@ -30,7 +30,7 @@ pub fn strike(run: &Run, seed: u64, rounds: usize) -> anyhow::Result<()> {
             2 => {
                 run.cluster.on_node("pause", node)?;
                 run.cluster.on_node("resume", node)?;
-                end_sessions(&run.cluster, node, "usename = 'postgres'")?;
+                end_sessions(&run.cluster, node, &format!("usename = '{ORDINARY_ROLE}'"))?;
             }
             _ => kill_backend(&run.cluster, node)?,
         }

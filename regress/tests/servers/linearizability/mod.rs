@@ -40,7 +40,7 @@ impl Run {
     fn set_up(kind: Kind) -> anyhow::Result<Self> {
         let cluster = TestCluster::with_proxies(NODES)?;
         for node in 1..=NODES {
-            let session = cluster.session(node)?;
+            let session = cluster.superuser(node)?;
             session.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
             session.run("SELECT pg_reload_conf()")?;
         }

@@ -26,7 +26,7 @@ impl Kind {
             Self::Logged => format!("replicated, log = '{LOG}'"),
         };
         if self == Self::Logged {
-            cluster.session(1)?.run(&format!("SELECT shardman.add_log('{LOG}')"))?;
+            cluster.superuser(1)?.run(&format!("SELECT shardman.add_log('{LOG}')"))?;
         }
         cluster.session(1)?.run(&format!(
             "CREATE TABLE register (id integer PRIMARY KEY, v bigint NOT NULL) WITH ({});

@@ -13,7 +13,7 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(100);
 pub fn check_rows(cluster: &TestCluster, nodes: &[u16]) -> anyhow::Result<()> {
     let mut digests = Vec::new();
     for node in nodes {
-        let session = cluster.session(*node)?;
+        let session = cluster.superuser(*node)?;
         let slots = session.rows("SELECT slot_name FROM pg_replication_slots")?;
         ensure!(slots.is_empty(), "node {node} keeps WAL for {slots:?}");
         let leaves = session.rows(
@@ -32,7 +32,7 @@ pub fn check_rows(cluster: &TestCluster, nodes: &[u16]) -> anyhow::Result<()> {
         ensure!(own.len() == leaves.len(), "node {node} has {leaves:?}, not {own:?}");
         digests.push(session.value("SELECT shardman.schema_digest()")?);
     }
-    let left = cluster.session(1)?.rows("SELECT * FROM shardman.leftovers()")?;
+    let left = cluster.superuser(1)?.rows("SELECT * FROM shardman.leftovers()")?;
     ensure!(left.is_empty(), "left: {left:?}");
     ensure!(digests.windows(2).all(|pair| pair[0] == pair[1]), "schemas differ");
     Ok(())

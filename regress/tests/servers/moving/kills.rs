@@ -41,7 +41,7 @@ impl Play<'_> {
     fn job(&mut self, function: &str, victims: &[Victim]) -> anyhow::Result<()> {
         let cluster = self.cluster;
         let job = eventually("the job is submitted", MOVE_BOUND, || {
-            Ok(Some(cluster.session(1)?.integer(&format!("SELECT {function}"))?))
+            Ok(Some(cluster.superuser(1)?.integer(&format!("SELECT {function}"))?))
         })?;
         for victim in victims {
             eventually("something moves, or all is done", MOVE_BOUND, || {
@@ -93,14 +93,14 @@ fn spread(cluster: &TestCluster) -> anyhow::Result<Vec<i64>> {
 
 /// From two nodes to four and to three.
 fn grow_and_shrink(seed: u64, victims: &[[&[Victim]; 2]]) -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     cluster.session(1)?.run(TABLES)?;
     beside_survivors(&cluster, &[1, 3, 4], || {
         for _ in 0..2 {
             cluster.dev(&["add"])?;
         }
         let planned =
-            cluster.session(1)?.rows("SELECT part_name FROM shardman.rebalance_plan()")?;
+            cluster.superuser(1)?.rows("SELECT part_name FROM shardman.rebalance_plan()")?;
         ensure!(planned.len() == 2, "{planned:?}");
         let mut play = Play { cluster: &cluster, dice: Dice(seed) };
         for (round, [growing, shrinking]) in victims.iter().enumerate() {
@@ -110,7 +110,7 @@ fn grow_and_shrink(seed: u64, victims: &[[&[Victim]; 2]]) -> anyhow::Result<()> 
             ensure!(spread(&cluster)? == [0, 1, 1, 2], "round {round}: {:?}", spread(&cluster));
         }
         let removed = eventually("the node is let go", MOVE_BOUND, || {
-            Ok(Some(cluster.session(1)?.integer("SELECT shardman.rm_node(2, false)")?))
+            Ok(Some(cluster.superuser(1)?.integer("SELECT shardman.rm_node(2, false)")?))
         })?;
         jobs::succeeded(&cluster, removed)
     })?;

@@ -31,7 +31,7 @@ fn a_partition_of_5_gb_moves_while_it_is_written_to() -> anyhow::Result<()> {
     let sum = "SELECT count(*) || ' ' || sum(id) || ' ' || sum(hashtext(w)::bigint) FROM large";
     let before = session.value(sum)?;
     let began = Instant::now();
-    let job = session.integer(
+    let job = cluster.superuser(1)?.integer(
         "SELECT shardman.move_part(part_name, 3 - node_id) FROM shardman.parts WHERE rel = 'large'::regclass",
     )?;
     let status = format!("SELECT status FROM shardman.cmd_log WHERE id = {job}");

@@ -37,7 +37,7 @@ pub fn whoever_has_not_heard_of_a_move_misses_no_rows(cluster: &TestCluster) -> 
     let expected = expected.collect::<anyhow::Result<Vec<_>>>()?;
     let proxy = cluster.proxy(u16::try_from(third)?);
     let switch = proxy.stop_at(r#""move":"switch""#, Moment::Request);
-    let job = node(destination)?.integer(&format!(
+    let job = cluster.superuser(u16::try_from(destination)?)?.integer(&format!(
         "SELECT shardman.move_part(part_name, {destination}) FROM shardman.parts WHERE rel = 'line'::regclass AND pnum = 0"
     ))?;
     switch.wait(MOVE_BOUND)?;

@@ -37,7 +37,7 @@ const TRIGGER: &str = "
 ";
 
 fn move_part(cluster: &TestCluster, part: &str, destination: i64) -> anyhow::Result<()> {
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     let job = session.integer(&format!("SELECT shardman.move_part('{part}', {destination})"))?;
     jobs::succeeded(cluster, job)
 }
@@ -87,8 +87,8 @@ fn rows_and_clients_stay_right_while_partitions_move() -> anyhow::Result<()> {
 
 #[test]
 fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
-    let session = cluster.session(1)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     session.run(TABLES)?;
     session.run(
         r#"INSERT INTO "Order's" SELECT i, 1, repeat('x', 100) FROM generate_series(1, 4000) AS i"#,
@@ -98,7 +98,7 @@ fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Res
     )?;
     let [Some(part), Some(destination)] = part[0].as_slice() else { bail!("{part:?}") };
     for node in 1..=2 {
-        let session = cluster.session(node)?;
+        let session = cluster.superuser(node)?;
         session.run("ALTER SYSTEM SET shardman.move_rate = '2kB'")?;
         session.run("SELECT pg_reload_conf()")?;
     }
@@ -110,11 +110,11 @@ fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Res
         ("SELECT shardman.rebalance('pg_class')".to_owned(), "42809"),
         ("SELECT shardman.rebalance(by => 'color')".to_owned(), "22023"),
     ] {
-        let error = session.failure(&sql)?;
+        let error = admin.failure(&sql)?;
         ensure!(error.code().code() == code, "{sql}: {error:?}");
     }
 
-    let job = session.integer(&format!("SELECT shardman.move_part('{part}', {destination})"))?;
+    let job = admin.integer(&format!("SELECT shardman.move_part('{part}', {destination})"))?;
     let old = cluster.session(2)?;
     regress::eventually("rows are copied", MOVE_BOUND, || {
         let rows = session.rows(&format!(
@@ -137,10 +137,10 @@ fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Res
         );
     }
     ensure!(
-        session.rows("SELECT * FROM shardman.leftovers()")?.is_empty(),
+        admin.rows("SELECT * FROM shardman.leftovers()")?.is_empty(),
         "at work, nothing is left over"
     );
-    session.run(&format!("SELECT shardman.cancel_cmd({job})"))?;
+    admin.run(&format!("SELECT shardman.cancel_cmd({job})"))?;
     let status = session.value(&format!("SELECT shardman.wait_cmd({job})"))?;
     ensure!(status == "canceled", "{status}");
     check_rows(&cluster, &[1, 2])?;
@@ -148,14 +148,14 @@ fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Res
 
     // A snapshot from before the switch does not see the rows where they are now.
     for node in 1..=2 {
-        let session = cluster.session(node)?;
+        let session = cluster.superuser(node)?;
         session.run("ALTER SYSTEM RESET shardman.move_rate")?;
         session.run("SELECT pg_reload_conf()")?;
     }
     old.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
     let cursor = cluster.session(1)?;
     cursor.run(r#"BEGIN; DECLARE c CURSOR FOR SELECT id FROM "Order's"; FETCH 5 FROM c"#)?;
-    let job = session.integer(&format!("SELECT shardman.move_part('{part}', {destination})"))?;
+    let job = admin.integer(&format!("SELECT shardman.move_part('{part}', {destination})"))?;
     regress::eventually("the switch waits for the cursor", MOVE_BOUND, || {
         let rows = session.rows(&format!(
             "SELECT phase FROM shardman.stat_progress_move WHERE job_id = {job} AND phase = 'catching up'"

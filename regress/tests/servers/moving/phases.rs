@@ -88,7 +88,7 @@ fn move_on_after(cluster: &TestCluster, case: Case) -> anyhow::Result<()> {
         false => places.stop(cluster, case.step, case.moment),
     };
     let job = eventually("the move is submitted", MOVE_BOUND, || {
-        let session = cluster.session(places.driver)?;
+        let session = cluster.superuser(places.driver)?;
         let submitted = session.integer(&format!(
             "SELECT shardman.move_part(part_name, {}) FROM shardman.parts WHERE rel = 'line'::regclass AND pnum = 0",
             places.destination

@@ -57,12 +57,10 @@ fn have_indexes(all: &[&Session]) -> anyhow::Result<()> {
 
 #[test]
 fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let owners = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
     owners[0].run(
-        "SET shardman.broadcast_ddl = on; CREATE ROLE owner; GRANT CREATE ON SCHEMA public TO owner;
-         RESET shardman.broadcast_ddl; SET ROLE owner;
-         CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
+        "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
          INSERT INTO t SELECT i, i FROM generate_series(1, 60) AS i;
          CREATE TABLE plain (id int PRIMARY KEY); INSERT INTO plain SELECT id FROM t",
     )?;
@@ -74,7 +72,6 @@ fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Resul
     let distributed = "SELECT shardman.distribute_table('plain', 'id', colocate_with => 't')";
     for (statement, owner) in [distributed].iter().chain(FOLLOWED).zip(owners.iter().cycle()) {
         let check = || {
-            owner.run("SET ROLE owner")?;
             owner.run(&statement.replace("{long}", LONG))?;
             owner.run(
                 "UPDATE t SET v = v + 1; INSERT INTO t (id, v) SELECT max(id) + 1, 0 FROM t",
@@ -121,7 +118,7 @@ fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
         let altering = scope.spawn(|| source.run("ALTER TABLE t ADD more int DEFAULT 5"));
         eventually("the change has come to the holder", BOUND, || {
             let told = "SELECT count(*) FROM pg_stat_activity WHERE query ~ '^SET shardman.apply.*ADD more'";
-            Ok((holder.integer(told)? > 0).then_some(()))
+            Ok((cluster.superuser(2)?.integer(told)? > 0).then_some(()))
         })?;
         blocker.run("COMMIT")?;
         altering.join().expect("the session's thread")
@@ -142,7 +139,7 @@ fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
 
 #[test]
 fn replicas_change_with_their_tables_amid_transfers() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = bank(&cluster)?;
     let all = keep_replicas(&cluster, 1)?;
     let all: Vec<_> = all.iter().collect();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
 const ACCOUNTS: u32 = 60;
 
@@ -36,13 +36,14 @@ fn a_backup_of_all_nodes_comes_back_beside_the_cluster() -> anyhow::Result<()> {
          INSERT INTO account SELECT i, 1000 FROM generate_series(1, {ACCOUNTS}) AS i;
          INSERT INTO rate DEFAULT VALUES"
     ))?;
-    let base = std::path::PathBuf::from(one.value("SHOW data_directory")?);
+    let base = std::path::PathBuf::from(cluster.superuser(1)?.value("SHOW data_directory")?);
     let dir = |name| base.with_file_name(name).display().to_string();
     let (saved, restored) = (dir("saved"), dir("restored"));
     let (writer, stop) = (cluster.session(2)?, AtomicBool::new(false));
     let backup = std::thread::scope(|scope| {
         let writing = scope.spawn(|| transfer(&writer, &stop));
-        let backup = cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.connstr(1)]);
+        let backup =
+            cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.superuser_connstr(1)]);
         stop.store(true, Ordering::Relaxed);
         ensure!(writing.join().expect("no panic")? > 0, "nothing was written meanwhile");
         backup
@@ -61,8 +62,7 @@ fn a_backup_of_all_nodes_comes_back_beside_the_cluster() -> anyhow::Result<()> {
     let checked = outcome.and_then(|written| {
         ensure!(written.contains("copying node 3: 100 % of "), "{written}");
         let copy = Session::open(&format!(
-            "{} port={port}",
-            "host=127.0.0.1 user=postgres dbname=postgres"
+            "host=127.0.0.1 port={port} user={ORDINARY_ROLE} dbname=postgres"
         ))?;
         eventually("all of it is there", Duration::from_secs(60), || {
             Ok((copy.integer("SELECT sum(balance) FROM account")? == i64::from(ACCOUNTS) * 1000)
@@ -84,7 +84,7 @@ fn a_backup_of_all_nodes_comes_back_beside_the_cluster() -> anyhow::Result<()> {
     // A backup that is refused is not in the way of the next one.
     cluster.on_node("stop", 3)?;
     let refused = dir("refused");
-    let backup = ["backup", "--to", &refused, "--connstr", &cluster.connstr(1)];
+    let backup = ["backup", "--to", &refused, "--connstr", &cluster.superuser_connstr(1)];
     cluster.ctl(&backup).expect_err("a node is not there");
     ensure!(!Path::new(&refused).exists(), "it has left its directory");
     Ok(())
@@ -96,7 +96,7 @@ fn a_restored_copy_writes_nothing_of_its_original() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
     let dir = |name: &str| cluster.dir().join(name).display().to_string();
     let (archive, saved, restored) = (dir("archive"), dir("it's = saved"), dir("100% restored"));
-    let one = cluster.session(1)?;
+    let one = cluster.superuser(1)?;
     let pgdata = one.value("SHOW data_directory")?;
     let owner = std::fs::metadata(&pgdata)?;
     for made in [&archive, &dir("space")] {
@@ -111,24 +111,24 @@ fn a_restored_copy_writes_nothing_of_its_original() -> anyhow::Result<()> {
     cluster.on_node("stop", 1)?;
     cluster.on_node("start", 1)?;
 
-    let one = cluster.session(1)?;
+    let one = cluster.superuser(1)?;
     let of =
         |connstr: &str, name: &str| connstr.replace("dbname=postgres", &format!("dbname={name}"));
     for database in ["publisher", "subscriber"] {
         one.run(&format!("CREATE DATABASE {database} TEMPLATE template0"))?;
     }
-    let source = of(&cluster.connstr(1), "publisher");
+    let source = of(&cluster.superuser_connstr(1), "publisher");
     let publisher = Session::open(&source)?;
     publisher.run("CREATE TABLE news (id int); CREATE PUBLICATION news FOR TABLE news")?;
     publisher.run("SELECT pg_create_logical_replication_slot('news', 'pgoutput')")?;
-    let subscriber = Session::open(&of(&cluster.connstr(1), "subscriber"))?;
+    let subscriber = Session::open(&of(&cluster.superuser_connstr(1), "subscriber"))?;
     subscriber.run(&format!("CREATE TABLESPACE space LOCATION '{}'", dir("space")))?;
     subscriber
         .run("CREATE TABLE news (id int); CREATE TABLE own TABLESPACE space AS SELECT 1 AS id")?;
     subscriber.run(&format!(
         "CREATE SUBSCRIPTION news CONNECTION '{source}' PUBLICATION news WITH (create_slot = false, copy_data = false)"
     ))?;
-    cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.connstr(1)])?;
+    cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.superuser_connstr(1)])?;
     // The slot is free, and has something for the original.
     subscriber.run("ALTER SUBSCRIPTION news DISABLE")?;
     eventually("the slot is free", Duration::from_secs(60), || {

@@ -12,12 +12,14 @@ pub const BOUND: Duration = Duration::from_secs(90);
 pub const ACCOUNTS: i64 = 60;
 
 /// Makes a standby of the server of a node, registers it, and waits until it is in sync.
+/// `of` is how a superuser reaches that server.
 pub fn add_standby(cluster: &TestCluster, of: &str, place: u16) -> anyhow::Result<Server> {
     let standby = Server::standby_at(cluster, of, place)?;
     standby.start()?;
     let session = Session::open(of)?;
     let id = session.value("SELECT shardman.my_id()")?;
-    session.run(&format!("SELECT shardman.add_standby({id}, '{}')", standby.connstr()))?;
+    session
+        .run(&format!("SELECT shardman.add_standby({id}, '{}')", standby.superuser_connstr()))?;
     let in_sync =
         format!("SELECT count(*) FROM shardman.standbys WHERE node_id = {id} AND in_sync");
     eventually("the standby is in sync", BOUND, || {

@@ -44,7 +44,7 @@ fn a_restore_drill_beside_the_cluster_leaves_it_alone() -> anyhow::Result<()> {
         ensure!(error.hint().is_some_and(|hint| !hint.contains("drop")), "{error:?}");
         works(&cluster, 3000)?;
         // Its rows can be looked at once it has forgotten the cluster.
-        session.run("SELECT shardman.leave_cluster()")?;
+        copy.superuser()?.run("SELECT shardman.leave_cluster()")?;
         let session = copy.session()?;
         for leaf in session.rows("SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relnamespace = 'shardman_data'::regnamespace")? {
             let leaf = leaf.into_iter().flatten().next().unwrap_or_default();
@@ -72,7 +72,7 @@ fn a_restore_drill_beside_the_cluster_leaves_it_alone() -> anyhow::Result<()> {
     }
     works(&cluster, 3000)?;
     eventually("all is well", BOUND, || {
-        let troubles = cluster.session(1)?.value(
+        let troubles = cluster.superuser(1)?.value(
             "SELECT coalesce(string_agg(detail, '; '), '') FROM shardman.health() WHERE NOT ok",
         )?;
         Ok(troubles.is_empty().then_some(()))

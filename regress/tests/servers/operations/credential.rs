@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 use super::server::Server;
@@ -32,15 +32,16 @@ fn come_and_go(connstr: &str, stop: &AtomicBool) -> anyhow::Result<u32> {
 #[test]
 fn the_credential_changes_while_clients_come_and_go() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let one = bank(&cluster)?;
+    bank(&cluster)?;
+    let one = cluster.superuser(1)?;
     for node in 1..=3 {
         // The log shows all that is said.
-        cluster.session(node)?.run("ALTER SYSTEM SET log_statement = 'all'")?;
-        cluster.session(node)?.run("ALTER SYSTEM SET log_min_duration_statement = 0")?;
-        cluster.session(node)?.run("SELECT pg_reload_conf()")?;
+        cluster.superuser(node)?.run("ALTER SYSTEM SET log_statement = 'all'")?;
+        cluster.superuser(node)?.run("ALTER SYSTEM SET log_min_duration_statement = 0")?;
+        cluster.superuser(node)?.run("SELECT pg_reload_conf()")?;
     }
     let old_copy = Server::backup_of(&cluster, 2, 7)?;
-    let standby = add_standby(&cluster, &cluster.connstr(3), 6)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 6)?;
     let before = cluster.credential(1)?;
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -64,10 +65,11 @@ fn the_credential_changes_while_clients_come_and_go() -> anyhow::Result<()> {
     ensure!(secrets.len() == 4 && secrets[3] == before, "{} are known", secrets.len());
     for node in 1..=3 {
         let as_node = |secret: &str| {
-            let connstr = cluster.connstr(node).replace("user=postgres", "user=shardman_node");
+            let connstr =
+                cluster.superuser_connstr(node).replace("user=postgres", "user=shardman_node");
             Session::open(&format!("{connstr} password={secret}"))
         };
-        ensure!(known(&cluster.session(node)?)? == secrets);
+        ensure!(known(&cluster.superuser(node)?)? == secrets);
         ensure!(as_node(&secrets[0]).is_ok(), "node {node} refuses the new one");
         ensure!(as_node(&before).is_err(), "node {node} takes the old one");
         let log = std::fs::read_to_string(cluster.dir().join(format!("node{node}.log")))?;
@@ -88,9 +90,12 @@ fn the_credential_changes_while_clients_come_and_go() -> anyhow::Result<()> {
         lose(&standby, || cluster.on_node("kill", 3).map(drop))
     })?;
     let newcomer = plain_server()?;
-    let one = cluster.session(1)?;
+    let one = cluster.superuser(1)?;
     one.run(&format!("SELECT shardman.add_node('{}')", newcomer.connstr(1)))?;
-    ensure!(newcomer.session(1)?.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1000);
+    ensure!(
+        newcomer.session_as(ORDINARY_ROLE, 1)?.integer("SELECT sum(balance) FROM account")?
+            == ACCOUNTS * 1000
+    );
 
     // A backup from before the change takes its node's place. It knows the present leader
     // neither by its credential nor by its address.
@@ -98,8 +103,8 @@ fn the_credential_changes_while_clients_come_and_go() -> anyhow::Result<()> {
     one.run(&format!("SELECT shardman.transfer_leadership({third})"))?;
     cluster.on_node("kill", 2)?;
     old_copy.start()?;
-    let (id, connstr) = (second.to_string(), cluster.connstr(1));
-    let to = old_copy.connstr();
+    let (id, connstr) = (second.to_string(), cluster.superuser_connstr(1));
+    let to = old_copy.superuser_connstr();
     cluster.ctl(&["nodes", "move", "--id", &id, "--to", &to, "--connstr", &connstr])?;
     cluster.ctl(&["nodes", "accept", "--id", &id, "--connstr", &connstr])?;
     eventually("it serves", Duration::from_secs(60), || {
@@ -130,7 +135,7 @@ fn a_connection_that_began_before_the_change_is_made() -> anyhow::Result<()> {
             )?;
             Ok((waits == 1).then_some(()))
         })?;
-        one.run("SELECT shardman.change_credential()")?;
+        cluster.superuser(1)?.run("SELECT shardman.change_credential()")?;
         ensure!(!done.is_finished(), "nothing held it");
         cluster.proxy(1).hold_log_ins(&[]);
         done.join().expect("no panic")

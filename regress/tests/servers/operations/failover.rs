@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 use super::server::{Server, stop};
@@ -13,7 +13,7 @@ use super::server::{Server, stop};
 fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let one = bank(&cluster)?;
-    let standby = add_standby(&cluster, &cluster.connstr(3), 4)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     let others = [cluster.connstr(1), cluster.connstr(2)];
     amid_transfers(&others, || lose(&standby, || cluster.on_node("kill", 3).map(drop)))?;
     let three = standby.session()?;
@@ -26,17 +26,17 @@ fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
     three.run("UPDATE account SET balance = balance + 0")?;
 
     // In order it is a matter of moments, also for the node that leads the log.
-    let second = add_standby(&cluster, &cluster.connstr(1), 5)?;
-    let (id, two) = (cluster.member_id(1)?, cluster.session(2)?);
-    two.run(&format!("SELECT shardman.transfer_leadership({id})"))?;
+    let second = add_standby(&cluster, &cluster.superuser_connstr(1), 5)?;
+    let (id, two, admin) = (cluster.member_id(1)?, cluster.session(2)?, cluster.superuser(2)?);
+    admin.run(&format!("SELECT shardman.transfer_leadership({id})"))?;
     amid_transfers(&[cluster.connstr(2), standby.connstr()], || {
-        two.run(&format!("SELECT shardman.switch_over({id})"))
+        admin.run(&format!("SELECT shardman.switch_over({id})"))
     })?;
     ensure!(second.session()?.integer("SELECT shardman.my_id()")? == id);
 
     // The server that had the place serves nothing, should it come back.
     cluster.on_node("start", 3)?;
-    let old = eventually("its server is back", BOUND, || cluster.session(3).map(Some))?;
+    let old = eventually("its server is back", BOUND, || cluster.superuser(3).map(Some))?;
     eventually("it is told", BOUND, || {
         let error = old.failure("SELECT count(*) FROM account")?;
         Ok((error.code().code() == "55000").then_some(()))
@@ -54,7 +54,7 @@ fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
         "CREATE TABLE filler (i integer PRIMARY KEY) WITH (distributed_by = 'i', num_parts = 6)",
     )?;
     two.run("INSERT INTO filler SELECT generate_series(1, 100000)")?;
-    two.run(&format!("SELECT shardman.switch_over({id})"))?;
+    admin.run(&format!("SELECT shardman.switch_over({id})"))?;
     let three = eventually("it is the node again", BOUND, || cluster.session(3).map(Some))?;
     ensure!(three.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1000);
     // At once the other way round.
@@ -65,10 +65,11 @@ fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
 #[test]
 fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Result<()> {
     let cluster = TestCluster::with_proxies(3)?;
-    let (id, one) = (cluster.member_id(2)?, bank(&cluster)?);
-    one.run(&format!("SELECT shardman.transfer_leadership({id})"))?;
+    bank(&cluster)?;
+    let id = cluster.member_id(2)?;
+    cluster.superuser(1)?.run(&format!("SELECT shardman.transfer_leadership({id})"))?;
     cluster.proxy(1).refuse_nodes(&[3]);
-    let standby = add_standby(&cluster, &cluster.connstr(3), 4)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     cluster.on_node("kill", 3)?;
     eventually("the standby has promoted itself", BOUND, || {
         Ok((standby.session()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
@@ -79,7 +80,7 @@ fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Resul
 fn replace(cluster: &TestCluster, id: &str, port: u16, directory: &Path) -> anyhow::Result<()> {
     let address = format!("host=127.0.0.1 port={port}");
     let directory = directory.display().to_string();
-    let connstr = cluster.connstr(2);
+    let connstr = cluster.superuser_connstr(2);
     let options = ["--id", id, "--to", &address, "--pgdata", &directory, "--connstr", &connstr];
     let made = cluster.ctl(&[&["standby", "add", "--replace"], &options[..]].concat())?;
     ensure!(made["in_sync"] == true, "{made}");
@@ -90,9 +91,8 @@ fn replace(cluster: &TestCluster, id: &str, port: u16, directory: &Path) -> anyh
 fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let one = bank(&cluster)?;
-    one.run("SET shardman.broadcast_ddl = on; CREATE ROLE client LOGIN; GRANT SELECT ON account TO client")?;
     let id = cluster.member_id(3)?;
-    let standby = add_standby(&cluster, &cluster.connstr(3), 4)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     let in_sync = |expected: i64| {
         let sql =
             format!("SELECT count(*) FROM shardman.standbys WHERE node_id = {id} AND in_sync");
@@ -108,7 +108,7 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     three.run("INSERT INTO local VALUES (1)")?;
     ensure!(three.integer("SELECT count(*) FROM shardman.standbys WHERE in_sync")? == 0);
     in_sync(0)?;
-    let refused = one.failure(&format!("SELECT shardman.fail_over({id})"))?;
+    let refused = cluster.superuser(1)?.failure(&format!("SELECT shardman.fail_over({id})"))?;
     ensure!(refused.message().contains("not in sync"), "{refused}");
     standby.start()?;
     in_sync(1)?;
@@ -116,16 +116,16 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     ensure!(standby.session()?.integer("SELECT count(*) FROM local")? == 1);
 
     // A server that stood still does not know that it has lost its place.
-    let client = Session::open(&cluster.connstr(3).replace("user=postgres", "user=client"))?;
+    let client = cluster.session(3)?;
     client.run("SELECT 1")?;
     cluster.on_node("pause", 3)?;
     eventually("the standby has its place", BOUND, || {
         standby.session()?.run("UPDATE account SET balance = balance + 1").map(Some)
     })?;
     cluster.on_node("resume", 3)?;
-    let old = cluster.session(3)?;
+    let old = cluster.superuser(3)?;
     eventually("its clients are refused", BOUND, || {
-        let session = Session::open(&cluster.connstr(3).replace("user=postgres", "user=client"));
+        let session = cluster.session(3);
         let refused = session.map_or(true, |session| session.run("SELECT 1").is_err());
         Ok((refused && client.run("SELECT 1").is_err()).then_some(()))
     })?;
@@ -134,7 +134,7 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     let psql =
         std::env::var("SHARDMAN_PG_BINDIR").map_or("psql".into(), |dir| format!("{dir}/psql"));
     let both = format!(
-        "host=127.0.0.1,127.0.0.1 port={},{} user=client dbname=postgres target_session_attrs=read-write",
+        "host=127.0.0.1,127.0.0.1 port={},{} user={ORDINARY_ROLE} dbname=postgres target_session_attrs=read-write",
         cluster.port(3),
         cluster.port(4)
     );
@@ -154,7 +154,7 @@ fn a_node_that_was_cut_off_comes_back_if_nothing_takes_its_place() -> anyhow::Re
     let cluster = TestCluster::up(3)?;
     let one = bank(&cluster)?;
     let id = cluster.member_id(3)?;
-    let standby = add_standby(&cluster, &cluster.connstr(3), 4)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     standby.stop()?;
     // The next commit goes on alone as soon as the log has noted that.
     cluster.session(3)?.run("CREATE TABLE local (id integer)")?;
@@ -180,9 +180,10 @@ fn standbys_take_over_again_and_again() -> anyhow::Result<()> {
     bank(&cluster)?;
     let mut servers: [Option<Server>; 3] = [None, None, None];
     let mut addresses: Vec<_> = (1..=3).map(|node| cluster.connstr(node)).collect();
+    let mut admins: Vec<_> = (1..=3).map(|node| cluster.superuser_connstr(node)).collect();
     for round in 0..26 {
         let victim = round % 3;
-        let standby = add_standby(&cluster, &addresses[victim], 4 + round as u16 % 6)?;
+        let standby = add_standby(&cluster, &admins[victim], 4 + round as u16 % 6)?;
         let others: Vec<_> =
             (0..3).filter(|node| *node != victim).map(|node| addresses[node].clone()).collect();
         let before = servers[victim].take();
@@ -196,7 +197,8 @@ fn standbys_take_over_again_and_again() -> anyhow::Result<()> {
             if round < 20 {
                 return lose(&standby, kill);
             }
-            let (session, begun) = (Session::open(&others[0])?, Instant::now());
+            let (session, begun) =
+                (Session::open(&admins[usize::from(victim == 0)])?, Instant::now());
             session.run(&format!("SELECT shardman.switch_over({id})"))?;
             let switched = begun.elapsed();
             kill()?;
@@ -208,6 +210,7 @@ fn standbys_take_over_again_and_again() -> anyhow::Result<()> {
             std::fs::remove_dir_all(&server.directory)?;
         }
         addresses[victim] = standby.connstr();
+        admins[victim] = standby.superuser_connstr();
         servers[victim] = Some(standby);
     }
     Ok(())

@@ -20,7 +20,7 @@ fn jobs_end_when_one_worker_has_to_do_for_all() -> anyhow::Result<()> {
     one.run("CREATE INDEX CONCURRENTLY by_v ON t (v)")?;
     // A job that has others done, on the nodes that partitions go to.
     let drained = cluster.member_id(3)?;
-    let job = one.integer(&format!("SELECT shardman.drain_node({drained})"))?;
+    let job = cluster.superuser(1)?.integer(&format!("SELECT shardman.drain_node({drained})"))?;
     jobs::succeeded(&cluster, job)?;
     let held = format!("SELECT count(*) FROM shardman.parts WHERE node_id = {drained}");
     ensure!(one.integer(&held)? == 0);
@@ -33,7 +33,7 @@ fn a_job_says_that_no_worker_is_left_for_it() -> anyhow::Result<()> {
     // As many as run all the time.
     let config = &["max_worker_processes=7"];
     let cluster = TestCluster::start(&Shape { nodes: 1, is_plain: false, config })?;
-    let one = cluster.session(1)?;
+    let one = cluster.superuser(1)?;
     let job = one.integer("SELECT shardman.rebalance()")?;
     let message = format!("SELECT message FROM shardman.cmd_log WHERE id = {job}");
     eventually("the job says what it waits for", Duration::from_secs(30), || {
@@ -46,7 +46,7 @@ fn a_job_says_that_no_worker_is_left_for_it() -> anyhow::Result<()> {
 
 /// What nodes say to each other around each transaction pushes no statement out.
 fn statements_are_those_of_users(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let (one, two) = (cluster.session(1)?, cluster.superuser(2)?);
     two.run("CREATE EXTENSION pg_stat_statements")?;
     for _ in 0..5 {
         one.run("UPDATE t SET v = v + 1")?;

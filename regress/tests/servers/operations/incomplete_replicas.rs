@@ -26,13 +26,13 @@ impl Replicated {
 
 #[test]
 fn a_replica_with_a_damaged_journal_is_rebuilt() -> anyhow::Result<()> {
-    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let stage = Replicated::set_up(TestCluster::with_unusual_defaults(3)?)?;
     let Replicated { cluster, source, replica } = &stage;
     let (writer, locker) = (cluster.session(*source)?, cluster.session(*replica)?);
     writer.run(&format!("INSERT INTO {TABLE} VALUES (1, 'first')"))?;
     stage.in_sync()?;
     let made = locker.value(MADE)?;
-    let directory = PathBuf::from(locker.value("SHOW data_directory")?);
+    let directory = PathBuf::from(cluster.superuser(*replica)?.value("SHOW data_directory")?);
     let journal =
         directory.join(format!("shardman/changes_of_node_{}", cluster.member_id(*source)?));
     // Behind this lock the next commits are only in the journal.
@@ -57,19 +57,20 @@ fn a_replica_with_a_damaged_journal_is_rebuilt() -> anyhow::Result<()> {
 fn a_replica_whose_slot_was_invalidated_is_rebuilt() -> anyhow::Result<()> {
     let stage = Replicated::set_up(TestCluster::up(3)?)?;
     let writer = stage.cluster.session(stage.source)?;
+    let admin = stage.cluster.superuser(stage.source)?;
     let made = stage.cluster.session(stage.replica)?.value(MADE)?;
-    writer.run("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'")?;
-    writer.run("SELECT pg_reload_conf()")?;
+    admin.run("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'")?;
+    admin.run("SELECT pg_reload_conf()")?;
     let paused = stage.pause(stage.replica, "replica worker")?;
     let mut id = 0;
     eventually("the slot is invalidated", BOUND, || {
         id += 1;
         writer.run(&format!("INSERT INTO {TABLE} VALUES ({id})"))?;
-        writer.run("SELECT pg_switch_wal(); CHECKPOINT")?;
-        Ok((writer.value("SELECT wal_status FROM pg_replication_slots")? == "lost").then_some(()))
+        admin.run("SELECT pg_switch_wal(); CHECKPOINT")?;
+        Ok((admin.value("SELECT wal_status FROM pg_replication_slots")? == "lost").then_some(()))
     })?;
-    writer.run("ALTER SYSTEM RESET max_slot_wal_keep_size")?;
-    writer.run("SELECT pg_reload_conf()")?;
+    admin.run("ALTER SYSTEM RESET max_slot_wal_keep_size")?;
+    admin.run("SELECT pg_reload_conf()")?;
     drop(paused);
     stage.is_rebuilt(&made)
 }

@@ -42,11 +42,12 @@ pub fn are_equal(sessions: &[&Session]) -> anyhow::Result<()> {
 fn compare(holder: &Session, all: &[&Session]) -> anyhow::Result<()> {
     let hash = |session: &Session, table: &str| {
         session.value(&format!(
-            "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(t::text, 0)::numeric), 0) FROM {table} AS t"
+            "SET LOCAL TimeZone = 'UTC';
+             SELECT count(*) || ' ' || coalesce(sum(hashtextextended(t::text, 0)::numeric), 0) FROM {table} AS t"
         ))
     };
     let tables = holder.rows(
-        "SELECT r.part_name, n.name FROM shardman.replicas AS r JOIN shardman.nodes AS n ON n.id = r.source
+        "SELECT quote_ident(r.part_name), n.name FROM shardman.replicas AS r JOIN shardman.nodes AS n ON n.id = r.source
          WHERE r.node_id = shardman.my_id()",
     )?;
     for row in tables {
@@ -56,8 +57,8 @@ fn compare(holder: &Session, all: &[&Session]) -> anyhow::Result<()> {
                 .is_ok_and(|own| own == *name)
         };
         let Some(writer) = all.iter().find(names) else { continue };
-        let there = hash(writer, &format!("shardman_data.\"{table}\""))?;
-        let here = hash(holder, &format!("shardman_replica.\"{table}\""))?;
+        let there = hash(writer, &format!("shardman_data.{table}"))?;
+        let here = hash(holder, &format!("shardman_replica.{table}"))?;
         ensure!(there == here, "{table}: {there} on {name}, {here} in the replica");
     }
     Ok(())
@@ -66,11 +67,15 @@ fn compare(holder: &Session, all: &[&Session]) -> anyhow::Result<()> {
 /// Gives all tables so many replicas, and waits for them. Those on a node that is gone are soon made anew.
 pub fn keep_replicas(cluster: &TestCluster, count: u16) -> anyhow::Result<Vec<Session>> {
     let all = (1..=NODES).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;
-    for session in &all {
-        session.run("ALTER SYSTEM SET shardman.replica_timeout = '5s'")?;
-        session.run("SELECT pg_reload_conf(); SET lock_timeout = 0")?;
+    for (node, session) in (1..).zip(&all) {
+        let admin = cluster.superuser(node)?;
+        admin.run("ALTER SYSTEM SET shardman.replica_timeout = '5s'")?;
+        admin.run("SELECT pg_reload_conf()")?;
+        session.run("SET lock_timeout = 0")?;
     }
-    all[0].run(&format!(
+    let admin = cluster.superuser(1)?;
+    admin.run("SET lock_timeout = 0")?;
+    admin.run(&format!(
         "SELECT shardman.set_replevel(rel, {count}) FROM shardman.sharded_tables WHERE nspname = 'public'"
     ))?;
     have_replicas(&all.iter().collect::<Vec<_>>())?;
@@ -88,12 +93,12 @@ pub struct LostDisk<'a> {
 impl<'a> LostDisk<'a> {
     /// Kills a server and deletes its directory. Returns when others have its partitions.
     pub fn of(cluster: &'a TestCluster, node: u16) -> anyhow::Result<Self> {
-        let lost = cluster.session(node)?;
+        let lost = cluster.superuser(node)?;
         let id = lost.integer("SELECT shardman.my_id()")?;
         let directory = PathBuf::from(lost.value("SHOW data_directory")?);
         cluster.on_node("kill", node)?;
         let erased = Erased::erase(directory)?;
-        let other = cluster.session(node % NODES + 1)?;
+        let other = cluster.superuser(node % NODES + 1)?;
         let left = format!("SELECT count(*) FROM shardman.placement WHERE node_id = {id}");
         eventually("others go on with its partitions", BOUND, || {
             Ok((other.integer(&left)? == 0).then_some(()))
@@ -104,7 +109,7 @@ impl<'a> LostDisk<'a> {
     /// Takes the node out of the cluster, and has an empty server join and get partitions.
     pub fn replace(self) -> anyhow::Result<()> {
         let LostDisk { cluster, node, id, erased } = self;
-        let other = cluster.session(node % NODES + 1)?;
+        let other = cluster.superuser(node % NODES + 1)?;
         other.run("SET lock_timeout = 0")?;
         let address =
             other.value(&format!("SELECT connstring FROM shardman.nodes WHERE id = {id}"))?;
@@ -112,7 +117,7 @@ impl<'a> LostDisk<'a> {
         ensure!(other.value(&removed)? == "done");
         erased.make_anew()?;
         cluster.on_node("start", node)?;
-        cluster.session(node)?.run("CREATE EXTENSION shardman")?;
+        cluster.superuser(node)?.run("CREATE EXTENSION shardman")?;
         other.run(&format!("SELECT shardman.add_node($${address} user=postgres$$)"))?;
         // The last time may not be over.
         eventually("partitions are moved there", BOUND, || {

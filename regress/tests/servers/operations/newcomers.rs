@@ -8,12 +8,12 @@ const SECRET: &str = "xyzzy-plugh";
 #[test]
 fn a_server_joins_through_any_node_and_is_told_what_it_lacks() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let (one, admin, two) = (cluster.session(1)?, cluster.superuser(1)?, cluster.superuser(2)?);
     // Its home is the first node, not the one that admits the server.
     one.run("CREATE TABLE m (id integer PRIMARY KEY) WITH (replicated); INSERT INTO m VALUES (1)")?;
     let third = cluster.member_id(3)?;
-    one.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({third}))"))?;
-    cluster.session(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+    admin.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({third}))"))?;
+    cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
     one.run(
         "SET shardman.broadcast_ddl = on;
          CREATE SCHEMA s;
@@ -23,14 +23,15 @@ fn a_server_joins_through_any_node_and_is_told_what_it_lacks() -> anyhow::Result
 
     // Something of the new server's own is in the way.
     cluster.session(3)?.run("CREATE SCHEMA s; CREATE TABLE s.t (own integer)")?;
-    let add = format!("SELECT shardman.add_node('{} password={SECRET}')", cluster.connstr(3));
+    let add =
+        format!("SELECT shardman.add_node('{} password={SECRET}')", cluster.superuser_connstr(3));
     let error = two.failure(&add)?;
     ensure!(error.code().code() == "42P07", "{error:?}");
     ensure!(error.message().contains(r#""s"."t" on node"#), "{error:?}");
     ensure!(error.detail().is_some_and(|it| it.contains("\"t\" already exists")), "{error:?}");
     ensure!(error.hint().is_some_and(|hint| hint.contains("again")), "{error:?}");
     // One that is joining keeps nobody from planning.
-    ensure!(one.integer("SELECT count(*) FROM shardman.rebalance_plan()")? == 0);
+    ensure!(admin.integer("SELECT count(*) FROM shardman.rebalance_plan()")? == 0);
     cluster.session(3)?.run("DROP TABLE s.t")?;
     let id = two.integer(&add)?;
     let three = cluster.session(3)?;
@@ -49,14 +50,14 @@ fn a_server_joins_through_any_node_and_is_told_what_it_lacks() -> anyhow::Result
 #[test]
 fn roles_of_another_cluster_leave_the_nodes_their_login() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let one = cluster.session(1)?;
+    let one = cluster.superuser(1)?;
     let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'shardman_node'";
     let before = one.value(verifier)?;
     // As pg_dumpall --roles-only writes it.
     let alter = "ALTER ROLE shardman_node WITH NOSUPERUSER NOINHERIT NOCREATEROLE NOCREATEDB LOGIN NOREPLICATION NOBYPASSRLS PASSWORD 'SCRAM-SHA-256$1:c2FsdA==$c3RvcmVk:c2VydmVy'";
     one.run(alter)?;
     one.run("CREATE DATABASE elsewhere")?;
-    let elsewhere = cluster.connstr(1).replace("dbname=postgres", "dbname=elsewhere");
+    let elsewhere = cluster.superuser_connstr(1).replace("dbname=postgres", "dbname=elsewhere");
     regress::Session::open(&elsewhere)?.run(alter)?;
     ensure!(one.value(verifier)? == before);
     cluster.node_session(1)?;
@@ -67,7 +68,7 @@ fn roles_of_another_cluster_leave_the_nodes_their_login() -> anyhow::Result<()> 
 #[test]
 fn a_roles_search_path_reaches_a_new_node_as_text() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
-    let one = cluster.session(1)?;
+    let one = cluster.superuser(1)?;
     one.run("CREATE ROLE clerk IN ROLE global")?;
     let path = "SELECT rolconfig[1] FROM pg_roles WHERE rolname = 'clerk'";
     for (stored, described) in

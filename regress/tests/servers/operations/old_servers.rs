@@ -30,7 +30,7 @@ fn restart(server: &Server) -> anyhow::Result<()> {
 fn a_standby_that_is_killed_while_it_takes_over_goes_on() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     bank(&cluster)?;
-    let standby = add_standby(&cluster, &cluster.connstr(3), 4)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     let of_shardman = |name| standby.directory.join("shardman").join(name);
     let origin = fs::read_to_string(of_shardman("origin"))?;
     let others = [cluster.connstr(1), cluster.connstr(2)];
@@ -67,14 +67,14 @@ fn the_old_servers_of_most_nodes_come_back_together_and_serve_nothing() -> anyho
     bank(&cluster)?;
     let mut standbys = Vec::new();
     for node in [2, 3] {
-        let standby = add_standby(&cluster, &cluster.connstr(node), node + 2)?;
+        let standby = add_standby(&cluster, &cluster.superuser_connstr(node), node + 2)?;
         lose(&standby, || cluster.on_node("kill", node).map(drop))?;
         standbys.push(standby);
     }
     let present = [cluster.connstr(1), standbys[0].connstr(), standbys[1].connstr()];
     // Two of the three that have voted, each with rows as they were.
     let stale = |node| {
-        let old = eventually("its server is back", BOUND, || cluster.session(node).map(Some))?;
+        let old = eventually("its server is back", BOUND, || cluster.superuser(node).map(Some))?;
         let error = eventually("it is told", BOUND, || {
             let error = old.failure("SELECT count(*) FROM account")?;
             Ok((error.code().code() == "55000").then_some(error))
@@ -98,7 +98,7 @@ fn the_old_servers_of_most_nodes_come_back_together_and_serve_nothing() -> anyho
     }
     let one = cluster.session(1)?;
     for node in [2, 3] {
-        let old = eventually("its server is back", BOUND, || cluster.session(node).map(Some))?;
+        let old = eventually("its server is back", BOUND, || cluster.superuser(node).map(Some))?;
         old.run("SET statement_timeout = '15s'")?;
         ensure!(old.run("SELECT count(*) FROM account").is_err(), "node {node} serves again");
     }
@@ -119,7 +119,7 @@ fn all_nodes_move_at_once() -> anyhow::Result<()> {
     drop(bank(&cluster)?);
     let mut directories = Vec::new();
     for node in 1..=3 {
-        directories.push(cluster.session(node)?.value("SHOW data_directory")?);
+        directories.push(cluster.superuser(node)?.value("SHOW data_directory")?);
         cluster.on_node("stop", node)?;
     }
     let servers = (4..)
@@ -127,8 +127,9 @@ fn all_nodes_move_at_once() -> anyhow::Result<()> {
         .map(|(place, directory)| Server::moved(&cluster, directory.into(), place))
         .collect::<Result<Vec<_>, _>>()?;
     servers.iter().try_for_each(Server::start)?;
-    let addresses: Vec<_> = servers.iter().map(|it| format!("\"{}\"", it.connstr())).collect();
-    let one = servers[0].session()?;
+    let addresses: Vec<_> =
+        servers.iter().map(|it| format!("\"{}\"", it.superuser_connstr())).collect();
+    let one = servers[0].superuser()?;
     let restore = format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(","));
     eventually("the cluster begins anew", BOUND, || one.run(&restore).map(Some))?;
     for server in &servers {

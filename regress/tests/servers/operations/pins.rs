@@ -21,10 +21,10 @@ fn done(session: &Session, command: &str) -> anyhow::Result<()> {
 #[test]
 fn a_pinned_partition_has_a_place_of_its_own() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let one = cluster.session(1)?;
+    let (one, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     let third = cluster.member_id(3)?;
-    done(&one, &format!("rm_node({third})"))?;
-    cluster.session(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+    done(&admin, &format!("rm_node({third})"))?;
+    cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
     one.run(
         "CREATE TABLE tenant (id text PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 6);
          CREATE TABLE bill (tenant text, number integer) WITH (distributed_by = 'tenant', colocate_with = 'tenant');
@@ -33,14 +33,14 @@ fn a_pinned_partition_has_a_place_of_its_own() -> anyhow::Result<()> {
          INSERT INTO bill SELECT id, 1 FROM tenant",
     )?;
     let two = cluster.member_id(2)?;
-    done(&one, &format!("pin('tenant', 'tenant 7', {two}, alone => true)"))?;
+    done(&admin, &format!("pin('tenant', 'tenant 7', {two}, alone => true)"))?;
     ensure!(on_node(&one, two)? == "bill,tenant");
     let at = "SELECT rgid FROM shardman.get_partition_for_value('bill', 'tenant 7')";
     ensure!(one.integer(at)? == two);
     ensure!(one.integer("SELECT count(*) FROM tenant JOIN bill ON id = tenant")? == 100);
 
     // Nothing takes it away, or comes to it.
-    ensure!(one.integer("SELECT count(*) FROM shardman.rebalance_plan()")? == 0);
+    ensure!(admin.integer("SELECT count(*) FROM shardman.rebalance_plan()")? == 0);
     one.run("CREATE TABLE late (id integer) WITH (distributed_by = 'id', num_parts = 4)")?;
     ensure!(on_node(&one, two)? == "bill,tenant");
     for refused in [
@@ -52,13 +52,14 @@ fn a_pinned_partition_has_a_place_of_its_own() -> anyhow::Result<()> {
         ),
         "pin('pair', ROW(1, 'x'), 1, alone => true)".to_owned(),
     ] {
-        let error = one.failure(&format!("SELECT shardman.{refused}"))?;
+        let error = admin.failure(&format!("SELECT shardman.{refused}"))?;
         ensure!(error.code().code() == "55000" && error.hint().is_some(), "{refused}: {error:?}");
     }
 
     // A node that joins knows it, and takes from others.
-    let new = one.integer(&format!("SELECT shardman.add_node('{}')", cluster.connstr(3)))?;
-    let three = cluster.session(3)?;
+    let new =
+        admin.integer(&format!("SELECT shardman.add_node('{}')", cluster.superuser_connstr(3)))?;
+    let three = cluster.superuser(3)?;
     ensure!(three.integer("SELECT count(*) FROM shardman.pins WHERE alone AND in_place")? == 2);
     done(&three, "rebalance()")?;
     ensure!(on_node(&one, two)? == "bill,tenant");
@@ -68,7 +69,7 @@ fn a_pinned_partition_has_a_place_of_its_own() -> anyhow::Result<()> {
     done(&three, &format!("pin('pair', ROW(1, 'x'), {new})"))?;
     let health =
         "SELECT detail FROM shardman.health() WHERE \"check\" = 'pinned partitions are in place'";
-    ensure!(one.value(health)?.is_empty());
+    ensure!(admin.value(health)?.is_empty());
 
     // A pin that is canceled leaves the one that was there before. The move waits for a writer.
     one.run("BEGIN; INSERT INTO pair VALUES (1, 'x')")?;
@@ -85,14 +86,15 @@ fn a_pinned_partition_has_a_place_of_its_own() -> anyhow::Result<()> {
         "SELECT shardman.unpin('tenant', 'tenant 7'); SELECT shardman.unpin('pair', ROW(1, 'x'))",
     )?;
     ensure!(one.integer("SELECT count(*) FROM shardman.pins")? == 0);
-    done(&one, "rebalance()")?;
+    done(&admin, "rebalance()")?;
     ensure!(on_node(&one, two)?.contains("late"));
-    done(&one, &format!("drain_node({two})"))?;
+    done(&admin, &format!("drain_node({two})"))?;
 
     // The job waits for the transaction that pins.
-    one.run("BEGIN")?;
-    let job = one.integer(&format!("SELECT shardman.pin('late', 5, {two})"))?;
-    one.run("COMMIT; DROP TABLE pair")?;
+    admin.run("BEGIN")?;
+    let job = admin.integer(&format!("SELECT shardman.pin('late', 5, {two})"))?;
+    admin.run("COMMIT")?;
+    one.run("DROP TABLE pair")?;
     regress::jobs::succeeded(&cluster, job)?;
     ensure!(on_node(&one, two)? == "late");
     one.run("DROP TABLE late")?;
@@ -100,9 +102,9 @@ fn a_pinned_partition_has_a_place_of_its_own() -> anyhow::Result<()> {
     ensure!(one.integer(pinned)? == 0);
 
     // Nor does it outlive the node.
-    done(&one, &format!("pin('tenant', 'tenant 7', {two})"))?;
+    done(&admin, &format!("pin('tenant', 'tenant 7', {two})"))?;
     ensure!(one.integer(pinned)? == 1);
-    one.run(&format!("SELECT shardman.wait_cmd(shardman.rm_node({two}, force => true))"))?;
+    admin.run(&format!("SELECT shardman.wait_cmd(shardman.rm_node({two}, force => true))"))?;
     ensure!(one.integer(pinned)? == 0 && three.integer(pinned)? == 0);
     Ok(())
 }

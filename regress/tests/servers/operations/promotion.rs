@@ -25,7 +25,7 @@ fn create(session: &Session, table: &str, parts: u16, replicas: u16) -> anyhow::
 
 /// A cluster with the table [`T`]. The replica of the last node's partition is on node 1.
 fn cluster_of(nodes: u16) -> anyhow::Result<(TestCluster, Session)> {
-    let cluster = TestCluster::up(nodes)?;
+    let cluster = TestCluster::with_unusual_defaults(nodes)?;
     let one = cluster.session(1)?;
     create(&one, T, nodes, 1)?;
     ensure!(
@@ -77,7 +77,7 @@ fn commit_unacknowledged(
     }
     let commit = std::thread::spawn(move || session.run("COMMIT"));
     let waits = format!("wait_event = 'SyncRep' FROM pg_stat_activity WHERE {process}");
-    until(&cluster.session(node)?, &waits)?;
+    until(&cluster.superuser(node)?, &waits)?;
     Ok((process, commit))
 }
 
@@ -89,7 +89,7 @@ fn kill_during_commits(
     received: &[(&str, i64)],
     lost: &[(&str, i64)],
 ) -> anyhow::Result<()> {
-    let (victim, target) = (cluster.session(node)?, cluster.session(1)?);
+    let (victim, target) = (cluster.superuser(node)?, cluster.superuser(1)?);
     let decisions = format!("FROM shardman_replica.commit_decision WHERE coordinator = {node}");
     until(&target, &format!("count(*) = 0 {decisions}"))?;
     // Otherwise the keeper would take the replica out of sync.
@@ -129,7 +129,7 @@ fn fail_over_during_commits(coordinator_returns: bool) -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let two = cluster.session(2)?;
     let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
-    let recovery = pause(&two, "backend_type = 'shardman recovery worker'")?;
+    let recovery = pause(&cluster.superuser(2)?, "backend_type = 'shardman recovery worker'")?;
     kill_during_commits(&cluster, 3, &[(T, own[0]), (T, other[0])], &[(T, own[1]), (T, other[1])])?;
     until_failed_over(&one, 3)?;
     // The target has cleared away what it had received.
@@ -160,7 +160,7 @@ fn a_participant_that_fails_with_its_coordinator_gets_the_same_outcome() -> anyh
     let (own, other) = (keys_on_node(&cluster, T, 4)?, keys_on_node(&cluster, T, 2)?);
     let plain = keys_on_node(&cluster, "u", 2)?;
     let rows = |at: usize| [(T, own[at]), (T, other[at]), ("u", plain[at])];
-    let recovery = pause(&cluster.session(2)?, "backend_type = 'shardman recovery worker'")?;
+    let recovery = pause(&cluster.superuser(2)?, "backend_type = 'shardman recovery worker'")?;
     kill_during_commits(&cluster, 4, &rows(0), &rows(1))?;
     cluster.on_node("kill", 2)?;
     drop(recovery);
@@ -193,13 +193,15 @@ fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
     create(&one, T, 6, 0)?;
     let parts = one.rows("SELECT part_name FROM shardman.parts WHERE node_id = 3")?;
     for (node, part) in (1..).zip(parts.into_iter().flatten().flatten()) {
-        let job = one.integer(&format!("SELECT shardman.create_replica('{part}', {node})"))?;
+        let job = cluster
+            .superuser(1)?
+            .integer(&format!("SELECT shardman.create_replica('{part}', {node})"))?;
         regress::jobs::succeeded(&cluster, job)?;
     }
     until(&one, "count(*) = 2 FROM shardman.replicas WHERE in_sync")?;
     // Node 1 would bring the replicas together.
-    let launcher = pause(&one, "backend_type = 'shardman job launcher'")?;
-    two.run(&format!("SELECT shardman.set_replevel('{T}', 1)"))?;
+    let launcher = pause(&cluster.superuser(1)?, "backend_type = 'shardman job launcher'")?;
+    cluster.superuser(2)?.run(&format!("SELECT shardman.set_replevel('{T}', 1)"))?;
     cluster.on_node("kill", 3)?;
     let job = "FROM shardman.cmd_log WHERE cmd_type = 'replace_node'";
     until(
@@ -208,7 +210,7 @@ fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
     )?;
     drop(launcher);
     ensure!(two.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")? == 2);
-    let removal = two.integer("SELECT shardman.rm_node(3, force => true)")?;
+    let removal = cluster.superuser(2)?.integer("SELECT shardman.rm_node(3, force => true)")?;
     let (status, message) = regress::jobs::ended(&cluster, removal)?;
     ensure!(status == "done", "{status}: {message}");
     ensure!(two.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
@@ -219,7 +221,7 @@ fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
 fn removing_a_node_by_force_promotes_its_replicas_first() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let remove = || {
-        let job = one.integer("SELECT shardman.rm_node(3, force => true)")?;
+        let job = cluster.superuser(1)?.integer("SELECT shardman.rm_node(3, force => true)")?;
         regress::jobs::ended(&cluster, job)
     };
     let (status, message) = remove()?;
@@ -251,7 +253,7 @@ fn a_failover_waits_for_a_replica_node_that_is_down() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(4)?;
     drop(one);
     // Node 4 must not notice that node 1 dies a moment before it.
-    let keeper = pause(&cluster.session(4)?, "backend_type = 'shardman keeper'")?;
+    let keeper = pause(&cluster.superuser(4)?, "backend_type = 'shardman keeper'")?;
     cluster.on_node("kill", 1)?;
     cluster.on_node("kill", 4)?;
     drop(keeper);

@@ -1,7 +1,7 @@
 //! Replicas of partitions: nodes that go on without one that is lost.
 
 use anyhow::{Context, ensure};
-use regress::{PausedProcess, Session, TestCluster, eventually};
+use regress::{ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank};
 use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
@@ -19,7 +19,7 @@ fn replicas_take_over_again_and_again() -> anyhow::Result<()> {
 
 /// In each round a server is lost with its disk, and an empty one comes in its place.
 fn lose_disks(rounds: u16) -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     bank(&cluster)?.run(
         "CREATE TABLE person (id int PRIMARY KEY, name text UNIQUE) WITH (distributed_by = 'id', num_parts = 3);
          INSERT INTO person SELECT i, i FROM generate_series(1, 30) AS i",
@@ -45,29 +45,32 @@ fn lose_disks(rounds: u16) -> anyhow::Result<()> {
 
 #[test]
 fn replicas_follow_whatever_happens_to_the_rows() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let (one, two, three) = (cluster.session(1)?, cluster.session(2)?, cluster.session(3)?);
     let all = [&one, &two, &three];
+    let admin = cluster.superuser(1)?;
     // Some releases of PostgreSQL ask which plugins may decode; one node has only PostgreSQL's own.
     let asks = "SELECT count(*) FROM pg_settings WHERE name = 'output_plugin_libraries'";
-    let has_plain = one.integer(asks)? == 1;
+    let has_plain = admin.integer(asks)? == 1;
     if has_plain {
-        one.run("ALTER SYSTEM SET output_plugin_libraries = 'pgoutput'")?;
-        one.run("SELECT pg_reload_conf()")?;
+        admin.run("ALTER SYSTEM SET output_plugin_libraries = 'pgoutput'")?;
+        admin.run("SELECT pg_reload_conf()")?;
         eventually("it is in force", BOUND, || {
-            let allowed = cluster.session(1)?.value("SHOW output_plugin_libraries")?;
+            let allowed = cluster.superuser(1)?.value("SHOW output_plugin_libraries")?;
             Ok((allowed == "pgoutput").then_some(()))
         })?;
     }
-    one.run(
+    one.run(&format!(
         "CREATE TYPE mood AS ENUM ('well', 'so so');
          CREATE TABLE t (id integer, part integer, v text, m mood, a numeric[], at timestamptz DEFAULT now(),
                          twice integer GENERATED ALWAYS AS (part * 2) STORED, PRIMARY KEY (id, part))
              WITH (distributed_by = 'id', num_parts = 4, replicas = 1);
          CREATE UNIQUE INDEX ON t (id, v);
-         CREATE TABLE keyless (id integer, v text) WITH (distributed_by = 'id', colocate_with = 't')",
-    )?;
-    one.run("INSERT INTO keyless SELECT i % 50, 'x' FROM generate_series(1, 200) AS i")?;
+         CREATE TABLE {ODD_TABLE} (id integer, {ODD_COLUMN} text) WITH (distributed_by = 'id', colocate_with = 't')"
+    ))?;
+    one.run(&format!(
+        "INSERT INTO {ODD_TABLE} SELECT i % 50, 'x' FROM generate_series(1, 200) AS i"
+    ))?;
     have_replicas(&all)?;
     let plugins = |session: &Session| {
         session.value("SELECT string_agg(DISTINCT plugin, ' ') FROM pg_replication_slots WHERE slot_name LIKE 'shardman_replica%'")
@@ -81,15 +84,15 @@ fn replicas_follow_whatever_happens_to_the_rows() -> anyhow::Result<()> {
              UPDATE t SET part = part + 10 WHERE id % 5 = 0 AND part = {number};
              UPDATE t SET m = 'so so', a = NULL WHERE id % 3 = 0;
              DELETE FROM t WHERE id % 7 = 0 AND part = {number};
-             INSERT INTO keyless SELECT i % 50, NULL FROM generate_series(1, 100) AS i;
-             DELETE FROM keyless WHERE id = {number};
-             UPDATE keyless SET v = v || 'y' WHERE id % 10 = 3"
+             INSERT INTO {ODD_TABLE} SELECT i % 50, NULL FROM generate_series(1, 100) AS i;
+             DELETE FROM {ODD_TABLE} WHERE id = {number};
+             UPDATE {ODD_TABLE} SET {ODD_COLUMN} = {ODD_COLUMN} || 'y' WHERE id % 10 = 3"
         ))?;
         // Rolled back in part, in two phases, and as a whole.
         session.run(&format!(
             "BEGIN; UPDATE t SET v = 'a' || v; SAVEPOINT s; DELETE FROM t; ROLLBACK TO s;
              INSERT INTO t (id, part, v) VALUES (1000 + {number}, 0, 'it''s \\ \"so\"'); COMMIT;
-             BEGIN; DELETE FROM t; DELETE FROM keyless; ROLLBACK"
+             BEGIN; DELETE FROM t; DELETE FROM {ODD_TABLE}; ROLLBACK"
         ))?;
     }
     are_equal(&all)?;
@@ -108,11 +111,13 @@ fn replicas_follow_whatever_happens_to_the_rows() -> anyhow::Result<()> {
     let part = two.value(
         "SELECT part_name FROM shardman.parts WHERE rel = 't'::regclass AND node_id = 1 LIMIT 1",
     )?;
-    two.value(&format!("SELECT shardman.wait_cmd(shardman.move_part('{part}', 2))"))?;
+    cluster
+        .superuser(2)?
+        .value(&format!("SELECT shardman.wait_cmd(shardman.move_part('{part}', 2))"))?;
     two.run("UPDATE t SET more = more + 1")?;
     have_replicas(&all)?;
     are_equal(&all)?;
-    one.run("SELECT shardman.set_replevel('t', 0)")?;
+    admin.run("SELECT shardman.set_replevel('t', 0)")?;
     have_replicas(&all)?;
     eventually("nothing is left of them", BOUND, || {
         let tables = "SELECT count(*) FROM pg_class WHERE relnamespace = 'shardman_replica'::regnamespace AND relname ~ '^shard_'";
@@ -124,10 +129,12 @@ fn replicas_follow_whatever_happens_to_the_rows() -> anyhow::Result<()> {
 
 #[test]
 fn a_node_that_comes_back_has_replicas_again() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let one = bank(&cluster)?;
     let (two, three) = (cluster.session(2)?, cluster.session(3)?);
-    one.run("SELECT shardman.set_replevel('account', 1), shardman.set_replevel('done', 1)")?;
+    cluster
+        .superuser(1)?
+        .run("SELECT shardman.set_replevel('account', 1), shardman.set_replevel('done', 1)")?;
     have_replicas(&[&one, &two, &three])?;
     drop(three);
     // Away for a moment, it catches up; what the others write meanwhile waits for nobody for long.
@@ -169,9 +176,9 @@ fn a_node_that_comes_back_has_replicas_again() -> anyhow::Result<()> {
 #[test]
 fn a_node_that_is_about_to_be_restarted_hands_its_partitions_over() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let one = bank(&cluster)?;
+    let (one, admin) = (bank(&cluster)?, cluster.superuser(1)?);
     let (two, three) = (cluster.session(2)?, cluster.session(3)?);
-    one.run("SELECT shardman.set_replevel('account', 1), shardman.set_replevel('done', 1)")?;
+    admin.run("SELECT shardman.set_replevel('account', 1), shardman.set_replevel('done', 1)")?;
     have_replicas(&[&one, &two, &three])?;
     let all: Vec<_> = (1..=3).map(|node| cluster.connstr(node)).collect();
     amid_transfers(&all, || {
@@ -179,14 +186,16 @@ fn a_node_that_is_about_to_be_restarted_hands_its_partitions_over() -> anyhow::R
         let holders =
             "SELECT pid FROM pg_stat_activity WHERE application_name = 'replicas of node 3'";
         let mut paused = Vec::new();
-        for row in [one.rows(holders)?, two.rows(holders)?].into_iter().flatten() {
+        for row in
+            [admin.rows(holders)?, cluster.superuser(2)?.rows(holders)?].into_iter().flatten()
+        {
             paused.push(PausedProcess::stop(row[0].as_deref().unwrap_or_default())?);
         }
         eventually("commits do not wait any more", BOUND, || {
             let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders WHERE node_id = 3";
             Ok((one.integer(in_sync)? == 0).then_some(()))
         })?;
-        let job = one.value("SELECT shardman.drain_node(3, promote => true)")?;
+        let job = admin.value("SELECT shardman.drain_node(3, promote => true)")?;
         eventually("it waits", BOUND, || {
             let message =
                 one.value(&format!("SELECT message FROM shardman.cmd_log WHERE id = {job}"))?;
@@ -212,20 +221,20 @@ fn a_node_that_is_about_to_be_restarted_hands_its_partitions_over() -> anyhow::R
 #[test]
 fn an_idle_node_hands_its_partitions_over() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let session = cluster.session(1)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     session
         .run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4)")?;
     // Both jobs open the same stream.
     let asked =
         "SELECT shardman.create_replica(part_name, 1) FROM shardman.parts WHERE node_id = 2";
-    for job in session.rows(asked)?.into_iter().flatten().flatten() {
+    for job in admin.rows(asked)?.into_iter().flatten().flatten() {
         regress::jobs::succeeded(&cluster, job.parse()?)?;
     }
     eventually("they are in sync", BOUND, || {
         Ok((session.integer("SELECT count(*) FROM shardman.replicas WHERE in_sync")? == 2)
             .then_some(()))
     })?;
-    session.run("SELECT shardman.wait_cmd(shardman.drain_node(2, promote => true))")?;
+    admin.run("SELECT shardman.wait_cmd(shardman.drain_node(2, promote => true))")?;
     ensure!(session.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 2")? == 0);
     Ok(())
 }
@@ -254,7 +263,7 @@ fn snapshots_do_not_wait_for_a_lost_node_whose_partitions_have_gone_on() -> anyh
 #[test]
 fn readers_of_replicas_see_all_that_was_acknowledged() -> anyhow::Result<()> {
     const ROWS: i64 = 40;
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let all = [cluster.session(1)?, cluster.session(2)?, cluster.session(3)?];
     let [one, readers @ ..] = &all;
     one.run(&format!(
@@ -303,7 +312,7 @@ fn readers_of_replicas_see_all_that_was_acknowledged() -> anyhow::Result<()> {
     // One that stands still is left out, and is not believed from then on.
     let workers = "SELECT pid FROM pg_stat_activity WHERE application_name ~ '^replicas of node'";
     let mut paused = Vec::new();
-    for row in readers[1].rows(workers)? {
+    for row in cluster.superuser(3)?.rows(workers)? {
         paused.push(PausedProcess::stop(row[0].as_deref().unwrap_or_default())?);
     }
     write_and_look(3 * ROWS)?;
@@ -339,9 +348,9 @@ fn die_while_replicas_are_made(steps: &[&str]) -> anyhow::Result<()> {
     let ids = "SELECT shardman.my_id()";
     for (step, is_source) in steps.iter().flat_map(|step| [(step, false), (step, true)]) {
         let all = sessions()?;
-        all[0].run("SELECT shardman.set_replevel('account', 0)")?;
+        cluster.superuser(1)?.run("SELECT shardman.set_replevel('account', 0)")?;
         have_replicas(&all.iter().collect::<Vec<_>>())?;
-        all[0].run("SELECT shardman.set_replevel('account', 1)")?;
+        cluster.superuser(1)?.run("SELECT shardman.set_replevel('account', 1)")?;
         let victim = eventually("a replica is on its way", BOUND, || {
             for session in &all {
                 if let Some(source) = &session.rows(step)?[0][0] {

@@ -21,7 +21,7 @@ fn name_of(session: &Session, count: i64) -> anyhow::Result<String> {
 fn restore_points_come_by_themselves_each_under_its_own_name() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     for node in 1..=2 {
-        let session = cluster.session(node)?;
+        let session = cluster.superuser(node)?;
         session.run("ALTER SYSTEM SET shardman.restore_point_interval = '1min'")?;
         session.run("SELECT pg_reload_conf()")?;
     }

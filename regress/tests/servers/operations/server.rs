@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use regress::{Session, TestCluster};
+use regress::{ORDINARY_ROLE, Session, TestCluster};
 
 /// A data directory and what runs on it. Stopped when it is dropped.
 pub struct Server {
@@ -99,7 +99,7 @@ impl Server {
         place: u16,
         options: &[&str],
     ) -> anyhow::Result<Self> {
-        Self::copy_at(&cluster.connstr(node), cluster.port(place), options)
+        Self::copy_at(&cluster.superuser_connstr(node), cluster.port(place), options)
     }
 
     fn copy_at(connstr: &str, port: u16, options: &[&str]) -> anyhow::Result<Self> {
@@ -160,7 +160,15 @@ impl Server {
     }
 
     pub fn connstr(&self) -> String {
+        format!("host=127.0.0.1 port={} user={ORDINARY_ROLE} dbname=postgres", self.port)
+    }
+
+    pub fn superuser_connstr(&self) -> String {
         format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port)
+    }
+
+    pub fn superuser(&self) -> anyhow::Result<Session> {
+        Session::open(&self.superuser_connstr())
     }
 
     pub fn session(&self) -> anyhow::Result<Session> {

@@ -24,7 +24,7 @@ fn works(session: &Session, rows: i64) -> anyhow::Result<()> {
 
 /// Waits until the standby of a node has all that the node has written.
 fn has_all(cluster: &TestCluster, node: u16) -> anyhow::Result<()> {
-    let session = cluster.session(node)?;
+    let session = cluster.superuser(node)?;
     eventually("the standby has everything", BOUND, || {
         let count =
             "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn >= pg_current_wal_lsn()";
@@ -35,7 +35,7 @@ fn has_all(cluster: &TestCluster, node: u16) -> anyhow::Result<()> {
 #[test]
 fn promoted_standbys_take_the_places_of_lost_nodes() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let one = cluster.session(1)?;
+    let (one, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     one.run(
         "CREATE TABLE t (id serial PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 6);
          CREATE TABLE m (id integer PRIMARY KEY) WITH (replicated);
@@ -67,7 +67,10 @@ fn promoted_standbys_take_the_places_of_lost_nodes() -> anyhow::Result<()> {
     eventually("the others go on without the node", BOUND, || {
         one.run("INSERT INTO m VALUES (2)").map(Some)
     })?;
-    one.run(&format!("SELECT shardman.set_node_address({third}, '{}')", standbys[0].connstr()))?;
+    admin.run(&format!(
+        "SELECT shardman.set_node_address({third}, '{}')",
+        standbys[0].superuser_connstr()
+    ))?;
     works(&one, 600)?;
     let three = standbys[0].session()?;
     ensure!(three.integer("SELECT shardman.my_id()")? == third);
@@ -78,7 +81,7 @@ fn promoted_standbys_take_the_places_of_lost_nodes() -> anyhow::Result<()> {
 
     // The server that had the place serves nothing, and keeps what it has.
     cluster.on_node("start", 3)?;
-    let old = eventually("its server is back", BOUND, || cluster.session(3).map(Some))?;
+    let old = eventually("its server is back", BOUND, || cluster.superuser(3).map(Some))?;
     let error = eventually("it is told", BOUND, || {
         let error = old.failure("SELECT count(*) FROM t")?;
         Ok((error.code().code() == "55000").then_some(error))
@@ -91,7 +94,10 @@ fn promoted_standbys_take_the_places_of_lost_nodes() -> anyhow::Result<()> {
     has_all(&cluster, 2)?;
     cluster.on_node("kill", 2)?;
     standbys[1].promote()?;
-    one.run(&format!("SELECT shardman.set_node_address({second}, '{}')", standbys[1].connstr()))?;
+    admin.run(&format!(
+        "SELECT shardman.set_node_address({second}, '{}')",
+        standbys[1].superuser_connstr()
+    ))?;
     let two = standbys[1].session()?;
     let error = eventually("it is told what it may lack", BOUND, || {
         let error = two.failure("SELECT count(*) FROM t")?;
@@ -99,7 +105,7 @@ fn promoted_standbys_take_the_places_of_lost_nodes() -> anyhow::Result<()> {
     })?;
     ensure!(error.detail().is_some_and(|it| it.contains("of timeline 1")), "{error:?}");
     ensure!(error.hint().is_some_and(|hint| hint.contains("accept_node")), "{error:?}");
-    one.run(&format!("SELECT shardman.accept_node({second})"))?;
+    admin.run(&format!("SELECT shardman.accept_node({second})"))?;
     works(&one, 700)?;
     works(&two, 700)?;
     // No value is drawn twice.
@@ -117,7 +123,7 @@ fn copies_of_all_nodes_begin_a_cluster_of_their_own() -> anyhow::Result<()> {
         "CREATE TABLE t (id serial PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 6);
          CREATE TABLE m (id integer PRIMARY KEY) WITH (replicated)",
     )?;
-    one.run("SELECT shardman.add_log('l')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
     one.run("CREATE TABLE n (id integer PRIMARY KEY) WITH (replicated, log = 'l')")?;
     let copies = (1..=3)
         .map(|node| Server::standby_of(&cluster, node, node + 3))
@@ -129,7 +135,9 @@ fn copies_of_all_nodes_begin_a_cluster_of_their_own() -> anyhow::Result<()> {
     let part = one.value(
         "SELECT part_name FROM shardman.parts WHERE rel = 't'::regclass AND node_id = 1 LIMIT 1",
     )?;
-    one.value(&format!("SELECT shardman.wait_cmd(shardman.move_part('{part}', 2))"))?;
+    cluster
+        .superuser(1)?
+        .value(&format!("SELECT shardman.wait_cmd(shardman.move_part('{part}', 2))"))?;
     for node in 1..=3 {
         cluster.session(node)?.run(&format!(
             "INSERT INTO t (v) SELECT i FROM generate_series(1, 6000) AS i;
@@ -141,11 +149,12 @@ fn copies_of_all_nodes_begin_a_cluster_of_their_own() -> anyhow::Result<()> {
     }
     copies.iter().try_for_each(Server::promote)?;
 
-    let session = copies[0].session()?;
-    let alone = session.failure("SELECT shardman.restore_cluster()")?;
+    let admin = copies[0].superuser()?;
+    let alone = admin.failure("SELECT shardman.restore_cluster()")?;
     ensure!(alone.message().contains("a cluster that runs"), "{alone:?}");
-    let addresses: Vec<_> = copies.iter().map(|copy| format!("\"{}\"", copy.connstr())).collect();
-    session.run(&format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(",")))?;
+    let addresses: Vec<_> =
+        copies.iter().map(|copy| format!("\"{}\"", copy.superuser_connstr())).collect();
+    admin.run(&format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(",")))?;
     let mut rows = 18_000;
     for copy in &copies {
         let session = copy.session()?;
@@ -159,7 +168,7 @@ fn copies_of_all_nodes_begin_a_cluster_of_their_own() -> anyhow::Result<()> {
             ensure!(session.integer(&count)? == 3, "{table}");
         }
     }
-    session.run("INSERT INTO m VALUES (4); INSERT INTO n VALUES (4)")?;
+    copies[0].session()?.run("INSERT INTO m VALUES (4); INSERT INTO n VALUES (4)")?;
     for copy in &copies {
         ensure!(copy.session()?.integer("SELECT count(*) FROM m, n")? == 16);
     }
@@ -205,7 +214,7 @@ fn all_nodes_are_recovered_to_one_instant_under_load() -> anyhow::Result<()> {
         let clients: Vec<_> =
             (1..=3).map(|node| scope.spawn(move || transfer(cluster, node, stop))).collect();
         let created = one.run("SELECT pg_sleep(1)").and_then(|()| {
-            one.run("SELECT shardman.create_restore_point('one')")?;
+            cluster.superuser(1)?.run("SELECT shardman.create_restore_point('one')")?;
             // What comes afterwards is not to be seen.
             one.run("SELECT pg_sleep(1); CREATE TABLE late (id integer PRIMARY KEY) WITH (distributed_by = 'id')")
         });
@@ -221,12 +230,15 @@ fn all_nodes_are_recovered_to_one_instant_under_load() -> anyhow::Result<()> {
             Ok((copy.session()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
         })?;
     }
-    let addresses: Vec<_> = copies.iter().map(|copy| format!("\"{}\"", copy.connstr())).collect();
-    let session = copies[2].session()?;
-    session.run(&format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(",")))?;
+    let addresses: Vec<_> =
+        copies.iter().map(|copy| format!("\"{}\"", copy.superuser_connstr())).collect();
+    copies[2]
+        .superuser()?
+        .run(&format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(",")))?;
     for copy in &copies {
         works(&copy.session()?, 100)?;
     }
+    let session = copies[2].session()?;
     // Each of them has added one to each row.
     ensure!(session.integer("SELECT sum(v) FROM t")? == 100_000 + 300);
     ensure!(session.value("SELECT to_regclass('late') IS NULL")? == "t");

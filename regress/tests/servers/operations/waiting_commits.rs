@@ -23,7 +23,7 @@ impl Replicated {
     /// No node is marked down, however long a restart takes.
     pub fn set_up(cluster: TestCluster) -> anyhow::Result<Replicated> {
         for node in 1..=3 {
-            let session = cluster.session(node)?;
+            let session = cluster.superuser(node)?;
             session.run("ALTER SYSTEM SET shardman.node_timeout = '10min'")?;
             session.run("SELECT pg_reload_conf()")?;
         }
@@ -51,7 +51,7 @@ impl Replicated {
 
     /// Stops a background worker between two of its transactions, where it has no locks.
     pub fn pause(&self, node: u16, worker: &str) -> anyhow::Result<PausedProcess> {
-        let session = self.cluster.session(node)?;
+        let session = self.cluster.superuser(node)?;
         let idle = format!(
             "SELECT pid FROM pg_stat_activity
              WHERE backend_type = 'shardman {worker}' AND wait_event = 'Extension' AND xact_start IS NULL"
@@ -148,7 +148,7 @@ fn a_commit_that_a_crash_has_interrupted_is_not_seen_while_a_replica_in_sync_lac
     let answer = stage.while_commit_waits(("SELECT 1", &insert), |_, pid| {
         // The postmaster waits for all its processes, also for the keeper that is stopped.
         let keeper = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman keeper'";
-        let keeper = stage.cluster.session(stage.source)?.integer(keeper)?;
+        let keeper = stage.cluster.superuser(stage.source)?.integer(keeper)?;
         stage.cluster.kill_process(keeper)?;
         let session = eventually("the node shows the row", BOUND, || {
             let session = stage.cluster.session(stage.source)?;
@@ -165,7 +165,8 @@ fn a_commit_that_a_crash_has_interrupted_is_not_seen_while_a_replica_in_sync_lac
 #[test]
 fn statements_on_system_catalogs_end_on_a_node_with_replicas() -> anyhow::Result<()> {
     let stage = Replicated::set_up(TestCluster::up(3)?)?;
-    let session = stage.cluster.session(stage.source)?;
+    let (session, admin) =
+        (stage.cluster.session(stage.source)?, stage.cluster.superuser(stage.source)?);
     let insert = |id: usize| format!("INSERT INTO {TABLE} VALUES ({id})");
     let statements = [
         "VACUUM FULL pg_class",
@@ -175,14 +176,14 @@ fn statements_on_system_catalogs_end_on_a_node_with_replicas() -> anyhow::Result
         "BEGIN; LOCK pg_class; COMMIT",
     ];
     for (id, statement) in statements.into_iter().enumerate() {
-        session.run(statement)?;
+        admin.run(statement)?;
         session.run(&insert(id))?;
     }
     stage.in_sync()?;
 
     // These would have to wait for the replica with the lock.
     for end in [format!("{}; COMMIT", insert(10)), "PREPARE TRANSACTION 'mine'".into()] {
-        let refused = session.failure(&format!("BEGIN; LOCK pg_publication_rel; {end}"))?;
+        let refused = admin.failure(&format!("BEGIN; LOCK pg_publication_rel; {end}"))?;
         ensure!(refused.code().code() == "0A000", "{refused:?}");
         ensure!(refused.message().contains("\"pg_publication_rel\""), "{refused:?}");
     }
@@ -190,7 +191,7 @@ fn statements_on_system_catalogs_end_on_a_node_with_replicas() -> anyhow::Result
     // The commit of this transaction needs the walsender, which would queue behind the VACUUM.
     stage.in_sync()?;
     session.run(&format!("BEGIN; SELECT count(*) FROM pg_class; {}", insert(11)))?;
-    let vacuum = stage.cluster.session(stage.source)?;
+    let vacuum = stage.cluster.superuser(stage.source)?;
     vacuum.run("SET lock_timeout = 0")?;
     let refused = vacuum.failure("VACUUM FULL pg_class")?;
     ensure!(refused.code().code() == "55P03", "{refused:?}");
@@ -205,7 +206,7 @@ fn the_others_go_on_when_the_leader_of_the_log_cannot_be_reached() -> anyhow::Re
     let (leader, two) = (cluster.member_id(1)?, cluster.session(2)?);
     two.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3)")?;
     let key = regress::key_on_node(&cluster, "t", 2)?;
-    two.run(&format!("SELECT shardman.transfer_leadership({leader})"))?;
+    cluster.superuser(2)?.run(&format!("SELECT shardman.transfer_leadership({leader})"))?;
     cluster.proxy(1).refuse(true);
     eventually("another node leads", BOUND, || {
         Ok((two.integer("SELECT leader FROM shardman.raft_status")? != leader).then_some(()))

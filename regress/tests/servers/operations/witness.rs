@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use regress::{Session, Shape, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 
 /// A server that belongs to no cluster yet.
 pub fn plain_server() -> anyhow::Result<TestCluster> {
-    let server = TestCluster::start(&Shape {
+    let server = TestCluster::untouched(&Shape {
         nodes: 1,
         is_plain: true,
         config: &["shared_preload_libraries=shardman", "shardman.database=postgres"],
@@ -21,16 +21,16 @@ pub fn plain_server() -> anyhow::Result<TestCluster> {
 #[test]
 fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     let (cluster, witness) = (TestCluster::up(2)?, plain_server()?);
-    let one = bank(&cluster)?;
-    let standby = add_standby(&cluster, &cluster.connstr(2), 4)?;
+    let (one, admin) = (bank(&cluster)?, cluster.superuser(1)?);
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(2), 4)?;
     let second = cluster.member_id(2)?;
     let switch_over = format!("SELECT shardman.switch_over({second})");
-    let refused = one.failure(&switch_over)?;
+    let refused = admin.failure(&switch_over)?;
     ensure!(refused.hint().is_some_and(|hint| hint.contains("add_witness")), "{refused:?}");
 
     let add = format!("SELECT shardman.add_witness('{}')", witness.connstr(1));
-    let id = one.integer(&add)?;
-    ensure!(one.integer(&add)? == id, "it is added twice");
+    let id = admin.integer(&add)?;
+    ensure!(admin.integer(&add)? == id, "it is added twice");
     let stands = format!("SELECT state || ' ' || raft_role FROM shardman.nodes WHERE id = {id}");
     eventually("it votes", BOUND, || Ok((one.value(&stands)? == "witness voter").then_some(())))?;
     one.run(
@@ -45,13 +45,13 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     let refused = there.failure("CREATE TABLE own (id integer PRIMARY KEY) WITH (replicated)")?;
     ensure!(refused.message().contains("is a witness"), "{refused:?}");
     eventually("all is well", BOUND, || {
-        let troubles = one.value(
+        let troubles = admin.value(
             "SELECT coalesce(string_agg(detail, '; '), '') FROM shardman.health() WHERE NOT ok",
         )?;
         ensure!(troubles.is_empty(), "{troubles}");
         Ok(Some(()))
     })?;
-    one.run("SELECT shardman.create_restore_point('with a witness')")?;
+    admin.run("SELECT shardman.create_restore_point('with a witness')")?;
 
     // The other node goes on, and the standby takes the place.
     let first = [cluster.connstr(1)];
@@ -77,17 +77,17 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
         cluster.session(1)?.run(transaction).map(Some)
     })?;
     let silent =
-        one.value("SELECT detail FROM shardman.health() WHERE \"check\" = 'nodes answer'")?;
+        admin.value("SELECT detail FROM shardman.health() WHERE \"check\" = 'nodes answer'")?;
     ensure!(silent.contains(&format!("node {id} ")), "{silent}");
     witness.on_node("start", 1)?;
 
     // It may become a node like the others, and go again.
     let add = format!("SELECT shardman.add_node('{}')", witness.connstr(1));
-    ensure!(eventually("it is a node", BOUND, || one.integer(&add).map(Some))? == id);
-    let there = witness.session(1)?;
+    ensure!(eventually("it is a node", BOUND, || admin.integer(&add).map(Some))? == id);
+    let there = witness.session_as(ORDINARY_ROLE, 1)?;
     ensure!(there.integer("SELECT count(*) FROM late")? == 100);
     ensure!(there.integer("SELECT count(*) FROM copied")? == 3);
-    one.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({id}))"))?;
+    admin.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({id}))"))?;
     eventually("it is none any more", BOUND, || {
         let there = Session::open(&witness.connstr(1))?;
         Ok(there.value("SELECT shardman.my_id() IS NULL")?.eq("t").then_some(()))

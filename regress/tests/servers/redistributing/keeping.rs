@@ -1,13 +1,10 @@
 //! What a table keeps when it gets other partitions or becomes an ordinary one.
 
 use anyhow::Context;
-use regress::{Session, TestCluster, schemas_are_equal};
+use regress::{ODD_COLUMN, ODD_TABLE, Session, TestCluster, schemas_are_equal};
 
 use super::RETRYABLE;
 use crate::operations::lost_disk::have_replicas;
-
-const OWNER: &str = "SET shardman.broadcast_ddl = on; CREATE ROLE owner; CREATE ROLE app;
-    GRANT CREATE ON SCHEMA public TO owner; RESET shardman.broadcast_ddl; SET ROLE owner";
 
 /// Everything about table "Tä" that a new table has to be given.
 const SETTINGS: &str = r#"
@@ -20,7 +17,7 @@ const SETTINGS: &str = r#"
         (SELECT string_agg(concat_ws(' ', attname, attstattarget, attstorage, attcompression, attidentity, attacl,
                     'n_distinct=5' = ANY (attoptions), col_description(attrelid, attnum)), ', ' ORDER BY attnum)
          FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0),
-        (SELECT string_agg(concat_ws(' ', s.relname, s.relowner::regrole, has_sequence_privilege('app', s.oid, 'USAGE'),
+        (SELECT string_agg(concat_ws(' ', s.relname, s.relowner::regrole, has_sequence_privilege('clerk', s.oid, 'USAGE'),
                     obj_description(s.oid, 'pg_class')), ', ' ORDER BY s.relname)
          FROM unnest('{id,n}'::text[]) AS a JOIN pg_class AS s ON s.oid = pg_get_serial_sequence('"Tä"', a)::regclass),
         (SELECT string_agg(polname, ', ') FROM pg_policy WHERE polrelid = c.oid), relrowsecurity, relacl)
@@ -30,7 +27,7 @@ const SETTINGS: &str = r#"
 fn a_table_keeps_the_settings_of_its_columns_indexes_and_sequences() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run(OWNER)?;
+    cluster.superuser(1)?.run("SET shardman.broadcast_ddl = on; CREATE ROLE clerk")?;
     one.run(
         r#"CREATE TABLE "Tä" (id serial, n int GENERATED ALWAYS AS IDENTITY, a int NOT NULL, b text,
                PRIMARY KEY (id) WITH (fillfactor = 70), UNIQUE (id, b) WITH (fillfactor = 60) DEFERRABLE INITIALLY DEFERRED,
@@ -41,7 +38,7 @@ fn a_table_keeps_the_settings_of_its_columns_indexes_and_sequences() -> anyhow::
            COMMENT ON INDEX "Lower" IS 'small letters'; COMMENT ON COLUMN "Tä".b IS 'it''s b';
            ALTER TABLE "Tä" ALTER b SET STORAGE MAIN, ALTER b SET STATISTICS 55, ALTER b SET (n_distinct = 5);
            ALTER SEQUENCE "Tä_n_seq" SET (block_size = 7); COMMENT ON SEQUENCE "Tä_id_seq" IS 'ids';
-           GRANT INSERT, SELECT (id) ON "Tä" TO app; GRANT USAGE ON "Tä_id_seq" TO app;
+           GRANT INSERT, SELECT (id) ON "Tä" TO clerk; GRANT USAGE ON "Tä_id_seq" TO clerk;
            ALTER TABLE "Tä" ENABLE ROW LEVEL SECURITY; CREATE POLICY everything ON "Tä" USING (true)"#,
     )?;
     one.run(r#"INSERT INTO "Tä" (a) SELECT generate_series(1, 20)"#)?;
@@ -59,7 +56,7 @@ fn a_table_keeps_the_settings_of_its_columns_indexes_and_sequences() -> anyhow::
         let size = r#"SELECT block_size FROM shardman.managed_sequence WHERE rel = '"Tä_n_seq"'::regclass"#;
         assert_eq!(two.integer(size)?, 7);
     }
-    schemas_are_equal(&[cluster.session(1)?, cluster.session(2)?])?;
+    schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])?;
     one.run(r#"SELECT shardman.undistribute_table('"Tä"')"#)?;
     is_kept(&one)?;
     one.run(r#"SELECT shardman.distribute_table('"Tä"', 'id', 2)"#)?;
@@ -70,12 +67,11 @@ fn a_table_keeps_the_settings_of_its_columns_indexes_and_sequences() -> anyhow::
 fn a_serial_column_keeps_its_sequence_in_an_ordinary_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run(OWNER)?;
     one.run(
         "CREATE TABLE t (id serial PRIMARY KEY, shared serial) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
          CREATE TABLE other (id int DEFAULT nextval('t_shared_seq')) WITH (distributed_by = 'id', num_parts = 2)",
     )?;
-    have_replicas(&[&cluster.session(1)?, &two])?;
+    have_replicas(&[&one, &two])?;
     one.run("INSERT INTO t DEFAULT VALUES")?;
     let last = two.integer("INSERT INTO t DEFAULT VALUES RETURNING id")?;
     one.run("SET shardman.broadcast_ddl = on")?;
@@ -122,13 +118,15 @@ fn rows_that_are_written_meanwhile_are_kept_whatever_the_types_of_the_key() -> a
         [("a timestamptz, b float8", "now(), 1 / 3::float8"), ("a pair, b int", "'(1,2)', 0")]
     {
         one.run(&format!(
-            "CREATE TABLE t (k int, {columns}, PRIMARY KEY (k, a, b)) WITH (distributed_by = 'k', num_parts = 2)"
+            "CREATE TABLE {ODD_TABLE} ({ODD_COLUMN} int, {columns}, PRIMARY KEY ({ODD_COLUMN}, a, b))
+                 WITH (distributed_by = '{ODD_COLUMN}', num_parts = 2)"
         ))?;
         let written = std::thread::scope(|scope| {
-            let changing = scope.spawn(|| one.run("ALTER TABLE t SET (num_parts = 3)"));
+            let changing =
+                scope.spawn(|| one.run(&format!("ALTER TABLE {ODD_TABLE} SET (num_parts = 3)")));
             let mut rows = 0;
             while !changing.is_finished() {
-                match two.run(&format!("INSERT INTO t VALUES ({rows}, {values})")) {
+                match two.run(&format!("INSERT INTO {ODD_TABLE} VALUES ({rows}, {values})")) {
                     Ok(()) => rows += 1,
                     Err(error) if is_to_be_repeated(&error) => {}
                     Err(error) => return Err(error),
@@ -136,8 +134,12 @@ fn rows_that_are_written_meanwhile_are_kept_whatever_the_types_of_the_key() -> a
             }
             changing.join().expect("the session's thread").map(|()| rows)
         })?;
-        assert_eq!(one.integer("SELECT count(*) FROM t")?, written, "{columns}");
-        one.run("DROP TABLE t")?;
+        assert_eq!(
+            one.integer(&format!("SELECT count(*) FROM {ODD_TABLE}"))?,
+            written,
+            "{columns}"
+        );
+        one.run(&format!("DROP TABLE {ODD_TABLE}"))?;
     }
     Ok(())
 }

@@ -53,11 +53,10 @@ fn a_table_becomes_one_of_another_kind_while_it_is_written() -> anyhow::Result<(
 #[test]
 fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let session = account(&cluster)?;
+    let (session, admin) = (account(&cluster)?, cluster.superuser(1)?);
     let set_rate = |rate: &str| {
-        let session = cluster.session(1)?;
-        session.run(&format!("ALTER SYSTEM SET shardman.move_rate = '{rate}'"))?;
-        session.run("SELECT pg_reload_conf()")?;
+        admin.run(&format!("ALTER SYSTEM SET shardman.move_rate = '{rate}'"))?;
+        admin.run("SELECT pg_reload_conf()")?;
         eventually("it is in force", BOUND, || {
             Ok((cluster.session(1)?.value("SHOW shardman.move_rate")? == rate).then_some(()))
         })
@@ -68,7 +67,7 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
         let job = job_of(&cluster, number)?;
         let copied =
             "SELECT tuples_processed FROM pg_stat_progress_copy WHERE relid = 'account'::regclass";
-        eventually("rows are copied", BOUND, || Ok((session.integer(copied)? > 0).then_some(())))?;
+        eventually("rows are copied", BOUND, || Ok((admin.integer(copied)? > 0).then_some(())))?;
         anyhow::Ok((job, asked))
     };
     // What a function does is rolled back with it.
@@ -81,7 +80,7 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
     let (_, asked) = copying(0)?;
     session.run("CREATE INDEX ON account (owner)")?;
     set_rate("0")?;
-    session.run("SELECT pg_terminate_backend(pid) FROM pg_stat_progress_copy")?;
+    admin.run("SELECT pg_terminate_backend(pid) FROM pg_stat_progress_copy")?;
     let refused = asked.join().expect("no panic").expect_err("the table was altered");
     assert!(db_error(&refused).is_some_and(|it| it.message().contains("altered")), "{refused:#}");
     nothing_is_left(&cluster)?;
@@ -96,7 +95,7 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
     for node in [3, 2] {
         cluster.on_node("kill", node)?;
         cluster.on_node("start", node)?;
-        session.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'shardman job worker'")?;
+        admin.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'shardman job worker'")?;
         is_at(&cluster, job, "switching")?;
     }
     session.run("COMMIT PREPARED 'holds the switch up'")?;

@@ -38,7 +38,7 @@ fn part(number: u16) -> String {
 
 #[test]
 fn partitions_are_split_where_they_are_and_merged() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let mut twins = Twins::on(&cluster)?;
     let session = cluster.session(1)?;
     twins.create(
@@ -64,7 +64,9 @@ fn partitions_are_split_where_they_are_and_merged() -> anyhow::Result<()> {
 
     cluster.dev(&["add"])?;
     twins.nodes.push(cluster.session(3)?);
-    session.run(&format!("SELECT shardman.wait_cmd(shardman.move_part({}, 3))", part(3)))?;
+    cluster
+        .superuser(1)?
+        .run(&format!("SELECT shardman.wait_cmd(shardman.move_part({}, 3))", part(3)))?;
     assert_eq!(layout(&twins.nodes[2], "line")?, format!("0/2@{a} 1/8@{b} 3/4@{b} 5/8@3"));
     twins.compare(STATEMENTS, ROWS)?;
     let elsewhere = "SELECT count(*) FROM t JOIN pg_class AS c ON c.oid = t.tableoid
@@ -82,7 +84,7 @@ fn partitions_are_split_where_they_are_and_merged() -> anyhow::Result<()> {
     session.run(&format!("SELECT shardman.merge_partition({})", part(3)))?;
     assert_eq!(layout(&session, "line")?, format!("0/2@{a} 1/4@3 3/4@{b}"));
     twins.compare(STATEMENTS, ROWS)?;
-    session.run("SELECT shardman.wait_cmd(shardman.pin('t', 1, 3))")?;
+    cluster.superuser(1)?.run("SELECT shardman.wait_cmd(shardman.pin('t', 1, 3))")?;
     are_refused(&session, &[(&format!("SELECT shardman.split_partition({})", part(0)), "0A000")])?;
     nothing_is_left(&cluster)
 }

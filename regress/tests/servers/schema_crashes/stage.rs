@@ -116,7 +116,7 @@ impl Stage {
     /// committing, and checks that it waits without a word.
     pub fn meet_a_busy_part(&self) -> anyhow::Result<()> {
         let client = self.session(COORDINATOR)?;
-        let there = self.session(PARTICIPANT)?;
+        let there = self.cluster.superuser(PARTICIPANT)?;
         let queue = there.value(
             "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman schema worker'",
         )?;
@@ -141,8 +141,8 @@ impl Stage {
             // Whoever commits there from now on stands still on the way.
             there.run("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")?;
             there.run("SELECT pg_reload_conf()")?;
-            let first = self.session(PARTICIPANT)?;
-            let second = self.session(PARTICIPANT)?;
+            let first = self.cluster.superuser(PARTICIPANT)?;
+            let second = self.cluster.superuser(PARTICIPANT)?;
             let (first_pid, second_pid) = (pid_of(&first)?, pid_of(&second)?);
             let is_over = &is_over;
             let waits = scope.spawn(move || {
@@ -197,7 +197,7 @@ impl Stage {
         stop: &Stop,
         before: i64,
     ) -> anyhow::Result<PausedProcess> {
-        let session = self.session(COORDINATOR)?;
+        let session = self.cluster.superuser(COORDINATOR)?;
         let worker = session.value(
             "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman metadata worker'",
         )?;
@@ -251,7 +251,7 @@ impl Stage {
 
     /// The last schema change that node knows of.
     fn last_entry(&self, node: u16) -> anyhow::Result<i64> {
-        self.session(node)?.integer("SELECT (shardman.schema_log()->>'last')::bigint")
+        self.cluster.superuser(node)?.integer("SELECT (shardman.schema_log()->>'last')::bigint")
     }
 
     fn leader(&self) -> anyhow::Result<u16> {
@@ -283,7 +283,8 @@ impl Stage {
                     session.integer("SELECT count(*) FROM pg_prepared_xacts")? == 0,
                     "prepared"
                 );
-                let digest = session.value("SELECT shardman.schema_digest()")?;
+                let digest =
+                    self.cluster.superuser(node)?.value("SELECT shardman.schema_digest()")?;
                 let position = session.integer(
                     "SELECT applied_index FROM shardman.log_position WHERE queue = 'ddl'",
                 )?;
