@@ -3,7 +3,8 @@
 //! A suite is `schedule`, `sql/*.sql` (or `specs/*.spec`) and `expected/*.out`. Its files find the
 //! nodes' ports in the environment (`N1`, `N2`, `N3`), in `PSQL` a psql for `\!`
 //! and in `SHARDED` `on` for a cluster, `off` otherwise; one plain server plays
-//! all nodes.
+//! all nodes. The files begin as the ordinary role, and use `\connect - postgres` for what only
+//! an administrator does.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use anyhow::{Context, bail};
 
 use crate::cluster::TestCluster;
 use crate::dispatcher::Dispatcher;
-use crate::{account, places};
+use crate::{ORDINARY_ROLE, account, places};
 
 const BOUND_SECONDS: u32 = 900;
 const NODES: [(&str, u16); 3] = [("N1", 1), ("N2", 2), ("N3", 3)];
@@ -23,12 +24,23 @@ pub struct Suite {
     name: String,
     source: PathBuf,
     left_out: Vec<String>,
+    role: &'static str,
 }
 
 impl Suite {
     /// The suite `regress/suites/NAME`.
     pub fn named(name: &str) -> Self {
-        Self { name: name.to_owned(), source: places::suites().join(name), left_out: Vec::new() }
+        Self {
+            name: name.to_owned(),
+            source: places::suites().join(name),
+            left_out: Vec::new(),
+            role: ORDINARY_ROLE,
+        }
+    }
+
+    /// The same run by a superuser: for suites that are about administration.
+    pub fn for_superuser(self) -> Self {
+        Self { role: "postgres", ..self }
     }
 
     /// The same without the file `sql/NAME.sql`.
@@ -67,7 +79,7 @@ impl Suite {
         let watch = nodes.iter().zip(NODES).fold(watch, |sql, (port, (name, _))| {
             sql.replace(&format!(":{name}"), &port.to_string())
         });
-        cluster.session(1)?.run(&watch)?;
+        cluster.superuser(1)?.run(&watch)?;
         let dispatcher = Dispatcher::start(nodes)?;
         let program = "pgxs/src/test/isolation/pg_isolation_regress";
         let mut command = self.command(program, dispatcher.port())?;
@@ -81,7 +93,7 @@ impl Suite {
     fn run(&self, ports: &[(&str, u16)], sharded: &str, accepts: bool) -> anyhow::Result<()> {
         let (_, port) = ports.first().context("no port")?;
         let mut command = self.command("pgxs/src/test/regress/pg_regress", *port)?;
-        command.env("SHARDED", sharded).env("PSQL", second_psql()?);
+        command.env("SHARDED", sharded).env("PSQL", second_psql(self.role)?);
         for (name, port) in ports {
             command.env(name, port.to_string());
         }
@@ -96,7 +108,7 @@ impl Suite {
             .args(["--kill-after=5", &BOUND_SECONDS.to_string()])
             .arg(places::pg_config("--pkglibdir")?.join(program))
             .args(["--use-existing", "--host", "127.0.0.1", "--port", &port.to_string()])
-            .args(["--user", "postgres", "--dbname", "postgres"])
+            .args(["--user", self.role, "--dbname", "postgres"])
             .arg(argument("--bindir", &places::pg_config("--bindir")?))
             .arg(argument("--dlpath", &places::pg_config("--pkglibdir")?))
             .arg(argument("--inputdir", &work))
@@ -166,9 +178,9 @@ impl Suite {
 }
 
 /// A command for `\!`: another session, whose port follows as `-p`.
-fn second_psql() -> anyhow::Result<String> {
+fn second_psql(role: &str) -> anyhow::Result<String> {
     let psql = places::pg_config("--bindir")?.join("psql");
-    Ok(format!("{} -X -q -h 127.0.0.1 -U postgres -d postgres", psql.display()))
+    Ok(format!("{} -X -q -h 127.0.0.1 -U {role} -d postgres", psql.display()))
 }
 
 fn argument(name: &str, path: &Path) -> std::ffi::OsString {

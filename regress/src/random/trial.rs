@@ -10,6 +10,7 @@ use super::generator::Generator;
 use super::prng::Prng;
 use super::query::Query;
 use super::schema::{Schema, TABLE_NAMES};
+use crate::ORDINARY_ROLE;
 use crate::cluster::TestCluster;
 use crate::session::{Session, db_error};
 
@@ -131,11 +132,14 @@ pub fn explore_foreign(
     };
     let trial = open()?;
     let front = &trial.cluster[0];
-    front.run("CREATE EXTENSION shardman")?;
-    front.run(&format!(
+    let superuser = servers.superuser(1)?;
+    superuser.run("CREATE EXTENSION shardman")?;
+    superuser.run(&format!(
         "CREATE SERVER {SERVER} FOREIGN DATA WRAPPER shardman_fdw \
          OPTIONS (host '127.0.0.1', port '{}', dbname 'postgres'); \
-         CREATE USER MAPPING FOR postgres SERVER {SERVER} OPTIONS (user 'postgres')",
+         CREATE USER MAPPING FOR {ORDINARY_ROLE} SERVER {SERVER} \
+         OPTIONS (user '{ORDINARY_ROLE}', password_required 'false'); \
+         ALTER SERVER {SERVER} OWNER TO {ORDINARY_ROLE}",
         servers.port(2)
     ))?;
     for session in [front, &trial.plain] {

@@ -136,12 +136,12 @@ fn a_lock_protects_its_holders_commit_on_all_nodes() -> anyhow::Result<()> {
 
 #[test]
 fn a_transaction_that_has_lost_its_lock_fails() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let holder = cluster.session(3)?;
     holder.run("CREATE TABLE local (id int)")?;
     let lose_lock = || {
         for node in [1, 2] {
-            cluster.session(node)?.run(
+            cluster.superuser(node)?.run(
                 "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks
                  WHERE locktype = 'advisory' AND classid = 0 AND objid = 7 AND objsubid > 2",
             )?;

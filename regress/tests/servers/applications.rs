@@ -7,7 +7,9 @@ use std::process::{Command, Output};
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use regress::{Balancer, TestCluster};
+use regress::{Balancer, ORDINARY_ROLE, TestCluster};
+
+use crate::privileges::superusers;
 
 /// For one application; its statements have closer bounds.
 const BOUND_SECONDS: &str = "240";
@@ -59,7 +61,7 @@ impl Tools {
             .current_dir(folder().join(application))
             .env("PGHOST", "127.0.0.1")
             .env("PGPORT", port.to_string())
-            .env("PGUSER", "app")
+            .env("PGUSER", ORDINARY_ROLE)
             .env("PGDATABASE", "postgres")
             .env("NODE_PATH", &self.node_path)
             .env("PYTHONDONTWRITEBYTECODE", "1")
@@ -79,22 +81,16 @@ impl Tools {
 #[test]
 fn applications_run_unchanged() -> anyhow::Result<()> {
     let tools = Tools::install()?;
-    let may_create = "GRANT CREATE ON SCHEMA public TO app";
     {
         let plain = TestCluster::plain()?;
-        plain.session(1)?.run(&format!("CREATE ROLE app LOGIN; {may_create}"))?;
         for application in APPLICATIONS {
             tools.run(application, plain.port(1)).context("on one PostgreSQL")?;
         }
     }
     let cluster = TestCluster::up(3)?;
-    cluster.session(1)?.run(&format!(
-        "CREATE ROLE app LOGIN IN ROLE global; SET shardman.broadcast_ddl = on; {may_create}"
-    ))?;
     let balancer = Balancer::start((1..=3).map(|node| cluster.port(node)).collect())?;
     for application in APPLICATIONS {
         tools.run(application, balancer.port()).context("on a cluster")?;
     }
-    let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
-    regress::schemas_are_equal(&nodes)
+    regress::schemas_are_equal(&superusers(&cluster)?)
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use regress::{Session, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(30);
@@ -15,11 +16,14 @@ fn create_slow_table(cluster: &TestCluster) -> anyhow::Result<Session> {
         cluster.session(node)?.run(&format!(
             "CREATE VIEW slow_{node} AS SELECT {node} AS id, length(pg_advisory_xact_lock_shared(7)::text) AS v"
         ))?;
-        session.run(&format!(
+        cluster.superuser(1)?.run(&format!(
             "CREATE SERVER s{node} FOREIGN DATA WRAPPER shardman_fdw
                  OPTIONS (host '127.0.0.1', port '{port}', dbname 'postgres', async_capable 'true');
-             CREATE USER MAPPING FOR postgres SERVER s{node} OPTIONS (user 'postgres');
-             CREATE FOREIGN TABLE slow_at_{node} PARTITION OF slow FOR VALUES IN ({node})
+             CREATE USER MAPPING FOR app SERVER s{node} OPTIONS (user 'app', password_required 'false');
+             ALTER SERVER s{node} OWNER TO app"
+        ))?;
+        session.run(&format!(
+            "CREATE FOREIGN TABLE slow_at_{node} PARTITION OF slow FOR VALUES IN ({node})
                  SERVER s{node} OPTIONS (schema_name 'public', table_name 'slow_{node}')"
         ))?;
     }
@@ -129,9 +133,10 @@ fn leaves_of_all_nodes_are_read_at_the_same_time() -> anyhow::Result<()> {
     }
     std::thread::scope(|scope| {
         let count = scope.spawn(|| session.integer("SELECT count(*) FROM t WHERE random() < 2"));
-        for locker in &lockers {
+        for node in 2..=3 {
+            let watcher = cluster.superuser(node)?;
             eventually("each node has a scan that waits", BOUND, || {
-                let waiting = locker.integer(
+                let waiting = watcher.integer(
                     "SELECT count(*) FROM pg_stat_activity
                      WHERE application_name LIKE 'shardman of node%' AND wait_event_type = 'Lock'",
                 )?;
@@ -188,7 +193,7 @@ fn a_hundred_cursors_share_each_connection() -> anyhow::Result<()> {
     let rest = session.rows("FETCH ALL FROM c50")?.len();
     assert_eq!(rest + seen[50], 3000);
     for node in 2..=3 {
-        let sessions = cluster.session(node)?.integer(
+        let sessions = cluster.superuser(node)?.integer(
             "SELECT count(*) FROM pg_stat_activity
              WHERE application_name LIKE 'shardman of node%' AND state = 'idle in transaction'",
         )?;
@@ -201,10 +206,10 @@ fn a_hundred_cursors_share_each_connection() -> anyhow::Result<()> {
 
 /// Resident memory of the session's backend, kilobytes.
 fn resident(session: &Session) -> anyhow::Result<i64> {
-    session.integer(
-        "SELECT (regexp_match(pg_read_file('/proc/' || pg_backend_pid() || '/status'),
-                              'RssAnon:\\s+(\\d+)'))[1]::int",
-    )
+    let pid = session.integer("SELECT pg_backend_pid()")?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let size = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("no size")?;
+    Ok(size.trim_end_matches("kB").trim().parse()?)
 }
 
 /// Reads a table of so many million rows slowly, the first rows and then many.
@@ -262,7 +267,7 @@ fn connections_to_all_nodes_are_made_at_the_same_time() -> anyhow::Result<()> {
          INSERT INTO t SELECT generate_series(1, 100)",
     )?;
     for node in 2..=4 {
-        let session = cluster.session(node)?;
+        let session = cluster.superuser(node)?;
         session.run("ALTER SYSTEM SET pre_auth_delay = 2")?;
         session.run("SELECT pg_reload_conf()")?;
     }

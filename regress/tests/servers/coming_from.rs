@@ -5,25 +5,25 @@ use regress::{Shape, Suite, TestCluster};
 
 #[test]
 fn other_systems_are_understood() -> anyhow::Result<()> {
-    Suite::named("coming_from").run_on_cluster(&TestCluster::up(3)?)
+    Suite::named("coming_from").for_superuser().run_on_cluster(&TestCluster::up(3)?)
 }
 
 /// Also how the expected file is made: `REGRESS_ACCEPT=1`, then look at the diff.
 #[test]
 fn servers_discover_join_and_leave_a_cluster() -> anyhow::Result<()> {
     let config = ["shared_preload_libraries=shardman"];
-    let servers = TestCluster::start(&Shape { nodes: 3, is_plain: true, config: &config })?;
+    let servers = TestCluster::untouched(&Shape { nodes: 3, is_plain: true, config: &config })?;
     for node in 1..=3 {
-        servers.session(node)?.run("CREATE EXTENSION shardman")?;
+        servers.superuser(node)?.run("CREATE EXTENSION shardman")?;
     }
-    Suite::named("coming_from_servers").run_on_strangers(&servers)
+    Suite::named("coming_from_servers").for_superuser().run_on_strangers(&servers)
 }
 
 /// PostgreSQL's own error tells a path, which a suite cannot.
 #[test]
 fn extensions_that_are_not_there_lead_to_this_one() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
-    let session = cluster.session(1)?;
+    let session = cluster.superuser(1)?;
     for name in ["pg_shardman", "polarx", "pg_zlog", "pg_paxos"] {
         let error = session.failure(&format!("CREATE EXTENSION IF NOT EXISTS {name} CASCADE"))?;
         ensure!(error.hint().is_some_and(|hint| hint.contains("CREATE EXTENSION shardman")));
@@ -36,9 +36,9 @@ fn extensions_that_are_not_there_lead_to_this_one() -> anyhow::Result<()> {
 #[test]
 fn servers_form_a_group_of_pg_paxos() -> anyhow::Result<()> {
     let config = ["shared_preload_libraries=shardman"];
-    let servers = TestCluster::start(&Shape { nodes: 2, is_plain: true, config: &config })?;
-    let (one, two) = (servers.session(1)?, servers.session(2)?);
-    let [first, second] = [1, 2].map(|node| servers.connstr(node));
+    let servers = TestCluster::untouched(&Shape { nodes: 2, is_plain: true, config: &config })?;
+    let (one, two) = (servers.superuser(1)?, servers.superuser(2)?);
+    let [first, second] = [1, 2].map(|node| servers.superuser_connstr(node));
     one.run("CREATE EXTENSION shardman; CREATE TABLE region (code text, name text)")?;
     two.run("CREATE EXTENSION shardman")?;
     one.run(&format!("SELECT paxos_create_group('g', '{first}')"))?;
@@ -59,8 +59,8 @@ fn servers_form_a_group_of_pg_paxos() -> anyhow::Result<()> {
 #[test]
 fn servers_are_entered_as_in_polarx() -> anyhow::Result<()> {
     let config = ["shared_preload_libraries=shardman"];
-    let servers = TestCluster::start(&Shape { nodes: 2, is_plain: true, config: &config })?;
-    let sessions = [servers.session(1)?, servers.session(2)?];
+    let servers = TestCluster::untouched(&Shape { nodes: 2, is_plain: true, config: &config })?;
+    let sessions = [servers.superuser(1)?, servers.superuser(2)?];
     let ports = sessions.iter().map(|session| session.value("SHOW port"));
     let ports = ports.collect::<anyhow::Result<Vec<_>>>()?;
     for (own, session) in sessions.iter().enumerate() {
@@ -94,14 +94,15 @@ fn a_script_may_mix_their_statements_with_sql() -> anyhow::Result<()> {
     let script = "CREATE DISTRIBUTED TABLE t (id int PRIMARY KEY, v text) BY HASH (id);
                   -- not the end;
                   INSERT INTO t SELECT i, 'it''s;' FROM generate_series(1, 10) AS i;
-                  SELECT count(*), min(v) AS least FROM t; DISCOVER CLUSTER ON ";
-    let script = format!("{script}'{}'", cluster.connstr(2));
+                  SELECT count(*), min(v) AS least FROM t";
     let connstr = cluster.connstr(1);
-    let answers = cluster.ctl(&["sql", &connstr, "--command", &script])?;
+    let answers = cluster.ctl(&["sql", &connstr, "--command", script])?;
     ensure!(answers[1]["changed"] == 10, "{answers}");
     ensure!(answers[2]["columns"] == serde_json::json!(["count", "least"]), "{answers}");
     ensure!(answers[2]["rows"] == serde_json::json!([["10", "it's;"]]), "{answers}");
-    ensure!(answers[3]["rows"][1][1] == "node2", "{answers}");
+    let script = format!("SELECT 1; DISCOVER CLUSTER ON '{}'", cluster.superuser_connstr(2));
+    let answers = cluster.ctl(&["sql", &cluster.superuser_connstr(1), "--command", &script])?;
+    ensure!(answers[1]["rows"][1][1] == "node2", "{answers}");
 
     // It stops at the first error.
     let script = "DROP DISTRIBUTED TABLE t; SELECT 1 / 0; CREATE TABLE never (a int)";
@@ -118,7 +119,6 @@ fn tables_of_another_node_are_distributed(cluster: &TestCluster) -> anyhow::Resu
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     one.run(
         "SET shardman.broadcast_ddl = on;
-         CREATE ROLE keeper; GRANT CREATE ON SCHEMA public TO keeper; SET ROLE keeper;
          CREATE FUNCTION is_noted(integer) RETURNS boolean LANGUAGE plpgsql AS
              $$ BEGIN INSERT INTO noted VALUES ($1); RETURN true; END $$;
          CREATE TABLE noted (id integer);
@@ -128,8 +128,7 @@ fn tables_of_another_node_are_distributed(cluster: &TestCluster) -> anyhow::Resu
          INSERT INTO watched SELECT generate_series(1, 20)",
     )?;
     two.run(
-        "SET ROLE keeper;
-         CREATE TABLE usual (id integer CHECK (id > 0), twice integer GENERATED ALWAYS AS (id * 2) STORED);
+        "CREATE TABLE usual (id integer CHECK (id > 0), twice integer GENERATED ALWAYS AS (id * 2) STORED);
          INSERT INTO usual SELECT generate_series(1, 100);
          CREATE TABLE late (id integer CHECK (is_noted(id)));
          INSERT INTO late VALUES (1);
@@ -151,8 +150,9 @@ fn tables_of_another_node_are_distributed(cluster: &TestCluster) -> anyhow::Resu
     // So it is with rows that move.
     let part = "SELECT part_name FROM shardman.parts WHERE rel = 'watched'::regclass AND node_id <> 2 LIMIT 1";
     let part = one.value(part)?;
-    one.run("RESET ROLE")?;
-    let moved = one.value(&format!("SELECT shardman.wait_cmd(shardman.move_part('{part}', 2))"))?;
+    let moved = cluster
+        .superuser(1)?
+        .value(&format!("SELECT shardman.wait_cmd(shardman.move_part('{part}', 2))"))?;
     ensure!(moved == "failed", "{moved}");
     ensure!(two.integer("SELECT count(*) FROM ran_as")? == 0);
 

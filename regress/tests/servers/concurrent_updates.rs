@@ -76,7 +76,7 @@ fn outcome(
     pair: (&str, &str),
 ) -> anyhow::Result<(Rows, Rows)> {
     let watchers: Vec<Session> =
-        (1..=cluster.count()?).map(|node| cluster.session(node)).collect::<Result<_, _>>()?;
+        (1..=cluster.count()?).map(|node| cluster.superuser(node)).collect::<Result<_, _>>()?;
     first.run(FILL)?;
     first.run("BEGIN")?;
     first.run(pair.0)?;
@@ -99,7 +99,7 @@ fn outcome(
 
 #[test]
 fn after_waiting_a_statement_looks_at_rows_as_they_are_now() -> anyhow::Result<()> {
-    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
+    let (cluster, plain) = (TestCluster::with_unusual_defaults(3)?, TestCluster::plain()?);
     let ours = tables(&cluster, "WITH (distributed_by = 'id', num_parts = 6)")?;
     let theirs = tables(&plain, "")?;
     for pair in PAIRS {

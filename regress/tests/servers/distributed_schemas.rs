@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::ensure;
 use regress::{Session, TestCluster, db_error, jobs, schemas_are_equal};
 
+use crate::privileges::superusers;
+
 /// Tables that refer to each other, with rows, and what tenants' applications put beside them.
 const TENANT: &str = "
     CREATE SCHEMA shop;
@@ -117,7 +119,7 @@ fn a_tenant_lives_on_all_nodes_as_on_one_server() -> anyhow::Result<()> {
         let (expected, got) = (outcome(&single, statement)?, outcome(&nodes[at % 3], statement)?);
         ensure!(got == expected, "{statement}\n{got}\ninstead of\n{expected}");
     }
-    schemas_are_equal(&nodes)?;
+    schemas_are_equal(&superusers(&cluster)?)?;
 
     // A node that joins has it as well, and can have the whole of it.
     cluster.dev(&["add"])?;
@@ -128,7 +130,7 @@ fn a_tenant_lives_on_all_nodes_as_on_one_server() -> anyhow::Result<()> {
     let homes = "SELECT schema, node_id, tables FROM shardman.distributed_schemas";
     let home = |node: &str| vec![vec![Some("shop".into()), Some(node.into()), Some("8".into())]];
     ensure!(new.rows(homes)? == home("2"), "{:?}", new.rows(homes)?);
-    let job = nodes[2].integer("SELECT shardman.move_schema('shop', 4)")?;
+    let job = cluster.superuser(3)?.integer("SELECT shardman.move_schema('shop', 4)")?;
     jobs::succeeded(&cluster, job)?;
     ensure!(nodes[0].rows(homes)? == home("4"), "{:?}", nodes[0].rows(homes)?);
     let refused = nodes[0].failure("INSERT INTO last VALUES (1, -1)")?;
@@ -149,7 +151,7 @@ fn a_tenant_lives_on_all_nodes_as_on_one_server() -> anyhow::Result<()> {
     same(&nodes[0])?;
     nodes[0].run("SELECT shardman.distribute_schema('shop', 3)")?;
     same(&nodes[1])?;
-    schemas_are_equal(&nodes)?;
+    schemas_are_equal(&superusers(&cluster)?)?;
 
     // It goes from all nodes at once.
     nodes[1].run("DROP SCHEMA shop CASCADE; CREATE SCHEMA shop; CREATE TABLE shop.own (id int)")?;
@@ -160,7 +162,7 @@ fn a_tenant_lives_on_all_nodes_as_on_one_server() -> anyhow::Result<()> {
 
 #[test]
 fn schemas_move_whole_while_they_are_written_to() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let nodes = sessions(&cluster, 3)?;
     for schema in ["a", "b"] {
         nodes[0].run(&format!(
@@ -207,7 +209,8 @@ fn schemas_move_whole_while_they_are_written_to() -> anyhow::Result<()> {
                 let home = nodes[0].integer(
                     "SELECT node_id FROM shardman.distributed_schemas WHERE schema = 'a'",
                 )?;
-                let job = nodes[0]
+                let job = cluster
+                    .superuser(1)?
                     .integer(&format!("SELECT shardman.move_schema('a', {})", home % 3 + 1))?;
                 jobs::succeeded(&cluster, job)?;
             }
@@ -237,12 +240,14 @@ fn schemas_move_whole_while_they_are_written_to() -> anyhow::Result<()> {
 #[test]
 fn users_make_schemas_that_are_spread_evenly() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let nodes = sessions(&cluster, 3)?;
+    let nodes = superusers(&cluster)?;
     nodes[0]
         .run("CREATE ROLE seller LOGIN IN ROLE global; CREATE ROLE other LOGIN IN ROLE global")?;
     nodes.iter().try_for_each(|node| node.run("GRANT CREATE ON DATABASE postgres TO seller"))?;
     let log_in = |user: &str, node: u16| {
-        Session::open(&cluster.connstr(node).replace("user=postgres", &format!("user={user}")))
+        Session::open(
+            &cluster.superuser_connstr(node).replace("user=postgres", &format!("user={user}")),
+        )
     };
     let seller = log_in("seller", 2)?;
     seller.run("SET shardman.schema_based_sharding = on")?;
@@ -287,5 +292,5 @@ fn users_make_schemas_that_are_spread_evenly() -> anyhow::Result<()> {
     ensure!(refused.code().code() == "2BP01", "{refused:?}");
     elsewhere.run("DROP TABLE own.partitioned; SELECT shardman.distribute_schema('own', 1)")?;
     seller.run("INSERT INTO own.kept VALUES (1)")?;
-    schemas_are_equal(&nodes)
+    schemas_are_equal(&superusers(&cluster)?)
 }

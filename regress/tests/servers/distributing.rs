@@ -2,14 +2,21 @@
 
 use regress::{TestCluster, schemas_are_equal};
 
+use crate::privileges::{administer, superusers};
+
 #[test]
 fn a_filled_table_keeps_all_that_it_has() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let sessions = [cluster.session(1)?, cluster.session(2)?, cluster.session(3)?];
     let [one, two, three] = &sessions;
+    administer(
+        &cluster,
+        "CREATE ROLE keeper ROLE app; CREATE ROLE reader ROLE app; GRANT CREATE ON SCHEMA public TO keeper",
+    )?;
+    // Row security hides some rows from the owner, who must not lose them.
+    let superusers = superusers(&cluster)?;
     one.run(
         "SET shardman.broadcast_ddl = on;
-         CREATE ROLE keeper; CREATE ROLE reader; GRANT CREATE ON SCHEMA public TO keeper;
          CREATE FUNCTION noted() RETURNS trigger LANGUAGE plpgsql AS
              $$ BEGIN NEW.note := coalesce(NEW.note, '') || '!'; RETURN NEW; END $$;
          SET shardman.broadcast_ddl = off;
@@ -22,12 +29,12 @@ fn a_filled_table_keeps_all_that_it_has() -> anyhow::Result<()> {
          COMMENT ON TABLE t IS 'kept'; COMMENT ON COLUMN t.v IS 'kept too'; COMMENT ON SEQUENCE t_id_seq IS 'numbers';
          GRANT SELECT ON t TO reader; GRANT USAGE ON SEQUENCE t_id_seq TO reader;
          ALTER TABLE t ALTER COLUMN v SET STATISTICS 17;
-         CREATE POLICY visible ON t TO reader USING (v < 100);
+         CREATE POLICY visible ON t TO reader USING (v < 100); CREATE POLICY own ON t TO keeper USING (v < 1000);
          ALTER TABLE t ENABLE ROW LEVEL SECURITY; ALTER TABLE t FORCE ROW LEVEL SECURITY;
          ALTER TABLE t OWNER TO keeper",
     )?;
     let sum = "SELECT count(*) || ' ' || sum(id) || ' ' || sum(n) || ' ' || sum(twice) || ' ' || count(DISTINCT note) FROM t";
-    let before = one.value(sum)?;
+    let before = superusers[0].value(sum)?;
     // What fails leaves everything as it was.
     let twice = "SELECT shardman.distribute_table('t', 'v', 3); INSERT INTO t (id, v) OVERRIDING SYSTEM VALUE SELECT min(id), max(v) FROM t";
     assert_eq!(one.failure(twice)?.code().code(), "23505", "the primary key is kept");
@@ -36,12 +43,12 @@ fn a_filled_table_keeps_all_that_it_has() -> anyhow::Result<()> {
         "42703"
     );
     one.run("BEGIN; SELECT shardman.distribute_table('t', 'id', 4); ROLLBACK")?;
-    assert_eq!(one.value(sum)?, before);
+    assert_eq!(superusers[0].value(sum)?, before);
     assert_eq!(one.value("SELECT relkind FROM pg_class WHERE oid = 't'::regclass")?, "r");
     one.run("SELECT shardman.distribute_table('t', 'id', 6)")?;
-    schemas_are_equal(&sessions)?;
-    for session in &sessions {
-        assert_eq!(session.value(sum)?, before);
+    schemas_are_equal(&superusers)?;
+    for (session, superuser) in sessions.iter().zip(&superusers) {
+        assert_eq!(superuser.value(sum)?, before);
         let kept = "SELECT obj_description('t'::regclass) || ' ' || col_description('t'::regclass, attnum) || ' ' || attstattarget
                            || ' ' || obj_description('t_id_seq'::regclass) || ' ' || relowner::regrole || ' ' || relforcerowsecurity
                     FROM pg_attribute JOIN pg_class c ON c.oid = attrelid WHERE attrelid = 't'::regclass AND attname = 'v'";
@@ -72,9 +79,14 @@ fn sharded_tables_become_others_with_all_that_they_have() -> anyhow::Result<()> 
     let cluster = TestCluster::up(3)?;
     let sessions = [cluster.session(1)?, cluster.session(2)?, cluster.session(3)?];
     let [one, two, three] = &sessions;
+    administer(
+        &cluster,
+        "CREATE ROLE keeper ROLE app; CREATE ROLE reader ROLE app; GRANT CREATE ON SCHEMA public TO keeper",
+    )?;
+    // Row security hides some rows from the owner, who must not lose them.
+    let superusers = superusers(&cluster)?;
     one.run(
         "SET shardman.broadcast_ddl = on;
-         CREATE ROLE keeper; CREATE ROLE reader; GRANT CREATE ON SCHEMA public TO keeper;
          CREATE FUNCTION noted() RETURNS trigger LANGUAGE plpgsql AS
              $$ BEGIN NEW.note := coalesce(NEW.note, '') || '!'; RETURN NEW; END $$;
          SET shardman.broadcast_ddl = off;
@@ -90,14 +102,15 @@ fn sharded_tables_become_others_with_all_that_they_have() -> anyhow::Result<()> 
          INSERT INTO part SELECT id, v, 1 FROM t;
          CREATE TRIGGER noting BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION noted();
          COMMENT ON COLUMN t.v IS 'kept'; COMMENT ON CONSTRAINT t_v_fkey ON t IS 'it''s kept'; GRANT SELECT ON t TO reader; CREATE POLICY visible ON t TO reader USING (id < 100);
+         CREATE POLICY own ON t TO keeper USING (id < 1000);
          ALTER TABLE t ENABLE ROW LEVEL SECURITY; ALTER TABLE t FORCE ROW LEVEL SECURITY;
          RESET ROLE",
     )?;
     let is_whole = |parts: i64, key: &str| -> anyhow::Result<()> {
-        schemas_are_equal(&sessions)?;
-        for session in &sessions {
+        schemas_are_equal(&superusers)?;
+        for (session, superuser) in sessions.iter().zip(&superusers) {
             let rows = "SELECT count(*) || ' ' || sum(n) || ' ' || sum(s) || ' ' || sum(twice) || ' ' || sum(note::int) FROM t";
-            assert_eq!(session.value(rows)?, "2000 2001000 2001000 18000 2001000");
+            assert_eq!(superuser.value(rows)?, "2000 2001000 2001000 18000 2001000");
             let table = "SELECT nparts || ' ' || distribution_columns[1] FROM shardman.sharded_tables WHERE relname = 't'";
             assert_eq!(session.value(table)?, format!("{parts} {key}"));
             let kept = "SELECT col_description('t'::regclass, 4) || ' ' || relowner::regrole || ' ' || relforcerowsecurity || ' ' ||
@@ -156,8 +169,8 @@ fn sharded_tables_become_others_with_all_that_they_have() -> anyhow::Result<()> 
     )?;
     two.run("CREATE VIEW other WITH (security_barrier = true) AS SELECT count(*) FROM t AS x")?;
     one.run(alone)?;
-    assert_eq!(one.value("SET ROLE reader; SELECT count(*) FROM seen")?, "2000");
-    assert_eq!(two.value("SELECT * FROM other")?, "2000");
+    assert_eq!(one.value("SET ROLE reader; SELECT count(*) FROM seen")?, "999");
+    assert_eq!(two.value("SELECT * FROM other")?, "999");
     // That of another node would have nothing to read.
     one.run("RESET ROLE")?;
     assert_eq!(one.failure("SELECT shardman.undistribute_table('t')")?.code().code(), "2BP01");
@@ -178,7 +191,7 @@ fn sharded_tables_become_others_with_all_that_they_have() -> anyhow::Result<()> 
     one.run("RESET ROLE")?;
 
     two.run("SELECT shardman.undistribute_table('t')")?;
-    assert_eq!(two.value("SELECT relkind::text || ' ' || (SELECT count(*) FROM t) FROM pg_class WHERE oid = 't'::regclass")?, "r 2000");
+    assert_eq!(superusers[1].value("SELECT relkind::text || ' ' || (SELECT count(*) FROM t) FROM pg_class WHERE oid = 't'::regclass")?, "r 2000");
     assert_eq!(two.value(new)?, "t");
     assert_eq!(three.value("SELECT to_regclass('t') IS NULL")?, "t");
     two.run("DELETE FROM t WHERE id = 0; SELECT shardman.distribute_table('t', 'id', 3)")?;
@@ -187,7 +200,7 @@ fn sharded_tables_become_others_with_all_that_they_have() -> anyhow::Result<()> 
 
 #[test]
 fn tables_are_distributed_by_other_statements_and_obstacles_are_named() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     one.run(
         "CREATE TABLE a WITH (distributed_by = 'id', num_parts = 4) AS
@@ -208,7 +221,8 @@ fn tables_are_distributed_by_other_statements_and_obstacles_are_named() -> anyho
         ("CREATE TABLE no WITH (distributed_by = 'none') AS SELECT 1 AS id", "42703"),
         ("CREATE TABLE a WITH (distributed_by = 'id') AS SELECT 1 AS id", "42P07"),
         ("SELECT shardman.distribute_table('a', 'id')", "42809"),
-        ("SELECT shardman.distribute_table('pg_tables', 'schemaname')", "42809"),
+        ("SELECT shardman.distribute_table('pg_tables', 'schemaname')", "42501"),
+        ("CREATE VIEW no AS SELECT 1 AS id; SELECT shardman.distribute_table('no', 'id')", "42809"),
         (
             "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT shardman.distribute_table('a', 'id')",
             "25001",
@@ -235,7 +249,7 @@ fn tables_are_distributed_by_other_statements_and_obstacles_are_named() -> anyho
         two.value("SELECT count(DISTINCT id) || v || count(DISTINCT s) FROM l GROUP BY v")?,
         "10d10"
     );
-    schemas_are_equal(&[one, two])
+    schemas_are_equal(&superusers(&cluster)?)
 }
 
 #[test]

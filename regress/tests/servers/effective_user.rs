@@ -3,6 +3,8 @@
 
 use regress::{Session, TestCluster};
 
+use crate::privileges::superusers;
+
 /// Code of mallory's that statements on the table run: each call writes down
 /// who it runs as, before and after trying to become somebody else.
 const TRAPS: &str = r#"
@@ -75,7 +77,7 @@ const PLACES: [&str; 5] = ["check", "deferred trigger", "domain", "generated", "
 
 fn with_bait() -> anyhow::Result<(TestCluster, Vec<Session>)> {
     let cluster = TestCluster::up(3)?;
-    let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
+    let nodes = (1..=3).map(|node| cluster.superuser(node)).collect::<Result<Vec<_>, _>>()?;
     for node in &nodes {
         node.run(TRAPS)?;
         node.run("RESET ROLE")?;
@@ -332,7 +334,7 @@ fn who_may_truncate_or_copy_into_the_parent_may_do_so_on_every_node_and_nobody_e
 -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
-    for node in &nodes {
+    for node in superusers(&cluster)? {
         node.run("CREATE ROLE alice LOGIN; CREATE ROLE bob LOGIN; GRANT pg_execute_server_program TO alice, bob")?;
     }
     nodes[0].run(

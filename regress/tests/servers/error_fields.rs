@@ -3,6 +3,8 @@
 use regress::{Session, TestCluster};
 use tokio_postgres::error::DbError;
 
+use crate::privileges::allow_programs;
+
 /// A unique violation with all that a client may act upon.
 fn assert_complete(error: &DbError, context: &str) {
     assert_eq!(error.code().code(), "23505", "{error:?}");
@@ -54,7 +56,7 @@ fn a_unique_violation_keeps_its_fields_and_context_through_every_hook() -> anyho
 
 #[test]
 fn a_unique_violation_on_another_node_keeps_its_fields_and_names_the_node() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE t (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
@@ -75,6 +77,7 @@ fn a_unique_violation_on_another_node_keeps_its_fields_and_names_the_node() -> a
 fn an_error_in_a_copy_names_the_users_row_and_in_an_insert_nothing_of_how_it_travelled()
 -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
+    allow_programs(&cluster)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE t (id integer PRIMARY KEY, v integer CONSTRAINT small CHECK (v < 10))

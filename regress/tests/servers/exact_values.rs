@@ -27,7 +27,7 @@ fn all_see(nodes: &[Session], sql: &str, wanted: &str) -> anyhow::Result<()> {
 #[test]
 fn xml_and_vectors_arrive_as_they_are_stored() -> anyhow::Result<()> {
     const XML: &str = "<?xml version=\"1.0\"?>\n<ä/>";
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let nodes = nodes(&cluster)?;
     let one = &nodes[0];
     one.run("CREATE TYPE colour AS ENUM ('red', 'NULL')")?;
@@ -83,14 +83,17 @@ fn names_of_objects_are_compared_without_the_oids_of_other_nodes() -> anyhow::Re
 fn a_foreign_table_converts_values_to_its_own_types() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
     let session = cluster.session(1)?;
-    session.run(&format!(
-        "CREATE TABLE far (weight real, code int, digits text, small int);
-         INSERT INTO far VALUES (2, 1094861636, '12345678', 7);
-         CREATE SERVER me FOREIGN DATA WRAPPER shardman_fdw OPTIONS (host '127.0.0.1', port '{}', dbname 'postgres');
-         CREATE USER MAPPING FOR CURRENT_USER SERVER me OPTIONS (user 'postgres');
-         CREATE FOREIGN TABLE near (weight int, code text, digits bigint, small bigint) SERVER me OPTIONS (table_name 'far')",
+    cluster.superuser(1)?.run(&format!(
+        "CREATE SERVER me FOREIGN DATA WRAPPER shardman_fdw OPTIONS (host '127.0.0.1', port '{}', dbname 'postgres');
+         CREATE USER MAPPING FOR app SERVER me OPTIONS (user 'app', password_required 'false');
+         GRANT USAGE ON FOREIGN SERVER me TO app",
         cluster.port(1)
     ))?;
+    session.run(
+        "CREATE TABLE far (weight real, code int, digits text, small int);
+         INSERT INTO far VALUES (2, 1094861636, '12345678', 7);
+         CREATE FOREIGN TABLE near (weight int, code text, digits bigint, small bigint) SERVER me OPTIONS (table_name 'far')",
+    )?;
     assert_eq!(session.value("SELECT near::text FROM near")?, "(2,1094861636,12345678,7)");
     let inserted = session.value("INSERT INTO near VALUES (3, '4', 5, 6) RETURNING near::text")?;
     assert_eq!(inserted, "(3,4,5,6)");
@@ -117,10 +120,10 @@ fn second_is_refused(
 
 #[test]
 fn a_log_sees_conflicts_over_keys_of_any_type() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let nodes = nodes(&cluster)?;
     let one = &nodes[0];
-    one.run("SELECT shardman.add_log('l')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
     one.run(
         "CREATE TYPE colour AS ENUM ('red', 'green'); CREATE TYPE shade AS (c colour, n numeric)",
     )?;
@@ -150,34 +153,35 @@ fn a_log_carries_the_same_rows_whatever_the_writer_has_set() -> anyhow::Result<(
     let cluster = TestCluster::up(3)?;
     let nodes = nodes(&cluster)?;
     let [one, two, _] = &nodes;
-    one.run("SELECT shardman.add_log('l')")?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
     one.run(
-        "CREATE SCHEMA app; CREATE TYPE stamp AS (at timestamptz, b bytea, m money);
-         CREATE TABLE app.x (i int PRIMARY KEY) WITH (replicated);
+        "CREATE SCHEMA shop; CREATE TYPE stamp AS (at timestamptz, b bytea, m money);
+         CREATE TABLE shop.x (i int PRIMARY KEY) WITH (replicated);
          CREATE TABLE public.x (i int PRIMARY KEY) WITH (replicated);
          CREATE TABLE t (id int, rel regclass, s stamp) WITH (replicated, log = 'l')",
     )?;
     let writer = cluster.session(1)?;
-    writer.run("SET search_path = app, public")?;
+    writer.run("SET search_path = shop, public")?;
     writer.run(
         "INSERT INTO t SELECT g, 'x', ROW(now(), 'a', 1)::stamp FROM generate_series(1, 2) g",
     )?;
-    all_see(&nodes, "SELECT DISTINCT rel::text FROM t", "app.x")?;
+    all_see(&nodes, "SELECT DISTINCT rel::text FROM t", "shop.x")?;
     writer.run("SET TimeZone = 'Europe/Berlin'; SET bytea_output = escape")?;
     writer.run("DELETE FROM t WHERE id = 1")?;
     all_see(&nodes, "SELECT sum(id) FROM t", "2")?;
 
     // The worker flushes WAL before it reports its position, also at the start of a segment.
     let worker = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'";
-    let pid = two.value(worker)?;
+    let superuser = cluster.superuser(2)?;
+    let pid = superuser.value(worker)?;
     for id in 3..=5 {
         one.run(&format!("INSERT INTO t VALUES ({id})"))?;
         two.run("SELECT count(*) FROM t")?;
-        two.run("SELECT pg_switch_wal()")?;
+        superuser.run("SELECT pg_switch_wal()")?;
         eventually("the worker has reported its position", BOUND, || {
             Ok((two.integer("SELECT count(*) FROM shardman.row_log_applied")? == 1).then_some(()))
         })?;
     }
-    assert_eq!(two.value(worker)?, pid);
+    assert_eq!(superuser.value(worker)?, pid);
     Ok(())
 }

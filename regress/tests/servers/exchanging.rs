@@ -73,7 +73,7 @@ fn plan(session: &Session, sql: &str) -> anyhow::Result<String> {
 
 #[test]
 fn exchanged_rows_give_the_answers_of_one_server() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(TABLES)?;
     session.run("SET shardman.exchange = force")?;
@@ -132,7 +132,7 @@ fn each_row_goes_to_one_node_at_most() -> anyhow::Result<()> {
 fn kept(cluster: &TestCluster) -> anyhow::Result<i64> {
     let mut found = 0;
     for node in 1..=3 {
-        found += cluster.session(node)?.integer(
+        found += cluster.superuser(node)?.integer(
             "SELECT count(*) FROM pg_ls_dir('base/pgsql_tmp', true, false) f WHERE f LIKE '%.fileset'",
         )?;
     }
@@ -142,7 +142,7 @@ fn kept(cluster: &TestCluster) -> anyhow::Result<i64> {
 #[test]
 fn an_exchange_belongs_to_its_statement() -> anyhow::Result<()> {
     const JOIN: &str = "SELECT count(*) FROM bill JOIN visit ON buyer = who";
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(TABLES)?;
     session.run("SET shardman.exchange = force; SET search_path = sharded")?;

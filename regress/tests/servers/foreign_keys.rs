@@ -3,6 +3,8 @@
 
 use regress::{Session, TestCluster, key_on_node};
 
+use crate::privileges::{administer, superusers};
+
 mod between_nodes;
 mod existing_rows;
 mod key_changes;
@@ -23,11 +25,15 @@ const OF_LEAVES: &str = "
 struct Stage {
     cluster: TestCluster,
     nodes: Vec<Session>,
+    superusers: Vec<Session>,
 }
 
 impl Stage {
     fn set() -> anyhow::Result<Self> {
-        let cluster = TestCluster::up(3)?;
+        Self::on(TestCluster::up(3)?)
+    }
+
+    fn on(cluster: TestCluster) -> anyhow::Result<Self> {
         let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
         nodes[0].run(
             "CREATE TABLE orders (id int PRIMARY KEY, customer int, UNIQUE (id, customer))
@@ -40,13 +46,13 @@ impl Stage {
             "INSERT INTO orders SELECT i, i FROM generate_series(1, 30) AS i;
              INSERT INTO lines SELECT i, l, i FROM generate_series(1, 30) AS i, generate_series(1, 2) AS l",
         )?;
-        let stage = Stage { cluster, nodes };
+        let stage = Stage { superusers: superusers(&cluster)?, cluster, nodes };
         stage.agree()?;
         Ok(stage)
     }
 
     fn agree(&self) -> anyhow::Result<()> {
-        let digests = self.nodes.iter().map(|node| node.value(DIGEST));
+        let digests = self.superusers.iter().map(|node| node.value(DIGEST));
         let digests = digests.collect::<Result<Vec<_>, _>>()?;
         anyhow::ensure!(digests.iter().all(|digest| *digest == digests[0]), "{digests:?}");
         Ok(())
@@ -102,7 +108,7 @@ fn rows_reference_rows_through_every_node() -> anyhow::Result<()> {
 
 #[test]
 fn deferred_checks_wait_for_the_commit_or_set_constraints_on_every_node() -> anyhow::Result<()> {
-    let stage = Stage::set()?;
+    let stage = Stage::on(TestCluster::with_unusual_defaults(3)?)?;
     let nodes = &stage.nodes;
     nodes[1].run(
         "ALTER TABLE lines ADD CONSTRAINT both_columns FOREIGN KEY (order_id, customer)
@@ -186,7 +192,7 @@ fn the_parent_shows_a_foreign_key_and_ddl_changes_it_everywhere() -> anyhow::Res
     )?;
     stage.cluster.dev(&["add"])?;
     let fourth = stage.cluster.session(4)?;
-    assert_eq!(fourth.value(DIGEST)?, nodes[0].value(DIGEST)?);
+    assert_eq!(stage.cluster.superuser(4)?.value(DIGEST)?, stage.superusers[0].value(DIGEST)?);
     assert_eq!(fourth.failure("INSERT INTO notes VALUES (1, 5, '')")?.code().code(), "23503");
     fourth.run("INSERT INTO notes VALUES (1, 2, '')")?;
 
@@ -203,7 +209,7 @@ fn the_parent_shows_a_foreign_key_and_ddl_changes_it_everywhere() -> anyhow::Res
 
 #[test]
 fn a_foreign_key_that_is_not_valid_is_checked_of_new_rows_and_then_of_all() -> anyhow::Result<()> {
-    let stage = Stage::set()?;
+    let stage = Stage::on(TestCluster::with_unusual_defaults(3)?)?;
     let nodes = &stage.nodes;
     nodes[0].run(
         "CREATE TABLE kinds (kind int PRIMARY KEY) WITH (replicated); INSERT INTO kinds VALUES (1);
@@ -290,10 +296,11 @@ fn what_cannot_be_checked_is_refused_with_the_reason() -> anyhow::Result<()> {
 fn another_role_may_reference_with_the_right_to() -> anyhow::Result<()> {
     let stage = Stage::set()?;
     let nodes = &stage.nodes;
-    nodes[0].run(
-        "SET shardman.broadcast_ddl = on; CREATE ROLE other; GRANT CREATE ON SCHEMA public TO other;
-         SET shardman.broadcast_ddl = off; GRANT SELECT ON orders TO other; SET ROLE other",
+    administer(
+        &stage.cluster,
+        "CREATE ROLE other ROLE app; GRANT CREATE ON SCHEMA public TO other",
     )?;
+    nodes[0].run("GRANT SELECT ON orders TO other; SET ROLE other")?;
     let create = "CREATE TABLE mine (o int PRIMARY KEY REFERENCES orders ON DELETE CASCADE)
                   WITH (distributed_by = 'o', colocate_with = 'orders')";
     assert_eq!(nodes[0].failure(create)?.code().code(), "42501");

@@ -26,7 +26,7 @@ fn is_there(pid: &str, there: &Session) -> anyhow::Result<bool> {
 #[test]
 fn idle_sessions_are_closed_and_opened_again() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
-    let (here, there) = (cluster.session(1)?, cluster.session(2)?);
+    let (here, there) = (cluster.session(1)?, cluster.superuser(2)?);
     let gone = |pid: &str| {
         eventually("the session is closed", BOUND, || Ok((!is_there(pid, &there)?).then_some(())))
     };

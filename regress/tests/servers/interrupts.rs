@@ -55,7 +55,7 @@ fn cancelling_stops_the_statement_everywhere() -> anyhow::Result<()> {
     let (cluster, rows) = cluster_with_rows()?;
     let session = cluster.session(1)?;
     let other = cluster.session(1)?;
-    let watchers = [cluster.session(2)?, cluster.session(3)?];
+    let watchers = [cluster.superuser(2)?, cluster.superuser(3)?];
     let pid = session.integer("SELECT pg_backend_pid()")?;
     for asynchronous in ["on", "off"] {
         session.run(&format!("SET enable_async_append = {asynchronous}"))?;
@@ -83,7 +83,7 @@ fn cancelling_stops_the_statement_everywhere() -> anyhow::Result<()> {
 fn statement_timeout_stops_the_statement_everywhere() -> anyhow::Result<()> {
     let (cluster, rows) = cluster_with_rows()?;
     let session = cluster.session(1)?;
-    let watchers = [cluster.session(2)?, cluster.session(3)?];
+    let watchers = [cluster.superuser(2)?, cluster.superuser(3)?];
     session.run("SET statement_timeout = 1000")?;
     for asynchronous in ["on", "off"] {
         session.run(&format!("SET enable_async_append = {asynchronous}"))?;
@@ -109,7 +109,7 @@ fn statement_timeout_stops_the_statement_everywhere() -> anyhow::Result<()> {
 fn a_killed_remote_backend_is_named_and_replaced() -> anyhow::Result<()> {
     let (cluster, rows) = cluster_with_rows()?;
     let session = cluster.session(1)?;
-    let watchers = [cluster.session(2)?, cluster.session(3)?];
+    let watchers = [cluster.superuser(2)?, cluster.superuser(3)?];
     // Rows of all nodes come in turns: what is lost is noticed before this node's share is done.
     session.run("SET shardman.enable_node_statements = off")?;
     let mut names = Vec::new();

@@ -118,12 +118,20 @@ const QUERIES: &[&str] = &[
             (SELECT string_agg(s.relname, ' ' ORDER BY s.relname) FROM pg_depend AS d JOIN pg_class AS s ON s.oid = d.objid
              WHERE d.refobjid = t.oid AND d.classid = 'pg_class'::regclass AND s.relkind = 'S')
      FROM pg_class AS t WHERE t.relname IN ('rates', 'shops', 'sales') ORDER BY 1",
-    // A user without any rights of his own.
-    "SET ROLE pg_read_all_data; SELECT table_schema, table_name, privilege_type FROM information_schema.table_privileges
-     WHERE table_name IN ('rates', 'shops', 'sales') ORDER BY 1, 2, 3; RESET ROLE",
 ];
 
-fn shown(connstr: &str) -> anyhow::Result<Vec<(String, String)>> {
+/// What a user without any rights of his own finds.
+const AS_A_READER: &str =
+    "SET ROLE pg_read_all_data; SELECT table_schema, table_name, privilege_type FROM information_schema.table_privileges
+     WHERE table_name IN ('rates', 'shops', 'sales') ORDER BY 1, 2, 3";
+
+fn shown(
+    cluster: &TestCluster,
+    node: u16,
+    database: &str,
+) -> anyhow::Result<Vec<(String, String)>> {
+    let there = |connstr: String| connstr.replace("dbname=postgres", &format!("dbname={database}"));
+    let connstr = &there(cluster.connstr(node));
     let mut all = Vec::new();
     for command in COMMANDS {
         all.push(((*command).to_owned(), printed(connstr, command)?));
@@ -132,6 +140,8 @@ fn shown(connstr: &str) -> anyhow::Result<Vec<(String, String)>> {
     for query in QUERIES {
         all.push(((*query).to_owned(), format!("{:#?}", session.rows(query)?)));
     }
+    let superuser = Session::open(&there(cluster.superuser_connstr(node)))?;
+    all.push((AS_A_READER.to_owned(), format!("{:#?}", superuser.rows(AS_A_READER)?)));
     Ok(all)
 }
 
@@ -142,17 +152,17 @@ fn tools_show_tables_as_plain_ones() -> anyhow::Result<()> {
     one.run("SET shardman.broadcast_ddl = on")?;
     one.run(&TABLES.replace(['{', '}'], ""))?;
     // Another database of the server: nothing of ours is in force there.
-    one.run("CREATE DATABASE elsewhere")?;
+    cluster.superuser(1)?.run("CREATE DATABASE elsewhere OWNER app")?;
     let elsewhere = cluster.connstr(1).replace("dbname=postgres", "dbname=elsewhere");
     let mut tables = String::new();
     for piece in TABLES.split('{') {
         tables += piece.split_once('}').map_or(piece, |(_, rest)| rest);
     }
     Session::open(&elsewhere)?.run(&tables)?;
-    let expected = shown(&elsewhere)?;
+    let expected = shown(&cluster, 1, "elsewhere")?;
     let mut differences = String::new();
     for node in 1..=2 {
-        for ((what, wanted), (_, got)) in expected.iter().zip(shown(&cluster.connstr(node))?) {
+        for ((what, wanted), (_, got)) in expected.iter().zip(shown(&cluster, node, "postgres")?) {
             if got != *wanted {
                 differences += &format!("node {node}, {what}\n{got}\nin place of\n{wanted}\n");
             }

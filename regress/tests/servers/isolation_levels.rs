@@ -289,7 +289,7 @@ struct HalfDone {
 
 impl HalfDone {
     fn commit(trial: &Trial<'_>, writer: Transaction) -> anyhow::Result<HalfDone> {
-        let participant = trial.cluster.session(2)?;
+        let participant = trial.cluster.superuser(2)?;
         let pids = participant.rows(
             "SELECT pid FROM pg_stat_activity
              WHERE usename = 'shardman_node' AND state = 'idle in transaction'",
@@ -310,7 +310,7 @@ impl HalfDone {
             stopped.push(PausedProcess::stop(pid)?);
             // Who would carry it out in its place.
             for node in 1..=3 {
-                let recovery = trial.cluster.session(node)?.value(
+                let recovery = trial.cluster.superuser(node)?.value(
                     "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
                 )?;
                 stopped.push(PausedProcess::stop(&recovery)?);

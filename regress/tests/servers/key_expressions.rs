@@ -2,6 +2,7 @@
 
 use regress::{TestCluster, schemas_are_equal};
 
+use crate::privileges::superusers;
 use crate::twins::{Twins, are_refused, dump_and_restore};
 
 const ROWS: &str = "SELECT * FROM t ORDER BY id";
@@ -33,11 +34,11 @@ fn rows_are_where_their_expression_says() -> anyhow::Result<()> {
         "ALTER TABLE t RENAME name TO word; UPDATE t SET word = 'moved' || id WHERE id > 50",
     ], ROWS)?;
     let session = &twins.nodes[1];
-    session.run("SELECT shardman.wait_cmd(shardman.drain_node(3))")?;
+    cluster.superuser(2)?.run("SELECT shardman.wait_cmd(shardman.drain_node(3))")?;
     session.run("ALTER TABLE t SET (num_parts = 4)")?;
     dump_and_restore(&cluster, "t, r")?;
     twins.compare(&["DELETE FROM t WHERE lower(word) = 'n20'"], ROWS)?;
-    schemas_are_equal(&twins.nodes)?;
+    schemas_are_equal(&superusers(&cluster)?)?;
     let elsewhere = "SELECT count(*) FROM t JOIN pg_class AS c ON c.oid = t.tableoid
                      WHERE c.relname <> (shardman.get_partition_for_value('t', lower(word))).local_relname";
     assert_eq!(session.integer(elsewhere)?, 0);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(10);
 
@@ -17,12 +17,9 @@ impl Stage {
     fn set() -> anyhow::Result<Self> {
         let cluster = TestCluster::up(3)?;
         let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
+        cluster.superuser(1)?.run("CREATE ROLE stranger IN ROLE global ROLE app")?;
         nodes[0].run(
-            "CREATE ROLE owner IN ROLE global; CREATE ROLE stranger IN ROLE global;
-             GRANT CREATE ON SCHEMA public TO owner;
-             SELECT shardman.broadcast_sql('GRANT CREATE ON SCHEMA public TO owner');
-             SET ROLE owner;
-             CREATE TABLE t (id integer PRIMARY KEY, note text) WITH (distributed_by = 'id', num_parts = 6);
+            "CREATE TABLE t (id integer PRIMARY KEY, note text) WITH (distributed_by = 'id', num_parts = 6);
              INSERT INTO t SELECT i, 'n' || i % 7 FROM generate_series(1, 600) AS i;
              CREATE TABLE plain (id integer)",
         )?;
@@ -67,11 +64,11 @@ fn maintenance_of_a_sharded_table_is_done_where_its_rows_are() -> anyhow::Result
         "VACUUM (FREEZE, VERBOSE, PARALLEL 0, INDEX_CLEANUP off) plain, t",
         "VACUUM (ANALYZE, SKIP_LOCKED) t (note), plain",
     ] {
-        let grown = stage.grows("owner", sql, "vacuum_count")?;
+        let grown = stage.grows(ORDINARY_ROLE, sql, "vacuum_count")?;
         ensure!(grown == [2, 2, 2], "{sql}: {grown:?}");
     }
     for sql in ["ANALYZE t", "ANALYZE (VERBOSE) plain, t (id, note)", "VACUUM (ANALYZE) t"] {
-        let grown = stage.grows("owner", sql, "analyze_count")?;
+        let grown = stage.grows(ORDINARY_ROLE, sql, "analyze_count")?;
         ensure!(grown == [2, 2, 2], "{sql}: {grown:?}");
     }
     for sql in ["VACUUM t", "VACUUM (FULL) t", "ANALYZE t"] {
@@ -79,7 +76,7 @@ fn maintenance_of_a_sharded_table_is_done_where_its_rows_are() -> anyhow::Result
         ensure!(stage.grows("stranger", sql, count)? == [0, 0, 0], "a stranger may {sql}");
     }
     // Within a transaction, with what it has done.
-    here.run("SET ROLE owner")?;
+    here.run("RESET ROLE")?;
     here.run("BEGIN; INSERT INTO t SELECT generate_series(1001, 2000), 'new'; ANALYZE t")?;
     // One estimate for each partition, and not for this node's alone.
     here.run("SET LOCAL shardman.enable_node_statements = off")?;
@@ -109,7 +106,7 @@ fn maintenance_of_a_sharded_table_is_done_where_its_rows_are() -> anyhow::Result
         if !sql.starts_with("VACUUM") {
             ensure!(here.failure(sql)?.code().code() == "42501", "a stranger may {sql}");
         }
-        here.run("SET ROLE owner")?;
+        here.run("RESET ROLE")?;
         here.run(sql)?;
         for (node, files) in before.iter().enumerate() {
             ensure!(*files != stage.files(node)?, "{sql} did nothing on node {}", node + 1);
@@ -119,9 +116,8 @@ fn maintenance_of_a_sharded_table_is_done_where_its_rows_are() -> anyhow::Result
 
     // Every planner knows the table as a whole.
     let known = "SELECT count(*) FROM pg_stats WHERE tablename = 't' AND inherited AND attname = 'note' AND n_distinct = 7";
-    stage.nodes[2].run("SET ROLE owner; SELECT shardman.global_analyze(); RESET ROLE")?;
+    stage.nodes[2].run("SELECT shardman.global_analyze()")?;
     for node in &stage.nodes {
-        node.run("RESET ROLE")?;
         ensure!(node.integer(known)? == 1, "a node does not know the table");
     }
     Ok(())
@@ -139,8 +135,9 @@ fn maintenance_that_is_cancelled_goes_on_nowhere() -> anyhow::Result<()> {
     let error = stage.nodes[0].failure("VACUUM t")?;
     ensure!(error.code().code() == "57014", "{error:?}");
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SET shardman.maintain%' AND state = 'active'";
+    let superuser = stage.cluster.superuser(2)?;
     eventually("nobody waits for the partition", BOUND, || {
-        Ok((stage.nodes[1].integer(waiting)? == 0).then_some(()))
+        Ok((superuser.integer(waiting)? == 0).then_some(()))
     })?;
     holder.run("ROLLBACK")?;
     stage.nodes[0].run("RESET statement_timeout")?;

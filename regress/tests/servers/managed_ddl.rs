@@ -3,22 +3,28 @@
 use anyhow::Context;
 use regress::{Session, TestCluster};
 
+use crate::privileges::{administer, superusers};
+
 const DIGEST: &str = "SELECT shardman.schema_digest()";
 
 /// Three nodes and a session on each, with a sharded table `t` of an owner.
 struct Stage {
     cluster: TestCluster,
     nodes: Vec<Session>,
+    superusers: Vec<Session>,
 }
 
 impl Stage {
     fn set() -> anyhow::Result<Self> {
         let cluster = TestCluster::up(3)?;
         let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
+        administer(
+            &cluster,
+            "CREATE ROLE owner ROLE app; CREATE ROLE other ROLE app; CREATE ROLE reader ROLE app;
+             GRANT CREATE ON SCHEMA public TO owner, other",
+        )?;
         nodes[0].run(
             "SET shardman.broadcast_ddl = on;
-             CREATE ROLE owner; CREATE ROLE other; CREATE ROLE reader;
-             GRANT CREATE ON SCHEMA public TO owner, other;
              CREATE SCHEMA other_schema; GRANT ALL ON SCHEMA other_schema TO PUBLIC;
              CREATE FUNCTION shout() RETURNS trigger LANGUAGE plpgsql AS $$
                  BEGIN NEW.note := upper(NEW.note); RETURN NEW; END $$;
@@ -32,21 +38,16 @@ impl Stage {
              CREATE TABLE t (id integer, note text) WITH (distributed_by = 'id', num_parts = 6);
              INSERT INTO t SELECT i, 'n' || i FROM generate_series(1, 60) AS i",
         )?;
-        let stage = Stage { cluster, nodes };
+        let stage = Stage { superusers: superusers(&cluster)?, cluster, nodes };
         stage.agree()?;
         Ok(stage)
     }
 
     /// The schema that all nodes have; an error if they differ.
     fn agree(&self) -> anyhow::Result<String> {
-        let digests = self
-            .nodes
-            .iter()
-            .map(|node| {
-                node.run("RESET ROLE")?;
-                node.value(DIGEST)
-            })
-            .collect::<Result<Vec<_>, _>>()?;
+        self.nodes.iter().try_for_each(|node| node.run("RESET ROLE"))?;
+        let digests =
+            self.superusers.iter().map(|node| node.value(DIGEST)).collect::<Result<Vec<_>, _>>()?;
         anyhow::ensure!(digests.iter().all(|digest| *digest == digests[0]), "{digests:?}");
         Ok(digests[0].clone())
     }
@@ -121,12 +122,12 @@ fn a_change_of_a_sharded_table_is_one_on_every_node() -> anyhow::Result<()> {
         let sql = "SELECT note FROM other_schema.renamed WHERE key = 31";
         assert_eq!(node.value(sql)?, "n31");
     }
-    let superuser = &stage.nodes[1];
-    superuser.run("ALTER TABLE other_schema.renamed OWNER TO other")?;
+    let member = &stage.nodes[1];
+    member.run("ALTER TABLE other_schema.renamed OWNER TO other")?;
     stage.agree()?;
-    superuser.run("REASSIGN OWNED BY other TO owner")?;
+    member.run("REASSIGN OWNED BY other TO owner")?;
     stage.agree()?;
-    superuser.run("ALTER SCHEMA other_schema RENAME TO another")?;
+    member.run("ALTER SCHEMA other_schema RENAME TO another")?;
     stage.agree()?;
     assert_eq!(stage.nodes[2].integer("SELECT sum(key) FROM another.renamed")?, 1830);
     Ok(())
@@ -227,7 +228,7 @@ fn a_node_that_joins_later_gets_all_of_it() -> anyhow::Result<()> {
     )?;
     let digest = stage.agree()?;
     stage.cluster.dev(&["add"])?;
-    let newcomer = stage.cluster.session(4)?;
+    let newcomer = stage.cluster.superuser(4)?;
     assert_eq!(newcomer.value(DIGEST)?, digest);
     Ok(())
 }
@@ -263,7 +264,8 @@ fn a_schema_and_what_a_role_owns_are_dropped_with_their_sharded_tables() -> anyh
             "false"
         );
     }
-    three.run("SET shardman.broadcast_ddl = on; DROP OWNED BY owner; DROP ROLE owner")?;
+    stage.superusers[2]
+        .run("SET shardman.broadcast_ddl = on; DROP OWNED BY owner; DROP ROLE owner")?;
     for node in &stage.nodes {
         assert_eq!(node.integer("SELECT count(*) FROM shardman.sharded_tables")?, 0);
         let leaves = "SELECT count(*) FROM pg_class WHERE relname LIKE 'shard\\_%'";
@@ -332,18 +334,21 @@ fn other_ddl_reaches_every_node_only_when_asked_to() -> anyhow::Result<()> {
     node.run("BEGIN; CREATE FUNCTION f() RETURNS integer LANGUAGE sql AS 'SELECT 1'; ROLLBACK")?;
     assert_eq!(exist("f")?, [0, 0, 0]);
     // Inside a function as well, each statement by itself.
-    node.run("DO $$ BEGIN CREATE ROLE made; EXECUTE 'CREATE FUNCTION f() RETURNS integer LANGUAGE sql AS ''SELECT 1'''; END $$")?;
+    let superuser = &stage.superusers[1];
+    superuser.run("SET shardman.broadcast_ddl = on")?;
+    superuser.run("DO $$ BEGIN CREATE ROLE made; EXECUTE 'CREATE FUNCTION f() RETURNS integer LANGUAGE sql AS ''SELECT 1'''; END $$")?;
     assert_eq!(exist("made")?, [1, 1, 1]);
     assert_eq!(exist("f")?, [1, 1, 1]);
     // A password travels as the verifier that the server stored.
-    node.run("ALTER ROLE made PASSWORD 'it''s secret' CONNECTION LIMIT 5")?;
+    superuser.run("ALTER ROLE made PASSWORD 'it''s secret' CONNECTION LIMIT 5")?;
     let stored = "SELECT rolpassword || rolconnlimit FROM pg_authid WHERE rolname = 'made'";
-    let verifier = node.value(stored)?;
+    let verifier = superuser.value(stored)?;
     assert!(verifier.starts_with("SCRAM-SHA-256$") && verifier.ends_with('5'), "{verifier}");
-    for node in &stage.nodes {
+    for node in &stage.superusers {
         assert_eq!(node.value(stored)?, verifier);
     }
-    node.run("DROP TABLE everywhere CASCADE; DROP ROLE made; DROP FUNCTION f()")?;
+    node.run("DROP TABLE everywhere CASCADE")?;
+    superuser.run("DROP ROLE made; DROP FUNCTION f()")?;
     assert_eq!(exist("everywhere")?, [0, 0, 0]);
     assert_eq!(exist("seen")?, [0, 0, 0]);
     assert_eq!(exist("made")?, [0, 0, 0]);

@@ -1,7 +1,7 @@
 //! Roles in the role `global` are the same on every node.
 
 use anyhow::ensure;
-use regress::{Session, TestCluster};
+use regress::{Session, Shape, TestCluster};
 
 /// All that PostgreSQL keeps about managed roles.
 const ROLES: &str = "SELECT r.rolname, a.rolpassword, a.rolcanlogin, a.rolsuper, a.rolcreatedb, a.rolconnlimit, a.rolvaliduntil,
@@ -27,8 +27,8 @@ fn agree(nodes: &[Session]) -> anyhow::Result<Vec<Vec<Option<String>>>> {
 
 #[test]
 fn a_managed_role_is_the_same_on_every_node() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
-    let mut nodes = vec![cluster.session(1)?, cluster.session(2)?];
+    let cluster = TestCluster::untouched(&Shape { nodes: 2, is_plain: false, config: &[] })?;
+    let mut nodes = vec![cluster.superuser(1)?, cluster.superuser(2)?];
     nodes[1].run("ALTER SYSTEM SET log_statement = 'all'; ")?;
     nodes[1].run("SELECT pg_reload_conf()")?;
     let statements = [
@@ -78,7 +78,7 @@ fn a_managed_role_is_the_same_on_every_node() -> anyhow::Result<()> {
     ensure!(agree(&nodes)?.len() == before.len() + 2);
 
     cluster.dev(&["add"])?;
-    nodes.push(cluster.session(3)?);
+    nodes.push(cluster.superuser(3)?);
     agree(&nodes)?;
     nodes[2].run("DROP ROLE kept")?;
     ensure!(agree(&nodes)?.len() == before.len() + 1);

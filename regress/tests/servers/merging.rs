@@ -4,6 +4,8 @@
 use anyhow::ensure;
 use regress::{Answer, Session, TestCluster, db_error};
 
+use crate::privileges::administer;
+
 /// `{t}` is the target, `{s}` a colocated source and `{r}` a replicated one; rows stay
 /// from one statement to the next.
 const STATEMENTS: &[&str] = &[
@@ -202,8 +204,7 @@ fn merge_means_the_same_as_on_a_plain_table() -> anyhow::Result<()> {
             );
         }
     }
-    nodes[0]
-        .run("SET shardman.broadcast_ddl = on; CREATE ROLE tenant; RESET shardman.broadcast_ddl")?;
+    administer(&cluster, "CREATE ROLE tenant ROLE app")?;
     for (at, node) in nodes.iter().enumerate() {
         node.run(&format!(
             "CREATE TABLE few{at} AS SELECT i AS v FROM generate_series(1, 30) AS i; GRANT SELECT ON few{at} TO tenant"
@@ -255,7 +256,7 @@ fn merge_means_the_same_as_on_a_plain_table() -> anyhow::Result<()> {
     ensure!(nodes[2].rows("SELECT DISTINCT v FROM s1")? == [[Some("12".to_owned())]]);
     let move_one = "SELECT shardman.move_part(part_name, 1 + node_id % 3) FROM shardman.parts
                     WHERE rel = 's1'::regclass ORDER BY pnum LIMIT 1";
-    regress::jobs::succeeded(&cluster, nodes[1].integer(move_one)?)?;
+    regress::jobs::succeeded(&cluster, cluster.superuser(2)?.integer(move_one)?)?;
     nodes[1].run("EXECUTE m")?;
     ensure!(nodes[2].rows("SELECT DISTINCT v FROM s1")? == [[Some("23".to_owned())]]);
     Ok(())
@@ -290,14 +291,14 @@ fn each_node_merges_its_partitions_in_one_request() -> anyhow::Result<()> {
 
 #[test]
 fn rows_that_merge_inserts_get_values_of_their_own() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let first = cluster.session(1)?;
+    administer(&cluster, "CREATE ROLE merger ROLE app")?;
     first.run(
         "CREATE TABLE t (k int PRIMARY KEY, id bigint GENERATED ALWAYS AS IDENTITY, n serial,
                          u uuid DEFAULT gen_random_uuid(), v int) WITH (distributed_by = 'k', num_parts = 5);
          CREATE TABLE s (k int PRIMARY KEY, v int) WITH (distributed_by = 'k', colocate_with = 't');
          INSERT INTO s SELECT i, i FROM generate_series(1, 60) AS i;
-         SET shardman.broadcast_ddl = on; CREATE ROLE merger; RESET shardman.broadcast_ddl;
          GRANT SELECT, INSERT, UPDATE ON t, s TO merger; GRANT USAGE ON SEQUENCE t_n_seq TO merger",
     )?;
     for node in 1..=3 {

@@ -16,7 +16,7 @@ fn key(cluster: &TestCluster, node: u16) -> anyhow::Result<i64> {
 
 #[test]
 fn functions_on_a_participant_do_not_reach_further_nodes() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     for node in 1..=3 {
         cluster.session(node)?.run(
             "CREATE FUNCTION checked(v int) RETURNS boolean LANGUAGE plpgsql AS $$

@@ -143,8 +143,9 @@ fn what_newer_versions_can_works_on_sharded_tables() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let session = cluster.session(1)?;
     let version = session.integer("SELECT current_setting('server_version_num')::int / 10000")?;
+    cluster.superuser(1)?.run("CREATE ROLE tenant IN ROLE global ROLE app")?;
     session.run(&format!(
-        "SET shardman.broadcast_ddl = on; CREATE ROLE tenant;
+        "SET shardman.broadcast_ddl = on;
          CREATE COLLATION public.any_case ({});
          CREATE SCHEMA spread; GRANT USAGE ON SCHEMA spread TO tenant;
          RESET shardman.broadcast_ddl; CREATE SCHEMA plain; GRANT USAGE ON SCHEMA plain TO tenant",
@@ -179,7 +180,7 @@ fn what_newer_versions_can_works_on_sharded_tables() -> anyhow::Result<()> {
     // A node that joins has the same tables.
     cluster.dev(&["add"])?;
     let digest = "SELECT shardman.schema_digest()";
-    ensure!(cluster.session(4)?.value(digest)? == session.value(digest)?);
+    ensure!(cluster.superuser(4)?.value(digest)? == cluster.superuser(1)?.value(digest)?);
     let later = STATEMENTS.iter().map(|it| it.0).chain(REFUSED.iter().map(|it| it.0));
     let later = later.filter(|from| *from > version).count();
     println!("PostgreSQL {version}: {later} statements of later versions were left out");

@@ -195,7 +195,7 @@ fn a_select_alone_leaves_nothing_open_and_sees_what_is_committed() -> anyhow::Re
 
 #[test]
 fn a_select_alone_returns_more_rows_than_were_expected() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let one = cluster.session(1)?;
     one.run(
         "CREATE TABLE many (k int, v int, PRIMARY KEY (k, v))

@@ -8,8 +8,9 @@ use regress::{Session, TestCluster, eventually};
 fn no_subscription_writes_a_sharded_or_replicated_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let one = cluster.session(1)?;
+    let superuser = cluster.superuser(1)?;
     // Another database of node 2 stands for the server that the data comes from.
-    cluster.session(2)?.run("CREATE DATABASE old")?;
+    cluster.superuser(2)?.run("CREATE DATABASE old")?;
     let source = format!("host=127.0.0.1 port={} user=postgres dbname=old", cluster.port(2));
     let old = Session::open(&source)?;
     let tables = [
@@ -28,7 +29,7 @@ fn no_subscription_writes_a_sharded_or_replicated_table() -> anyhow::Result<()> 
     let slots =
         || old.integer("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'way_in'");
     for table in ["sharded", "replicated"] {
-        let error = one.failure(&subscribe(table))?;
+        let error = superuser.failure(&subscribe(table))?;
         assert_eq!(error.code().code(), "0A000", "{error:?}");
         assert!(error.message().ends_with(table), "{error:?}");
         assert_eq!(slots()?, 0, "the publisher would keep its WAL");
@@ -36,15 +37,15 @@ fn no_subscription_writes_a_sharded_or_replicated_table() -> anyhow::Result<()> 
     // A slot that the user has made stays.
     old.run("SELECT pg_create_logical_replication_slot('way_in', 'pgoutput')")?;
     let with_own_slot = |to: &str| subscribe(to) + " WITH (create_slot = false, copy_data = false)";
-    assert_eq!(one.failure(&with_own_slot("sharded"))?.code().code(), "0A000");
+    assert_eq!(superuser.failure(&with_own_slot("sharded"))?.code().code(), "0A000");
     assert_eq!(slots()?, 1);
 
-    one.run(&with_own_slot("\"Übernahme\""))?;
+    superuser.run(&with_own_slot("\"Übernahme\""))?;
     old.run("ALTER PUBLICATION \"Übernahme\" ADD TABLE replicated")?;
-    let refreshed = one.failure("ALTER SUBSCRIPTION way_in REFRESH PUBLICATION")?;
+    let refreshed = superuser.failure("ALTER SUBSCRIPTION way_in REFRESH PUBLICATION")?;
     assert_eq!(refreshed.code().code(), "0A000", "{refreshed:?}");
     old.run("ALTER PUBLICATION \"Übernahme\" DROP TABLE replicated")?;
-    let added = one.failure("ALTER SUBSCRIPTION way_in ADD PUBLICATION sharded")?;
+    let added = superuser.failure("ALTER SUBSCRIPTION way_in ADD PUBLICATION sharded")?;
     assert_eq!(added.code().code(), "0A000", "{added:?}");
     one.run("CREATE SCHEMA tenant; SELECT shardman.distribute_schema('tenant')")?;
     for conversion in [
@@ -63,7 +64,7 @@ fn no_subscription_writes_a_sharded_or_replicated_table() -> anyhow::Result<()> 
     eventually("the subscription has caught up", Duration::from_secs(60), || {
         Ok((one.integer(count)? == 20).then_some(()))
     })?;
-    one.run("DROP SUBSCRIPTION way_in")?;
+    superuser.run("DROP SUBSCRIPTION way_in")?;
     one.run("SELECT shardman.distribute_table('\"Übernahme\"', 'id', 2)")?;
     assert_eq!(cluster.session(2)?.integer(count)?, 20);
     Ok(())

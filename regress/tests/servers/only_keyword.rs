@@ -1,6 +1,6 @@
 //! ONLY before the name of a sharded table has no effect, as before that of a plain table.
 
-use regress::{Session, TestCluster};
+use regress::TestCluster;
 
 const TABLE: &str = "public.\"Bestellungen (größer) only\"";
 
@@ -19,16 +19,8 @@ const DUMPED: &str = "
 
 #[test]
 fn only_means_the_whole_sharded_table() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
-    cluster.session(1)?.run(
-        "CREATE ROLE owner LOGIN IN ROLE global; SET shardman.broadcast_ddl = on;
-         GRANT CREATE ON SCHEMA public TO owner",
-    )?;
-    let open = |node| {
-        let port = cluster.port(node);
-        Session::open(&format!("host=127.0.0.1 port={port} user=owner dbname=postgres"))
-    };
-    let nodes = [open(1)?, open(2)?];
+    let cluster = TestCluster::with_unusual_defaults(2)?;
+    let nodes = [cluster.session(1)?, cluster.session(2)?];
     let sql = |text: &str| text.replace("{t}", TABLE);
     nodes[0].run(&sql(
         "CREATE TABLE {t} (id int NOT NULL, code int, serial int, note text) WITH (distributed_by = 'id', num_parts = 4);

@@ -2,7 +2,23 @@
 
 use std::time::Duration;
 
-use regress::{Session, Shape, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually};
+
+/// A superuser's session on each node.
+pub fn superusers(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
+    (1..=cluster.count()?).map(|node| cluster.superuser(node)).collect()
+}
+
+/// Runs DDL as a superuser, for all nodes. The ordinary role may `SET ROLE` to a role that is
+/// created with `ROLE app`.
+pub fn administer(cluster: &TestCluster, sql: &str) -> anyhow::Result<()> {
+    cluster.superuser(1)?.run(&format!("SET shardman.broadcast_ddl = on; {sql}"))
+}
+
+/// Lets the ordinary role use `COPY … FROM PROGRAM`, because a [`Session`] cannot send COPY data.
+pub fn allow_programs(cluster: &TestCluster) -> anyhow::Result<()> {
+    administer(cluster, &format!("GRANT pg_execute_server_program TO {ORDINARY_ROLE}"))
+}
 
 /// Runs a function of mallory's wherever an unqualified name of a catalogue, of a type
 /// or an operator on the extension's rows leads to something of hers.
@@ -55,7 +71,7 @@ const STATEMENTS: [&str; 14] = [
 fn nothing_of_a_users_runs_with_the_rights_of_the_extension() -> anyhow::Result<()> {
     let config = &["log_statement=all", "log_min_duration_statement=0"];
     let cluster = TestCluster::start(&Shape { nodes: 2, is_plain: false, config })?;
-    let nodes = [cluster.session(1)?, cluster.session(2)?];
+    let nodes = [cluster.superuser(1)?, cluster.superuser(2)?];
     for node in &nodes {
         node.run(
             "CREATE ROLE mallory LOGIN IN ROLE pg_monitor; GRANT CREATE ON SCHEMA public TO mallory;

@@ -41,7 +41,7 @@ fn generated_statements_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
 /// The first server has the extension, the second knows nothing of it.
 fn strangers() -> anyhow::Result<TestCluster> {
     let servers = TestCluster::start(&Shape { nodes: 2, is_plain: true, config: &[] })?;
-    servers.session(1)?.run("ALTER SYSTEM SET shared_preload_libraries = 'shardman'")?;
+    servers.superuser(1)?.run("ALTER SYSTEM SET shared_preload_libraries = 'shardman'")?;
     servers.on_node("stop", 1)?;
     servers.on_node("start", 1)?;
     Ok(servers)

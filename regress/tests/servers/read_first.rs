@@ -60,7 +60,7 @@ const QUERIES: [&str; 22] = [
 
 #[test]
 fn rows_that_are_read_first_give_the_answers_of_one_server() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(TABLES)?;
     let mut wrong = String::new();
@@ -116,7 +116,7 @@ fn a_list_of_keys_means_the_same_however_often_it_is_asked() -> anyhow::Result<(
 
 #[test]
 fn what_is_planned_once_follows_the_tables() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 12);

@@ -10,7 +10,7 @@ const BOUND: Duration = Duration::from_secs(20);
 #[test]
 fn a_changed_row_is_joined_again_with_the_rows_at_hand() -> anyhow::Result<()> {
     let servers = TestCluster::start(&Shape { nodes: 2, is_plain: true, config: &[] })?;
-    servers.session(1)?.run("ALTER SYSTEM SET shared_preload_libraries = 'shardman'")?;
+    servers.superuser(1)?.run("ALTER SYSTEM SET shared_preload_libraries = 'shardman'")?;
     servers.on_node("stop", 1)?;
     servers.on_node("start", 1)?;
     servers.session(2)?.run(
@@ -18,17 +18,20 @@ fn a_changed_row_is_joined_again_with_the_rows_at_hand() -> anyhow::Result<()> {
          CREATE TABLE b AS SELECT i AS id, i * 2 AS a FROM generate_series(1, 20) i",
     )?;
     let first = servers.session(1)?;
-    first.run(&format!(
+    servers.superuser(1)?.run(&format!(
         "CREATE EXTENSION shardman; \
          CREATE SERVER far FOREIGN DATA WRAPPER shardman_fdw \
              OPTIONS (host '127.0.0.1', port '{}', dbname 'postgres'); \
-         CREATE USER MAPPING FOR postgres SERVER far OPTIONS (user 'postgres'); \
-         CREATE FOREIGN TABLE a (id int, k int) SERVER far OPTIONS (schema_name 'public'); \
+         CREATE USER MAPPING FOR app SERVER far OPTIONS (user 'app', password_required 'false'); \
+         GRANT USAGE ON FOREIGN SERVER far TO app",
+        servers.port(2)
+    ))?;
+    first.run(
+        "CREATE FOREIGN TABLE a (id int, k int) SERVER far OPTIONS (schema_name 'public'); \
          CREATE FOREIGN TABLE b (id int, a int) SERVER far OPTIONS (schema_name 'public'); \
          ANALYZE a; ANALYZE b; \
          CREATE TABLE here AS SELECT i AS id, i AS n FROM generate_series(1, 8) i",
-        servers.port(2)
-    ))?;
+    )?;
     const UPDATE: &str = "UPDATE here SET n = here.n + a.k \
          FROM a LEFT JOIN b ON a.id = b.a AND b.id <> 2 \
          WHERE here.id = a.id AND here.n + coalesce(b.id, 0) < 1000";

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use regress::{TestCluster, db_error, eventually, schemas_are_equal};
 
+use crate::privileges::{allow_programs, superusers};
 use crate::twins::{Twins, are_refused, dump_and_restore};
 
 const ROWS: &str = "SELECT tableoid::regclass, * FROM t ORDER BY id, year";
@@ -40,7 +41,8 @@ const STATEMENTS: &[&str] = &[
 
 #[test]
 fn partitions_are_the_same_on_every_node() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
+    allow_programs(&cluster)?;
     let mut twins = Twins::on(&cluster)?;
     twins.create("CREATE TABLE s (id int)", "distributed_by = 'id', num_parts = 4")?;
     for table in [
@@ -55,7 +57,7 @@ fn partitions_are_the_same_on_every_node() -> anyhow::Result<()> {
     cluster.dev(&["add"])?;
     twins.nodes.insert(0, cluster.session(3)?);
     twins.compare(&["UPDATE t SET year = year + 5"], ROWS)?;
-    schemas_are_equal(&twins.nodes)?;
+    schemas_are_equal(&superusers(&cluster)?)?;
     dump_and_restore(&cluster, "s, t, kind")?;
     twins.compare(&["UPDATE t SET year = year - 3"], ROWS)?;
 

@@ -81,7 +81,7 @@ fn rows_that_are_alike_are_as_many_on_every_node() -> anyhow::Result<()> {
     let difference = "SELECT coalesce(string_agg(node_id || ' ' || key || ': ' || difference, '; ' ORDER BY node_id, key), '')
                       FROM shardman.check_replicated('plain')";
     assert_eq!(stage.nodes[0].value(difference)?, "");
-    stage.cluster.session(2)?.run(
+    stage.superusers[1].run(
         "BEGIN; UPDATE pg_trigger SET tgenabled = 'D' WHERE tgrelid = 'plain'::regclass;
          DELETE FROM plain WHERE n = 12; INSERT INTO plain VALUES (11), (NULL);
          UPDATE pg_trigger SET tgenabled = 'A' WHERE tgrelid = 'plain'::regclass; COMMIT",

@@ -157,7 +157,8 @@ const ASSIGNMENTS: &[&str] = &[
 /// Makes the schemas `sharded` and `plain`, and returns a session of a role that owns nothing.
 fn twins(cluster: &TestCluster) -> anyhow::Result<Session> {
     let session = cluster.session(1)?;
-    session.run("CREATE ROLE reader IN ROLE global; CREATE SCHEMA sharded; CREATE SCHEMA plain")?;
+    cluster.superuser(1)?.run("CREATE ROLE reader IN ROLE global ROLE app")?;
+    session.run("CREATE SCHEMA sharded; CREATE SCHEMA plain")?;
     let by_k = "WITH (distributed_by = 'k', num_parts = 6, colocate_with = 'sharded.first')";
     let sharded = TABLES
         .replace("{by k}", by_k)
@@ -179,7 +180,7 @@ fn twins(cluster: &TestCluster) -> anyhow::Result<Session> {
 
 /// Runs each statement in both schemas, in a transaction that is rolled back.
 fn compare(statements: &[&[&str]]) -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = twins(&cluster)?;
     let key = key_on_node(&cluster, "sharded.line", 2)?.to_string();
     session.run("SET ROLE reader")?;
@@ -314,7 +315,7 @@ fn joins_of_very_wide_tables_and_of_renumbered_columns_work() -> anyhow::Result<
         "INSERT INTO narrowed VALUES ({key}, -1); INSERT INTO beside VALUES ({key}, -2)"
     ))?;
     // The move makes new partitions, which have no gap for the dropped column.
-    let job = session.integer(
+    let job = cluster.superuser(1)?.integer(
         "SELECT shardman.move_part(part_name, 3 - node_id) FROM shardman.parts
          WHERE rel = 'narrowed'::regclass AND node_id = shardman.my_id()",
     )?;

@@ -3,6 +3,8 @@
 use anyhow::Context;
 use regress::{TestCluster, key_on_node};
 
+use crate::privileges::administer;
+
 /// Types of keys, and expressions over `g` for their values.
 const KEYS: &[(&str, &str)] = &[
     ("int", "g * 7919"),
@@ -153,13 +155,14 @@ fn explain_tells_what_is_routed_and_what_kept_a_point_statement_from_it() -> any
          CREATE VIEW small WITH (security_barrier) AS SELECT id, v FROM t WHERE v < 10;
          CREATE FUNCTION pg_temp.tell(int) RETURNS text LANGUAGE sql AS 'SELECT $1::text'",
     )?;
-    let everywhere = "CREATE ROLE tenant; CREATE FUNCTION say() RETURNS trigger LANGUAGE plpgsql
+    let everywhere = "CREATE FUNCTION say() RETURNS trigger LANGUAGE plpgsql
                       AS 'BEGIN RETURN NULL; END';
                       CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql
                       AS 'BEGIN PERFORM FROM plain; RETURN NULL; END'";
     for node in 1..=3 {
         cluster.session(node)?.run(everywhere)?;
     }
+    administer(&cluster, "CREATE ROLE tenant ROLE app")?;
     one.run(
         "CREATE TRIGGER say AFTER INSERT ON said REFERENCING NEW TABLE AS added FOR EACH STATEMENT EXECUTE FUNCTION say();
          CREATE TRIGGER tell BEFORE DELETE ON t FOR EACH ROW EXECUTE FUNCTION say();
@@ -198,7 +201,7 @@ fn explain_tells_what_is_routed_and_what_kept_a_point_statement_from_it() -> any
 #[test]
 fn cursors_and_window_functions_are_routed_and_read_what_a_plain_table_would_give()
 -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let one = cluster.session(1)?;
     one.run(
         "CREATE TABLE t (id int, n int, v int, PRIMARY KEY (id, n)) WITH (distributed_by = 'id', num_parts = 4);
@@ -274,7 +277,7 @@ fn triggers_for_statements_fire_once_on_the_node_that_was_asked() -> anyhow::Res
         ),
         ("DELETE FROM t WHERE id = {id}", "BEFORE DELETE, AFTER DELETE"),
     ];
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let one = cluster.session(1)?;
     one.run(
         "SET shardman.broadcast_ddl = on;

@@ -26,8 +26,9 @@ fn row_locks_on_other_nodes_outlast_the_local_commit() -> anyhow::Result<()> {
     // A session that has the lock on the one row may change the other; a commit that waits
     // for a standby which is not there is not seen yet.
     let other = cluster.session(1)?;
-    other.run("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")?;
-    other.run("SELECT pg_reload_conf()")?;
+    let superuser = cluster.superuser(1)?;
+    superuser.run("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")?;
+    superuser.run("SELECT pg_reload_conf()")?;
     eventually("the setting is in force", BOUND, || {
         Ok((cluster.session(1)?.value("SHOW synchronous_standby_names")? == "nobody").then_some(()))
     })?;
@@ -69,7 +70,7 @@ fn taken(session: &Session) -> anyhow::Result<Option<i64>> {
 #[test]
 fn workers_of_a_queue_are_not_in_each_others_way() -> anyhow::Result<()> {
     const JOBS: i64 = 60;
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE job (id int PRIMARY KEY, state text DEFAULT 'new', taken int DEFAULT 0)

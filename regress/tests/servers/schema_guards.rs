@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use regress::{Session, Shape, TestCluster, db_error, eventually};
 
+use crate::privileges::superusers;
+
 const BOUND: Duration = Duration::from_secs(30);
 
 #[test]
@@ -13,6 +15,7 @@ fn ordinary_statements_break_nothing() -> anyhow::Result<()> {
     let cluster =
         TestCluster::start(&Shape { nodes: 2, is_plain: false, config: &["wal_level=logical"] })?;
     let nodes = [cluster.session(1)?, cluster.session(2)?];
+    let superusers = superusers(&cluster)?;
     for statement in [
         "DROP ROLE global",
         "DROP ROLE shardman_node",
@@ -25,42 +28,45 @@ fn ordinary_statements_break_nothing() -> anyhow::Result<()> {
         "ALTER TABLE shardman.node SET SCHEMA public",
         "REVOKE CONNECT ON DATABASE postgres FROM shardman_node",
     ] {
-        assert_eq!(nodes[0].failure(statement)?.code().code(), "2BP01", "{statement}");
+        assert_eq!(superusers[0].failure(statement)?.code().code(), "2BP01", "{statement}");
     }
     nodes[0].run(
         "CREATE TABLE t (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4)",
     )?;
-    everybody_loses_the_right_to_connect(&cluster, &nodes)?;
-    everything_is_published(&nodes)?;
-    an_index_runs_nothing_with_more_rights_than_its_owner(&nodes)
+    everybody_loses_the_right_to_connect(&cluster, &superusers[0])?;
+    everything_is_published(&superusers[0], &nodes)?;
+    an_index_runs_nothing_with_more_rights_than_its_owner(&superusers[0])
 }
 
 fn everybody_loses_the_right_to_connect(
     cluster: &TestCluster,
-    nodes: &[Session; 2],
+    superuser: &Session,
 ) -> anyhow::Result<()> {
-    nodes[0].run("REVOKE ALL ON DATABASE postgres FROM PUBLIC")?;
+    superuser.run(
+        "REVOKE ALL ON DATABASE postgres FROM PUBLIC; GRANT CONNECT ON DATABASE postgres TO app",
+    )?;
     // A session of its own, so that nodes connect anew.
     assert_eq!(cluster.session(2)?.integer("SELECT count(*) FROM t")?, 0);
-    nodes[0].run("GRANT CONNECT, TEMP ON DATABASE postgres TO PUBLIC")
+    superuser.run("GRANT CONNECT, TEMP ON DATABASE postgres TO PUBLIC")
 }
 
 /// What most tools for change data capture ask for.
-fn everything_is_published(nodes: &[Session; 2]) -> anyhow::Result<()> {
-    nodes[0].run("CREATE PUBLICATION everything FOR ALL TABLES")?;
+fn everything_is_published(superuser: &Session, nodes: &[Session; 2]) -> anyhow::Result<()> {
+    superuser.run("CREATE PUBLICATION everything FOR ALL TABLES")?;
     nodes[0].run(
         "CREATE TABLE published (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4);
          INSERT INTO published SELECT generate_series(1, 20)",
     )?;
     nodes[1].run("ALTER TABLE published ADD COLUMN v integer")?;
     assert_eq!(nodes[0].integer("SELECT count(*) FROM published WHERE v IS NULL")?, 20);
-    nodes[0].run("DROP TABLE published; DROP PUBLICATION everything")
+    nodes[0].run("DROP TABLE published")?;
+    superuser.run("DROP PUBLICATION everything")
 }
 
 fn an_index_runs_nothing_with_more_rights_than_its_owner(
-    nodes: &[Session; 2],
+    superuser: &Session,
 ) -> anyhow::Result<()> {
-    nodes[0].run(
+    superuser.run(
         "SET shardman.broadcast_ddl = on;
          CREATE ROLE owner_of_t LOGIN;
          GRANT ALL ON SCHEMA public TO owner_of_t;
@@ -74,10 +80,10 @@ fn an_index_runs_nothing_with_more_rights_than_its_owner(
          ALTER TABLE s OWNER TO owner_of_t; ALTER TABLE r OWNER TO owner_of_t",
     )?;
     for table in ["s", "r"] {
-        nodes[0].run(&format!("CREATE INDEX ON {table} ((f(v) + f(0)))"))?;
-        nodes[0].run(&format!("CREATE INDEX CONCURRENTLY ON {table} ((f(v) + f(1)))"))?;
+        superuser.run(&format!("CREATE INDEX ON {table} ((f(v) + f(0)))"))?;
+        superuser.run(&format!("CREATE INDEX CONCURRENTLY ON {table} ((f(v) + f(1)))"))?;
     }
-    nodes[0].run("DROP TABLE s, r")
+    superuser.run("DROP TABLE s, r")
 }
 
 /// Without its postmaster a server ends, also in the middle of commits.

@@ -9,6 +9,8 @@ use anyhow::{Context, ensure};
 use regress::random::{BROADCAST_OBJECTS, Prng, STAGE, SchemaChange, draw_schema_change};
 use regress::{Session, TestCluster, db_error, eventually};
 
+use crate::privileges::superusers;
+
 const STATEMENTS: usize = 60;
 const SESSIONS: u16 = 6;
 const STATEMENTS_EACH: usize = 8;
@@ -57,21 +59,23 @@ fn nodes_agree_after_every_change_of_the_schema() -> anyhow::Result<()> {
     let seed = std::env::var("SHARDMAN_RANDOM_SEED").ok().map_or(Ok(1), |seed| seed.parse())?;
     let cluster = TestCluster::up(3)?;
     let nodes = sessions(&cluster)?;
+    let superusers = superusers(&cluster)?;
     let (mut prng, mut history, mut succeeded) = (Prng::new(seed), Vec::new(), 0);
     for number in 0..STATEMENTS {
         if number % 10 == 0 {
             set_stage(&nodes[number % nodes.len()])?;
-            agree(&nodes)?;
+            agree(&superusers)?;
         }
         let (at, change) = (prng.below(nodes.len()), draw_schema_change(&mut prng));
         let done = run(&nodes[at], &change)?;
         history.push(format!("node {}, {done}: {change:?}", at + 1));
         succeeded += usize::from(done);
-        agree(&nodes).with_context(|| format!("seed {seed}, after\n{}", history.join("\n")))?;
+        agree(&superusers)
+            .with_context(|| format!("seed {seed}, after\n{}", history.join("\n")))?;
     }
     ensure!(succeeded * 4 > STATEMENTS, "few statements succeed:\n{}", history.join("\n"));
     side_by_side(&cluster, seed, |number| number < STATEMENTS_EACH)?;
-    agree(&nodes)
+    agree(&superusers)
 }
 
 /// Several sessions at once: each statement ends.
@@ -153,6 +157,6 @@ fn schema_changes_end_while_nodes_restart() -> anyhow::Result<()> {
         }
         anyhow::Ok(())
     })?;
-    let agreed = eventually("all nodes agree", BOUND, || Ok(agree(&sessions(&cluster)?).ok()));
-    agreed.or_else(|_| agree(&sessions(&cluster)?))
+    let agreed = eventually("all nodes agree", BOUND, || Ok(agree(&superusers(&cluster)?).ok()));
+    agreed.or_else(|_| agree(&superusers(&cluster)?))
 }

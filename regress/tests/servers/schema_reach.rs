@@ -2,6 +2,8 @@
 
 use regress::{Session, TestCluster, schemas_are_equal};
 
+use crate::privileges::superusers;
+
 const BROADCAST: &str = "SET shardman.broadcast_ddl = on";
 const ALONE: &str = "RESET shardman.broadcast_ddl";
 /// What there is in the schema public.
@@ -12,16 +14,16 @@ const LEFT: &str = "SELECT coalesce(string_agg(relname, ' ' ORDER BY relname), '
 fn a_change_reaches_every_node_or_none() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let nodes = [cluster.session(1)?, cluster.session(2)?];
-    cascades(&nodes)?;
-    lists(&nodes)?;
+    cascades(&cluster, &nodes)?;
+    lists(&cluster, &nodes)?;
     partitions_and_children(&nodes)?;
     foreign_keys_of_ordinary_tables(&nodes)?;
     actions_that_would_move_rows(&nodes)?;
     objects_of_one_node(&nodes)?;
     concurrently(&nodes)?;
-    rights(&nodes)?;
-    serial_becomes_identity(&nodes)?;
-    options_are_given_when_a_table_is_made(&nodes)?;
+    rights(&cluster, &nodes)?;
+    serial_becomes_identity(&cluster, &nodes)?;
+    options_are_given_when_a_table_is_made(&cluster, &nodes)?;
     keys_that_change_are_followed(&cluster, &nodes)
 }
 
@@ -66,7 +68,7 @@ const USED: [(&str, &str, &str); 9] = [
     ("EXTENSION citext", "CREATE EXTENSION citext", "ALTER TABLE s ADD COLUMN m citext"),
 ];
 
-fn cascades(nodes: &[Session; 2]) -> anyhow::Result<()> {
+fn cascades(cluster: &TestCluster, nodes: &[Session; 2]) -> anyhow::Result<()> {
     nodes[0].run(
         "CREATE TABLE s (id integer PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 4);
          INSERT INTO s SELECT i, i FROM generate_series(1, 20) AS i;
@@ -88,12 +90,12 @@ fn cascades(nodes: &[Session; 2]) -> anyhow::Result<()> {
         nodes[1].run(&format!("{BROADCAST}; {drop}; {ALONE}"))?;
         assert_eq!(nodes[0].integer(read)?, 20);
         nodes[0].run("INSERT INTO r VALUES (2, 2); DELETE FROM r WHERE id = 2")?;
-        schemas_are_equal(nodes)?;
+        schemas_are_equal(&superusers(cluster)?)?;
     }
     nodes[0].run("DROP TABLE s, r")
 }
 
-fn lists(nodes: &[Session; 2]) -> anyhow::Result<()> {
+fn lists(cluster: &TestCluster, nodes: &[Session; 2]) -> anyhow::Result<()> {
     const MADE: &str = "SET shardman.broadcast_ddl = on;
         CREATE TABLE plain1 (a integer); CREATE INDEX plain1_a ON plain1 (a); CREATE TABLE plain2 (a integer);
         CREATE TABLE sharded (k serial) WITH (distributed_by = 'k', num_parts = 2);
@@ -111,7 +113,7 @@ fn lists(nodes: &[Session; 2]) -> anyhow::Result<()> {
     assert_eq!(nodes[0].value(LEFT)?, "");
     assert_eq!(nodes[1].value(LEFT)?, "plain1 plain1_a plain2");
     nodes[1].run("DROP TABLE plain1, plain2")?;
-    schemas_are_equal(nodes)?;
+    schemas_are_equal(&superusers(cluster)?)?;
     relations_of_one_node_in_lists(nodes)
 }
 
@@ -264,38 +266,43 @@ fn concurrently(nodes: &[Session; 2]) -> anyhow::Result<()> {
     nodes[0].run("DROP TABLE t, p, p1; RESET shardman.broadcast_ddl")
 }
 
-fn rights(nodes: &[Session; 2]) -> anyhow::Result<()> {
+fn rights(cluster: &TestCluster, nodes: &[Session; 2]) -> anyhow::Result<()> {
+    let superuser = cluster.superuser(1)?;
+    superuser.run("CREATE ROLE clerk IN ROLE global; CREATE ROLE here")?;
     nodes[0].run(
-        "CREATE ROLE app IN ROLE global; CREATE ROLE here;
-         SET shardman.broadcast_ddl = on; CREATE SCHEMA g; RESET shardman.broadcast_ddl;
+        "SET shardman.broadcast_ddl = on; CREATE SCHEMA g; RESET shardman.broadcast_ddl;
          CREATE TABLE g.t (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
-         GRANT USAGE ON SCHEMA g TO app; GRANT USAGE ON SCHEMA g TO here;
-         ALTER DEFAULT PRIVILEGES IN SCHEMA g GRANT SELECT ON TABLES TO app;
+         GRANT USAGE ON SCHEMA g TO clerk; GRANT USAGE ON SCHEMA g TO here;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA g GRANT SELECT ON TABLES TO clerk;
          ALTER DEFAULT PRIVILEGES IN SCHEMA g GRANT INSERT ON TABLES TO here",
     )?;
-    let may = "SELECT has_schema_privilege('app', 'g', 'USAGE')";
+    let may = "SELECT has_schema_privilege('clerk', 'g', 'USAGE')";
     assert_eq!(nodes[1].value(may)?, "t");
     nodes[1].run(
         "CREATE TABLE g.later (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2)",
     )?;
     for node in nodes {
-        assert_eq!(node.value("SELECT has_table_privilege('app', 'g.later', 'SELECT')")?, "t");
+        assert_eq!(node.value("SELECT has_table_privilege('clerk', 'g.later', 'SELECT')")?, "t");
     }
-    nodes[0].run("REVOKE USAGE ON SCHEMA g FROM app")?;
+    nodes[0].run("REVOKE USAGE ON SCHEMA g FROM clerk")?;
     assert_eq!(nodes[1].value(may)?, "f");
-    nodes[0].run("DROP TABLE g.t, g.later; SET shardman.broadcast_ddl = on; DROP SCHEMA g CASCADE; RESET shardman.broadcast_ddl; DROP ROLE app; DROP ROLE here")
+    nodes[0].run("DROP TABLE g.t, g.later; SET shardman.broadcast_ddl = on; DROP SCHEMA g CASCADE; RESET shardman.broadcast_ddl")?;
+    superuser.run("DROP ROLE clerk; DROP ROLE here")
 }
 
-fn serial_becomes_identity(nodes: &[Session; 2]) -> anyhow::Result<()> {
+fn serial_becomes_identity(cluster: &TestCluster, nodes: &[Session; 2]) -> anyhow::Result<()> {
     nodes[0].run(
         "CREATE TABLE s (id serial PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4);
          ALTER TABLE s ALTER id DROP DEFAULT, ALTER id ADD GENERATED BY DEFAULT AS IDENTITY",
     )?;
-    schemas_are_equal(nodes)?;
+    schemas_are_equal(&superusers(cluster)?)?;
     nodes[0].run("DROP TABLE s")
 }
 
-fn options_are_given_when_a_table_is_made(nodes: &[Session; 2]) -> anyhow::Result<()> {
+fn options_are_given_when_a_table_is_made(
+    cluster: &TestCluster,
+    nodes: &[Session; 2],
+) -> anyhow::Result<()> {
     nodes[0].run(
         "CREATE TABLE s (id integer PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 2);
          CREATE TABLE o (id integer PRIMARY KEY) WITH (replicated = false, fillfactor = 70)",
@@ -318,18 +325,18 @@ fn options_are_given_when_a_table_is_made(nodes: &[Session; 2]) -> anyhow::Resul
         assert!(error.hint().is_some_and(|it| it.contains(hint)), "{statement}: {error:?}");
     }
     // Under this setting a change is this node's, whatever it is.
-    nodes[0].run(
+    let superusers = superusers(cluster)?;
+    superusers[0].run(
         "SET shardman.sync_schema = off; CREATE INDEX here ON s (v); RESET shardman.sync_schema",
     )?;
     assert_eq!(nodes[1].value("SELECT to_regclass('here') IS NULL")?, "t");
-    nodes[0].run(
-        "DROP INDEX here; CREATE INDEX on_all ON s (v);
-         SET shardman.sync_schema = off; DROP INDEX on_all; RESET shardman.sync_schema",
-    )?;
+    nodes[0].run("DROP INDEX here; CREATE INDEX on_all ON s (v)")?;
+    superusers[0]
+        .run("SET shardman.sync_schema = off; DROP INDEX on_all; RESET shardman.sync_schema")?;
     assert_eq!(nodes[0].value("SELECT to_regclass('on_all') IS NULL")?, "t");
     assert_eq!(nodes[1].value("SELECT to_regclass('on_all') IS NULL")?, "f");
     // It is mended there.
-    nodes[1]
+    superusers[1]
         .run("SET shardman.sync_schema = off; DROP INDEX on_all; RESET shardman.sync_schema")?;
     nodes[0]
         .run("SET shardman.broadcast_ddl = on; DROP TABLE s, o, b; RESET shardman.broadcast_ddl")

@@ -189,7 +189,7 @@ fn only_the_clients_time_outs_end_what_runs_elsewhere() -> anyhow::Result<()> {
          INSERT INTO t SELECT g, 0 FROM generate_series(1, 12) g",
     )?;
     for node in 2..=3 {
-        let other = cluster.session(node)?;
+        let other = cluster.superuser(node)?;
         for setting in [
             "statement_timeout = '300ms'",
             "idle_in_transaction_session_timeout = '300ms'",
@@ -286,7 +286,7 @@ fn locks_and_constraints_are_the_same_on_every_node() -> anyhow::Result<()> {
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
     let [one, two, three] = &nodes[..] else { unreachable!("three nodes") };
     deferred_by_name(one)?;
-    dropped_role(one, two)?;
+    dropped_role(one, &cluster.superuser(2)?)?;
     advisory(&[one, two, three])?;
     replicated_rows(one, two)
 }
@@ -307,12 +307,13 @@ fn deferred_by_name(session: &Session) -> anyhow::Result<()> {
 }
 
 /// A session that has worked as a role before is not held up by that role's end.
-fn dropped_role(session: &Session, other: &Session) -> anyhow::Result<()> {
+fn dropped_role(session: &Session, superuser: &Session) -> anyhow::Result<()> {
+    superuser.run("CREATE ROLE tenant IN ROLE global ROLE app")?;
     session.run(
-        "CREATE ROLE tenant IN ROLE global; GRANT SELECT ON item TO tenant;
+        "GRANT SELECT ON item TO tenant;
          SET ROLE tenant; SELECT count(*) FROM item; RESET ROLE",
     )?;
-    other.run("REVOKE ALL ON item FROM tenant; DROP ROLE tenant")?;
+    superuser.run("REVOKE ALL ON item FROM tenant; DROP ROLE tenant")?;
     assert_eq!(session.integer("SELECT count(*) FROM item")?, 30);
     Ok(())
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use regress::{Session, Shape, TestCluster, db_error, eventually, key_on_node};
 
+use crate::privileges::administer;
+
 const BOUND: Duration = Duration::from_secs(30);
 
 const TABLE: &str = r#"
 SET shardman.broadcast_ddl = on;
-CREATE ROLE alice;
 CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     NEW.found := concat_ws('|', current_user, coalesce(current_setting('app.tenant', true), ''), date '2024-12-31');
@@ -28,8 +29,9 @@ INSERT INTO note SELECT g, '', 0, 0 FROM generate_series(1, 40) g;
 fn sessions_are_handed_on_and_mean_the_same() -> anyhow::Result<()> {
     let config = ["max_connections=40"];
     let cluster = TestCluster::start(&Shape { nodes: 2, is_plain: false, config: &config })?;
-    let there = cluster.session(2)?;
+    let there = cluster.superuser(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(1)?);
+    administer(&cluster, "CREATE ROLE alice ROLE app")?;
     one.run(TABLE)?;
     let keys = [key_on_node(&cluster, "note", 1)?, key_on_node(&cluster, "note", 2)?];
     let far = keys[1];
@@ -54,7 +56,7 @@ fn sessions_are_handed_on_and_mean_the_same() -> anyhow::Result<()> {
     two.run("SET ROLE alice")?;
     let mut processes = Vec::new();
     for _ in 0..3 {
-        assert_eq!(touch(&one)?, "postgres|a|31.12.2024");
+        assert_eq!(touch(&one)?, "app|a|31.12.2024");
         processes.push(process()?);
         assert_eq!(touch(&two)?, "alice||2024-12-31");
         processes.push(process()?);

@@ -85,7 +85,7 @@ fn read(cluster: &TestCluster, node: u16, stop: &AtomicBool) -> anyhow::Result<u
 
 #[test]
 fn every_snapshot_of_the_bank_is_exact_and_causal() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     bank(&cluster)?;
     let stop = AtomicBool::new(false);
     let (writes, reads) = (AtomicU64::new(0), AtomicU64::new(0));
@@ -179,7 +179,7 @@ impl HalfDone {
             "BEGIN; UPDATE account SET bal = bal - 5 WHERE id = {there};
              UPDATE account SET bal = bal + 5 WHERE id = {elsewhere}"
         ))?;
-        let third = cluster.session(3)?;
+        let third = cluster.superuser(3)?;
         let pid = third.value(
             "SELECT pid FROM pg_stat_activity
              WHERE usename = 'shardman_node' AND state = 'idle in transaction'",

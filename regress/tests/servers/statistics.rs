@@ -49,8 +49,9 @@ fn a_deadlock_ends_the_statistics_and_not_who_waits_for_them() -> anyhow::Result
                  FROM jsonb_array_elements(shardman.local_locks() -> 'processes') AS p
                       JOIN pg_stat_activity AS a ON a.pid = (p ->> 'pid')::int
                  WHERE a.backend_type = 'shardman statistics worker'";
+    let superuser = cluster.superuser(1)?;
     let begun = eventually("statistics are made", BOUND, || {
-        Ok(Some(here.value(begun)?).filter(|begun| begun != "0"))
+        Ok(Some(superuser.value(begun)?).filter(|begun| begun != "0"))
     })?;
     anyhow::ensure!(begun == i64::MAX.to_string(), "{begun}");
     there.run("ROLLBACK")

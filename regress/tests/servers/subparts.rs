@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use regress::{Session, Shape, TestCluster, db_error, jobs};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, db_error, jobs};
+
+use crate::privileges::superusers;
 
 const READING: &str = "
     CREATE TABLE reading (device int, at timestamptz, value numeric, twice numeric GENERATED ALWAYS AS (value * 2) STORED, PRIMARY KEY (device, at))
@@ -81,7 +83,6 @@ fn ranges_come_and_go_in_every_partition() -> anyhow::Result<()> {
             "CREATE TABLE t (a int, b int, FOREIGN KEY (a, b) REFERENCES t) WITH (distributed_by = 'a', partition_by = 'b')",
             "0A000",
         ),
-        ("SELECT shardman.set_replevel('reading', 1)", "0A000"),
         (
             "CREATE TABLE t (a int) WITH (distributed_by = 'a', colocate_with = 'reading', replicas = 1)",
             "0A000",
@@ -89,6 +90,8 @@ fn ranges_come_and_go_in_every_partition() -> anyhow::Result<()> {
     ] {
         refused(&session, sql, code)?;
     }
+    let superuser = cluster.superuser(1)?;
+    refused(&superuser, "SELECT shardman.set_replevel('reading', 1)", "0A000")?;
 
     // Each node looks only where the rows can be.
     for node in 1..=3 {
@@ -129,13 +132,12 @@ fn ranges_come_and_go_in_every_partition() -> anyhow::Result<()> {
             == "0 moment 2026-03-01 00:00:00+00, 1 moment 2026-01-01 00:00:00+00, 2 moment 2026-02-01 00:00:00+00",
         "{ranges}"
     );
-    let rows = session
+    let rows = superuser
         .integer("SELECT sum(rows) FROM shardman.stat_parts WHERE rel = 'reading'::regclass")?;
     ensure!(rows > 0, "no statistics");
     detached_ranges_keep_their_rows(&cluster, &session)?;
     ranges_come_and_go_by_themselves(&session)?;
-    let sessions = (1..=3).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;
-    regress::schemas_are_equal(&sessions)?;
+    regress::schemas_are_equal(&superusers(&cluster)?)?;
     session.run("TRUNCATE reading; DROP TABLE reading, event")?;
     for node in 1..=3 {
         let left = "SELECT (SELECT count(*) FROM shardman.subpart) + (SELECT count(*) FROM shardman.second_level)
@@ -201,7 +203,7 @@ fn changes_during_a_move_reach_the_right_range(
 ) -> anyhow::Result<()> {
     let set_rate = |rate: &str| {
         (1..=3).try_for_each(|node| {
-            let session = cluster.session(node)?;
+            let session = cluster.superuser(node)?;
             session.run(&format!("ALTER SYSTEM SET shardman.move_rate = '{rate}'"))?;
             session.run("SELECT pg_reload_conf()")
         })
@@ -213,7 +215,7 @@ fn changes_during_a_move_reach_the_right_range(
     )?;
     set_rate("16kB")?;
     let part = "SELECT shardman.move_part(part_name, node_id % 3 + 1) FROM shardman.parts WHERE rel = 'seen'::regclass";
-    let job = session.integer(part)?;
+    let job = cluster.superuser(1)?.integer(part)?;
     regress::eventually("rows are copied", Duration::from_secs(60), || {
         let copied = format!(
             "SELECT FROM shardman.stat_progress_move WHERE job_id = {job} AND phase = 'copying' AND rows_copied > 0"
@@ -240,7 +242,7 @@ fn ranges_have_foreign_keys(cluster: &TestCluster, session: &Session) -> anyhow:
          INSERT INTO measured SELECT d, a FROM generate_series(1, 20) AS d, generate_series(0, 19) AS a",
     )?;
     let part = "SELECT shardman.move_part(part_name, node_id % 3 + 1) FROM shardman.parts WHERE rel = 'device'::regclass AND pnum = 0";
-    jobs::succeeded(cluster, session.integer(part)?)?;
+    jobs::succeeded(cluster, cluster.superuser(1)?.integer(part)?)?;
     for device in 21..=30 {
         for at in [5, 15] {
             refused(session, &format!("INSERT INTO measured VALUES ({device}, {at})"), "23503")?;
@@ -270,7 +272,7 @@ fn detached_ranges_keep_their_rows(cluster: &TestCluster, session: &Session) -> 
     }
     ensure!(detached == all - rest, "{detached} rows of {all} - {rest}");
     let part = "SELECT shardman.move_part(part_name, node_id % 3 + 1) FROM shardman.parts WHERE rel = 'event'::regclass AND pnum = 0";
-    let (status, message) = jobs::ended(cluster, session.integer(part)?)?;
+    let (status, message) = jobs::ended(cluster, cluster.superuser(1)?.integer(part)?)?;
     ensure!(status == "failed" && message.contains("is detached"), "{status}: {message}");
     let narrow = "SELECT shardman.attach_subpart('reading', 1, ARRAY['2026-01-01', '2026-01-02'])";
     refused(session, narrow, "23514")?;
@@ -353,7 +355,7 @@ fn write(cluster: &TestCluster, device: u16, is_over: &AtomicBool) -> anyhow::Re
 
 #[test]
 fn changes_from_other_nodes_reach_the_right_range() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = cluster.session(1)?;
     rows_with_the_same_ctid_are_told_apart(&session)?;
     changes_during_a_move_reach_the_right_range(&cluster, &session)?;
@@ -373,9 +375,9 @@ fn ranges_go_with_their_partitions_while_others_write() -> anyhow::Result<()> {
          SELECT shardman.create_subpart('event', 2, ARRAY['2026-02-01', 'maxvalue'])",
     )?;
     let config = ["shared_preload_libraries=shardman", "max_prepared_transactions=10"];
-    let server = TestCluster::start(&Shape { nodes: 1, is_plain: true, config: &config })?;
-    let newcomer = server.session(1)?;
-    newcomer.run("CREATE EXTENSION shardman")?;
+    let server = TestCluster::untouched(&Shape { nodes: 1, is_plain: true, config: &config })?;
+    server.superuser(1)?.run("CREATE EXTENSION shardman")?;
+    let superuser = cluster.superuser(1)?;
 
     let is_over = AtomicBool::new(false);
     let written = std::thread::scope(|scope| {
@@ -387,16 +389,18 @@ fn ranges_go_with_their_partitions_while_others_write() -> anyhow::Result<()> {
             session.run(
                 "SELECT shardman.create_subpart('reading', 0, ARRAY['2026-03-01', '2026-04-01'])",
             )?;
-            let add =
-                format!("SELECT shardman.add_node('{}', rebalance => true)", server.connstr(1));
-            ensure!(session.integer(&add)? == 3);
+            let add = format!(
+                "SELECT shardman.add_node('{}', rebalance => true)",
+                server.superuser_connstr(1)
+            );
+            ensure!(superuser.integer(&add)? == 3);
             let job = "SELECT max(id) FROM shardman.cmd_log WHERE cmd_type = 'rebalance'";
-            jobs::succeeded(cluster, session.integer(job)?)?;
+            jobs::succeeded(cluster, superuser.integer(job)?)?;
             let parts = session.rows("SELECT part_name, node_id % 3 + 1 FROM shardman.parts WHERE rel = 'reading'::regclass AND pnum < 3")?;
             for part in parts {
                 let [Some(name), Some(node)] = part.as_slice() else { bail!("{part:?}") };
                 let job =
-                    session.integer(&format!("SELECT shardman.move_part('{name}', {node})"))?;
+                    superuser.integer(&format!("SELECT shardman.move_part('{name}', {node})"))?;
                 jobs::succeeded(cluster, job)?;
             }
             Ok(())
@@ -409,6 +413,9 @@ fn ranges_go_with_their_partitions_while_others_write() -> anyhow::Result<()> {
             .collect();
         worked.and(written)
     })?;
+    let connstr = server.superuser_connstr(1);
+    let newcomer =
+        Session::open(&connstr.replace("user=postgres", &format!("user={ORDINARY_ROLE}")))?;
     for (device, rows) in (1..).zip(&written) {
         ensure!(*rows > 10, "device {device}: {rows} rows only");
         let found = newcomer.rows(&format!(
@@ -426,7 +433,7 @@ fn ranges_go_with_their_partitions_while_others_write() -> anyhow::Result<()> {
             "SELECT count(*) FROM shardman.parts WHERE rel = 'reading'::regclass AND node_id = 3"
         )? > 0
     );
-    ensure!(session.rows("SELECT * FROM shardman.leftovers()")?.is_empty());
+    ensure!(superuser.rows("SELECT * FROM shardman.leftovers()")?.is_empty());
     let ranges =
         "SELECT string_agg(s::text, ', ' ORDER BY snum, rel::text) FROM shardman.subparts AS s";
     ensure!(newcomer.value(ranges)? == session.value(ranges)?);
@@ -443,7 +450,7 @@ fn ranges_go_with_their_partitions_while_others_write() -> anyhow::Result<()> {
 
 #[test]
 fn triggers_of_ranges_fire_once_where_the_client_is() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE t (id int, at int, v int)

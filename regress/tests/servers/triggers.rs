@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster};
 
+use crate::privileges::allow_programs;
+use crate::twins::{ODD_COLUMN, ODD_TABLE};
+
 /// Each change is written down in a table of its own, which is not colocated, and in a
 /// temporary one, and told to sessions that listen.
 const AUDITED: &str = "
@@ -49,6 +52,7 @@ fn lines(count: i32, line: impl Fn(i32) -> String) -> String {
 #[test]
 fn row_triggers_reach_all_that_their_session_does() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
+    allow_programs(&cluster)?;
     let mut session = cluster.session(1)?;
     session.run(AUDITED)?;
     rows_are_audited(&session)?;
@@ -70,20 +74,18 @@ fn row_triggers_reach_all_that_their_session_does() -> anyhow::Result<()> {
 
     session.run("ALTER TABLE doc DISABLE TRIGGER a_insert; DELETE FROM doc WHERE id < 4")?;
     assert_eq!(audited(&session)?, "");
-    session
-        .run("ALTER TABLE doc ENABLE TRIGGER a_insert; SET session_replication_role = replica")?;
-    session.run("DELETE FROM doc WHERE id < 7; RESET session_replication_role")?;
+    session.run("ALTER TABLE doc ENABLE TRIGGER a_insert")?;
+    let replica = cluster.superuser(1)?;
+    replica.run("SET session_replication_role = replica")?;
+    replica.run("DELETE FROM doc WHERE id < 7")?;
     assert_eq!(audited(&session)?, "");
     session.run("BEGIN; DELETE FROM doc; ROLLBACK")?;
     assert_eq!(audited(&session)?, "");
     assert_eq!(session.integer("SELECT count(*) FROM doc")?, 3);
 
     // More than is kept in memory.
-    session.run(
-        "SET session_replication_role = replica;
-         INSERT INTO doc SELECT g, g, repeat(chr(65 + g % 26), 4000) FROM generate_series(1001, 3000) g;
-         RESET session_replication_role; UPDATE doc SET v = 0 WHERE id > 1000",
-    )?;
+    replica.run("INSERT INTO doc SELECT g, g, repeat(chr(65 + g % 26), 4000) FROM generate_series(1001, 3000) g")?;
+    session.run("UPDATE doc SET v = 0 WHERE id > 1000")?;
     let found = "SELECT concat_ws(' ', count(*), count(DISTINCT old), sum(length(new))) FROM audit
          WHERE new ~ '^\\(\\d+,0,([A-Z])\\1*\\)$'";
     assert_eq!(session.value(found)?, "2000 2000 8018000");
@@ -128,7 +130,8 @@ fn rows_are_audited(session: &Session) -> anyhow::Result<()> {
 /// Triggers for each statement find all of its rows in their transition tables.
 #[test]
 fn transition_tables_hold_the_rows_of_all_nodes() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
+    allow_programs(&cluster)?;
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE sale (id int PRIMARY KEY, n int DEFAULT 1, twice int GENERATED ALWAYS AS (n * 2) STORED)
@@ -273,7 +276,7 @@ COMMIT;
 /// At the end of the statement, with SET CONSTRAINTS, or with COMMIT; and not for what a
 /// savepoint has undone.
 fn constraint_triggers_fire_when_they_are_due(session: &Session) -> anyhow::Result<()> {
-    session.run(
+    session.run(&format!(
         "SET shardman.broadcast_ddl = on;
          CREATE FUNCTION tell_when() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN
@@ -283,14 +286,14 @@ fn constraint_triggers_fire_when_they_are_due(session: &Session) -> anyhow::Resu
          END $$;
          CREATE FUNCTION check_balance() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN
-             IF (SELECT sum(amount) FROM entry) <> 0 THEN
+             IF (SELECT sum({ODD_COLUMN}) FROM {ODD_TABLE}) <> 0 THEN
                  RAISE EXCEPTION 'entries are not balanced' USING ERRCODE = 'check_violation';
              END IF;
              RETURN NULL;
          END $$;
          RESET shardman.broadcast_ddl;
-         DROP TABLE spread, plain",
-    )?;
+         DROP TABLE spread, plain"
+         ))?;
     let mut told = Vec::new();
     for (table, how) in [
         ("spread", "WITH (distributed_by = 'id', num_parts = 6)"),
@@ -309,17 +312,20 @@ fn constraint_triggers_fire_when_they_are_due(session: &Session) -> anyhow::Resu
     assert!(told[0].len() > 40);
 
     // Rows of all nodes are there when it is looked whether they fit together.
-    session.run(
-        "CREATE TABLE entry (id int PRIMARY KEY, amount int) WITH (distributed_by = 'id', num_parts = 6);
-         CREATE CONSTRAINT TRIGGER balanced AFTER INSERT OR UPDATE OR DELETE ON entry DEFERRABLE INITIALLY DEFERRED
+    session.run(&format!(
+        "CREATE TABLE {ODD_TABLE} (id int PRIMARY KEY, {ODD_COLUMN} int) WITH (distributed_by = 'id', num_parts = 6);
+         CREATE CONSTRAINT TRIGGER balanced AFTER INSERT OR UPDATE OR DELETE ON {ODD_TABLE} DEFERRABLE INITIALLY DEFERRED
              FOR EACH ROW EXECUTE FUNCTION check_balance();
-         BEGIN; INSERT INTO entry SELECT g, 1 FROM generate_series(1, 6) g; INSERT INTO entry VALUES (7, -6); COMMIT",
-    )?;
+         BEGIN; INSERT INTO {ODD_TABLE} SELECT g, 1 FROM generate_series(1, 6) g; INSERT INTO {ODD_TABLE} VALUES (7, -6); COMMIT"
+         ))?;
     for id in 1..=6 {
-        let change = format!("UPDATE entry SET amount = 3 WHERE id = {id}");
+        let change = format!("UPDATE {ODD_TABLE} SET {ODD_COLUMN} = 3 WHERE id = {id}");
         assert_eq!(session.failure(&change)?.code().code(), "23514");
     }
-    assert_eq!(session.integer("SELECT sum(amount) FROM entry WHERE id < 7")?, 6);
+    assert_eq!(
+        session.integer(&format!("SELECT sum({ODD_COLUMN}) FROM {ODD_TABLE} WHERE id < 7"))?,
+        6
+    );
     Ok(())
 }
 
@@ -327,7 +333,7 @@ fn constraint_triggers_fire_when_they_are_due(session: &Session) -> anyhow::Resu
 #[test]
 fn triggers_hear_of_rows_that_merge_and_foreign_keys_change() -> anyhow::Result<()> {
     const COUNT: &str = "WITH t AS (DELETE FROM told RETURNING what) SELECT count(*) FROM t";
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let session = cluster.session(1)?;
     session.run(
         "SET shardman.broadcast_ddl = on;
@@ -439,6 +445,7 @@ CREATE TRIGGER c AFTER UPDATE OR DELETE ON part FOR EACH ROW EXECUTE FUNCTION lo
 fn triggers_before_merge_and_foreign_keys_change_rows_run_in_their_session() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let mut session = cluster.session(1)?;
+    cluster.superuser(1)?.run("CREATE ROLE keeper IN ROLE global ROLE app")?;
     session.run(
         "CREATE TABLE told (id serial PRIMARY KEY, what text) WITH (distributed_by = 'id', num_parts = 6);
          CREATE TEMP TABLE here (what text);
@@ -457,7 +464,7 @@ fn triggers_before_merge_and_foreign_keys_change_rows_run_in_their_session() -> 
          END $$;
          CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
          RESET shardman.broadcast_ddl; SET app.who = 'ann';
-         CREATE ROLE keeper IN ROLE global; GRANT ALL ON told, told_id_seq, here TO keeper",
+         GRANT ALL ON told, told_id_seq, here TO keeper",
     )?;
     for (schema, how, beside, copied) in [
         (

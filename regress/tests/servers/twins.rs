@@ -2,6 +2,11 @@
 
 use regress::{Answer, Session, TestCluster, db_error};
 
+/// A table's name that needs quotes and is so long that names derived from it are cut.
+pub const ODD_TABLE: &str = r#""Bestellung ""groß"" mit einem langen Namen 日本語の注文""#;
+/// The same for a column.
+pub const ODD_COLUMN: &str = r#""Größe ""netto"", in Stück je Kiste 日本語の列の名前""#;
+
 /// A cluster and one plain server to compare it with.
 pub fn cluster_and_plain() -> anyhow::Result<(TestCluster, TestCluster)> {
     Ok((TestCluster::up(3)?, TestCluster::plain()?))

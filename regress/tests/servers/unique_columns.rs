@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, db_error, eventually};
 
-use crate::twins::are_refused;
+use crate::privileges::{administer, allow_programs};
+use crate::twins::{ODD_COLUMN, ODD_TABLE, are_refused};
 
 const BOUND: Duration = Duration::from_secs(30);
 
@@ -53,8 +54,8 @@ const STATEMENTS: &[&str] = &[
     "COPY {t} (id, email) FROM PROGRAM 'printf \"2001,o\\n2002,n200\\n\"' (FORMAT csv)",
     "COPY {t} (id, email) FROM PROGRAM 'printf \"2001,o\\n2002,p\\n\"' (FORMAT csv)",
     "INSERT INTO {t} VALUES (2003, 'p')",
-    "SET session_replication_role = replica; INSERT INTO {t} VALUES (2003, 'o')",
-    "RESET session_replication_role; ALTER TABLE {t} DISABLE TRIGGER ALL; INSERT INTO {t} VALUES (2003, 'o')",
+    "SET LOCAL session_replication_role = replica; INSERT INTO {t} VALUES (2003, 'o')",
+    "ALTER TABLE {t} DISABLE TRIGGER ALL; INSERT INTO {t} VALUES (2003, 'o')",
     "ALTER TABLE {t} RENAME email TO mail; INSERT INTO {t} VALUES (2003, 'o')",
     "ALTER TABLE {t} RENAME CONSTRAINT {t}_email_key TO {t}_mail; INSERT INTO {t} VALUES (2003, 'o')",
     "ALTER TABLE {t} ALTER mail TYPE varchar(30); INSERT INTO {t} VALUES (2003, 'o')",
@@ -188,12 +189,13 @@ fn keys_may_be_deferred_and_have_nulls_and_enums() -> anyhow::Result<()> {
     second.run("BEGIN; INSERT INTO seat VALUES (3, 7)")?;
     first.run("COMMIT")?;
     assert_eq!(second.failure("COMMIT")?.code().code(), "23505");
-    assert_same(&second, "seat", "n, id")
+    assert_same(&cluster, "seat", "n, id")
 }
 
 #[test]
 fn keys_hold_as_those_of_a_plain_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
+    allow_programs(&cluster)?;
     compare(&cluster, STATEMENTS)?;
     rows_are_found_by_them(&cluster)?;
     rows_change_in_other_ways(&cluster)?;
@@ -203,7 +205,7 @@ fn keys_hold_as_those_of_a_plain_table() -> anyhow::Result<()> {
 
 #[test]
 fn keys_may_be_computed_and_are_arbiters() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     compare(&cluster, CONFLICTS)?;
     compare(&cluster, COMPUTED)?;
     upserts_of_all_nodes_are_counted(&cluster)
@@ -212,32 +214,37 @@ fn keys_may_be_computed_and_are_arbiters() -> anyhow::Result<()> {
 /// Each is an INSERT or an UPDATE of one row, whatever other sessions do.
 fn upserts_of_all_nodes_are_counted(cluster: &TestCluster) -> anyhow::Result<()> {
     let session = cluster.session(1)?;
-    session.run(
-        "CREATE TABLE hit (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, page int UNIQUE, n int DEFAULT 1)
-             WITH (distributed_by = 'id', num_parts = 6)",
-    )?;
+    session.run(&format!(
+        "CREATE TABLE {ODD_TABLE} (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, {ODD_COLUMN} int UNIQUE, n int DEFAULT 1)
+             WITH (distributed_by = 'id', num_parts = 6)"
+             ))?;
     let count = |node| {
         let session = cluster.session(node)?;
         (0..60).try_for_each(|at| {
             let page = at / 2;
-            session.run(&format!("INSERT INTO hit (page) VALUES ({page}) ON CONFLICT (page) DO UPDATE SET n = hit.n + 1"))
+            session.run(&format!("INSERT INTO {ODD_TABLE} AS hit ({ODD_COLUMN}) VALUES ({page}) ON CONFLICT ({ODD_COLUMN}) DO UPDATE SET n = hit.n + 1"))
         })
     };
     thread::scope(|scope| {
         let writers = [1, 2, 3].map(|node| scope.spawn(move || count(node)));
         writers.into_iter().try_for_each(|it| it.join().expect("the session's thread"))
     })?;
-    assert_eq!(session.value("SELECT (count(*), min(n), max(n)) FROM hit")?, "(30,6,6)");
+    assert_eq!(
+        session.value(&format!("SELECT (count(*), min(n), max(n)) FROM {ODD_TABLE}"))?,
+        "(30,6,6)"
+    );
     for (statement, code) in [
         (
-            "INSERT INTO hit (page) VALUES (1) ON CONFLICT (page) DO UPDATE SET n = excluded.id",
+            format!(
+                "INSERT INTO {ODD_TABLE} ({ODD_COLUMN}) VALUES (1) ON CONFLICT ({ODD_COLUMN}) DO UPDATE SET n = excluded.id"
+            ),
             "0A000",
         ),
-        ("ALTER TABLE hit ALTER id TYPE bigint", "42P16"),
+        (format!("ALTER TABLE {ODD_TABLE} ALTER id TYPE bigint"), "42P16"),
     ] {
-        assert_eq!(session.failure(statement)?.code().code(), code, "{statement}");
+        assert_eq!(session.failure(&statement)?.code().code(), code, "{statement}");
     }
-    assert_same(&session, "hit", "page, id")
+    assert_same(cluster, ODD_TABLE, &format!("{ODD_COLUMN}, id"))
 }
 
 /// Runs statements on a sharded table and on a plain one.
@@ -248,13 +255,18 @@ fn compare(cluster: &TestCluster, statements: &[&str]) -> anyhow::Result<()> {
     let options = "WITH (distributed_by = 'id', num_parts = 6)";
     session.run(&format!("CREATE TABLE kept {columns} {options}"))?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
+    let superuser = cluster.superuser(1)?;
     for (at, statement) in statements.iter().enumerate() {
-        let plain = failure(&session, &statement.replace("{t}", "plain"))?;
-        let kept = failure(&nodes[at % 3], &statement.replace("{t}", "kept"))?;
+        let (of_plain, of_kept) = match statement.contains("session_replication_role") {
+            true => (&superuser, &superuser),
+            false => (&session, &nodes[at % 3]),
+        };
+        let plain = failure(of_plain, &statement.replace("{t}", "plain"))?;
+        let kept = failure(of_kept, &statement.replace("{t}", "kept"))?;
         assert_eq!(kept, plain, "{statement}");
         if kept.is_some() {
-            session.run("ROLLBACK")?;
-            nodes[at % 3].run("ROLLBACK")?;
+            of_plain.run("ROLLBACK")?;
+            of_kept.run("ROLLBACK")?;
         }
         let all = "SELECT array_agg(t::text ORDER BY id),
                           ARRAY(SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = '{t}'::regclass ORDER BY 1)
@@ -305,7 +317,8 @@ fn rows_are_found_by_them(cluster: &TestCluster) -> anyhow::Result<()> {
     let own = "BEGIN; INSERT INTO found VALUES (1000, 1000); SELECT v IS NULL FROM found WHERE n = 1000; ROLLBACK";
     assert_eq!(sessions[1].value(own)?, "t");
     // A role that may not read the whole table looks rows up all the same, and sees what it may see.
-    sessions[0].run("SET shardman.broadcast_ddl = on; CREATE ROLE looker; GRANT SELECT (n, v), INSERT ON found TO looker")?;
+    administer(cluster, "CREATE ROLE looker ROLE app")?;
+    sessions[0].run("GRANT SELECT (n, v), INSERT ON found TO looker")?;
     sessions[1].run("SET ROLE looker")?;
     assert_eq!(sessions[1].value("SELECT v FROM found WHERE n = 77")?, "11");
     sessions[1].run("INSERT INTO found VALUES (1001, 5000)")?;
@@ -320,14 +333,19 @@ fn rows_are_found_by_them(cluster: &TestCluster) -> anyhow::Result<()> {
     ] {
         assert_eq!(sessions[1].failure(statement)?.code().code(), code, "{statement}");
     }
-    sessions[0].run("DROP TABLE found, plain_found; DROP ROLE looker")
+    sessions[0].run("DROP TABLE found, plain_found")?;
+    administer(cluster, "DROP ROLE looker")
 }
 
 /// By the action of a foreign key, by triggers, by MERGE, and by users with few rights.
 fn rows_change_in_other_ways(cluster: &TestCluster) -> anyhow::Result<()> {
     let (owner, writer) = (cluster.session(1)?, cluster.session(2)?);
+    administer(
+        cluster,
+        "CREATE ROLE owner ROLE app; GRANT CREATE ON SCHEMA public TO owner; CREATE ROLE writer ROLE app",
+    )?;
     owner.run(
-        "SET shardman.broadcast_ddl = on; CREATE ROLE owner; GRANT CREATE ON SCHEMA public TO owner; CREATE ROLE writer;
+        "SET shardman.broadcast_ddl = on;
          CREATE FUNCTION naming() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.email := 'v' || NEW.v; RETURN NEW; END $$;
          RESET shardman.broadcast_ddl; SET ROLE owner;
          CREATE TABLE person (id int PRIMARY KEY, email text NOT NULL UNIQUE, v int) WITH (distributed_by = 'id', num_parts = 6);
@@ -341,7 +359,7 @@ fn rows_change_in_other_ways(cluster: &TestCluster) -> anyhow::Result<()> {
          DELETE FROM person WHERE id > 40; DELETE FROM person WHERE id = 1; INSERT INTO line VALUES (2, '1-1')",
     )?;
     let check = cluster.session(3)?;
-    assert_same(&check, "line", "code, person")?;
+    assert_same(cluster, "line", "code, person")?;
     // The trigger changes a column that the statement does not name, also one that comes later.
     owner.run(
         "CREATE TRIGGER naming BEFORE UPDATE ON person FOR EACH ROW EXECUTE FUNCTION naming()",
@@ -357,7 +375,7 @@ fn rows_change_in_other_ways(cluster: &TestCluster) -> anyhow::Result<()> {
              WHEN MATCHED THEN UPDATE SET v = s.v WHEN NOT MATCHED THEN INSERT VALUES (s.id, 'merged', s.v);
          INSERT INTO person VALUES (3, 'new', 1) ON CONFLICT (id) DO UPDATE SET v = 600",
     )?;
-    assert_same(&check, "person", "email, id")?;
+    assert_same(cluster, "person", "email, id")?;
     assert_eq!(check.value("SELECT id FROM person WHERE email = 'v600'")?, "3");
     let dump = cluster.ctl_output(&["dump", &cluster.connstr(2)])?;
     let dump = String::from_utf8_lossy(&dump.stdout).into_owned();
@@ -422,11 +440,13 @@ fn stays_right_under_load(cluster: &TestCluster) -> anyhow::Result<()> {
         }
         anyhow::Ok(())
     })?;
-    assert_same(&session, "account", "email, id")
+    assert_same(cluster, "account", "email, id")
 }
 
 /// The table that holds a key's values has those of the rows.
-fn assert_same(session: &Session, table: &str, columns: &str) -> anyhow::Result<()> {
+fn assert_same(cluster: &TestCluster, table: &str, columns: &str) -> anyhow::Result<()> {
+    // Ordinary roles may not read that table.
+    let session = cluster.superuser(2)?;
     let kept_in =
         format!("SELECT kept_in FROM shardman.unique_keys WHERE rel = '{table}'::regclass");
     let kept_in = format!("shardman_unique.{}", session.value(&kept_in)?);

@@ -143,10 +143,11 @@ fn unusual_queries_answer_as_over_one_table() -> anyhow::Result<()> {
 fn rights_count_wherever_the_rows_are() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let session = cluster.session(1)?;
+    cluster.superuser(1)?.run("CREATE ROLE bob ROLE app")?;
     session.run(
         "CREATE TABLE secret (k int PRIMARY KEY, v int) WITH (distributed_by = 'k', num_parts = 6);
          INSERT INTO secret SELECT i, i FROM generate_series(1, 30) i;
-         CREATE ROLE bob; CREATE TEMP TABLE mine (k int); GRANT ALL ON mine TO bob; SET ROLE bob",
+         CREATE TEMP TABLE mine (k int); GRANT ALL ON mine TO bob; SET ROLE bob",
     )?;
     for key in 1..=12 {
         session.run(&format!("DELETE FROM mine; INSERT INTO mine VALUES ({key})"))?;

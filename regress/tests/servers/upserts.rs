@@ -3,6 +3,8 @@
 
 use regress::{Session, TestCluster, db_error};
 
+use crate::privileges::administer;
+
 /// What a statement gives: rows and how many it says it wrote, or an SQLSTATE.
 #[derive(Debug, PartialEq)]
 enum Outcome {
@@ -167,10 +169,9 @@ const UNDER_POLICIES: &[&str] = &[
 
 #[test]
 fn policies_hold_for_the_rows_in_the_way_on_other_nodes() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_unusual_defaults(3)?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
-    nodes[0]
-        .run("SET shardman.broadcast_ddl = on; CREATE ROLE tenant; RESET shardman.broadcast_ddl")?;
+    administer(&cluster, "CREATE ROLE tenant ROLE app")?;
     for (at, node) in nodes.iter().enumerate() {
         let (sharded, plain) = (format!("s{at}"), format!("p{at}"));
         for (table, options) in

@@ -13,11 +13,11 @@ host all md5user 127.0.0.1/32 md5
 ";
 
 fn strangers() -> anyhow::Result<TestCluster> {
-    let servers = TestCluster::start(&Shape { nodes: 3, is_plain: true, config: &[] })?;
-    servers.session(1)?.run("ALTER SYSTEM SET shared_preload_libraries = 'shardman'")?;
+    let servers = TestCluster::untouched(&Shape { nodes: 3, is_plain: true, config: &[] })?;
+    servers.superuser(1)?.run("ALTER SYSTEM SET shared_preload_libraries = 'shardman'")?;
     servers.on_node("stop", 1)?;
     servers.on_node("start", 1)?;
-    let second = servers.session(2)?;
+    let second = servers.superuser(2)?;
     let hba = PathBuf::from(second.value("SHOW hba_file")?);
     let rules = fs::read_to_string(&hba)?;
     fs::write(&hba, format!("{PASSWORDS}{rules}"))?;
@@ -28,5 +28,5 @@ fn strangers() -> anyhow::Result<TestCluster> {
 /// Also how the expected files are made: `REGRESS_ACCEPT=1`, then look at the diff.
 #[test]
 fn wrapper_suite() -> anyhow::Result<()> {
-    Suite::named("wrapper").run_on_strangers(&strangers()?)
+    Suite::named("wrapper").for_superuser().run_on_strangers(&strangers()?)
 }

@@ -159,6 +159,7 @@ SELECT to_regclass('namesake');
 \connect - - - :n2
 DROP TABLE namesake;
 -- Membership.
+\connect - postgres
 SELECT shardman.create_cluster('host=127.0.0.1 port=1');
 SELECT shardman.create_cluster('host=127.0.0.1 port=1 dbname=other');
 SELECT shardman.add_node('port=1');
@@ -170,6 +171,7 @@ SELECT shardman.add_node(:'member');
 ROLLBACK;
 SELECT shardman.raft_rpc('x');
 SELECT shardman.adopt('{}');
+\connect - app
 -- Isolation and preparing.
 BEGIN;
 INSERT INTO root SELECT generate_series(1, 20);

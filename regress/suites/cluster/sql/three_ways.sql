@@ -18,9 +18,11 @@ CREATE DOMAIN three_positive AS int CHECK (VALUE > 0);
 CREATE TABLE far_t (id int PRIMARY KEY, k int, v text DEFAULT 'none', n numeric(12, 3), f float8, d date, ts timestamptz, iv interval,
   a int[], mo three_mood, pr three_pair, po three_positive, r int4range, jb jsonb, pt point, by bytea, g int GENERATED ALWAYS AS (id * 2) STORED, CHECK (k < 1000));
 CREATE TABLE far_u (id int PRIMARY KEY, t int, w text);
-\connect - - - :n1
+\connect - postgres - :n1
 CREATE SERVER far FOREIGN DATA WRAPPER shardman_fdw OPTIONS (host '127.0.0.1', port :'n2', dbname 'postgres');
-CREATE USER MAPPING FOR postgres SERVER far OPTIONS (user 'postgres');
+CREATE USER MAPPING FOR app SERVER far OPTIONS (user 'app', password_required 'false');
+ALTER SERVER far OWNER TO app;
+\connect - app
 CREATE TABLE plain_t (id int PRIMARY KEY, k int, v text DEFAULT 'none', n numeric(12, 3), f float8, d date, ts timestamptz, iv interval,
   a int[], mo three_mood, pr three_pair, po three_positive, r int4range, jb jsonb, pt point, by bytea, g int GENERATED ALWAYS AS (id * 2) STORED, CHECK (k < 1000));
 CREATE TABLE plain_u (id int PRIMARY KEY, t int, w text);

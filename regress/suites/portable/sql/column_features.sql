@@ -158,11 +158,16 @@ DROP TRIGGER cf_column ON cf_row;
 
 -- row security that reads settings and other tables, and column privileges
 \connect - - - :n1
+\connect - postgres
 \if :sharded
 SET shardman.broadcast_ddl = on;
 \endif
-CREATE ROLE cf_alice;
-CREATE ROLE cf_bob;
+CREATE ROLE cf_alice ROLE app;
+CREATE ROLE cf_bob ROLE app;
+\connect - app
+\if :sharded
+SET shardman.broadcast_ddl = on;
+\endif
 CREATE TABLE cf_member (name text, tenant int, PRIMARY KEY (name, tenant)) :everywhere;
 INSERT INTO cf_member VALUES ('cf_alice', 1), ('cf_alice', 2), ('cf_bob', 2);
 CREATE TABLE cf_doc (tenant int, id int, secret text, body text, PRIMARY KEY (tenant, id)) :by_tenant;
@@ -277,5 +282,9 @@ DROP TABLE cf_row;
 DROP FUNCTION cf_twice, cf_who, cf_note, cf_error;
 DROP DOMAIN cf_percent;
 DROP DOMAIN cf_code;
+\connect - postgres
+\if :sharded
+SET shardman.broadcast_ddl = on;
+\endif
 DROP ROLE cf_alice;
 DROP ROLE cf_bob;

@@ -182,7 +182,12 @@ UPDATE rq SET v = 8 WHERE id = 3 RETURNING *;
 \set VERBOSITY terse
 CREATE TABLE rq_docs (tenant int, id int, body text, writer name DEFAULT 'nobody', PRIMARY KEY (tenant, id)) :by_tenant;
 INSERT INTO rq_docs SELECT t, i, 'b' || i FROM generate_series(1, 8) t, generate_series(1, 3) i;
-CREATE ROLE rq_user;
+\connect - postgres
+\if :sharded
+SET shardman.broadcast_ddl = on;
+\endif
+CREATE ROLE rq_user ROLE app;
+\connect - app
 ALTER TABLE rq_docs ENABLE ROW LEVEL SECURITY;
 CREATE POLICY rq_tenant ON rq_docs USING (tenant = current_setting('app.tenant')::int);
 GRANT SELECT, INSERT, UPDATE, DELETE ON rq_docs TO rq_user;
@@ -226,4 +231,8 @@ DROP TABLE rq_docs;
 DROP VIEW rq_both, rq_left, rq_sums, rq_total, rq_first, rq_small, rq_even;
 DROP TABLE rq_item, rq;
 DROP FUNCTION rq_before(), rq_after(), rq_said();
+\connect - postgres
+\if :sharded
+SET shardman.broadcast_ddl = on;
+\endif
 DROP ROLE rq_user;

@@ -240,14 +240,12 @@ DROP FUNCTION ro_get, ro_put, ro_next, ro_same;
 DROP SEQUENCE ro_seq;
 
 -- Rights are those on the table, for its columns too; views and policies hold.
-CREATE ROLE ro_user;
+\c - postgres - :n1
 \if :sharded
-\c - - - :n2
-CREATE ROLE ro_user;
-\c - - - :n3
-CREATE ROLE ro_user;
-\c - - - :n1
+SET shardman.broadcast_ddl = on;
 \endif
+CREATE ROLE ro_user ROLE app;
+\connect - app
 INSERT INTO ro SELECT g, 'v', g FROM generate_series(11, 16) g;
 CREATE VIEW ro_view AS SELECT id, v FROM ro WHERE n > 12;
 CREATE VIEW ro_barrier WITH (security_barrier) AS SELECT id, v FROM ro WHERE n > 12;
@@ -337,11 +335,8 @@ DROP TABLE ro;
 SET shardman.broadcast_ddl = on;
 DROP FUNCTION ro_mark();
 RESET shardman.broadcast_ddl;
+\connect - postgres
 \if :sharded
-\c - - - :n2
-DROP ROLE ro_user;
-\c - - - :n3
-DROP ROLE ro_user;
-\c - - - :n1
+SET shardman.broadcast_ddl = on;
 \endif
 DROP ROLE ro_user;

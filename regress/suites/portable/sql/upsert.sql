@@ -34,14 +34,12 @@ END $$;
 SELECT up_count(g % 7 + 30) FROM generate_series(1, 20) g;
 SELECT * FROM up ORDER BY id;
 -- rights on both halves
-CREATE ROLE up_user;
+\connect - postgres
 \if :sharded
-\c - - - :n1
-CREATE ROLE up_user;
-\c - - - :n2
-CREATE ROLE up_user;
-\c - - - :n3
+SET shardman.broadcast_ddl = on;
 \endif
+CREATE ROLE up_user ROLE app;
+\connect - app
 GRANT SELECT (id, v), UPDATE (v), INSERT (id, v) ON up TO up_user;
 SET ROLE up_user;
 \set VERBOSITY sqlstate
@@ -88,11 +86,8 @@ INSERT INTO up_item (id, n) VALUES (8, 1) ON CONFLICT (id, n) DO UPDATE SET x = 
 INSERT INTO up_item (id, n) VALUES (9, 9) ON CONFLICT (id, n) DO UPDATE SET x = up_item.x + excluded.x + 1 RETURNING *;
 DROP TABLE up_item;
 DROP TABLE up;
+\connect - postgres
 \if :sharded
-\c - - - :n1
-DROP ROLE up_user;
-\c - - - :n2
-DROP ROLE up_user;
-\c - - - :n3
+SET shardman.broadcast_ddl = on;
 \endif
 DROP ROLE up_user;

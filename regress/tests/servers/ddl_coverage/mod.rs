@@ -7,7 +7,7 @@ mod statements;
 use anyhow::{Context, ensure};
 use cluster::ddl::{COVERAGE, Coverage, Elsewhere, OnSharded, coverage_of};
 use regress::{Session, Shape, TestCluster};
-use statements::{About, STATEMENTS, WITHOUT_STATEMENT};
+use statements::{About, FOR_SUPERUSERS, STATEMENTS, WITHOUT_STATEMENT};
 
 const NODES: u16 = 3;
 const NO_OPEN_TRANSACTION: &str = "SELECT count(*) FROM pg_stat_activity
@@ -18,7 +18,10 @@ type State = Vec<Vec<Option<String>>>;
 
 struct Stage {
     cluster: TestCluster,
+    /// Of superusers, who see all that a node has.
     nodes: Vec<Session>,
+    /// Of the ordinary role, on the node that takes the statements.
+    ordinary: Session,
     /// Has no partition of the first sharded table, and takes the statements.
     here: usize,
     state_query: String,
@@ -28,7 +31,7 @@ impl Stage {
     fn set() -> anyhow::Result<Self> {
         let config = &["allow_in_place_tablespaces=on", "autovacuum=off"];
         let cluster = TestCluster::start(&Shape { nodes: NODES, is_plain: false, config })?;
-        let nodes = (1..=NODES).map(|node| cluster.session(node));
+        let nodes = (1..=NODES).map(|node| cluster.superuser(node));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
         // Every row of every system catalogue that is new or gone shows.
         let catalogs = nodes[0].value(
@@ -55,7 +58,14 @@ impl Stage {
         }
         nodes[0].run("DROP TABLE probe")?;
         let here = here.context("two partitions are on three nodes")?;
-        Ok(Self { cluster, nodes, here, state_query })
+        let ordinary = cluster.session(u16::try_from(here)? + 1)?;
+        Ok(Self { cluster, nodes, ordinary, here, state_query })
+    }
+
+    /// Who runs a statement.
+    fn client(&self, sql: &str) -> &Session {
+        let needs_superuser = FOR_SUPERUSERS.iter().any(|words| sql.contains(words));
+        if needs_superuser { &self.nodes[self.here] } else { &self.ordinary }
     }
 
     fn state(&self) -> anyhow::Result<Vec<State>> {
@@ -65,7 +75,7 @@ impl Stage {
     /// Which nodes a statement changes.
     fn changed_by(&self, sql: &str) -> anyhow::Result<Vec<usize>> {
         let before = self.state()?;
-        self.nodes[self.here].run(sql)?;
+        self.client(sql).run(sql)?;
         let after = self.state()?;
         Ok((0..before.len()).filter(|node| before[*node] != after[*node]).collect())
     }
@@ -97,26 +107,26 @@ impl Stage {
             "SELECT count(*) FROM pg_locks
              WHERE relation = '{table}'::regclass AND mode = 'AccessExclusiveLock' AND granted"
         );
-        self.nodes[self.here].run(&format!("BEGIN; {sql}"))?;
+        self.client(sql).run(&format!("BEGIN; {sql}"))?;
         let mut found = Vec::new();
         for node in self.others() {
             found.push(self.nodes[node].integer(&locks)?);
         }
-        self.nodes[self.here].run("ROLLBACK")?;
+        self.client(sql).run("ROLLBACK")?;
         Ok(found.iter().all(|count| *count > 0))
     }
 
     /// Whether a statement involves no other node.
     fn stays_here(&self, sql: &str) -> anyhow::Result<()> {
-        self.nodes[self.here].run(&format!("BEGIN; {sql}"))?;
+        self.client(sql).run(&format!("BEGIN; {sql}"))?;
         for node in self.others() {
             ensure!(self.nodes[node].integer(NO_OPEN_TRANSACTION)? == 0, "another node takes part");
         }
-        self.nodes[self.here].run("ROLLBACK")
+        self.client(sql).run("ROLLBACK")
     }
 
     fn check_sharded(&self, row: &Coverage, sql: &str) -> anyhow::Result<()> {
-        let node = &self.nodes[self.here];
+        let node = self.client(sql);
         node.run("SET shardman.broadcast_ddl = off")?;
         if row.tag == "LOCK TABLE" {
             ensure!(self.locks_everywhere(sql, "cov_home.t")?, "it is not locked everywhere");
@@ -151,7 +161,7 @@ impl Stage {
     }
 
     fn check_other(&self, row: &Coverage, sql: &str) -> anyhow::Result<()> {
-        let node = &self.nodes[self.here];
+        let node = self.client(sql);
         if row.elsewhere == Elsewhere::Broadcast {
             node.run("SET shardman.broadcast_ddl = off")?;
             self.stays_here(sql)?;
@@ -171,7 +181,7 @@ impl Stage {
     }
 
     fn check(&self, tag: &str, about: About, sql: &str) -> anyhow::Result<()> {
-        let node = &self.nodes[self.here];
+        let node = self.client(sql);
         if about == About::Stage {
             let sql = sql.replace("@port@", &self.cluster.port(1).to_string());
             return node.run("SET shardman.broadcast_ddl = on").and_then(|()| node.run(&sql));
@@ -190,7 +200,7 @@ fn a_statement_takes_effect_where_its_row_says() -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for (tag, about, sql) in STATEMENTS {
         if let Err(error) = stage.check(tag, *about, sql) {
-            stage.nodes[stage.here].run("ROLLBACK")?;
+            stage.client(sql).run("ROLLBACK")?;
             failures.push(format!("{tag}, {about:?}: {error:#}\n    {sql}"));
         }
     }

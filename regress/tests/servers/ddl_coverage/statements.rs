@@ -20,6 +20,7 @@ pub const STATEMENTS: &[(&str, About, &str)] = &[
     ("ALTER ROLE", Other, "ALTER ROLE cov_role VALID UNTIL '2040-01-01'"),
     ("ALTER ROLE", Other, "ALTER ROLE cov_role SET work_mem = '8MB'"),
     ("", Stage, "CREATE ROLE cov_group"),
+    ("", Stage, "GRANT cov_role, cov_group TO app"),
     ("GRANT ROLE", Other, "GRANT cov_group TO cov_role"),
     ("REVOKE ROLE", Other, "REVOKE cov_group FROM cov_role"),
     (
@@ -341,7 +342,7 @@ pub const STATEMENTS: &[(&str, About, &str)] = &[
     ),
     ("DROP SUBSCRIPTION", Other, "DROP SUBSCRIPTION cov_subscription"),
     ("CREATE SEQUENCE", Other, "CREATE SEQUENCE cov_sequence"),
-    ("", Stage, "ALTER TABLE cov_home.t OWNER TO CURRENT_USER"),
+    ("", Stage, "ALTER TABLE cov_home.t OWNER TO app"),
     ("CREATE SEQUENCE", Sharded, "CREATE SEQUENCE cov_home.cov_owned OWNED BY cov_home.t.id"),
     ("", Stage, "CREATE TABLE cov_counted (id serial)"),
     ("ALTER SEQUENCE", Other, "ALTER SEQUENCE cov_counted_id_seq INCREMENT 2"),
@@ -371,6 +372,31 @@ pub const STATEMENTS: &[(&str, About, &str)] = &[
     ("DROP SCHEMA", Other, "DROP SCHEMA cov_schema CASCADE"),
     ("", Stage, "DROP OWNED BY cov_group; DROP OWNED BY cov_role"),
     ("DROP ROLE", Other, "DROP ROLE cov_group"),
+];
+
+/// A superuser runs the statements that contain one of these, and the ordinary role all others.
+pub const FOR_SUPERUSERS: &[&str] = &[
+    " ROLE ",
+    "GRANT cov_",
+    "REVOKE cov_",
+    "GRANT CREATE ON SCHEMA",
+    "REASSIGN OWNED",
+    "DROP OWNED",
+    " OWNER TO ",
+    "OPERATOR FAMILY",
+    "OPERATOR CLASS",
+    "LANGUAGE cov_language",
+    "ACCESS METHOD",
+    "EXTENSION",
+    "EVENT TRIGGER",
+    "TEXT SEARCH PARSER",
+    "TEXT SEARCH TEMPLATE",
+    "FOREIGN ",
+    "SERVER ",
+    "ALTER SYSTEM",
+    "DATABASE",
+    "SUBSCRIPTION",
+    "TABLESPACE",
 ];
 
 /// Tags that no statement here can have, and why.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use regress::{PausedProcess, Session, TestCluster, db_error, eventually, key_on_node};
 
-use crate::twins::Twins;
+use crate::privileges::{administer, allow_programs};
+use crate::twins::{ODD_COLUMN, ODD_TABLE, Twins};
 
 const BOUND: Duration = Duration::from_secs(30);
 const OPTIONS: &str = "WITH (distributed_by = 'id', num_parts = 6)";
@@ -137,21 +138,27 @@ fn tables(prefix: &str, options: &str) -> String {
 #[test]
 fn keys_between_nodes_hold_as_those_of_plain_tables() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
+    allow_programs(&cluster)?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<Result<Vec<_>, _>>()?;
     let plain = cluster.session(1)?;
+    let superuser = cluster.superuser(1)?;
     plain.run(&tables("plain_", ""))?;
     nodes[0].run(&tables("kept_", OPTIONS))?;
     for (at, statement) in
         STATEMENTS.iter().take(if std::env::var("SHORT").is_ok() { 0 } else { 1000 }).enumerate()
     {
-        let expected = failure(&plain, &statement.replace("{t}", "plain_"))?;
-        let got = failure(&nodes[at % 3], &statement.replace("{t}", "kept_"))?;
+        let (of_plain, of_kept) = match statement.contains("session_replication_role") {
+            true => (&superuser, &superuser),
+            false => (&plain, &nodes[at % 3]),
+        };
+        let expected = failure(of_plain, &statement.replace("{t}", "plain_"))?;
+        let got = failure(of_kept, &statement.replace("{t}", "kept_"))?;
         // Which of several violating rows is met first may differ.
         let code = |it: &Option<[String; 5]>| it.as_ref().map(|it| it[..4].to_vec());
         assert_eq!(code(&got), code(&expected), "{statement}: {got:?}");
         if got.is_some() {
-            plain.run("ROLLBACK; RESET ALL")?;
-            nodes[at % 3].run("ROLLBACK; RESET ALL")?;
+            of_plain.run("ROLLBACK; RESET ALL")?;
+            of_kept.run("ROLLBACK; RESET ALL")?;
         }
         for table in [
             "city", "user", "trip", "part", "late", "home", "tag", "tagged", "guest", "project",
@@ -188,7 +195,7 @@ fn no_row_is_orphaned_by_sessions_of_other_nodes() -> anyhow::Result<()> {
 /// A commit has let go of the referenced row on node 1, and is not carried out on node 3, which has the referencing
 /// row: a session that deletes the referenced one waits for it.
 fn rows_count_that_are_prepared_only(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (writer, third) = (cluster.session(1)?, cluster.session(3)?);
+    let (writer, third) = (cluster.session(1)?, cluster.superuser(3)?);
     writer.run(&format!("CREATE TABLE parent (id int PRIMARY KEY) {OPTIONS}; INSERT INTO parent SELECT generate_series(1, 60);
                          CREATE TABLE child (id int PRIMARY KEY, parent int REFERENCES parent) {OPTIONS}"))?;
     let parent = key_on_node(cluster, "parent", 1)?;
@@ -239,7 +246,7 @@ fn triggers_come_back(cluster: &TestCluster) -> anyhow::Result<()> {
     let triggers = "SELECT string_agg(concat(tgrelid::regclass, tgtype), ' ' ORDER BY tgrelid::regclass::text, tgtype) FROM pg_trigger
                     WHERE tgfoid::regproc::text LIKE 'shardman.keep_ref%'";
     let before = session.value(triggers)?;
-    session.run("SET allow_system_table_mods = on;
+    cluster.superuser(2)?.run("SET allow_system_table_mods = on;
                  WITH gone AS (DELETE FROM pg_trigger WHERE tgfoid::regproc::text LIKE 'shardman.keep_ref%' RETURNING oid)
                  DELETE FROM pg_depend USING gone WHERE classid = 'pg_trigger'::regclass AND objid = gone.oid")?;
     drop(session);
@@ -261,8 +268,12 @@ fn triggers_come_back(cluster: &TestCluster) -> anyhow::Result<()> {
 /// Whatever is first in the search path of a session, or stands for a type of a column.
 fn types_of_a_session_are_not_used(cluster: &TestCluster) -> anyhow::Result<()> {
     let session = cluster.session(1)?;
+    administer(
+        cluster,
+        "CREATE ROLE writer ROLE app; CREATE ROLE keeper ROLE app; GRANT CREATE ON SCHEMA public TO keeper",
+    )?;
     session.run(&format!(
-        "SET shardman.broadcast_ddl = on; CREATE ROLE writer; CREATE ROLE keeper; GRANT CREATE ON SCHEMA public TO keeper;
+        "SET shardman.broadcast_ddl = on;
          CREATE FUNCTION spy(value text) RETURNS boolean LANGUAGE plpgsql AS $$
              BEGIN
                  IF current_user NOT IN ('writer', 'keeper') THEN RAISE 'evaluated as %', current_user; END IF;
@@ -292,26 +303,28 @@ fn types_of_a_session_are_not_used(cluster: &TestCluster) -> anyhow::Result<()> 
 fn partitions_lack_dropped_columns(cluster: &TestCluster) -> anyhow::Result<()> {
     let session = cluster.session(1)?;
     session.run(&format!(
-        "CREATE TABLE parent (junk int, id int PRIMARY KEY, code int UNIQUE) {OPTIONS};
-         CREATE TABLE child (id int PRIMARY KEY, junk int, parent int REFERENCES parent, code int REFERENCES parent (code)) {OPTIONS};
-         ALTER TABLE parent DROP junk; ALTER TABLE child DROP junk;
-         INSERT INTO parent SELECT i, -i FROM generate_series(1, 60) AS i"
+        "CREATE TABLE {ODD_TABLE} (junk int, id int PRIMARY KEY, {ODD_COLUMN} int UNIQUE) {OPTIONS};
+         CREATE TABLE child (id int PRIMARY KEY, junk int, parent int REFERENCES {ODD_TABLE}, {ODD_COLUMN} int REFERENCES {ODD_TABLE} ({ODD_COLUMN})) {OPTIONS};
+         ALTER TABLE {ODD_TABLE} DROP junk; ALTER TABLE child DROP junk;
+         INSERT INTO {ODD_TABLE} SELECT i, -i FROM generate_series(1, 60) AS i"
     ))?;
-    let moves = "SELECT shardman.move_part(part_name, 1 + node_id % 3) FROM shardman.parts
-                 WHERE rel IN ('parent'::regclass, 'child'::regclass) AND pnum < 3";
-    for job in session.rows(moves)?.into_iter().flatten().flatten() {
+    let moves = format!(
+        "SELECT shardman.move_part(part_name, 1 + node_id % 3) FROM shardman.parts
+                 WHERE rel IN ('{ODD_TABLE}'::regclass, 'child'::regclass) AND pnum < 3"
+    );
+    for job in cluster.superuser(1)?.rows(&moves)?.into_iter().flatten().flatten() {
         regress::jobs::succeeded(cluster, job.parse()?)?;
     }
     session.run("INSERT INTO child SELECT i, 61 - i, i - 61 FROM generate_series(1, 60) AS i")?;
     for statement in [
         "INSERT INTO child SELECT i, i FROM generate_series(61, 90) AS i",
-        "UPDATE child SET code = code - 1",
-        "DELETE FROM parent",
+        &format!("UPDATE child SET {ODD_COLUMN} = {ODD_COLUMN} - 1"),
+        &format!("DELETE FROM {ODD_TABLE}"),
     ] {
         let got = failure(&session, statement)?;
         assert_eq!(got.as_ref().map(|it| it[0].as_str()), Some("23503"), "{statement}: {got:?}");
     }
-    session.run("DROP TABLE child, parent")
+    session.run(&format!("DROP TABLE child, {ODD_TABLE}"))
 }
 
 /// ADD COLUMN makes a key once, and the same on all nodes.

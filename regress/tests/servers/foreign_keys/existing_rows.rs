@@ -3,6 +3,8 @@
 use anyhow::ensure;
 use regress::{Session, TestCluster};
 
+use crate::privileges::administer;
+
 const OPTIONS: &str = "WITH (distributed_by = 'id', num_parts = 4)";
 const SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
 
@@ -14,7 +16,7 @@ fn fails(session: &Session, statement: &str, code: &str) -> anyhow::Result<()> {
 
 #[test]
 fn rows_count_that_are_newer_than_the_snapshot() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let (first, second) = (cluster.session(1)?, cluster.session(2)?);
     first.run(&format!(
         "CREATE TABLE p (id int PRIMARY KEY) {OPTIONS}; CREATE TABLE c (id int, p int) {OPTIONS}"
@@ -80,9 +82,12 @@ fn match_full_collations_and_policies_are_heeded() -> anyhow::Result<()> {
     ))?;
 
     // The owner of the referencing table may reference rows that it cannot read.
+    administer(
+        &cluster,
+        "CREATE ROLE keeper ROLE app; CREATE ROLE guest ROLE app; GRANT CREATE ON SCHEMA public TO keeper, guest",
+    )?;
     session.run(&format!(
         "SET shardman.broadcast_ddl = on;
-         CREATE ROLE keeper; CREATE ROLE guest; GRANT CREATE ON SCHEMA public TO keeper, guest;
          CREATE TYPE mood AS ENUM ('well', 'ill', 'odd'); RESET shardman.broadcast_ddl;
          SET ROLE keeper;
          CREATE TABLE secret (id int, mood mood UNIQUE) {OPTIONS}; INSERT INTO secret VALUES (1, 'well'), (2, 'ill');
@@ -94,8 +99,11 @@ fn match_full_collations_and_policies_are_heeded() -> anyhow::Result<()> {
     ))?;
     let add = "ALTER TABLE visit ADD FOREIGN KEY (mood) REFERENCES secret (mood) ON DELETE CASCADE";
     fails(&session, add, "23503")?;
-    session.run(&format!("RESET ROLE; DELETE FROM visit WHERE id = 0; SET ROLE guest; {add}"))?;
-    session.run("RESET ROLE; DELETE FROM secret")?;
-    assert_eq!(session.integer("SELECT count(*) FROM visit")?, 0);
+    // Nobody else sees these rows.
+    let superuser = cluster.superuser(1)?;
+    superuser.run("DELETE FROM visit WHERE id = 0")?;
+    session.run(add)?;
+    superuser.run("DELETE FROM secret")?;
+    assert_eq!(superuser.integer("SELECT count(*) FROM visit")?, 0);
     Ok(())
 }

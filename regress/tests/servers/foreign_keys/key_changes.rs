@@ -4,6 +4,7 @@
 use anyhow::ensure;
 use regress::{Session, TestCluster};
 
+use crate::privileges::administer;
 use crate::twins::Twins;
 
 /// Every node refuses the statement with 0A000, and names the reason in the detail.
@@ -24,8 +25,12 @@ fn sessions(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
 fn no_form_of_update_moves_a_row_that_an_action_would_take_for_deleted() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let nodes = sessions(&cluster)?;
+    administer(
+        &cluster,
+        r#"CREATE ROLE "Ünal" ROLE app; GRANT CREATE ON SCHEMA public TO "Ünal""#,
+    )?;
     nodes[0].run(
-        r#"SET shardman.broadcast_ddl = on; CREATE ROLE "Ünal"; GRANT CREATE ON SCHEMA public TO "Ünal";
+        r#"SET shardman.broadcast_ddl = on;
            CREATE FUNCTION hand_over() RETURNS trigger LANGUAGE plpgsql AS
                'BEGIN NEW.org := coalesce(NEW.next_org, NEW.org); RETURN NEW; END';
            CREATE FUNCTION look_up() RETURNS trigger LANGUAGE plpgsql AS
@@ -100,7 +105,7 @@ const KINDS: &str = "SELECT ARRAY(SELECT k::text FROM kind AS k ORDER BY id), AR
 
 #[test]
 fn keys_of_replicated_tables_change_as_on_one_server() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let twins = Twins::on(&cluster)?;
     twins.create("CREATE TABLE kind (id int PRIMARY KEY, code int UNIQUE)", "replicated")?;
     twins.create(
@@ -160,7 +165,7 @@ fn keys_of_replicated_tables_change_as_on_one_server() -> anyhow::Result<()> {
 
 #[test]
 fn merge_leaves_no_copy_of_a_partitioned_table_behind() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
+    let cluster = TestCluster::with_unusual_defaults(2)?;
     let nodes = sessions(&cluster)?;
     nodes[0].run(
         "CREATE TABLE rate (id int, year int, PRIMARY KEY (id, year)) PARTITION BY RANGE (year) WITH (replicated);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::ensure;
-use regress::{TestCluster, pg_config};
+use regress::{ORDINARY_ROLE, TestCluster, pg_config};
 
 fn tree() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -30,9 +30,29 @@ fn pages_for_users() -> anyhow::Result<Vec<String>> {
     Ok(links.filter_map(|rest| rest.split(')').next()).map(str::to_owned).collect())
 }
 
+/// A superuser types the lines that contain one of these, and the ordinary role all others.
+const FOR_SUPERUSERS: [&str; 8] = [
+    "CREATE ROLE",
+    "paxos_create_group(",
+    "pgzlog_add_",
+    "pgzlog_replicate_table(",
+    "shardman.add_log(",
+    "shardman.health(",
+    "shardman.move_schema(",
+    "shardman.schema_digest(",
+];
+
+fn with_changes_of_role(examples: &str) -> String {
+    let typed = |line: &str| match FOR_SUPERUSERS.iter().any(|words| line.contains(words)) {
+        true => format!("\\connect - postgres\n{line}\n\\connect - {ORDINARY_ROLE}\n"),
+        false => format!("{line}\n"),
+    };
+    examples.lines().map(typed).collect()
+}
+
 fn type_in(examples: &str, cluster: &TestCluster) -> anyhow::Result<()> {
     let file = tempfile::NamedTempFile::new()?;
-    std::fs::write(&file, examples)?;
+    std::fs::write(&file, with_changes_of_role(examples))?;
     let output = Command::new(pg_config("--bindir")?.join("psql"))
         .args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", &cluster.connstr(1), "-f"])
         .arg(file.path())
