@@ -157,7 +157,6 @@ fn a_transaction_id_that_a_crash_gave_again_does_not_decide_for_the_former_one()
     cluster.on_node("start", 1)?;
     // Prepared in the former life; the id of its transaction never reached the
     // disk, and in this life another transaction has it, which commits.
-    let first = cluster.session(1)?;
     let present = life(&cluster, 1)?;
     assert_ne!(former, present);
     let third = cluster.session(3)?;

@@ -35,16 +35,17 @@ fn a_restore_drill_beside_the_cluster_leaves_it_alone() -> anyhow::Result<()> {
     copies.iter().try_for_each(Server::start)?;
     let mut held = 0;
     for copy in &copies {
-        let session = copy.session()?;
+        let session = copy.superuser()?;
         let error = eventually("the copy is told so", BOUND, || {
             let error = session.failure("SELECT count(*) FROM t")?;
             Ok((error.code().code() == "55000").then_some(error))
         })?;
         ensure!(error.detail().is_some_and(|it| it.contains("is a copy of node")), "{error:?}");
         ensure!(error.hint().is_some_and(|hint| !hint.contains("drop")), "{error:?}");
+        ensure!(copy.session()?.failure("SELECT count(*) FROM t")?.code().code() == "57P03");
         works(&cluster, 3000)?;
         // Its rows can be looked at once it has forgotten the cluster.
-        copy.superuser()?.run("SELECT shardman.leave_cluster()")?;
+        session.run("SELECT shardman.leave_cluster()")?;
         let session = copy.session()?;
         for leaf in session.rows("SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relnamespace = 'shardman_data'::regnamespace")? {
             let leaf = leaf.into_iter().flatten().next().unwrap_or_default();
@@ -58,7 +59,7 @@ fn a_restore_drill_beside_the_cluster_leaves_it_alone() -> anyhow::Result<()> {
     let again = Server::backup_of(&cluster, 3, 7)?;
     cluster.on_node("stop", 3)?;
     again.start()?;
-    let session = again.session()?;
+    let session = again.superuser()?;
     eventually("the copy is told where the node should be", BOUND, || {
         let error = session.failure("SELECT count(*) FROM t")?;
         Ok(error.detail().is_some_and(|it| it.contains("looks for node")).then_some(()))

@@ -29,10 +29,12 @@ fn lose_disks(rounds: u16) -> anyhow::Result<()> {
         let [victim, one, other] = [2, 0, 1].map(|place| (round + place) % 3 + 1);
         let through = [one, other].map(|node| cluster.connstr(node));
         let lost = amid_transfers(&through, || LostDisk::of(&cluster, victim))?;
-        let (one, other) = (cluster.session(one)?, cluster.session(other)?);
+        let client = cluster.session(one)?;
+        // The owner of a table may not read the hidden one of its unique key.
+        let (one, other) = (cluster.superuser(one)?, cluster.superuser(other)?);
         // The values of a unique key have gone on, too.
         for name in 1..=30 {
-            let refused = one.failure(&format!("INSERT INTO person VALUES (0, '{name}')"))?;
+            let refused = client.failure(&format!("INSERT INTO person VALUES (0, '{name}')"))?;
             ensure!(refused.code().code() == "23505", "{refused:?}");
         }
         // Those that are missing now are made anew.
@@ -40,7 +42,8 @@ fn lose_disks(rounds: u16) -> anyhow::Result<()> {
         are_equal(&[&one, &other])?;
         amid_transfers(&through, || lost.replace())?;
     }
-    are_equal(&keep_replicas(&cluster, 1)?.iter().collect::<Vec<_>>())
+    keep_replicas(&cluster, 1)?;
+    are_equal(&[&cluster.superuser(1)?, &cluster.superuser(2)?, &cluster.superuser(3)?])
 }
 
 #[test]

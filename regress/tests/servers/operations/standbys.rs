@@ -227,7 +227,7 @@ fn all_nodes_are_recovered_to_one_instant_under_load() -> anyhow::Result<()> {
     })?;
     for copy in &copies {
         eventually("the copy has come to the restore point", BOUND, || {
-            Ok((copy.session()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
+            Ok((copy.superuser()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
         })?;
     }
     let addresses: Vec<_> =

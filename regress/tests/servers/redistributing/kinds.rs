@@ -117,7 +117,7 @@ fn a_unique_key_is_made_while_the_table_is_written() -> anyhow::Result<()> {
     })?;
     let kept_in = session.value("SELECT kept_in FROM shardman.unique_keys WHERE name = 'once'")?;
     assert_eq!(
-        session.rows(&format!("TABLE shardman_unique.{kept_in} ORDER BY 1"))?,
+        cluster.superuser(1)?.rows(&format!("TABLE shardman_unique.{kept_in} ORDER BY 1"))?,
         session.rows("SELECT s, id FROM account WHERE id > 19000 ORDER BY 1")?
     );
     assert_eq!(session.integer("SELECT count(*) FROM shardman.sharded_tables")?, 2);
