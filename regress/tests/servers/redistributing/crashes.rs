@@ -31,8 +31,9 @@ const STEPS: [Step; 6] = [
     Step::Validating,
 ];
 
+/// The owner of a table does not see in `pg_stat_activity` what kind of process does its job.
 const STOPS: &str = "
-    CREATE FUNCTION stop_at(step int) RETURNS boolean LANGUAGE sql SET lock_timeout = 0 AS $$
+    CREATE FUNCTION stop_at(step int) RETURNS boolean LANGUAGE sql SECURITY DEFINER SET lock_timeout = 0 AS $$
         SELECT pg_advisory_xact_lock_shared(step) FROM pg_stat_activity
         WHERE pid = pg_backend_pid() AND backend_type = 'shardman job worker' AND current_setting('port') = '{port}';
         SELECT true $$;
