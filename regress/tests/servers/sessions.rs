@@ -51,14 +51,14 @@ fn what_a_session_has_set_holds_on_every_node_as_long_as_here() -> anyhow::Resul
         .run("SET TimeZone = 'UTC'; SET application_name = 'shop'; SET DateStyle = 'ISO, MDY'")?;
     let initial = found(&session)?;
     assert_eq!(initial, "33|2024-12-31|1 day 02:00:00|UTC|shop|4MB");
-    settings_follow_transactions(&session)?;
+    settings_follow_transactions(&session, &cluster.superuser(1)?)?;
     functions_leave_nothing_behind(&session)?;
     text_travels_exactly(&session)?;
     transactions_have_one_time(&session)?;
     triggers_know_the_clients_connection(&session)
 }
 
-fn settings_follow_transactions(session: &Session) -> anyhow::Result<()> {
+fn settings_follow_transactions(session: &Session, superuser: &Session) -> anyhow::Result<()> {
     session.run(
         "SET app.tenant = 'ann'; SET DateStyle = 'German, DMY'; SET IntervalStyle = 'iso_8601'",
     )?;
@@ -80,12 +80,12 @@ fn settings_follow_transactions(session: &Session) -> anyhow::Result<()> {
     session.run("BEGIN; SET app.tenant = 'never'; UPDATE note SET v = 0; ROLLBACK")?;
     assert!(found(session)?.starts_with("|"));
 
-    // A function's own settings end with it.
-    session.run(
+    // A function's own settings end with it. Only a superuser may give it one that is undeclared.
+    superuser.run(
         "CREATE FUNCTION touch_all() RETURNS void LANGUAGE sql SET app.tenant = 'inner'
-             AS 'UPDATE public.note SET v = 0';
-         SELECT touch_all()",
+             AS 'UPDATE public.note SET v = 0'",
     )?;
+    session.run("SELECT touch_all()")?;
     assert!(what_was_found(session)?.starts_with("inner|"));
     assert!(found(session)?.starts_with("|"));
     Ok(())

@@ -2,6 +2,8 @@
 
 use regress::{Answer, Session, TestCluster, db_error};
 
+use crate::privileges::allow_programs;
+
 /// A table's name that needs quotes and is so long that names derived from it are cut.
 pub const ODD_TABLE: &str = r#""Bestellung ""groß"" mit einem langen Namen 日本語の注文""#;
 /// The same for a column.
@@ -9,7 +11,11 @@ pub const ODD_COLUMN: &str = r#""Größe ""netto"", in Stück je Kiste 日本語
 
 /// A cluster and one plain server to compare it with.
 pub fn cluster_and_plain() -> anyhow::Result<(TestCluster, TestCluster)> {
-    Ok((TestCluster::up(3)?, TestCluster::plain()?))
+    let (cluster, plain) = (TestCluster::up(3)?, TestCluster::plain()?);
+    // Otherwise a generated COPY fails on both, which passes for agreement.
+    allow_programs(&cluster)?;
+    allow_programs(&plain)?;
+    Ok((cluster, plain))
 }
 
 /// Tables of the same names in the schemas `public` and `plain`.
