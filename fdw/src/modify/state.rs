@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use cluster::sharding::MOVES_ROW;
 use pgrx::pg_sys::CmdType;
 use pgrx::{PgMemoryContexts, pg_sys};
 
@@ -405,7 +406,7 @@ impl ModifyState {
         // SAFETY: per the contract.
         unsafe { self.compose_ctid(plan_row)? };
         let statement = Statement {
-            sql: delete_statement(&self.target, true, &[]).into(),
+            sql: [MOVES_ROW.as_bytes(), &delete_statement(&self.target, true, &[])].concat().into(),
             types: self.ctid.iter().map(|(_, w)| w.type_oid()).collect(),
             parameter_formats: self.ctid.iter().map(|(_, w)| w.format().code()).collect(),
             result_formats: Rc::new([]),

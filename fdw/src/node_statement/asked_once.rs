@@ -17,9 +17,11 @@ use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLin
 
 use super::correlated::{Groups, add_entry, select, selects_in};
 use super::distinct::return_each_once;
+use super::gather::MOST_ROWS;
 use super::outer_joins::{exists, is_of_tables, is_sharded_table, parts};
 use super::rewrite::{has_join_alias, no_limit, reaches_out, refused};
 use super::split::{Place, split};
+use super::tables::rows_of;
 use crate::backend::{cells, list_of, type_of};
 use crate::compat::{self, Clause, Clauses};
 use crate::error::Error;
@@ -184,6 +186,31 @@ unsafe fn answered(select: *mut Query) -> Result<Option<*mut Query>, Error> {
     }
 }
 
+/// The same for the rows that meet one of the query around. If that has too many rows to be sent to
+/// the nodes, they answer for all of their rows.
+unsafe fn answered_for(
+    around: *mut Query,
+    comparisons: &[*mut Node],
+    select: *mut Query,
+) -> Result<Option<*mut Query>, Error> {
+    // SAFETY: the caller's own queries and conditions; what is changed is a copy; guarded.
+    unsafe {
+        let filtered: *mut Query = pg_sys::copyObjectImpl(select.cast()).cast();
+        let from = (*filtered).jointree;
+        (*from).quals = pg_sys::make_and_qual((*from).quals, is_met(around, comparisons));
+        (*filtered).hasSubLinks = true;
+        let answer = answered(filtered)?;
+        if answer.is_some() {
+            return Ok(answer);
+        }
+        let rows: f64 = cells::<RangeTblEntry>((*around).rtable)
+            .filter(|entry| (**entry).rtekind == RTEKind::RTE_RELATION)
+            .map(|entry| rows_of((*entry).relid))
+            .sum();
+        if rows > MOST_ROWS { answered(select) } else { Ok(None) }
+    }
+}
+
 /// The columns that comparisons read, which become those of a subquery.
 struct Read {
     columns: Vec<*mut Node>,
@@ -197,7 +224,7 @@ unsafe fn meet(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
         if !compares_rows(inner) || (*inner).hasAggs {
             return Ok(false);
         }
-        let (mut own, comparisons) = conditions(inner);
+        let (own, comparisons) = conditions(inner);
         let mut read = Read { columns: Vec::new() };
         let kept = comparisons.iter().map(|part| collect(*part, (&raw mut read).cast()));
         let kept = list_of(kept.collect::<Vec<_>>());
@@ -205,13 +232,11 @@ unsafe fn meet(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
         if read.columns.is_empty() || !read.columns.iter().all(is_ordinary) {
             return Ok(false);
         }
-        own.push(is_met(around, &comparisons));
         let asked = select(inner, own, &read.columns, 0);
-        (*asked).hasSubLinks = true;
         if comparisons.iter().all(|comparison| is_equality(*comparison)) {
             return_each_once(asked);
         }
-        let Some(asked) = answered(asked)? else { return Ok(false) };
+        let Some(asked) = answered_for(around, &comparisons, asked)? else { return Ok(false) };
         let reading = select_from(subquery_entry(c"asked", asked));
         (*(*reading).jointree).quals = pg_sys::make_ands_explicit(kept).cast();
         (*link).subselect = reading.cast();
@@ -286,7 +311,7 @@ unsafe fn join(
         if !compares_rows(inner) || !(*inner).hasAggs || !has_one_value {
             return Ok(false);
         }
-        let (mut own, comparisons) = conditions(inner);
+        let (own, comparisons) = conditions(inner);
         let index = cells::<RangeTblEntry>((*query).rtable).count() as i32 + 1;
         let mut groups = Groups::of(link, index, Some(index + 1));
         let mut by = Vec::new();
@@ -305,10 +330,8 @@ unsafe fn join(
         if !groups.is_right || keys == 0 || groups.columns.len() == keys {
             return Ok(false);
         }
-        own.push(is_met(around, &comparisons));
         let asked = select(inner, own, &groups.columns, keys);
-        (*asked).hasSubLinks = true;
-        let Some(asked) = answered(asked)? else { return Ok(false) };
+        let Some(asked) = answered_for(around, &comparisons, asked)? else { return Ok(false) };
         let grouped = add_entry(query, asked);
         let entry: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
         (*entry).rtekind = RTEKind::RTE_JOIN;

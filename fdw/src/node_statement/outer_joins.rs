@@ -22,6 +22,7 @@ use crate::error::Error;
 use crate::router::column_ref::{OwnColumn, repointed};
 use crate::router::rows::{node, put_subquery, select_from};
 use crate::router::security::is_always_there;
+use crate::router::shape::OWN_COPIES;
 
 /// The clauses that a query may have. They all work on the rows that FROM and WHERE produce, and
 /// those stay the same.
@@ -289,7 +290,9 @@ pub unsafe fn exists(query: *mut Query, kept: &[*mut Node], linking: *mut List) 
     unsafe {
         let select: *mut Query = node(NodeTag::T_Query);
         (*select).commandType = pg_sys::CmdType::CMD_SELECT;
-        (*select).querySource = pg_sys::QuerySource::QSRC_ORIGINAL;
+        // The join that follows reads this node's copies. Another node may see a replicated row before
+        // or after a change, and would leave out the partners of the version that is joined here.
+        (*select).querySource = OWN_COPIES;
         (*select).canSetTag = true;
         // Its entries keep their numbers.
         let mut members = Vec::new();

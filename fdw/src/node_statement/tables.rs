@@ -16,6 +16,7 @@ use crate::router::column_ref::OwnColumn;
 use crate::router::gather::ARRAY_AGG;
 use crate::router::levels::Levels;
 use crate::router::partition_key::KeyColumn;
+use crate::router::shape::OWN_COPIES;
 
 /// Queries in queries of which the rows are estimated.
 const DEEPEST: u32 = 2;
@@ -48,7 +49,8 @@ pub unsafe fn tables_of(levels: &Levels) -> Result<Vec<Read>, Error> {
                 let e = &*entry;
                 let is_table = e.rtekind == RTEKind::RTE_RELATION
                     && e.relkind != pg_sys::RELKIND_VIEW as std::ffi::c_char;
-                if is_table && !map.is_replicated(e.relid)? {
+                let reads_own_copies = (*level.query).querySource == OWN_COPIES;
+                if is_table && (reads_own_copies || !map.is_replicated(e.relid)?) {
                     let is_sharded = map.colocation_group(e.relid)?.is_some();
                     let (place, relid) = ((at, index), e.relid);
                     found.push(Read { place, relid, is_sharded, rows: rows_of(relid) });
@@ -193,8 +195,8 @@ unsafe fn limit_of(source: *mut Query) -> Option<f64> {
     }
 }
 
-/// As ANALYZE has counted them.
-fn rows_of(relid: pg_sys::Oid) -> f64 {
+/// The rows of a locked table, as ANALYZE has counted them.
+pub fn rows_of(relid: pg_sys::Oid) -> f64 {
     // SAFETY: guarded; read while the relation is open.
     unsafe {
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);

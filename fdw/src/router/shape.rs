@@ -20,6 +20,10 @@ use crate::error::Error;
 use crate::row_triggers::fire_before;
 use crate::types::is_builtin;
 
+/// Marks a query whose replicated tables count as tables of this node. The rewriter has no such source,
+/// and the planner does not look at it.
+pub const OWN_COPIES: pg_sys::QuerySource::Type = 65;
+
 /// The clauses that PostgreSQL's printer writes out, so that they mean the same on another node.
 /// Their expressions are checked later. Check options and policies cannot be printed: `security`
 /// turns them into conditions or refuses the statement.
@@ -259,6 +263,9 @@ unsafe fn check_replicated(
             };
         if !is_replicated {
             return refuse("it reads more than sharded and replicated tables");
+        }
+        if (*query).querySource == OWN_COPIES {
+            return refuse("it has to read this node's copy of a replicated table");
         }
         if !e.inh || !e.tablesample.is_null() {
             return refuse("it reads a replicated table with ONLY, or a sample of it");

@@ -8,7 +8,7 @@ use std::ffi::c_int;
 use fdw::compat::raw;
 use pgrx::prelude::*;
 
-use super::{fired_elsewhere, partition_check};
+use super::{fired_elsewhere, leaving_delete, partition_check};
 use crate::moving::{check_snapshot, may_be_old};
 use crate::triggers::row_moves;
 use crate::{
@@ -114,6 +114,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         replicated::pass_over_locked(statement);
         fired_elsewhere::leave_out(statement);
+        leaving_delete::mark_as_moved(statement);
         if row_moves::concerns(statement) {
             fdw::callback(|| Ok(row_moves::watch(statement)?));
         }

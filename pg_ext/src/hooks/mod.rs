@@ -16,6 +16,7 @@ mod executor_finish;
 mod executor_start;
 mod explain;
 mod fired_elsewhere;
+mod leaving_delete;
 mod merge;
 mod partial_state;
 mod partition_check;

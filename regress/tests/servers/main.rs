@@ -4,6 +4,7 @@ mod advisory_locks;
 mod applications;
 mod asynchronous;
 mod certificates;
+mod changing_rows;
 mod cluster_suite;
 mod coming_from;
 mod commit_rules;

@@ -1,0 +1,101 @@
+//! Under READ COMMITTED a statement does not miss a row because another node is changing it.
+
+use std::time::Duration;
+
+use regress::{TestCluster, db_error, eventually, key_on_node};
+
+const BOUND: Duration = Duration::from_secs(30);
+
+/// Runs `statement` on node `node`, and `meanwhile` as soon as it waits for a lock on node `waits_on`.
+fn while_it_waits(
+    cluster: &TestCluster,
+    (node, waits_on): (u16, u16),
+    statement: &str,
+    meanwhile: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<anyhow::Result<Vec<Vec<Option<String>>>>> {
+    let watcher = cluster.session(waits_on)?;
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| cluster.session(node)?.rows(statement));
+        let waits = eventually("the statement waits", BOUND, || {
+            let waiting = watcher.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")?;
+            Ok((waiting > 0).then_some(()))
+        });
+        meanwhile()?;
+        waits?;
+        Ok(waiting.join().expect("the waiting session does not panic"))
+    })
+}
+
+#[test]
+fn a_writer_that_waited_for_a_moved_row_gets_a_serialization_failure() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let mover = cluster.session(1)?;
+    mover.run(
+        "CREATE TABLE plain (id int, n int) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE ranged (id int, n int)
+             WITH (distributed_by = 'id', num_parts = 3, partition_by = 'n', partition_bounds = '{{0,10},{10,20}}');
+         CREATE TABLE triggered (id int, n int) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE fired (what text) WITH (replicated);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO fired VALUES (tg_when); RETURN old; END';
+         CREATE TRIGGER early BEFORE DELETE ON triggered FOR EACH ROW EXECUTE FUNCTION note();
+         CREATE TRIGGER late AFTER DELETE ON triggered FOR EACH ROW EXECUTE FUNCTION note()",
+    )?;
+    for table in ["plain", "ranged", "triggered"] {
+        let (from, to) = (key_on_node(&cluster, table, 2)?, key_on_node(&cluster, table, 3)?);
+        let writers = [
+            (2, format!("UPDATE {table} SET n = n + 1 WHERE id = {from}")),
+            (3, format!("UPDATE {table} SET n = n + 1 WHERE id = {from} AND random() < 2")),
+            (3, format!("SELECT n FROM {table} WHERE id = {from} FOR UPDATE")),
+            (1, format!("DELETE FROM {table} WHERE id = {from}")),
+        ];
+        for (node, writer) in &writers {
+            mover.run(&format!("TRUNCATE {table}, fired"))?;
+            mover.run(&format!("INSERT INTO {table} VALUES ({from}, 15)"))?;
+            mover.run(&format!("BEGIN; UPDATE {table} SET id = {to} WHERE id = {from}"))?;
+            let outcome = while_it_waits(&cluster, (*node, 2), writer, || mover.run("COMMIT"))?;
+            let error = outcome.expect_err(writer);
+            assert_eq!(db_error(&error).map(|it| it.code().code()), Some("40001"), "{error:#}");
+            let rows = format!("SELECT string_agg(id || ':' || n, ' ') FROM {table}");
+            assert_eq!(mover.value(&rows)?, format!("{to}:15"));
+            let fired = if table == "triggered" { 2 } else { 0 };
+            assert_eq!(mover.integer("SELECT count(*) FROM fired")?, fired);
+        }
+        // A move that is rolled back leaves the row to the writer.
+        mover.run(&format!("BEGIN; UPDATE {table} SET id = {from} WHERE id = {to}"))?;
+        let writer = format!("UPDATE {table} SET n = 16 WHERE id = {to} RETURNING n");
+        let outcome = while_it_waits(&cluster, (2, 3), &writer, || mover.run("ROLLBACK"))?;
+        assert_eq!(outcome?, [[Some("16".to_owned())]]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_replicated_row_that_is_being_changed_keeps_its_partners() -> anyhow::Result<()> {
+    /// Holds a statement up after it has taken its snapshot here, and before it asks other nodes.
+    const PAUSE: &str = "(SELECT pg_advisory_xact_lock_shared(1)) IS NOT NULL";
+    let cluster = TestCluster::up(3)?;
+    let writer = cluster.session(1)?;
+    writer.run(
+        "CREATE TABLE r (id int PRIMARY KEY, x int) WITH (replicated);
+         CREATE TABLE s (id int PRIMARY KEY, x int) WITH (distributed_by = 'id', num_parts = 6);
+         INSERT INTO r SELECT g, g FROM generate_series(1, 12) AS g;
+         INSERT INTO s SELECT g, g FROM generate_series(1, 1000) AS g",
+    )?;
+    writer.run("ANALYZE r, s")?;
+    for partners in [
+        "SELECT count(s.id) FROM r LEFT JOIN s ON s.id = r.x WHERE true",
+        "SELECT count(s.id) FROM s RIGHT JOIN r ON s.x = r.x WHERE true",
+        "SELECT 12 - count(*) FROM r WHERE NOT EXISTS (SELECT FROM s WHERE s.x = r.x)",
+        "SELECT count(*) FROM r WHERE (SELECT count(*) FROM s WHERE s.x = r.x) = 1",
+    ] {
+        writer.run("SELECT pg_advisory_lock(1)")?;
+        let query = format!("{partners} AND {PAUSE}");
+        let found = while_it_waits(&cluster, (1, 1), &query, || {
+            writer.run("UPDATE r SET x = x + 100")?;
+            writer.run("SELECT pg_advisory_unlock(1)")
+        })?;
+        assert_eq!(found?, [[Some("12".to_owned())]], "{partners}");
+    }
+    Ok(())
+}
