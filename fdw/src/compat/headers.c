@@ -16,6 +16,7 @@
 #include "executor/executor.h"
 #include "executor/nodeModifyTable.h"
 #include "catalog/partition.h"
+#include "catalog/pg_inherits.h"
 #include "commands/sequence.h"
 #include "libpq/auth.h"
 #include "libpq/libpq-be.h"
@@ -65,6 +66,7 @@ extern void ExecCleanupTupleRouting(ModifyTableState *, PartitionTupleRouting *)
 extern ResultRelInfo *ExecFindPartition(ModifyTableState *, ResultRelInfo *, PartitionTupleRouting *,
 										TupleTableSlot *, EState *);
 extern PartitionTupleRouting *ExecSetupPartitionTupleRouting(EState *, Relation);
+extern List *find_all_inheritors(Oid, LOCKMODE, List **);
 extern int64 nextval_internal(Oid, bool);
 
 /* pg_ext/src/compat/mod.rs */

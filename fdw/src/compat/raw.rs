@@ -315,6 +315,7 @@ as_in_the_bindings! {
         completion: *mut QueryCompletion,
     );
     fn table_close(relation: Relation, lock: c_int);
+    fn table_open(relid: Oid, lock: c_int) -> Relation;
     fn table_openrv(relation: *const RangeVar, lock: c_int) -> Relation;
     fn table_slot_create(relation: Relation, list: *mut *mut List) -> *mut TupleTableSlot;
     fn ThrowErrorData(edata: *mut ErrorData);
@@ -353,6 +354,7 @@ unsafe extern "C-unwind" {
         estate: *mut EState,
         root: Relation,
     ) -> *mut PartitionTupleRouting;
+    pub fn find_all_inheritors(parent: Oid, lock: c_int, counts: *mut *mut List) -> *mut List;
     pub fn get_partition_parent(relation: Oid, even_if_detached: bool) -> Oid;
     pub fn nextval_internal(rel: Oid, check_permissions: bool) -> i64;
 }

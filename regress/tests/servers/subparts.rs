@@ -478,3 +478,22 @@ fn triggers_of_ranges_fire_once_where_the_client_is() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn truncate_empties_the_ranges_of_all_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(READING)?;
+    one.run(
+        "INSERT INTO reading SELECT d, at, 1
+         FROM generate_series(1, 20) AS d, unnest('{2025-12-20,2026-01-20}'::timestamptz[]) AS at",
+    )?;
+    let count = "SELECT count(*) FROM reading";
+    one.run("BEGIN; TRUNCATE reading")?;
+    assert_eq!(one.integer(count)?, 0);
+    one.run("ROLLBACK")?;
+    assert_eq!(two.integer(count)?, 40);
+    two.run("TRUNCATE reading, event")?;
+    assert_eq!(one.integer(count)?, 0);
+    Ok(())
+}
