@@ -252,6 +252,7 @@ as_in_the_bindings! {
     fn get_func_rettype(function: Oid) -> Oid;
     fn get_namespace_name(namespace: Oid) -> *mut c_char;
     fn get_namespace_oid(name: *const c_char, missing_ok: bool) -> Oid;
+    fn get_relation_info(root: *mut PlannerInfo, relid: Oid, is_parent: bool, rel: *mut RelOptInfo);
     fn get_rel_name(relation: Oid) -> *mut c_char;
     fn get_rel_namespace(relation: Oid) -> Oid;
     fn get_rel_relispartition(relation: Oid) -> bool;

@@ -53,5 +53,6 @@ mod unique;
 pub(crate) mod writes;
 
 pub use callbacks::init;
+pub use levels::Levels;
 pub use partition_key::TextHash;
 pub use plan::{Planned, plan};

@@ -82,6 +82,7 @@ pub use keep_off::keep_off;
 pub use key_expression::type_of as type_of_key_expression;
 pub use key_types::check_key_type;
 pub use keyless::{key_columns, possible_columns};
+pub use node_local::after_large_object;
 pub use leaves::{attach, create_from_definition};
 pub use major_upgrade::is_going_on as is_major_upgrade;
 pub use meaning::set as set_setting;
@@ -89,8 +90,6 @@ pub use needed::{
     ForNewcomer, LIST_OF_OBJECTS, is_about_one_of, needed_for, note_everywhere, objects_everywhere,
     schema_everywhere,
 };
-pub use node_local::after_large_object;
-pub use only::{include_partitions, may_say_only};
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};
 pub use redistribute::{ForeignKey, Online, is_redistributing, try_online, watch_here};

@@ -2,10 +2,10 @@
 //!
 //! To its users a sharded table is one table, and pg_dump writes ONLY in every statement about a
 //! plain table. PostgreSQL would apply such a statement to the parent without its partitions: a
-//! primary key would not be enforced, and a query would find no rows. Partitions of replicated
-//! tables are the user's own, so ONLY keeps its meaning there.
+//! primary key would not be enforced. Partitions of replicated tables are the user's own, so ONLY
+//! keeps its meaning there. This file is about utility statements, `hooks::only` about queries.
 
-use std::ffi::{CStr, c_char, c_void};
+use std::ffi::{CStr, c_char};
 
 use cluster::sql_text::without_only;
 use pgrx::prelude::*;
@@ -13,7 +13,6 @@ use pgrx::prelude::*;
 use super::fences::relation_of;
 use super::step::Step;
 use crate::catalog::registry;
-use crate::lists::elements;
 use crate::report::Report;
 use crate::schema_change;
 
@@ -89,80 +88,5 @@ unsafe fn table_named_by(statement: *mut pg_sys::Node) -> *mut pg_sys::RangeVar 
             }
             _ => std::ptr::null_mut(),
         }
-    }
-}
-
-/// Whether the text of a query has the letters of ONLY. Most have not, and need no further look.
-/// Raises nothing.
-///
-/// # Safety
-/// `query` is valid, and `source` is null or the NUL-terminated string that it was parsed from.
-#[allow(unsafe_code)]
-pub unsafe fn may_say_only(query: *mut pg_sys::Query, source: *const c_char) -> bool {
-    if source.is_null() {
-        return false;
-    }
-    // SAFETY: the parser sets location and length in bytes of `source`; a length of 0 means the rest.
-    let text = unsafe {
-        match (usize::try_from((*query).stmt_location), usize::try_from((*query).stmt_len)) {
-            (Ok(start), Ok(length @ 1..)) => {
-                let whole = libc::strnlen(source, start + length);
-                &std::slice::from_raw_parts(source.cast::<u8>(), whole)[start.min(whole)..]
-            }
-            _ => CStr::from_ptr(source).to_bytes(),
-        }
-    };
-    text.windows(4).any(|word| word.eq_ignore_ascii_case(b"only"))
-}
-
-/// Has a query read and change the rows of the sharded tables that it names with ONLY.
-///
-/// # Safety
-/// `query` is a valid query that has just been analysed.
-#[allow(unsafe_code)]
-pub unsafe fn include_partitions(query: *mut pg_sys::Query) -> Result<(), Report> {
-    let mut parents: Vec<*mut pg_sys::RangeTblEntry> = Vec::new();
-    // SAFETY: the walker gets the vector as its context, and collects entries of `query`.
-    unsafe {
-        find_parents(query.cast(), (&raw mut parents).cast());
-        for entry in parents {
-            (*entry).inh = registry()?.table_of((*entry).relid).is_some();
-        }
-    }
-    Ok(())
-}
-
-/// Collects the partitioned tables that are named with ONLY, at all levels of a query.
-#[allow(unsafe_code)]
-#[pg_guard]
-unsafe extern "C-unwind" fn find_parents(node: *mut pg_sys::Node, parents: *mut c_void) -> bool {
-    // SAFETY: PostgreSQL's walkers pass null or valid nodes, and the context of `include_partitions`.
-    unsafe {
-        if node.is_null() {
-            return false;
-        }
-        if (*node).type_ != pg_sys::NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(find_parents), parents);
-        }
-        let query: *mut pg_sys::Query = node.cast();
-        if (*query).commandType == pg_sys::CmdType::CMD_UTILITY {
-            return find_parents(
-                pg_sys::UtilityContainsQuery((*query).utilityStmt).cast(),
-                parents,
-            );
-        }
-        for (index, entry) in (1..).zip(elements::<pg_sys::RangeTblEntry>((*query).rtable)) {
-            // The target of an INSERT never has `inh`: its rows are routed to the partitions.
-            let is_inserted_into = (*query).commandType == pg_sys::CmdType::CMD_INSERT
-                && (*query).resultRelation == index;
-            if (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
-                && (*entry).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
-                && !(*entry).inh
-                && !is_inserted_into
-            {
-                (*parents.cast::<Vec<*mut pg_sys::RangeTblEntry>>()).push(entry);
-            }
-        }
-        pg_sys::query_tree_walker(query, Some(find_parents), parents, 0)
     }
 }

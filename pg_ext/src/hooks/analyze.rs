@@ -1,4 +1,4 @@
-//! post_parse_analyze_hook: which sessions may name a leaf; ONLY before a sharded table; and EXECUTE of what is not prepared.
+//! post_parse_analyze_hook: which sessions may name a leaf, and EXECUTE of what is not prepared.
 //!
 //! A user's statement never writes to a leaf directly. A node session's
 //! top-level statement does little else, and the coordinator has already
@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 use super::{partial_state, xml_results};
 use crate::coming_from::polarx_direct;
 use crate::compat;
-use crate::ddl::{OwnWork, include_partitions, is_leaf_schema, may_say_only};
+use crate::ddl::{OwnWork, is_leaf_schema};
 use crate::node_session::{is_known_user_session, is_node_session};
 use crate::report::Report;
 use crate::{standby, subparts};
@@ -46,13 +46,6 @@ unsafe extern "C-unwind" fn post_parse_analyze(
             && (*(*query).utilityStmt).type_ == pg_sys::NodeTag::T_ExecuteStmt
         {
             fdw::callback(|| Ok(polarx_direct::resolve((*query).utilityStmt.cast())?));
-        }
-        if may_say_only(query, (*pstate).p_sourcetext) {
-            fdw::callback(|| {
-                let is_usable =
-                    !pg_sys::IsAbortedTransactionBlockState() && crate::in_cluster_database();
-                if is_usable { Ok(include_partitions(query)?) } else { Ok(()) }
-            });
         }
         look_at_leaves(pstate, query);
     }

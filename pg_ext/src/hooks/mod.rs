@@ -18,6 +18,7 @@ mod explain;
 mod fired_elsewhere;
 mod leaving_delete;
 mod merge;
+mod only;
 mod partial_state;
 mod partition_check;
 mod partitionwise;
@@ -36,6 +37,7 @@ pub fn install() {
     executor_finish::install();
     executor_start::install();
     explain::install();
+    only::install();
     planner::install();
     utility::install();
 }

@@ -17,7 +17,7 @@ use fdw::router::{self, Planned};
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{explain, merge, partial_state, partitionwise, steady};
+use super::{explain, merge, only, partial_state, partitionwise, steady};
 use crate::catalog::registry;
 use crate::compat;
 use crate::lists::elements;
@@ -137,6 +137,7 @@ unsafe fn prepare(query: *mut pg_sys::Query) -> Result<*mut pg_sys::Query, fdw::
     }
     // SAFETY: the caller's; the planner may change what it is given.
     unsafe {
+        only::include_partitions(query)?;
         if compat::GROUPS_ARE_ENTRIES && reads_sharded(query)? {
             compat::spell_groups_out(query);
         }

@@ -68,3 +68,35 @@ fn only_means_the_whole_sharded_table() -> anyhow::Result<()> {
     assert_eq!(nodes[0].integer("SELECT count(*) FROM ONLY own")?, 0);
     Ok(())
 }
+
+#[test]
+fn only_has_no_effect_in_stored_queries_either() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE t (id int, n int) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT g, 0 FROM generate_series(1, 8) AS g;
+         CREATE FUNCTION counted() RETURNS bigint RETURN (SELECT count(*) FROM ONLY t);
+         CREATE FUNCTION inlined() RETURNS SETOF int STABLE BEGIN ATOMIC SELECT id FROM ONLY t; END;
+         CREATE FUNCTION quoted() RETURNS SETOF int STABLE LANGUAGE sql AS 'SELECT id FROM ONLY t';
+         CREATE PROCEDURE raised() BEGIN ATOMIC UPDATE ONLY t SET n = n + 1; END;
+         CREATE VIEW shown AS SELECT * FROM ONLY t;
+         CREATE TABLE guarded AS SELECT generate_series(1, 20) AS id;
+         CREATE POLICY known ON guarded USING (id IN (SELECT id FROM ONLY t));
+         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE TABLE ruled (id int);
+         CREATE RULE raise AS ON INSERT TO ruled DO ALSO UPDATE ONLY t SET n = n + 1",
+    )?;
+    one.run("CALL raised(); INSERT INTO ruled VALUES (1); UPDATE shown SET n = n + 1")?;
+    for query in [
+        "SELECT counted()",
+        "SELECT count(*) FROM inlined()",
+        "SELECT count(*) FROM quoted() AS q(id) JOIN t USING (id)",
+        "SELECT count(*) FROM shown",
+        "SELECT count(*) FROM guarded",
+        "SELECT count(*) FROM t WHERE n = 3",
+    ] {
+        assert_eq!(one.integer(query)?, 8, "{query}");
+    }
+    Ok(())
+}
