@@ -1,40 +1,14 @@
-//! Warnings for data that looks like the cluster's and stays on one node: large objects, and the rows
-//! of ordinary tables that `shardman.broadcast_ddl` creates everywhere. Both work for a program that
-//! always uses the same node, so neither is refused.
-
-use std::cell::Cell;
+//! A warning for ordinary tables that `shardman.broadcast_ddl` creates everywhere: their rows look like the
+//! cluster's and stay on one node. That works for a program that always uses the same node, so it is not refused.
 
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 
 use super::fences::relation_of;
 use super::requested::read_options;
-use crate::catalog::registry;
 use crate::lists::{elements, text};
 use crate::report::Report;
-use crate::{compat, settings};
-
-thread_local! {
-    /// The last transaction that was warned about large objects.
-    static WARNED_IN: Cell<pg_sys::LocalTransactionId> = const { Cell::new(0) };
-}
-
-/// Called when a large object has been created. Warns once in a transaction.
-pub fn after_large_object() -> Result<(), Report> {
-    let transaction = compat::local_transaction_id();
-    if super::is_major_upgrade()
-        || WARNED_IN.replace(transaction) == transaction
-        || registry()?.members().is_empty()
-    {
-        return Ok(());
-    }
-    warn(
-        "a large object exists only on the node that creates it".into(),
-        "On other nodes its OID finds nothing, or a different large object.",
-        "Store the data in a bytea column, or use all large objects through one node.",
-    );
-    Ok(())
-}
+use crate::settings;
 
 /// The names of the ordinary tables that a statement is about to create. Left out are partitions,
 /// whose parent has had the warning, and tables that are declared `WITH (is_local)`.
@@ -80,7 +54,8 @@ pub fn after_ordinary_tables(names: &[String]) {
     }
 }
 
-fn warn(message: String, detail: &str, hint: &str) {
+/// Sends a warning with detail and hint.
+pub fn warn(message: String, detail: &str, hint: &str) {
     let warning =
         ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, message, pgrx::function_name!());
     warning.set_detail(detail).set_hint(hint).report(PgLogLevel::WARNING);

@@ -38,7 +38,11 @@ unsafe extern "C-unwind" fn object_access(
         }
         if access == pg_sys::ObjectAccessType::OAT_POST_CREATE && class == LARGE_OBJECTS {
             fdw::callback(|| {
-                if crate::in_cluster_database() { Ok(ddl::after_large_object()?) } else { Ok(()) }
+                if crate::in_cluster_database() {
+                    Ok(ddl::after_large_object(object)?)
+                } else {
+                    Ok(())
+                }
             });
         }
         if access == pg_sys::ObjectAccessType::OAT_DROP {

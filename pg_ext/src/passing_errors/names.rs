@@ -13,7 +13,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{ErrorData, Oid, StringInfoData};
 use pgrx::prelude::PgSqlErrorCode;
 
-use crate::{references, unique};
+use crate::{ddl, references, unique};
 
 /// What the names of partitions and of their indexes begin with, in a message.
 const QUOTED_LEAF: &[u8] = b"\"shard_";
@@ -51,6 +51,7 @@ pub unsafe fn speak_the_users() {
             raw::FreeErrorData(report);
             report = raw::CopyErrorData();
         }
+        ddl::explain_missing_large_object(&*report);
         pg_sys::CurrentMemoryContext = reporting;
         if (*report).elevel >= pg_sys::PGERROR as i32 {
             fdw::note_names(&*report);

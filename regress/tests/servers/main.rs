@@ -39,6 +39,7 @@ mod isolation_suite;
 mod jobs;
 mod joining;
 mod key_expressions;
+mod large_objects;
 mod linearizability;
 mod lost_coordinator;
 mod maintenance;

@@ -1,0 +1,118 @@
+//! A large object exists only on the node that creates it, and each node counts OIDs by itself.
+//!
+//! That works for a program that always uses the same node, which gets a warning. But once two nodes
+//! have large objects, an OID in a sharded or replicated table can find the wrong one. So a second node
+//! is refused its first large object while such a table has a column for OIDs.
+
+use std::cell::Cell;
+use std::ffi::CStr;
+
+use fdw::compat::raw;
+use fdw::session::{Call, Everywhere};
+use pgrx::prelude::*;
+
+use super::node_local::warn;
+use crate::catalog::{ActingAs, printed_name, registry};
+use crate::node_session::is_node_session;
+use crate::report::Report;
+use crate::{compat, peers, settings};
+
+/// The OID of `pg_largeobject_metadata`, which the bindings lack.
+const METADATA: pg_sys::Oid = pg_sys::Oid::from_u32(2995);
+
+/// What another node is asked, in this order, so that a creation which commits meanwhile is not missed.
+const SIGNS: [&str; 2] = [
+    "SELECT shardman.my_id() FROM pg_catalog.pg_locks
+     WHERE relation OPERATOR(pg_catalog.=) 'pg_catalog.pg_largeobject_metadata'::pg_catalog.regclass
+       AND mode OPERATOR(pg_catalog.=) 'RowExclusiveLock'
+       AND database OPERATOR(pg_catalog.=) (SELECT oid FROM pg_catalog.pg_database
+                                            WHERE datname OPERATOR(pg_catalog.=) pg_catalog.current_database())",
+    "SELECT shardman.my_id() FROM pg_catalog.pg_largeobject_metadata LIMIT 1",
+];
+
+thread_local! {
+    /// The last transaction that was allowed to create large objects, and warned.
+    static WARNED_IN: Cell<pg_sys::LocalTransactionId> = const { Cell::new(0) };
+}
+
+/// Called when the large object `new` has been created.
+pub fn after_large_object(new: pg_sys::Oid) -> Result<(), Report> {
+    let transaction = compat::local_transaction_id();
+    if super::is_major_upgrade()
+        || WARNED_IN.get() == transaction
+        || registry()?.members().is_empty()
+    {
+        return Ok(());
+    }
+    // A node session opens no sessions, and a restored dump has the large objects that it had.
+    if !is_node_session()
+        && !settings::restoring()
+        && let Some(table) = table_exposed_by(new)?
+    {
+        refuse_second_node(table)?;
+    }
+    WARNED_IN.set(transaction);
+    warn(
+        "a large object exists only on the node that creates it".into(),
+        "On other nodes its OID finds nothing, or a different large object.",
+        "Store the data in a bytea column, or use all large objects through one node.",
+    );
+    Ok(())
+}
+
+/// A sharded or replicated table with a column for OIDs, if `new` is this node's first large object.
+fn table_exposed_by(new: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
+    let managed = registry()?.relations();
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::get_one_with_args(
+        "SELECT (SELECT a.attrelid
+                 FROM pg_catalog.pg_attribute AS a JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid
+                 WHERE a.attrelid OPERATOR(pg_catalog.=) ANY ($1) AND a.attnum OPERATOR(pg_catalog.>) 0
+                   AND 'pg_catalog.oid'::pg_catalog.regtype OPERATOR(pg_catalog.=) ANY (ARRAY[t.oid, t.typbasetype, t.typelem])
+                 ORDER BY 1 LIMIT 1)
+         WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_largeobject_metadata WHERE oid OPERATOR(pg_catalog.<>) $2)
+         UNION ALL SELECT NULL",
+        &[managed.into(), new.into()],
+    )?)
+}
+
+/// Fails if another node has large objects, or is creating its first one.
+fn refuse_second_node(table: pg_sys::Oid) -> Result<(), Report> {
+    // SAFETY: a guarded call. The lock tells other nodes of this creation until the transaction ends.
+    #[allow(unsafe_code)]
+    unsafe {
+        pg_sys::LockRelationOid(METADATA, pg_sys::RowExclusiveLock as i32);
+    }
+    let others = Everywhere::open(&peers::others()?)?;
+    for sign in SIGNS {
+        if let Some(node) = others.call(Call::new(sign), false)?.answers()?.first() {
+            let table = printed_name(table);
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!("cannot create a large object here while node {node} has large objects"),
+            )
+            .detail(format!("Each node counts OIDs by itself, so an OID in {table} could find a large object of the wrong node."))
+            .hint("Store the data in a bytea column, or use all large objects through one node."));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the likely reason to PostgreSQL's error for a missing large object. A plain-old frame.
+///
+/// # Safety
+/// `report` is a copy of the report that `errfinish` has open.
+#[allow(unsafe_code)]
+pub unsafe fn explain_missing_large_object(report: &pg_sys::ErrorData) {
+    // SAFETY: the untranslated message is null or a C string, and the setter copies its argument.
+    unsafe {
+        if !report.message_id.is_null()
+            && CStr::from_ptr(report.message_id) == c"large object %u does not exist"
+            && crate::in_cluster_database()
+        {
+            raw::errdetail_internal(
+                c"A large object exists only on the node that created it.".as_ptr(),
+            );
+        }
+    }
+}
