@@ -14,7 +14,7 @@ use pgrx::pg_sys::{CmdType, Node, NodeTag};
 
 use super::columns::looked_at;
 use crate::backend::{attributes, cells, ints};
-use crate::compat;
+use crate::compat::{self, Clause, Clauses};
 use crate::deparse::{Direct, Parameters, direct_statement};
 use crate::error::{Error, callback};
 use crate::placement::Placement;
@@ -22,6 +22,17 @@ use crate::row_triggers;
 use crate::scan::{ScanPrivate, is_written_elsewhere};
 use crate::shippable::{NotShippable, is_shippable};
 use crate::types::is_builtin;
+
+/// The clauses that a direct modification may have. WITH queries and sub-selects are computed here.
+const HANDLED: &[Clause] = &[
+    Clause::Update,
+    Clause::Delete,
+    Clause::Returning,
+    Clause::With,
+    Clause::RecursiveWith,
+    Clause::WritingWith,
+    Clause::SubSelect,
+];
 
 /// A plain-old frame.
 pub unsafe extern "C-unwind" fn plan_direct(
@@ -62,6 +73,9 @@ unsafe fn consider(
         let operation = (*plan).operation;
         if !matches!(operation, CmdType::CMD_UPDATE | CmdType::CMD_DELETE) {
             return Ok(no("it is neither UPDATE nor DELETE"));
+        }
+        if !Clauses::of_query(&*(*root).parse).are_among(HANDLED) {
+            return Ok(no("it has a clause that cannot be sent"));
         }
         if is_written_elsewhere(root) {
             return Ok(no("another part of the statement writes to the same table"));

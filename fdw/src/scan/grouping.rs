@@ -18,10 +18,33 @@ use pgrx::pg_sys::{Node, NodeTag};
 
 use super::source::Source;
 use crate::backend::cells;
+use crate::compat::{Clause, Clauses};
 use crate::deparse::state_function;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, StateForm, is_comparable, is_shippable_grouped, state_form};
 use crate::types::is_builtin;
+
+/// The clauses that a query may have whose groups are made elsewhere.
+const HANDLED: &[Clause] = &[
+    Clause::Aggregate,
+    Clause::GroupBy,
+    Clause::Having,
+    Clause::FunctionalDependency,
+    Clause::GroupEntry,
+    // PostgreSQL applies these to the finished groups.
+    Clause::Window,
+    Clause::SetReturning,
+    Clause::Distinct,
+    Clause::DistinctOn,
+    Clause::OrderBy,
+    Clause::Limit,
+    Clause::WithTies,
+    // These are computed apart from the relation.
+    Clause::With,
+    Clause::RecursiveWith,
+    Clause::WritingWith,
+    Clause::SubSelect,
+];
 
 /// What is sent for a grouped leaf; all expressions are over its source.
 pub struct Grouping {
@@ -88,6 +111,9 @@ unsafe fn by_clauses(
         }
         if !(*root).rowMarks.is_null() {
             return no("rows are locked");
+        }
+        if !Clauses::of_query(query).are_among(HANDLED) {
+            return no("it has a clause that is not known to go with groups of other nodes");
         }
         let relids = source.relids();
         let mut made = Grouping {
