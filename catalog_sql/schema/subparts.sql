@@ -142,7 +142,8 @@ CREATE FUNCTION shardman.partition_options(relid regclass) RETURNS text[]
 COMMENT ON FUNCTION shardman.partition_options(regclass) IS 'the options partition_by and partition_bounds of CREATE TABLE that make the ranges of a table again, numbered anew';
 
 CREATE FUNCTION shardman.restored_ranges(leaves oid[]) RETURNS text[]
-    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO'
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE
+    SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
     AS $$
         SELECT ARRAY[(SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = p.partrelid AND attnum = p.partattrs[0]),
                      '{' || coalesce(string_agg(format('{%s,%s}', b.bound[1], b.bound[2]), ',' ORDER BY length(c.relname), c.relname) FILTER (WHERE c.oid IS NOT NULL), '') || '}']

@@ -3,6 +3,7 @@
 
 -- Constants in the definitions that these functions print are read back exactly.
 ALTER FUNCTION shardman.schema_views(oid[]) SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3;
+ALTER FUNCTION shardman.restored_ranges(oid[]) SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 ALTER FUNCTION shardman.index_differences(oid, oid, name) SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 
 CREATE FUNCTION shardman.verify(relation regclass DEFAULT NULL, effort double precision DEFAULT 0.5)

@@ -74,10 +74,13 @@ pub use before::before_utility;
 pub use broadcast::{is_broadcasting, rows_here};
 pub use conversion::{Change, convert_together, put_aside, replace_old, storage_of};
 pub use deferral::{check_deferred, defer_constraints};
+pub use dependents::refuse as refuse_dependents;
 pub use distribute::check_session;
 pub use fences::{is_leaf_schema, leaf_by_hand, relation_of, table_of_index};
 pub use flip::Flip;
-pub use foreign_keys::{enforce_from_now_on, fence_referenced, refuse_reference_from_outside};
+pub use foreign_keys::{
+    enforce, enforce_from_now_on, fence_referenced, refuse_reference_from_outside,
+};
 pub use generated::run_generated;
 pub use keep_off::keep_off;
 pub use key_expression::type_of as type_of_key_expression;

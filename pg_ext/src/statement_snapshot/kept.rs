@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::ffi::{CStr, c_void};
 
 use cluster::txn::SnapshotName;
+use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
 use super::exchange::exchange_snapshot;
@@ -155,26 +156,34 @@ pub unsafe fn after_start(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
             && is_node_session()
         {
             let checking = &mut (*state.cast::<pg_sys::LockRowsState>()).lr_epqstate;
-            checking.plan = unconditional(checking.plan, (*estate).es_query_cxt);
+            let plan = PgMemoryContexts::For((*estate).es_query_cxt).switch_to(|_| {
+                let plan = pg_sys::copyObjectImpl(checking.plan.cast()).cast();
+                drop_conditions(plan);
+                plan
+            });
+            checking.plan = plan;
         }
     }
     Ok(())
 }
 
 /// PostgreSQL looks at the conditions again once it has locked a newer version of a row. The
-/// only condition here is the place of the old one. This plan returns the row at hand.
-unsafe fn unconditional(
-    plan: *mut pg_sys::Plan,
-    context: pg_sys::MemoryContext,
-) -> *mut pg_sys::Plan {
-    // SAFETY: the scan of one relation, of whatever kind, begins as every scan does.
+/// only condition here is the place of the old one, so the plan is made to return the row at hand.
+///
+/// SAFETY: `plan` is null, or the caller's own copy of a plan that reads a partition by ctid.
+unsafe fn drop_conditions(plan: *mut pg_sys::Plan) {
+    use pg_sys::NodeTag::{T_Append, T_SeqScan, T_TidScan};
+    // SAFETY: the cast follows the tag, and a SeqScan has no fields but those that a TidScan begins with.
     unsafe {
-        let scan: *mut pg_sys::SeqScan =
-            pg_sys::MemoryContextAllocZero(context, size_of::<pg_sys::SeqScan>()).cast();
-        (*scan).scan = *plan.cast::<pg_sys::Scan>();
-        (*scan).scan.plan.type_ = pg_sys::NodeTag::T_SeqScan;
-        (*scan).scan.plan.qual = std::ptr::null_mut();
-        scan.cast()
+        let Some(node) = plan.as_mut() else { return };
+        node.qual = std::ptr::null_mut();
+        match node.type_ {
+            T_TidScan => node.type_ = T_SeqScan,
+            // A partition with ranges has a scan for each.
+            T_Append => elements((*plan.cast::<pg_sys::Append>()).appendplans)
+                .for_each(|scan| drop_conditions(scan)),
+            _ => drop_conditions(node.lefttree),
+        }
     }
 }
 

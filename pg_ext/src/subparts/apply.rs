@@ -7,8 +7,9 @@ use pgrx::prelude::*;
 
 use super::catalog;
 use crate::catalog::{ActingAs, ShardedTable, owner_name, owner_of, registry};
-use crate::ddl::{OwnWork, SchemaRights, enforce_from_now_on, tablespace_clause};
+use crate::ddl::{OwnWork, SchemaRights, enforce, enforce_from_now_on, tablespace_clause};
 use crate::report::Report;
+use crate::statement_snapshot::LatestHere;
 
 /// Changes the partitions that are here, and what the node knows of them.
 pub fn apply(table: TableId, change: &SubpartChange) -> Result<(), Report> {
@@ -57,8 +58,13 @@ fn change_leaf(
     statements.iter().try_for_each(|sql| Spi::run(sql))?;
     rights.give_back()?;
     match change {
-        // What is attached has kept them.
         SubpartChange::Create(_) => enforce_from_now_on(table.rel, leaf.partition.0),
+        // A detached range lacks the foreign keys that were added meanwhile, which may be newer than
+        // the transaction's snapshot.
+        SubpartChange::Attach(_) => {
+            let _latest = LatestHere::begin();
+            enforce(table.rel, Some(leaf.partition.0))
+        }
         _ => Ok(()),
     }
 }

@@ -5,10 +5,12 @@ use std::cmp::Ordering;
 use std::ffi::{CStr, CString};
 
 use cluster::sharding::{Range, RequestedRanges, SecondLevel, Subpart};
+use fdw::TransmissionModes;
 use pgrx::prelude::*;
 
 use crate::catalog::printed_name;
 use crate::ddl::needs_upgrade;
+use crate::lists::text;
 use crate::report::Report;
 
 /// The column of the ranges.
@@ -74,6 +76,50 @@ pub fn one_more(
         )));
     }
     Ok(Subpart { number, name: None, range, is_detached: false })
+}
+
+/// The value of an expression for the column `name`, as text that reads back exactly; `None` for NULL.
+///
+/// # Safety
+/// `bound` is an expression of the grammar.
+pub unsafe fn evaluated(
+    rel: pg_sys::Oid,
+    name: &str,
+    bound: *mut pg_sys::Node,
+) -> Result<Option<String>, Report> {
+    let column = Column::of(rel, name)?;
+    // SAFETY: guarded calls on a copy of the expression. What `evaluate_expr` returns is a constant.
+    unsafe {
+        let state = pg_sys::make_parsestate(std::ptr::null_mut());
+        let place = pg_sys::ParseExprKind::EXPR_KIND_PARTITION_BOUND;
+        let given =
+            pg_sys::transformExpr(state, pg_sys::copyObjectImpl(bound.cast()).cast(), place);
+        let assigned = pg_sys::coerce_to_target_type(
+            state,
+            given,
+            pg_sys::exprType(given),
+            column.type_oid,
+            column.typmod,
+            pg_sys::CoercionContext::COERCION_ASSIGNMENT,
+            pg_sys::CoercionForm::COERCE_IMPLICIT_CAST,
+            -1,
+        );
+        // Without such a cast, as from text to a date, the column's type reads the value's text.
+        let value = if assigned.is_null() { given } else { assigned };
+        pg_sys::assign_expr_collations(state, value);
+        let kind = pg_sys::exprType(value);
+        let value = pg_sys::evaluate_expr(value.cast(), kind, -1, pg_sys::InvalidOid);
+        let value = &*value.cast::<pg_sys::Const>();
+        if value.constisnull {
+            return Ok(None);
+        }
+        let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+        pg_sys::getTypeOutputInfo(kind, &mut output, &mut is_varlena);
+        let modes = TransmissionModes::enter(None);
+        let printed = text(pg_sys::OidOutputFunctionCall(output, value.constvalue));
+        modes.leave();
+        Ok(Some(printed))
+    }
 }
 
 impl Column {

@@ -7,7 +7,7 @@ use cluster::sharding::{Range, Subpart};
 use pgrx::pg_sys::{Node, NodeTag, Oid, RangeVar};
 use pgrx::prelude::*;
 
-use super::bounds::one_more;
+use super::bounds::{evaluated, one_more};
 use super::{catalog, change};
 use crate::catalog::{plans, registry};
 use crate::ddl::{is_upgraded, relation_of};
@@ -49,7 +49,7 @@ pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<boo
             return Ok(true);
         }
         let number = level.subparts.iter().map(|it| it.number + 1).max().unwrap_or(0);
-        let subpart = one_more(rel, &level, number, &range_of(create.partbound)?)?;
+        let subpart = one_more(rel, &level, number, &range_of(rel, create.partbound)?)?;
         change::everywhere(table, SubpartChange::Create(Subpart { name: Some(name), ..subpart }))?;
     }
     Ok(true)
@@ -74,7 +74,9 @@ pub unsafe fn alter_partition(statement: *mut pg_sys::AlterTableStmt) -> Result<
         match found {
             None => return Ok(false),
             Some((rel, number)) if partition.bound.is_null() => change::detach(rel, number)?,
-            Some((rel, number)) => change::attach(rel, number, Some(range_of(partition.bound)?))?,
+            Some((rel, number)) => {
+                change::attach(rel, number, Some(range_of(rel, partition.bound)?))?
+            }
         }
     }
     Ok(true)
@@ -136,12 +138,12 @@ unsafe fn find(name: *mut RangeVar) -> Result<Option<(Oid, i32)>, Report> {
     Ok(found.map(|found| (Oid::from(found[0] as u32), found[1] as i32)))
 }
 
-/// SAFETY: a valid bound, as the grammar makes it.
-unsafe fn range_of(bound: *mut pg_sys::PartitionBoundSpec) -> Result<Range, Report> {
+/// SAFETY: a valid bound, as the grammar makes it, for the table `rel`, which has ranges.
+unsafe fn range_of(rel: Oid, bound: *mut pg_sys::PartitionBoundSpec) -> Result<Range, Report> {
     // SAFETY: the caller's; lists of expressions, empty for other bounds than ranges.
     unsafe {
         let one = |list, open| match elements::<Node>(list).collect::<Vec<_>>()[..] {
-            [value] => value_of(value, open),
+            [value] => value_of(rel, value, open),
             _ => Err(only_bounds()),
         };
         Ok(Range {
@@ -154,23 +156,16 @@ unsafe fn range_of(bound: *mut pg_sys::PartitionBoundSpec) -> Result<Range, Repo
 /// A bound as text; none if it is the word `open`.
 ///
 /// SAFETY: an expression of the grammar.
-unsafe fn value_of(value: *mut Node, open: &str) -> Result<Option<String>, Report> {
-    // SAFETY: the caller's; guarded calls on a copy; an expression that is evaluated is a constant.
+unsafe fn value_of(rel: Oid, value: *mut Node, open: &str) -> Result<Option<String>, Report> {
+    // SAFETY: the caller's; the cast follows the tag.
     unsafe {
         if (*value).type_ == NodeTag::T_ColumnRef
             && text(pg_sys::NameListToString((*value.cast::<pg_sys::ColumnRef>()).fields)) == open
         {
             return Ok(None);
         }
-        let state = pg_sys::make_parsestate(std::ptr::null_mut());
-        let kind = pg_sys::ParseExprKind::EXPR_KIND_PARTITION_BOUND;
-        let value = pg_sys::transformExpr(state, pg_sys::copyObjectImpl(value.cast()).cast(), kind);
-        let value =
-            pg_sys::coerce_to_specific_type(state, value, pg_sys::TEXTOID, c"FOR VALUES".as_ptr());
-        pg_sys::assign_expr_collations(state, value);
-        let value = &*pg_sys::evaluate_expr(value.cast(), pg_sys::TEXTOID, -1, pg_sys::InvalidOid)
-            .cast::<pg_sys::Const>();
-        String::from_datum(value.constvalue, value.constisnull).map(Some).ok_or_else(only_bounds)
+        let column = catalog::range_column(rel)?.unwrap_or_default();
+        evaluated(rel, &column, value)?.map(Some).ok_or_else(only_bounds)
     }
 }
 

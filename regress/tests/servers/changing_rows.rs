@@ -71,6 +71,33 @@ fn a_writer_that_waited_for_a_moved_row_gets_a_serialization_failure() -> anyhow
 }
 
 #[test]
+fn a_writer_follows_a_changed_row_of_a_table_with_ranges() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let first = cluster.session(1)?;
+    first.run(
+        "CREATE TABLE t (id int, day int, note text)
+             WITH (distributed_by = 'id', num_parts = 3, partition_by = 'day', partition_bounds = '{{0,10},{10,20}}')",
+    )?;
+    let id = key_on_node(&cluster, "t", 2)?;
+    for writer in [
+        "WITH gone AS (DELETE FROM t WHERE day = 15 RETURNING *)
+         INSERT INTO t SELECT id, 16, note FROM gone RETURNING note",
+        "UPDATE t SET day = 16 WHERE day = 15 AND random() < 2 RETURNING note",
+        "SELECT note FROM t WHERE day = 15 AND random() < 2 ORDER BY id LIMIT 1 FOR UPDATE",
+    ] {
+        // Both rows have the same ctid.
+        first.run(&format!(
+            "TRUNCATE t; INSERT INTO t VALUES ({id}, 5, 'other'), ({id}, 15, 'old')"
+        ))?;
+        first.run("BEGIN; UPDATE t SET note = 'new' WHERE day = 15")?;
+        let outcome = while_it_waits(&cluster, (3, 2), writer, || first.run("COMMIT"))?;
+        assert_eq!(outcome?, [[Some("new".to_owned())]], "{writer}");
+        assert_eq!(first.value("SELECT string_agg(note, ' ' ORDER BY day) FROM t")?, "other new");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_replicated_row_that_is_being_changed_keeps_its_partners() -> anyhow::Result<()> {
     /// Holds a statement up after it has taken its snapshot here, and before it asks other nodes.
     const PAUSE: &str = "(SELECT pg_advisory_xact_lock_shared(1)) IS NOT NULL";

@@ -497,3 +497,53 @@ fn truncate_empties_the_ranges_of_all_nodes() -> anyhow::Result<()> {
     assert_eq!(one.integer(count)?, 0);
     Ok(())
 }
+
+#[test]
+fn an_attached_range_gets_the_foreign_keys_that_it_has_missed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE currency (id int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE sale (shop int, day int, currency int) PARTITION BY RANGE (day)
+             WITH (distributed_by = 'shop', num_parts = 2);
+         CREATE TABLE early PARTITION OF sale FOR VALUES FROM (0) TO (10);
+         INSERT INTO sale SELECT shop, 1, 99 FROM generate_series(1, 6) AS shop",
+    )?;
+    session.run("ALTER TABLE sale DETACH PARTITION early")?;
+    session.run("ALTER TABLE sale ADD FOREIGN KEY (currency) REFERENCES currency")?;
+    let attach = "ALTER TABLE sale ATTACH PARTITION early FOR VALUES FROM (0) TO (10)";
+    refused(&session, attach, "23503")?;
+    session.run("INSERT INTO currency VALUES (99)")?;
+    session.run(attach)?;
+    for shop in 1..=6 {
+        refused(&session, &format!("INSERT INTO sale VALUES ({shop}, 2, 98)"), "23503")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_bound_has_the_value_of_its_expression_under_any_settings() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    // India's abbreviation is read back as Israel's.
+    session.run(
+        "SET datestyle = 'SQL, DMY'; SET timezone = 'Asia/Kolkata'; SET extra_float_digits = -5",
+    )?;
+    for (kind, bound) in [
+        ("timestamptz", "'2026-03-02 00:00+05:30'::timestamptz"),
+        ("float8", "1 / 3::float8"),
+        ("int", "39.6"),
+    ] {
+        session.run(&format!(
+            "CREATE TABLE t (id int, r {kind}) PARTITION BY RANGE (r) WITH (distributed_by = 'id', num_parts = 2);
+             CREATE TABLE late PARTITION OF t FOR VALUES FROM ({bound}) TO (maxvalue);
+             INSERT INTO t SELECT id, {bound} FROM generate_series(1, 6) AS id"
+        ))?;
+        let is_exact = format!(
+            "SELECT lower_bound::{kind} = ({bound})::{kind} FROM shardman.subparts WHERE rel = 't'::regclass"
+        );
+        assert_eq!(session.value(&is_exact)?, "t", "{bound}");
+        session.run("DROP TABLE t")?;
+    }
+    Ok(())
+}
