@@ -44,7 +44,13 @@ pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
              UNION ALL
              SELECT pg_catalog.format('Publication %I has table %s.', p.pubname, r.prrelid::pg_catalog.regclass)
              FROM pg_catalog.pg_publication_rel AS r JOIN pg_catalog.pg_publication AS p ON p.oid OPERATOR(pg_catalog.=) r.prpubid
-             WHERE r.prrelid OPERATOR(pg_catalog.=) ANY ($1)) AS o",
+             WHERE r.prrelid OPERATOR(pg_catalog.=) ANY ($1)
+             UNION ALL
+             SELECT pg_catalog.format('Constraint trigger %I on table %s is declared FROM table %s.', g.tgname,
+                                      g.tgrelid::pg_catalog.regclass, g.tgconstrrelid::pg_catalog.regclass)
+             FROM pg_catalog.pg_trigger AS g
+             WHERE g.tgconstrrelid OPERATOR(pg_catalog.=) ANY ($1) AND g.tgrelid OPERATOR(pg_catalog.<>) ALL ($1)
+               AND NOT g.tgisinternal AND g.tgparentid OPERATOR(pg_catalog.=) 0::pg_catalog.oid) AS o",
         &[rels.into(), takes_views.into()],
     )?;
     match obstacle {

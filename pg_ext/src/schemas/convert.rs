@@ -78,6 +78,7 @@ pub fn views_over(tables: &[pg_sys::Oid], refused: String) -> Result<Vec<String>
             .detail(obstacle)
             .hint("Drop what is in the way, and make it again afterwards."));
     }
+    crate::ddl::refuse_dependents(tables.to_vec(), true)?;
     let views = plans::look_up::<Vec<String>>("SELECT shardman.schema_views($1)", &asked)?;
     Ok(views.unwrap_or_default())
 }

@@ -50,7 +50,9 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
                      FROM pg_type AS b WHERE b.oid = t.typbasetype)
                  || coalesce(' DEFAULT ' || pg_get_expr(t.typdefaultbin, 0), '')
                  || CASE WHEN t.typnotnull THEN ' NOT NULL' ELSE '' END
-                 || coalesce((SELECT string_agg(format(' CONSTRAINT %I %s', k.conname, pg_get_constraintdef(k.oid)), '' ORDER BY k.conname)
+                 -- Only ALTER DOMAIN takes NOT VALID.
+                 || coalesce((SELECT string_agg(format('%s CONSTRAINT %I %s', CASE WHEN NOT k.convalidated THEN format('; ALTER DOMAIN %s ADD', w.identity) END,
+                                                       k.conname, pg_get_constraintdef(k.oid)), '' ORDER BY k.convalidated DESC, k.conname)
                               FROM pg_constraint AS k WHERE k.contypid = t.oid AND k.contype = 'c'), '')
              WHEN 'c' THEN
                  (SELECT format('CREATE TYPE %s AS (%s)', w.identity,

@@ -147,3 +147,48 @@ fn rows_that_are_written_meanwhile_are_kept_whatever_the_types_of_the_key() -> a
 fn is_to_be_repeated(error: &anyhow::Error) -> bool {
     regress::db_error(error).is_some_and(|error| RETRYABLE.contains(&error.code().code()))
 }
+
+#[test]
+fn no_trigger_or_publication_goes_with_a_table_that_is_made_anew() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE watcher (id int); CREATE TABLE ordinary (id int);
+         CREATE TABLE sharded (id int PRIMARY KEY, n int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE SCHEMA tenant CREATE TABLE own (id int);
+         CREATE FUNCTION watch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'",
+    )?;
+    let is_refused = |change: &str, reason: &str| -> anyhow::Result<()> {
+        let error = session.failure(change)?;
+        assert_eq!(error.code().code(), "2BP01", "{change}: {error:?}");
+        assert!(error.detail().is_some_and(|it| it.contains(reason)), "{change}: {error:?}");
+        Ok(())
+    };
+    for (table, change) in [
+        ("sharded", "ALTER TABLE sharded SET (num_parts = 3)"),
+        ("ordinary", "SELECT shardman.distribute_table('ordinary', 'id', 2)"),
+        ("tenant.own", "SELECT shardman.distribute_schema('tenant')"),
+    ] {
+        session.run(&format!(
+            "CREATE CONSTRAINT TRIGGER tied AFTER UPDATE ON watcher FROM {table} FOR EACH ROW EXECUTE FUNCTION watch()"
+        ))?;
+        is_refused(change, "trigger tied")?;
+        session.run("DROP TRIGGER tied ON watcher")?;
+    }
+    session.run("CREATE PUBLICATION news FOR TABLE tenant.own")?;
+    is_refused("SELECT shardman.distribute_schema('tenant')", "Publication news")
+}
+
+#[test]
+fn a_domain_comes_along_with_a_constraint_that_is_not_valid() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE DOMAIN amount AS int CONSTRAINT positive CHECK (VALUE > 0);
+         ALTER DOMAIN amount ADD CONSTRAINT lucky CHECK (VALUE <> 13) NOT VALID;
+         CREATE TABLE t (id int, n amount) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    let constraints = "SELECT string_agg(conname || ' ' || convalidated, ', ' ORDER BY conname)
+                       FROM pg_constraint WHERE contypid = 'amount'::regtype";
+    assert_eq!(cluster.session(2)?.value(constraints)?, "lucky false, positive true");
+    Ok(())
+}
