@@ -101,6 +101,9 @@ pub unsafe fn evaluate(
 
 /// Starts it within the statement that `estate` runs: same snapshot, same flags.
 ///
+/// Its AFTER triggers are queued for the end of that statement, when all nodes have changed their rows.
+/// A queue of its own would also take the events that other nodes report meanwhile, and lose them.
+///
 /// # Safety
 /// As [`plan`]; `estate`'s query context is current.
 pub unsafe fn start(
@@ -122,7 +125,7 @@ pub unsafe fn start(
             (*estate).es_instrument,
         );
         let explains = (*estate).es_top_eflags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32;
-        raw::standard_ExecutorStart(query, explains);
+        raw::standard_ExecutorStart(query, explains | pg_sys::EXEC_FLAG_SKIP_TRIGGERS as i32);
         if matches!((*query).operation, CmdType::CMD_UPDATE | CmdType::CMD_MERGE)
             && let Some(map) = crate::cluster_map::map()
         {
@@ -132,8 +135,7 @@ pub unsafe fn start(
     }
 }
 
-/// The next row. At the end what is deferred to the end of a statement is done,
-/// and changed rows are counted to the outer statement.
+/// The next row. At the end changed rows are counted to the outer statement.
 ///
 /// # Safety
 /// `query` was started by [`start`] for `outer`.

@@ -58,6 +58,7 @@ mod one_node_data;
 mod one_snapshot;
 mod only_keyword;
 mod operations;
+mod other_nodes_rows;
 mod portable;
 mod privileges;
 mod progress;

@@ -1,0 +1,64 @@
+//! What a statement does with rows of other nodes, it does through whichever node it comes.
+
+use regress::TestCluster;
+
+#[test]
+fn after_triggers_fire_for_all_rows_once_all_are_changed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE t (id int PRIMARY KEY, n int) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE other (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE seen (id int, total int) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT g, 0 FROM generate_series(1, 12) AS g;
+         INSERT INTO other SELECT generate_series(1, 12);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO seen SELECT new.id, sum(n) FROM t; RETURN NULL; END';
+         CREATE TRIGGER note AFTER UPDATE ON t FOR EACH ROW EXECUTE FUNCTION note()",
+    )?;
+    let mut total = 0;
+    for statement in [
+        "UPDATE t SET n = n + 1 FROM other WHERE other.id = t.id",
+        "UPDATE t SET n = n + 1 FROM other WHERE other.id = t.id RETURNING t.*",
+        "MERGE INTO t USING other ON other.id = t.id WHEN MATCHED THEN UPDATE SET n = n + 1",
+    ] {
+        for node in 1..=3 {
+            let session = cluster.session(node)?;
+            session.run(statement)?;
+            total += 12;
+            let seen = format!("SELECT count(DISTINCT id) FROM seen WHERE total = {total}");
+            assert_eq!(session.integer(&seen)?, 12, "through node {node}: {statement}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn truncate_runs_no_action_of_another_nodes_own_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated); INSERT INTO r VALUES (1)")?;
+    two.run(
+        "CREATE TABLE own (id int REFERENCES r ON DELETE CASCADE); INSERT INTO own VALUES (1)",
+    )?;
+    let error = one.failure("TRUNCATE r")?;
+    assert_eq!(error.code().code(), "0A000", "{error:?}");
+    assert!(error.detail().is_some_and(|it| it.contains("own")), "{error:?}");
+    assert_eq!(two.integer("SELECT count(*) FROM own")?, 1);
+    two.run("TRUNCATE r, own")?;
+    assert_eq!(one.integer("SELECT count(*) FROM r")?, 0);
+    Ok(())
+}
+
+#[test]
+fn rows_that_a_volatile_condition_rejects_stay_unlocked() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 12);
+         CREATE FUNCTION is_first(id int) RETURNS boolean LANGUAGE plpgsql AS 'BEGIN RETURN id = 1; END'",
+    )?;
+    one.run("BEGIN; SELECT FROM t WHERE is_first(id) FOR UPDATE")?;
+    assert_eq!(two.rows("SELECT id FROM t FOR UPDATE SKIP LOCKED")?.len(), 11);
+    Ok(())
+}
