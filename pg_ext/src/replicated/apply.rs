@@ -19,6 +19,7 @@ use pgrx::prelude::*;
 use super::by_content::Found;
 use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
+use super::referrers::refuse_truncate_for_own_table;
 use super::{epoch, standing};
 use crate::catalog::{ActingAs, no_such_table, printed_name, registry};
 use crate::compat;
@@ -122,6 +123,9 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
     unsafe {
         let relation = pg_sys::table_open(table.rel, pg_sys::RowExclusiveLock as i32);
         let empties = changes.first() == Some(&Change::Truncate.code());
+        if empties && checks == Checks::All {
+            refuse_truncate_for_own_table(table.rel)?;
+        }
         // Entries of a log are made while others wait for their turn to commit,
         // whom a lock on the whole table would keep from it.
         let done = if empties && table.log.is_none() && can_be_truncated(table.rel)? {

@@ -3,11 +3,12 @@
 //! Each node runs their actions for its own rows when it applies the changes of the replicated table. So a change
 //! of a key has to reach it as an update, and a deletion as a deletion.
 
+use cluster::sharding::{MOVING_SCHEMA, REPLICA_SCHEMA};
 use fdw::session::{Call, Everywhere};
 use pgrx::prelude::*;
 
 use super::ship::needs_all_nodes;
-use crate::catalog::{plans, printed_name};
+use crate::catalog::{plans, printed_name, registry};
 use crate::lists::text;
 use crate::report::Report;
 
@@ -47,6 +48,31 @@ pub fn refuse_actions(rel: pg_sys::Oid, nodes: &[cluster::NodeId]) -> Result<(),
     )
     .detail(format!("Other nodes could not tell updated rows from deleted ones, and foreign key constraint \"{constraint}\" has an ON DELETE or ON UPDATE action."))
     .hint("Change the key in a statement of its own, whose triggers and functions do not write the table."))
+}
+
+/// Refuses another node's TRUNCATE if a table of this node alone references the table. That node could neither
+/// see the foreign key nor empty the table, and here the rows would be deleted, with the key's action.
+pub fn refuse_truncate_for_own_table(rel: pg_sys::Oid) -> Result<(), Report> {
+    let own = plans::look_up::<pg_sys::Oid>(
+        "SELECT c.oid FROM pg_catalog.pg_constraint AS k
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.conrelid
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND NOT c.relispartition
+           AND c.oid OPERATOR(pg_catalog.<>) ALL ($2) AND n.nspname OPERATOR(pg_catalog.<>) ALL ($3)
+         ORDER BY 1 LIMIT 1",
+        &[rel.into(), registry()?.relations().into(), vec![MOVING_SCHEMA, REPLICA_SCHEMA].into()],
+    )?;
+    let Some(own) = own else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot truncate a table referenced in a foreign key constraint",
+    )
+    .detail(format!(
+        "Table {}, which only one node has, references {}.",
+        printed_name(own),
+        printed_name(rel)
+    ))
+    .hint("Truncate both tables through that node, or use DELETE."))
 }
 
 /// The columns that they reference.
