@@ -1,8 +1,8 @@
 //! When the rows of SELECT … FOR UPDATE and its like are locked.
 //!
 //! If all rows that a scan reads are returned, the scan locks them as it reads: no further
-//! message. If a LIMIT, a join or a sub-select leaves some out, the scan reads without locks
-//! and PostgreSQL's LockRows has each row locked that is returned (`modify::locking`), at the
+//! message. If a LIMIT, a join, a sub-select or a volatile condition leaves some out, the scan reads without
+//! locks and PostgreSQL's LockRows has each row locked that is returned (`modify::locking`), at the
 //! cost of a round trip for each. PostgreSQL asks before there are paths to look at, and
 //! does not say for which query; so that is decided once for the whole statement.
 #![allow(unsafe_code)]
@@ -65,7 +65,10 @@ unsafe extern "C-unwind" fn look(node: *mut Node, context: *mut c_void) -> bool 
         });
         found.leaves_rows_out |= !query.limitCount.is_null()
             || !query.limitOffset.is_null()
-            || (!query.rowMarks.is_null() && (query.hasSubLinks || !is_one_relation));
+            || (!query.rowMarks.is_null()
+                && (query.hasSubLinks
+                    || !is_one_relation
+                    || pg_sys::contain_volatile_functions(query.jointree.cast())));
         pg_sys::query_tree_walker(node.cast(), Some(look), context, 0)
     }
 }
