@@ -7,6 +7,7 @@ use cluster::sharding::TableDefinition;
 use pgrx::prelude::*;
 
 use super::OwnWork;
+use super::dependents::without_default_rights;
 use super::flip::Flip;
 use super::hide::Hidden;
 use super::schema_rights::SchemaRights;
@@ -54,9 +55,13 @@ pub fn make_foreign_leaves(definition: &TableDefinition, rel: pg_sys::Oid) -> Re
 }
 
 /// What hangs on the parent besides columns, keys and indexes. For a copy: on
-/// the node where the table was created it is there already.
+/// the node where the table was created it is there already. The copy gets the rights of the
+/// definition, whatever default privileges this node has.
 pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
+    without_default_rights(&definition.qualified_name())?
+        .iter()
+        .try_for_each(|sql| Spi::run(sql))?;
     definition.column_settings.iter().try_for_each(|sql| Spi::run(sql))?;
     let of_sequences = definition.sequences.iter().flat_map(|sequence| &sequence.attachments);
     of_sequences.into_iter().try_for_each(|sql| Spi::run(sql))?;

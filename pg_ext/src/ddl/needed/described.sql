@@ -293,6 +293,18 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
     FROM wanted AS w
          JOIN pg_constraint AS k ON w.class = 'pg_constraint'::regclass AND k.oid = w.id AND k.contype = 'f' AND k.conparentid = 0
          JOIN pg_class AS c ON c.oid = k.conrelid),
+-- What decides how a view is written.
+of_view(id, sql) AS (
+    SELECT d.id, s.sql
+    FROM described AS d
+         CROSS JOIN LATERAL (
+             SELECT format('ALTER VIEW %s ALTER COLUMN %I SET DEFAULT %s', d.identity, a.attname, pg_get_expr(f.adbin, f.adrelid))
+             FROM pg_attrdef AS f JOIN pg_attribute AS a ON a.attrelid = f.adrelid AND a.attnum = f.adnum WHERE f.adrelid = d.id
+             UNION ALL
+             SELECT pg_get_ruledef(r.oid) FROM pg_rewrite AS r WHERE r.ev_class = d.id AND r.rulename <> '_RETURN'
+             UNION ALL
+             SELECT pg_get_triggerdef(t.oid) FROM pg_trigger AS t WHERE t.tgrelid = d.id) AS s(sql)
+    WHERE d.kind = 'VIEW'),
 -- Rights, of those roles that the server has.
 granted(class, id, sql) AS (
     SELECT d.class, d.id,
@@ -319,6 +331,7 @@ SELECT json_agg(json_build_array(d.class::bigint, d.id::bigint, json_build_objec
                          'owner', CASE WHEN d.kind NOT IN ('SCHEMA', 'SERVER', 'OPERATOR FAMILY', 'OPERATOR CLASS') THEN pg_get_userbyid(d.owner) END,
                          'definition', d.statements,
                          'attachments', coalesce(g.sql, '{}')
+                             || ARRAY(SELECT v.sql FROM of_view AS v WHERE d.kind = 'VIEW' AND v.id = d.id ORDER BY 1)
                              || ARRAY(SELECT format('COMMENT ON %s %s IS %L', d.kind, d.identity, c) FROM obj_description(d.id, d.class::regclass::name) AS c
                                       WHERE c IS NOT NULL AND d.kind NOT IN ('EXTENSION', 'TABLE', 'DEFAULT PRIVILEGES')))))::text
 FROM described AS d LEFT JOIN granted AS g USING (class, id)

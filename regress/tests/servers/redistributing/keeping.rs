@@ -192,3 +192,31 @@ fn a_domain_comes_along_with_a_constraint_that_is_not_valid() -> anyhow::Result<
     assert_eq!(cluster.session(2)?.value(constraints)?, "lucky false, positive true");
     Ok(())
 }
+
+#[test]
+fn a_distributed_schema_has_the_same_rights_and_views_on_every_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE SCHEMA shop;
+         CREATE TABLE shop.item (id serial PRIMARY KEY, n int);
+         CREATE VIEW shop.shown AS SELECT * FROM shop.item;
+         CREATE FUNCTION shop.add() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO shop.item (n) VALUES (2 * new.n); RETURN new; END';
+         CREATE TRIGGER add INSTEAD OF INSERT ON shop.shown FOR EACH ROW EXECUTE FUNCTION shop.add();
+         CREATE RULE keep AS ON DELETE TO shop.shown DO INSTEAD NOTHING;
+         ALTER VIEW shop.shown ALTER n SET DEFAULT 4;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA shop GRANT SELECT ON TABLES TO PUBLIC;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA shop GRANT USAGE ON SEQUENCES TO PUBLIC",
+    )?;
+    one.run("SELECT shardman.distribute_schema('shop')")?;
+    let two = cluster.session(2)?;
+    two.run("INSERT INTO shop.shown DEFAULT VALUES; DELETE FROM shop.shown")?;
+    for node in [&one, &two] {
+        assert_eq!(node.integer("SELECT n FROM shop.item")?, 8);
+        let is_open = "SELECT has_table_privilege('public', 'shop.item', 'SELECT')
+                           OR has_sequence_privilege('public', 'shop.item_id_seq', 'USAGE')";
+        assert_eq!(node.value(is_open)?, "f");
+    }
+    Ok(())
+}
