@@ -251,27 +251,34 @@ impl Applier {
         Ok(true)
     }
 
-    /// Brings entries about in one transaction.
+    /// Brings entries about in one transaction, up to the first that needs a later schema: the change of
+    /// the schema waits for those before it.
     fn apply(&mut self, entries: Vec<(RowLogPosition, Accepted)>) -> Result<(), Report> {
-        let Some((last, _)) = entries.last() else { return Ok(()) };
-        let last = *last;
+        if entries.is_empty() {
+            return Ok(());
+        }
         self.slot.busy_since.store(gate::now(), Ordering::Release);
-        in_transaction(|| {
+        let (last, obstacle) = in_transaction(|| {
+            let (mut last, mut obstacle) = (None, None);
             for (at, accepted) in &entries {
                 if accepted.settled == Settled::Committed {
+                    obstacle = missing_schema(accepted)?;
+                    if obstacle.is_some() {
+                        break;
+                    }
                     make(accepted)?;
                 }
-                // Only the last is of use.
-                if *at == last {
-                    position::note(self.log, *at)?;
-                }
+                last = Some(*at);
             }
-            Ok(())
+            last.map(|last| position::note(self.log, last)).transpose()?;
+            Ok((last, obstacle))
         })?;
         self.slot.busy_since.store(0, Ordering::Release);
-        memory::advance(self.log, last);
-        self.seen = self.seen.max(last);
-        Ok(())
+        if let Some(last) = last {
+            memory::advance(self.log, last);
+            self.seen = self.seen.max(last);
+        }
+        obstacle.map_or(Ok(()), |why| Err(not_yet(why)))
     }
 
     /// Tells the log how far this node is, for good.
@@ -326,24 +333,31 @@ fn flush_wal() {
     unsafe { pg_sys::XLogFlush(if is_page_empty { next - header } else { next }) };
 }
 
+/// Why an entry has to wait for a change of the schema, if it has to.
+fn missing_schema(accepted: &Accepted) -> Result<Option<&'static str>, Report> {
+    for (table, _) in buffer::pieces(&accepted.part.changes.0)? {
+        let footprint = accepted.part.footprint.tables.iter().find(|it| it.table == table);
+        match registry()?.replicated(table) {
+            None if table > last_table_id()? => {
+                return Ok(Some("A table of the entry has not been made here."));
+            }
+            Some(known) if footprint.is_some_and(|it| it.shape > known.shape) => {
+                return Ok(Some("A table of the entry is to be changed here first."));
+            }
+            _ => {}
+        }
+    }
+    Ok(None)
+}
+
 /// Makes the changes of an entry, each table's as its owner. An entry is a transaction:
 /// constraints that can be deferred hold at its end, and need not before.
 fn make(accepted: &Accepted) -> Result<(), Report> {
     defer_constraints();
     let mut last_owner = None;
     for (table, bytes) in buffer::pieces(&accepted.part.changes.0)? {
-        let footprint = accepted.part.footprint.tables.iter().find(|it| it.table == table);
-        let known = registry()?.replicated(table);
-        let Some(known) = known else {
-            if table <= last_table_id()? {
-                // It was dropped since.
-                continue;
-            }
-            return Err(not_yet("A table of the entry has not been made here."));
-        };
-        if footprint.is_some_and(|it| it.shape > known.shape) {
-            return Err(not_yet("A table of the entry is to be changed here first."));
-        }
+        // A table that is not here was dropped since.
+        let Some(known) = registry()?.replicated(table) else { continue };
         let owner = owner_of(known.rel);
         last_owner = Some(owner);
         let _acting = ActingAs::user(owner);

@@ -326,3 +326,26 @@ fn a_majority_is_enough_and_a_node_that_was_away_catches_up() -> anyhow::Result<
     assert_eq!(one.integer("SELECT count(*) FROM t")?, 22);
     Ok(())
 }
+
+#[test]
+fn a_node_catches_up_with_entries_from_before_and_after_a_schema_change() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let one = cluster.session(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    one.run("CREATE TABLE t (id integer PRIMARY KEY) WITH (replicated, log = 'l')")?;
+    let has_state = |state: &str| {
+        eventually(&format!("node 3 is {state}"), BOUND, || {
+            Ok((one.value("SELECT state FROM shardman.nodes WHERE id = 3")? == state).then_some(()))
+        })
+    };
+    cluster.on_node("kill", 3)?;
+    has_state("down")?;
+    one.run("INSERT INTO t VALUES (1)")?;
+    one.run("ALTER TABLE t ADD COLUMN n integer")?;
+    one.run("INSERT INTO t VALUES (2, 20)")?;
+    cluster.on_node("start", 3)?;
+    has_state("active")?;
+    let rows = "SELECT string_agg(t::text, ' ' ORDER BY id) FROM t";
+    assert_eq!(cluster.session(3)?.value(rows)?, "(1,) (2,20)");
+    Ok(())
+}
