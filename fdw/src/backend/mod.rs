@@ -2,6 +2,7 @@
 //! attributes. No decisions here.
 
 mod attributes;
+mod functions;
 mod interrupts;
 mod lists;
 mod memory;
@@ -10,6 +11,7 @@ mod strings;
 mod tuples;
 
 pub use attributes::{Attribute, attributes};
+pub use functions::own_function;
 pub use interrupts::{check_for_interrupts, interrupts_would_be_processed};
 pub use lists::{cells, int_list, ints, list_of, oids};
 pub use memory::{ContextGuard, tuple_context};

@@ -46,19 +46,7 @@ pub struct RemoteQuery<'a> {
 /// again and stops the aggregate before its final function. `None` if the
 /// extension is not here.
 pub fn state_function() -> Option<pg_sys::Oid> {
-    // SAFETY: guarded look-ups; the list and its strings are made here.
-    let oid = unsafe {
-        if pg_sys::get_namespace_oid(c"shardman".as_ptr(), true) == pg_sys::InvalidOid {
-            return None;
-        }
-        let mut name = null_mut();
-        for part in [c"shardman", c"partial_state"] {
-            name = pg_sys::lappend(name, pg_sys::makeString(pg_sys::pstrdup(part.as_ptr())).cast());
-        }
-        let arguments = [pg_sys::ANYOID];
-        pg_sys::LookupFuncName(name, 1, arguments.as_ptr(), true)
-    };
-    (oid != pg_sys::InvalidOid).then_some(oid)
+    crate::backend::own_function(c"partial_state", &[pg_sys::ANYOID])
 }
 
 /// The SQL and, in `parameters`, what its `$n` stand for.

@@ -23,7 +23,7 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
     unsafe {
         // The body of a function would be printed as `RETURN x`, which is no statement.
         (*query).isReturn = false;
-        fold_keys(query.cast(), null_mut());
+        adapt_outputs(query.cast(), null_mut());
         order_assignments(query.cast(), null_mut());
         if sorts_by_hidden_column(query) {
             qualify(query);
@@ -35,18 +35,28 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
     }
 }
 
-/// Has constants that are sorted or grouped by computed here: `ORDER BY (- 6)` would mean an output.
+/// Has constants that are sorted or grouped by computed here: `ORDER BY (- 6)` would mean an output. And
+/// takes the domain off values that were read first: the other node may lack it, or would check them again.
 #[pgrx::pg_guard]
-unsafe extern "C-unwind" fn fold_keys(node: *mut Node, context: *mut c_void) -> bool {
+unsafe extern "C-unwind" fn adapt_outputs(node: *mut Node, context: *mut c_void) -> bool {
     if node.is_null() {
         return false;
     }
     // SAFETY: the cast follows the tag; the query is the caller's own copy; guarded.
     unsafe {
         if (*node).type_ != NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(fold_keys), context);
+            return pg_sys::expression_tree_walker(node, Some(adapt_outputs), context);
         }
         let query: *mut Query = node.cast();
+        for entry in cells::<TargetEntry>((*query).targetList) {
+            // The parser makes a value one of a domain with another node, CoerceToDomain.
+            let relabelled = (*entry).expr.cast::<pg_sys::RelabelType>();
+            if (*(*entry).expr).type_ == NodeTag::T_RelabelType
+                && pg_sys::get_typtype((*relabelled).resulttype) as u8 == pg_sys::TYPTYPE_DOMAIN
+            {
+                (*entry).expr = (*relabelled).arg;
+            }
+        }
         let keys = cells::<TargetEntry>((*query).targetList);
         for entry in keys.filter(|entry| (**entry).ressortgroupref != 0) {
             let expression: *mut Node = (*entry).expr.cast();
@@ -57,7 +67,7 @@ unsafe extern "C-unwind" fn fold_keys(node: *mut Node, context: *mut c_void) -> 
                 }
             }
         }
-        pg_sys::query_tree_walker(query, Some(fold_keys), context, 0)
+        pg_sys::query_tree_walker(query, Some(adapt_outputs), context, 0)
     }
 }
 

@@ -18,10 +18,10 @@ use super::drawn::draw_with_source;
 use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
 use super::rows::{node, select_from};
-use crate::backend::{cells, parameter, string_node};
+use crate::backend::{cells, list_of, own_function, parameter, string_node};
 use crate::compat;
 use crate::error::Error;
-use crate::types::is_builtin;
+use crate::types::{find_within, is_builtin};
 
 /// Parameters of a client have smaller numbers: 65535 is the protocol's last.
 pub const FIRST: i32 = 1 << 20;
@@ -159,6 +159,8 @@ struct Column {
     collation: pg_sys::Oid,
     /// What travels.
     sent: pg_sys::Oid,
+    /// What prints the value, if a cast to text could round it.
+    printer: Option<pg_sys::Oid>,
     array: pg_sys::Oid,
     /// Otherwise there is no array of its values.
     is_read: bool,
@@ -182,13 +184,23 @@ impl Column {
                     kind,
                     collation,
                     sent: kind,
+                    printer: None,
                     array: own,
                     is_read: true,
                 });
             }
+            // This node would read a null element back as a string.
+            let loses_nulls = own == pg_sys::InvalidOid && !pg_sys::Array_nulls;
+            if loses_nulls || !is_same_text_everywhere(kind) {
+                return None;
+            }
+            let is_float = |it| matches!(it, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID);
+            let printer = match find_within(kind, &is_float) {
+                Some(_) => Some(own_function(c"print_bound", &[pg_sys::ANYELEMENTOID])?),
+                None => None,
+            };
             let (sent, array) = (pg_sys::TEXTOID, pg_sys::TEXTARRAYOID);
-            let column = Column { value, kind, collation, sent, array, is_read: true };
-            is_same_text_everywhere(kind).then_some(column)
+            Some(Column { value, kind, collation, sent, printer, array, is_read: true })
         }
     }
 
@@ -200,7 +212,27 @@ impl Column {
         };
         let (kind, array) = (pg_sys::INT4OID, pg_sys::INT4ARRAYOID);
         let collation = pg_sys::InvalidOid;
-        Column { value, kind, collation, sent: kind, array, is_read: false }
+        Column { value, kind, collation, sent: kind, printer: None, array, is_read: false }
+    }
+
+    /// The value as it travels.
+    ///
+    /// SAFETY: `value` is still valid.
+    unsafe fn sent_value(&self) -> *mut Node {
+        let (text, form) =
+            (pg_sys::DEFAULT_COLLATION_OID, pg_sys::CoercionForm::COERCE_EXPLICIT_CALL);
+        // SAFETY: the caller's; nodes made here; guarded.
+        unsafe {
+            match self.printer {
+                _ if self.sent == self.kind => self.value,
+                Some(printer) => {
+                    let arguments = list_of([self.value]);
+                    pg_sys::makeFuncExpr(printer, self.sent, arguments, text, self.collation, form)
+                        .cast()
+                }
+                None => Column::converted(self.value, self.sent, text),
+            }
+        }
     }
 
     /// `value` as another type, by way of text if it is not that already.
@@ -268,12 +300,7 @@ unsafe fn arrays_of(
                 (*select).targetList = pg_sys::lappend((*select).targetList, output.cast());
                 continue;
             }
-            let text = pg_sys::DEFAULT_COLLATION_OID;
-            let value = if column.sent == column.kind {
-                column.value
-            } else {
-                Column::converted(column.value, column.sent, text)
-            };
+            let value = column.sent_value();
             let argument = pg_sys::makeTargetEntry(value.cast(), 1, null_mut(), false);
             let collation = pg_sys::exprCollation(value);
             let aggregate: *mut pg_sys::Aggref = node(NodeTag::T_Aggref);
@@ -331,6 +358,13 @@ unsafe fn from_parameters(names: *mut List, columns: &[Column], first: i32) -> *
                 (*collate).collOid = column.collation;
                 (*collate).location = -1;
                 value = collate.cast();
+            }
+            // Values of a domain travel as those of its base type, and the query around expects the domain.
+            let declared = pg_sys::exprType(column.value);
+            if declared != column.kind {
+                let form = pg_sys::CoercionForm::COERCE_IMPLICIT_CAST;
+                value = pg_sys::makeRelabelType(value.cast(), declared, -1, column.collation, form)
+                    .cast();
             }
             add_output(select, value.cast(), number, name);
         }
