@@ -98,6 +98,22 @@ fn a_writer_follows_a_changed_row_of_a_table_with_ranges() -> anyhow::Result<()>
 }
 
 #[test]
+fn the_first_rows_are_locked_though_their_primary_keys_change() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let first = cluster.session(1)?;
+    first.run(
+        "CREATE TABLE t (id int, n int, PRIMARY KEY (id, n)) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT id, 5 FROM generate_series(1, 6) AS id",
+    )?;
+    let waits_on = if key_on_node(&cluster, "t", 1)? == 1 { 1 } else { 2 };
+    first.run("BEGIN; UPDATE t SET n = 15")?;
+    let claim = "SELECT id || ':' || n FROM t ORDER BY id LIMIT 2 FOR UPDATE";
+    let locked = while_it_waits(&cluster, (2, waits_on), claim, || first.run("COMMIT"))?;
+    assert_eq!(locked?, [[Some("1:15".to_owned())], [Some("2:15".to_owned())]]);
+    Ok(())
+}
+
+#[test]
 fn a_replicated_row_that_is_being_changed_keeps_its_partners() -> anyhow::Result<()> {
     /// Holds a statement up after it has taken its snapshot here, and before it asks other nodes.
     const PAUSE: &str = "(SELECT pg_advisory_xact_lock_shared(1)) IS NOT NULL";

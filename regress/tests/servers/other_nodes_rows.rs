@@ -7,7 +7,7 @@ fn after_triggers_fire_for_all_rows_once_all_are_changed() -> anyhow::Result<()>
     let cluster = TestCluster::up(3)?;
     cluster.session(1)?.run(
         "CREATE TABLE t (id int PRIMARY KEY, n int) WITH (distributed_by = 'id', num_parts = 3);
-         CREATE TABLE other (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE other (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
          CREATE TABLE seen (id int, total int) WITH (distributed_by = 'id', num_parts = 3);
          INSERT INTO t SELECT g, 0 FROM generate_series(1, 12) AS g;
          INSERT INTO other SELECT generate_series(1, 12);
@@ -60,5 +60,59 @@ fn rows_that_a_volatile_condition_rejects_stay_unlocked() -> anyhow::Result<()> 
     )?;
     one.run("BEGIN; SELECT FROM t WHERE is_first(id) FOR UPDATE")?;
     assert_eq!(two.rows("SELECT id FROM t FOR UPDATE SKIP LOCKED")?.len(), 11);
+    Ok(())
+}
+
+#[test]
+fn values_that_are_read_first_arrive_exactly() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster.session(1)?.run(
+        "CREATE DOMAIN amount AS int CHECK (VALUE > 0);
+         CREATE TABLE t (id int PRIMARY KEY, n amount, floats float8[], words text[])
+             WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE source (LIKE t INCLUDING ALL) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 12);
+         INSERT INTO source SELECT g, g, ARRAY[g / 7::float8], ARRAY['x', NULL] FROM generate_series(1, 12) AS g",
+    )?;
+    let checker = cluster.session(1)?;
+    for (setting, column) in [
+        ("extra_float_digits = 1", "n"),
+        ("extra_float_digits = 0", "floats"),
+        ("array_nulls = off", "words"),
+    ] {
+        let session = cluster.session(3)?;
+        session.run(&format!("SET {setting}"))?;
+        session.run(&format!(
+            "UPDATE t SET {column} = s.{column} FROM source AS s WHERE s.id = 13 - t.id"
+        ))?;
+        let equal = format!(
+            "SELECT count(*) FROM t JOIN source AS s ON s.id = 13 - t.id WHERE t.{column} = s.{column}"
+        );
+        assert_eq!(checker.integer(&equal)?, 12, "{setting}");
+        assert_eq!(session.integer(&equal)?, 12, "{setting}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_locking_cursor_skips_rows_that_its_transaction_has_changed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, n int) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT g, 0 FROM generate_series(1, 12) AS g",
+    )?;
+    for clause in ["FOR UPDATE", "FOR UPDATE SKIP LOCKED"] {
+        session.run(&format!(
+            "BEGIN; DECLARE c CURSOR FOR SELECT id FROM t ORDER BY id LIMIT 2 {clause}"
+        ))?;
+        session.run("UPDATE t SET n = 1 WHERE id <= 6")?;
+        assert_eq!(
+            session.rows("FETCH ALL FROM c")?,
+            [[Some("7".into())], [Some("8".into())]],
+            "{clause}"
+        );
+        session.run("ROLLBACK")?;
+    }
     Ok(())
 }

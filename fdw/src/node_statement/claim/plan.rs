@@ -27,6 +27,20 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// The table whose rows are locked.
+    ///
+    /// # Safety
+    /// `lock` is still valid.
+    pub unsafe fn table(&self) -> pg_sys::Oid {
+        // SAFETY: `claim` takes only queries with one row mark, which is of a table in their range table.
+        unsafe {
+            let mark: *const pg_sys::RowMarkClause =
+                pg_sys::list_nth((*self.lock).rowMarks, 0).cast();
+            let entry = pg_sys::list_nth((*self.lock).rtable, (*mark).rti as i32 - 1);
+            (*entry.cast::<RangeTblEntry>()).relid
+        }
+    }
+
     unsafe fn to_list(&self) -> *mut List {
         // SAFETY: guarded; nodes made here.
         unsafe {
@@ -67,6 +81,7 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
         };
         let handled = [Clause::OrderBy, Clause::Limit, Clause::RowLocks];
         let is_plain = Clauses::of_query(q).are_among(&handled)
+            && (**lock).waitPolicy == pg_sys::LockWaitPolicy::LockWaitSkip
             && !q.limitCount.is_null()
             && q.limitOffset.is_null()
             && table.place == (0, (**lock).rti)

@@ -5,17 +5,19 @@ use std::collections::{HashSet, VecDeque};
 use std::ptr::null_mut;
 use std::rc::Rc;
 
+use cluster::NodeId;
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::super::kept::{Plans, Ready};
 use super::callbacks::ClaimScan;
 use super::plan::Claim;
 use crate::backend::{attributes, cells, text_of};
+use crate::cluster_map;
 use crate::compat::copy_datum;
 use crate::error::{Error, Refusal, SqlState};
 use crate::nested;
 use crate::scan::Evaluated;
-use crate::session::StatementSnapshot;
+use crate::session::{self, Everywhere, StatementSnapshot};
 use crate::types::{EncodingGuard, ParameterWriter};
 
 /// So many more rows are looked at than are wanted: other sessions may hold some.
@@ -114,6 +116,11 @@ impl Running {
                 return Err(Refusal::internal("a claim has lost its queries").into());
             };
             let writer = |at: &i32| ParameterWriter::new(types[*at as usize], context);
+            let snapshot = StatementSnapshot::of(estate);
+            if session::is_a_cursors(estate) {
+                // A cursor looks for rows later, and is not to see what is written meanwhile.
+                Everywhere::open(&other_nodes_of(claim.table())?)?.take(&snapshot)?;
+            }
             let state = Running {
                 writers: claim.key.iter().map(writer).collect(),
                 claim,
@@ -129,7 +136,7 @@ impl Running {
                 look: None,
                 lock: None,
                 plans: Plans::of(plan),
-                _snapshot: StatementSnapshot::of(estate),
+                _snapshot: snapshot,
             };
             (*node).running = PgMemoryContexts::For(context).leak_and_drop_on_delete(state);
         }
@@ -279,15 +286,8 @@ impl Running {
 
     /// The name of the table whose rows are locked.
     pub fn table(&self) -> String {
-        // SAFETY: the plan's own query, which locks rows of one entry; guarded.
-        unsafe {
-            let lock = &*self.claim.lock;
-            let relid = cells::<pg_sys::RowMarkClause>(lock.rowMarks).next().map(|mark| {
-                let entry = pg_sys::list_nth(lock.rtable, (*mark).rti as i32 - 1);
-                (*entry.cast::<pg_sys::RangeTblEntry>()).relid
-            });
-            relid.map(|relid| text_of(pg_sys::get_rel_name(relid))).unwrap_or_default()
-        }
+        // SAFETY: the plan's own claim; a guarded look-up of a table that is locked.
+        unsafe { text_of(pg_sys::get_rel_name(self.claim.table())) }
     }
 
     /// Begins anew.
@@ -298,4 +298,15 @@ impl Running {
         self.candidates.clear();
         self.known.clear();
     }
+}
+
+/// The other nodes that have partitions of a table.
+fn other_nodes_of(table: pg_sys::Oid) -> Result<Vec<NodeId>, Error> {
+    let Some(map) = cluster_map::map() else { return Ok(Vec::new()) };
+    let Some(group) = map.colocation_group(table)? else { return Ok(Vec::new()) };
+    let mut nodes = map.placement(group)?.to_vec();
+    nodes.sort_unstable();
+    nodes.dedup();
+    nodes.retain(|node| Some(*node) != map.local_node());
+    Ok(nodes)
 }
