@@ -203,6 +203,14 @@ impl TableDefinition {
         self.attachments.split_at(self.attachments.iter().take_while(is_check).count())
     }
 
+    /// Whether an attachment creates a trigger that keeps a unique key. Only superusers may name its function.
+    pub fn keeps_unique_key(attachment: &str) -> bool {
+        let call = attachment.rsplit_once(" EXECUTE FUNCTION shardman.keep_unique('");
+        // Within an argument of a user's trigger these words would be followed by more quotes.
+        let argument = call.and_then(|(_, rest)| rest.strip_suffix("')"));
+        attachment.starts_with("CREATE TRIGGER ") && argument.is_some_and(|it| !it.contains('\''))
+    }
+
     /// The key of a sharded table, as the option `distributed_by` takes it.
     pub fn distributed_by(&self) -> String {
         let key = self.partition_key.as_ref();

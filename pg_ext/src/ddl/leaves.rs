@@ -11,7 +11,7 @@ use super::dependents::without_default_rights;
 use super::flip::Flip;
 use super::hide::Hidden;
 use super::schema_rights::SchemaRights;
-use crate::catalog::register_table;
+use crate::catalog::{ActingAs, register_table};
 use crate::membership;
 use crate::replicas;
 use crate::replicated;
@@ -71,7 +71,10 @@ pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
         return Ok(attachments.iter().try_for_each(|sql| Spi::run(sql))?);
     }
     let hidden = Hidden::hide(parent(definition)?)?;
-    attachments.iter().try_for_each(|sql| Spi::run(sql))?;
+    for sql in attachments {
+        let _acting = TableDefinition::keeps_unique_key(sql).then(ActingAs::owner_of_the_catalogs);
+        Spi::run(sql)?;
+    }
     hidden.show()
 }
 

@@ -19,6 +19,7 @@ use cluster::ddl::{NeededObject, NodeCommand};
 use cluster::metadata::{
     DdlPosition, DdlRefusal, MetadataCommand, NodeRecord, NodeState, Outcome, Refusal,
 };
+use cluster::sharding::SequenceDefinition;
 use cluster::{Identity, Mismatch, NodeId, ServerDescription, SystemIdentifier};
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -261,6 +262,8 @@ fn copy_schema(
     for (owner, sequence) in standalone_sequences()? {
         if !sequences.contains(&sequence.sequence_id.to_string()) {
             let what = format!("sequence {}", sequence.qualified_name());
+            // An ordinary table that owns it comes later, and says so itself; or it does not come.
+            let sequence = SequenceDefinition { table: None, ..sequence };
             let made = session.apply(&owner, &NodeCommand::CreateSequence(sequence));
             made.map_err(misses(what))?;
         }

@@ -168,3 +168,24 @@ fn the_password_for_a_newcomer_is_shown_to_nobody() -> anyhow::Result<()> {
     ensure!(!log.contains("open_sesame"), "the log has the password:\n{log}");
     Ok(())
 }
+
+#[test]
+fn a_newcomer_gets_what_an_ordinary_role_has_made() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE account (id int PRIMARY KEY, email text UNIQUE) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO account VALUES (1, 'ann');
+         SET shardman.broadcast_ddl = on;
+         CREATE TABLE own (id int) WITH (is_local);
+         CREATE SEQUENCE own_id_seq;
+         ALTER SEQUENCE own_id_seq OWNED BY own.id",
+    )?;
+    cluster.dev(&["add"])?;
+    let newcomer = cluster.session(3)?;
+    for id in 2..=5 {
+        let error = newcomer.failure(&format!("INSERT INTO account VALUES ({id}, 'ann')"))?;
+        assert_eq!(error.code().code(), "23505", "{error:?}");
+    }
+    assert_eq!(newcomer.value("SELECT pg_get_serial_sequence('own', 'id')")?, "public.own_id_seq");
+    Ok(())
+}
