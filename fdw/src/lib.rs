@@ -45,7 +45,7 @@ pub use error::{
 };
 pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};
-pub use modify::{begin_counting, end_counting, take_up_alone};
+pub use modify::{are_rows_held, begin_counting, end_counting, send_held_rows, take_up_alone};
 pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;
 pub use row_triggers::{FiredBySender, of_description, report, report_rows};

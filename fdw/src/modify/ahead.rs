@@ -5,49 +5,19 @@
 //! owed, and when the plan has no more rows, so that errors are the statement's.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
-use std::ptr::null_mut;
-
-use pgrx::pg_sys::{CmdType, ModifyTableState, NodeTag, Plan, PlanState, TupleTableSlot};
-use pgrx::{PgMemoryContexts, pg_sys};
+use pgrx::pg_sys;
+use pgrx::pg_sys::{CmdType, ModifyTableState, NodeTag, Plan};
 
 use super::private::ModifyPrivate;
-use super::reported;
 use super::state::ModifyState;
 use crate::backend::{attributes, cells};
-use crate::error::{Error, Refusal, SqlState, callback};
+use crate::error::{Error, Refusal, SqlState};
 use crate::row_triggers;
 use crate::session;
 use crate::transport::Ticket;
 
 /// Answers that may be owed for one partition.
 const MOST: usize = 200;
-
-type Fetch = unsafe extern "C-unwind" fn(*mut PlanState) -> *mut TupleTableSlot;
-
-/// A running statement that goes ahead.
-struct Ahead {
-    /// Where its rows come from, and how that is asked.
-    source: *mut PlanState,
-    fetch: Fetch,
-    states: Vec<*mut ModifyState>,
-}
-
-thread_local! {
-    /// All of them. They are in the statements' memory.
-    static RUNNING: RefCell<Vec<*mut Ahead>> = const { RefCell::new(Vec::new()) };
-}
-
-impl Drop for Ahead {
-    fn drop(&mut self) {
-        // Called when the statement's memory goes: never panics.
-        let _ = RUNNING.try_with(|running| {
-            if let Ok(mut running) = running.try_borrow_mut() {
-                running.retain(|it| !std::ptr::eq(*it, self));
-            }
-        });
-    }
-}
 
 /// Whether it is known what becomes of the rows of a partition. Each has to come once: what is
 /// changed twice counts once.
@@ -80,8 +50,11 @@ pub unsafe fn is_possible(
     }
 }
 
-/// SAFETY: a finished plan; casts follow the tags.
-unsafe fn gives_each_row_once(plan: *mut Plan) -> bool {
+/// Whether a plan has no join that could repeat a row.
+///
+/// # Safety
+/// A finished plan.
+pub unsafe fn gives_each_row_once(plan: *mut Plan) -> bool {
     // SAFETY: the caller's.
     unsafe {
         match (*plan).type_ {
@@ -99,56 +72,6 @@ unsafe fn gives_each_row_once(plan: *mut Plan) -> bool {
     }
 }
 
-/// Has the rows of a partition go ahead.
-///
-/// # Safety
-/// [`is_possible`] has said so; `state` is the partition's.
-pub unsafe fn begin(node: *mut ModifyTableState, state: *mut ModifyState) {
-    // SAFETY: per the contract. The plan's nodes are asked through this pointer.
-    unsafe {
-        let source = (*node).ps.lefttree;
-        let known =
-            RUNNING.with_borrow(|all| all.iter().copied().find(|it| (**it).source == source));
-        let ahead = match (known, (*source).ExecProcNode) {
-            (Some(known), _) => known,
-            (None, Some(fetch)) => {
-                let mut home = PgMemoryContexts::For((*(*node).ps.state).es_query_cxt);
-                let made = Ahead { source, fetch, states: Vec::new() };
-                let made = home.leak_and_drop_on_delete(made);
-                RUNNING.with_borrow_mut(|all| all.push(made));
-                (*source).ExecProcNode = Some(next);
-                made
-            }
-            (None, None) => return,
-        };
-        (*ahead).states.push(state);
-        (*state).goes_ahead = true;
-    }
-}
-
-/// The next row of the plan; at the end all answers are there. A plain-old frame.
-unsafe extern "C-unwind" fn next(source: *mut PlanState) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor, for a plan of which `begin` has changed the pointer; no
-    // destructor is live here.
-    unsafe {
-        let ahead =
-            RUNNING.with_borrow(|all| all.iter().copied().find(|it| (**it).source == source));
-        let Some(ahead) = ahead else { return null_mut() };
-        (*source).ExecProcNode = Some((*ahead).fetch);
-        let row = ((*ahead).fetch)(source);
-        // The first call finds out how the next ones are to be made.
-        if let Some(fetch) = (*source).ExecProcNode {
-            (*ahead).fetch = fetch;
-        }
-        (*source).ExecProcNode = Some(next);
-        if row.is_null() || u32::from((*row).tts_flags) & pg_sys::TTS_FLAG_EMPTY != 0 {
-            callback(|| (*ahead).states.iter().try_for_each(|state| (**state).settle()));
-            reported::take_up((*source).state);
-        }
-        row
-    }
-}
-
 impl ModifyState {
     /// Sends the row that was composed.
     pub fn go_ahead(&mut self) -> Result<(), Error> {
@@ -158,7 +81,7 @@ impl ModifyState {
     }
 
     /// Looks at the answers.
-    fn settle(&mut self) -> Result<(), Error> {
+    pub fn settle(&mut self) -> Result<(), Error> {
         let owed: Vec<Ticket> = std::mem::take(&mut self.owed);
         for ticket in owed {
             let reply = session::collect(&self.slot, ticket, &self.one_row)?;

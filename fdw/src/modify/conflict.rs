@@ -87,7 +87,7 @@ pub unsafe fn begin(
         let is_told_apart = fires_triggers
             || !(*node).mt_transition_capture.is_null()
             || !(*node).mt_oc_transition_capture.is_null();
-        let sent = if updates && (is_told_apart || has_row_security((*info).ri_WithCheckOptions)) {
+        let sent = if updates && (is_told_apart || checks_conflicts((*info).ri_WithCheckOptions)) {
             None
         } else {
             let is_guarded = updates && !has_one_row;
@@ -235,14 +235,18 @@ unsafe fn restore(source: *mut pg_sys::PlanState) -> pg_sys::ExecProcNodeMtd {
     away.function
 }
 
-/// Policies for UPDATE look at the row that is there and at what becomes of it.
+/// `WCO_VIEW_CONFLICT_CHECK`, which only newer minor releases have: the row that is there must be in the view.
+pub const VIEW_CONFLICT_CHECK: pg_sys::WCOKind::Type =
+    pg_sys::WCOKind::WCO_RLS_MERGE_DELETE_CHECK + 1;
+
+/// Whether a policy or a view looks at the row that is there, or at what becomes of it before it is written.
 ///
 /// SAFETY: a list of WithCheckOption.
-unsafe fn has_row_security(options: *mut pg_sys::List) -> bool {
-    use pg_sys::WCOKind::{WCO_RLS_CONFLICT_CHECK, WCO_RLS_UPDATE_CHECK};
+unsafe fn checks_conflicts(options: *mut pg_sys::List) -> bool {
+    use pg_sys::WCOKind::{WCO_RLS_INSERT_CHECK, WCO_VIEW_CHECK};
     // SAFETY: the caller's.
     unsafe {
         cells::<pg_sys::WithCheckOption>(options)
-            .any(|o| matches!((*o).kind, WCO_RLS_CONFLICT_CHECK | WCO_RLS_UPDATE_CHECK))
+            .any(|o| !matches!((*o).kind, WCO_VIEW_CHECK | WCO_RLS_INSERT_CHECK))
     }
 }

@@ -20,11 +20,13 @@ mod private;
 mod reported;
 mod resolving;
 mod returning;
+mod source;
 mod state;
 mod transition;
 mod truncate;
 mod update;
 
+pub use buffer::{are_held as are_rows_held, send_before as send_held_rows};
 pub use callbacks::{
     batch_insert, batch_size, begin_insert, begin_modify, delete, end_insert, end_modify, insert,
     update,

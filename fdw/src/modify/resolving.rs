@@ -11,7 +11,7 @@ use std::rc::Rc;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, EState, ModifyTableState, ResultRelInfo, TupleTableSlot};
 
-use super::conflict::Conflict;
+use super::conflict::{Conflict, VIEW_CONFLICT_CHECK};
 use super::insert::collected_in;
 use super::private::ModifyPrivate;
 use super::returning::Returning;
@@ -226,6 +226,11 @@ pub unsafe fn resolve(
         let node = callback(|| resolver(info).map(|resolver| resolver.node));
         let (existing, new) =
             ((*(*info).ri_onConflict).oc_Existing, (*(*info).ri_onConflict).oc_ProjSlot);
+        let has_checks = !(*info).ri_WithCheckOptions.is_null();
+        if has_checks {
+            // Before the user's condition sees the row.
+            raw::ExecWithCheckOptions(VIEW_CONFLICT_CHECK, info, existing, estate);
+        }
         let context = (*node).ps.ps_ExprContext;
         (*context).ecxt_scantuple = existing;
         (*context).ecxt_innertuple = slot;
@@ -238,7 +243,6 @@ pub unsafe fn resolve(
                 return nothing;
             }
         }
-        let has_checks = !(*info).ri_WithCheckOptions.is_null();
         if has_checks {
             raw::ExecWithCheckOptions(
                 pg_sys::WCOKind::WCO_RLS_CONFLICT_CHECK,

@@ -15,6 +15,7 @@ use super::looking_again::{LookingAgain, may_have_changed};
 use super::private::ModifyPrivate;
 use super::resolving::Resolver;
 use super::returning::Returning;
+use super::source::Changed;
 use super::transition::Transition;
 use crate::backend::{Attribute, attributes, bytes_of};
 use crate::deparse::{copy_statement, delete_statement, insert_statement, update_statement};
@@ -88,6 +89,8 @@ pub struct ModifyState {
     /// Rows are sent without waiting for the answers, of which these are owed.
     pub goes_ahead: bool,
     pub owed: Vec<Ticket>,
+    /// Set if a join may repeat rows that have BEFORE triggers here.
+    pub changed: Option<Changed>,
     pub one_row: Statement,
     full_batch: Option<Statement>,
     /// Parameters of the request being composed.
@@ -239,6 +242,7 @@ impl ModifyState {
                 },
                 goes_ahead: false,
                 owed: Vec::new(),
+                changed: None,
                 full_batch: None,
                 wire: Vec::new(),
             };

@@ -10,6 +10,7 @@ use super::ahead;
 use super::conflict::Conflict;
 use super::moving::{belongs_elsewhere, has_changed_range, take_away};
 use super::private::ModifyPrivate;
+use super::source::{self, Changed};
 use super::state::{ModifyState, Shape};
 use super::transition::{self, Transition};
 use crate::compat;
@@ -65,8 +66,18 @@ pub unsafe fn begin(
         })?;
         (*state).watches_ranges = watches_ranges;
         (*info).ri_FdwState = state.cast();
-        if goes_ahead {
-            ahead::begin(node, state);
+        (*state).goes_ahead = goes_ahead;
+        let fires_before = (*info).ri_TrigDesc.as_ref().is_some_and(|triggers| {
+            triggers.trig_update_before_row || triggers.trig_delete_before_row
+        });
+        if ctid.is_some()
+            && fires_before
+            && !ahead::gives_each_row_once((*(*node).ps.lefttree).plan)
+        {
+            (*state).changed = Some(Changed::new());
+        }
+        if goes_ahead || (*state).changed.is_some() {
+            source::watch(node, (*(*info).ri_RelationDesc).rd_id, state);
         }
     }
     Ok(())
@@ -101,6 +112,9 @@ pub unsafe fn one(
         })?;
         if belongs_elsewhere(state, info, slot)? {
             let was_there = take_away(state, info, slot, plan_slot)?;
+            if was_there {
+                state.note_changed(plan_slot)?;
+            }
             return Ok(if was_there { Done::TakenAway } else { Done::Row(null_mut()) });
         }
         state.compose(slot, plan_slot)?;
@@ -113,6 +127,9 @@ pub unsafe fn one(
             Some(returning) => returning.store(&reply.rows, slot)?,
             None => reply.affected() > 0,
         };
+        if is_there {
+            state.note_changed(plan_slot)?;
+        }
         Ok(match is_there {
             true if has_changed_range(state, info, slot, plan_slot)? => Done::InOtherRange,
             true => Done::Row(slot),

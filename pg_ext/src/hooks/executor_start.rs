@@ -41,6 +41,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if advisory::are_to_be_looked_after() {
             fdw::callback(|| Ok(advisory::look_after()?));
         }
+        if fdw::are_rows_held() {
+            fdw::callback(|| fdw::send_held_rows((*statement).plannedstmt));
+        }
         // Before anything waits: the statement has its snapshot.
         let was_serving = schema_change::is_serving();
         let has_named_snapshot = statement_snapshot::concerns(statement);

@@ -1,6 +1,8 @@
 //! What a statement does with rows of other nodes, it does through whichever node it comes.
 
-use regress::TestCluster;
+use std::time::Duration;
+
+use regress::{TestCluster, db_error, eventually};
 
 #[test]
 fn after_triggers_fire_for_all_rows_once_all_are_changed() -> anyhow::Result<()> {
@@ -28,6 +30,30 @@ fn after_triggers_fire_for_all_rows_once_all_are_changed() -> anyhow::Result<()>
             let seen = format!("SELECT count(DISTINCT id) FROM seen WHERE total = {total}");
             assert_eq!(session.integer(&seen)?, 12, "through node {node}: {statement}");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn before_triggers_fire_once_for_a_row_that_a_join_repeats() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, n int) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE partner AS SELECT 0 AS n FROM generate_series(1, 3);
+         CREATE TABLE fired (id int);
+         INSERT INTO t SELECT g, 0 FROM generate_series(1, 12) AS g;
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO fired VALUES (old.id); RETURN coalesce(new, old); END';
+         CREATE TRIGGER note BEFORE UPDATE OR DELETE ON t FOR EACH ROW EXECUTE FUNCTION note()",
+    )?;
+    for statement in [
+        "UPDATE t SET n = 0 FROM partner WHERE partner.n = t.n",
+        "DELETE FROM t USING partner WHERE partner.n = t.n",
+    ] {
+        session.run("TRUNCATE fired")?;
+        assert_eq!(session.answer(statement)?.counts, [12], "{statement}");
+        assert_eq!(session.integer("SELECT count(*) FROM fired")?, 12, "{statement}");
     }
     Ok(())
 }
@@ -114,5 +140,67 @@ fn a_locking_cursor_skips_rows_that_its_transaction_has_changed() -> anyhow::Res
         );
         session.run("ROLLBACK")?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_volatile_function_sees_the_rows_that_its_statement_has_inserted() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, n int) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE FUNCTION next() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT count(*) + 1 FROM t); END'",
+    )?;
+    session.run("INSERT INTO t SELECT id, next() FROM generate_series(1, 12) AS id")?;
+    assert_eq!(session.integer("SELECT count(*) FROM t WHERE n = id")?, 12);
+    Ok(())
+}
+
+#[test]
+fn an_upsert_through_a_view_treats_hidden_rows_as_postgresql_does() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    let mut outcomes = Vec::new();
+    // Whether such a row is refused depends on PostgreSQL's minor release.
+    for (table, options) in
+        [("plain", ""), ("sharded", "WITH (distributed_by = 'id', num_parts = 2)")]
+    {
+        session.run(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, n int) {options};
+             INSERT INTO {table} SELECT g, 0 FROM generate_series(1, 6) AS g;
+             CREATE VIEW {table}_view AS SELECT * FROM {table} WHERE n > 0"
+        ))?;
+        let upsert = |id| {
+            let sql = format!(
+                "INSERT INTO {table}_view VALUES ({id}, 1) ON CONFLICT (id) DO UPDATE SET n = 2"
+            );
+            session.run(&sql).map_err(|error| db_error(&error).map(|it| it.code().clone()))
+        };
+        outcomes.push((1..=6).map(upsert).collect::<Vec<_>>());
+    }
+    assert_eq!(outcomes[1], outcomes[0]);
+    Ok(())
+}
+
+#[test]
+fn a_foreign_key_that_missed_a_deletion_is_not_valid_any_more() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated); INSERT INTO r VALUES (1)")?;
+    cluster
+        .session(3)?
+        .run("CREATE TABLE own (id int REFERENCES r); INSERT INTO own VALUES (1)")?;
+    let has_state = |state: &str| {
+        eventually(&format!("node 3 is {state}"), Duration::from_secs(60), || {
+            Ok((one.value("SELECT state FROM shardman.nodes WHERE id = 3")? == state).then_some(()))
+        })
+    };
+    cluster.on_node("stop", 3)?;
+    has_state("down")?;
+    one.run("DELETE FROM r")?;
+    cluster.on_node("start", 3)?;
+    has_state("active")?;
+    let error = cluster.session(3)?.failure("ALTER TABLE own VALIDATE CONSTRAINT own_id_fkey")?;
+    assert_eq!(error.code().code(), "23503", "{error:?}");
     Ok(())
 }
