@@ -9,6 +9,7 @@ use pgrx::prelude::*;
 
 use super::ship::needs_all_nodes;
 use crate::catalog::{plans, printed_name, registry};
+use crate::ddl::set_validated;
 use crate::lists::text;
 use crate::report::Report;
 
@@ -50,19 +51,49 @@ pub fn refuse_actions(rel: pg_sys::Oid, nodes: &[cluster::NodeId]) -> Result<(),
     .hint("Change the key in a statement of its own, whose triggers and functions do not write the table."))
 }
 
+/// A foreign key of a table that this node alone has.
+struct OwnKey {
+    constraint: pg_sys::Oid,
+    table: pg_sys::Oid,
+}
+
+/// Those that reference `rel`.
+fn own_keys(rel: pg_sys::Oid) -> Result<Vec<OwnKey>, Report> {
+    let found = plans::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(
+             SELECT pg_catalog.unnest(ARRAY[k.oid, c.oid]) FROM pg_catalog.pg_constraint AS k
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.conrelid
+                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+             WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND n.nspname OPERATOR(pg_catalog.<>) ALL ($3)
+               AND coalesce(pg_catalog.pg_partition_root(c.oid)::pg_catalog.oid, c.oid) OPERATOR(pg_catalog.<>) ALL ($2))",
+        &[rel.into(), registry()?.relations().into(), vec![MOVING_SCHEMA, REPLICA_SCHEMA].into()],
+    )?;
+    let found = found.unwrap_or_default();
+    Ok(found
+        .as_chunks()
+        .0
+        .iter()
+        .map(|&[constraint, table]| OwnKey { constraint, table })
+        .collect())
+}
+
+/// Marks the foreign keys of this node's own tables as NOT VALID, after rows of `rel` were deleted while the node
+/// was away. The other nodes did not know of these keys, and what has happened to each row is not known here.
+pub fn distrust_own_keys(rel: pg_sys::Oid) -> Result<(), Report> {
+    for OwnKey { constraint, table } in own_keys(rel)? {
+        set_validated(constraint, table, false)?;
+        let (table, referenced) = (printed_name(table), printed_name(rel));
+        warning!(
+            "shardman: the foreign key from {table} to {referenced} is NOT VALID now: referenced rows were deleted while this node was down"
+        );
+    }
+    Ok(())
+}
+
 /// Refuses another node's TRUNCATE if a table of this node alone references the table. That node could neither
 /// see the foreign key nor empty the table, and here the rows would be deleted, with the key's action.
 pub fn refuse_truncate_for_own_table(rel: pg_sys::Oid) -> Result<(), Report> {
-    let own = plans::look_up::<pg_sys::Oid>(
-        "SELECT c.oid FROM pg_catalog.pg_constraint AS k
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.conrelid
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-         WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND NOT c.relispartition
-           AND c.oid OPERATOR(pg_catalog.<>) ALL ($2) AND n.nspname OPERATOR(pg_catalog.<>) ALL ($3)
-         ORDER BY 1 LIMIT 1",
-        &[rel.into(), registry()?.relations().into(), vec![MOVING_SCHEMA, REPLICA_SCHEMA].into()],
-    )?;
-    let Some(own) = own else { return Ok(()) };
+    let Some(own) = own_keys(rel)?.first().map(|key| key.table) else { return Ok(()) };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
         "cannot truncate a table referenced in a foreign key constraint",
