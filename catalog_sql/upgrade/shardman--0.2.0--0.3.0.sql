@@ -261,9 +261,10 @@ CREATE OR REPLACE FUNCTION shardman.describe_managed_roles() RETURNS text[]
         WITH managed AS (
             SELECT r.* FROM pg_authid AS r JOIN pg_auth_members AS m ON m.member = r.oid
             WHERE m.roleid = 'global'::regrole),
-        settings(role, name, value) AS (
-            SELECT m.rolname, split_part(c, '=', 1), substr(c, strpos(c, '=') + 1)
-            FROM managed AS m JOIN pg_db_role_setting AS s ON s.setrole = m.oid AND s.setdatabase = 0,
+        settings(role, is_of_database, name, value) AS (
+            SELECT m.rolname, s.setdatabase <> 0, split_part(c, '=', 1), substr(c, strpos(c, '=') + 1)
+            FROM managed AS m JOIN pg_db_role_setting AS s ON s.setrole = m.oid
+                     AND s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())),
                  unnest(s.setconfig) AS c),
         statements(step, role, sql) AS (
             -- One of that name may be there from an earlier attempt.
@@ -290,7 +291,8 @@ CREATE OR REPLACE FUNCTION shardman.describe_managed_roles() RETURNS text[]
             WHERE g.rolname = 'global' OR g.oid < 16384 OR g.oid IN (SELECT oid FROM managed)
             UNION ALL
             -- Each element of a list is a literal: SET … FROM CURRENT stores any text that the setting accepts.
-            SELECT 4, role, format('ALTER ROLE %I SET %I TO %s', role, name, CASE
+            SELECT 4, role, format('ALTER ROLE %I%s SET %I TO %s', role,
+                       CASE WHEN is_of_database THEN ' IN DATABASE ' || quote_ident(current_database()) END, name, CASE
                        WHEN name IN ('search_path', 'temp_tablespaces', 'local_preload_libraries', 'session_preload_libraries')
                        THEN coalesce((
                            SELECT string_agg(quote_literal(coalesce(replace(e.m[1], '""', '"'),

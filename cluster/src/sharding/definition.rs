@@ -134,6 +134,21 @@ pub struct TableDefinition {
     pub attachments: Vec<String>,
 }
 
+impl ConstraintDefinition {
+    /// Whether it is a check that is NOT VALID.
+    fn is_unchecked(&self) -> bool {
+        self.definition.starts_with("CHECK ") && self.definition.ends_with(NOT_VALID)
+    }
+
+    fn clause(&self) -> String {
+        format!("CONSTRAINT {} {}", quote_identifier(&self.name), self.definition)
+    }
+
+    fn add_statement(&self, table: &str) -> String {
+        format!("ALTER TABLE {table} ADD {}", self.clause())
+    }
+}
+
 impl TableDefinition {
     /// Whether it is an ordinary table with the same rows on every node: it has
     /// neither distribution columns nor leaves.
@@ -154,9 +169,10 @@ impl TableDefinition {
             }
             clause
         });
-        let constraints = self.constraints.iter().map(|constraint| {
-            format!("CONSTRAINT {} {}", quote_identifier(&constraint.name), constraint.definition)
-        });
+        // CREATE TABLE would mark them as valid.
+        let (unchecked, constraints): (Vec<_>, Vec<_>) =
+            self.constraints.iter().partition(|it| it.is_unchecked());
+        let constraints = constraints.into_iter().map(ConstraintDefinition::clause);
         let elements: Vec<_> = columns.chain(constraints).collect();
         let ending = match &self.partition_key {
             Some(key) => format!(" PARTITION BY {key}"),
@@ -171,6 +187,7 @@ impl TableDefinition {
         let indexes = self.indexes.iter().cloned();
         sequences
             .chain([create])
+            .chain(unchecked.into_iter().map(|it| it.add_statement(&self.qualified_name())))
             .chain(owned)
             .chain(indexes)
             .chain(self.attaching.clone())
@@ -181,18 +198,8 @@ impl TableDefinition {
     /// A partition needs those of its parent before it is attached.
     pub fn put_off_checks(mut self) -> Self {
         let (table, is_partition) = (self.qualified_name(), self.attaching.is_some());
-        let late = self.constraints.extract_if(.., |it| {
-            !is_partition
-                && it.definition.starts_with("CHECK ")
-                && it.definition.ends_with(NOT_VALID)
-        });
-        let late = late.map(|it| {
-            format!(
-                "ALTER TABLE {table} ADD CONSTRAINT {} {}",
-                quote_identifier(&it.name),
-                it.definition
-            )
-        });
+        let late = self.constraints.extract_if(.., |it| !is_partition && it.is_unchecked());
+        let late = late.map(|it| it.add_statement(&table));
         self.attachments = late.chain(std::mem::take(&mut self.attachments)).collect();
         self
     }

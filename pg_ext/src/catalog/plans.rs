@@ -44,18 +44,28 @@ pub fn read_latest(
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
 ) -> Result<Vec<Vec<Option<String>>>, Report> {
-    run(query, arguments, Some(source), |table| {
+    // SAFETY: a guarded call, right before the query runs.
+    read_with(&|| unsafe { pg_sys::GetCatalogSnapshot(source) }, query, arguments)
+}
+
+/// The rows of a query as a snapshot sees them, every value as text.
+pub fn read_with(
+    snapshot: &dyn Fn() -> pg_sys::Snapshot,
+    query: &'static str,
+    arguments: &[DatumWithOid<'_>],
+) -> Result<Vec<Vec<Option<String>>>, Report> {
+    run(query, arguments, Some(snapshot), |table| {
         // SAFETY: SPI still holds them.
         table.map(|table| unsafe { collect(table) }).unwrap_or_default()
     })
 }
 
 /// Runs a query with qualified names only, since the user's search_path is in force, and has
-/// `take` look at its rows. With a `source` it only reads, with that catalogue's snapshot.
+/// `take` look at its rows. With a `snapshot` it only reads.
 fn run<R>(
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
-    source: Option<pg_sys::Oid>,
+    snapshot: Option<&dyn Fn() -> pg_sys::Snapshot>,
     take: impl FnOnce(Option<&pg_sys::SPITupleTable>) -> R,
 ) -> Result<R, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -73,12 +83,12 @@ fn run<R>(
             return Err(failed("SPI_connect"));
         }
         let plan = plan(query, arguments)?;
-        let done = match source {
-            Some(source) => pg_sys::SPI_execute_snapshot(
+        let done = match snapshot {
+            Some(snapshot) => pg_sys::SPI_execute_snapshot(
                 plan,
                 values.as_mut_ptr(),
                 nulls.as_ptr(),
-                pg_sys::GetCatalogSnapshot(source),
+                snapshot(),
                 std::ptr::null_mut(),
                 true,
                 false,

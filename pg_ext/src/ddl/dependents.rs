@@ -141,3 +141,21 @@ pub fn without_default_rights(table: &str) -> Result<Vec<String>, Report> {
     )?;
     Ok(statements.unwrap_or_default())
 }
+
+/// Does that on this node alone. Afterwards the rights are noted as on a node without default privileges, so that
+/// the nodes' schemas are equal.
+pub fn take_default_rights(table: &str) -> Result<(), Report> {
+    let statements = without_default_rights(table)?;
+    if statements.is_empty() {
+        return Ok(());
+    }
+    statements.iter().try_for_each(|sql| Spi::run(sql))?;
+    plans::write(
+        "UPDATE pg_catalog.pg_class SET relacl = NULL
+         WHERE oid OPERATOR(pg_catalog.=) ANY (SELECT $1::pg_catalog.regclass::pg_catalog.oid
+                                               UNION ALL SELECT shardman.owned_sequences($1::pg_catalog.regclass))
+           AND relacl OPERATOR(pg_catalog.=) pg_catalog.acldefault(
+                   CASE relkind WHEN 'S' THEN 's' ELSE 'r' END::pg_catalog.\"char\", relowner)",
+        &[table.into()],
+    )
+}

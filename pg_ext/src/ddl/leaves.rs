@@ -7,7 +7,7 @@ use cluster::sharding::TableDefinition;
 use pgrx::prelude::*;
 
 use super::OwnWork;
-use super::dependents::without_default_rights;
+use super::dependents::take_default_rights;
 use super::flip::Flip;
 use super::hide::Hidden;
 use super::schema_rights::SchemaRights;
@@ -59,9 +59,7 @@ pub fn make_foreign_leaves(definition: &TableDefinition, rel: pg_sys::Oid) -> Re
 /// definition, whatever default privileges this node has.
 pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
-    without_default_rights(&definition.qualified_name())?
-        .iter()
-        .try_for_each(|sql| Spi::run(sql))?;
+    take_default_rights(&definition.qualified_name())?;
     definition.column_settings.iter().try_for_each(|sql| Spi::run(sql))?;
     let of_sequences = definition.sequences.iter().flat_map(|sequence| &sequence.attachments);
     of_sequences.into_iter().try_for_each(|sql| Spi::run(sql))?;

@@ -79,7 +79,7 @@ pub use distribute::check_session;
 pub use fences::{is_leaf_schema, leaf_by_hand, relation_of, table_of_index};
 pub use flip::Flip;
 pub use foreign_keys::{
-    enforce, enforce_from_now_on, fence_referenced, refuse_reference_from_outside,
+    enforce, enforce_from_now_on, fence_referenced, refuse_reference_from_outside, set_validated,
 };
 pub use generated::run_generated;
 pub use keep_off::keep_off;
@@ -91,8 +91,8 @@ pub use leaves::{attach, create_from_definition};
 pub use major_upgrade::is_going_on as is_major_upgrade;
 pub use meaning::set as set_setting;
 pub use needed::{
-    ForNewcomer, LIST_OF_OBJECTS, is_about_one_of, needed_for, note_everywhere, objects_everywhere,
-    schema_everywhere,
+    ForNewcomer, LIST_OF_OBJECTS, always, is_about_one_of, needed_for, note_everywhere,
+    objects_everywhere, schema_everywhere,
 };
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};

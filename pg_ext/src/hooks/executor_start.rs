@@ -45,7 +45,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             fdw::callback(|| fdw::send_held_rows((*statement).plannedstmt));
         }
         // Before anything waits: the statement has its snapshot.
-        let was_serving = schema_change::is_serving();
+        let was_serving = schema_change::serves_clients();
         let has_named_snapshot = statement_snapshot::concerns(statement);
         if has_named_snapshot {
             fdw::callback(|| Ok(statement_snapshot::before_checks(statement)?));
@@ -65,7 +65,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && replicated::concerns(statement) {
             fdw::callback(|| Ok(replicated::before_statement(statement)?));
         }
-        if !(was_serving && schema_change::is_serving())
+        if !(was_serving && schema_change::serves_clients())
             && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
             && pg_sys::ParallelWorkerNumber < 0
         {

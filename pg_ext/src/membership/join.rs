@@ -35,7 +35,7 @@ use crate::catalog::{
     ActingAs, Member, definition_of, definition_of_replicated, last_table_id, owner_name,
     qualified_name, registry, standalone_sequences,
 };
-use crate::ddl::{ForNewcomer, LIST_OF_OBJECTS, lock_ddl};
+use crate::ddl::{ForNewcomer, LIST_OF_OBJECTS, always, lock_ddl};
 use crate::replicas;
 use crate::replicated::{self, Copying};
 use crate::report::Report;
@@ -279,10 +279,12 @@ fn copy_schema(
             let made = session.apply(&owner, &NodeCommand::CreateTable(definition));
             made.map_err(misses(format!("table {}", qualified_name(table.rel))))?;
         }
-        if table.log.is_none() && !replicated::is_partitioned(table.rel) {
+        if !replicated::is_partitioned(table.rel) {
             copying.add(session, &owner, table)?;
         }
     }
+    let objects = vec![always("positions of logs", copying.log_positions()?)];
+    session.apply(&current_user(), &NodeCommand::Provide { objects, is_decided: false })?;
     for table in registry.tables() {
         if present.contains(&table.table_id.to_string()) {
             continue;

@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use super::compare::{BATCH_BYTES, each_row_of, hexadecimal};
 use super::key::Key;
 use super::lock_table;
-use crate::catalog::{ActingAs, ReplicatedTable, registry};
+use crate::catalog::{ActingAs, ReplicatedTable, plans, registry};
 use crate::membership::{Dialog, my_identity};
 use crate::node_session::EFFECTIVE_USER;
 use crate::report::Report;
@@ -86,8 +86,23 @@ impl Copying {
         }
         copy.send(session, &batch)?;
         session.rows("COMMIT")?;
-        self.copies.push(copy);
+        // The newcomer takes later changes of a table with a log from that log.
+        if table.log.is_none() {
+            self.copies.push(copy);
+        }
         Ok(())
+    }
+
+    /// Statements that tell the other end which entries of logs are in the rows that [`add`](Self::add) sends.
+    pub fn log_positions(&self) -> Result<Vec<String>, Report> {
+        let statements = plans::read_with(
+            &|| self.snapshot,
+            "SELECT pg_catalog.format('INSERT INTO shardman.row_log_applied VALUES (%s, %s) ON CONFLICT DO NOTHING',
+                                      log_id, pg_catalog.max(position))
+             FROM shardman.row_log_applied GROUP BY log_id",
+            &[],
+        )?;
+        Ok(statements.into_iter().flatten().flatten().collect())
     }
 
     /// Brings all copies nearly up to date, then has writers wait until the

@@ -15,7 +15,7 @@ use super::memory;
 use super::refusal::unexpected;
 use crate::deadlock::give_way;
 use crate::jobs::{end_orphans, in_transaction, outside};
-use crate::membership::my_identity_if_any;
+use crate::membership::{my_identity, my_identity_if_any};
 use crate::report::Report;
 use crate::worker::process::{LastTrouble, has_ended};
 use crate::{catalog, gate, worker};
@@ -75,6 +75,10 @@ impl Launcher {
         self.workers.retain(|_, worker| !has_ended(worker));
         let logs: Vec<_> = view.logs.iter().map(|log| log.id).collect();
         memory::keep(&logs);
+        // A node that joins is given the rows of the tables and the position that goes with them.
+        if in_transaction(is_joining)? {
+            return Ok(());
+        }
         for log in logs {
             if self.workers.contains_key(&log) {
                 continue;
@@ -120,6 +124,11 @@ impl Launcher {
         }
         Ok(())
     }
+}
+
+fn is_joining() -> Result<bool, Report> {
+    let (me, registry) = (my_identity()?.node_id, catalog::registry()?);
+    Ok(registry.member(me).is_none_or(|own| !own.is_active && !own.is_down && !own.is_witness))
 }
 
 /// Clients that a worker waits for, directly or not, and whether each is idle.

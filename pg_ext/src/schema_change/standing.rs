@@ -50,6 +50,8 @@ pub struct Standing {
     lease_until: AtomicU64,
     /// How often a lease has begun after a time without one.
     lease_term: AtomicU64,
+    /// Whether the node is joining, or has failed to: its copies are not whole, and nobody keeps them.
+    is_joining: AtomicU32,
     /// Whether a standby takes the node's place when it is cut off.
     has_standby: AtomicU32,
     /// Until when clients are shut out, in milliseconds of [`gate::now`].
@@ -136,6 +138,22 @@ pub fn is_confirmed() -> bool {
 /// Whether it may do everything: a look at shared memory and at the clock.
 pub fn is_serving() -> bool {
     serving() == Serving::Yes && has_lease() && !is_shut() && !standby::may_lack_commits()
+}
+
+/// The same for clients: a node that joins serves only the member that brings it in.
+pub fn serves_clients() -> bool {
+    is_serving() && !is_joining()
+}
+
+fn is_joining() -> bool {
+    standing().is_some_and(|standing| standing.is_joining.load(Ordering::Acquire) != 0)
+}
+
+/// For the queue: whether the metadata log has this node as one that joins.
+pub fn note_joining(is_joining: bool) {
+    if let Some(standing) = standing() {
+        standing.is_joining.store(is_joining.into(), Ordering::Release);
+    }
 }
 
 /// Whether this node has a standby.
@@ -287,7 +305,7 @@ pub fn begin_to_serve() {
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-    if is_serving() || is_ours() || !crate::in_cluster_database() {
+    if serves_clients() || is_ours() || !crate::in_cluster_database() {
         return Ok(());
     }
     // SAFETY: the caller's; a valid plan whose range table holds RangeTblEntry
@@ -307,7 +325,7 @@ pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
 /// `statement` is a valid utility statement.
 pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> {
     use pg_sys::NodeTag;
-    if is_serving() || is_ours() {
+    if serves_clients() || is_ours() {
         return Ok(());
     }
     // SAFETY: the caller's; each arm casts to the struct that the tag names, and
@@ -352,7 +370,24 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
         .detail(format!("This server is a standby of node {}.", identity.node_id))
         .hint("Connect to a node. With several hosts in the connection string, target_session_attrs=read-write finds one."));
     }
-    if is_managed { wait_until_served() } else { Ok(()) }
+    if is_managed { wait_until_joined().and_then(|()| wait_until_served()) } else { Ok(()) }
+}
+
+/// Waits, bounded, for the end of a join: the node hears of it a moment after the member that has made it.
+fn wait_until_joined() -> Result<(), Report> {
+    let begun = Instant::now();
+    while is_joining() && !is_node_session() {
+        if begun.elapsed() > PATIENCE_CUT_OFF {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+                "this node has not finished joining the cluster",
+            )
+            .detail("Its copies of replicated tables may lack rows.")
+            .hint("Use another node. If shardman.add_node() has failed, call it again."));
+        }
+        wait_a_moment();
+    }
+    Ok(())
 }
 
 /// Whether this server only follows another one.

@@ -189,3 +189,61 @@ fn a_newcomer_gets_what_an_ordinary_role_has_made() -> anyhow::Result<()> {
     assert_eq!(newcomer.value("SELECT pg_get_serial_sequence('own', 'id')")?, "public.own_id_seq");
     Ok(())
 }
+
+#[test]
+fn a_newcomer_gets_the_rows_of_logs_and_whole_definitions() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    cluster
+        .superuser(1)?
+        .run("SELECT shardman.add_log('busy'); SELECT shardman.add_log('quiet')")?;
+    cluster.superuser(1)?.run("ALTER ROLE app IN DATABASE postgres SET work_mem = '5MB'")?;
+    for statement in [
+        "CREATE TYPE mood AS ENUM ('a')",
+        "CREATE TABLE written (id int PRIMARY KEY, mood mood) WITH (replicated, log = 'busy')",
+        "INSERT INTO written VALUES (1, 'a')",
+        "ALTER TYPE mood RENAME VALUE 'a' TO 'b'",
+        "CREATE TABLE filled (id int PRIMARY KEY); INSERT INTO filled VALUES (7)",
+        "SELECT shardman.replicate_table('quiet', 'filled')",
+        "CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id) WITH (replicated)",
+        "CREATE TABLE part PARTITION OF parted DEFAULT; INSERT INTO parted VALUES (1)",
+        "ALTER TABLE parted ADD CONSTRAINT large CHECK (id > 3) NOT VALID",
+        "SET shardman.broadcast_ddl = on",
+        "CREATE VIEW shown AS TABLE filled; GRANT SELECT (id) ON shown TO PUBLIC",
+        "CREATE TABLE own (id int GENERATED ALWAYS AS IDENTITY (START 50)) WITH (is_local)",
+        "CREATE RULE keep AS ON DELETE TO own DO INSTEAD NOTHING",
+    ] {
+        one.run(statement)?;
+    }
+    cluster.dev(&["add"])?;
+    one.run("INSERT INTO written VALUES (2, 'b')")?;
+    let newcomer = cluster.session(3)?;
+    newcomer.run("INSERT INTO own DEFAULT VALUES; DELETE FROM own")?;
+    for (query, wanted) in [
+        ("SELECT string_agg(w::text, ' ' ORDER BY id) FROM written AS w", "(1,b) (2,b)"),
+        ("TABLE filled", "7"),
+        ("SELECT bool_or(convalidated) FROM pg_constraint WHERE conname = 'large'", "f"),
+        ("SELECT has_column_privilege('public', 'shown', 'id', 'SELECT')", "t"),
+        ("TABLE own", "50"),
+        ("SHOW work_mem", "5MB"),
+    ] {
+        assert_eq!(newcomer.value(query)?, wanted, "{query}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_node_that_has_failed_to_join_does_not_answer_from_its_copies() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE DOMAIN amount AS int;
+         CREATE TABLE r (id int PRIMARY KEY, amounts amount[]) WITH (replicated);
+         INSERT INTO r VALUES (1, '{-1}');
+         ALTER DOMAIN amount ADD CHECK (VALUE > 0) NOT VALID",
+    )?;
+    let failure = cluster.dev(&["add"]).expect_err("the new node cannot read the array");
+    assert!(format!("{failure:#}").contains("23514"), "{failure:#}");
+    let error = cluster.session(3)?.failure("SELECT count(*) FROM r")?;
+    assert_eq!(error.code().code(), "57P03", "{error:?}");
+    Ok(())
+}

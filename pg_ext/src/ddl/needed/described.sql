@@ -274,7 +274,13 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
              SELECT ARRAY(SELECT format('%I %s%s', a.attname, format_type(a.atttypid, a.atttypmod), (SELECT ' OPTIONS (' || string_agg(format('%I %L', option_name, option_value), ', ') || ')' FROM pg_options_to_table(a.attfdwoptions)))
                                  || CASE WHEN a.attcollation <> t.typcollation THEN ' COLLATE ' || a.attcollation::regcollation ELSE '' END
                                  || CASE WHEN a.attnotnull THEN ' NOT NULL' ELSE '' END
-                                 || CASE WHEN a.attidentity <> '' THEN format(' GENERATED %s AS IDENTITY', CASE a.attidentity WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END)
+                                 || CASE WHEN a.attidentity <> '' THEN (
+                                             SELECT format(' GENERATED %s AS IDENTITY (START %s INCREMENT %s MINVALUE %s MAXVALUE %s CACHE %s%s)',
+                                                           CASE a.attidentity WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END, s.seqstart, s.seqincrement,
+                                                           s.seqmin, s.seqmax, s.seqcache, CASE WHEN s.seqcycle THEN ' CYCLE' END)
+                                             FROM pg_depend AS o JOIN pg_sequence AS s ON s.seqrelid = o.objid
+                                             WHERE o.classid = 'pg_class'::regclass AND o.refclassid = 'pg_class'::regclass
+                                               AND o.refobjid = c.oid AND o.refobjsubid = a.attnum AND o.deptype = 'i')
                                          WHEN a.attgenerated <> '' THEN format(' GENERATED ALWAYS AS (%s) %s', pg_get_expr(d.adbin, d.adrelid), CASE a.attgenerated WHEN 'v' THEN 'VIRTUAL' ELSE 'STORED' END)
                                          ELSE coalesce(' DEFAULT ' || pg_get_expr(d.adbin, d.adrelid), '') END
                           FROM pg_attribute AS a
@@ -293,18 +299,33 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
     FROM wanted AS w
          JOIN pg_constraint AS k ON w.class = 'pg_constraint'::regclass AND k.oid = w.id AND k.contype = 'f' AND k.conparentid = 0
          JOIN pg_class AS c ON c.oid = k.conrelid),
--- What decides how a view is written.
-of_view(id, sql) AS (
-    SELECT d.id, s.sql
+-- What hangs on a view, and the rules of a table.
+hanging(id, step, sql) AS (
+    SELECT d.id, s.step, s.sql
     FROM described AS d
          CROSS JOIN LATERAL (
-             SELECT format('ALTER VIEW %s ALTER COLUMN %I SET DEFAULT %s', d.identity, a.attname, pg_get_expr(f.adbin, f.adrelid))
-             FROM pg_attrdef AS f JOIN pg_attribute AS a ON a.attrelid = f.adrelid AND a.attnum = f.adnum WHERE f.adrelid = d.id
+             SELECT 1, format('ALTER VIEW %s ALTER COLUMN %I SET DEFAULT %s', d.identity, a.attname, pg_get_expr(f.adbin, f.adrelid))
+             FROM pg_attrdef AS f JOIN pg_attribute AS a ON a.attrelid = f.adrelid AND a.attnum = f.adnum
+             WHERE f.adrelid = d.id AND d.kind = 'VIEW'
              UNION ALL
-             SELECT pg_get_ruledef(r.oid) FROM pg_rewrite AS r WHERE r.ev_class = d.id AND r.rulename <> '_RETURN'
+             SELECT 1, pg_get_triggerdef(t.oid) FROM pg_trigger AS t WHERE t.tgrelid = d.id AND d.kind = 'VIEW'
              UNION ALL
-             SELECT pg_get_triggerdef(t.oid) FROM pg_trigger AS t WHERE t.tgrelid = d.id) AS s(sql)
-    WHERE d.kind = 'VIEW'),
+             SELECT 1, format('COMMENT ON COLUMN %s.%I IS %L', d.identity, a.attname, c)
+             FROM pg_attribute AS a, col_description(a.attrelid, a.attnum) AS c
+             WHERE a.attrelid = d.id AND a.attnum > 0 AND c IS NOT NULL AND d.kind <> 'TABLE'
+             UNION ALL
+             SELECT 1, format('DO %L', format('BEGIN IF %s THEN GRANT %s (%I) ON %s TO %s%s; END IF; END',
+                           CASE g.grantee WHEN 0 THEN 'true' ELSE format('pg_catalog.to_regrole(%L) IS NOT NULL', g.grantee::regrole) END,
+                           g.privilege_type, a.attname, d.identity, CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END,
+                           CASE WHEN g.is_grantable THEN ' WITH GRANT OPTION' END))
+             FROM pg_attribute AS a, aclexplode(a.attacl) AS g WHERE a.attrelid = d.id AND d.kind <> 'TABLE'
+             UNION ALL
+             SELECT 1, pg_get_ruledef(r.oid) FROM pg_rewrite AS r WHERE r.ev_class = d.id AND r.rulename <> '_RETURN'
+             UNION ALL
+             SELECT 2, format('ALTER TABLE %s %s RULE %I', d.identity,
+                              CASE r.ev_enabled WHEN 'D' THEN 'DISABLE' WHEN 'R' THEN 'ENABLE REPLICA' ELSE 'ENABLE ALWAYS' END, r.rulename)
+             FROM pg_rewrite AS r WHERE r.ev_class = d.id AND r.ev_enabled <> 'O') AS s(step, sql)
+    WHERE d.kind IN ('VIEW', 'MATERIALIZED VIEW', 'TABLE')),
 -- Rights, of those roles that the server has.
 granted(class, id, sql) AS (
     SELECT d.class, d.id,
@@ -331,7 +352,7 @@ SELECT json_agg(json_build_array(d.class::bigint, d.id::bigint, json_build_objec
                          'owner', CASE WHEN d.kind NOT IN ('SCHEMA', 'SERVER', 'OPERATOR FAMILY', 'OPERATOR CLASS') THEN pg_get_userbyid(d.owner) END,
                          'definition', d.statements,
                          'attachments', coalesce(g.sql, '{}')
-                             || ARRAY(SELECT v.sql FROM of_view AS v WHERE d.kind = 'VIEW' AND v.id = d.id ORDER BY 1)
+                             || ARRAY(SELECT h.sql FROM hanging AS h WHERE d.class = 'pg_class'::regclass AND h.id = d.id ORDER BY h.step, h.sql)
                              || ARRAY(SELECT format('COMMENT ON %s %s IS %L', d.kind, d.identity, c) FROM obj_description(d.id, d.class::regclass::name) AS c
                                       WHERE c IS NOT NULL AND d.kind NOT IN ('EXTENSION', 'TABLE', 'DEFAULT PRIVILEGES')))))::text
 FROM described AS d LEFT JOIN granted AS g USING (class, id)

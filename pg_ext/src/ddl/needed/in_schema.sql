@@ -14,6 +14,8 @@ FROM (SELECT 'pg_type'::regclass::oid, t.oid
       UNION ALL
       SELECT 'pg_operator'::regclass, oid FROM pg_operator WHERE oprnamespace = $1 AND oprcode <> 0
       UNION ALL
+      SELECT 'pg_default_acl'::regclass, oid FROM pg_default_acl WHERE defaclnamespace = $1
+      UNION ALL
       SELECT 'pg_class'::regclass, oid FROM pg_class WHERE relnamespace = $1 AND relkind = 'v')
      AS o(class, id)
 WHERE NOT EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = o.class AND d.objid = o.id

@@ -6,8 +6,8 @@ use cluster::ddl::{NeededObject, ObjectAddress, with_what_needs};
 use pgrx::prelude::*;
 
 use super::{
-    FOREIGN_KEY, Need, addresses, always, describe, pairs, read, read_needs, relation,
-    with_definitions, with_names_of_the_system,
+    DEFAULT_PRIVILEGES, FOREIGN_KEY, Need, addresses, always, describe, pairs, read, read_needs,
+    relation, with_definitions, with_names_of_the_system,
 };
 use crate::catalog::registry;
 use crate::moving::pins_for_newcomer;
@@ -20,7 +20,7 @@ pub const LIST_OF_OBJECTS: &str = include_str!("common.sql");
 
 /// The catalogues of what acts by itself on statements to come, in order: pg_default_acl and
 /// pg_event_trigger.
-const ACTING: [u32; 2] = [826, 3466];
+const ACTING: [u32; 2] = [DEFAULT_PRIVILEGES, 3466];
 
 type Listed = (u32, u32, String);
 

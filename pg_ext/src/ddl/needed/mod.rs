@@ -60,6 +60,9 @@ fn needed_by_relation(rel: pg_sys::Oid) -> Result<Vec<NeededObject>, Report> {
     with_names_of_the_system(|| needed_by(&[relation(rel)]))
 }
 
+/// The OID of `pg_default_acl`, which the bindings lack.
+const DEFAULT_PRIVILEGES: u32 = 826;
+
 /// Makes what a table needs now on the other nodes. The right to change the schema is held.
 pub fn bring_along(table: pg_sys::Oid) -> Result<(), Report> {
     let objects = needed_by_relation(table)?;
@@ -85,11 +88,15 @@ pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
         if own.is_empty() {
             return Ok(Vec::new());
         }
+        let (defaults, own): (Vec<_>, _) =
+            own.into_iter().partition(|it| it.0 == DEFAULT_PRIVILEGES);
         let needs = read_needs(&own)?;
         let mut made = with_definitions(&needs);
         made.extend(own);
         made.iter().copied().for_each(keep_as_it_is);
-        describe(&made, &needs)
+        // Default privileges come last: what is made before has its own rights.
+        let defaults = describe(&defaults.into_iter().collect(), &[])?;
+        Ok([describe(&made, &needs)?, defaults].concat())
     })?;
     if objects.is_empty() {
         return Ok(());
@@ -106,7 +113,7 @@ pub fn note_everywhere(name: &str, statements: Vec<String>) -> Result<(), Report
 }
 
 /// What is done whatever is there, as the server's own owner.
-fn always(name: &str, definition: Vec<String>) -> NeededObject {
+pub fn always(name: &str, definition: Vec<String>) -> NeededObject {
     let (name, attachments) = (name.to_owned(), Vec::new());
     NeededObject { name, id: None, catalog: None, owner: None, definition, attachments }
 }

@@ -45,6 +45,7 @@ impl Queue {
     pub fn pass(&mut self) -> Result<bool, Report> {
         let Some(identity) = my_identity_if_any()? else {
             // There is no cluster whose schema it could lack.
+            standing::note_joining(false);
             standing::set(Serving::Yes);
             return Ok(false);
         };
@@ -53,6 +54,7 @@ impl Queue {
         let view = watch(self.seen)?;
         let Some(state) = view.state_of(me) else { return Ok(false) };
         self.seen = view.index;
+        standing::note_joining(state == NodeState::Joining);
         if !state.holds_schema() {
             // It will come from a member, as of a certain position, if at all.
             standing::set(Serving::Yes);

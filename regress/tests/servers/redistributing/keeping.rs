@@ -218,5 +218,7 @@ fn a_distributed_schema_has_the_same_rights_and_views_on_every_node() -> anyhow:
                            OR has_sequence_privilege('public', 'shop.item_id_seq', 'USAGE')";
         assert_eq!(node.value(is_open)?, "f");
     }
-    Ok(())
+    two.run("CREATE TABLE shop.later (id int)")?;
+    assert_eq!(one.value("SELECT has_table_privilege('public', 'shop.later', 'SELECT')")?, "t");
+    schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
 }
