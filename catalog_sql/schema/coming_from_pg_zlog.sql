@@ -20,7 +20,7 @@ CREATE FUNCTION shardman.has_pgzlog_metadata() RETURNS boolean
 COMMENT ON FUNCTION shardman.has_pgzlog_metadata() IS 'internal: whether pgzlog_add_cluster() has been called; raises if another user has made its schema';
 
 CREATE FUNCTION shardman.pgzlog_check(cluster text) RETURNS void
-    LANGUAGE plpgsql STRICT VOLATILE PARALLEL UNSAFE SET search_path = pg_catalog, pg_temp
+    LANGUAGE plpgsql STRICT VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$
         DECLARE
             expected uuid;

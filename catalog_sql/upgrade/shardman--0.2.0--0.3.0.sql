@@ -305,3 +305,5 @@ CREATE OR REPLACE FUNCTION shardman.describe_managed_roles() RETURNS text[]
             FROM managed WHERE shobj_description(oid, 'pg_authid') IS NOT NULL)
         SELECT coalesce(array_agg(sql ORDER BY step, role, sql), '{}') FROM statements
     $$;
+
+ALTER FUNCTION shardman.pgzlog_check(text) SECURITY DEFINER;

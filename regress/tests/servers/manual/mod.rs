@@ -31,11 +31,10 @@ fn pages_for_users() -> anyhow::Result<Vec<String>> {
 }
 
 /// A superuser types the lines that contain one of these, and the ordinary role all others.
-const FOR_SUPERUSERS: [&str; 8] = [
+const FOR_SUPERUSERS: [&str; 7] = [
     "CREATE ROLE",
     "paxos_create_group(",
     "pgzlog_add_",
-    "pgzlog_replicate_table(",
     "shardman.add_log(",
     "shardman.health(",
     "shardman.move_schema(",
