@@ -30,7 +30,7 @@ use super::credential::credential;
 use super::describe::describe_this_server;
 use super::dialog::Dialog;
 use super::role::set_credential;
-use super::{my_identity, my_identity_if_any};
+use super::{continued, my_identity, my_identity_if_any};
 use crate::catalog::{
     ActingAs, Member, definition_of, definition_of_replicated, last_table_id, owner_name,
     qualified_name, registry, standalone_sequences,
@@ -52,7 +52,14 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
     let mut session = Dialog::open_node_session(&record)?;
     // Before writers wait.
     let mut others = sessions_with_others()?;
-    let copying = copy_schema(&mut session, record.id, schema.position, &mut others)?;
+    let is_continued = continued::has_tables(&mut session)?;
+    let mut copied = copy_schema(&mut session, record.id, schema.position, &mut others);
+    if is_continued {
+        copied = copied
+            .and_then(|copying| continued::check_schema(&mut session, record.id).map(|()| copying))
+            .map_err(|report| continued::with_way_out(report, record.id));
+    }
+    let copying = copied?;
     let held = copying.finish(&mut session)?;
     propose(MetadataCommand::AdmitNode { node: record.id, token })?;
     replicated::end_writing();

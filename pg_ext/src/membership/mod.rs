@@ -2,6 +2,7 @@
 
 mod address;
 mod address_change;
+mod continued;
 mod create;
 mod credential;
 mod describe;

@@ -233,7 +233,8 @@ fn a_newcomer_gets_the_rows_of_logs_and_whole_definitions() -> anyhow::Result<()
 }
 
 #[test]
-fn a_node_that_has_failed_to_join_does_not_answer_from_its_copies() -> anyhow::Result<()> {
+fn a_node_that_has_failed_to_join_neither_answers_nor_joins_with_an_old_schema()
+-> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     cluster.session(1)?.run(
         "CREATE DOMAIN amount AS int;
@@ -245,5 +246,19 @@ fn a_node_that_has_failed_to_join_does_not_answer_from_its_copies() -> anyhow::R
     assert!(format!("{failure:#}").contains("23514"), "{failure:#}");
     let error = cluster.session(3)?.failure("SELECT count(*) FROM r")?;
     assert_eq!(error.code().code(), "57P03", "{error:?}");
+
+    cluster.session(1)?.run("UPDATE r SET amounts = '{1}'; ALTER TABLE r ADD CHECK (id < 100)")?;
+    let admin = cluster.superuser(1)?;
+    let add = format!("SELECT shardman.add_node('{}')", cluster.superuser_connstr(3));
+    let error = admin.failure(&add)?;
+    assert_eq!(error.message(), "node 3 has missed a schema change since it began to join");
+    assert!(error.hint().is_some_and(|hint| hint.contains("shardman.rm_node(3)")), "{error:?}");
+
+    assert_eq!(admin.value("SELECT shardman.wait_cmd(shardman.rm_node(3))")?, "success");
+    cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+    admin.run(&add)?;
+    let three = cluster.session(3)?;
+    assert_eq!(three.value("SELECT amounts::text FROM r")?, "{1}");
+    assert_eq!(three.failure("INSERT INTO r VALUES (100)")?.code().code(), "23514");
     Ok(())
 }
