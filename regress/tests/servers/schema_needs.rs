@@ -79,8 +79,8 @@ fn what_tables_need_comes_along() -> anyhow::Result<()> {
     schemas_are_equal(&admins)?;
 
     // What is there already is left alone, and a change may need something, too.
-    admins[1].run("CREATE TYPE later AS ENUM ('here')")?;
-    admins[0].run("CREATE TYPE later AS ENUM ('here'); CREATE TYPE last AS ENUM ('there')")?;
+    nodes[1].run("CREATE TYPE later AS ENUM ('here')")?;
+    nodes[0].run("CREATE TYPE later AS ENUM ('here'); CREATE TYPE last AS ENUM ('there')")?;
     nodes[0].run("ALTER TABLE x.t ADD COLUMN l later, ADD COLUMN k last DEFAULT 'there'")?;
     assert_eq!(nodes[1].integer("SELECT count(k) FROM x.t")?, 20);
     // Rows of one node alone decide nothing on another.

@@ -46,11 +46,14 @@ fn find(lists: &[String]) -> Result<ForNewcomer, Report> {
     let own: Vec<Listed> = read(LIST_OF_OBJECTS, &[(!lists.is_empty()).into()])?;
     let common = common(&own, lists)?;
     let managed: Vec<_> = registry()?.relations().into_iter().map(relation).collect();
-    let mut schemas: BTreeSet<_> = managed.iter().map(|(_, rel)| schema_of(*rel)).collect();
+    let (needed, described) = needed_by_tables(&managed, &common)?;
+    let mut schemas: BTreeSet<_> =
+        managed.iter().chain(&needed).chain(&common).filter_map(|it| schema_of(*it)).collect();
     schemas.extend(common.iter().filter(|it| it.0 == pg_sys::NamespaceRelationId.to_u32()));
     schemas.extend(distributed_schemas()?);
 
-    let concerned: Vec<_> = managed.iter().chain(&schemas).chain(&common).copied().collect();
+    let concerned: Vec<_> =
+        managed.iter().chain(&needed).chain(&schemas).chain(&common).copied().collect();
     let mut before_tables: Vec<NeededObject> =
         read(include_str!("roles.sql"), &addresses(&concerned))?;
     // Rights on a schema count also where it is there already, as "public" is.
@@ -62,7 +65,6 @@ fn find(lists: &[String]) -> Result<ForNewcomer, Report> {
     let lent: Vec<(String, String)> = read(include_str!("lent.sql"), &addresses(&concerned))?;
     let (lent, taken_back): (Vec<_>, Vec<_>) = lent.into_iter().unzip();
     before_tables.push(always("rights of owners", lent));
-    let (needed, described) = needed_by_tables(&managed, &common)?;
     before_tables.extend(described);
 
     let roots: Vec<_> = common.iter().copied().collect();
@@ -111,10 +113,18 @@ fn common(own: &[Listed], lists: &[String]) -> Result<BTreeSet<ObjectAddress>, R
     Ok(common.map(|object| (object.0, object.1)).collect())
 }
 
-fn schema_of(rel: u32) -> ObjectAddress {
-    // SAFETY: a syscache look-up.
-    let schema = unsafe { pg_sys::get_rel_namespace(pg_sys::Oid::from(rel)) };
-    (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32())
+/// The schema of a relation, type or function: the owner, who makes it, needs rights there.
+fn schema_of((catalog, id): ObjectAddress) -> Option<ObjectAddress> {
+    let object =
+        pg_sys::ObjectAddress { classId: catalog.into(), objectId: id.into(), objectSubId: 0 };
+    let catalogs =
+        [pg_sys::RelationRelationId, pg_sys::TypeRelationId, pg_sys::ProcedureRelationId];
+    // SAFETY: a syscache look-up, which these catalogues have.
+    let schema = catalogs
+        .contains(&object.classId)
+        .then(|| unsafe { pg_sys::get_object_namespace(&object) })?;
+    (schema.to_u32() != pg_sys::PG_CATALOG_NAMESPACE)
+        .then(|| (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32()))
 }
 
 /// Whatever needs a table that only some nodes have.

@@ -20,8 +20,7 @@ fn replicas_take_over_again_and_again() -> anyhow::Result<()> {
 /// In each round a server is lost with its disk, and an empty one comes in its place.
 fn lose_disks(rounds: u16) -> anyhow::Result<()> {
     let cluster = TestCluster::with_unusual_defaults(3)?;
-    bank(&cluster)?;
-    cluster.superuser(1)?.run(
+    bank(&cluster)?.run(
         "CREATE TABLE person (id int PRIMARY KEY, name text UNIQUE) WITH (distributed_by = 'id', num_parts = 3);
          INSERT INTO person SELECT i, i FROM generate_series(1, 30) AS i",
     )?;
@@ -30,7 +29,7 @@ fn lose_disks(rounds: u16) -> anyhow::Result<()> {
         let [victim, one, other] = [2, 0, 1].map(|place| (round + place) % 3 + 1);
         let through = [one, other].map(|node| cluster.connstr(node));
         let lost = amid_transfers(&through, || LostDisk::of(&cluster, victim))?;
-        let client = cluster.superuser(one)?;
+        let client = cluster.session(one)?;
         // The owner of a table may not read the hidden one of its unique key.
         let (one, other) = (cluster.superuser(one)?, cluster.superuser(other)?);
         // The values of a unique key have gone on, too.
