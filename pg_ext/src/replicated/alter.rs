@@ -1,6 +1,9 @@
 //! What `ALTER TABLE` may do to a replicated table.
 #![allow(unsafe_code)]
 
+use std::ffi::c_char;
+use std::ptr::null_mut;
+
 use pgrx::prelude::*;
 
 use super::definition::TRIGGER_PREFIX;
@@ -72,11 +75,15 @@ pub unsafe fn check_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<bool
                 Alter::AT_AddColumn => {
                     let column: *mut pg_sys::ColumnDef = (*command).def.cast();
                     may_differ |= elements::<pg_sys::Constraint>((*column).constraints)
-                        .any(|constraint| is_computed((*constraint).raw_expr));
+                        .any(|constraint| is_computed((*constraint).raw_expr))
+                        || takes_computed_default_of_type(column);
                 }
                 Alter::AT_AlterColumnType => {
                     let column: *mut pg_sys::ColumnDef = (*command).def.cast();
                     may_differ |= is_computed((*column).raw_default);
+                    if let Some(rel) = relation_of((*statement).relation) {
+                        check_new_key_values(rel, (*command).name, (*column).raw_default)?;
+                    }
                 }
                 _ => {}
             }
@@ -118,6 +125,63 @@ unsafe fn is_computed(expression: *mut pg_sys::Node) -> bool {
                 }
                 _ => true,
             }
+    }
+}
+
+/// Whether a new column has no default, and its type has one that is not immutable.
+///
+/// SAFETY: `column` is valid, as the grammar makes it.
+unsafe fn takes_computed_default_of_type(column: *mut pg_sys::ColumnDef) -> bool {
+    // SAFETY: the caller's; guarded catalogue look-ups.
+    unsafe {
+        let has_own = elements::<pg_sys::Constraint>((*column).constraints)
+            .any(|constraint| (*constraint).contype == pg_sys::ConstrType::CONSTR_DEFAULT);
+        let kind = pg_sys::LookupTypeNameOid(null_mut(), (*column).typeName, true);
+        !has_own
+            && kind != pg_sys::InvalidOid
+            && pg_sys::contain_mutable_functions(pg_sys::get_typdefault(kind))
+    }
+}
+
+/// Refuses a volatile USING expression for a column of the primary key. Rows are sent again by
+/// their keys, so these have to come out equal.
+///
+/// SAFETY: `column` is a string, and `using` null or a valid node of the grammar's.
+unsafe fn check_new_key_values(
+    rel: pg_sys::Oid,
+    column: *const c_char,
+    using: *mut pg_sys::Node,
+) -> Result<(), Report> {
+    // SAFETY: the caller's; guarded calls. The analysis changes its input, so it gets a copy.
+    unsafe {
+        let key = Key::of_table(rel);
+        if using.is_null()
+            || key.index.is_none()
+            || !key.columns.contains(&pg_sys::get_attnum(rel, column))
+        {
+            return Ok(());
+        }
+        let lock = pg_sys::AccessShareLock as i32;
+        let (state, relation) =
+            (pg_sys::make_parsestate(null_mut()), pg_sys::relation_open(rel, lock));
+        let item =
+            pg_sys::addRangeTableEntryForRelation(state, relation, lock, null_mut(), false, true);
+        pg_sys::addNSItemToQuery(state, item, false, true, true);
+        let copy = pg_sys::copyObjectImpl(using.cast()).cast();
+        let value = pg_sys::transformExpr(
+            state,
+            copy,
+            pg_sys::ParseExprKind::EXPR_KIND_ALTER_COL_TRANSFORM,
+        );
+        pg_sys::relation_close(relation, lock);
+        if pg_sys::contain_volatile_functions(value) {
+            return Err(refused(
+                "compute the primary key of a replicated table with a volatile function",
+            )
+            .detail("Each node would come to keys of its own.")
+            .hint("Add a column with that default, then make it the primary key."));
+        }
+        Ok(())
     }
 }
 

@@ -657,3 +657,27 @@ fn nodes_join_and_leave_under_load() -> anyhow::Result<()> {
     assert_eq!(second.integer(differences)?, 0);
     Ok(())
 }
+
+#[test]
+fn values_that_alter_table_draws_are_equal_in_all_copies() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    let differences = "SELECT count(*) FROM shardman.check_replicated('r')";
+    session.run(
+        "CREATE DOMAIN token AS uuid DEFAULT gen_random_uuid();
+         CREATE TABLE r (id int PRIMARY KEY) WITH (replicated);
+         INSERT INTO r VALUES (1), (2)",
+    )?;
+    session.run("ALTER TABLE r ADD t token")?;
+    assert_eq!(session.integer(differences)?, 0);
+
+    let error = session.failure("ALTER TABLE r ALTER id TYPE uuid USING gen_random_uuid()")?;
+    assert_eq!(error.code().code(), "0A000", "{error:?}");
+    session.run("ALTER TABLE r ALTER id TYPE uuid USING md5(r.id::text)::uuid")?;
+    // What the hint says.
+    session.run("ALTER TABLE r ADD k uuid DEFAULT gen_random_uuid()")?;
+    session.run("ALTER TABLE r DROP id, ADD PRIMARY KEY (k)")?;
+    assert_eq!(session.integer(differences)?, 0);
+    assert_eq!(cluster.session(2)?.integer("SELECT count(DISTINCT t) FROM r")?, 2);
+    Ok(())
+}
