@@ -43,7 +43,23 @@ pub unsafe fn is_possible(
         };
         Ok(is_row_known
             && !(*(*node).ps.plan.cast::<pg_sys::ModifyTable>()).partColsUpdated
-            && !(*(*(*node).ps.state).es_plannedstmt).hasModifyingCTE
+            && has_rows_to_itself(node, info)?)
+    }
+}
+
+/// Whether nothing but the statement's triggers can keep a row from being changed: each comes once,
+/// and was locked when it was read.
+///
+/// # Safety
+/// The executor's pointers, of an UPDATE or DELETE.
+pub unsafe fn has_rows_to_itself(
+    node: *mut ModifyTableState,
+    info: *mut pg_sys::ResultRelInfo,
+) -> Result<bool, Error> {
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        let (relation, operation) = ((*info).ri_RelationDesc, (*node).operation);
+        Ok(!(*(*(*node).ps.state).es_plannedstmt).hasModifyingCTE
             && gives_each_row_once((*(*node).ps.lefttree).plan)
             && row_triggers::want_rows_of(relation, operation)?
             && !row_triggers::owner_changes_rows(relation, operation))

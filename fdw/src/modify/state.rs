@@ -88,6 +88,8 @@ pub struct ModifyState {
     pub sole_row_of: *mut pg_sys::EState,
     /// Rows are sent without waiting for the answers, of which these are owed.
     pub goes_ahead: bool,
+    /// A row that is not found has been changed by a BEFORE trigger of the statement.
+    pub must_find_rows: bool,
     pub owed: Vec<Ticket>,
     /// Set if a join may repeat rows that have BEFORE triggers here.
     pub changed: Option<Changed>,
@@ -241,6 +243,7 @@ impl ModifyState {
                     is_kept: true,
                 },
                 goes_ahead: false,
+                must_find_rows: false,
                 owed: Vec::new(),
                 changed: None,
                 full_batch: None,

@@ -70,6 +70,9 @@ pub unsafe fn begin(
         let fires_before = (*info).ri_TrigDesc.as_ref().is_some_and(|triggers| {
             triggers.trig_update_before_row || triggers.trig_delete_before_row
         });
+        (*state).must_find_rows = fires_before
+            && operation == CmdType::CMD_UPDATE
+            && ahead::has_rows_to_itself(node, info)?;
         if ctid.is_some()
             && fires_before
             && !ahead::gives_each_row_once((*(*node).ps.lefttree).plan)
@@ -134,6 +137,9 @@ pub unsafe fn one(
             true if has_changed_range(state, info, slot, plan_slot)? => Done::InOtherRange,
             true => Done::Row(slot),
             false if state.may_have_changed => Done::NotFound,
+            false if state.must_find_rows => {
+                return Err(ahead::modified_by_trigger(state.operation));
+            }
             false => Done::Row(null_mut()),
         })
     }

@@ -59,6 +59,37 @@ fn before_triggers_fire_once_for_a_row_that_a_join_repeats() -> anyhow::Result<(
 }
 
 #[test]
+fn an_update_fails_if_its_before_trigger_has_changed_the_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE ranged (id int, day int, n int) PARTITION BY RANGE (day) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE ranged_0 PARTITION OF ranged FOR VALUES FROM (0) TO (10);
+         CREATE TABLE computed (id int, day int, n int, g int GENERATED ALWAYS AS (n + 1) STORED)
+             WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION interfere() RETURNS trigger LANGUAGE plpgsql AS $$
+             BEGIN
+                 IF pg_trigger_depth() = 1 THEN
+                     EXECUTE format('UPDATE %I SET n = n + 100 WHERE id = $1', TG_ARGV[0]) USING old.id;
+                 END IF;
+                 RETURN new;
+             END $$",
+    )?;
+    for table in ["ranged", "computed"] {
+        session.run(&format!(
+            "INSERT INTO {table} SELECT g, g, 0 FROM generate_series(1, 6) AS g;
+             CREATE TRIGGER interfere BEFORE UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION interfere('{table}')"
+        ))?;
+        for id in 1..=6 {
+            let error =
+                session.failure(&format!("UPDATE {table} SET n = n + 1 WHERE id = {id}"))?;
+            assert_eq!(error.code().code(), "27000", "{table}, {id}: {error:?}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn truncate_runs_no_action_of_another_nodes_own_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
