@@ -15,7 +15,7 @@ use crate::like_users::{self, ORDINARY_ROLE};
 use crate::logs::{self, Tolerated};
 use crate::originals::{self, Kind};
 use crate::places;
-use crate::ports::PortBlock;
+use crate::ports::{PEER_ADDRESS, PortBlock};
 use crate::proxy::Proxy;
 use crate::session::Session;
 use crate::times;
@@ -26,8 +26,6 @@ const COMMAND_BOUND_SECONDS: u32 = 240;
 const START_ATTEMPTS: u32 = 3;
 /// For another run of the same test to end.
 const PORTS_BOUND: Duration = Duration::from_secs(120);
-/// Where proxies listen, each on its server's port.
-const PEER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const LOG_LINES_SHOWN: usize = 40;
 const SUPERUSER: &str = "postgres";
 

@@ -2,7 +2,7 @@
 //! this machine uses at the same time.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 use anyhow::{Context, bail};
 use nix::unistd::Uid;
@@ -12,6 +12,8 @@ const FIRST_PORT: u16 = 21000;
 const BLOCKS: u16 = 400;
 /// Enough for five nodes and some that are added.
 const PORTS_PER_BLOCK: u16 = 10;
+/// Where proxies listen, each on its server's port.
+pub const PEER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// Consecutive ports, ours until this value is dropped.
 pub struct PortBlock {
@@ -50,12 +52,21 @@ impl PortBlock {
 }
 
 fn is_free(port: u16) -> bool {
+    // The socket of an earlier proxy lives on in a child process until that has run its program. So
+    // would one that is bound here, and keep the next proxy from listening.
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        && TcpStream::connect((PEER_ADDRESS, port)).is_err()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_is_not_free_while_a_proxy_listens() {
+        let listener = TcpListener::bind((PEER_ADDRESS, 0)).unwrap();
+        assert!(!is_free(listener.local_addr().unwrap().port()));
+    }
 
     #[test]
     fn blocks_do_not_overlap() {
