@@ -29,7 +29,7 @@ pub use standing::{
     Standing, all_have, begin_to_serve, check_membership, check_query, check_utility, end_to_serve,
     has_standby, identities_had, is_confirmed, is_cut_off, is_serving, is_shut, is_standby,
     lease_term, let_in, may_lack_names, note_new_identity, note_standby, note_version, renew_lease,
-    serves_clients, shut_out, wait_for_names, wait_until_served,
+    serves_clients, shut_out, wait_for_names, wait_for_return, wait_until_served,
 };
 pub use tell::{missing_members, need_every_member, present, tell_all_beside, tell_present};
 pub use token::is_wanted;

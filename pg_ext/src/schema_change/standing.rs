@@ -54,6 +54,8 @@ pub struct Standing {
     is_joining: AtomicU32,
     /// Whether a standby takes the node's place when it is cut off.
     has_standby: AtomicU32,
+    /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`gate::now`].
+    returns_until: AtomicU64,
     /// Until when clients are shut out, in milliseconds of [`gate::now`].
     shut_until: AtomicU64,
     /// The life that the server has begun since its start; 0 if none.
@@ -191,6 +193,22 @@ pub fn is_cut_off() -> bool {
     // A third of the time between the end of the lease and that moment.
     let grace = settings::node_timeout() * 2 / 25;
     gate::now() > until.saturating_add(grace.as_millis() as u64)
+}
+
+/// For the queue: the node is about to ask to be active again.
+pub fn note_return() {
+    if let Some(standing) = standing() {
+        let until = gate::now() + PATIENCE_CUT_OFF.as_millis() as u64;
+        standing.returns_until.store(until, Ordering::Release);
+    }
+}
+
+/// Waits, bounded, for the lease of a node that returns: other nodes list it as active a moment before it has one.
+pub fn wait_for_return() {
+    let until = standing().map_or(0, |it| it.returns_until.load(Ordering::Acquire));
+    while is_cut_off() && gate::now() < until {
+        wait_a_moment();
+    }
 }
 
 /// Shuts clients out for a time: another server may serve in this one's place.

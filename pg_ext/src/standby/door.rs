@@ -12,7 +12,7 @@ use pgrx::prelude::*;
 
 use crate::node_session::is_node_session;
 use crate::report::Report;
-use crate::schema_change::is_shut;
+use crate::schema_change::{is_shut, wait_for_return};
 
 type LoginHook = Option<unsafe extern "C-unwind" fn(port: *mut pg_sys::Port, status: c_int)>;
 
@@ -64,6 +64,12 @@ pub fn refuse_clients() -> Result<(), Report> {
     // SAFETY: reads of backend variables, and a look-up in a transaction.
     let is_client =
         unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND && !pg_sys::superuser() };
+    // SAFETY: reads a backend variable. A transaction's own snapshot would be older than the return.
+    let takes_new_snapshot =
+        unsafe { pg_sys::XactIsoLevel < pg_sys::XACT_REPEATABLE_READ as c_int };
+    if is_client && takes_new_snapshot && !is_node_session() {
+        wait_for_return();
+    }
     if !is_client || is_node_session() || !is_shut() {
         if let Some(was_read_only) = WAS_READ_ONLY.take() {
             // SAFETY: variables of this backend, before its first statement runs.

@@ -80,6 +80,7 @@ impl Queue {
             in_transaction(crate::recovery::forget_overruled_decisions)?;
             shard_map::compare(&own)?;
             replicated::catch_up(&own, || {
+                standing::note_return();
                 propose(MetadataCommand::ReturnNode { node: me, position })
             })?;
         }
