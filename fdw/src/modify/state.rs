@@ -88,9 +88,9 @@ pub struct ModifyState {
     pub sole_row_of: *mut pg_sys::EState,
     /// Rows are sent without waiting for the answers, of which these are owed.
     pub goes_ahead: bool,
+    pub owed: Vec<Ticket>,
     /// A row that is not found has been changed by a BEFORE trigger of the statement.
     pub must_find_rows: bool,
-    pub owed: Vec<Ticket>,
     /// Set if a join may repeat rows that have BEFORE triggers here.
     pub changed: Option<Changed>,
     pub one_row: Statement,

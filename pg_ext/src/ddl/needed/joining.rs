@@ -113,7 +113,7 @@ fn common(own: &[Listed], lists: &[String]) -> Result<BTreeSet<ObjectAddress>, R
     Ok(common.map(|object| (object.0, object.1)).collect())
 }
 
-/// The schema of a relation, type or function: the owner, who makes it, needs rights there.
+/// The schema of a relation, type or function: the role that owns and creates it needs rights there.
 fn schema_of((catalog, id): ObjectAddress) -> Option<ObjectAddress> {
     let object =
         pg_sys::ObjectAddress { classId: catalog.into(), objectId: id.into(), objectSubId: 0 };
