@@ -55,6 +55,7 @@ pub use session::{
     leave_prepared,
 };
 pub use transport::{
-    CHANGED_ROW, CROWDED, ConnectionsLeft, abandon_nodes_if, end_watch, wait_in_kernel, watch,
+    CHANGED_ROW, CROWDED, ConnectionsLeft, Outage, Phase, end_watch, learn_outages_from,
+    wait_in_kernel, watch,
 };
 pub use types::{TransmissionModes, base_type, find_within, is_stored_as_oid};

@@ -41,7 +41,7 @@ static AREAS: [&(dyn Area + Sync); 11] = [
     &sequence::LOCK,
     &replicas::PROGRESS,
     &replicas::LEASES,
-    &crate::recovery::FAILING_OVER,
+    &crate::worker::outages::OUTAGES,
     &standby::UNCONFIRMED,
 ];
 

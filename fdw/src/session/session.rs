@@ -219,6 +219,7 @@ impl Session {
             self.begin()?;
         }
         if self.depth == 0 {
+            self.connection.begin_use();
             self.begin()?;
             self.depth = 1;
             self.transaction += 1;
@@ -253,6 +254,7 @@ impl Session {
         if self.depth != 0 {
             return Err(Refusal::internal("a remote transaction is already open").into());
         }
+        self.connection.begin_use();
         // What an error kept from being sent.
         self.let_riders_off();
         self.tell(properties)

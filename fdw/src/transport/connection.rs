@@ -8,6 +8,7 @@ use bytes::{Buf, BytesMut};
 use postgres_protocol::message::backend::Message;
 use tls::Goodbye;
 
+use super::outage::{Outage, Peer};
 use super::pool::HandedOn;
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet, while_waiting};
@@ -138,11 +139,20 @@ impl Connection {
         is_at_rest && pool::put(server, self.stream.raw_fd(), keys, note)
     }
 
-    /// Names the node at the other end, so that waits for it end when it fails over.
+    /// Names the node at the other end, so that waits for it end when it is marked as down.
     pub fn set_node(&mut self, node: Option<cluster::NodeId>) {
         // The login has been watched without the node.
         super::silence::forget(self.stream.raw_fd());
-        self.stream.node = node;
+        // One that was handed on may be older than the node's outage.
+        let survived = |node| if self.stream.is_own { Outage::of(node).number } else { 0 };
+        self.stream.peer = node.map(|node| Peer { node, survived: survived(node) });
+    }
+
+    /// A remote transaction begins.
+    pub fn begin_use(&mut self) {
+        if let Some(peer) = &mut self.stream.peer {
+            peer.begin_use(Outage::of(peer.node));
+        }
     }
 
     /// What the server has last said of that.

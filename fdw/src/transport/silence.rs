@@ -8,18 +8,18 @@
 //! for too long: that ends the wait, wherever it is.
 //!
 //! A frozen server's machine goes on acknowledging. So the same timer also shuts down connections to
-//! a node whose replicas are being promoted: the failover may need the locks of the waiting transaction.
+//! a node that has been marked as down (`outage`).
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::mem;
 use std::os::fd::RawFd;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::time::Duration;
 
 use cluster::NodeId;
 
+use super::outage::{Outage, Peer};
 use crate::compat;
 
 /// More connections than that and the rest is left to the kernel.
@@ -30,18 +30,13 @@ const NONE: i32 = -1;
 static SOCKETS: [AtomicI32; MOST] = [const { AtomicI32::new(NONE) }; MOST];
 /// The id of the node at the other end of each of [`SOCKETS`]; 0 if it is not known.
 static NODES: [AtomicU32; MOST] = [const { AtomicU32::new(0) }; MOST];
-static IS_ABANDONED: OnceLock<fn(NodeId) -> bool> = OnceLock::new();
+/// Their [`Peer::survived`].
+static SURVIVED: [AtomicU32; MOST] = [const { AtomicU32::new(0) }; MOST];
 /// For how long each may be silent, in milliseconds.
 static LONGEST: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
     static TIMEOUT: Cell<Option<u32>> = const { Cell::new(None) };
-}
-
-/// Has waits for a node end with a lost connection while `is_abandoned` says so. That function is
-/// called in a signal handler. Only the first call has an effect.
-pub fn abandon_nodes_if(is_abandoned: fn(NodeId) -> bool) {
-    IS_ABANDONED.get_or_init(|| is_abandoned);
 }
 
 /// Somebody is about to wait for the other end of a socket. That goes on until
@@ -51,11 +46,12 @@ pub fn watch(socket: RawFd, longest: Duration) {
 }
 
 /// Does what [`watch`] does, for a socket that may lead to a known node.
-pub fn watch_node(socket: RawFd, longest: Duration, node: Option<NodeId>) {
+pub fn watch_node(socket: RawFd, longest: Duration, peer: Option<Peer>) {
     if !SOCKETS.iter().any(|place| place.load(Ordering::Relaxed) == socket) {
         let free = SOCKETS.iter().position(|place| place.load(Ordering::Relaxed) == NONE);
         let Some(free) = free else { return };
-        NODES[free].store(node.map_or(0, |node| node.0), Ordering::Relaxed);
+        NODES[free].store(peer.map_or(0, |peer| peer.node.0), Ordering::Relaxed);
+        SURVIVED[free].store(peer.map_or(0, |peer| peer.survived), Ordering::Relaxed);
         SOCKETS[free].store(socket, Ordering::Release);
     }
     let longest = u32::try_from(longest.as_millis()).unwrap_or(u32::MAX);
@@ -114,11 +110,14 @@ fn shut_down(socket: RawFd) -> i32 {
 /// In a signal handler: atomics and two system calls.
 unsafe extern "C-unwind" fn look() {
     let longest = LONGEST.load(Ordering::Relaxed);
-    let is_abandoned = |node| node != 0 && IS_ABANDONED.get().is_some_and(|is| is(NodeId(node)));
-    for (place, node) in SOCKETS.iter().zip(&NODES) {
+    let is_lost = |at: usize| {
+        let node = NodeId(NODES[at].load(Ordering::Relaxed));
+        let peer = Peer { node, survived: SURVIVED[at].load(Ordering::Relaxed) };
+        node.0 != 0 && peer.is_lost(Outage::of(node))
+    };
+    for (at, place) in SOCKETS.iter().enumerate() {
         let socket = place.load(Ordering::Acquire);
-        if socket >= 0 && (is_abandoned(node.load(Ordering::Relaxed)) || is_silent(socket, longest))
-        {
+        if socket >= 0 && (is_lost(at) || is_silent(socket, longest)) {
             place.store(shut_down(socket), Ordering::Relaxed);
             // SAFETY: may be called in a signal handler; the socket is open, since it is taken
             // out of the list before it is closed.

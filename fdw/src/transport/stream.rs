@@ -14,6 +14,7 @@ use pgrx::pg_sys;
 use tls::{Goodbye, Keys, Records};
 
 use super::encrypted::Encrypted;
+use super::outage::Peer;
 use super::{Address, silence};
 
 /// Connected or connecting. Counted against the server's file descriptors
@@ -23,7 +24,9 @@ pub struct Stream {
     /// How long the other end's machine may be silent.
     longest_silence: Option<Duration>,
     /// The node at the other end, if this is a node session.
-    pub node: Option<cluster::NodeId>,
+    pub peer: Option<Peer>,
+    /// This process has connected it.
+    pub is_own: bool,
     encrypted: Option<Box<Encrypted>>,
     _counted: ExternalFd,
 }
@@ -63,7 +66,14 @@ impl Stream {
             Address::Tcp(address) => connect_tcp(address)?,
             Address::Unix(path) => connect_unix(path)?,
         };
-        Ok(Stream { socket, longest_silence: None, node: None, encrypted: None, _counted: counted })
+        Ok(Stream {
+            socket,
+            longest_silence: None,
+            peer: None,
+            is_own: true,
+            encrypted: None,
+            _counted: counted,
+        })
     }
 
     /// One that another process of this server has connected, with the keys it had there.
@@ -79,8 +89,14 @@ impl Stream {
             Ok(_) => (Socket::Tcp(stream), Some(silence)),
             Err(_) => (Socket::Unix(UnixStream::from(OwnedFd::from(stream))), None),
         };
-        let mut stream =
-            Stream { socket, longest_silence, node: None, encrypted: None, _counted: counted };
+        let mut stream = Stream {
+            socket,
+            longest_silence,
+            peer: None,
+            is_own: false,
+            encrypted: None,
+            _counted: counted,
+        };
         if let Some(keys) = keys {
             stream.encrypt(Records::new(keys)?);
         }
@@ -174,7 +190,7 @@ impl Stream {
     /// Somebody is about to wait for it.
     pub fn watch(&self) {
         if let Some(longest) = self.longest_silence {
-            silence::watch_node(self.raw_fd(), longest, self.node);
+            silence::watch_node(self.raw_fd(), longest, self.peer);
         }
     }
 

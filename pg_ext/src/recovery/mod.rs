@@ -30,12 +30,12 @@ pub use life::{
     forget_earlier, is_remembered, present_life,
 };
 pub use origin::{is_copy, note_origin, origin, timeline, timelines_left, written};
-pub use unblocking::{FAILING_OVER, Unblocker, mark_finishing, mark_promotion};
+pub use unblocking::{Unblocker, mark_finishing, mark_promotion};
 
 /// Registers the worker and what has to happen at each start of the server.
 /// Called while the library is preloaded.
 pub fn init() {
     life::install();
     background::register();
-    fdw::abandon_nodes_if(unblocking::is_failing_over);
+    fdw::learn_outages_from(crate::worker::outages::latest);
 }

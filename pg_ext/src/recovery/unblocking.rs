@@ -2,10 +2,9 @@
 //!
 //! A process that works for a failover marks itself with a lock that SQL cannot take. While the metadata
 //! log says that a node is failing over, the keeper of every node looks for what blocks the marked
-//! processes, and publishes the failed nodes, so that backends stop waiting for their answers.
+//! processes.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
@@ -18,22 +17,10 @@ use crate::catalog::{catalog, plans};
 use crate::deadlock::give_way;
 use crate::jobs::in_transaction;
 use crate::report::Report;
-use crate::shared_memory::Shared;
 use crate::worker;
 
 /// The interval between two looks during a failover.
 const INTERVAL: Duration = Duration::from_millis(100);
-
-/// The ids of the nodes that are failing over, padded with zeroes.
-#[allow(unsafe_code)]
-pub static FAILING_OVER: Shared<AtomicU32> =
-    // SAFETY: zero is a valid atomic integer.
-    unsafe { Shared::zeroed(c"shardman failovers", || 64) };
-
-/// Whether a node's replicas are being promoted. Reads only atomics, so a signal handler may call it.
-pub fn is_failing_over(node: NodeId) -> bool {
-    FAILING_OVER.all().iter().any(|id| id.load(Ordering::Relaxed) == node.0)
-}
 
 /// Marks the current transaction as part of a promotion: during a failover, transactions that block it
 /// are ended.
@@ -74,13 +61,7 @@ impl Unblocker {
     /// Takes one look. During a failover it returns when the next one is due. Call it outside a
     /// transaction.
     pub fn look(&mut self) -> Result<Option<Duration>, Report> {
-        let failed = failing_nodes();
-        // Without the log no node is known to be failing over.
-        let ids = failed.iter().flatten().map(|node| node.0).chain(std::iter::repeat(0));
-        for (place, id) in FAILING_OVER.all().iter().zip(ids) {
-            place.store(id, Ordering::Relaxed);
-        }
-        if failed?.is_empty() {
+        if !is_any_failing_over()? {
             self.first_seen.clear();
             return Ok(None);
         }
@@ -113,12 +94,12 @@ impl Unblocker {
     }
 }
 
-/// Empty on a server that takes no part in the metadata log.
-fn failing_nodes() -> Result<Vec<NodeId>, Report> {
+/// False on a server that takes no part in the metadata log.
+fn is_any_failing_over() -> Result<bool, Report> {
     let Ok(Response::ReplicaHolders(all)) = worker::try_ask(&Request::ReplicaHolders)? else {
-        return Ok(Vec::new());
+        return Ok(false);
     };
-    Ok(all.into_iter().filter(|(.., it)| it.are_taking_over).map(|(node, ..)| node).collect())
+    Ok(all.iter().any(|(.., it)| it.are_taking_over))
 }
 
 /// Clients, and workers that are started again after being ended. Prepared transactions have no process.

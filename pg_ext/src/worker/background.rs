@@ -107,6 +107,7 @@ fn take_events(events: &Receiver<Event>, applier: &mut Applier) -> Result<(), St
         match event {
             Event::Applied { index, metadata } => {
                 schema_change::note_version(metadata.version());
+                super::outages::note(&metadata);
                 applier.note(index, metadata);
             }
             Event::Adopted(identity) => {

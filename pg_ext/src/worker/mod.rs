@@ -7,6 +7,7 @@ mod ask;
 mod background;
 mod last_word;
 mod listed;
+pub mod outages;
 pub mod process;
 mod wake_up;
 

@@ -191,6 +191,26 @@ fn a_statement_that_waits_for_a_paused_node_can_be_cancelled() -> anyhow::Result
 }
 
 #[test]
+fn nothing_waits_for_a_paused_node_once_it_is_marked_as_down() -> anyhow::Result<()> {
+    let cluster = cluster_with_rows()?;
+    let (reader, writer, idle) = (cluster.session(1)?, cluster.session(2)?, cluster.session(1)?);
+    let count = "SELECT count(*) FROM t";
+    reader.run(count)?;
+    idle.run(count)?;
+    writer.run("BEGIN; DELETE FROM t")?;
+    cluster.on_node("pause", 3)?;
+    // The first one waits when the node is marked, and the others begin to wait afterwards.
+    let failures =
+        [(&reader, count), (&writer, "COMMIT"), (&idle, count)].map(|(it, sql)| it.failure(sql));
+    cluster.on_node("resume", 3)?;
+    for failure in failures {
+        let failure = failure?;
+        assert!(failure.code().code().starts_with("08"), "{failure:?}");
+    }
+    eventually("the session can go on", BOUND, || Ok((writer.integer(count)? == 200).then_some(())))
+}
+
+#[test]
 fn stopping_and_starting_one_node_is_survived_by_open_sessions() -> anyhow::Result<()> {
     let cluster = cluster_with_rows()?;
     let session = cluster.session(1)?;

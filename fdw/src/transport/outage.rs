@@ -1,0 +1,90 @@
+//! When a connection to a node is not worth waiting for, by what the other members have decided about the node.
+
+use std::sync::OnceLock;
+
+use cluster::NodeId;
+
+/// A time in which a node was marked as down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Outage {
+    /// Grows whenever the node is marked as down, and when its failover begins or ends.
+    pub number: u32,
+    /// How far it has come.
+    pub phase: Phase,
+}
+
+/// How far an outage has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// The node is active again.
+    Over,
+    /// It is down, or catching up.
+    Down,
+    /// Its replicas are being promoted.
+    FailingOver,
+}
+
+static LATEST: OnceLock<fn(NodeId) -> Outage> = OnceLock::new();
+
+/// Names the function that tells a node's latest outage. It is called in a signal handler. Only the first call
+/// has an effect.
+pub fn learn_outages_from(latest: fn(NodeId) -> Outage) {
+    LATEST.get_or_init(|| latest);
+}
+
+impl Outage {
+    /// That of a node that has never been down.
+    pub const NONE: Outage = Outage { number: 0, phase: Phase::Over };
+
+    /// The latest one of a node.
+    pub fn of(node: NodeId) -> Outage {
+        LATEST.get().map_or(Outage::NONE, |latest| latest(node))
+    }
+}
+
+/// The node at the other end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// Its id.
+    pub node: NodeId,
+    /// The number of its last outage that the connection is known to have survived.
+    pub survived: u32,
+}
+
+impl Peer {
+    /// A transaction begins on the connection. Outages that are over by now do not concern it.
+    pub fn begin_use(&mut self, latest: Outage) {
+        if latest.phase == Phase::Over {
+            self.survived = latest.number;
+        }
+    }
+
+    /// Whether a wait for it is to end. A failover may need the locks of the waiting transaction.
+    pub fn is_lost(self, latest: Outage) -> bool {
+        latest.phase == Phase::FailingOver || latest.number > self.survived
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: Peer = Peer { node: NodeId(3), survived: 0 };
+
+    #[test]
+    fn a_wait_ends_though_it_has_seen_nothing_of_the_outage() {
+        assert!(!OLD.is_lost(Outage::NONE));
+        for phase in [Phase::Down, Phase::FailingOver, Phase::Over] {
+            assert!(OLD.is_lost(Outage { number: 3, phase }), "{phase:?}");
+        }
+    }
+
+    #[test]
+    fn a_later_transaction_waits_only_if_the_node_is_back() {
+        for (phase, is_lost) in [(Phase::Down, true), (Phase::Over, false)] {
+            let (mut peer, latest) = (OLD, Outage { number: 3, phase });
+            peer.begin_use(latest);
+            assert_eq!(peer.is_lost(latest), is_lost, "{phase:?}");
+        }
+    }
+}
