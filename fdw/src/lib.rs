@@ -45,10 +45,13 @@ pub use error::{
 };
 pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};
-pub use modify::{are_rows_held, begin_counting, end_counting, send_held_rows, take_up_alone};
+pub use modify::{
+    are_rows_held, begin_counting, end_counting, may_have_readers, modified_by_trigger,
+    note_readers, send_held_rows, take_up_alone,
+};
 pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;
-pub use row_triggers::{FiredBySender, of_description, report, report_rows};
+pub use row_triggers::{FiredBySender, columns_of, of_description, report, report_rows};
 pub use scan::{borrow_statistics, choose_row_locks, restore_row_locks};
 pub use session::{
     LookingAhead, RESERVED as RESERVED_NAMES, at_subtransaction, at_transaction, init,

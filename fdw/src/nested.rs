@@ -126,9 +126,11 @@ pub unsafe fn start(
         );
         let explains = (*estate).es_top_eflags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32;
         raw::standard_ExecutorStart(query, explains | pg_sys::EXEC_FLAG_SKIP_TRIGGERS as i32);
+        // It may get here after later commands, of triggers or beside a cursor, and has to take their changes for later.
         if (*query).operation == CmdType::CMD_SELECT {
-            // A cursor gets here after later commands, whose changes its row locks have to take for later.
             (*(*query).estate).es_output_cid = (*(*estate).es_snapshot).curcid;
+        } else if (*(*estate).es_plannedstmt).commandType != CmdType::CMD_SELECT {
+            (*(*query).estate).es_output_cid = (*estate).es_output_cid;
         }
         if matches!((*query).operation, CmdType::CMD_UPDATE | CmdType::CMD_MERGE)
             && let Some(map) = crate::cluster_map::map()

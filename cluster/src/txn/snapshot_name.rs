@@ -4,6 +4,7 @@
 /// No user may give such a name to what a node prepares.
 const PREFIX: &str = "shardman_";
 const NEWEST: &str = "_newest";
+const CHANGE: &str = "_change";
 
 /// Of the snapshot that a statement has on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +30,16 @@ impl SnapshotName {
     /// Whether a portal has such a name.
     pub fn is_for_newest(portal: &str) -> bool {
         portal.ends_with(NEWEST) && SnapshotName::of_portal(portal).is_some()
+    }
+
+    /// The same for a portal that writes, and finds its rows with this snapshot. Others that write take a new one.
+    pub fn portal_for_change(self, portal: &str) -> String {
+        self.portal(portal) + CHANGE
+    }
+
+    /// Whether a portal has such a name.
+    pub fn is_for_change(portal: &str) -> bool {
+        portal.ends_with(CHANGE) && SnapshotName::of_portal(portal).is_some()
     }
 
     /// The snapshot that a portal of this name reads with, if it says so.
@@ -57,6 +68,9 @@ mod tests {
         let newest = name.portal_for_newest("p45");
         assert!(SnapshotName::is_for_newest(&newest) && !SnapshotName::is_for_newest("x_newest"));
         assert_eq!(SnapshotName::of_portal(&newest), Some(name));
+        let change = name.portal_for_change("p45");
+        assert!(SnapshotName::is_for_change(&change) && !SnapshotName::is_for_change(&newest));
+        assert_eq!(SnapshotName::of_portal(&change), Some(name));
         for other in ["", "p45", "shardman_", "shardman_2_17", "shardman_2_x_p1", "shardman_-1_1_p"]
         {
             assert_eq!(SnapshotName::of_portal(other), None, "{other}");

@@ -1,7 +1,7 @@
-//! Finding the extension's own functions.
+//! Finding the extension's own functions, and calls of functions in trees.
 #![allow(unsafe_code)]
 
-use std::ffi::CStr;
+use std::ffi::{CStr, c_void};
 
 use pgrx::pg_sys;
 
@@ -19,4 +19,36 @@ pub fn own_function(name: &CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oi
         pg_sys::LookupFuncName(name, arguments.len() as i32, arguments.as_ptr(), true)
     };
     (oid != pg_sys::InvalidOid).then_some(oid)
+}
+
+/// Whether an expression or a query, with its sub-selects, calls a function for which `is_one` is true.
+///
+/// # Safety
+/// `tree` is null or valid.
+pub unsafe fn calls_any(tree: *mut pg_sys::Node, mut is_one: fn(pg_sys::Oid) -> bool) -> bool {
+    // SAFETY: the context points to `is_one`, which outlives the walk.
+    unsafe { visit(tree, (&raw mut is_one).cast()) }
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn visit(node: *mut pg_sys::Node, is_one: *mut c_void) -> bool {
+    // SAFETY: the walkers pass null or valid nodes; the cast follows the tag.
+    unsafe {
+        match node.as_ref().map(|node| node.type_) {
+            None => false,
+            Some(pg_sys::NodeTag::T_Query) => {
+                pg_sys::query_tree_walker(node.cast(), Some(visit), is_one, 0)
+            }
+            Some(_) => {
+                pg_sys::check_functions_in_node(node, Some(check), is_one)
+                    || pg_sys::expression_tree_walker(node, Some(visit), is_one)
+            }
+        }
+    }
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn check(function: pg_sys::Oid, is_one: *mut c_void) -> bool {
+    // SAFETY: `calls_any` has put this function into the context.
+    unsafe { (*is_one.cast::<fn(pg_sys::Oid) -> bool>())(function) }
 }

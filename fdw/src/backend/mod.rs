@@ -11,7 +11,7 @@ mod strings;
 mod tuples;
 
 pub use attributes::{Attribute, attributes};
-pub use functions::own_function;
+pub use functions::{calls_any, own_function};
 pub use interrupts::{check_for_interrupts, interrupts_would_be_processed};
 pub use lists::{cells, int_list, ints, list_of, oids};
 pub use memory::{ContextGuard, tuple_context};

@@ -50,9 +50,8 @@ pub unsafe fn is_possible(
 /// Whether nothing but the statement's triggers can keep a row from being changed: each comes once,
 /// and was locked when it was read.
 ///
-/// # Safety
-/// The executor's pointers, of an UPDATE or DELETE.
-pub unsafe fn has_rows_to_itself(
+/// SAFETY: the executor's pointers, of an UPDATE or DELETE.
+unsafe fn has_rows_to_itself(
     node: *mut ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
 ) -> Result<bool, Error> {

@@ -10,6 +10,7 @@ use pgrx::pg_sys::OnConflictAction::{ONCONFLICT_NONE, ONCONFLICT_NOTHING, ONCONF
 use super::columns::looked_at;
 use super::conflict::{self, Conflict};
 use super::private::ModifyPrivate;
+use super::readers::has_readers;
 use super::resolving::Resolver;
 use super::state::{Collector, ModifyState, Shape};
 use super::transition::{self, Transition};
@@ -275,6 +276,7 @@ pub unsafe fn batch_size(info: *mut pg_sys::ResultRelInfo) -> usize {
         let triggers = (*info).ri_TrigDesc.as_ref();
         let per_row = !(*info).ri_projectReturning.is_null()
             || !(*info).ri_WithCheckOptions.is_null()
+            || ModifyState::of(info).is_some_and(|state| has_readers(state.estate))
             || crate::cluster_map::map().is_some_and(|map| map.looks_at_inserted_rows())
             || triggers.is_some_and(|t| {
                 t.trig_insert_before_row || t.trig_insert_after_row && !sees_batches

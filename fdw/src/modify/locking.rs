@@ -7,6 +7,7 @@
 
 use std::rc::Rc;
 
+use cluster::txn::SnapshotName;
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::returning::Returning;
@@ -92,7 +93,7 @@ impl RowLocker {
         let portal = {
             let mut session = self.slot.enter()?;
             session.holds = true;
-            session.new_portal_for_newest(&self.snapshot)
+            session.new_portal_with(&self.snapshot, SnapshotName::portal_for_newest)?
         };
         // SAFETY: per the contract; a tid is a pointer to six bytes.
         unsafe {

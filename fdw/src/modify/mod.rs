@@ -17,6 +17,7 @@ mod looking_again;
 mod moving;
 mod plan;
 mod private;
+mod readers;
 mod reported;
 mod resolving;
 mod returning;
@@ -26,6 +27,7 @@ mod transition;
 mod truncate;
 mod update;
 
+pub use ahead::modified_by_trigger;
 pub use buffer::{are_held as are_rows_held, send_before as send_held_rows};
 pub use callbacks::{
     batch_insert, batch_size, begin_insert, begin_modify, delete, end_insert, end_modify, insert,
@@ -36,6 +38,7 @@ pub use direct_plan::plan_direct;
 pub use explain::explain_modify;
 pub use locking::refetch;
 pub use plan::{add_update_targets, is_updatable, plan_modify};
+pub use readers::{may_have_readers, note_readers};
 pub use reported::{take_up as take_up_reports, take_up_alone};
 pub use transition::{begin_counting, end_counting};
 pub use truncate::truncate;

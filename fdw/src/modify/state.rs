@@ -67,7 +67,7 @@ pub struct ModifyState {
     returning_names: Vec<Vec<u8>>,
     conflict: Conflict,
     /// Whose statement it is; null but for INSERT.
-    estate: *mut pg_sys::EState,
+    pub estate: *mut pg_sys::EState,
     /// One per parameter of a row: not for generated columns.
     writers: Vec<(i16, ParameterWriter)>,
     has_text_parameters: bool,
@@ -89,8 +89,8 @@ pub struct ModifyState {
     /// Rows are sent without waiting for the answers, of which these are owed.
     pub goes_ahead: bool,
     pub owed: Vec<Ticket>,
-    /// A row that is not found has been changed by a BEFORE trigger of the statement.
-    pub must_find_rows: bool,
+    /// Triggers BEFORE each row of an UPDATE or DELETE fire here.
+    pub fires_before: bool,
     /// Set if a join may repeat rows that have BEFORE triggers here.
     pub changed: Option<Changed>,
     pub one_row: Statement,
@@ -243,7 +243,7 @@ impl ModifyState {
                     is_kept: true,
                 },
                 goes_ahead: false,
-                must_find_rows: false,
+                fires_before: false,
                 owed: Vec::new(),
                 changed: None,
                 full_batch: None,

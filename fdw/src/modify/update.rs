@@ -70,9 +70,7 @@ pub unsafe fn begin(
         let fires_before = (*info).ri_TrigDesc.as_ref().is_some_and(|triggers| {
             triggers.trig_update_before_row || triggers.trig_delete_before_row
         });
-        (*state).must_find_rows = fires_before
-            && operation == CmdType::CMD_UPDATE
-            && ahead::has_rows_to_itself(node, info)?;
+        (*state).fires_before = fires_before;
         if ctid.is_some()
             && fires_before
             && !ahead::gives_each_row_once((*(*node).ps.lefttree).plan)
@@ -84,6 +82,25 @@ pub unsafe fn begin(
         }
     }
     Ok(())
+}
+
+impl ModifyState {
+    /// Whether a row that was locked when it was read, and is not found now, counts as changed by a BEFORE
+    /// trigger. If no trigger has written anything, another part of the statement has changed it.
+    ///
+    /// SAFETY: the state of a running UPDATE or DELETE.
+    unsafe fn has_lost_row_to_trigger(&self) -> bool {
+        if !self.fires_before {
+            return false;
+        }
+        // SAFETY: such a state has the executor's node; guarded.
+        let (own, now) = unsafe {
+            pg_sys::CommandCounterIncrement();
+            ((*(*self.node).ps.state).es_output_cid, pg_sys::GetCurrentCommandId(false))
+        };
+        // Each statement that writes uses up one command id.
+        now > own + 1
+    }
 }
 
 /// What came of a row.
@@ -117,6 +134,8 @@ pub unsafe fn one(
             let was_there = take_away(state, info, slot, plan_slot)?;
             if was_there {
                 state.note_changed(plan_slot)?;
+            } else if state.has_lost_row_to_trigger() {
+                return Err(ahead::modified_by_trigger(state.operation));
             }
             return Ok(if was_there { Done::TakenAway } else { Done::Row(null_mut()) });
         }
@@ -137,7 +156,7 @@ pub unsafe fn one(
             true if has_changed_range(state, info, slot, plan_slot)? => Done::InOtherRange,
             true => Done::Row(slot),
             false if state.may_have_changed => Done::NotFound,
-            false if state.must_find_rows => {
+            false if state.has_lost_row_to_trigger() => {
                 return Err(ahead::modified_by_trigger(state.operation));
             }
             false => Done::Row(null_mut()),

@@ -82,7 +82,7 @@ pub struct Running {
     fragment: Fragment,
     parameters: Evaluated,
     types: Vec<pg_sys::Oid>,
-    /// What a statement that reads sees of each node.
+    /// What the statement sees of each node, unless all of them write at once.
     snapshot: Option<Rc<StatementSnapshot>>,
     is_evaluated: bool,
     /// Those that may have more rows; the last one is being read.
@@ -129,8 +129,8 @@ impl Running {
             let fragment = Fragment::from_list((*plan).custom_private);
             // Prepared anew over there when a table's definition changes.
             session::note_relations(&fragment.tables);
-            let snapshot =
-                (fragment.writing == Writing::No).then(|| StatementSnapshot::of((*scan).ps.state));
+            let snapshot = (fragment.writing != Writing::Together)
+                .then(|| StatementSnapshot::of((*scan).ps.state));
             if let Some(snapshot) = &snapshot {
                 snapshot.add_scan();
             }
@@ -232,6 +232,7 @@ impl Running {
                 session::announce(Target::Node(*other));
             }
             if self.fragment.writing == Writing::InOrder {
+                self.take_snapshots(&shares, is_here)?;
                 shares.reverse();
                 self.waiting = std::mem::take(&mut shares);
             }
@@ -254,6 +255,16 @@ impl Running {
             }
         }
         Ok(Step::Ready)
+    }
+
+    /// Nodes that write in order take their snapshots first, if there are several.
+    fn take_snapshots(&mut self, shares: &[(NodeId, Share)], is_here: bool) -> Result<(), Error> {
+        if shares.len() + usize::from(is_here) < 2 {
+            self.snapshot = None;
+        }
+        let Some(snapshot) = &self.snapshot else { return Ok(()) };
+        shares.iter().for_each(|(node, _)| snapshot.want_first(*node));
+        snapshot.take_first()
     }
 
     /// Has a source planned, or run.
@@ -523,6 +534,9 @@ impl Running {
             let mut scan = ScanState::on_node(other, statement, rows, parameters, effects);
             if let Some(snapshot) = &self.snapshot {
                 scan.read_with(snapshot.clone());
+                if writes {
+                    scan.change_as_of_start();
+                }
             }
             scan
         }

@@ -8,7 +8,7 @@ use std::ffi::c_void;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
-use crate::backend::{cells, depends_on_rows, parameter, type_of};
+use crate::backend::{calls_any, cells, depends_on_rows, parameter, type_of};
 use crate::compat;
 use crate::deparse::typed;
 use crate::types::is_builtin;
@@ -200,25 +200,6 @@ unsafe fn is_given(element: *mut Node) -> bool {
 /// Whether an expression calls a function that a user made: one that may fail, or
 /// be noticed, although no row asks for its value.
 unsafe fn calls_users_function(node: *mut Node) -> bool {
-    // SAFETY: a valid expression; the walker needs no context.
-    unsafe { visit_calls(node, std::ptr::null_mut()) }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit_calls(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: an expression node; guarded.
-    unsafe {
-        pg_sys::check_functions_in_node(node, Some(is_users_function), context)
-            || pg_sys::expression_tree_walker(node, Some(visit_calls), context)
-    }
-}
-
-unsafe extern "C-unwind" fn is_users_function(
-    function: pg_sys::Oid,
-    _context: *mut c_void,
-) -> bool {
-    !is_builtin(function)
+    // SAFETY: the caller's expression is valid.
+    unsafe { calls_any(node, |function| !is_builtin(function)) }
 }

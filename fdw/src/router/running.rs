@@ -18,7 +18,7 @@ use crate::backend::{Attribute, attributes, cells};
 use crate::error::{Error, Refusal, SqlState};
 use crate::nested;
 use crate::scan::{Effects, Evaluated, ScanState};
-use crate::session::{self, Errand, Statement};
+use crate::session::{self, Errand, Statement, StatementSnapshot};
 use crate::types::{ColumnReader, ColumnReaders, ParameterWriter, RowReader};
 
 /// What the plain-old frame does next.
@@ -94,6 +94,8 @@ pub struct Running {
     stage: Stage,
     /// Of a statement that is run for each partition, the present one.
     partition: u32,
+    /// Of a statement that is not to see what its own triggers write: they fire before a node is asked.
+    before_triggers: Option<Rc<StatementSnapshot>>,
     /// Keeps the plan over local leaves where it is.
     in_use: Option<Rc<()>>,
 }
@@ -109,14 +111,21 @@ impl Running {
             let plan: *mut pg_sys::CustomScan = (*node).scan.ss.ps.plan.cast();
             let context = (*(*node).scan.ss.ps.state).es_query_cxt;
             let expressions = (*plan).custom_exprs;
-            let state = Running {
+            let mut state = Running {
                 memo: Memo::of(plan),
+                before_triggers: None,
                 parameters: Evaluated::unwritten(node.cast(), expressions, context),
                 types: cells::<pg_sys::Node>(expressions).map(|e| pg_sys::exprType(e)).collect(),
                 stage: Stage::New,
                 partition: 0,
                 in_use: None,
             };
+            let triggers = state.triggers();
+            if triggers.fire() || triggers.rows && state.partitions().is_some() {
+                let snapshot = StatementSnapshot::of((*node).scan.ss.ps.state);
+                snapshot.use_later();
+                state.before_triggers = Some(snapshot);
+            }
             (*node).running = PgMemoryContexts::For(context).leak_and_drop_on_delete(state);
         }
         Ok(())
@@ -306,6 +315,9 @@ impl Running {
             let mut scan =
                 ScanState::of_statement(statement, leaves.to_vec(), rows, parameters, effects);
             scan.read_as(estate);
+            if self.before_triggers.is_some() {
+                scan.change_as_of_start();
+            }
             Stage::Remote { scan: Box::new(scan), leaves, sql, is_started: false }
         }
     }

@@ -27,6 +27,7 @@ pub use reach::init;
 pub use report::{IS_ACTION, report, report_rows};
 pub use reported::{are_any, check_all_fired, forget, note, take};
 
+use crate::backend::attributes;
 use crate::cluster_map;
 use crate::compat;
 use crate::error::Error;
@@ -101,7 +102,7 @@ fn is_disabled(trigger: &Trigger) -> bool {
 }
 
 /// The columns of `UPDATE OF`; none for any.
-fn columns_of(trigger: &Trigger) -> &[i16] {
+pub fn columns_of(trigger: &Trigger) -> &[i16] {
     match trigger.tgnattr {
         0 => &[],
         // SAFETY: as many as it says.
@@ -414,6 +415,7 @@ unsafe fn of_parent(leaf: pg_sys::Relation) -> *mut TriggerDesc {
         }
         let triggers = if has_any((*parent).trigdesc) {
             let triggers = pg_sys::CopyTriggerDesc((*parent).trigdesc);
+            watch_generated_columns(&mut *triggers, (*parent).rd_att);
             keep_fired_by_sender(&mut *triggers);
             fit(&mut *triggers, (*parent).rd_att, (*leaf).rd_att);
             triggers
@@ -461,6 +463,26 @@ unsafe fn has_any(triggers: *const TriggerDesc) -> bool {
 pub unsafe fn of_description(triggers: &TriggerDesc) -> &[Trigger] {
     // SAFETY: the caller's; as many as it says.
     unsafe { std::slice::from_raw_parts(triggers.triggers, triggers.numtriggers as usize) }
+}
+
+/// Beside a trigger BEFORE UPDATE, PostgreSQL takes every generated column for assigned. It does not do so for a
+/// foreign leaf, which has no triggers of its own.
+///
+/// SAFETY: `triggers` is a copy of the caller's own, of the table that `columns` describes.
+unsafe fn watch_generated_columns(triggers: &mut TriggerDesc, columns: pg_sys::TupleDesc) {
+    if !triggers.trig_update_before_row {
+        return;
+    }
+    // SAFETY: the description has `numtriggers` entries.
+    let (all, columns) = unsafe {
+        let all = std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize);
+        (all, attributes(columns))
+    };
+    let is_generated =
+        |number: &i16| columns.iter().any(|it| it.number == *number && it.is_generated);
+    for trigger in all.iter_mut().filter(|it| columns_of(it).iter().any(is_generated)) {
+        trigger.tgnattr = 0;
+    }
 }
 
 /// Leaves all others out.

@@ -5,6 +5,7 @@
 use std::rc::Rc;
 
 use cluster::NodeId;
+use cluster::txn::SnapshotName;
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::ScanPrivate;
@@ -70,6 +71,8 @@ pub struct ScanState {
     is_async: bool,
     /// What it reads with over there, together with the rest of the statement.
     snapshot: Option<Rc<StatementSnapshot>>,
+    /// It writes, and finds its rows with that snapshot, too.
+    changes_as_of_start: bool,
     /// The scans that are to be asked together with this one.
     together: Option<Rc<Together>>,
     pub(super) run: Option<Run>,
@@ -127,6 +130,7 @@ impl ScanState {
                 keeps_rows: false,
                 is_async: (*node).ss.ps.async_capable,
                 snapshot: Some(StatementSnapshot::of(estate)),
+                changes_as_of_start: false,
                 together: Together::join(node),
                 run: None,
                 effort: Rc::default(),
@@ -137,7 +141,11 @@ impl ScanState {
             if state.is_async || state.together.is_some() {
                 session::announce(Placement::of_all(&state.relations)?.target(user));
             }
-            // A direct modification reads no other rows than those it changes.
+            if state.writes {
+                state.begin_change(node)?;
+            } else if waits_for_row_locks(estate) {
+                state.want_snapshot_first()?;
+            }
             if !state.writes && (statement_writes(estate) || session::is_a_cursors(estate)) {
                 if let Some(snapshot) = &state.snapshot
                     && !state.parameters.writers.is_empty()
@@ -151,6 +159,42 @@ impl ScanState {
             (*node).fdw_state = home.leak_and_drop_on_delete(state).cast();
         }
         Ok(())
+    }
+
+    /// Keeps a direct modification from seeing what happens between the start of its statement and its own turn:
+    /// what triggers BEFORE the statement write, and what is committed while another partition waits for a lock.
+    ///
+    /// SAFETY: `node` is this state's, and being initialised below its ModifyTable.
+    unsafe fn begin_change(&mut self, node: *mut pg_sys::ForeignScanState) -> Result<(), Error> {
+        // SAFETY: the executor has made the result relations before their plans.
+        let (statement, root) = unsafe {
+            (&*(*(*node).ss.ps.state).es_plannedstmt, (*(*node).resultRelInfo).ri_RootResultRelInfo)
+        };
+        // SAFETY: the root and its description of triggers are null or valid.
+        let triggers = unsafe { root.as_ref().and_then(|root| root.ri_TrigDesc.as_ref()) };
+        let fires_first = triggers
+            .is_some_and(|it| it.trig_update_before_statement || it.trig_delete_before_statement);
+        // SAFETY: a list of the plan.
+        let takes_turns = unsafe { pg_sys::list_length(statement.resultRelations) } > 1;
+        // Actions of foreign keys for another part of the statement run before its end, and may change the same rows.
+        if !(fires_first || takes_turns && !statement.hasModifyingCTE) {
+            return Ok(());
+        }
+        self.change_as_of_start();
+        if takes_turns { self.want_snapshot_first() } else { Ok(()) }
+    }
+
+    fn want_snapshot_first(&self) -> Result<(), Error> {
+        if let (Some(snapshot), Target::Node(node)) = (&self.snapshot, self.target()?) {
+            snapshot.want_first(node);
+        }
+        Ok(())
+    }
+
+    /// Has a statement that writes find its rows with the snapshot that it reads with.
+    pub fn change_as_of_start(&mut self) {
+        self.changes_as_of_start = true;
+        self.snapshot.iter().for_each(|snapshot| snapshot.use_later());
     }
 
     /// The state of a statement that another plan node runs; to be started and
@@ -176,6 +220,7 @@ impl ScanState {
             keeps_rows: false,
             is_async: false,
             snapshot: None,
+            changes_as_of_start: false,
             together: None,
             run: None,
             effort: Rc::default(),
@@ -535,8 +580,11 @@ impl ScanState {
             // One that returns nothing is through with its first answer.
             let is_brief = self.writes && self.statement.result_formats.is_empty();
             let portal = match &self.snapshot {
+                Some(snapshot) if self.changes_as_of_start => {
+                    session.new_portal_with(snapshot, SnapshotName::portal_for_change)?
+                }
                 Some(snapshot) if !is_brief || snapshot.is_shared() => {
-                    session.new_portal_with(snapshot)
+                    session.new_portal_with(snapshot, SnapshotName::portal)?
                 }
                 _ if is_brief => String::new(),
                 _ => session.new_portal(),
@@ -652,6 +700,22 @@ pub unsafe fn statement_writes(estate: *mut pg_sys::EState) -> bool {
             && !statement.is_null()
             && ((*statement).commandType != pg_sys::CmdType::CMD_SELECT
                 || (*statement).hasModifyingCTE)
+    }
+}
+
+/// Whether a statement may wait for a row's lock in one partition before it reads the next one.
+///
+/// SAFETY: `estate` is a running statement's.
+unsafe fn waits_for_row_locks(estate: *mut pg_sys::EState) -> bool {
+    // SAFETY: the plan's list of row marks. Checking a changed row again reads no relation.
+    unsafe {
+        let marks = cells::<pg_sys::PlanRowMark>((*(*estate).es_plannedstmt).rowMarks);
+        let waiting = marks.map(|mark| &*mark).filter(|mark| {
+            !mark.isParent
+                && mark.strength != pg_sys::LockClauseStrength::LCS_NONE
+                && mark.waitPolicy == pg_sys::LockWaitPolicy::LockWaitBlock
+        });
+        (*estate).es_epq_active.is_null() && waiting.count() > 1
     }
 }
 

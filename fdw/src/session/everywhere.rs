@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
+use cluster::txn::SnapshotName;
 
 use super::exchange::collect_until;
 use super::{Request, Slot, Statement, StatementSnapshot, Target, acquire, collect, registry};
@@ -150,7 +151,7 @@ impl Everywhere {
         let Call { statement, parameters } = Call::new("SELECT");
         let mut sent = Vec::with_capacity(self.slots.len());
         for slot in &self.slots {
-            let portal = slot.enter()?.new_portal_with(snapshot);
+            let portal = slot.enter()?.new_portal_with(snapshot, SnapshotName::portal)?;
             let request = Request {
                 statement: &statement,
                 parameters: &parameters,

@@ -50,7 +50,8 @@ pub use session::{BEGAN, RESERVED};
 pub(crate) use session::{Request, Session};
 pub(crate) use slot::Slot;
 pub use statement_snapshot::{
-    StatementSnapshot, calls_functions, share_with_functions as share_snapshot_with_functions,
+    StatementSnapshot, are_any_wanted_first as are_snapshots_wanted_first, calls_functions,
+    share_with_functions as share_snapshot_with_functions, take_first as take_snapshots_first,
 };
 pub(crate) use statements::Statement;
 pub use supply::{copy_from, end_level, hang_up};

@@ -10,12 +10,14 @@
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
+use cluster::NodeId;
 use cluster::txn::SnapshotName;
 use pgrx::{PgMemoryContexts, pg_sys};
 
-use super::Session;
+use super::{Everywhere, Session};
 use crate::backend::cells;
 use crate::error::Error;
 
@@ -28,6 +30,8 @@ pub struct StatementSnapshot {
     scans: Cell<u32>,
     /// It may be read with after the statement, or another one, has written.
     is_used_later: Cell<bool>,
+    /// The nodes that are to take theirs before the statement runs.
+    wanted_first: RefCell<BTreeSet<NodeId>>,
 }
 
 thread_local! {
@@ -73,6 +77,7 @@ impl StatementSnapshot {
                 name: SnapshotName { place, number: NEXT_NUMBER.replace(NEXT_NUMBER.get() + 1) },
                 scans: Cell::new(0),
                 is_used_later: Cell::new(false),
+                wanted_first: RefCell::default(),
             });
             all[place] = Rc::downgrade(&new);
             new
@@ -87,6 +92,19 @@ impl StatementSnapshot {
     /// It may be read with after something has been written.
     pub fn use_later(&self) {
         self.is_used_later.set(true);
+    }
+
+    /// The statement may wait for a lock before it asks this node. If the node took its snapshot only then, a row
+    /// that had been moved away from it meanwhile would be missed on both nodes.
+    pub fn want_first(&self, node: NodeId) {
+        self.use_later();
+        self.wanted_first.borrow_mut().insert(node);
+    }
+
+    /// Has the nodes of [`want_first`](Self::want_first) take their snapshots, all at the same time.
+    pub fn take_first(&self) -> Result<(), Error> {
+        let nodes = Vec::from_iter(self.wanted_first.take());
+        Everywhere::open(&nodes)?.take(self)
     }
 
     /// Whether more than one scan, or a function, may read with it.
@@ -123,6 +141,21 @@ pub unsafe fn share_with_functions(estate: *mut pg_sys::EState) {
     }
 }
 
+/// Whether a statement that has just been started is waiting for [`take_first`]. Raises nothing.
+pub fn are_any_wanted_first() -> bool {
+    let is_wanted = |it: Rc<StatementSnapshot>| !it.wanted_first.borrow().is_empty();
+    ALL.with_borrow(|all| all.iter().filter_map(Weak::upgrade).any(is_wanted))
+}
+
+/// Calls [`StatementSnapshot::take_first`] for a statement that has just been started.
+///
+/// # Safety
+/// `estate` is the executor's.
+pub unsafe fn take_first(estate: *mut pg_sys::EState) -> Result<(), Error> {
+    // SAFETY: the result is dropped here.
+    unsafe { StatementSnapshot::of(estate) }.take_first()
+}
+
 /// The snapshots that the other side of a session has.
 #[derive(Default)]
 pub struct SnapshotsThere(Vec<u64>);
@@ -143,32 +176,41 @@ impl SnapshotsThere {
 }
 
 impl Session {
-    /// A name for a portal that reads with a statement's snapshot.
-    pub fn new_portal_with(&mut self, snapshot: &StatementSnapshot) -> String {
+    /// A name for a portal that uses a statement's snapshot. `name` is the method of [`SnapshotName`] that says how.
+    pub fn new_portal_with(
+        &mut self,
+        snapshot: &StatementSnapshot,
+        name: fn(SnapshotName, &str) -> String,
+    ) -> Result<String, Error> {
         let portal = self.new_portal();
         if self.node.is_none() {
-            return portal;
+            return Ok(portal);
         }
-        self.snapshots.note(snapshot.name);
-        snapshot.name.portal(&portal)
-    }
-
-    /// The same for one that locks a row, in its newest version, on a node.
-    pub fn new_portal_for_newest(&mut self, snapshot: &StatementSnapshot) -> String {
-        self.snapshots.note(snapshot.name);
-        snapshot.name.portal_for_newest(&self.new_portal())
+        if self.snapshots.note(snapshot.name) {
+            // A change with this snapshot is seen by all that are taken after it, even before the change is made.
+            self.take_snapshots_before(snapshot.name.number)?;
+        }
+        Ok(name(snapshot.name, &portal))
     }
 
     /// Before something is written over there: has the snapshots taken that may be read
     /// with later, and are not to show it. That rides in front of the next request.
     pub fn take_snapshots(&mut self) -> Result<(), Error> {
-        if self.node.is_none() {
-            return Ok(());
+        match self.node {
+            Some(_) => self.take_snapshots_before(u64::MAX),
+            None => Ok(()),
         }
-        let all = ALL.with_borrow(|all| all.iter().filter_map(Weak::upgrade).collect::<Vec<_>>());
-        for snapshot in all.iter().filter(|snapshot| snapshot.is_used_later.get()) {
-            if self.snapshots.note(snapshot.name) {
-                let portal = snapshot.name.portal(&self.new_portal());
+    }
+
+    fn take_snapshots_before(&mut self, number: u64) -> Result<(), Error> {
+        let mut names: Vec<SnapshotName> = ALL.with_borrow(|all| {
+            let living = all.iter().filter_map(Weak::upgrade);
+            living.filter(|it| it.is_used_later.get()).map(|it| it.name).collect()
+        });
+        names.sort_by_key(|name| name.number);
+        for name in names.into_iter().filter(|name| name.number < number) {
+            if self.snapshots.note(name) {
+                let portal = name.portal(&self.new_portal());
                 // A portal has its snapshot when it is bound, whatever it returns.
                 self.ride_unread("SELECT", &portal)?;
                 self.close_portal(portal);

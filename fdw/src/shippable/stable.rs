@@ -8,7 +8,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 
-use crate::backend::cells;
+use crate::backend::{calls_any, cells};
 use crate::types::{Format, base_type, names_an_object, wire_format};
 
 /// Their results follow from TimeZone, or from what they are told to read.
@@ -232,36 +232,17 @@ pub unsafe fn mixes_forms(query: *mut pg_sys::Query, output: *mut pg_sys::List) 
             let (base, _) = base_type(pg_sys::exprType((*entry).expr.cast()), -1);
             !(*entry).resjunk && wire_format(base) == Format::Text
         };
-        cells::<pg_sys::TargetEntry>(output).any(is_text) && visit(query.cast(), null_mut())
+        cells::<pg_sys::TargetEntry>(output).any(is_text) && prints(query.cast())
     }
 }
 
 /// Whether something prints a value.
 ///
 /// # Safety
-/// `node` is null or a valid expression.
+/// `node` is null, or a valid expression or query.
 pub unsafe fn prints(node: *mut Node) -> bool {
-    // SAFETY: per the contract; the walker needs no context.
-    unsafe { visit(node, null_mut()) }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
-    unsafe {
-        if (*node).type_ == NodeTag::T_Query {
-            return pg_sys::query_tree_walker(node.cast(), Some(visit), context, 0);
-        }
-        pg_sys::check_functions_in_node(node, Some(is_printer), context)
-            || pg_sys::expression_tree_walker(node, Some(visit), context)
-    }
-}
-
-unsafe extern "C-unwind" fn is_printer(function: Oid, _context: *mut c_void) -> bool {
-    PRINT.contains(&function.to_u32())
+    // SAFETY: the caller's expression is null or valid.
+    unsafe { calls_any(node, |function| PRINT.contains(&function.to_u32())) }
 }
 
 #[cfg(test)]

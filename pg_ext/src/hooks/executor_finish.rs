@@ -5,6 +5,7 @@
 use fdw::compat::raw;
 use pgrx::prelude::*;
 
+use crate::triggers::actions;
 use crate::{references, unique};
 
 static mut PREVIOUS: pg_sys::ExecutorFinish_hook_type = None;
@@ -20,6 +21,9 @@ pub fn install() {
 unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: plain-old frame; the argument is PostgreSQL's own.
     unsafe {
+        if actions::concerns(statement) {
+            fdw::callback(|| Ok(actions::check_statement(statement)?));
+        }
         match PREVIOUS {
             Some(previous) => previous(statement),
             None => raw::standard_ExecutorFinish(statement),

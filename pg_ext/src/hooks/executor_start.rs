@@ -115,6 +115,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
                 Ok(())
             });
         }
+        if fdw::session::are_snapshots_wanted_first() {
+            fdw::callback(|| fdw::session::take_snapshots_first((*statement).estate));
+        }
         replicated::pass_over_locked(statement);
         fired_elsewhere::leave_out(statement);
         leaving_delete::mark_as_moved(statement);

@@ -86,22 +86,19 @@ unsafe extern "C-unwind" fn delete(
             TM_Result::TM_SelfModified if failure.cmax == (*estate).es_output_cid => {
                 std::ptr::null_mut()
             }
-            _ => fdw::callback(|| Err(not_deleted(result).into())),
+            _ => fdw::callback(|| Err(not_deleted(result))),
         }
     }
 }
 
 /// The sender has locked the row, so only a trigger of its own transaction should have changed it.
-fn not_deleted(result: TM_Result::Type) -> Report {
+fn not_deleted(result: TM_Result::Type) -> fdw::Error {
     if result == TM_Result::TM_SelfModified {
-        return Report::new(
-            PgSqlErrorCode::ERRCODE_TRIGGERED_DATA_CHANGE_VIOLATION,
-            "tuple to be deleted was already modified by an operation triggered by the current command",
-        )
-        .hint("Consider using an AFTER trigger instead of a BEFORE trigger to propagate changes to other rows.");
+        return fdw::modified_by_trigger(CmdType::CMD_DELETE);
     }
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         "could not serialize access due to concurrent update",
     )
+    .into()
 }

@@ -89,6 +89,7 @@ unsafe extern "C-unwind" fn plan(
             Some(previous) => previous,
             None => raw::standard_planner,
         };
+        let has_readers = fdw::callback(|| Ok(fdw::may_have_readers(planning.query)));
         let row_locks = fdw::callback(|| Ok(fdw::choose_row_locks(query)));
         let mut context = merge::context(planning.reason);
         if planning.merges {
@@ -111,6 +112,12 @@ unsafe extern "C-unwind" fn plan(
                 if let Some(write) = (*planning.write).take() {
                     write.add_nodes(planned);
                 }
+                Ok(())
+            });
+        }
+        if has_readers {
+            fdw::callback(|| {
+                fdw::note_readers(planned);
                 Ok(())
             });
         }

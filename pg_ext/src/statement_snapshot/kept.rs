@@ -59,7 +59,7 @@ pub unsafe fn before_checks(statement: *mut pg_sys::QueryDesc) -> Result<(), Rep
     // SAFETY: the caller's.
     unsafe {
         if let Some(snapshot) = kept_for(statement)
-            && only_reads(statement)
+            && takes_kept(statement)
         {
             exchange_snapshot(statement, snapshot);
         }
@@ -78,7 +78,7 @@ pub unsafe fn after_checks(statement: *mut pg_sys::QueryDesc) -> Result<(), Repo
     unsafe {
         let own = (*statement).snapshot;
         match kept_for(statement) {
-            Some(kept) if kept != own && only_reads(statement) => {
+            Some(kept) if kept != own && takes_kept(statement) => {
                 (*own).curcid = (*kept).curcid;
             }
             Some(_) => {}
@@ -122,11 +122,28 @@ unsafe fn keep(statement: *mut pg_sys::QueryDesc) {
         if let Some(former) = former {
             pg_sys::UnregisterSnapshotFromOwner(former.snapshot, owner);
         }
+        if only_reads(statement) {
+            // Changes with this snapshot write under its command id. What triggers write meanwhile must have a
+            // later one, for PostgreSQL tells the two apart by that.
+            pg_sys::GetCurrentCommandId(true);
+            pg_sys::CommandCounterIncrement();
+        }
     }
 }
 
-/// A change goes by the newest snapshot: rows that the statement's functions and triggers have
-/// changed since the older one could not be changed again.
+/// A change takes a new snapshot unless its sender asks for the kept one: a row that another part of the
+/// statement has changed since would be taken for one that a trigger has changed, which is an error.
+unsafe fn takes_kept(statement: *mut pg_sys::QueryDesc) -> bool {
+    // SAFETY: a statement with a named snapshot runs in the active portal.
+    unsafe { only_reads(statement) || SnapshotName::is_for_change(active_portal()) }
+}
+
+/// SAFETY: there is an active portal, and the name is used only while it is.
+unsafe fn active_portal<'a>() -> &'a str {
+    // SAFETY: a portal's name is a C string that lives as long as it.
+    unsafe { CStr::from_ptr((*pg_sys::ActivePortal).name) }.to_str().unwrap_or_default()
+}
+
 unsafe fn only_reads(statement: *mut pg_sys::QueryDesc) -> bool {
     // SAFETY: the caller's.
     unsafe {
@@ -135,8 +152,8 @@ unsafe fn only_reads(statement: *mut pg_sys::QueryDesc) -> bool {
     }
 }
 
-/// Has a started statement that locks rows leave out those that the transaction itself has
-/// changed since its snapshot was taken, and return a row that it has been sent for, where it
+/// Has a started statement that locks or changes rows notice those that the transaction itself has
+/// changed since its snapshot was taken. One that has been sent for a row returns it, where it
 /// is by now.
 ///
 /// # Safety
@@ -145,13 +162,13 @@ pub unsafe fn after_start(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
     // SAFETY: the caller's; casts follow the tags.
     unsafe {
         let state = (*statement).planstate;
-        if (*(*statement).plannedstmt).rowMarks.is_null() || !only_reads(statement) {
+        let is_plain_read = only_reads(statement) && (*(*statement).plannedstmt).rowMarks.is_null();
+        if is_plain_read || !takes_kept(statement) {
             return Ok(());
         }
         let estate = (*statement).estate;
         (*estate).es_output_cid = (*(*statement).snapshot).curcid;
-        let portal = CStr::from_ptr((*pg_sys::ActivePortal).name).to_str().unwrap_or_default();
-        if SnapshotName::is_for_newest(portal)
+        if SnapshotName::is_for_newest(active_portal())
             && (*state.cast::<pg_sys::Node>()).type_ == pg_sys::NodeTag::T_LockRowsState
             && is_node_session()
         {

@@ -184,8 +184,9 @@ unsafe fn call_deferred(
 
 /// The sharded table of a partition; `None` for any other relation.
 ///
-/// SAFETY: an open relation.
-unsafe fn parent_of(relation: pg_sys::Relation) -> Option<Oid> {
+/// # Safety
+/// An open relation.
+pub unsafe fn parent_of(relation: pg_sys::Relation) -> Option<Oid> {
     const LEAF: &[u8] = b"shard_";
     // SAFETY: the caller's.
     unsafe {

@@ -3,8 +3,10 @@
 //! Those for each row fire at a partition. `calls` puts the table in its place. A constraint
 //! trigger for a row of another node is `deferred` here, like one for a row of this node. What this
 //! node changes by itself for another is told there by `reporting`. A row that changes its partition is deleted
-//! and inserted for them; `row_moves` refuses that where it would do harm.
+//! and inserted for them; `row_moves` refuses that where it would do harm, and `actions` a foreign key's
+//! action that a trigger for statements would miss.
 
+pub mod actions;
 mod calls;
 mod deferred;
 pub mod ranges;

@@ -99,6 +99,9 @@ pub unsafe fn send(data: &TriggerData) -> Result<(), fdw::Error> {
         }
         // What a statement does by itself calls its triggers from outside of any other.
         let is_action = raw::pg_trigger_depth(null_mut()).value() > 1;
+        if is_action {
+            super::actions::check_row(data)?;
+        }
         let report = fdw::report(data, is_action)?;
         let mut message = std::mem::zeroed::<pg_sys::StringInfoData>();
         pg_sys::pq_beginmessage(&raw mut message, KIND);

@@ -6,18 +6,22 @@ use regress::{TestCluster, db_error, eventually, key_on_node};
 
 const BOUND: Duration = Duration::from_secs(30);
 
-/// Runs `statement` on node `node`, and `meanwhile` as soon as it waits for a lock on node `waits_on`.
+/// Runs `statement` on node `node`, and `meanwhile` as soon as it waits for a lock on one of the nodes `waits_on`.
 fn while_it_waits(
     cluster: &TestCluster,
-    (node, waits_on): (u16, u16),
+    (node, waits_on): (u16, &[u16]),
     statement: &str,
     meanwhile: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<anyhow::Result<Vec<Vec<Option<String>>>>> {
-    let watcher = cluster.session(waits_on)?;
+    let watchers: Vec<_> =
+        waits_on.iter().map(|it| cluster.session(*it)).collect::<Result<_, _>>()?;
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| cluster.session(node)?.rows(statement));
         let waits = eventually("the statement waits", BOUND, || {
-            let waiting = watcher.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")?;
+            let waiting = watchers
+                .iter()
+                .map(|it| it.integer("SELECT count(*) FROM pg_locks WHERE NOT granted"));
+            let waiting: i64 = waiting.sum::<anyhow::Result<_>>()?;
             Ok((waiting > 0).then_some(()))
         });
         meanwhile()?;
@@ -53,7 +57,7 @@ fn a_writer_that_waited_for_a_moved_row_gets_a_serialization_failure() -> anyhow
             mover.run(&format!("TRUNCATE {table}, fired"))?;
             mover.run(&format!("INSERT INTO {table} VALUES ({from}, 15)"))?;
             mover.run(&format!("BEGIN; UPDATE {table} SET id = {to} WHERE id = {from}"))?;
-            let outcome = while_it_waits(&cluster, (*node, 2), writer, || mover.run("COMMIT"))?;
+            let outcome = while_it_waits(&cluster, (*node, &[2]), writer, || mover.run("COMMIT"))?;
             let error = outcome.expect_err(writer);
             assert_eq!(db_error(&error).map(|it| it.code().code()), Some("40001"), "{error:#}");
             let rows = format!("SELECT string_agg(id || ':' || n, ' ') FROM {table}");
@@ -64,8 +68,35 @@ fn a_writer_that_waited_for_a_moved_row_gets_a_serialization_failure() -> anyhow
         // A move that is rolled back leaves the row to the writer.
         mover.run(&format!("BEGIN; UPDATE {table} SET id = {from} WHERE id = {to}"))?;
         let writer = format!("UPDATE {table} SET n = 16 WHERE id = {to} RETURNING n");
-        let outcome = while_it_waits(&cluster, (2, 3), &writer, || mover.run("ROLLBACK"))?;
+        let outcome = while_it_waits(&cluster, (2, &[3]), &writer, || mover.run("ROLLBACK"))?;
         assert_eq!(outcome?, [[Some("16".to_owned())]]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_writer_does_not_miss_a_row_that_is_moved_to_the_node_where_it_waits() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let mover = cluster.session(1)?;
+    mover.run("CREATE TABLE t (id int, n int) WITH (distributed_by = 'id', num_parts = 3)")?;
+    let writers = [
+        "UPDATE t SET n = n + 1",
+        "DELETE FROM t",
+        "SELECT id FROM t FOR UPDATE",
+        "WITH one AS MATERIALIZED (SELECT 1 AS n) UPDATE t SET n = n + (TABLE one)",
+    ];
+    for (from, to) in [(1, 2), (2, 1), (2, 3), (3, 2), (1, 3), (3, 1)] {
+        let (moved, held) = (key_on_node(&cluster, "t", from)?, key_on_node(&cluster, "t", to)?);
+        for writer in writers {
+            mover.run(&format!("TRUNCATE t; INSERT INTO t VALUES ({moved}, 0), ({held}, 0)"))?;
+            mover.run(&format!(
+                "BEGIN; UPDATE t SET n = 1 WHERE id = {held}; UPDATE t SET id = {held} WHERE id = {moved}"
+            ))?;
+            let outcome =
+                while_it_waits(&cluster, (1, &[from, to]), writer, || mover.run("COMMIT"))?;
+            let error = outcome.expect_err(&format!("{writer}, from node {from} to node {to}"));
+            assert_eq!(db_error(&error).map(|it| it.code().code()), Some("40001"), "{error:#}");
+        }
     }
     Ok(())
 }
@@ -90,7 +121,7 @@ fn a_writer_follows_a_changed_row_of_a_table_with_ranges() -> anyhow::Result<()>
             "TRUNCATE t; INSERT INTO t VALUES ({id}, 5, 'other'), ({id}, 15, 'old')"
         ))?;
         first.run("BEGIN; UPDATE t SET note = 'new' WHERE day = 15")?;
-        let outcome = while_it_waits(&cluster, (3, 2), writer, || first.run("COMMIT"))?;
+        let outcome = while_it_waits(&cluster, (3, &[2]), writer, || first.run("COMMIT"))?;
         assert_eq!(outcome?, [[Some("new".to_owned())]], "{writer}");
         assert_eq!(first.value("SELECT string_agg(note, ' ' ORDER BY day) FROM t")?, "other new");
     }
@@ -108,7 +139,7 @@ fn the_first_rows_are_locked_though_their_primary_keys_change() -> anyhow::Resul
     let waits_on = if key_on_node(&cluster, "t", 1)? == 1 { 1 } else { 2 };
     first.run("BEGIN; UPDATE t SET n = 15")?;
     let claim = "SELECT id || ':' || n FROM t ORDER BY id LIMIT 2 FOR UPDATE";
-    let locked = while_it_waits(&cluster, (2, waits_on), claim, || first.run("COMMIT"))?;
+    let locked = while_it_waits(&cluster, (2, &[waits_on]), claim, || first.run("COMMIT"))?;
     assert_eq!(locked?, [[Some("1:15".to_owned())], [Some("2:15".to_owned())]]);
     Ok(())
 }
@@ -134,7 +165,7 @@ fn a_replicated_row_that_is_being_changed_keeps_its_partners() -> anyhow::Result
     ] {
         writer.run("SELECT pg_advisory_lock(1)")?;
         let query = format!("{partners} AND {PAUSE}");
-        let found = while_it_waits(&cluster, (1, 1), &query, || {
+        let found = while_it_waits(&cluster, (1, &[1]), &query, || {
             writer.run("UPDATE r SET x = x + 100")?;
             writer.run("SELECT pg_advisory_unlock(1)")
         })?;

@@ -59,6 +59,7 @@ mod one_snapshot;
 mod only_keyword;
 mod operations;
 mod other_nodes_rows;
+mod own_triggers;
 mod portable;
 mod privileges;
 mod progress;

@@ -1,0 +1,112 @@
+//! Refuses the action of a foreign key that would pass by a trigger FOR EACH STATEMENT.
+//!
+//! A key to a colocated or replicated table is a key of each partition, so its action is a statement on one
+//! partition, on that partition's node. The table's triggers for statements would not hear of the rows.
+#![allow(unsafe_code)]
+
+use pgrx::pg_sys::{Bitmapset, CmdType, Oid, Relation, Trigger, TriggerData};
+use pgrx::prelude::*;
+
+use super::calls::parent_of;
+use crate::catalog::{printed_name, registry};
+use crate::lists::{elements, text};
+use crate::report::Report;
+
+/// Whether a statement that has run may be an action that has changed rows. Cheap, and raises nothing.
+///
+/// # Safety
+/// `statement` has been started.
+pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
+    // SAFETY: a started statement has its executor's state; the rest reads variables of the backend.
+    unsafe {
+        let estate = &*(*statement).estate;
+        estate.es_top_eflags & pg_sys::EXEC_FLAG_SKIP_TRIGGERS as i32 != 0
+            && matches!((*statement).operation, CmdType::CMD_UPDATE | CmdType::CMD_DELETE)
+            && estate.es_processed > 0
+            // A worker applies what has been committed already.
+            && pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND
+    }
+}
+
+/// Checks an action that has changed rows.
+///
+/// # Safety
+/// [`concerns`] is true of `statement`.
+pub unsafe fn check_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
+    // SAFETY: the result relations of a statement that has not ended are open; guarded.
+    unsafe {
+        let estate = (*statement).estate;
+        let mut targets = elements::<pg_sys::ResultRelInfo>((*estate).es_opened_result_relations);
+        // The first one is the relation that the statement names.
+        let Some(target) = targets.next() else { return Ok(()) };
+        let assigned = pg_sys::ExecGetUpdatedCols(target, estate);
+        check((*target).ri_RelationDesc, (*statement).operation, assigned)
+    }
+}
+
+/// Checks an action that is about to change a row, which it may leave to another node.
+///
+/// # Safety
+/// What a trigger for each row is told.
+pub unsafe fn check_row(data: &TriggerData) -> Result<(), Report> {
+    let command = match data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK {
+        pg_sys::TRIGGER_EVENT_UPDATE => CmdType::CMD_UPDATE,
+        pg_sys::TRIGGER_EVENT_DELETE => CmdType::CMD_DELETE,
+        _ => return Ok(()),
+    };
+    // SAFETY: a trigger's relation is open.
+    unsafe { check(data.tg_relation, command, data.tg_updatedcols) }
+}
+
+/// SAFETY: `partition` is open; `assigned` is null or a set of its columns.
+unsafe fn check(
+    partition: Relation,
+    command: CmdType::Type,
+    assigned: *const Bitmapset,
+) -> Result<(), Report> {
+    // SAFETY: the caller's relation; this frame holds nothing to drop yet.
+    let Some(table) = (unsafe { parent_of(partition) }) else { return Ok(()) };
+    if registry()?.table_of(table).is_none() {
+        return Ok(());
+    }
+    // SAFETY: guarded. A change of the table's triggers locks its partitions, too. The name is copied while the
+    // table is open.
+    let missed = unsafe {
+        let is_assigned = |column: &i16| {
+            let name = pg_sys::get_attname(table, *column, false);
+            let own = i32::from(pg_sys::get_attnum((*partition).rd_id, name));
+            pg_sys::bms_is_member(own - pg_sys::FirstLowInvalidHeapAttributeNumber, assigned)
+        };
+        let relation = pg_sys::RelationIdGetRelation(table);
+        let triggers = (*relation).trigdesc.as_ref().map_or(&[][..], |it| fdw::of_description(it));
+        let missed = triggers.iter().filter(|it| is_for_statement(it, command)).find(|it| {
+            let columns = fdw::columns_of(it);
+            command == CmdType::CMD_DELETE || columns.is_empty() || columns.iter().any(is_assigned)
+        });
+        let missed = missed.map(|trigger| text(trigger.tgname));
+        pg_sys::RelationClose(relation);
+        missed
+    };
+    missed.map_or(Ok(()), |trigger| Err(refusal(table, &trigger)))
+}
+
+/// Whether it is a user's trigger FOR EACH STATEMENT that fires where actions of foreign keys do.
+fn is_for_statement(trigger: &Trigger, command: CmdType::Type) -> bool {
+    let event = match command {
+        CmdType::CMD_DELETE => pg_sys::TRIGGER_TYPE_DELETE,
+        _ => pg_sys::TRIGGER_TYPE_UPDATE,
+    };
+    trigger.tgtype as u32 & (event | pg_sys::TRIGGER_TYPE_ROW) == event
+        && !trigger.tgisinternal
+        && [pg_sys::TRIGGER_FIRES_ON_ORIGIN, pg_sys::TRIGGER_FIRES_ALWAYS]
+            .contains(&(trigger.tgenabled as u8))
+}
+
+fn refusal(table: Oid, trigger: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot fire trigger \"{trigger}\" of table {} for the action of a foreign key", printed_name(table)),
+    )
+    .detail("The action of a key that references a colocated or replicated table runs on each partition by itself, where triggers FOR EACH STATEMENT do not fire.")
+    .hint("Delete or update the referencing rows first, or use a trigger FOR EACH ROW.")
+}

@@ -1,0 +1,177 @@
+//! What a statement sees of the work of its own triggers and functions is the same on all nodes.
+
+use regress::{TestCluster, db_error};
+
+use crate::twins::are_refused;
+
+/// The outcome of statements that are rolled back: the last one's rows, or the SQLSTATE.
+type Outcome = Result<Vec<Vec<Option<String>>>, String>;
+
+/// Runs each statement, followed by `look`, on tables that `schema` makes: once on sharded ones and once on
+/// plain ones. In `schema`, SHARDED and COLOCATED stand for the options of `t` and of further tables.
+fn are_as_on_one_server(schema: &str, statements: &[String], look: &str) -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (sharded, plain) = (cluster.session(2)?, cluster.session(2)?);
+    sharded.run(
+        &schema
+            .replace("SHARDED", "WITH (distributed_by = 'id', num_parts = 6)")
+            .replace("COLOCATED", "WITH (distributed_by = 'id', colocate_with = 't')"),
+    )?;
+    plain.run("CREATE SCHEMA plain; SET search_path = plain")?;
+    plain.run(&schema.replace("SHARDED", "").replace("COLOCATED", ""))?;
+    let mut differences = Vec::new();
+    for statement in statements {
+        let mut outcomes: Vec<Outcome> = Vec::new();
+        for session in [&sharded, &plain] {
+            session.run("BEGIN")?;
+            outcomes.push(match session.run(statement).and_then(|()| session.rows(look)) {
+                Ok(rows) => Ok(rows),
+                Err(error) => Err(db_error(&error).map_or("", |it| it.code().code()).to_owned()),
+            });
+            session.run("ROLLBACK")?;
+        }
+        // A mistake in the statement would be the same on both.
+        assert!(
+            !outcomes[1].as_ref().is_err_and(|code| code != "27000"),
+            "{statement}: {outcomes:?}"
+        );
+        if outcomes[0] != outcomes[1] {
+            differences.push(format!("{statement}: {outcomes:?}"));
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+    Ok(())
+}
+
+const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int) SHARDED;
+    CREATE TABLE s (id int PRIMARY KEY, v int) COLOCATED;
+    INSERT INTO t SELECT g, 0 FROM generate_series(1, 12) AS g;
+    INSERT INTO s SELECT g, 1 FROM generate_series(1, 24) AS g;
+    CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN
+            IF pg_trigger_depth() = 1 THEN EXECUTE TG_ARGV[0] USING old; END IF;
+            RETURN coalesce(new, old);
+        END $$";
+
+const ROWS: &str = "SELECT string_agg(id || ':' || v, ' ' ORDER BY id) FROM t";
+
+fn with_trigger(level: &str, work: &str, statement: &str) -> String {
+    format!(
+        "CREATE TRIGGER early BEFORE UPDATE OR DELETE ON t FOR EACH {level} EXECUTE FUNCTION run('{work}'); {statement}"
+    )
+}
+
+#[test]
+fn a_statement_does_not_see_what_its_before_triggers_write() -> anyhow::Result<()> {
+    let merge = "MERGE INTO t USING s ON s.id = t.id WHEN MATCHED THEN UPDATE SET v = s.v";
+    let mut changes = vec![
+        "UPDATE t SET v = 7".to_owned(),
+        "DELETE FROM t WHERE v < 500 RETURNING id".to_owned(),
+        "WITH gone AS (DELETE FROM t RETURNING id) SELECT count(*) FROM gone".to_owned(),
+        merge.to_owned(),
+    ];
+    for id in [1, 2, 3, 4, 13, 14, 15, 16] {
+        changes.push(format!("DELETE FROM t WHERE id = {id}"));
+        changes.push(format!("UPDATE t SET v = s.v FROM s WHERE s.id = t.id AND t.id = {id}"));
+    }
+    let works = [
+        "INSERT INTO t SELECT g, 0 FROM generate_series(13, 24) AS g",
+        "UPDATE t SET v = v + 100",
+        "UPDATE s SET v = v + 100",
+    ];
+    let mut statements = vec![with_trigger("ROW", works[2], merge)];
+    for work in works {
+        statements.extend(changes.iter().map(|change| with_trigger("STATEMENT", work, change)));
+    }
+    are_as_on_one_server(TABLES, &statements, ROWS)
+}
+
+#[test]
+fn no_form_of_statement_skips_a_row_that_its_before_trigger_has_changed() -> anyhow::Result<()> {
+    let mut statements = Vec::new();
+    for id in 1..=4 {
+        let changes = [
+            format!("UPDATE t SET v = 7 FROM generate_series(1, 2) AS g WHERE id = {id}"),
+            format!("DELETE FROM t USING generate_series(1, 2) AS g WHERE id = {id}"),
+            format!("DELETE FROM t WHERE id = {id} RETURNING v"),
+            format!("WITH c AS (UPDATE t SET v = 7 WHERE id = {id} RETURNING id) TABLE c"),
+            format!("UPDATE t SET id = id + 100 WHERE id = {id}"),
+        ];
+        for work in ["UPDATE t SET v = v + 100 WHERE id = $1.id", "UPDATE s SET v = 0"] {
+            statements.extend(changes.iter().map(|change| with_trigger("ROW", work, change)));
+        }
+    }
+    are_as_on_one_server(TABLES, &statements, ROWS)
+}
+
+#[test]
+fn a_trigger_of_a_generated_column_fires_if_a_before_trigger_changes_its_base() -> anyhow::Result<()>
+{
+    let schema =
+        "CREATE TABLE t (id int, v int, w int, g int GENERATED ALWAYS AS (v + 1) STORED) SHARDED;
+        CREATE TABLE heard (id int);
+        INSERT INTO t SELECT g, 0, 0 FROM generate_series(1, 12) AS g;
+        CREATE FUNCTION copy() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM FROM heard; new.v = new.w; RETURN new; END';
+        CREATE FUNCTION hear() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO heard VALUES (new.id); RETURN NULL; END';
+        CREATE TRIGGER early BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION copy();
+        CREATE TRIGGER late AFTER UPDATE OF g ON t FOR EACH ROW EXECUTE FUNCTION hear()";
+    are_as_on_one_server(schema, &["UPDATE t SET w = 5".to_owned()], "SELECT count(*) FROM heard")
+}
+
+#[test]
+fn a_volatile_function_sees_inserted_rows_that_would_go_in_batches() -> anyhow::Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, v int) SHARDED;
+        CREATE TABLE s (id int) COLOCATED;
+        CREATE FUNCTION next() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT count(*) + 1 FROM t); END';
+        CREATE FUNCTION hear() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM s; RETURN NULL; END'";
+    let insert = "INSERT INTO t SELECT id, next() FROM generate_series(1, 12) AS id";
+    let statements = [
+        format!("{insert} ON CONFLICT DO NOTHING"),
+        format!("{insert} ON CONFLICT (id) DO UPDATE SET v = 0"),
+        format!("WITH other AS (INSERT INTO s VALUES (1)) {insert}"),
+        format!("WITH all_rows AS ({insert}) SELECT"),
+        format!(
+            "CREATE TRIGGER late AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION hear(); {insert}"
+        ),
+        format!("ALTER TABLE t ADD UNIQUE (v); {insert}"),
+    ];
+    are_as_on_one_server(schema, &statements, ROWS)
+}
+
+#[test]
+fn an_action_that_would_pass_by_a_statement_trigger_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE parent (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE kind (id int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE child (id int REFERENCES parent ON DELETE CASCADE, kind int REFERENCES kind ON DELETE SET NULL, note text)
+             WITH (distributed_by = 'id', colocate_with = 'parent');
+         INSERT INTO parent SELECT generate_series(1, 8);
+         INSERT INTO kind TABLE parent;
+         INSERT INTO child SELECT id, id FROM parent WHERE id < 7;
+         CREATE FUNCTION hear() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM kind; RETURN coalesce(new, old); END';
+         CREATE TRIGGER audit AFTER DELETE OR UPDATE OF kind ON child FOR EACH STATEMENT EXECUTE FUNCTION hear()",
+    )?;
+    for rows in [
+        "SELECT",
+        "CREATE TRIGGER early BEFORE DELETE OR UPDATE ON child FOR EACH ROW EXECUTE FUNCTION hear()",
+    ] {
+        session.run(rows)?;
+        for (table, id) in
+            ["parent", "kind"].into_iter().flat_map(|it| (1..=6).map(move |id| (it, id)))
+        {
+            are_refused(&session, &[(&format!("DELETE FROM {table} WHERE id = {id}"), "0A000")])?;
+        }
+    }
+    // No row is concerned, or no trigger.
+    session.run(
+        "DELETE FROM parent WHERE id > 6;
+         CREATE OR REPLACE TRIGGER audit AFTER UPDATE OF note ON child FOR EACH STATEMENT EXECUTE FUNCTION hear()",
+    )?;
+    session.run("DELETE FROM kind; DELETE FROM parent WHERE id > 2")?;
+    assert_eq!(session.integer("SELECT count(*) FROM child WHERE kind IS NULL")?, 2);
+    Ok(())
+}
