@@ -48,6 +48,20 @@ pub struct CarriedStatement {
     /// gets: PostgreSQL leaves them where they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved: Option<String>,
+    /// What the client's session has computed for the rows that are there, in the order of the commands.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub computed: Vec<ComputedValue>,
+}
+
+/// What takes the place of a new column's default, or of USING, while ALTER TABLE fills the rows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComputedValue {
+    /// Which of the statement's commands, from 0.
+    pub command: usize,
+    /// The expression, with constants for what depends on the session.
+    pub expression: String,
+    /// The new column, if it is to have no default afterwards: the value came from its type's.
+    pub without_default: Option<String>,
 }
 
 /// Releases before this field did not tell.

@@ -109,6 +109,7 @@ impl AddedSerials {
                 is_schema_change: true,
                 needs_every_node: false,
                 moved: None,
+                computed: Vec::new(),
                 subject: Subject::default(),
                 new_constraints: Vec::new(),
             }))?;

@@ -13,9 +13,9 @@ use super::only::WholeTable;
 use super::step::{Finish, Received, Step};
 use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
-    distribute, drop, fences, foreign_keys, guards, keyless, maintenance, major_upgrade,
-    named_together, node_role, own_extension, reach, receive, restoring, sequence_options,
-    sequences, storage, subscriptions, tablespace, truncate,
+    distribute, drop, fences, guards, keyless, maintenance, major_upgrade, named_together,
+    node_role, own_extension, reach, receive, restoring, sequence_options, sequences, storage,
+    subscriptions, tablespace, truncate,
 };
 use crate::coming_from::polarx_server;
 use crate::deadlock;
@@ -66,17 +66,12 @@ unsafe fn decide(
     let aborted = unsafe { pg_sys::IsAbortedTransactionBlockState() };
     // In an aborted block only ROLLBACK and the like get here, and catalogues
     // cannot be read.
-    // SAFETY: the caller's.
     if !aborted
         && OwnWork::is_going_on()
-        && unsafe { foreign_keys::are_left_out((*pstmt).utilityStmt) }
+        // SAFETY: the caller's.
+        && let Some(step) = unsafe { carry::as_on_coordinator(pstmt) }?
     {
-        // SAFETY: the tag was looked at; the copy is ours.
-        return unsafe {
-            let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
-            foreign_keys::take_from_alter((*copy).utilityStmt.cast())?;
-            Ok(Step::Run { statement: copy, finish: None })
-        };
+        return Ok(step);
     }
     if !aborted
         && OwnWork::is_going_on()

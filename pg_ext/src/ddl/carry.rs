@@ -23,6 +23,7 @@ use super::named_together::KeptTo;
 use super::needed::{TypeChange, bring_along, changes_needed};
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
+use super::one_value::{self, Received};
 use super::role_password::{Password, password_of};
 use super::row_dependence::{ForCopies, for_copies, needs_every_node};
 use super::sequences::SequenceChange;
@@ -206,6 +207,7 @@ unsafe fn carry(
             needs_every_node: unsafe { needs_every_node(node, coverage) },
             new_constraints: Vec::new(),
             moved: None,
+            computed: Vec::new(),
             // SAFETY: the caller's.
             subject: unsafe { subject_of(node) }?,
         },
@@ -269,11 +271,20 @@ unsafe fn carry(
                     if registry.logged_of(rel).is_some() {
                         foreign_keys::fence_referenced(node)?;
                     }
-                    here.sends_rows = replicated::check_alter(node.cast())?;
+                    let values = one_value::compute(node.cast(), query, rel);
+                    here.sends_rows = replicated::check_alter(node.cast(), &values.of_each_node)?;
                     here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
+                    if !values.computed.is_empty() {
+                        rest = pg_sys::copyObjectImpl(pstmt.cast()).cast::<pg_sys::PlannedStmt>();
+                        one_value::put_in((*rest).utilityStmt.cast(), &values.computed)?;
+                    }
+                    here.carried.computed = values.computed;
                 }
                 pg_sys::NodeTag::T_AlterTableStmt => {
                     here.carried.foreign_leaves = alter_table::check(node.cast(), rel)?;
+                    let values = one_value::compute(node.cast(), query, rel);
+                    values.of_each_node.first().map_or(Ok(()), |it| Err(it.refusal()))?;
+                    here.carried.computed = values.computed;
                     here.carried.moved = tablespace::moved_by(node.cast());
                     let start = usize::try_from((*pstmt).stmt_location).unwrap_or(0);
                     let text = &here.carried.statement;
@@ -286,11 +297,15 @@ unsafe fn carry(
                         (*copy).utilityStmt = serials.statement;
                     }
                     let alter: *mut pg_sys::AlterTableStmt = (*copy).utilityStmt.cast();
+                    one_value::put_in(alter, &here.carried.computed)?;
                     here.foreign_keys = foreign_keys::take_from_alter(alter)?;
                     if !here.foreign_keys.is_empty() {
                         here.is_foreign_keys_only = (*alter).cmds.is_null();
                     }
-                    if !here.foreign_keys.is_empty() || here.serials.is_some() {
+                    if !here.foreign_keys.is_empty()
+                        || here.serials.is_some()
+                        || !here.carried.computed.is_empty()
+                    {
                         rest = copy;
                     }
                 }
@@ -326,6 +341,9 @@ impl CarriedHere {
     pub fn finish(&self) -> Result<(), Report> {
         // SAFETY: makes visible what the statement did.
         unsafe { pg_sys::CommandCounterIncrement() };
+        if let Some(rel) = self.table {
+            one_value::take_defaults_back(rel, &self.carried.computed)?;
+        }
         let is_new = self.table.map_or(Ok(false), sequences::register_owned)?;
         self.aside.as_ref().map_or(Ok(()), Aside::put_back)?;
         self.carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
@@ -399,8 +417,10 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
         };
         let _left_out = is_sharded.then(LeftOut::begin);
         let _kept_to = carried.subject.is_list.then(|| KeptTo::begin(&carried.subject));
+        let _received = Received::begin(&carried.computed);
         Spi::run(&carried.statement)?;
     }
+    rel.map_or(Ok(()), |rel| one_value::take_defaults_back(rel, &carried.computed))?;
     // SAFETY: makes visible what the statement did.
     unsafe { pg_sys::CommandCounterIncrement() };
     // While replicas are attached.
@@ -415,6 +435,30 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     // SAFETY: the level of above.
     unsafe { pg_sys::AtEOXact_GUC(true, level) };
     Ok(())
+}
+
+/// Changes the ALTER TABLE that [`apply`] runs as the coordinator has changed its own.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement.
+pub unsafe fn as_on_coordinator(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
+    // SAFETY: the caller's; the tag names the struct; the copy is ours.
+    unsafe {
+        if (*(*pstmt).utilityStmt).type_ != pg_sys::NodeTag::T_AlterTableStmt {
+            return Ok(None);
+        }
+        let computed = Received::take();
+        let has_keys = foreign_keys::are_left_out((*pstmt).utilityStmt);
+        if computed.is_empty() && !has_keys {
+            return Ok(None);
+        }
+        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
+        one_value::put_in((*copy).utilityStmt.cast(), &computed)?;
+        if has_keys {
+            foreign_keys::take_from_alter((*copy).utilityStmt.cast())?;
+        }
+        Ok(Some(Step::Run { statement: copy, finish: None }))
+    }
 }
 
 /// Gives the constraints that a statement added the names that they have on the

@@ -44,6 +44,7 @@ mod node_local;
 mod node_query;
 mod node_role;
 mod one_node;
+mod one_value;
 mod only;
 mod own_extension;
 mod own_work;
@@ -94,6 +95,7 @@ pub use needed::{
     ForNewcomer, LIST_OF_OBJECTS, always, is_about_one_of, needed_for, note_everywhere,
     objects_everywhere, schema_everywhere,
 };
+pub use one_value::{OfEachNode, analyse_using};
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};
 pub use redistribute::{ForeignKey, Online, is_redistributing, try_online, watch_here};

@@ -1,7 +1,6 @@
 //! What `ALTER TABLE` may do to a replicated table.
 #![allow(unsafe_code)]
 
-use std::ffi::c_char;
 use std::ptr::null_mut;
 
 use pgrx::prelude::*;
@@ -11,7 +10,7 @@ use super::key::Key;
 use super::lock::before_change;
 use super::partitions::root_of;
 use crate::catalog::{ActingAs, ReplicatedTable, definition_of_replicated, printed_name, registry};
-use crate::ddl::{is_on_every_node, is_serial, relation_of};
+use crate::ddl::{OfEachNode, analyse_using, is_on_every_node, is_serial, relation_of};
 use crate::lists::{elements, text};
 use crate::report::Report;
 use crate::row_log;
@@ -21,9 +20,12 @@ use crate::row_log;
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt about a replicated table.
-pub unsafe fn check_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<bool, Report> {
+pub unsafe fn check_alter(
+    statement: *mut pg_sys::AlterTableStmt,
+    of_each_node: &[OfEachNode],
+) -> Result<bool, Report> {
     use pg_sys::AlterTableType as Alter;
-    let mut may_differ = false;
+    let mut may_differ = !of_each_node.is_empty();
     // SAFETY: the grammar's node types.
     unsafe {
         for command in elements::<pg_sys::AlterTableCmd>((*statement).cmds) {
@@ -82,7 +84,7 @@ pub unsafe fn check_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<bool
                     let column: *mut pg_sys::ColumnDef = (*command).def.cast();
                     may_differ |= is_computed((*column).raw_default);
                     if let Some(rel) = relation_of((*statement).relation) {
-                        check_new_key_values(rel, (*command).name, (*column).raw_default)?;
+                        check_new_key_values(rel, command, of_each_node)?;
                     }
                 }
                 _ => {}
@@ -143,38 +145,26 @@ unsafe fn takes_computed_default_of_type(column: *mut pg_sys::ColumnDef) -> bool
     }
 }
 
-/// Refuses a volatile USING expression for a column of the primary key. Rows are sent again by
-/// their keys, so these have to come out equal.
+/// Refuses new values for a column of the primary key that differ between nodes. Rows are sent again
+/// by their keys, so these have to come out equal.
 ///
-/// SAFETY: `column` is a string, and `using` null or a valid node of the grammar's.
+/// SAFETY: `command` is a valid ALTER COLUMN TYPE about `rel`.
 unsafe fn check_new_key_values(
     rel: pg_sys::Oid,
-    column: *const c_char,
-    using: *mut pg_sys::Node,
+    command: *mut pg_sys::AlterTableCmd,
+    of_each_node: &[OfEachNode],
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; guarded calls. The analysis changes its input, so it gets a copy.
+    // SAFETY: the caller's; guarded calls.
     unsafe {
-        let key = Key::of_table(rel);
-        if using.is_null()
-            || key.index.is_none()
-            || !key.columns.contains(&pg_sys::get_attnum(rel, column))
-        {
+        let (key, column) = (Key::of_table(rel), (*command).name);
+        if key.index.is_none() || !key.columns.contains(&pg_sys::get_attnum(rel, column)) {
             return Ok(());
         }
-        let lock = pg_sys::AccessShareLock as i32;
-        let (state, relation) =
-            (pg_sys::make_parsestate(null_mut()), pg_sys::relation_open(rel, lock));
-        let item =
-            pg_sys::addRangeTableEntryForRelation(state, relation, lock, null_mut(), false, true);
-        pg_sys::addNSItemToQuery(state, item, false, true, true);
-        let copy = pg_sys::copyObjectImpl(using.cast()).cast();
-        let value = pg_sys::transformExpr(
-            state,
-            copy,
-            pg_sys::ParseExprKind::EXPR_KIND_ALTER_COL_TRANSFORM,
-        );
-        pg_sys::relation_close(relation, lock);
-        if pg_sys::contain_volatile_functions(value) {
+        if let Some(values) = of_each_node.iter().find(|it| it.column == text(column)) {
+            return Err(values.refusal());
+        }
+        let value = analyse_using(rel, command, std::ptr::null());
+        if value.is_some_and(|value| pg_sys::contain_volatile_functions(value)) {
             return Err(refused(
                 "compute the primary key of a replicated table with a volatile function",
             )

@@ -437,3 +437,72 @@ fn a_broadcast_runs_on_every_node_as_the_user_who_asks() -> anyhow::Result<()> {
     stage.agree()?;
     Ok(())
 }
+
+#[test]
+fn alter_table_gives_all_rows_the_values_of_the_clients_session() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        r#"CREATE FUNCTION backend(n int DEFAULT 0) RETURNS int STABLE LANGUAGE plpgsql
+               AS 'BEGIN RETURN pg_backend_pid() + n; END';
+           CREATE DOMAIN author AS text DEFAULT session_user CHECK (VALUE <> '');
+           CREATE TABLE "Sh" (id int PRIMARY KEY, v int, o regclass) WITH (distributed_by = 'id', num_parts = 4);
+           CREATE TABLE r (id int PRIMARY KEY, o regclass) WITH (replicated);
+           INSERT INTO "Sh" SELECT i, i, 'r' FROM generate_series(1, 20) AS i;
+           INSERT INTO r VALUES (1, 'r');
+           SET application_name = 'it''s a \ name'; SET datestyle = 'SQL, DMY'; SET extra_float_digits = -3"#,
+    )?;
+    for (change, holds) in [
+        (r#"ADD "A" text NOT NULL DEFAULT session_user"#, r#""A" = session_user"#),
+        (r#"ADD IF NOT EXISTS "A" text DEFAULT now()"#, r#""A" = session_user"#),
+        ("ADD b timestamptz DEFAULT statement_timestamp()", r#"b = (SELECT min(b) FROM "Sh")"#),
+        (
+            "ADD c text DEFAULT current_setting('application_name'), ADD n serial",
+            "c = current_setting('application_name')",
+        ),
+        ("ADD d float8 DEFAULT backend() / 7.0::float8", "d = backend() / 7.0::float8"),
+        (r#"ADD "E" author"#, r#""E" = session_user"#),
+        ("ADD f text DEFAULT session_user || random()", "starts_with(f, session_user || '0')"),
+        ("ADD g bigint DEFAULT 'r'::regclass::oid::bigint", "g = 'r'::regclass::oid::bigint"),
+        ("ADD h int DEFAULT backend() / backend() REFERENCES r, ALTER h SET DEFAULT 5", "h = 1"),
+        (
+            "ALTER v TYPE text USING CASE v WHEN backend() * 0 THEN '' ELSE session_user || v END",
+            "v = session_user || id",
+        ),
+    ] {
+        one.run(&format!(r#"ALTER TABLE "Sh" {change}"#))?;
+        let rows =
+            format!(r#"WITH s AS MATERIALIZED (TABLE "Sh") SELECT count(*) FROM s WHERE {holds}"#);
+        assert_eq!(one.integer(&rows)?, 20, "{change}");
+    }
+    assert_eq!(one.integer(r#"SELECT count(DISTINCT f) FROM "Sh""#)?, 20);
+    let defaults = r#"SELECT string_agg(concat(column_name, ':', column_default), ' ' ORDER BY ordinal_position)
+        FROM information_schema.columns WHERE table_name = 'Sh' AND column_name IN ('A', 'b', 'E', 'h')"#;
+    for session in [&one, &two] {
+        assert_eq!(session.value(defaults)?, "A:SESSION_USER b:statement_timestamp() E: h:5");
+    }
+
+    for change in [
+        r#""Sh" ALTER h TYPE bigint USING backend(h)"#,
+        r#""Sh" ALTER c TYPE text USING current_setting(c, true)"#,
+        r#""Sh" ALTER o TYPE bigint"#,
+        "r ALTER id TYPE bigint USING backend(id)",
+    ] {
+        let error = one.failure(&format!("ALTER TABLE {change}"))?;
+        assert_eq!(error.code().code(), "0A000", "{change}: {error:?}");
+    }
+    one.run(r#"ALTER TABLE "Sh" DROP h"#)?;
+    for change in [
+        "ADD k bigint DEFAULT 'r'::regclass::oid::bigint",
+        "ALTER o TYPE oid",
+        "ALTER id TYPE text USING session_user || id",
+    ] {
+        one.run(&format!("ALTER TABLE r {change}"))?;
+        assert_eq!(
+            one.integer("SELECT count(*) FROM shardman.check_replicated('r')")?,
+            0,
+            "{change}"
+        );
+    }
+    regress::schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
+}
