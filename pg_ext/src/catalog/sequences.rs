@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 use serde::Deserialize;
 
 use super::{ActingAs, note_changed_tables, plans};
+use crate::ddl::grantors_of_relations;
 use crate::report::Report;
 
 /// What `shardman.describe_sequence` returns of a sequence that may not be
@@ -37,7 +38,15 @@ fn unreadable(error: serde_json::Error) -> Report {
 
 /// A sequence that is managed.
 pub fn definition_of_sequence(rel: pg_sys::Oid) -> Result<SequenceDefinition, Report> {
-    serde_json::from_str(&describe(rel)?).map_err(unreadable)
+    with_grantors(rel, serde_json::from_str(&describe(rel)?).map_err(unreadable)?)
+}
+
+fn with_grantors(
+    rel: pg_sys::Oid,
+    mut definition: SequenceDefinition,
+) -> Result<SequenceDefinition, Report> {
+    definition.attachments.extend(grantors_of_relations(&[rel])?);
+    Ok(definition)
 }
 
 /// A sequence of one node as it will be when it is managed: it goes on where it
@@ -58,7 +67,7 @@ pub fn future_definition_of_sequence(rel: pg_sys::Oid) -> Result<SequenceDefinit
     json["sequence_id"] = new_sequence_id()?.0.into();
     json["first"] = next.unwrap_or(start).into();
     json["block_size"] = bounds.default_block_size().into();
-    serde_json::from_value(json).map_err(unreadable)
+    with_grantors(rel, serde_json::from_value(json).map_err(unreadable)?)
 }
 
 /// The sequences that belong to a table's columns.

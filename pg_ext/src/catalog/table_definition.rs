@@ -11,6 +11,8 @@ use serde::Deserialize;
 
 use super::plans;
 use super::registry::{ReplicatedTable, ShardedTable, registry};
+use super::sequences::owned_sequences;
+use crate::ddl::grantors_of_relations;
 use crate::report::Report;
 use crate::subparts;
 
@@ -57,6 +59,7 @@ pub fn read_definition(
         )
         .hint("Give the table a column."));
     };
+    let grantors = grantors_of_relations(&[vec![rel], owned_sequences(rel)?].concat())?;
     let leaf = described.leaf.as_deref().and_then(LeafName::parse);
     let leaf_name = leaf.map(|leaf| leaf.table_name().to_owned());
     Ok(TableDefinition {
@@ -80,7 +83,7 @@ pub fn read_definition(
         attaching: described.attaching,
         bounds: registry()?.bounds(group_id).to_vec(),
         second_level: None,
-        attachments: described.attachments,
+        attachments: [described.attachments, grantors].concat(),
     }
     .put_off_checks())
 }
@@ -103,9 +106,24 @@ pub fn definition_of(table: &ShardedTable) -> Result<TableDefinition, Report> {
 pub fn definition_of_replicated(table: ReplicatedTable) -> Result<TableDefinition, Report> {
     let storage = describe(table.rel)?.storage;
     let (id, no_columns, no_placement) = (table.table_id, Vec::new(), Vec::new());
-    let definition = read_definition(table.rel, id, id, no_columns, no_placement, storage)?;
+    let mut definition = read_definition(table.rel, id, id, no_columns, no_placement, storage)?;
+    // No part of every definition, since PostgreSQL refuses it for the parent of a sharded table.
+    if let Some(index) = clustered_index(table.rel)? {
+        let table = definition.qualified_name();
+        definition.attachments.push(format!("ALTER TABLE {table} CLUSTER ON {index}"));
+    }
     let log = table.log.map(|log| TableLog { log, shape: table.shape });
     Ok(TableDefinition { log, ..definition })
+}
+
+/// The quoted name of the index that CLUSTER takes.
+fn clustered_index(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
+    plans::look_up(
+        "SELECT pg_catalog.quote_ident(c.relname)
+         FROM pg_catalog.pg_index AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
+         WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisclustered",
+        &[rel.into()],
+    )
 }
 
 fn describe(rel: pg_sys::Oid) -> Result<Described, Report> {

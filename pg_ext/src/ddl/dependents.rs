@@ -129,7 +129,7 @@ pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
 pub fn without_default_rights(table: &str) -> Result<Vec<String>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let statements = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(DISTINCT pg_catalog.format('REVOKE ALL ON %s %I.%I FROM %s',
+        "SELECT pg_catalog.array_agg(DISTINCT pg_catalog.format('REVOKE ALL ON %s %I.%I FROM %s CASCADE',
                     CASE c.relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, n.nspname, c.relname,
                     CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE pg_catalog.quote_ident(pg_catalog.pg_get_userbyid(a.grantee)) END))
          FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace,

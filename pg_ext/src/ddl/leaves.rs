@@ -10,6 +10,7 @@ use super::OwnWork;
 use super::dependents::take_default_rights;
 use super::flip::Flip;
 use super::hide::Hidden;
+use super::needed::run_attachment;
 use super::schema_rights::SchemaRights;
 use crate::catalog::{ActingAs, register_table};
 use crate::membership;
@@ -62,16 +63,16 @@ pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
     take_default_rights(&definition.qualified_name())?;
     definition.column_settings.iter().try_for_each(|sql| Spi::run(sql))?;
     let of_sequences = definition.sequences.iter().flat_map(|sequence| &sequence.attachments);
-    of_sequences.into_iter().try_for_each(|sql| Spi::run(sql))?;
+    of_sequences.into_iter().try_for_each(|sql| run_attachment(sql))?;
     let (checks, attachments) = definition.checks_and_attachments();
     checks.iter().try_for_each(|sql| Spi::run(sql))?;
     if attachments.is_empty() || definition.is_replicated() {
-        return Ok(attachments.iter().try_for_each(|sql| Spi::run(sql))?);
+        return attachments.iter().try_for_each(|sql| run_attachment(sql));
     }
     let hidden = Hidden::hide(parent(definition)?)?;
     for sql in attachments {
         let _acting = TableDefinition::keeps_unique_key(sql).then(ActingAs::owner_of_the_catalogs);
-        Spi::run(sql)?;
+        run_attachment(sql)?;
     }
     hidden.show()
 }

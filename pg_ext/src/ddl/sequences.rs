@@ -8,6 +8,7 @@ use cluster::{SequenceId, TableId};
 use pgrx::prelude::*;
 
 use super::fences::relation_of;
+use super::needed::run_attachment;
 use super::step::{Finish, Step};
 use super::{OwnWork, is_broadcasting, lock_ddl};
 use crate::catalog::{
@@ -134,7 +135,7 @@ pub fn create(definition: &SequenceDefinition) -> Result<(), Report> {
         Spi::run(&owned_by)?;
     }
     register_definition(definition)?;
-    Ok(definition.attachments.iter().try_for_each(|sql| Spi::run(sql))?)
+    definition.attachments.iter().try_for_each(|sql| run_attachment(sql))
 }
 
 /// Registers a sequence that exists by its definition.

@@ -262,3 +262,65 @@ fn a_node_that_has_failed_to_join_neither_answers_nor_joins_with_an_old_schema()
     assert_eq!(three.failure("INSERT INTO r VALUES (100)")?.code().code(), "23514");
     Ok(())
 }
+
+#[test]
+fn rights_keep_their_grantors_on_a_newcomer_and_in_a_table_made_anew() -> anyhow::Result<()> {
+    const RIGHTS: &str = r#"SELECT string_agg(concat(name, ' ', acl), E'\n' ORDER BY name) FROM (
+        SELECT relname::text, relacl FROM pg_class WHERE relnamespace = '"S"'::regnamespace AND relkind <> ALL ('{i,I}')
+        UNION ALL SELECT attrelid::regclass || attname, attacl FROM pg_attribute WHERE attname = 'it''s' AND attacl IS NOT NULL
+        UNION ALL SELECT proname, proacl FROM pg_proc WHERE pronamespace = '"S"'::regnamespace
+        UNION ALL SELECT typname, typacl FROM pg_type WHERE typname = 'mood'
+        UNION ALL SELECT nspname, nspacl FROM pg_namespace WHERE nspname = 'S') AS o(name, acl)"#;
+    const PASSED_ON: [&str; 6] = [
+        r#"SELECT ON "S".sharded, "S".copied, "S".own, "S".shown"#,
+        r#"UPDATE ("it's") ON "S".sharded, "S".copied, "S".own, "S".shown"#,
+        r#"USAGE ON SEQUENCE "S".numbers, "S".sharded_id_seq"#,
+        r#"EXECUTE ON FUNCTION "S".f("S".mood)"#,
+        r#"USAGE ON TYPE "S".mood"#,
+        r#"USAGE ON SCHEMA "S""#,
+    ];
+    let cluster = TestCluster::up(2)?;
+    cluster.superuser(1)?.run(
+        r#"CREATE ROLE lender LOGIN IN ROLE global; CREATE ROLE "the ""Guest's" IN ROLE global"#,
+    )?;
+    let one = cluster.session(1)?;
+    one.run("SET shardman.broadcast_ddl = on")?;
+    for statement in [
+        r#"CREATE SCHEMA "S""#,
+        r#"CREATE TABLE "S".sharded (id serial PRIMARY KEY, "it's" int) WITH (distributed_by = 'id', num_parts = 2)"#,
+        r#"CREATE TABLE "S".copied (id int PRIMARY KEY, "it's" int) WITH (replicated)"#,
+        r#"CREATE TABLE "S".own (id int PRIMARY KEY, "it's" int) WITH (is_local)"#,
+        r#"ALTER TABLE "S".copied CLUSTER ON copied_pkey; ALTER TABLE "S".own CLUSTER ON own_pkey"#,
+        r#"CREATE VIEW "S".shown AS TABLE "S".copied"#,
+        r#"CREATE SEQUENCE "S".numbers"#,
+        r#"CREATE TYPE "S".mood AS ENUM ('a')"#,
+        r#"CREATE FUNCTION "S".f("S".mood) RETURNS int LANGUAGE sql AS 'SELECT 1'"#,
+    ] {
+        one.run(statement)?;
+    }
+    let admin = cluster.superuser(1)?;
+    admin.run("SET shardman.broadcast_ddl = on; SET ROLE lender")?;
+    for right in PASSED_ON {
+        one.run(&format!("GRANT {right} TO lender WITH GRANT OPTION"))?;
+    }
+    for right in PASSED_ON {
+        admin.run(&format!(r#"GRANT {right} TO "the ""Guest's", PUBLIC"#))?;
+    }
+    let before = one.value(RIGHTS)?;
+    assert!(before.contains("=r/lender"), "{before}");
+
+    cluster.dev(&["add"])?;
+    let newcomer = cluster.session(3)?;
+    assert_eq!(newcomer.value(RIGHTS)?, before);
+    assert_eq!(newcomer.integer("SELECT count(*) FROM pg_index WHERE indisclustered")?, 2);
+
+    one.run("RESET shardman.broadcast_ddl")?;
+    one.run(r#"SELECT shardman.redistribute_table('"S".sharded', num_parts => 3)"#)?;
+    for node in 1..=3 {
+        assert_eq!(cluster.session(node)?.value(RIGHTS)?, before, "node {node}");
+    }
+    one.run(r#"REVOKE SELECT ON "S".sharded FROM lender CASCADE"#)?;
+    let may_read = r#"SELECT has_table_privilege('the "Guest''s', '"S".sharded', 'SELECT')"#;
+    assert_eq!(newcomer.value(may_read)?, "f");
+    Ok(())
+}

@@ -299,7 +299,7 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
     FROM wanted AS w
          JOIN pg_constraint AS k ON w.class = 'pg_constraint'::regclass AND k.oid = w.id AND k.contype = 'f' AND k.conparentid = 0
          JOIN pg_class AS c ON c.oid = k.conrelid),
--- What hangs on a view, and the rules of a table.
+-- What hangs on a view, and the rules and CLUSTER ON of a table.
 hanging(id, step, sql) AS (
     SELECT d.id, s.step, s.sql
     FROM described AS d
@@ -319,6 +319,9 @@ hanging(id, step, sql) AS (
                            g.privilege_type, a.attname, d.identity, CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END,
                            CASE WHEN g.is_grantable THEN ' WITH GRANT OPTION' END))
              FROM pg_attribute AS a, aclexplode(a.attacl) AS g WHERE a.attrelid = d.id AND d.kind <> 'TABLE'
+             UNION ALL
+             SELECT 1, format('ALTER %s %s CLUSTER ON %I', d.kind, d.identity, c.relname)
+             FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid WHERE i.indrelid = d.id AND i.indisclustered
              UNION ALL
              SELECT 1, pg_get_ruledef(r.oid) FROM pg_rewrite AS r WHERE r.ev_class = d.id AND r.rulename <> '_RETURN'
              UNION ALL

@@ -7,6 +7,7 @@
 #![allow(unsafe_code)]
 
 mod changed;
+mod grantors;
 mod joining;
 mod schemas;
 mod stored;
@@ -26,6 +27,7 @@ use crate::peers;
 use crate::report::Report;
 
 pub use changed::changes_needed;
+pub use grantors::{grantors_of_relations, run_attachment, sets_grantors};
 pub use joining::{ForNewcomer, LIST_OF_OBJECTS};
 pub use schemas::is_about_one_of;
 pub use stored::TypeChange;
@@ -153,6 +155,9 @@ fn describe(
     let described: Vec<Described> = read(include_str!("described.sql"), &addresses(&wanted))?;
     let described = described.into_iter().map(|(catalog, id, object)| ((catalog, id), object));
     let mut described: BTreeMap<ObjectAddress, NeededObject> = described.collect();
+    for (object, attachment) in grantors::grantors_of(&wanted)? {
+        described.entry(object).and_modify(|object| object.attachments.push(attachment));
+    }
     let order = in_order_of_need(&pairs(needs)).into_iter();
     let mut ordered: Vec<_> = order.filter_map(|object| described.remove(&object)).collect();
     // Foreign keys: when all tables are there.
@@ -215,7 +220,7 @@ fn make(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
         None => ActingAs::owner_of_the_catalogs(),
     };
     let statements = object.definition.iter().chain(&object.attachments);
-    Ok(statements.into_iter().try_for_each(|statement| Spi::run(statement))?)
+    statements.into_iter().try_for_each(|statement| run_attachment(statement))
 }
 
 /// What this node has under the object's name.

@@ -15,6 +15,7 @@ use crate::catalog::{
     owned_sequences, plans, qualified_name, read_definition, registry,
 };
 use crate::copies::role_name;
+use crate::ddl::needed::sets_grantors;
 use crate::ddl::next_layout::NextLayout;
 use crate::ddl::{OwnWork, is_on_every_node, keep_off, share_used_sequences, storage_of};
 use crate::peers;
@@ -227,7 +228,9 @@ impl<'a> Anew<'a> {
         for name in &self.names {
             dependents::without_default_rights(name)?.iter().try_for_each(|sql| run(sql))?;
         }
-        each(|it| &it.attach)
+        // No hook would carry what sets grantors to other nodes.
+        let attach = |sql: &String| if sets_grantors(sql) { run_everywhere(sql) } else { run(sql) };
+        made.iter().flat_map(|it| &it.attach).try_for_each(attach)
     }
 }
 
