@@ -99,9 +99,9 @@ pub unsafe fn strategy_of(spec: *mut pg_sys::PartitionSpec) -> String {
     }
 }
 
-/// Creates a lasting logical replication slot, as the SQL function does. From 17 on that
+/// Creates a temporary logical replication slot, as the SQL function does. From 17 on that
 /// has one more argument, for standbys.
-pub fn create_logical_slot(name: &str, plugin: &str, is_two_phase: bool) {
+pub fn create_temporary_slot(name: &str, plugin: &str, is_two_phase: bool) {
     let mut function = pg_sys::FmgrInfo::default();
     let as_name = |text: &str| {
         let (mut name, text) =
@@ -115,14 +115,37 @@ pub fn create_logical_slot(name: &str, plugin: &str, is_two_phase: bool) {
     // they live until it has returned.
     unsafe {
         pg_sys::fmgr_info(pg_sys::F_PG_CREATE_LOGICAL_REPLICATION_SLOT.into(), &raw mut function);
-        let (no, is_two_phase) = (pg_sys::Datum::from(false), pg_sys::Datum::from(is_two_phase));
+        let (yes, is_two_phase) = (pg_sys::Datum::from(true), pg_sys::Datum::from(is_two_phase));
         let (name, plugin) =
             (pg_sys::Datum::from(&raw const name), pg_sys::Datum::from(&raw const plugin));
         let none = pg_sys::InvalidOid;
         #[cfg(any(feature = "pg15", feature = "pg16"))]
-        pg_sys::FunctionCall4Coll(&raw mut function, none, name, plugin, no, is_two_phase);
+        pg_sys::FunctionCall4Coll(&raw mut function, none, name, plugin, yes, is_two_phase);
         #[cfg(not(any(feature = "pg15", feature = "pg16")))]
-        pg_sys::FunctionCall5Coll(&raw mut function, none, name, plugin, no, is_two_phase, no);
+        pg_sys::FunctionCall5Coll(
+            &raw mut function,
+            none,
+            name,
+            plugin,
+            yes,
+            is_two_phase,
+            pg_sys::Datum::from(false),
+        );
+    }
+}
+
+/// Makes a temporary slot of this session a lasting one. From 18 on a slot that is invalid can be
+/// refused at once.
+pub fn keep_slot(name: &str) {
+    let name = CString::new(name).unwrap_or_default();
+    // SAFETY: guarded calls; the slot is acquired for the two that need it, and an error releases it.
+    unsafe {
+        #[cfg(not(feature = "pg18"))]
+        pg_sys::ReplicationSlotAcquire(name.as_ptr(), true);
+        #[cfg(feature = "pg18")]
+        pg_sys::ReplicationSlotAcquire(name.as_ptr(), true, true);
+        pg_sys::ReplicationSlotPersist();
+        pg_sys::ReplicationSlotRelease();
     }
 }
 

@@ -19,5 +19,7 @@ pub use leaves::{
     part_name, partition_of, partitions_here, role_name,
 };
 pub use pace::Pace;
-pub use slots::{create_slot, drop_slot, lock_leftovers, sleep};
+pub use slots::{
+    create_slot, drop_slot, flush_all, lock_leftovers, sleep, wait_for_running_transactions,
+};
 pub use table::make_like_parent;

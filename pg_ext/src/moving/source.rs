@@ -11,15 +11,12 @@ use pgrx::prelude::*;
 use crate::catalog::{ActingAs, plans};
 use crate::compat;
 use crate::copies::{
-    Leaf, create_slot, drop_slot, find, has_generated, identify, leaves, lock_leftovers, sleep,
-    tell_rows_apart,
+    Leaf, create_slot, drop_slot, find, has_generated, identify, leaves, lock_leftovers,
+    tell_rows_apart, wait_for_running_transactions,
 };
 use crate::replicas::holders_of;
 use crate::report::{OrRaise, Report};
 use crate::settings;
-
-/// Between two looks at transactions that are about to end.
-const PAUSE_MS: i64 = 20;
 
 /// What there is.
 pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
@@ -36,13 +33,13 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
     })
 }
 
-/// Whether the slot keeps changes. One that is still being created has no position yet. Assigns no
+/// Whether the slot keeps changes. One that is still being created is temporary. Assigns no
 /// transaction id, so that a slot can be created afterwards.
 fn has_slot(name: &str) -> Result<bool, Report> {
     let found = plans::look_up::<bool>(
         "SELECT true FROM pg_catalog.pg_replication_slots
          WHERE slot_name OPERATOR(pg_catalog.=) $1::pg_catalog.name
-           AND wal_status OPERATOR(pg_catalog.<>) 'lost' AND confirmed_flush_lsn IS NOT NULL",
+           AND wal_status OPERATOR(pg_catalog.<>) 'lost' AND NOT temporary AND confirmed_flush_lsn IS NOT NULL",
         &[name.into()],
     )?;
     Ok(found.is_some())
@@ -80,37 +77,12 @@ pub fn make_slot(relocation: &Relocation) -> Result<(), Report> {
     let name = relocation.name();
     if !has_slot(&name)? {
         drop_slot(&name)?;
-        create_slot(&name, "pgoutput", false);
+        create_slot(&name, "pgoutput", false)?;
     }
     // A transaction whose commit record precedes the slot's start may still count
     // as running for a moment, or for as long as a standby takes. The slot will not
     // bring it; so the copy must not begin before it is over.
     wait_for_running_transactions()
-}
-
-/// The calling transaction has no id, or it would wait for itself.
-fn wait_for_running_transactions() -> Result<(), Report> {
-    // SAFETY: reads shared memory under PostgreSQL's own lock.
-    let next = unsafe { pg_sys::ReadNextFullTransactionId().value } as i64;
-    // A snapshot lists running transactions only below its xmax, and all from there on may be running.
-    let running = plans::look_up::<Vec<i64>>(
-        "SELECT ARRAY(SELECT x::pg_catalog.text::pg_catalog.int8 FROM pg_catalog.pg_snapshot_xip(s) AS x
-                      UNION ALL
-                      SELECT pg_catalog.generate_series(
-                          pg_catalog.pg_snapshot_xmax(s)::pg_catalog.text::pg_catalog.int8, $1))
-         FROM pg_catalog.pg_current_snapshot() AS s",
-        &[(next - 1).into()],
-    )?;
-    for xid in running.into_iter().flatten() {
-        while plans::look_up::<bool>(
-            "SELECT pg_catalog.pg_xact_status($1::pg_catalog.text::pg_catalog.xid8) OPERATOR(pg_catalog.=) 'in progress'",
-            &[xid.into()],
-        )? == Some(true)
-        {
-            sleep(PAUSE_MS);
-        }
-    }
-    Ok(())
 }
 
 /// What is to be moved.

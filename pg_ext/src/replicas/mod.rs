@@ -42,8 +42,8 @@ pub use launcher::Launcher;
 pub use leases::{LEASES, watch as watch_lease};
 pub use progress::{PROGRESS, are_received};
 pub use publishing::{
-    add, decisions, flush_all, hold, holder_of, holders_of, keep_changes, late_holders, name_of,
-    publish, streams, wait_for_holders,
+    add, decisions, hold, holder_of, holders_of, keep_changes, late_holders, name_of, publish,
+    streams, wait_for_holders,
 };
 pub use reading::replicas;
 pub use settling::{settle, settle_group};

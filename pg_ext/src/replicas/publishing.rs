@@ -14,8 +14,8 @@ use super::output;
 use crate::catalog::{ActingAs, Member, plans, registry};
 use crate::compat;
 use crate::copies::{
-    Leaf, create_slot, drop_slot, find, leaves, leaves_here, leaves_of, lock_leaves, part_name,
-    partitions_here, sleep, tell_rows_apart,
+    Leaf, create_slot, drop_slot, find, flush_all, leaves, leaves_here, leaves_of, lock_leaves,
+    part_name, partitions_here, sleep, tell_rows_apart,
 };
 use crate::ddl::run_generated;
 use crate::membership::{Dialog, my_identity};
@@ -106,17 +106,6 @@ pub fn late_holders(holders: &[NodeId]) -> Result<Vec<NodeId>, Report> {
     }
 }
 
-/// Only WAL that is on disk is sent, and on an idle server nothing else brings it there soon.
-#[allow(unsafe_code)]
-pub fn flush_all() -> Lsn {
-    // SAFETY: guarded calls on a primary with logical WAL; the first returns the end of a record.
-    unsafe {
-        let end = pg_sys::LogStandbySnapshot();
-        pg_sys::XLogFlush(end);
-        Lsn(end)
-    }
-}
-
 /// Jobs for several partitions open the same stream: one at a time, until its transaction ends.
 #[allow(unsafe_code)]
 fn take_turn() {
@@ -183,8 +172,7 @@ pub fn keep_changes(name: &str) -> Result<(), Report> {
             drop_slot(&slot)?;
         }
     }
-    create_slot(name, output::plugin(), true);
-    Ok(())
+    create_slot(name, output::plugin(), true)
 }
 
 /// All streams, and whether they are to bring rows of partitions. The transaction stays one that

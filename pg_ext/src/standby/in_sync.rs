@@ -134,7 +134,7 @@ impl Watch {
         schema_change::note_standby(!followers.is_empty());
         if !followers.is_empty() && super::may_lack_commits() {
             // Followers confirm their position only when they receive something.
-            replicas::flush_all();
+            crate::copies::flush_all();
         }
         // SAFETY: the setting's value, copied at once.
         let names = unsafe { text(pg_sys::SyncRepStandbyNames) };

@@ -64,6 +64,17 @@ impl Stage {
         Ok((session, pid))
     }
 
+    /// Waits until a new slot waits for the transaction of a session from `transaction`.
+    fn is_waited_for(&self, session: &Session) -> anyhow::Result<()> {
+        let xid = session.value("SELECT pg_current_xact_id_if_assigned()")?;
+        eventually(&format!("the slot waits for transaction {xid}"), BOUND, || {
+            let waiting = session.rows(&format!(
+                "SELECT pid FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted AND transactionid = '{xid}'"
+            ))?;
+            Ok((!waiting.is_empty()).then_some(()))
+        })
+    }
+
     fn check(&self) -> anyhow::Result<()> {
         for node in 1..=2 {
             let session = self.cluster.session(node)?;
@@ -114,23 +125,35 @@ fn a_move_begins_while_catalogs_change() -> anyhow::Result<()> {
     let stage = Stage::set(&[])?;
     // The slot waits for transactions twice: for those that ran when it was begun, and for
     // those that ran when these had ended. It reads the catalog changes of the latter.
-    let observer = stage.cluster.session(u16::try_from(stage.node_of(0)?)?)?;
     let (first, _) = stage.transaction("SELECT pg_current_xact_id()")?;
     let job = stage.moves(0)?;
-    let is_waited_for = |session: &Session| {
-        let xid = session.value("SELECT pg_current_xact_id_if_assigned()")?;
-        eventually(&format!("the slot waits for transaction {xid}"), BOUND, || {
-            let waiting = observer.rows(&format!(
-                "SELECT pid FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted AND transactionid = '{xid}'"
-            ))?;
-            Ok((!waiting.is_empty()).then_some(()))
-        })
-    };
-    is_waited_for(&first)?;
+    stage.is_waited_for(&first)?;
     let (second, _) = stage.transaction("SELECT pg_current_xact_id()")?;
     first.run("COMMIT")?;
-    is_waited_for(&second)?;
+    stage.is_waited_for(&second)?;
     second.run("CREATE TEMPORARY TABLE own (a integer); COMMIT")?;
+    jobs::succeeded(&stage.cluster, job)?;
+    stage.check()
+}
+
+#[test]
+fn a_move_decodes_rows_of_a_table_that_was_made_while_its_slot_began() -> anyhow::Result<()> {
+    let stage = Stage::set(&[])?;
+    let (first, _) = stage.transaction(
+        "CREATE TABLE early (a integer); COMMIT; BEGIN; SELECT pg_current_xact_id()",
+    )?;
+    let job = stage.moves(0)?;
+    stage.is_waited_for(&first)?;
+    // PostgreSQL does not note this change of the catalogs,
+    let (maker, _) = stage.transaction("CREATE TABLE late (a integer)")?;
+    first.run("COMMIT")?;
+    stage.is_waited_for(&maker)?;
+    // and takes the snapshot with which it decodes this transaction before the change is committed.
+    let (writer, _) = stage.transaction("INSERT INTO early VALUES (1)")?;
+    maker.run("COMMIT")?;
+    let has_start = "SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn IS NOT NULL HAVING count(*) > 0";
+    eventually("the slot has its start", BOUND, || Ok(first.rows(has_start)?.pop()))?;
+    writer.run("INSERT INTO late VALUES (1); COMMIT")?;
     jobs::succeeded(&stage.cluster, job)?;
     stage.check()
 }
