@@ -7,6 +7,7 @@ use cluster::sharding::{MOVING_SCHEMA, REPLICA_SCHEMA};
 use fdw::session::{Call, Everywhere};
 use pgrx::prelude::*;
 
+use super::key::Key;
 use super::ship::needs_all_nodes;
 use crate::catalog::{plans, printed_name, registry};
 use crate::ddl::set_validated;
@@ -77,14 +78,23 @@ fn own_keys(rel: pg_sys::Oid) -> Result<Vec<OwnKey>, Report> {
         .collect())
 }
 
-/// Marks the foreign keys of this node's own tables as NOT VALID, after rows of `rel` were deleted while the node
-/// was away. The other nodes did not know of these keys, and what has happened to each row is not known here.
-pub fn distrust_own_keys(rel: pg_sys::Oid) -> Result<(), Report> {
+/// Marks the foreign keys of this node's own tables as NOT VALID, after rows of `rel` were changed or deleted while the
+/// node was away. The other nodes did not know of these keys, and what has happened to each row is not known here.
+/// If `has_all_keys`, no value of the primary key is gone, and what references that still holds.
+pub fn distrust_own_keys(rel: pg_sys::Oid, has_all_keys: bool) -> Result<(), Report> {
+    let primary = Key::of_table(rel).columns;
     for OwnKey { constraint, table } in own_keys(rel)? {
+        let referenced = plans::look_up::<Vec<i16>>(
+            "SELECT confkey FROM pg_catalog.pg_constraint WHERE oid OPERATOR(pg_catalog.=) $1",
+            &[constraint.into()],
+        )?;
+        if has_all_keys && referenced.iter().flatten().all(|column| primary.contains(column)) {
+            continue;
+        }
         set_validated(constraint, table, false)?;
         let (table, referenced) = (printed_name(table), printed_name(rel));
         warning!(
-            "shardman: the foreign key from {table} to {referenced} is NOT VALID now: referenced rows were deleted while this node was down"
+            "shardman: the foreign key from {table} to {referenced} is NOT VALID now: referenced rows were changed or deleted while this node was down"
         );
     }
     Ok(())

@@ -80,9 +80,8 @@ pub fn bring_up_to_date(session: &mut Dialog, table: ReplicatedTable) -> Result<
     }
     if !gone.is_empty() {
         apply_own(id, &gone)?;
-    }
-    if here.keys().any(|image| !there.contains_key(image)) {
-        super::referrers::distrust_own_keys(table.rel)?;
+        let has_all_keys = here.keys().all(|image| there.contains_key(image));
+        super::referrers::distrust_own_keys(table.rel, has_all_keys)?;
     }
     let due: Vec<_> = there.keys().map(String::as_str).filter(|image| is_other(image)).collect();
     if due.is_empty() {

@@ -220,3 +220,33 @@ fn a_node_that_is_marked_down_is_left_out_and_catches_up(
     assert_eq!(first.integer("SELECT count(*) FROM t")?, i64::from(WRITERS) + 1);
     Ok(())
 }
+
+#[test]
+fn keys_of_a_nodes_own_tables_are_not_valid_after_it_has_missed_changes() -> anyhow::Result<()> {
+    let config = &["shardman.node_timeout=6s"];
+    let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config })?;
+    let first = cluster.session(1)?;
+    first.run(
+        "CREATE TABLE emptied (id int PRIMARY KEY) WITH (replicated); INSERT INTO emptied VALUES (1);
+         CREATE TABLE coded (id int PRIMARY KEY, code int UNIQUE) WITH (replicated); INSERT INTO coded VALUES (1, 1)",
+    )?;
+    cluster.session(3)?.run(
+        "CREATE TABLE own (a int CONSTRAINT deleted REFERENCES emptied ON DELETE CASCADE,
+                           b int CONSTRAINT changed REFERENCES coded (code), c int CONSTRAINT kept REFERENCES coded);
+         INSERT INTO own VALUES (1, 1, 1)",
+    )?;
+    let becomes = |state: &str| {
+        eventually(&format!("node 3 is {state}"), Duration::from_secs(60), || {
+            Ok((first.value("SELECT state FROM shardman.node WHERE id = 3")? == state)
+                .then_some(()))
+        })
+    };
+    cluster.on_node("kill", 3)?;
+    becomes("down")?;
+    first.run("DELETE FROM emptied; UPDATE coded SET code = 2")?;
+    cluster.on_node("start", 3)?;
+    becomes("active")?;
+    let valid = "SELECT string_agg(conname, ' ') FROM pg_constraint WHERE conrelid = 'own'::regclass AND convalidated";
+    assert_eq!(cluster.session(3)?.value(valid)?, "kept");
+    Ok(())
+}
