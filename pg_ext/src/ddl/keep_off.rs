@@ -80,7 +80,7 @@ pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
 }
 
 /// Runs something in a subtransaction, whose locks go with it if it fails.
-fn tentatively(work: impl FnOnce() -> Result<(), Report>) -> Result<(), Report> {
+pub fn tentatively<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     // SAFETY: guarded calls; the subtransaction ends in any case.
     unsafe {
         let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
@@ -89,7 +89,7 @@ fn tentatively(work: impl FnOnce() -> Result<(), Report>) -> Result<(), Report> 
             .catch_others(|error| Err(Report::from(error)))
             .execute();
         match done {
-            Ok(()) => pg_sys::ReleaseCurrentSubTransaction(),
+            Ok(_) => pg_sys::ReleaseCurrentSubTransaction(),
             Err(_) => pg_sys::RollbackAndReleaseCurrentSubTransaction(),
         }
         pg_sys::MemoryContextSwitchTo(context);

@@ -83,7 +83,7 @@ pub use foreign_keys::{
     enforce, enforce_from_now_on, fence_referenced, refuse_reference_from_outside, set_validated,
 };
 pub use generated::run_generated;
-pub use keep_off::keep_off;
+pub use keep_off::{keep_off, tentatively};
 pub use key_expression::type_of as type_of_key_expression;
 pub use key_types::check_key_type;
 pub use keyless::{key_columns, possible_columns};

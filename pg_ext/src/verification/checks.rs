@@ -249,7 +249,7 @@ fn foreign_keys(table: &Table<'_>) -> Result<Vec<Found>, Report> {
         let (key, referenced): (String, String) = (field(&row, 0)?, field(&row, 1)?);
         // The owner may lack the right to read the referenced table, so it is the last resort.
         let role = if field::<char>(&row, 3)? == 't' { table.owner() } else { Role::Caller };
-        let rows = table.nodes.query(table.nodes.this_node(), role, &field::<String>(&row, 2)?)?;
+        let rows = table.nodes.query_cluster(role, &field::<String>(&row, 2)?)?;
         let describe = |row: &Row| {
             let values: String = field(row, 0)?;
             Ok(format!(

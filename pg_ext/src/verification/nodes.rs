@@ -3,6 +3,7 @@
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use cluster::txn::SnapshotAttempts;
 use cluster::{NodeId, TableId, environment};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::{ActingAs, no_such_table, owner_of, registry};
 use crate::copies::sleep;
-use crate::ddl::{rows_here, set_setting};
+use crate::ddl::{rows_here, set_setting, tentatively};
 use crate::membership::my_identity;
 use crate::report::{OrRaise, Report};
 use crate::{in_doubt, replicas, replicated};
@@ -19,12 +20,10 @@ use crate::{in_doubt, replicas, replicated};
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What queries need besides the fixed environment.
-const SETTINGS: [environment::Setting; 4] = [
+const SETTINGS: [environment::Setting; 3] = [
     // The planner would prove from a partition's bounds that no row is outside of them.
     ("constraint_exclusion", "off"),
-    // The query of a foreign key must not see half of a transaction.
     ("shardman.global_snapshot", "on"),
-    ("shardman.global_statement_snapshot", "on"),
     ("shardman.read_replicas", "off"),
 ];
 
@@ -89,13 +88,37 @@ impl Nodes {
 
     /// Runs a query on a node, and then pauses in proportion to the time that it took.
     pub fn query(&self, node: NodeId, role: Role, statement: &str) -> Result<Vec<Row>, Report> {
+        self.paced(|| self.ask(node, &Request::Query(role, statement.to_owned())))
+    }
+
+    fn paced(&self, query: impl FnOnce() -> Result<Vec<Row>, Report>) -> Result<Vec<Row>, Report> {
         let start = Instant::now();
-        let rows = self.ask(node, &Request::Query(role, statement.to_owned()))?;
+        let rows = query()?;
         let end = start + start.elapsed().div_f64(self.effort);
         while let left @ 1.. = end.saturating_duration_since(Instant::now()).as_millis() {
             sleep(left as i64);
         }
         Ok(rows)
+    }
+
+    /// The same on this node, of a query that reads all nodes at one instant. Its statement has one
+    /// attempt at that snapshot, since the transaction has begun on other nodes; a commit that takes
+    /// long would end the whole verification.
+    pub fn query_cluster(&self, role: Role, statement: &str) -> Result<Vec<Row>, Report> {
+        let mut attempts = SnapshotAttempts::default();
+        // The first is made without a pause.
+        attempts.next_attempt();
+        loop {
+            let done = tentatively(|| self.paced(|| query_here(role, statement, true)));
+            match (done, attempts.next_attempt()) {
+                (Err(report), Some(next))
+                    if report.code == PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE =>
+                {
+                    sleep(next.pause.as_millis() as i64);
+                }
+                (done, _) => return done,
+            }
+        }
     }
 
     /// Sends [`Request::Settle`] to every node.
@@ -150,7 +173,7 @@ fn verify_on_node(request: &str) -> String {
 
 fn answer(request: &Request) -> Result<Vec<Row>, Report> {
     match request {
-        Request::Query(role, statement) => return query_here(*role, statement),
+        Request::Query(role, statement) => return query_here(*role, statement, false),
         Request::Settle(table) => settle_here(rel_of(*table)?)?,
         Request::AwaitReceivedBy(node) => {
             if !replicas::late_holders(&[*node])?.is_empty() {
@@ -191,7 +214,7 @@ fn settle_here(rel: Oid) -> Result<(), Report> {
 }
 
 #[allow(unsafe_code)]
-fn query_here(role: Role, statement: &str) -> Result<Vec<Row>, Report> {
+fn query_here(role: Role, statement: &str, is_one_instant: bool) -> Result<Vec<Row>, Report> {
     // SAFETY: the level ends below, or with the transaction that an error aborts.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     let fixed =
@@ -199,6 +222,9 @@ fn query_here(role: Role, statement: &str) -> Result<Vec<Row>, Report> {
     for (name, value) in fixed.chain([&environment::SEARCH_PATH]).chain(&SETTINGS) {
         set_setting(name, value)?;
     }
+    // The query of a foreign key must not see half of a transaction. Others merely name a sharded
+    // table, and a snapshot for them would hold up commits for nothing.
+    set_setting("shardman.global_statement_snapshot", if is_one_instant { "on" } else { "off" })?;
     let rows = match role {
         Role::Caller => rows_here(statement),
         Role::OwnerOf(table) => {

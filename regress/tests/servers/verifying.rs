@@ -1,8 +1,9 @@
 //! `shardman.verify()` and `shardmanctl verify` name each difference, and no other.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use regress::{ODD_COLUMN, ODD_TABLE, Session, TestCluster};
+use regress::{Moment, ODD_COLUMN, ODD_TABLE, Session, TestCluster};
 
 use crate::operations::lost_disk::have_replicas;
 use crate::twins::are_refused;
@@ -237,6 +238,32 @@ fn rows_that_are_being_written_are_no_differences() -> anyhow::Result<()> {
             assert!(writer.join().expect("no writer panics")? > 0);
         }
         assert_eq!(found?.concat(), [""; 0]);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_commit_that_takes_long_does_not_end_the_verification() -> anyhow::Result<()> {
+    const BOUND: Duration = Duration::from_secs(20);
+    let cluster = TestCluster::with_proxies(2)?;
+    let (writer, admin) = (cluster.session(1)?, cluster.superuser(2)?);
+    writer.run(
+        "CREATE TABLE node (id int PRIMARY KEY, parent int REFERENCES node) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE other (id int) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    std::thread::scope(|scope| {
+        // Node 1 cannot close its gate while this commit is inside.
+        let commit = cluster.proxy(2).stop_at("COMMIT PREPARED", Moment::Request);
+        let writing =
+            scope.spawn(move || writer.run("INSERT INTO other SELECT generate_series(1, 20)"));
+        commit.wait(BOUND)?;
+        let refusal = cluster.proxy(1).stop_at("turnstile", Moment::Reply);
+        let verifying = scope.spawn(move || verify(&admin, "'node'"));
+        refusal.wait(BOUND)?;
+        commit.release();
+        writing.join().expect("no panic")?;
+        refusal.release();
+        assert_eq!(verifying.join().expect("no panic")?, Vec::<String>::new());
         Ok(())
     })
 }
