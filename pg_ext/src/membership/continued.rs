@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 
 use super::dialog::Dialog;
 use crate::catalog::ActingAs;
+use crate::ddl::read_objects;
 use crate::report::Report;
 
 const OBJECTS: &str = "SELECT shardman.local_schema()::text";
@@ -38,17 +39,10 @@ pub fn with_way_out(report: Report, node: NodeId) -> Report {
     }
     let first = report.hint.as_ref().map_or(String::new(), |hint| format!("{hint} "));
     report.replace_hint(&format!(
-        "{first}If the schema has changed since the first attempt, begin anew: shardman.rm_node({node}) here, shardman.leave_cluster(drop_tables => true) there, then shardman.add_node()."
+        "{first}If the schema has changed since the first attempt, start over: call shardman.rm_node({node}) here, shardman.leave_cluster(drop_tables => true) there, then shardman.add_node()."
     ))
 }
 
 fn objects(json: Option<String>) -> Result<BTreeSet<(String, Option<String>)>, Report> {
-    let read = serde_json::from_str::<BTreeMap<_, _>>(json.as_deref().unwrap_or("{}"));
-    read.map(BTreeSet::from_iter).map_err(|error| {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "could not read what another node has",
-        )
-        .detail(error.to_string())
-    })
+    read_objects::<BTreeMap<_, _>>(json.as_deref().unwrap_or("{}")).map(BTreeSet::from_iter)
 }

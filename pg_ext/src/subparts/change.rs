@@ -112,15 +112,16 @@ pub fn begin(rel: pg_sys::Oid) -> Result<(TableId, SecondLevel), Report> {
         ));
     };
     check_owner(rel)?;
-    let Some(level) = catalog::of(table)? else {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("{name} has no subpartitions"),
-        )
-        .detail("It was created without the option \"partition_by\"."));
-    };
+    let level = catalog::of(table)?.ok_or_else(|| has_no_ranges(rel))?;
     tables_not_while_moving(&[rel])?;
     Ok((table, level))
+}
+
+/// The error for a sharded table without a second level.
+pub fn has_no_ranges(rel: pg_sys::Oid) -> Report {
+    let name = printed_name(rel);
+    Report::new(PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE, format!("{name} has no subpartitions"))
+        .detail("It was created without the option \"partition_by\".")
 }
 
 fn existing(rel: pg_sys::Oid, level: &SecondLevel, number: i32) -> Result<&Subpart, Report> {

@@ -164,7 +164,7 @@ unsafe fn value_of(rel: Oid, value: *mut Node, open: &str) -> Result<Option<Stri
         {
             return Ok(None);
         }
-        let column = catalog::range_column(rel)?.unwrap_or_default();
+        let column = catalog::range_column(rel)?.ok_or_else(|| change::has_no_ranges(rel))?;
         evaluated(rel, &column, value)?.map(Some).ok_or_else(only_bounds)
     }
 }

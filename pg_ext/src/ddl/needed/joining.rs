@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster::ddl::{NeededObject, ObjectAddress, with_what_needs};
 use pgrx::prelude::*;
+use serde::de::DeserializeOwned;
 
 use super::{
     DEFAULT_PRIVILEGES, FOREIGN_KEY, Need, addresses, always, describe, pairs, read, read_needs,
@@ -95,17 +96,22 @@ fn find(lists: &[String]) -> Result<ForNewcomer, Report> {
     })
 }
 
+/// Reads the JSON in which a node has listed its objects.
+pub fn read_objects<T: DeserializeOwned>(json: &str) -> Result<T, Report> {
+    serde_json::from_str(json).map_err(|error| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+            "could not read what another node has",
+        )
+        .detail(error.to_string())
+    })
+}
+
 /// What this server has and all others have, too.
 fn common(own: &[Listed], lists: &[String]) -> Result<BTreeSet<ObjectAddress>, Report> {
     let mut names: BTreeSet<_> = own.iter().map(|object| object.2.clone()).collect();
     for list in lists {
-        let theirs: Vec<Listed> = serde_json::from_str(list).map_err(|error| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-                "could not read what another node has",
-            )
-            .detail(error.to_string())
-        })?;
+        let theirs: Vec<Listed> = read_objects(list)?;
         let theirs: BTreeSet<_> = theirs.into_iter().map(|object| object.2).collect();
         names.retain(|name| theirs.contains(name));
     }
