@@ -13,12 +13,14 @@ use pgrx::pg_sys::{CmdType, EState, LockClauseStrength, ResultRelInfo, TupleTabl
 use pgrx::{PgMemoryContexts, pg_sys::ModifyTableState};
 
 use super::locking::{Locked, RowLocker};
+use super::source::Changed;
 use super::state::ModifyState;
 use crate::compat::raw;
 use crate::deparse::RowLock;
 use crate::error::{Error, Refusal, callback};
 use crate::placement::Placement;
 use crate::row_triggers::want_rows_of_leaf;
+use crate::session::{self, StatementSnapshot};
 
 /// Whether the rows that an UPDATE or DELETE changes were read without locks: the other side
 /// of `scan::plan::row_lock`.
@@ -45,6 +47,8 @@ pub unsafe fn may_have_changed(
 /// What rows of one relation are looked at again with.
 pub struct LookingAgain {
     locker: RowLocker,
+    /// Where the statement has read the rows of which it has locked a newer version.
+    followed: Changed,
     /// The newest version of the row at hand.
     pub row: *mut TupleTableSlot,
 }
@@ -63,7 +67,7 @@ pub unsafe fn look_again(
     const NOTHING: (*mut TupleTableSlot, *mut TupleTableSlot) = (null_mut(), null_mut());
     // SAFETY: per the contract; no destructor in this frame.
     unsafe {
-        let (node, newest) = callback(|| lock_newest(estate, info, plan_row));
+        let (node, newest) = callback(|| lock_newest(estate, info, slot, plan_row));
         if newest.is_null() {
             return NOTHING;
         }
@@ -81,10 +85,12 @@ pub unsafe fn look_again(
 }
 
 /// The modification, and the row as it is now; null if it has not been changed by others,
-/// but deleted, changed by the statement itself, or kept as it is by a trigger.
+/// but deleted, changed by the statement itself, or kept as it is by a trigger. A change by one of the
+/// statement's triggers or functions is an error.
 unsafe fn lock_newest(
     estate: *mut EState,
     info: *mut ResultRelInfo,
+    slot: *mut TupleTableSlot,
     plan_row: *mut TupleTableSlot,
 ) -> Result<(*mut ModifyTableState, *mut TupleTableSlot), Error> {
     // SAFETY: the executor's pointers; guarded.
@@ -109,11 +115,23 @@ unsafe fn lock_newest(
                 pg_sys::table_slot_create(relation, &raw mut (*estate).es_tupleTable)
             });
             let locker = RowLocker::new(estate, relation, lock)?;
-            state.looking_again = Some(LookingAgain { locker, row });
+            state.looking_again = Some(LookingAgain { locker, followed: Changed::new(), row });
         }
-        let ctid = state.ctid_of(plan_row)?;
+        let (ctid, place) = (state.ctid_of(plan_row)?, state.place_of(plan_row)?);
         let again = state.looking_again.as_mut().ok_or_else(missing)?;
-        let is_changed = again.locker.lock(ctid, again.row)? == Locked::Changed;
-        Ok((state.node, if is_changed { again.row } else { null_mut() }))
+        match again.locker.lock(ctid, again.row)? {
+            Locked::Changed => {
+                again.followed.insert(place);
+                return Ok((state.node, again.row));
+            }
+            Locked::None
+                if !again.followed.contains(&place) && session::has_nested_writes(estate) =>
+            {
+                state.compose(slot, plan_row)?;
+                state.check_gone(&StatementSnapshot::of(estate))?;
+            }
+            Locked::None | Locked::Unchanged => {}
+        }
+        Ok((state.node, null_mut()))
     }
 }

@@ -131,8 +131,11 @@ impl ModifyState {
         Ok(())
     }
 
-    /// SAFETY: as for `note_changed`.
-    unsafe fn place_of(&self, row: *mut TupleTableSlot) -> Result<(u32, u16), Error> {
+    /// The block and offset of a row of the plan.
+    ///
+    /// # Safety
+    /// As for `note_changed`.
+    pub unsafe fn place_of(&self, row: *mut TupleTableSlot) -> Result<(u32, u16), Error> {
         // SAFETY: a ctid is passed by reference.
         let ctid = unsafe { *self.ctid_of(row)?.cast_mut_ptr::<pg_sys::ItemPointerData>() };
         Ok(pgrx::itemptr::item_pointer_get_both(ctid))

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use cluster::sharding::MOVES_ROW;
+use cluster::txn::SnapshotName;
 use pgrx::pg_sys::CmdType;
 use pgrx::{PgMemoryContexts, pg_sys};
 
@@ -23,7 +24,7 @@ use crate::error::Error;
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::row_triggers::alias_of;
-use crate::session::{self, Errand, Request, Slot, Statement, Target};
+use crate::session::{self, Errand, Request, Slot, Statement, StatementSnapshot, Target};
 use crate::transport::{Reply, Ticket};
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
@@ -89,9 +90,7 @@ pub struct ModifyState {
     /// Rows are sent without waiting for the answers, of which these are owed.
     pub goes_ahead: bool,
     pub owed: Vec<Ticket>,
-    /// Triggers BEFORE each row of an UPDATE or DELETE fire here.
-    pub fires_before: bool,
-    /// Set if a join may repeat rows that have BEFORE triggers here.
+    /// Set if a join may repeat rows.
     pub changed: Option<Changed>,
     pub one_row: Statement,
     full_batch: Option<Statement>,
@@ -243,7 +242,6 @@ impl ModifyState {
                     is_kept: true,
                 },
                 goes_ahead: false,
-                fires_before: false,
                 owed: Vec::new(),
                 changed: None,
                 full_batch: None,
@@ -424,6 +422,23 @@ impl ModifyState {
         let sent = self.slot.send_write(&request);
         self.wire.clear();
         Ok(session::collect(&self.slot, sent?, &statement)?.affected() > 0)
+    }
+
+    /// Sends the composed change of a row that is gone with the statement's snapshot. It changes nothing, but
+    /// PostgreSQL fails it if a later command of the same transaction has taken the row away.
+    pub fn check_gone(&mut self, snapshot: &StatementSnapshot) -> Result<(), Error> {
+        let portal =
+            self.slot.enter()?.new_portal_with(snapshot, SnapshotName::portal_for_change)?;
+        let request = Request {
+            statement: &self.one_row,
+            parameters: &self.wire,
+            portal: &portal,
+            max_rows: 0,
+        };
+        let sent = self.slot.send_write(&request);
+        self.wire.clear();
+        self.slot.lease()?.close_portal(portal);
+        session::collect(&self.slot, sent?, &self.one_row).map(drop)
     }
 
     /// Bytes composed and not sent.

@@ -16,6 +16,7 @@ use super::transition::{self, Transition};
 use crate::compat;
 use crate::error::{Error, Refusal};
 use crate::row_triggers;
+use crate::session::{self, Target};
 
 /// BeginForeignModify, for INSERT too.
 ///
@@ -67,12 +68,12 @@ pub unsafe fn begin(
         (*state).watches_ranges = watches_ranges;
         (*info).ri_FdwState = state.cast();
         (*state).goes_ahead = goes_ahead;
+        let is_on_node = matches!((&*state).slot.target, Target::Node(_));
         let fires_before = (*info).ri_TrigDesc.as_ref().is_some_and(|triggers| {
             triggers.trig_update_before_row || triggers.trig_delete_before_row
         });
-        (*state).fires_before = fires_before;
         if ctid.is_some()
-            && fires_before
+            && (is_on_node || fires_before)
             && !ahead::gives_each_row_once((*(*node).ps.lefttree).plan)
         {
             (*state).changed = Some(Changed::new());
@@ -84,23 +85,22 @@ pub unsafe fn begin(
     Ok(())
 }
 
-impl ModifyState {
-    /// Whether a row that was locked when it was read, and is not found now, counts as changed by a BEFORE
-    /// trigger. If no trigger has written anything, another part of the statement has changed it.
-    ///
-    /// SAFETY: the state of a running UPDATE or DELETE.
-    unsafe fn has_lost_row_to_trigger(&self) -> bool {
-        if !self.fires_before {
-            return false;
-        }
-        // SAFETY: such a state has the executor's node; guarded.
-        let (own, now) = unsafe {
-            pg_sys::CommandCounterIncrement();
-            ((*(*self.node).ps.state).es_output_cid, pg_sys::GetCurrentCommandId(false))
+/// Fails for a row that was locked when it was read and is not found by `command`, if a trigger or function of the
+/// statement may have changed it. Otherwise another part of the statement has, or a trigger there leaves it as it is.
+///
+/// SAFETY: `state` is that of `info`, in a running UPDATE or DELETE.
+unsafe fn check_lost_row(
+    state: &ModifyState,
+    info: *mut pg_sys::ResultRelInfo,
+    command: CmdType::Type,
+) -> Result<(), Error> {
+    // SAFETY: such a state has the executor's node, and a relation on a node is a leaf.
+    let is_lost = matches!(state.slot.target, Target::Node(_))
+        && unsafe {
+            session::has_nested_writes((*state.node).ps.state)
+                && !row_triggers::owner_changes_rows((*info).ri_RelationDesc, command)
         };
-        // Each statement that writes uses up one command id.
-        now > own + 1
-    }
+    if is_lost { Err(ahead::modified_by_trigger(state.operation)) } else { Ok(()) }
 }
 
 /// What came of a row.
@@ -134,8 +134,8 @@ pub unsafe fn one(
             let was_there = take_away(state, info, slot, plan_slot)?;
             if was_there {
                 state.note_changed(plan_slot)?;
-            } else if state.has_lost_row_to_trigger() {
-                return Err(ahead::modified_by_trigger(state.operation));
+            } else {
+                check_lost_row(state, info, CmdType::CMD_DELETE)?;
             }
             return Ok(if was_there { Done::TakenAway } else { Done::Row(null_mut()) });
         }
@@ -156,10 +156,10 @@ pub unsafe fn one(
             true if has_changed_range(state, info, slot, plan_slot)? => Done::InOtherRange,
             true => Done::Row(slot),
             false if state.may_have_changed => Done::NotFound,
-            false if state.has_lost_row_to_trigger() => {
-                return Err(ahead::modified_by_trigger(state.operation));
+            false => {
+                check_lost_row(state, info, state.operation)?;
+                Done::Row(null_mut())
             }
-            false => Done::Row(null_mut()),
         })
     }
 }

@@ -82,8 +82,10 @@ pub struct Running {
     fragment: Fragment,
     parameters: Evaluated,
     types: Vec<pg_sys::Oid>,
-    /// What the statement sees of each node, unless all of them write at once.
-    snapshot: Option<Rc<StatementSnapshot>>,
+    /// What the statement sees of each node.
+    snapshot: Rc<StatementSnapshot>,
+    /// Several nodes write, one after the other.
+    takes_turns: bool,
     is_evaluated: bool,
     /// Those that may have more rows; the last one is being read.
     remotes: Vec<Remote>,
@@ -129,14 +131,12 @@ impl Running {
             let fragment = Fragment::from_list((*plan).custom_private);
             // Prepared anew over there when a table's definition changes.
             session::note_relations(&fragment.tables);
-            let snapshot = (fragment.writing != Writing::Together)
-                .then(|| StatementSnapshot::of((*scan).ps.state));
-            if let Some(snapshot) = &snapshot {
-                snapshot.add_scan();
-            }
+            let snapshot = StatementSnapshot::of((*scan).ps.state);
+            snapshot.add_scan();
             let state = Running {
                 fragment,
                 snapshot,
+                takes_turns: false,
                 parameters: Evaluated::unwritten(node.cast(), expressions, context),
                 types: cells::<pg_sys::Node>(expressions).map(|e| pg_sys::exprType(e)).collect(),
                 is_evaluated: false,
@@ -259,12 +259,12 @@ impl Running {
 
     /// Nodes that write in order take their snapshots first, if there are several.
     fn take_snapshots(&mut self, shares: &[(NodeId, Share)], is_here: bool) -> Result<(), Error> {
-        if shares.len() + usize::from(is_here) < 2 {
-            self.snapshot = None;
+        self.takes_turns = shares.len() + usize::from(is_here) > 1;
+        if !self.takes_turns {
+            return Ok(());
         }
-        let Some(snapshot) = &self.snapshot else { return Ok(()) };
-        shares.iter().for_each(|(node, _)| snapshot.want_first(*node));
-        snapshot.take_first()
+        shares.iter().for_each(|(node, _)| self.snapshot.want_first(*node));
+        self.snapshot.take_first()
     }
 
     /// Has a source planned, or run.
@@ -339,7 +339,7 @@ impl Running {
         unsafe {
             let scan = &(*node).scan.ss;
             let is_short = (*scan.ps.plan).plan_rows <= f64::from(FIRST_ROWS);
-            let is_shared = self.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_shared());
+            let is_shared = self.fragment.writing != Writing::No || self.snapshot.is_shared();
             is_short && !is_shared && !self.is_bound && session::reads_alone(scan.ps.state)
         }
     }
@@ -532,11 +532,10 @@ impl Running {
             let writes = self.fragment.writing != Writing::No;
             let effects = Effects { may_lock: writes, writes };
             let mut scan = ScanState::on_node(other, statement, rows, parameters, effects);
-            if let Some(snapshot) = &self.snapshot {
-                scan.read_with(snapshot.clone());
-                if writes {
-                    scan.change_as_of_start();
-                }
+            scan.read_with(self.snapshot.clone());
+            scan.overlook_nested_writes(estate);
+            if self.takes_turns {
+                scan.change_as_of_start();
             }
             scan
         }

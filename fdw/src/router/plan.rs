@@ -18,6 +18,7 @@ use super::statement_triggers::StatementTriggers;
 use crate::backend::cells;
 use crate::compat;
 use crate::error::{Error, Refusal};
+use crate::scan::is_for_cursor;
 
 /// What became of a statement.
 pub enum Planned {
@@ -60,6 +61,10 @@ pub unsafe fn plan(
                     Decision::NotOurs => Planned::Refused(refusal, is_point),
                 },
             },
+            Decision::Taken(_) if !(*query).rowMarks.is_null() && is_for_cursor(cursor_options) => {
+                let reason = "it is a cursor's, which locks each row when it is fetched";
+                Planned::Refused(Refusal::not_supported(reason), false)
+            }
             Decision::Taken(routed) => {
                 let repetition = routed.repetition;
                 let plan = statement(query, routed, !parameters.is_null())?;

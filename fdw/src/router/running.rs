@@ -94,7 +94,7 @@ pub struct Running {
     stage: Stage,
     /// Of a statement that is run for each partition, the present one.
     partition: u32,
-    /// Of a statement that is not to see what its own triggers write: they fire before a node is asked.
+    /// Held from the start by a statement whose triggers may write before a node is asked.
     before_triggers: Option<Rc<StatementSnapshot>>,
     /// Keeps the plan over local leaves where it is.
     in_use: Option<Rc<()>>,
@@ -315,9 +315,7 @@ impl Running {
             let mut scan =
                 ScanState::of_statement(statement, leaves.to_vec(), rows, parameters, effects);
             scan.read_as(estate);
-            if self.before_triggers.is_some() {
-                scan.change_as_of_start();
-            }
+            scan.overlook_nested_writes(estate);
             Stage::Remote { scan: Box::new(scan), leaves, sql, is_started: false }
         }
     }

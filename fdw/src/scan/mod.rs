@@ -42,7 +42,7 @@ pub use plan::get_plan;
 pub use private::ScanPrivate;
 pub use relation::get_rel_size;
 pub use rescans::is_written_elsewhere;
-pub use row_marks::{choose_row_locks, restore_row_locks, row_mark_type};
+pub use row_marks::{choose_row_locks, is_for_cursor, restore_row_locks, row_mark_type};
 pub use run::FIRST_ROWS;
 pub use state::{Effects, ScanState, statement_writes};
 pub use upper::get_upper_paths;

@@ -1,8 +1,9 @@
 //! When the rows of SELECT … FOR UPDATE and its like are locked.
 //!
 //! If all rows that a scan reads are returned, the scan locks them as it reads: no further
-//! message. If a LIMIT, a join, a sub-select or a volatile condition leaves some out, the scan reads without
-//! locks and PostgreSQL's LockRows has each row locked that is returned (`modify::locking`), at the
+//! message. If a LIMIT, a join, a sub-select or a volatile function leaves some out, or a cursor
+//! returns them while other statements change them, the scan reads without locks and
+//! PostgreSQL's LockRows has each row locked that is returned (`modify::locking`), at the
 //! cost of a round trip for each. PostgreSQL asks before there are paths to look at, and
 //! does not say for which query; so that is decided once for the whole statement.
 #![allow(unsafe_code)]
@@ -28,11 +29,16 @@ thread_local! {
 ///
 /// # Safety
 /// `query` is valid.
-pub unsafe fn choose_row_locks(query: *mut pg_sys::Query) -> bool {
-    let mut found = Found::default();
+pub unsafe fn choose_row_locks(query: *mut pg_sys::Query, cursor_options: i32) -> bool {
+    let mut found = Found { locks: false, leaves_rows_out: is_for_cursor(cursor_options) };
     // SAFETY: per the contract; the walker gets its own context back.
     unsafe { look(query.cast(), (&raw mut found).cast()) };
     LOCKS_LATE.replace(found.locks && found.leaves_rows_out)
+}
+
+/// Whether a statement is planned for a cursor that was declared or opened as such.
+pub fn is_for_cursor(cursor_options: i32) -> bool {
+    cursor_options as u32 & pg_sys::CURSOR_OPT_FAST_PLAN != 0
 }
 
 /// Brings the decision for the statement around back.
@@ -40,7 +46,6 @@ pub fn restore_row_locks(locks_late: bool) {
     LOCKS_LATE.set(locks_late);
 }
 
-#[derive(Default)]
 struct Found {
     locks: bool,
     leaves_rows_out: bool,
@@ -68,7 +73,8 @@ unsafe extern "C-unwind" fn look(node: *mut Node, context: *mut c_void) -> bool 
             || (!query.rowMarks.is_null()
                 && (query.hasSubLinks
                     || !is_one_relation
-                    || pg_sys::contain_volatile_functions(query.jointree.cast())));
+                    || pg_sys::contain_volatile_functions(query.jointree.cast())
+                    || pg_sys::contain_volatile_functions(query.targetList.cast())));
         pg_sys::query_tree_walker(node.cast(), Some(look), context, 0)
     }
 }

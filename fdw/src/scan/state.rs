@@ -162,7 +162,7 @@ impl ScanState {
     }
 
     /// Keeps a direct modification from seeing what happens between the start of its statement and its own turn:
-    /// what triggers BEFORE the statement write, and what is committed while another partition waits for a lock.
+    /// what triggers write, and what is committed while another partition waits for a lock.
     ///
     /// SAFETY: `node` is this state's, and being initialised below its ModifyTable.
     unsafe fn begin_change(&mut self, node: *mut pg_sys::ForeignScanState) -> Result<(), Error> {
@@ -176,12 +176,15 @@ impl ScanState {
             .is_some_and(|it| it.trig_update_before_statement || it.trig_delete_before_statement);
         // SAFETY: a list of the plan.
         let takes_turns = unsafe { pg_sys::list_length(statement.resultRelations) } > 1;
-        // Actions of foreign keys for another part of the statement run before its end, and may change the same rows.
-        if !(fires_first || takes_turns && !statement.hasModifyingCTE) {
-            return Ok(());
+        if fires_first || statement.hasModifyingCTE {
+            self.snapshot.iter().for_each(|snapshot| snapshot.use_later());
         }
-        self.change_as_of_start();
-        if takes_turns { self.want_snapshot_first() } else { Ok(()) }
+        // Actions of foreign keys for another part of the statement run before its end, and may change the same rows.
+        if takes_turns && !statement.hasModifyingCTE {
+            self.change_as_of_start();
+            self.want_snapshot_first()?;
+        }
+        Ok(())
     }
 
     fn want_snapshot_first(&self) -> Result<(), Error> {
@@ -194,7 +197,18 @@ impl ScanState {
     /// Has a statement that writes find its rows with the snapshot that it reads with.
     pub fn change_as_of_start(&mut self) {
         self.changes_as_of_start = true;
-        self.snapshot.iter().for_each(|snapshot| snapshot.use_later());
+    }
+
+    /// Does the same for one that is about to be sent, if triggers or functions of its statement have written.
+    ///
+    /// # Safety
+    /// `estate` runs that statement.
+    pub unsafe fn overlook_nested_writes(&mut self, estate: *const pg_sys::EState) {
+        // A statement in which that can happen has had its snapshot taken before they wrote.
+        let is_kept = self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_used_later());
+        // SAFETY: the statement writes, since this part of it does.
+        self.changes_as_of_start |=
+            self.writes && is_kept && unsafe { session::has_nested_writes(estate) };
     }
 
     /// The state of a statement that another plan node runs; to be started and
@@ -299,6 +313,7 @@ impl ScanState {
             // SAFETY: the executor's pointers; the caller's frame has evaluated
             // what was asked for.
             unsafe {
+                self.overlook_nested_writes((*node).ss.ps.state);
                 let errand = self.errand_of_its_own(node);
                 self.start(errand)?;
             }

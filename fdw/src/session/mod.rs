@@ -49,6 +49,7 @@ pub(crate) use registry::{acquire, announce, open_announced, slots};
 pub use session::{BEGAN, RESERVED};
 pub(crate) use session::{Request, Session};
 pub(crate) use slot::Slot;
+pub(crate) use statement_snapshot::has_nested_writes;
 pub use statement_snapshot::{
     StatementSnapshot, are_any_wanted_first as are_snapshots_wanted_first, calls_functions,
     share_with_functions as share_snapshot_with_functions, take_first as take_snapshots_first,

@@ -107,6 +107,11 @@ impl StatementSnapshot {
         Everywhere::open(&nodes)?.take(self)
     }
 
+    /// Whether [`use_later`](Self::use_later) was called.
+    pub fn is_used_later(&self) -> bool {
+        self.is_used_later.get()
+    }
+
     /// Whether more than one scan, or a function, may read with it.
     pub fn is_shared(&self) -> bool {
         self.scans.get() > 1 || self.is_used_later.get()
@@ -124,6 +129,19 @@ pub unsafe fn calls_functions(statement: *const pg_sys::PlannedStmt) -> bool {
     unsafe {
         cells::<pg_sys::PlanInvalItem>((*statement).invalItems)
             .any(|item| (*item).cacheId == functions)
+    }
+}
+
+/// Whether a trigger or function of a running statement that writes has written something itself.
+///
+/// # Safety
+/// `estate` is the executor's, of such a statement.
+pub unsafe fn has_nested_writes(estate: *const pg_sys::EState) -> bool {
+    // SAFETY: guarded; a volatile function may advance the counter at any point of a statement, too.
+    unsafe {
+        pg_sys::CommandCounterIncrement();
+        // Each statement that writes uses up one command id.
+        pg_sys::GetCurrentCommandId(false) > (*estate).es_output_cid + 1
     }
 }
 

@@ -90,7 +90,7 @@ unsafe extern "C-unwind" fn plan(
             None => raw::standard_planner,
         };
         let has_readers = fdw::callback(|| Ok(fdw::may_have_readers(planning.query)));
-        let row_locks = fdw::callback(|| Ok(fdw::choose_row_locks(query)));
+        let row_locks = fdw::callback(|| Ok(fdw::choose_row_locks(query, cursor_options)));
         let mut context = merge::context(planning.reason);
         if planning.merges {
             pg_sys::error_context_stack = &raw mut context;

@@ -105,6 +105,67 @@ fn no_form_of_statement_skips_a_row_that_its_before_trigger_has_changed() -> any
 }
 
 #[test]
+fn a_change_in_a_with_does_not_see_what_functions_and_triggers_write() -> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; CREATE FUNCTION add(int) RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES ($1 + 100, 1) RETURNING id'"
+    );
+    let mut statements = Vec::new();
+    for change in ["DELETE FROM t", "UPDATE t SET v = 7", "DELETE FROM t WHERE id IN (1, 101)"] {
+        statements
+            .push(format!("WITH c AS ({change}) SELECT add(g) FROM generate_series(1, 12) AS g"));
+        statements.push(format!(
+            "CREATE TRIGGER early BEFORE UPDATE ON s FOR EACH ROW EXECUTE FUNCTION run('SELECT add($1.id)');
+             WITH c AS ({change}) UPDATE s SET v = 2"
+        ));
+    }
+    are_as_on_one_server(&schema, &statements, ROWS)
+}
+
+#[test]
+fn a_row_that_a_function_of_the_statement_has_changed_is_treated_as_on_one_server()
+-> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; CREATE TABLE seen (id int);
+         CREATE FUNCTION bump(int) RETURNS int LANGUAGE plpgsql
+             AS 'BEGIN UPDATE t SET v = v + 100 WHERE id = $1; RETURN 1; END'"
+    );
+    let mut statements = vec!["INSERT INTO seen SELECT bump(id) FROM t FOR UPDATE".to_owned()];
+    // The function changes the statement's row, or one that is not there.
+    for (id, changed) in (1..=4).flat_map(|id| [(id, id), (id, 0)]) {
+        statements.extend([
+            format!("UPDATE t SET v = v + bump({changed}) WHERE id = {id}"),
+            format!("DELETE FROM t WHERE id = {id} AND bump({changed}) = 1"),
+            format!("UPDATE t SET v = (SELECT bump({changed})) WHERE id IN ({id}, 12)"),
+            format!("UPDATE t SET id = id + 20, v = bump({changed}) WHERE id = {id}"),
+            format!(
+                "UPDATE t SET v = bump({changed}) FROM generate_series(1, 2) AS g WHERE id = {id}"
+            ),
+            format!(
+                "UPDATE t SET v = 7 FROM (SELECT bump({changed}) AS n) AS f WHERE id = {id} * n"
+            ),
+        ]);
+    }
+    are_as_on_one_server(&schema, &statements, &format!("SELECT ({ROWS}), count(*) FROM seen"))
+}
+
+#[test]
+fn a_locking_cursor_skips_rows_that_were_changed_after_it_was_opened() -> anyhow::Result<()> {
+    let statement = |rows: &str| {
+        format!(
+            "DECLARE c CURSOR FOR SELECT id, v FROM t {rows} FOR UPDATE;
+             UPDATE t SET v = 1 WHERE id <> 12"
+        )
+    };
+    let statements = ["", "WHERE id = 1", "WHERE id = 2", "WHERE id = 3"].map(statement);
+    let after_a_row = "DECLARE c CURSOR FOR SELECT id, v FROM t ORDER BY id FOR UPDATE; FETCH c; UPDATE t SET v = 1 WHERE id <> 12";
+    are_as_on_one_server(
+        TABLES,
+        &[&statements[..], &[after_a_row.to_owned()]].concat(),
+        "FETCH ALL FROM c",
+    )
+}
+
+#[test]
 fn a_trigger_of_a_generated_column_fires_if_a_before_trigger_changes_its_base() -> anyhow::Result<()>
 {
     let schema =
