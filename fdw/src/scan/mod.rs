@@ -25,6 +25,7 @@ mod row_marks;
 mod run;
 mod source;
 mod state;
+mod timing;
 mod together;
 mod upper;
 mod waits;

@@ -13,6 +13,7 @@ use super::effort::Effort;
 use super::evaluated::Evaluated;
 use super::rescans::may_be_rescanned;
 use super::run::{FIRST_ROWS, Run, not_running};
+use super::timing::{Timing, snapshot_timing};
 use super::together::Together;
 use crate::backend::{Attribute, attributes, cells, form_tuple};
 use crate::error::Error;
@@ -141,10 +142,14 @@ impl ScanState {
             if state.is_async || state.together.is_some() {
                 session::announce(Placement::of_all(&state.relations)?.target(user));
             }
-            if state.writes {
-                state.begin_change(node)?;
-            } else if waits_for_row_locks(estate) {
-                state.want_snapshot_first()?;
+            if let (Some(snapshot), Target::Node(there)) = (&state.snapshot, state.target()?) {
+                let timing = snapshot_timing(node);
+                match timing {
+                    Timing::WhenAsked => {}
+                    Timing::BeforeWrites => snapshot.use_later(),
+                    Timing::First => snapshot.want_first(there),
+                }
+                state.changes_as_of_start = state.writes && timing == Timing::First;
             }
             if !state.writes && (statement_writes(estate) || session::is_a_cursors(estate)) {
                 if let Some(snapshot) = &state.snapshot
@@ -157,39 +162,6 @@ impl ScanState {
             }
             let mut home = PgMemoryContexts::For(context);
             (*node).fdw_state = home.leak_and_drop_on_delete(state).cast();
-        }
-        Ok(())
-    }
-
-    /// Keeps a direct modification from seeing what happens between the start of its statement and its own turn:
-    /// what triggers write, and what is committed while another partition waits for a lock.
-    ///
-    /// SAFETY: `node` is this state's, and being initialised below its ModifyTable.
-    unsafe fn begin_change(&mut self, node: *mut pg_sys::ForeignScanState) -> Result<(), Error> {
-        // SAFETY: the executor has made the result relations before their plans.
-        let (statement, root) = unsafe {
-            (&*(*(*node).ss.ps.state).es_plannedstmt, (*(*node).resultRelInfo).ri_RootResultRelInfo)
-        };
-        // SAFETY: the root and its description of triggers are null or valid.
-        let triggers = unsafe { root.as_ref().and_then(|root| root.ri_TrigDesc.as_ref()) };
-        let fires_first = triggers
-            .is_some_and(|it| it.trig_update_before_statement || it.trig_delete_before_statement);
-        // SAFETY: a list of the plan.
-        let takes_turns = unsafe { pg_sys::list_length(statement.resultRelations) } > 1;
-        if fires_first || statement.hasModifyingCTE {
-            self.snapshot.iter().for_each(|snapshot| snapshot.use_later());
-        }
-        // Actions of foreign keys for another part of the statement run before its end, and may change the same rows.
-        if takes_turns && !statement.hasModifyingCTE {
-            self.change_as_of_start();
-            self.want_snapshot_first()?;
-        }
-        Ok(())
-    }
-
-    fn want_snapshot_first(&self) -> Result<(), Error> {
-        if let (Some(snapshot), Target::Node(node)) = (&self.snapshot, self.target()?) {
-            snapshot.want_first(node);
         }
         Ok(())
     }
@@ -715,22 +687,6 @@ pub unsafe fn statement_writes(estate: *mut pg_sys::EState) -> bool {
             && !statement.is_null()
             && ((*statement).commandType != pg_sys::CmdType::CMD_SELECT
                 || (*statement).hasModifyingCTE)
-    }
-}
-
-/// Whether a statement may wait for a row's lock in one partition before it reads the next one.
-///
-/// SAFETY: `estate` is a running statement's.
-unsafe fn waits_for_row_locks(estate: *mut pg_sys::EState) -> bool {
-    // SAFETY: the plan's list of row marks. Checking a changed row again reads no relation.
-    unsafe {
-        let marks = cells::<pg_sys::PlanRowMark>((*(*estate).es_plannedstmt).rowMarks);
-        let waiting = marks.map(|mark| &*mark).filter(|mark| {
-            !mark.isParent
-                && mark.strength != pg_sys::LockClauseStrength::LCS_NONE
-                && mark.waitPolicy == pg_sys::LockWaitPolicy::LockWaitBlock
-        });
-        (*estate).es_epq_active.is_null() && waiting.count() > 1
     }
 }
 

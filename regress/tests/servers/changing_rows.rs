@@ -82,6 +82,7 @@ fn a_writer_does_not_miss_a_row_that_is_moved_to_the_node_where_it_waits() -> an
     let writers = [
         "UPDATE t SET n = n + 1",
         "DELETE FROM t",
+        "WITH gone AS (DELETE FROM t RETURNING id) SELECT count(*) FROM gone",
         "SELECT id FROM t FOR UPDATE",
         "WITH one AS MATERIALIZED (SELECT 1 AS n) UPDATE t SET n = n + (TABLE one)",
     ];

@@ -166,6 +166,14 @@ fn a_locking_cursor_skips_rows_that_were_changed_after_it_was_opened() -> anyhow
 }
 
 #[test]
+fn a_change_beside_a_with_passes_over_rows_that_its_cascade_deletes() -> anyhow::Result<()> {
+    let schema =
+        format!("{TABLES}; ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES s ON DELETE CASCADE");
+    let statement = "WITH gone AS (DELETE FROM s WHERE id < 7 RETURNING id) UPDATE t SET v = (SELECT count(*) FROM gone)";
+    are_as_on_one_server(&schema, &[statement.to_owned()], ROWS)
+}
+
+#[test]
 fn a_trigger_of_a_generated_column_fires_if_a_before_trigger_changes_its_base() -> anyhow::Result<()>
 {
     let schema =
