@@ -70,7 +70,9 @@ fn take_idle(node: NodeId) -> Result<Option<Rc<Slot>>, Error> {
     let all = SUPPLIERS.with(|all| std::mem::take(&mut *all.borrow_mut()));
     let mut others = Vec::new();
     for supplier in all {
-        let is_of_node = idle.is_none() && supplier.slot.target == Target::Node(node);
+        // A COPY whose whole answer has come keeps its connection until it has been read.
+        let is_free = Rc::strong_count(&supplier.slot) == 1;
+        let is_of_node = idle.is_none() && is_free && supplier.slot.target == Target::Node(node);
         let is_idle = match supplier.slot.try_lease() {
             Ok(Some(mut session)) if is_of_node => {
                 !session.connection.is_busy() && session.connection.check_alive()
