@@ -69,7 +69,7 @@ unsafe extern "C-unwind" fn add_nodes(
             callback(|| exchange::add_path(rel, entry));
         }
         if Fragment::is_in(entry) {
-            callback(|| replace_paths(rel, entry));
+            callback(|| replace_paths(root, rel, entry));
         }
         // This one belongs to VALUES: rows of the subquery are claimed.
         if (*entry).rtekind == RTEKind::RTE_SUBQUERY && !(*entry).values_lists.is_null() {
@@ -81,7 +81,11 @@ unsafe extern "C-unwind" fn add_nodes(
     }
 }
 
-unsafe fn replace_paths(rel: *mut RelOptInfo, entry: *mut RangeTblEntry) -> Result<(), Error> {
+unsafe fn replace_paths(
+    root: *mut PlannerInfo,
+    rel: *mut RelOptInfo,
+    entry: *mut RangeTblEntry,
+) -> Result<(), Error> {
     // SAFETY: the planner's pointers; nodes made here; guarded.
     unsafe {
         let fragment = Fragment::from_list((*entry).functions);
@@ -106,6 +110,8 @@ unsafe fn replace_paths(rel: *mut RelOptInfo, entry: *mut RangeTblEntry) -> Resu
         top.pathtype = NodeTag::T_CustomScan;
         top.parent = rel;
         top.pathtarget = (*rel).reltarget;
+        // A branch of a LATERAL UNION ALL needs what its siblings need.
+        top.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
         let share = if fragment.key.is_empty() { share } else { 1.0 };
         top.rows = if is_one { all.min(3.0) } else { pg_sys::clamp_row_est(rows * share) };
         let transfer = TRANSFER * pg_sys::cpu_tuple_cost * (top.rows - rows).max(0.0);

@@ -11,6 +11,11 @@ const QUERIES: &[&str] = &[
     "SELECT count(*) FROM {a} a WHERE NOT EXISTS (SELECT FROM {b} b WHERE b.g <= a.g OFFSET 0)",
     "SELECT count(*) FROM {a} a WHERE 0 > (SELECT sum(b.k) FROM {b} b WHERE b.k = a.k)",
     "SELECT count(*) FROM {a} a WHERE 300 < (SELECT max(b.k) FROM {b} b WHERE b.k < a.k)",
+    // A branch that each node runs, beside one that refers to the outer table.
+    "SELECT count(*) FROM {a} x JOIN LATERAL (
+         SELECT n.g, n.n FROM (SELECT x.g) s JOIN (SELECT g, count(*)::int AS n FROM {a} GROUP BY 1) n ON n.g = s.g
+         UNION ALL SELECT k, k FROM {b}
+     ) l ON EXISTS (SELECT FROM (SELECT x.k) t (k) JOIN ({a} JOIN {b} USING (k)) j ON t.k = x.g) WHERE x.k < 5",
     // GROUPING() without grouping sets.
     "SELECT g, count(*), grouping(g) FROM {a} GROUP BY g ORDER BY g",
     "SELECT g, count(*) FROM {a} GROUP BY g HAVING grouping(g) = 0 ORDER BY g",
