@@ -22,6 +22,7 @@ use std::cell::RefCell;
 
 use pgrx::pg_sys;
 
+use super::readers::has_readers;
 use crate::backend::cells;
 use crate::deparse::{OnConflict, Parameters, conflict_clause, noting_clause};
 use crate::error::{Error, Refusal};
@@ -87,7 +88,14 @@ pub unsafe fn begin(
         let is_told_apart = fires_triggers
             || !(*node).mt_transition_capture.is_null()
             || !(*node).mt_oc_transition_capture.is_null();
-        let sent = if updates && (is_told_apart || checks_conflicts((*info).ri_WithCheckOptions)) {
+        // A value that is sent is computed first, whereas a sub-select is to run only if there is a conflict.
+        let runs_sub_select = has_readers((*node).ps.state)
+            && [(*plan).onConflictSet.cast(), (*plan).onConflictWhere.cast()]
+                .into_iter()
+                .any(|it| !pg_sys::pull_paramids(it).is_null());
+        let sent = if updates
+            && (is_told_apart || runs_sub_select || checks_conflicts((*info).ri_WithCheckOptions))
+        {
             None
         } else {
             let is_guarded = updates && !has_one_row;

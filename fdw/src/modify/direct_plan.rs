@@ -20,7 +20,7 @@ use crate::error::{Error, callback};
 use crate::placement::Placement;
 use crate::row_triggers;
 use crate::scan::{ScanPrivate, is_written_elsewhere};
-use crate::shippable::{NotShippable, is_shippable};
+use crate::shippable::{NotShippable, is_shippable, may_run_sub_select};
 use crate::types::is_builtin;
 
 /// The clauses that a direct modification may have. WITH queries and sub-selects are computed here.
@@ -221,6 +221,9 @@ unsafe fn assignments(
                 return no("it assigns to a column of the partition key");
             }
             let expression: *mut Node = (*entry).expr.cast();
+            if may_run_sub_select(root, expression) {
+                return no("a sub-select calls a volatile function");
+            }
             let value = match is_shippable(expression, index, there) {
                 Ok(()) => parameters.number_operand(expression),
                 // The same for all rows: computed here once.

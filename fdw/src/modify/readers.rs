@@ -5,7 +5,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::CmdType;
 
 use crate::backend::{calls_any, cells};
-use crate::types::is_builtin;
+use crate::shippable::is_users_volatile;
 
 /// Stands among a plan's dependencies, where PostgreSQL takes it for the id of a cache that never changes, if the
 /// statement calls a function that may read the rows which it has inserted so far.
@@ -17,19 +17,10 @@ const HAS_READERS: i32 = -1;
 /// # Safety
 /// `query` is valid.
 pub unsafe fn may_have_readers(query: *mut pg_sys::Query) -> bool {
-    fn may_read(function: pg_sys::Oid) -> bool {
-        // SAFETY: guarded look-ups of a function that the query names.
-        !is_builtin(function)
-            && unsafe {
-                pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_VOLATILE
-                    && pg_sys::get_func_namespace(function)
-                        != pg_sys::get_namespace_oid(c"shardman".as_ptr(), true)
-            }
-    }
     // SAFETY: a valid query is a node.
     unsafe {
         ((*query).commandType == CmdType::CMD_INSERT || (*query).hasModifyingCTE)
-            && calls_any(query.cast(), may_read)
+            && calls_any(query.cast(), is_users_volatile)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::deparse::{Bound, Parameters, RowLock, Select, limit_clause, select_st
 use crate::error::{Error, Refusal, callback};
 use crate::placement::Placement;
 use crate::row_triggers::want_rows_of_leaf;
-use crate::shippable::{NotShippable, is_shippable};
+use crate::shippable::{NotShippable, is_shippable, may_run_sub_select};
 
 /// A plain-old frame.
 pub unsafe extern "C-unwind" fn get_plan(
@@ -162,6 +162,9 @@ unsafe fn reason_to_stay(
     unsafe {
         match is_shippable(condition, (*rel).relid, there) {
             Err(NotShippable { reason }) => reason,
+            Ok(()) if may_run_sub_select(root, condition) => {
+                "a sub-select calls a volatile function"
+            }
             Ok(()) if waits_in_vain(root, there, condition) => {
                 "the statement writes, and the condition waits for a value"
             }

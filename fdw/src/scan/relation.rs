@@ -16,7 +16,7 @@ use crate::backend::{Attribute, attributes, cells};
 use crate::error::{Error, Refusal, callback};
 use crate::options::{self, OptionList, column_name};
 use crate::placement::Placement;
-use crate::shippable::is_shippable;
+use crate::shippable::{is_shippable, may_run_sub_select};
 
 /// What planning has found out about a foreign relation; `rel->fdw_private`.
 pub struct RelationPlan {
@@ -94,6 +94,7 @@ unsafe fn estimate(
                 (*info).security_level <= (*rel).baserestrict_min_security || (*info).leakproof;
             let ships = keeps_secrets
                 && (is_target || !waits_in_vain(root, there, (*info).clause.cast()))
+                && !may_run_sub_select(root, (*info).clause.cast())
                 && is_shippable((*info).clause.cast(), (*rel).relid, there).is_ok();
             let list = if ships { &mut remote } else { &mut local };
             *list = pg_sys::lappend(*list, info.cast());

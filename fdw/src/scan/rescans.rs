@@ -11,6 +11,7 @@ use pgrx::pg_sys::NodeTag;
 
 use crate::backend::cells;
 use crate::placement::Placement;
+use crate::shippable::may_run_sub_select;
 
 /// Whether the plan node with this id is below something that runs it anew: the
 /// inner side of a nested loop, a recursive union, a sub-select.
@@ -154,5 +155,8 @@ pub unsafe fn waits_in_vain(
     expression: *mut pg_sys::Node,
 ) -> bool {
     // SAFETY: per the contract.
-    unsafe { must_not_wait(root, there) && waits_for_values(expression) }
+    unsafe {
+        must_not_wait(root, there) && waits_for_values(expression)
+            || may_run_sub_select(root, expression)
+    }
 }

@@ -4,6 +4,7 @@
 
 mod aggregate;
 mod collation;
+mod effects;
 mod extensions;
 mod stable;
 mod values;
@@ -12,6 +13,7 @@ mod walker;
 pub use aggregate::{StateForm, is_extreme, state_form, transition};
 pub use stable::mixes_forms;
 
+pub use effects::{is_users_volatile, may_run_sub_select};
 pub use walker::{
     NotShippable, is_comparable, is_shippable, is_shippable_grouped, is_shippable_query,
     is_shippable_with_outer,

@@ -130,6 +130,10 @@ fn a_row_that_a_function_of_the_statement_has_changed_is_treated_as_on_one_serve
              AS 'BEGIN UPDATE t SET v = v + 100 WHERE id = $1; RETURN 1; END'"
     );
     let mut statements = vec!["INSERT INTO seen SELECT bump(id) FROM t FOR UPDATE".to_owned()];
+    statements.extend((1..=4).map(|id| format!(
+        "CREATE TRIGGER early BEFORE DELETE ON s FOR EACH ROW EXECUTE FUNCTION run('SELECT bump($1.id)');
+         WITH gone AS (DELETE FROM s WHERE id = {id} RETURNING id) UPDATE t SET v = 7 WHERE id IN (TABLE gone)"
+    )));
     // The function changes the statement's row, or one that is not there.
     for (id, changed) in (1..=4).flat_map(|id| [(id, id), (id, 0)]) {
         statements.extend([
@@ -171,6 +175,26 @@ fn a_change_beside_a_with_passes_over_rows_that_its_cascade_deletes() -> anyhow:
         format!("{TABLES}; ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES s ON DELETE CASCADE");
     let statement = "WITH gone AS (DELETE FROM s WHERE id < 7 RETURNING id) UPDATE t SET v = (SELECT count(*) FROM gone)";
     are_as_on_one_server(&schema, &[statement.to_owned()], ROWS)
+}
+
+#[test]
+fn a_sub_select_that_writes_runs_only_if_a_row_needs_it() -> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; CREATE FUNCTION draw() RETURNS int LANGUAGE sql AS 'UPDATE s SET v = v + 1 WHERE id = 1 RETURNING v'"
+    );
+    let mut statements = vec![
+        "UPDATE t SET v = coalesce(v, (SELECT draw()))".to_owned(),
+        "UPDATE t SET v = (SELECT draw())".to_owned(),
+        "DELETE FROM t WHERE v = 0 OR v = (SELECT draw())".to_owned(),
+        "SELECT count(*) FROM t WHERE v = 0 OR v = (SELECT draw())".to_owned(),
+    ];
+    for id in 10..=16 {
+        statements.push(format!("UPDATE t SET v = (SELECT draw()) WHERE id = {id}"));
+        statements.push(format!(
+            "INSERT INTO t VALUES ({id}, 0) ON CONFLICT (id) DO UPDATE SET v = (SELECT draw())"
+        ));
+    }
+    are_as_on_one_server(&schema, &statements, &format!("SELECT ({ROWS}), v FROM s WHERE id = 1"))
 }
 
 #[test]

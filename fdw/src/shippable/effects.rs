@@ -1,0 +1,36 @@
+//! What may read and write tables when it is evaluated, so that it matters whether and when that is.
+#![allow(unsafe_code)]
+
+use pgrx::pg_sys;
+
+use crate::backend::{calls_any, cells};
+use crate::types::is_builtin;
+
+/// Whether a function is volatile, and neither PostgreSQL's nor the extension's.
+pub fn is_users_volatile(function: pg_sys::Oid) -> bool {
+    // SAFETY: guarded look-ups in the catalogues.
+    !is_builtin(function)
+        && unsafe {
+            pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_VOLATILE
+                && pg_sys::get_func_namespace(function)
+                    != pg_sys::get_namespace_oid(c"shardman".as_ptr(), true)
+        }
+}
+
+/// Whether an expression may hold the result of a sub-select that calls such a function. A value that is sent is
+/// computed first, whereas PostgreSQL runs the sub-select only if a row needs it.
+///
+/// # Safety
+/// `root` is the planner's; `expression` is null or valid.
+pub unsafe fn may_run_sub_select(
+    root: *const pg_sys::PlannerInfo,
+    expression: *mut pg_sys::Node,
+) -> bool {
+    // SAFETY: guarded walks. The list has the state of each sub-select that has been planned, or null.
+    unsafe {
+        let mut planned =
+            cells::<pg_sys::PlannerInfo>((*(*root).glob).subroots).filter_map(|it| it.as_ref());
+        !pg_sys::pull_paramids(expression.cast()).is_null()
+            && planned.any(|it| calls_any(it.parse.cast(), is_users_volatile))
+    }
+}
