@@ -12,7 +12,7 @@ use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 use super::entry::Entry;
 use super::key::Key;
 use super::writing::write_down_unless;
-use super::{claims, deferring};
+use super::{claims, deferring, missing};
 
 /// What a row's change means for a key.
 pub struct Change {
@@ -128,6 +128,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
         NOTED.with(|noted| drop(noted.take()));
         PUT_OFF.with(|put_off| drop(put_off.take()));
         claims::forget_since(0);
+        missing::forget_since(0);
         deferring::forget_since(0);
         deferring::forget_due();
     }
@@ -142,6 +143,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 ) {
     if event == SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         claims::forget_since(mine);
+        missing::forget_since(mine);
         deferring::forget_since(mine);
         PUT_OFF.with_borrow_mut(|put_off| put_off.retain(|it| it.noted_in < mine));
     }

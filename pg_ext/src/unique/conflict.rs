@@ -129,16 +129,7 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
 fn find_entry(key: &Key, like: &Entry) -> Result<Option<Entry>, Report> {
     let own = &key.columns[..key.width];
     let query = format!("SELECT * FROM {} WHERE {}", key.kept_in, writing::condition(key, like, 0));
-    // SAFETY: SPI is connected, and its rows have the columns of the key's table.
-    let first = || unsafe {
-        let table = pg_sys::SPI_tuptable.as_ref().filter(|table| table.numvals > 0)?;
-        let value = |(at, column)| {
-            let mut is_null = false;
-            let value = pg_sys::SPI_getbinval(*table.vals, table.tupdesc, at, &mut is_null);
-            Value::copy(column, value, is_null)
-        };
-        Some((1..).zip(&key.columns).map(value).collect())
-    };
+    let first = || queries::entries(key).into_iter().next();
     queries::run_with(ActingAs::owner_of_the_catalogs(), query, own.iter().zip(like), first)
 }
 

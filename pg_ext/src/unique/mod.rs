@@ -19,6 +19,7 @@ mod entry;
 mod finding;
 mod key;
 mod making;
+mod missing;
 mod queries;
 mod statements;
 mod trigger;

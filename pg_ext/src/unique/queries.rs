@@ -8,8 +8,8 @@ use std::ffi::{CString, c_char};
 use pgrx::pg_sys::{self, Datum, Oid, SPIPlanPtr};
 use pgrx::prelude::*;
 
-use super::entry::Value;
-use super::key::Column;
+use super::entry::{Entry, Value};
+use super::key::{Column, Key};
 use crate::catalog::ActingAs;
 use crate::report::Report;
 
@@ -67,6 +67,29 @@ pub fn run_with<'a, R>(
 pub fn count() -> u64 {
     // SAFETY: reads a variable of the backend.
     unsafe { pg_sys::SPI_processed }
+}
+
+/// The rows that the last statement has returned, which are whole rows of a key's table. Call it while SPI is
+/// connected.
+pub fn entries(key: &Key) -> Vec<Entry> {
+    // SAFETY: such a statement leaves a table with `count()` rows, whose columns are the key's.
+    unsafe {
+        let table = &*pg_sys::SPI_tuptable;
+        let entry = |row: usize| {
+            let value = |(number, column)| {
+                let mut is_null = false;
+                let value = pg_sys::SPI_getbinval(
+                    *table.vals.add(row),
+                    table.tupdesc,
+                    number,
+                    &raw mut is_null,
+                );
+                Value::copy(column, value, is_null)
+            };
+            (1..).zip(&key.columns).map(value).collect()
+        };
+        (0..count() as usize).map(entry).collect()
+    }
 }
 
 /// Runs a statement and has `take` look at what has come of it, while SPI is connected. Everything in its

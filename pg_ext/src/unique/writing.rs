@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::{CStr, CString, c_char, c_int};
 use std::rc::Rc;
 
@@ -14,7 +14,7 @@ use super::claims;
 use super::deferring::{self, is_deferred};
 use super::entry::{Entry, Value};
 use super::key::{Column, Key};
-use super::queries;
+use super::{missing, queries};
 use crate::catalog::ActingAs;
 use crate::lists::text;
 use crate::report::Report;
@@ -35,7 +35,7 @@ pub enum Deed {
     Insert,
     /// Unless it is there; waits for a transaction that is writing the same.
     InsertUnlessThere,
-    /// By the key alone.
+    /// By the key alone. Returns the entries.
     Delete,
 }
 
@@ -114,7 +114,8 @@ fn write(changes: &[Rc<Change>]) -> Result<(), Report> {
     }
     for key in keys.into_iter().filter(|key| key.exists()) {
         let own = changes.iter().filter(|it| Rc::ptr_eq(&it.key, key)).map(Rc::as_ref);
-        let (gone, come) = settle(own);
+        let (gone, mut come) = settle(own);
+        come.retain(|entry| !missing::settle(key, entry));
         let names = Names::of(key);
         let _written = Written::begin(&names);
         delete(key, &gone)?;
@@ -143,11 +144,17 @@ fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
 fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
     let most = if key.width == 1 { MOST_VALUES } else { MOST_CONDITIONS };
     in_parts(gone, most, |rows| {
-        if run(key, Deed::Delete, rows)? == rows.len() as u64 {
+        let found: HashSet<_> =
+            run_and_take(key, Deed::Delete, rows, || queries::entries(key))?.into_iter().collect();
+        if found.len() == rows.len() {
             return Ok(());
         }
-        rows.iter().try_for_each(|row| {
-            run(key, Deed::InsertUnlessThere, &[row])?;
+        // If an entry of another row was found in the place of one of them, nothing is known of the rest.
+        let are_own = rows.iter().filter(|row| found.contains(**row)).count() == found.len();
+        rows.iter().filter(|row| !found.contains(**row)).try_for_each(|row| {
+            if run(key, Deed::InsertUnlessThere, &[row])? == 1 && are_own {
+                missing::note(key, row);
+            }
             run(key, Deed::Delete, &[row]).map(drop)
         })
     })
@@ -171,10 +178,19 @@ fn in_parts(
 
 /// Returns how many rows it has changed.
 pub fn run(key: &Key, deed: Deed, rows: &[&Entry]) -> Result<u64, Report> {
+    run_and_take(key, deed, rows, queries::count)
+}
+
+fn run_and_take<R>(
+    key: &Key,
+    deed: Deed,
+    rows: &[&Entry],
+    take: impl FnOnce() -> R,
+) -> Result<R, Report> {
     let width = if deed == Deed::Delete { key.width } else { key.columns.len() };
     let values = rows.iter().flat_map(|row| key.columns.iter().zip(&row[..width]));
     let acting = ActingAs::owner_of_the_catalogs();
-    queries::run_with(acting, statement(key, deed, rows), values, queries::count)
+    queries::run_with(acting, statement(key, deed, rows), values, take)
 }
 
 /// That a row of the key's table has the key of an entry, whose values are the parameters after so many.
@@ -195,12 +211,12 @@ fn statement(key: &Key, deed: Deed, rows: &[&Entry]) -> String {
         Deed::Delete if key.width == 1 && count > 1 => {
             let values = list((1..=count).map(|at| format!("${at}")).collect(), ", ");
             let equals = &key.columns[0].equals;
-            format!("DELETE FROM {kept_in} WHERE k1 {equals} ANY (ARRAY[{values}])")
+            format!("DELETE FROM {kept_in} WHERE k1 {equals} ANY (ARRAY[{values}]) RETURNING *")
         }
         Deed::Delete => {
             let equal = |at: usize| format!("({})", condition(key, rows[at], at * key.width));
             let wanted = list((0..count).map(equal).collect(), " OR ");
-            format!("DELETE FROM {kept_in} WHERE {wanted}")
+            format!("DELETE FROM {kept_in} WHERE {wanted} RETURNING *")
         }
         Deed::Insert | Deed::InsertUnlessThere => {
             let values = |at| {

@@ -198,6 +198,35 @@ fn a_sub_select_that_writes_runs_only_if_a_row_needs_it() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_unique_value_is_free_once_a_function_has_taken_away_a_row_of_its_own_statement()
+-> anyhow::Result<()> {
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, v int UNIQUE) SHARDED;
+        CREATE FUNCTION run(work text, id int) RETURNS int LANGUAGE plpgsql AS 'BEGIN EXECUTE work USING id; RETURN 0; END';
+        CREATE FUNCTION undone(work text, id int) RETURNS int LANGUAGE plpgsql
+            AS 'BEGIN EXECUTE work USING id; RAISE division_by_zero; EXCEPTION WHEN division_by_zero THEN RETURN 0; END';
+        CREATE FUNCTION replace() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN DELETE FROM t WHERE v = new.v; RETURN new; END'";
+    let insert = "INSERT INTO t SELECT g, g FROM generate_series(1, 8) AS g";
+    let mut statements = vec![
+        "CREATE TRIGGER early BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION replace();
+         INSERT INTO t SELECT g, g % 2 FROM generate_series(1, 8) AS g; DROP TRIGGER early ON t"
+            .to_owned(),
+    ];
+    for work in [
+        "DELETE FROM t WHERE id = $1",
+        "DELETE FROM t WHERE $1 = 8 AND id > 2",
+        "UPDATE t SET v = v + 100 WHERE id = $1",
+        "UPDATE t SET id = id + 100 WHERE id = $1",
+    ] {
+        statements
+            .extend(["run", "undone"].map(|how| format!("{insert} RETURNING {how}('{work}', id)")));
+    }
+    // Exactly the values that no row has can be inserted again, and lead to their rows.
+    let again = "INSERT INTO t SELECT g + 1000, g FROM generate_series(0, 110) AS g ON CONFLICT (v) DO NOTHING";
+    let statements: Vec<_> = statements.iter().map(|it| format!("{it}; {again}")).collect();
+    are_as_on_one_server(schema, &statements, &format!("SELECT ({ROWS}), id FROM t WHERE v = 1"))
+}
+
+#[test]
 fn a_trigger_of_a_generated_column_fires_if_a_before_trigger_changes_its_base() -> anyhow::Result<()>
 {
     let schema =
