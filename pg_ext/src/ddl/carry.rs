@@ -274,7 +274,7 @@ unsafe fn carry(
                     let values = one_value::compute(node.cast(), query, rel);
                     here.sends_rows = replicated::check_alter(node.cast(), &values.of_each_node)?;
                     here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
-                    if !values.computed.is_empty() {
+                    if one_value::is_to_change(node.cast(), &values.computed) {
                         rest = pg_sys::copyObjectImpl(pstmt.cast()).cast::<pg_sys::PlannedStmt>();
                         one_value::put_in((*rest).utilityStmt.cast(), &values.computed)?;
                     }
@@ -304,7 +304,7 @@ unsafe fn carry(
                     }
                     if !here.foreign_keys.is_empty()
                         || here.serials.is_some()
-                        || !here.carried.computed.is_empty()
+                        || one_value::is_to_change(node.cast(), &here.carried.computed)
                     {
                         rest = copy;
                     }
@@ -449,7 +449,7 @@ pub unsafe fn as_on_coordinator(pstmt: *mut pg_sys::PlannedStmt) -> Result<Optio
         }
         let computed = Received::take();
         let has_keys = foreign_keys::are_left_out((*pstmt).utilityStmt);
-        if computed.is_empty() && !has_keys {
+        if !one_value::is_to_change((*pstmt).utilityStmt.cast(), &computed) && !has_keys {
             return Ok(None);
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();

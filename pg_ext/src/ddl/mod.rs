@@ -57,6 +57,7 @@ mod restoring;
 mod role_password;
 mod row_dependence;
 mod row_triggers;
+mod same_value;
 mod schema_rights;
 mod sequence_options;
 mod sequences;

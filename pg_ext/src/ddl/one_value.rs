@@ -12,11 +12,12 @@ use std::ptr::null_mut;
 use cluster::ddl::ComputedValue;
 use cluster::sharding::quote_identifier;
 use fdw::compat::mutate_expression;
-use fdw::{TransmissionModes, base_type, is_stored_as_oid};
+use fdw::{TransmissionModes, is_stored_as_oid};
 use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-use super::OwnWork;
+use super::fences::relation_of;
+use super::{OwnWork, same_value};
 use crate::catalog::qualified_name;
 use crate::compat::owns_relation;
 use crate::lists::{elements, list_of, text};
@@ -83,9 +84,9 @@ pub unsafe fn compute(
                 _ => continue,
             };
             let Some(expression) = expression else { continue };
+            let expression = with_all_arguments(expression, null_mut());
             let folded = fold(expression, null_mut());
-            let mut reason = None::<String>;
-            depends_on_node(folded, (&raw mut reason).cast());
+            let reason = same_value::why_not(folded);
             let of_each_node = reason.map(|reason| OfEachNode { column: name.clone(), reason });
             values.of_each_node.extend(of_each_node);
             if !pg_sys::equal(folded.cast(), expression.cast()) {
@@ -241,7 +242,7 @@ unsafe extern "C-unwind" fn fold(node: *mut Node, context: *mut c_void) -> *mut 
     unsafe {
         if may_become_constant(node) {
             let planned = pg_sys::expression_planner(pg_sys::copyObjectImpl(node.cast()).cast());
-            // Only the planned one has the defaults of arguments.
+            // Only the planned one has the bodies of functions in SQL.
             let is_of_session = pg_sys::contain_mutable_functions(node)
                 || pg_sys::contain_mutable_functions(planned.cast())
                 || has_oid(node, context);
@@ -296,76 +297,46 @@ unsafe extern "C-unwind" fn has_placeholder(node: *mut Node, context: *mut c_voi
     }
 }
 
-/// Whether an expression has a constant like `'t'::regclass`, which is another number on each node.
+/// Whether an expression has a value like `'t'::regclass`, which is another number on each node.
 #[pg_guard]
 unsafe extern "C-unwind" fn has_oid(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: PostgreSQL passes null or a valid node; guarded.
+    use NodeTag::{T_Const, T_FuncExpr, T_RelabelType};
+    // SAFETY: PostgreSQL passes null or a valid node; those of these tags have a type; guarded.
     unsafe {
-        match node.as_ref().map(|node| node.type_) {
-            None => false,
-            Some(NodeTag::T_Const) => {
-                fdw::find_within(pg_sys::exprType(node), &is_stored_as_oid).is_some()
-            }
-            _ => pg_sys::expression_tree_walker(node, Some(has_oid), context),
-        }
+        let Some(tag) = node.as_ref().map(|node| node.type_) else { return false };
+        matches!(tag, T_Const | T_FuncExpr | T_RelabelType)
+            && fdw::find_within(pg_sys::exprType(node), &is_stored_as_oid).is_some()
+            || pg_sys::expression_tree_walker(node, Some(has_oid), context)
     }
 }
 
-/// Whether a node would come to a result of its own. `reason` is an `Option<String>` that gets why.
+/// A copy in which calls have all their arguments: a default may depend on the session, too.
 #[pg_guard]
-unsafe extern "C-unwind" fn depends_on_node(node: *mut Node, reason: *mut c_void) -> bool {
+unsafe extern "C-unwind" fn with_all_arguments(node: *mut Node, context: *mut c_void) -> *mut Node {
     if node.is_null() {
-        return false;
+        return node;
     }
-    // SAFETY: PostgreSQL passes valid nodes, and the context of `compute`; the cast follows the tag.
+    // SAFETY: PostgreSQL passes valid nodes; the cast follows the tag; an analysed call is
+    // of a function that exists; the copy is ours.
     unsafe {
-        let cast = match (*node).type_ {
-            NodeTag::T_RelabelType => Some((*node.cast::<pg_sys::RelabelType>()).arg.cast()),
-            NodeTag::T_FuncExpr => {
-                let call = &*node.cast::<pg_sys::FuncExpr>();
-                elements(call.args).next().filter(|_| call.funcid == pg_sys::F_INT8_OID)
-            }
-            _ => None,
-        };
-        if cast.is_some_and(|value| is_stored_as_oid(base_type(pg_sys::exprType(value), -1).0))
-            && [pg_sys::OIDOID, pg_sys::INT4OID, pg_sys::INT8OID].contains(&pg_sys::exprType(node))
-        {
-            *reason.cast() = Some("An object has another OID on each node.".to_owned());
-            return true;
+        if (*node).type_ != NodeTag::T_FuncExpr {
+            return mutate_expression(node, with_all_arguments, context);
         }
-        pg_sys::check_functions_in_node(node, Some(looks_at_session), reason)
-            || pg_sys::expression_tree_walker(node, Some(depends_on_node), reason)
-    }
-}
-
-/// Whether a stable function may read more than its arguments and the settings that every node is
-/// given. Most that are written in C convert or print a value; of the others nothing is known.
-#[pg_guard]
-unsafe extern "C-unwind" fn looks_at_session(function: Oid, reason: *mut c_void) -> bool {
-    // SAFETY: guarded look-ups of a function that exists; the context is that of `compute`.
-    unsafe {
-        if pg_sys::func_volatile(function) as u8 != pg_sys::PROVOLATILE_STABLE {
-            return false;
-        }
-        let name = text(pg_sys::get_func_name(function));
-        let looks = if function.to_u32() < pg_sys::FirstNormalObjectId {
-            name == "current_setting" || name.starts_with("pg_") || name.starts_with("has_")
-        } else {
-            let tuple = pg_sys::SearchSysCache1(
-                pg_sys::SysCacheIdentifier::PROCOID as i32,
-                function.into(),
-            );
-            let language =
-                (*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(tuple)).prolang;
-            pg_sys::ReleaseSysCache(tuple);
-            !["c", "internal"].contains(&text(pg_sys::get_language_name(language, false)).as_str())
-        };
-        if looks {
-            *reason.cast() = Some(format!(
-                "Function {name} is stable and has other arguments for each row, so it would run in a session between nodes."
-            ));
-        }
-        looks
+        let call: *mut pg_sys::FuncExpr = pg_sys::copyObjectImpl(node.cast()).cast();
+        let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
+        let function = pg_sys::SearchSysCache1(cache, (*call).funcid.into());
+        let declared = &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(function);
+        // The default of a variadic argument is the whole array.
+        (*call).funcvariadic |= declared.provariadic != Oid::INVALID
+            && elements::<Node>((*call).args).count() < declared.pronargs as usize;
+        (*call).args = pg_sys::expand_function_arguments(
+            (*call).args,
+            false,
+            (*call).funcresulttype,
+            function,
+        );
+        pg_sys::ReleaseSysCache(function);
+        mutate_expression(call.cast(), with_all_arguments, context)
     }
 }
 
@@ -403,6 +374,44 @@ fn does_not_fit() -> Report {
         PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
         "could not put a computed value into ALTER TABLE",
     )
+}
+
+/// Whether [`put_in`] has anything to do.
+///
+/// # Safety
+/// `statement` is a valid AlterTableStmt.
+pub unsafe fn is_to_change(statement: *mut AlterTableStmt, computed: &[ComputedValue]) -> bool {
+    // SAFETY: the caller's.
+    !computed.is_empty() || unsafe { !with_using(statement).is_empty() }
+}
+
+/// SAFETY: `statement` is a valid AlterTableStmt.
+unsafe fn with_using(statement: *mut AlterTableStmt) -> Vec<*mut AlterTableCmd> {
+    // SAFETY: the caller's; ALTER COLUMN TYPE has a ColumnDef.
+    unsafe {
+        elements::<AlterTableCmd>((*statement).cmds)
+            .filter(|it| (**it).subtype == pg_sys::AlterTableType::AT_AlterColumnType)
+            .filter(|it| !(*(**it).def.cast::<ColumnDef>()).raw_default.is_null())
+            .collect()
+    }
+}
+
+/// PostgreSQL analyses USING again for each partition, and fails on what the first analysis has
+/// left of `f(a) IS NULL` or of named arguments. So it gets the expressions analysed.
+///
+/// SAFETY: `statement` is a valid AlterTableStmt that belongs to us.
+unsafe fn analyse_once(statement: *mut AlterTableStmt) {
+    // SAFETY: the caller's; ALTER COLUMN TYPE has a ColumnDef.
+    unsafe {
+        let rel = relation_of((*statement).relation);
+        let Some(rel) = rel.filter(|rel| owns_relation(*rel)) else { return };
+        for command in with_using(statement) {
+            if let Some(value) = analyse_using(rel, command, std::ptr::null()) {
+                let column: *mut ColumnDef = (*command).def.cast();
+                ((*column).raw_default, (*column).cooked_default) = (null_mut(), value);
+            }
+        }
+    }
 }
 
 /// Puts them into the statement. A new column gets its own default when the rows have their value.
@@ -444,6 +453,7 @@ pub unsafe fn put_in(
             }
         }
         (*statement).cmds = list_of(commands);
+        analyse_once(statement);
     }
     Ok(())
 }

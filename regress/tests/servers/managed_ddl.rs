@@ -506,3 +506,83 @@ fn alter_table_gives_all_rows_the_values_of_the_clients_session() -> anyhow::Res
     }
     regress::schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
 }
+
+#[test]
+fn using_takes_tests_for_null_and_named_arguments() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE FUNCTION joined(i int, x text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT x || i';
+         CREATE TABLE t (id int PRIMARY KEY, gone int, a text) WITH (distributed_by = 'id', num_parts = 4);
+         ALTER TABLE t DROP gone;
+         INSERT INTO t SELECT i, 'x' FROM generate_series(1, 20) AS i;
+         ALTER TABLE t ADD CHECK (joined(id, '') <> '')",
+    )?;
+    for (change, holds) in [
+        ("bool USING lower(a) IS NOT NULL", "a"),
+        ("bool USING (id > 5) IS TRUE", "a = (id > 5)"),
+        ("text USING joined(x => 'n', i => id + 1)", "a = 'n' || id + 1"),
+        ("varchar(40) USING joined(x => session_user, i => id)", "a = session_user || id"),
+    ] {
+        one.run(&format!("ALTER TABLE t ALTER a TYPE {change}"))?;
+        let rows = format!("WITH s AS MATERIALIZED (TABLE t) SELECT count(*) FROM s WHERE {holds}");
+        assert_eq!(one.integer(&rows)?, 20, "{change}");
+    }
+    regress::schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
+}
+
+#[test]
+fn alter_table_leaves_to_other_nodes_only_what_is_the_same_there() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE FUNCTION signed(i int, x text DEFAULT session_user) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT x || i';
+         CREATE FUNCTION listed(i int, VARIADIC x text[] DEFAULT ARRAY[session_user::text]) RETURNS text
+             IMMUTABLE LANGUAGE sql AS 'SELECT x[1] || i';
+         CREATE TABLE t (id int PRIMARY KEY CHECK (signed(id, '') = listed(id, '')), a text, n oid, ns oid[])
+             WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE own (id int) WITH (is_local);
+         CREATE TABLE r (id int PRIMARY KEY, n oid) WITH (replicated);
+         INSERT INTO t SELECT i, 'own', 'r'::regclass, ARRAY['r'::regclass] FROM generate_series(1, 20) AS i;
+         INSERT INTO r VALUES (1, 'r'::regclass)",
+    )?;
+    let mut wrong = Vec::new();
+    for change in [
+        "ALTER n TYPE regclass",
+        "ALTER ns TYPE regclass[]",
+        "ALTER n TYPE text USING n::regclass::text",
+        "ALTER n TYPE text USING n::bigint::regclass::text",
+        "ALTER n TYPE text USING obj_description(n, 'pg_class')",
+        "ALTER n TYPE text USING format_type(n, NULL)",
+        "ALTER a TYPE bool USING to_regclass(a) IS NULL",
+        "ALTER n TYPE oid USING tableoid",
+        "ADD q text DEFAULT current_query()",
+    ] {
+        one.run("BEGIN")?;
+        let outcome = one.failure(&format!("ALTER TABLE t {change}"));
+        if !outcome.as_ref().is_ok_and(|error| error.code().code() == "0A000") {
+            wrong.push(format!("{change}: {outcome:?}"));
+        }
+        one.run("ROLLBACK")?;
+    }
+    let number = one.value("SELECT 'r'::regclass::oid")?;
+    for (using, expected) in [
+        ("signed(id)", "session_user || id"),
+        ("listed(id)", "session_user || id"),
+        ("signed(i => id)", "session_user || id"),
+        (&format!("concat({number}::regclass, id)"), "'r' || id"),
+        ("to_char(to_timestamp(id), 'SS')::int::text", "id::text"),
+        ("to_jsonb(format('{%s}', id)::int[]) ->> 0", "id::text"),
+        ("left(id || gen_random_uuid()::text, -36)", "id::text"),
+    ] {
+        one.run(&format!("ALTER TABLE t ALTER a TYPE text USING {using}"))?;
+        let rows =
+            format!("WITH s AS MATERIALIZED (TABLE t) SELECT count(*) FROM s WHERE a = {expected}");
+        if one.integer(&rows)? != 20 {
+            wrong.push(using.to_owned());
+        }
+    }
+    one.run("ALTER TABLE r ALTER n TYPE regclass")?;
+    assert_eq!((wrong, cluster.session(2)?.value("SELECT n FROM r")?), (vec![], "r".to_owned()));
+    Ok(())
+}
