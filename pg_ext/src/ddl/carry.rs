@@ -20,7 +20,7 @@ use super::maintenance::{self, is_concurrent};
 use super::managed_role::concerns_managed_role;
 use super::meaning::{current_settings, set};
 use super::named_together::KeptTo;
-use super::needed::{TypeChange, bring_along, changes_needed};
+use super::needed::{TypeChange, bring_along, changes_needed, check_grantor};
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::one_value::{self, Received};
@@ -171,9 +171,12 @@ unsafe fn carry(
     let tag = coverage.tag;
     // SAFETY: `pstmt` is a valid utility statement, by this function's contract.
     let type_change = || unsafe { TypeChange::of((*pstmt).utilityStmt) };
+    // SAFETY: as above.
+    let check_grantor = || unsafe { check_grantor((*pstmt).utilityStmt) };
     if is_broadcasting() && table.is_none() {
         if !crate::schema_change::is_replaying() {
             type_change()?.as_ref().map_or(Ok(()), TypeChange::check_in_broadcast)?;
+            check_grantor()?;
         }
         return Ok(Step::Pass);
     }
@@ -193,6 +196,7 @@ unsafe fn carry(
     if coverage.is_schema_change() {
         lock_ddl()?;
         type_change()?.as_ref().map_or(Ok(()), TypeChange::prepare)?;
+        check_grantor()?;
     }
     let mut here = CarriedHere {
         carried: CarriedStatement {

@@ -93,8 +93,8 @@ pub use leaves::{attach, create_from_definition};
 pub use major_upgrade::is_going_on as is_major_upgrade;
 pub use meaning::set as set_setting;
 pub use needed::{
-    ForNewcomer, LIST_OF_OBJECTS, always, grantors_of_relations, is_about_one_of, needed_for,
-    note_everywhere, objects_everywhere, read_objects, schema_everywhere,
+    ForNewcomer, always, grantors_of_relations, is_about_one_of, needed_for, note_everywhere,
+    objects_everywhere, read_objects, schema_everywhere,
 };
 pub use one_value::{OfEachNode, analyse_using};
 pub use own_work::OwnWork;

@@ -35,7 +35,7 @@ use crate::catalog::{
     ActingAs, Member, definition_of, definition_of_replicated, last_table_id, owner_name,
     qualified_name, registry, standalone_sequences,
 };
-use crate::ddl::{ForNewcomer, LIST_OF_OBJECTS, always, lock_ddl};
+use crate::ddl::{ForNewcomer, always, lock_ddl};
 use crate::replicas;
 use crate::replicated::{self, Copying};
 use crate::report::Report;
@@ -253,9 +253,9 @@ fn copy_schema(
     others: &mut [(String, Dialog)],
 ) -> Result<Copying, Report> {
     let misses = |what: String| move |report| cannot_make(report, &what, newcomer);
-    let list = LIST_OF_OBJECTS.replace("$1", "true");
-    let lists = others.iter_mut().map(|(_, session)| session.value(&list));
-    let belongings = ForNewcomer::find(&lists.collect::<Result<Vec<_>, _>>()?)?;
+    let belongings = ForNewcomer::find(|query| {
+        others.iter_mut().map(|(_, session)| session.value(query)).collect()
+    })?;
     // Before the tables that belong to them.
     for statement in managed_roles()? {
         session.apply(&current_user(), &NodeCommand::Run { statement, settings: Vec::new() })?;

@@ -324,3 +324,97 @@ fn rights_keep_their_grantors_on_a_newcomer_and_in_a_table_made_anew() -> anyhow
     assert_eq!(newcomer.value(may_read)?, "f");
     Ok(())
 }
+
+#[test]
+fn a_grantor_is_not_left_to_the_order_of_roles_on_each_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (admin, one) = (cluster.superuser(1)?, cluster.session(1)?);
+    let user = one.value("SELECT current_user")?;
+    admin.run(&format!(
+        "CREATE ROLE keeper IN ROLE global; CREATE ROLE zb IN ROLE global; CREATE ROLE za IN ROLE global;
+         CREATE ROLE guest IN ROLE global; GRANT zb, za TO {user};
+         SET shardman.broadcast_ddl = on;
+         CREATE SCHEMA s AUTHORIZATION keeper;
+         CREATE TABLE s.t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id');
+         CREATE FUNCTION s.f() RETURNS int LANGUAGE sql AS 'SELECT 1';
+         GRANT SELECT, UPDATE (v), DELETE ON s.t TO zb, za WITH GRANT OPTION;
+         GRANT INSERT ON s.t TO za WITH GRANT OPTION;
+         GRANT DELETE ON s.t TO {user} WITH GRANT OPTION;
+         GRANT USAGE ON SCHEMA s TO zb, za WITH GRANT OPTION;
+         GRANT EXECUTE ON FUNCTION s.f TO zb, za WITH GRANT OPTION"
+    ))?;
+    one.run("SET shardman.broadcast_ddl = on")?;
+    for statement in [
+        "GRANT SELECT ON s.t TO guest",
+        "GRANT UPDATE (v) ON s.t TO guest",
+        "GRANT ALL ON s.t TO guest",
+        "GRANT SELECT ON ALL TABLES IN SCHEMA s TO guest",
+        "REVOKE SELECT ON s.t FROM guest",
+        "GRANT USAGE ON SCHEMA s TO guest",
+        "GRANT EXECUTE ON FUNCTION s.f TO guest",
+        "SELECT shardman.broadcast_all_sql('GRANT EXECUTE ON FUNCTION s.f TO guest')",
+    ] {
+        let error = one.failure(statement)?;
+        assert_eq!(error.code().code(), "0A000", "{statement}: {error:?}");
+        assert!(error.hint().is_some_and(|hint| hint.contains("SET ROLE")), "{error:?}");
+    }
+    one.run("GRANT INSERT ON s.t TO guest; GRANT DELETE ON s.t TO guest")?;
+    one.run("SET ROLE zb; GRANT SELECT ON s.t TO guest")?;
+    let grantors = "SELECT string_agg(grantor::regrole::text, ' ' ORDER BY privilege_type)
+        FROM pg_class, aclexplode(relacl) WHERE oid = 's.t'::regclass AND grantee = 'guest'::regrole";
+    assert_eq!(cluster.session(2)?.value(grantors)?, format!("{user} za zb"));
+    Ok(())
+}
+
+#[test]
+fn a_newcomer_gets_the_rights_on_what_comes_with_the_server() -> anyhow::Result<()> {
+    const RIGHTS: &str = "SELECT concat_ws(' ',
+        has_function_privilege('pg_sleep_for(interval)', 'EXECUTE'),
+        has_function_privilege('shardman.advisory_lock(int, int)', 'EXECUTE'),
+        has_language_privilege('plpgsql', 'USAGE'),
+        has_table_privilege('pg_stat_activity', 'SELECT'),
+        has_table_privilege('information_schema.routines', 'SELECT'),
+        has_type_privilege('money', 'USAGE'),
+        has_database_privilege(current_database(), 'TEMP'),
+        has_parameter_privilege('log_statement', 'SET'),
+        has_column_privilege('pg_authid', 'rolname', 'SELECT'),
+        has_function_privilege('pg_reload_conf()', 'EXECUTE WITH GRANT OPTION'),
+        has_schema_privilege('guest', 'public', 'CREATE'),
+        has_function_privilege('pg_sleep_until(timestamptz)', 'EXECUTE'))";
+    let cluster = TestCluster::up(2)?;
+    let (admin, one) = (cluster.superuser(1)?, cluster.session(1)?);
+    let (user, database) =
+        (one.value("SELECT current_user")?, one.value("SELECT current_database()")?);
+    admin.run(&format!(
+        "CREATE ROLE guest IN ROLE global;
+         SET shardman.broadcast_ddl = on; CREATE SCHEMA s AUTHORIZATION {user}"
+    ))?;
+    one.run(
+        "CREATE TABLE s.t (id int PRIMARY KEY) WITH (distributed_by = 'id'); GRANT SELECT ON s.t TO guest;
+         CREATE TABLE s.r (id int PRIMARY KEY) WITH (replicated); INSERT INTO s.r VALUES (1)",
+    )?;
+    for node in 1..=2 {
+        cluster.superuser(node)?.run(&format!(
+            "REVOKE EXECUTE ON FUNCTION pg_sleep_for, shardman.advisory_lock(int, int) FROM PUBLIC;
+             REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC;
+             REVOKE SELECT ON pg_stat_activity, information_schema.routines FROM PUBLIC;
+             REVOKE USAGE ON TYPE money FROM PUBLIC;
+             REVOKE TEMP, CONNECT ON DATABASE {database} FROM PUBLIC, {user};
+             GRANT CONNECT ON DATABASE {database} TO {user};
+             GRANT SET ON PARAMETER log_statement TO {user};
+             GRANT SELECT (rolname) ON pg_authid TO {user};
+             GRANT EXECUTE ON FUNCTION pg_reload_conf TO {user} WITH GRANT OPTION;
+             GRANT CREATE ON SCHEMA public TO guest"
+        ))?;
+    }
+    cluster.superuser(1)?.run("REVOKE EXECUTE ON FUNCTION pg_sleep_until FROM PUBLIC")?;
+    let common = cluster.session(2)?.value(RIGHTS)?;
+    assert_eq!(common, "f f f f f f f t t t t t");
+
+    cluster.dev(&["add"])?;
+    let newcomer = cluster.session(3)?;
+    assert_eq!(newcomer.value(RIGHTS)?, common);
+    one.run("INSERT INTO s.r VALUES (2)")?;
+    assert_eq!(newcomer.integer("SELECT count(*) FROM s.r")?, 2);
+    Ok(())
+}

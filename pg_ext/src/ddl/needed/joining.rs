@@ -6,6 +6,7 @@ use cluster::ddl::{NeededObject, ObjectAddress, with_what_needs};
 use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
 
+use super::grantors::grantors_of;
 use super::{
     DEFAULT_PRIVILEGES, FOREIGN_KEY, Need, addresses, always, describe, pairs, read, read_needs,
     relation, with_definitions, with_names_of_the_system,
@@ -17,7 +18,11 @@ use crate::schemas::{distributed_schemas, statements_for_newcomer};
 
 /// What a server has besides managed tables, as one JSON array: catalogue, OID, and a name that
 /// means the same on every server. Needs no rights.
-pub const LIST_OF_OBJECTS: &str = include_str!("common.sql");
+const LIST_OF_OBJECTS: &str = include_str!("common.sql");
+
+/// In the same form, how rights on what every server has by itself have been changed. A statement
+/// takes the place of the name.
+const CHANGED_RIGHTS: &str = include_str!("changed_rights.sql");
 
 /// The catalogues of what acts by itself on statements to come, in order: pg_default_acl and
 /// pg_event_trigger.
@@ -36,16 +41,20 @@ pub struct ForNewcomer {
 }
 
 impl ForNewcomer {
-    /// `lists` are those of the other members. If there are none, tables and sequences are left
-    /// out: they may be this server's own from before there was a cluster.
-    pub fn find(lists: &[String]) -> Result<Self, Report> {
-        with_names_of_the_system(|| find(lists))
+    /// `ask_others` gives each other member's answer to a query. If there are none, tables and
+    /// sequences are left out: they may be this server's own from before there was a cluster.
+    pub fn find(
+        mut ask_others: impl FnMut(&str) -> Result<Vec<String>, Report>,
+    ) -> Result<Self, Report> {
+        let lists = ask_others(&LIST_OF_OBJECTS.replace("$1", "true"))?;
+        let rights = ask_others(CHANGED_RIGHTS)?;
+        with_names_of_the_system(|| find(&lists, &rights))
     }
 }
 
-fn find(lists: &[String]) -> Result<ForNewcomer, Report> {
+fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     let own: Vec<Listed> = read(LIST_OF_OBJECTS, &[(!lists.is_empty()).into()])?;
-    let common = common(&own, lists)?;
+    let common: BTreeSet<_> = common(&own, lists)?.iter().map(|it| (it.0, it.1)).collect();
     let managed: Vec<_> = registry()?.relations().into_iter().map(relation).collect();
     let (needed, described) = needed_by_tables(&managed, &common)?;
     let mut schemas: BTreeSet<_> =
@@ -84,6 +93,8 @@ fn find(lists: &[String]) -> Result<ForNewcomer, Report> {
         let acting = acting.iter().copied().filter(|it| it.0 == catalog).collect();
         after_tables.extend(describe(&acting, &needs)?);
     }
+    // Last, since the owners of what is made before may lose rights that they need for it.
+    after_tables.push(changed_rights(rights)?);
     // Of a single member they may be its own.
     let left_out = own.into_iter().filter(|(catalog, id, _)| {
         let object = (*catalog, *id);
@@ -94,6 +105,16 @@ fn find(lists: &[String]) -> Result<ForNewcomer, Report> {
         after_tables,
         left_out: left_out.map(|object| object.2).collect(),
     })
+}
+
+/// What all members have granted and revoked on objects that a newcomer has by itself.
+fn changed_rights(lists: &[String]) -> Result<NeededObject, Report> {
+    let own: Vec<Listed> = read(CHANGED_RIGHTS, &[])?;
+    let changes = common(&own, lists)?;
+    let objects: BTreeSet<_> = changes.iter().map(|it| (it.0, it.1)).collect();
+    let grantors = grantors_of(&Vec::from_iter(objects))?.into_iter().map(|it| it.1);
+    let statements = changes.into_iter().map(|it| it.2.clone()).chain(grantors);
+    Ok(always("rights on objects of PostgreSQL and of extensions", statements.collect()))
 }
 
 /// Reads the JSON in which a node has listed its objects.
@@ -108,15 +129,14 @@ pub fn read_objects<T: DeserializeOwned>(json: &str) -> Result<T, Report> {
 }
 
 /// What this server has and all others have, too.
-fn common(own: &[Listed], lists: &[String]) -> Result<BTreeSet<ObjectAddress>, Report> {
+fn common<'a>(own: &'a [Listed], lists: &[String]) -> Result<Vec<&'a Listed>, Report> {
     let mut names: BTreeSet<_> = own.iter().map(|object| object.2.clone()).collect();
     for list in lists {
         let theirs: Vec<Listed> = read_objects(list)?;
         let theirs: BTreeSet<_> = theirs.into_iter().map(|object| object.2).collect();
         names.retain(|name| theirs.contains(name));
     }
-    let common = own.iter().filter(|object| names.contains(&object.2));
-    Ok(common.map(|object| (object.0, object.1)).collect())
+    Ok(own.iter().filter(|object| names.contains(&object.2)).collect())
 }
 
 /// The schema of a relation, type or function: the role that owns and creates it needs rights there.

@@ -27,8 +27,8 @@ use crate::peers;
 use crate::report::Report;
 
 pub use changed::changes_needed;
-pub use grantors::{grantors_of_relations, run_attachment, sets_grantors};
-pub use joining::{ForNewcomer, LIST_OF_OBJECTS, read_objects};
+pub use grantors::{check_grantor, grantors_of_relations, run_attachment, sets_grantors};
+pub use joining::{ForNewcomer, read_objects};
 pub use schemas::is_about_one_of;
 pub use stored::TypeChange;
 
