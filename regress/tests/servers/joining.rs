@@ -418,3 +418,16 @@ fn a_newcomer_gets_the_rights_on_what_comes_with_the_server() -> anyhow::Result<
     assert_eq!(newcomer.integer("SELECT count(*) FROM s.r")?, 2);
     Ok(())
 }
+
+#[test]
+fn comments_on_parts_of_types_come_along() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        r#"CREATE DOMAIN "D" AS int CONSTRAINT "it's" CHECK (VALUE > 0); CREATE TYPE pair AS ("A" "D", b int);
+           COMMENT ON CONSTRAINT "it's" ON DOMAIN "D" IS 'said 1'; COMMENT ON COLUMN pair."A" IS 'said 2';
+           CREATE TABLE t (id int, p pair) WITH (distributed_by = 'id')"#,
+    )?;
+    let said = "SELECT count(*) FROM pg_description WHERE description LIKE 'said _'";
+    assert_eq!(cluster.session(2)?.integer(said)?, 2);
+    Ok(())
+}

@@ -356,6 +356,12 @@ SELECT json_agg(json_build_array(d.class::bigint, d.id::bigint, json_build_objec
                          'definition', d.statements,
                          'attachments', coalesce(g.sql, '{}')
                              || ARRAY(SELECT h.sql FROM hanging AS h WHERE d.class = 'pg_class'::regclass AND h.id = d.id ORDER BY h.step, h.sql)
+                             || ARRAY(SELECT format('COMMENT ON CONSTRAINT %I ON DOMAIN %s IS %L', k.conname, d.identity, c)
+                                      FROM pg_constraint AS k, obj_description(k.oid, 'pg_constraint') AS c
+                                      WHERE d.kind = 'TYPE' AND k.contypid = d.id AND k.contype = 'c' AND c IS NOT NULL ORDER BY 1)
+                             || ARRAY(SELECT format('COMMENT ON COLUMN %s.%I IS %L', d.identity, a.attname, c)
+                                      FROM pg_type AS t JOIN pg_attribute AS a ON a.attrelid = t.typrelid, col_description(a.attrelid, a.attnum) AS c
+                                      WHERE d.kind = 'TYPE' AND t.oid = d.id AND a.attnum > 0 AND c IS NOT NULL ORDER BY 1)
                              || ARRAY(SELECT format('COMMENT ON %s %s IS %L', d.kind, d.identity, c) FROM obj_description(d.id, d.class::regclass::name) AS c
                                       WHERE c IS NOT NULL AND d.kind NOT IN ('EXTENSION', 'TABLE', 'DEFAULT PRIVILEGES')))))::text
 FROM described AS d LEFT JOIN granted AS g USING (class, id)
