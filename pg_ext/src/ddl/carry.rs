@@ -23,7 +23,7 @@ use super::named_together::KeptTo;
 use super::needed::{TypeChange, bring_along, changes_needed, check_grantor};
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
-use super::one_value::{self, Received};
+use super::one_value::{self, Received, Values};
 use super::role_password::{Password, password_of};
 use super::row_dependence::{ForCopies, for_copies, needs_every_node};
 use super::sequences::SequenceChange;
@@ -64,6 +64,8 @@ pub struct CarriedHere {
     may_need_more: bool,
     /// Nodes may have come to other values for the rows of a replicated table.
     sends_rows: bool,
+    /// What is known of those values.
+    values: Values,
     /// The table has replicas that change with it.
     replicas_follow: bool,
     /// The name of a view that is made; null for anything else.
@@ -242,6 +244,7 @@ unsafe fn carry(
         dropped: Vec::new(),
         may_need_more: coverage.may_need_more(),
         sends_rows: false,
+        values: Values::default(),
         replicas_follow: false,
     };
     let mut rest = std::ptr::null_mut();
@@ -276,13 +279,14 @@ unsafe fn carry(
                         foreign_keys::fence_referenced(node)?;
                     }
                     let values = one_value::compute(node.cast(), query, rel);
-                    here.sends_rows = replicated::check_alter(node.cast(), &values.of_each_node)?;
+                    here.sends_rows = replicated::check_alter(node.cast(), &values)?;
                     here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
                     if one_value::is_to_change(node.cast(), &values.computed) {
                         rest = pg_sys::copyObjectImpl(pstmt.cast()).cast::<pg_sys::PlannedStmt>();
                         one_value::put_in((*rest).utilityStmt.cast(), &values.computed)?;
                     }
-                    here.carried.computed = values.computed;
+                    here.carried.computed.clone_from(&values.computed);
+                    here.values = values;
                 }
                 pg_sys::NodeTag::T_AlterTableStmt => {
                     here.carried.foreign_leaves = alter_table::check(node.cast(), rel)?;
@@ -360,6 +364,7 @@ impl CarriedHere {
             }
         }
         if let Some(rel) = self.table {
+            replicated::check_key_values(rel, &self.values)?;
             carried.new_constraints = new_constraints(rel, &self.constraints_before)?;
             align(Some(rel).filter(|_| !carried.is_about_several))?;
             foreign_keys::follow()?;

@@ -96,7 +96,7 @@ pub use needed::{
     ForNewcomer, always, grantors_of_relations, is_about_one_of, needed_for, note_everywhere,
     objects_everywhere, read_objects, schema_everywhere,
 };
-pub use one_value::{OfEachNode, analyse_using};
+pub use one_value::Values;
 pub use own_work::OwnWork;
 pub use reach::{Reach, before_drop, enter};
 pub use redistribute::{ForeignKey, Online, is_redistributing, try_online, watch_here};

@@ -34,6 +34,15 @@ pub struct Values {
     pub computed: Vec<ComputedValue>,
     /// Those whose results still depend on the node.
     pub of_each_node: Vec<OfEachNode>,
+    /// The columns whose values come from volatile functions, so that copies of a row get different ones.
+    pub drawn: Vec<String>,
+}
+
+impl Values {
+    /// Whether two nodes may come to different values for the same row.
+    pub fn may_differ(&self) -> bool {
+        !self.of_each_node.is_empty() || !self.drawn.is_empty()
+    }
 }
 
 /// A column for which a node would compute other values than the client's session.
@@ -89,6 +98,9 @@ pub unsafe fn compute(
             let reason = same_value::why_not(folded);
             let of_each_node = reason.map(|reason| OfEachNode { column: name.clone(), reason });
             values.of_each_node.extend(of_each_node);
+            if pg_sys::contain_volatile_functions(folded) {
+                values.drawn.push(name.clone());
+            }
             if !pg_sys::equal(folded.cast(), expression.cast()) {
                 let has_no_default = (*command).subtype == AT_AddColumn
                     && constraint_of(column, pg_sys::ConstrType::CONSTR_DEFAULT).is_none()
@@ -99,6 +111,14 @@ pub unsafe fn compute(
                     without_default: has_no_default.then_some(name),
                 });
             }
+        }
+        if values.may_differ() {
+            // A new generated column may be computed from those.
+            let added = commands.iter().filter(|it| (***it).subtype == AT_AddColumn);
+            let generated = added
+                .map(|it| (**it).def.cast::<ColumnDef>())
+                .filter(|it| constraint_of(*it, pg_sys::ConstrType::CONSTR_GENERATED).is_some());
+            values.drawn.extend(generated.map(|it| text((*it).colname)));
         }
     }
     values
@@ -187,9 +207,8 @@ unsafe fn analyse_default(column: *mut ColumnDef) -> Option<*mut Node> {
 
 /// What gives a column the values of its new type, as `ATPrepAlterColumnType()` makes it.
 ///
-/// # Safety
-/// `command` is a valid ALTER COLUMN TYPE about `rel`; `query` is its text, or null.
-pub unsafe fn analyse_using(
+/// SAFETY: `command` is a valid ALTER COLUMN TYPE about `rel`; `query` is its text, or null.
+unsafe fn analyse_using(
     rel: Oid,
     command: *mut AlterTableCmd,
     query: *const std::ffi::c_char,

@@ -8,9 +8,9 @@ use pgrx::prelude::*;
 use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
 use super::lock::before_change;
-use super::partitions::root_of;
+use super::partitions::{root_of, with_rows};
 use crate::catalog::{ActingAs, ReplicatedTable, definition_of_replicated, printed_name, registry};
-use crate::ddl::{OfEachNode, analyse_using, is_on_every_node, is_serial, relation_of};
+use crate::ddl::{Values, is_on_every_node, is_serial, relation_of};
 use crate::lists::{elements, text};
 use crate::report::Report;
 use crate::row_log;
@@ -22,10 +22,10 @@ use crate::row_log;
 /// `statement` is a valid AlterTableStmt about a replicated table.
 pub unsafe fn check_alter(
     statement: *mut pg_sys::AlterTableStmt,
-    of_each_node: &[OfEachNode],
+    values: &Values,
 ) -> Result<bool, Report> {
     use pg_sys::AlterTableType as Alter;
-    let mut may_differ = !of_each_node.is_empty();
+    let mut may_differ = values.may_differ();
     // SAFETY: the grammar's node types.
     unsafe {
         for command in elements::<pg_sys::AlterTableCmd>((*statement).cmds) {
@@ -83,9 +83,6 @@ pub unsafe fn check_alter(
                 Alter::AT_AlterColumnType => {
                     let column: *mut pg_sys::ColumnDef = (*command).def.cast();
                     may_differ |= is_computed((*column).raw_default);
-                    if let Some(rel) = relation_of((*statement).relation) {
-                        check_new_key_values(rel, command, of_each_node)?;
-                    }
                 }
                 _ => {}
             }
@@ -145,34 +142,30 @@ unsafe fn takes_computed_default_of_type(column: *mut pg_sys::ColumnDef) -> bool
     }
 }
 
-/// Refuses new values for a column of the primary key that differ between nodes. Rows are sent again
-/// by their keys, so these have to come out equal.
-///
-/// SAFETY: `command` is a valid ALTER COLUMN TYPE about `rel`.
-unsafe fn check_new_key_values(
-    rel: pg_sys::Oid,
-    command: *mut pg_sys::AlterTableCmd,
-    of_each_node: &[OfEachNode],
-) -> Result<(), Report> {
-    // SAFETY: the caller's; guarded calls.
-    unsafe {
-        let (key, column) = (Key::of_table(rel), (*command).name);
-        if key.index.is_none() || !key.columns.contains(&pg_sys::get_attnum(rel, column)) {
-            return Ok(());
-        }
-        if let Some(values) = of_each_node.iter().find(|it| it.column == text(column)) {
-            return Err(values.refusal());
-        }
-        let value = analyse_using(rel, command, std::ptr::null());
-        if value.is_some_and(|value| pg_sys::contain_volatile_functions(value)) {
-            return Err(refused(
-                "compute the primary key of a replicated table with a volatile function",
-            )
-            .detail("Each node would come to keys of its own.")
-            .hint("Add a column with that default, then make it the primary key."));
-        }
-        Ok(())
+/// Refuses values that differ between nodes in the primary key that a statement has left. Rows are
+/// sent again by their keys, so these have to come out equal.
+pub fn check_key_values(rel: pg_sys::Oid, values: &Values) -> Result<(), Report> {
+    if !values.may_differ() {
+        return Ok(());
     }
+    for rel in with_rows(rel)? {
+        let key = Key::of_table(rel);
+        for &number in key.columns.iter().filter(|_| key.index.is_some()) {
+            // SAFETY: a syscache look-up of a column of the table's key.
+            let column = unsafe { text(pg_sys::get_attname(rel, number, false)) };
+            if let Some(values) = values.of_each_node.iter().find(|it| it.column == column) {
+                return Err(values.refusal());
+            }
+            if values.drawn.contains(&column) {
+                return Err(refused(
+                    "compute the primary key of a replicated table with a volatile function",
+                )
+                .detail("Each node would come to keys of its own.")
+                .hint("Add a column with that default, then make it the primary key in another statement."));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Looks at the table that a statement has left: nodes must be able to get it.

@@ -30,7 +30,7 @@ mod starting;
 mod triggers;
 mod turning;
 
-pub use alter::{check_alter, check_referenced, check_result};
+pub use alter::{check_alter, check_key_values, check_referenced, check_result};
 pub use apply::{apply_own, is_applying};
 pub use compare::{hexadecimal, send_again};
 pub use copying::{Copying, hold_writers};

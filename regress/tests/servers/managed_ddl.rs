@@ -586,3 +586,39 @@ fn alter_table_leaves_to_other_nodes_only_what_is_the_same_there() -> anyhow::Re
     assert_eq!((wrong, cluster.session(2)?.value("SELECT n FROM r")?), (vec![], "r".to_owned()));
     Ok(())
 }
+
+#[test]
+fn nodes_compute_no_keys_of_their_own_for_a_replicated_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE FUNCTION tag(k int, salt uuid DEFAULT gen_random_uuid()) RETURNS text IMMUTABLE LANGUAGE sql
+             AS 'SELECT k || salt::text';
+         CREATE DOMAIN tagged AS text DEFAULT tag(1);
+         CREATE TABLE r (id int PRIMARY KEY, v int) WITH (replicated); INSERT INTO r VALUES (1, 1);
+         CREATE TABLE keyless (v int) WITH (replicated); INSERT INTO keyless VALUES (1);
+         CREATE TABLE t (id int PRIMARY KEY, v bigint) WITH (distributed_by = 'id')",
+    )?;
+    let mut wrong = Vec::new();
+    for change in [
+        "r ALTER id TYPE text USING tag(id)",
+        "r ALTER id TYPE text USING id || '/' || xmin",
+        "r DROP CONSTRAINT r_pkey, ALTER v TYPE float8 USING random(), ADD PRIMARY KEY (v)",
+        "keyless ADD u uuid PRIMARY KEY DEFAULT gen_random_uuid()",
+        "keyless ADD x float8 DEFAULT random(), ADD y float8 GENERATED ALWAYS AS (x) STORED PRIMARY KEY",
+        "t ALTER v TYPE bigint USING xmin::text::bigint",
+    ] {
+        one.run("BEGIN")?;
+        let outcome = one.failure(&format!("ALTER TABLE {change}"));
+        if !outcome.is_ok_and(|error| error.code().code() == "0A000") {
+            wrong.push(change);
+        }
+        one.run("ROLLBACK")?;
+    }
+    one.run("ALTER TABLE r ADD d tagged")?;
+    one.run("ALTER TABLE keyless ADD u uuid DEFAULT gen_random_uuid(), ADD PRIMARY KEY (v)")?;
+    let rows = "SELECT string_agg(concat(r, keyless), ' ') FROM r, keyless";
+    assert_eq!((wrong, cluster.session(2)?.value(rows)?), (vec![], one.value(rows)?));
+    Ok(())
+}
