@@ -332,8 +332,12 @@ impl<'a> Driver<'a> {
         };
         let pause = in_transaction(|| {
             lock_ddl()?;
-            let ready = MoveCommand::GetReady(relocation);
-            peers::tell_all_beside(&NodeCommand::Move(ready.clone()), || switch::apply(&ready))?;
+            let others = all_others()?;
+            let everywhere = |command: MoveCommand| {
+                let told = NodeCommand::Move(command.clone());
+                peers::tell_several_beside(&others, &[&told], || switch::apply(&command))
+            };
+            everywhere(MoveCommand::GetReady(relocation))?;
             for _ in 0..LAST_ROUNDS {
                 if catch_up(false)?.changes <= FEW_CHANGES {
                     break;
@@ -349,8 +353,7 @@ impl<'a> Driver<'a> {
                 }
             }
             pause.note("last changes");
-            let switch = MoveCommand::Switch(relocation);
-            peers::tell_all_beside(&NodeCommand::Move(switch.clone()), || switch::apply(&switch))?;
+            everywhere(MoveCommand::Switch(relocation))?;
             pause.note("tables");
             Ok(pause)
         })?;
@@ -371,6 +374,15 @@ pub fn keep_users_off(relocation: Relocation, timeout_ms: u32) -> Result<(), Rep
         true => switch::apply(&lock),
         false => peers::tell(&[node], &NodeCommand::Move(lock.clone())),
     })
+}
+
+/// The other nodes with the schema; an error that passes if one is down. A switch is not in the metadata log, so a
+/// node that missed it would never learn where the partition is.
+fn all_others() -> Result<Vec<NodeId>, Report> {
+    schema_change::need_every_member()?;
+    let (me, registry) = (my_identity()?.node_id, registry()?);
+    let with_schema = registry.members().iter().filter(|it| it.is_active || it.is_down);
+    Ok(with_schema.map(|it| it.id).filter(|id| *id != me).collect())
 }
 
 fn too_late() -> Report {
@@ -395,6 +407,9 @@ fn everywhere(command: MoveCommand) -> Result<(), Report> {
         let after = schema_change::current().map(|(_, after)| after);
         let command = match (command, after) {
             (MoveCommand::Register { relocation, .. }, after) => {
+                if !relocation.stays {
+                    schema_change::need_every_member()?;
+                }
                 MoveCommand::Register { relocation, after }
             }
             (other, _) => other,

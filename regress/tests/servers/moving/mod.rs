@@ -86,6 +86,32 @@ fn rows_and_clients_stay_right_while_partitions_move() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_move_between_two_nodes_waits_for_a_third_that_is_down() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT generate_series(1, 30)",
+    )?;
+    let until = |condition: &str| {
+        regress::eventually(condition, MOVE_BOUND, || {
+            Ok((admin.value(&format!("SELECT {condition}"))? == "t").then_some(()))
+        })
+    };
+    cluster.on_node("kill", 3)?;
+    let job = admin
+        .integer("SELECT shardman.move_part(part_name, 2) FROM shardman.parts WHERE node_id = 1")?;
+    let is_over_or_waits = "status = 'success' OR coalesce(message LIKE '%is down%', false)";
+    until("state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    until(&format!("{is_over_or_waits} FROM shardman.cmd_log WHERE id = {job}"))?;
+    assert_eq!(admin.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 1")?, 1);
+    cluster.on_node("start", 3)?;
+    jobs::succeeded(&cluster, job)?;
+    assert_eq!(cluster.session(3)?.integer("SELECT count(*) FROM t")?, 30);
+    Ok(())
+}
+
+#[test]
 fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Result<()> {
     let cluster = TestCluster::with_unusual_defaults(2)?;
     let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
