@@ -52,18 +52,21 @@ pub struct Reach {
 
 /// Has changes of functions noticed; once, at load.
 pub fn init() {
-    // SAFETY: guarded; a plain function that only forgets what is known.
+    // SAFETY: guarded; a plain function that only forgets what is known and planned.
     unsafe {
         pg_sys::CacheRegisterSyscacheCallback(PROCOID as i32, Some(forget), Datum::from(0usize));
     }
 }
 
 unsafe extern "C-unwind" fn forget(_arg: Datum, _cache: i32, _hash: u32) {
-    KNOWN.with(|known| {
-        if let Ok(mut known) = known.try_borrow_mut() {
-            known.clear();
-        }
+    let was_any_known = KNOWN.with(|known| {
+        known.try_borrow_mut().is_ok_and(|mut known| !std::mem::take(&mut *known).is_empty())
     });
+    // A plan says where triggers fire, but PostgreSQL does not count their functions among what it depends on.
+    if was_any_known {
+        // SAFETY: only marks plans as invalid, as PostgreSQL's own callbacks of this kind do.
+        unsafe { pg_sys::ResetPlanCache() };
+    }
 }
 
 /// What a trigger function may do.
