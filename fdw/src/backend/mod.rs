@@ -2,6 +2,7 @@
 //! attributes. No decisions here.
 
 mod attributes;
+pub mod dependencies;
 mod functions;
 mod interrupts;
 mod lists;

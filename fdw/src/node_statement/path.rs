@@ -17,6 +17,7 @@ use super::private::Fragment;
 use super::states::stop_before_final_functions;
 use super::{callbacks, claim, exchange, own_partitions};
 use crate::backend::cells;
+use crate::backend::dependencies::plan_expression;
 use crate::cluster_map;
 use crate::custom_scan::Methods;
 use crate::error::{Error, Refusal, callback};
@@ -270,7 +271,7 @@ pub unsafe fn expressions_of(fragment: &Fragment) -> *mut List {
                     pg_sys::exprCollation(*value),
                 )
                 .cast(),
-                false => pg_sys::expression_planner((*value).cast()).cast(),
+                false => plan_expression(*value),
             };
             pg_sys::lappend(list, value.cast())
         })

@@ -19,6 +19,7 @@ use super::private::{Fragment, Writing};
 use super::split::{for_this_node, sql_of};
 use super::values::{from_sources, steady};
 use crate::backend::cells;
+use crate::backend::dependencies::plan_expression;
 use crate::error::Error;
 use crate::router::column_pins::ColumnPins;
 use crate::router::decision::{Named, refuse, want_constants};
@@ -193,7 +194,7 @@ impl Write {
             let writing = if is_large { Writing::Together } else { Writing::InOrder };
             let scan: *mut CustomScan = node(NodeTag::T_CustomScan);
             let values = self.fragment.values.iter().fold(null_mut(), |list, value| {
-                pg_sys::lappend(list, pg_sys::expression_planner((*value).cast()).cast())
+                pg_sys::lappend(list, plan_expression(*value).cast())
             });
             (*scan).custom_private =
                 Fragment { values: Vec::new(), writing, ..self.fragment }.to_list();

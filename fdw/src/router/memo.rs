@@ -15,7 +15,7 @@ use pgrx::pg_sys;
 use super::partition_key::hash_of_values;
 use super::private::RouterPrivate;
 use super::replicas::reads_only_columns;
-use crate::backend::ContextGuard;
+use crate::backend::{ContextGuard, dependencies};
 use crate::session::Statement;
 use crate::types::{ColumnReaders, ParameterWriter};
 
@@ -207,6 +207,7 @@ impl Memo {
     ) -> LocalPlan {
         // SAFETY: per the contract.
         unsafe {
+            dependencies::watch((*planned).invalItems);
             let plan = LocalPlan::copy(planned, self.context, version);
             let known = Known::Local { leaves, plan: Some(plan.clone()) };
             let former = self.known.borrow_mut().insert(at, known);
@@ -258,8 +259,9 @@ unsafe extern "C-unwind" fn forget(plan: *mut c_void) {
     drop(memo);
 }
 
-/// Has changes of leaves counted; once, at load.
+/// Has changes of what plans depend on noticed; once, at load.
 pub fn init() {
+    dependencies::init();
     // SAFETY: guarded; a plain function that raises nothing.
     unsafe {
         pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0usize));

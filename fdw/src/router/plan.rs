@@ -16,6 +16,7 @@ use super::routed::{Repetition, Routed};
 use super::rows::node;
 use super::statement_triggers::StatementTriggers;
 use crate::backend::cells;
+use crate::backend::dependencies::plan_expression;
 use crate::compat;
 use crate::error::{Error, Refusal};
 use crate::scan::is_for_cursor;
@@ -265,7 +266,7 @@ unsafe fn scan(
             }
         }
         for value in &routed.values {
-            let expression = pg_sys::expression_planner(value.cast());
+            let expression = plan_expression(*value);
             (*scan).custom_exprs = pg_sys::lappend((*scan).custom_exprs, expression.cast());
         }
         let private = RouterPrivate {

@@ -38,6 +38,7 @@ mod isolation_levels;
 mod isolation_suite;
 mod jobs;
 mod joining;
+mod kept_plans;
 mod key_expressions;
 mod large_objects;
 mod linearizability;

@@ -227,36 +227,6 @@ fn a_unique_value_is_free_once_a_function_has_taken_away_a_row_of_its_own_statem
 }
 
 #[test]
-fn a_prepared_statement_notices_that_the_function_of_a_trigger_was_replaced() -> anyhow::Result<()>
-{
-    let cluster = TestCluster::up(2)?;
-    let session = cluster.session(1)?;
-    session.run(
-        "SET shardman.broadcast_ddl = on; SET plan_cache_mode = force_generic_plan;
-         CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 2);
-         CREATE TABLE heard (id int) WITH (replicated);
-         INSERT INTO t SELECT g, 0 FROM generate_series(1, 6) AS g;
-         CREATE FUNCTION hear() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN new; END';
-         CREATE TRIGGER early BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION hear();
-         PREPARE change (int) AS UPDATE t SET v = v + 1 WHERE id = $1 RETURNING v",
-    )?;
-    let change_all = |expected: i64| {
-        (1..=6).try_for_each(|id| {
-            assert_eq!(session.integer(&format!("EXECUTE change({id})"))?, expected);
-            anyhow::Ok(())
-        })
-    };
-    change_all(1)?;
-    session.run(
-        "CREATE OR REPLACE FUNCTION hear() RETURNS trigger LANGUAGE plpgsql
-             AS 'BEGIN INSERT INTO heard VALUES (new.id); RETURN new; END'",
-    )?;
-    change_all(2)?;
-    assert_eq!(session.integer("SELECT count(*) FROM heard")?, 6);
-    Ok(())
-}
-
-#[test]
 fn a_trigger_of_a_generated_column_fires_if_a_before_trigger_changes_its_base() -> anyhow::Result<()>
 {
     let schema =

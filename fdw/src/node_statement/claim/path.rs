@@ -12,6 +12,7 @@ use pgrx::pg_sys::{
 use super::super::path::columns;
 use super::callbacks::SCAN_METHODS;
 use crate::backend::cells;
+use crate::backend::dependencies::plan_expression;
 use crate::custom_scan::Methods;
 use crate::error::callback;
 use crate::router::rows::node;
@@ -68,7 +69,7 @@ unsafe extern "C-unwind" fn plan(
             let values: *mut List =
                 cells::<List>((*path).custom_private).last().unwrap_or_default();
             (*scan).custom_exprs = cells::<Node>(values).fold(null_mut(), |list, value| {
-                pg_sys::lappend(list, pg_sys::expression_planner(value.cast()).cast())
+                pg_sys::lappend(list, plan_expression(value).cast())
             });
             (*scan).scan.plan.targetlist = target_list;
             (*scan).scan.plan.qual = pg_sys::extract_actual_clauses(clauses, false);
