@@ -12,7 +12,7 @@ mod sql;
 mod victim;
 
 pub use background::register;
-pub use place::{Place, coordinate, my_pid, my_start, now, sessions_of_its_node};
+pub use place::{Place, coordinate, my_pid, my_start, now, served_node, sessions_of_its_node};
 pub use round::Observers;
 pub use sql::serve_another;
 pub use victim::{give_way, has_asked_log, pass_verdict};

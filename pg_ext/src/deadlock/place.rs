@@ -115,6 +115,16 @@ pub fn serve(coordinator: Coordinator) {
     place.owner.store(my_pid(), Ordering::Release);
 }
 
+/// The node that has opened the session of process `pid`, if one has.
+pub fn served_node(pid: i32) -> Option<NodeId> {
+    // SAFETY: a guarded look-up, which gives null or a PGPROC in shared memory.
+    let number = unsafe {
+        let process = pg_sys::BackendPidGetProc(pid);
+        (!process.is_null()).then(|| compat::process_number(process))?
+    };
+    places().get(number)?.serves(pid).map(|coordinator| coordinator.node)
+}
+
 /// How many sessions here work for the node that this one works for.
 pub fn sessions_of_its_node() -> usize {
     let node = |place: &Place, pid| place.serves(pid).map(|coordinator| coordinator.node);

@@ -5,8 +5,10 @@
 //! participants. The rules are in `cluster::txn`.
 //!
 //! After a failover to replicas the metadata log answers for the failed node (`failover`).
-//! Transactions that block a failover are ended (`unblocking`).
+//! Transactions that block a failover are ended (`unblocking`), and so are sessions that hold locks
+//! for a node that is down (`abandoned`).
 
+mod abandoned;
 mod background;
 mod decision;
 mod elsewhere;

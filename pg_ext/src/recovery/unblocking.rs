@@ -12,6 +12,7 @@ use cluster::sharding::{AwaitedLock, Eviction, eviction};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
+use super::abandoned::Abandoned;
 use super::failover::local_metadata;
 use crate::catalog::{catalog, plans};
 use crate::deadlock::give_way;
@@ -55,12 +56,14 @@ struct Blocker {
 #[derive(Default)]
 pub struct Unblocker {
     first_seen: HashMap<(i32, String), Instant>,
+    abandoned: Abandoned,
 }
 
 impl Unblocker {
     /// Takes one look. During a failover it returns when the next one is due. Call it outside a
     /// transaction.
     pub fn look(&mut self) -> Result<Option<Duration>, Report> {
+        self.abandoned.look()?;
         if !is_any_failing_over()? {
             self.first_seen.clear();
             return Ok(None);

@@ -33,6 +33,13 @@ pub fn latest(node: NodeId) -> Outage {
     Outage { number: place.number.load(Ordering::Relaxed), phase: phase.unwrap_or(Phase::Over) }
 }
 
+/// The nodes that are down, each with the number of its outage.
+pub fn going_on() -> impl Iterator<Item = (NodeId, u32)> {
+    let nodes = OUTAGES.all().iter().map(|place| NodeId(place.node.load(Ordering::Acquire)));
+    let outages = nodes.filter(|node| node.0 != 0).map(|node| (node, latest(node)));
+    outages.filter(|(_, it)| it.phase != Phase::Over).map(|(node, it)| (node, it.number))
+}
+
 fn place_of(node: NodeId) -> Option<&'static Latest> {
     OUTAGES.all().iter().find(|place| place.node.load(Ordering::Acquire) == node.0)
 }

@@ -94,3 +94,44 @@ fn who_waits_for_a_node_that_vanished_is_told_in_time() -> anyhow::Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn locks_of_a_frozen_node_give_way_when_it_is_marked_as_down() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT g, 0 FROM generate_series(1, 20) g;
+         CREATE TABLE r (id int PRIMARY KEY, v int) WITH (replicated); INSERT INTO r VALUES (1, 0)",
+    )?;
+    let key = key_on_node(&cluster, "t", 1)?;
+    let (writer, holder) = (cluster.session(3)?, cluster.session(3)?);
+    writer.run(&format!(
+        "BEGIN; UPDATE t SET v = v + 10 WHERE id = {key}; UPDATE r SET v = v + 10"
+    ))?;
+    holder.run("SELECT shardman.advisory_lock(5)")?;
+
+    cluster.on_node("pause", 3)?;
+    let went_on = (|| {
+        regress::eventually("node 3 is marked as down", 10 * TIMEOUT, || {
+            Ok((one.value("SELECT state FROM shardman.nodes WHERE id = 3")? == "down")
+                .then_some(()))
+        })?;
+        for session in [&one, &two] {
+            session.run("SET statement_timeout = '20s'")?;
+        }
+        one.run(&format!("UPDATE t SET v = v + 1 WHERE id = {key}"))?;
+        two.run("UPDATE r SET v = v + 1")?;
+        one.run("SELECT shardman.advisory_lock(5)")
+    })();
+    cluster.on_node("resume", 3)?;
+    went_on?;
+
+    writer.failure("COMMIT")?;
+    regress::eventually("node 3 is back", 10 * TIMEOUT, || {
+        Ok((one.value("SELECT state FROM shardman.nodes WHERE id = 3")? == "active").then_some(()))
+    })?;
+    assert_eq!(holder.failure("SELECT count(*) FROM t")?.code().code(), "55000");
+    assert_eq!(one.value("SELECT concat((SELECT sum(v) FROM t), ' ', (SELECT v FROM r))")?, "1 1");
+    Ok(())
+}
