@@ -25,6 +25,9 @@ impl SchemaRights {
             let user = pg_sys::GetUserId();
             (!pg_sys::superuser_arg(user)).then(|| text(pg_sys::GetUserNameFromId(user, false)))
         };
+        if user.is_some() {
+            take_turn();
+        }
         let rights = SchemaRights { user };
         rights.run("GRANT", "TO")?;
         Ok(rights)
@@ -44,5 +47,16 @@ impl SchemaRights {
         Ok(Spi::run(&format!(
             "{verb} CREATE ON SCHEMA shardman_data, shardman_remote{more} {preposition} {user}"
         ))?)
+    }
+}
+
+/// Waits for other transactions that have borrowed the rights. GRANT takes no lock on a schema, and fails if another
+/// one commits meanwhile; not every borrower holds the DDL lock.
+fn take_turn() {
+    const MODE: i32 = pg_sys::ShareUpdateExclusiveLock as i32;
+    // SAFETY: guarded calls in a transaction; the lock ends with it or with its savepoint.
+    unsafe {
+        let schema = pg_sys::get_namespace_oid(c"shardman_data".as_ptr(), false);
+        pg_sys::LockDatabaseObject(pg_sys::NamespaceRelationId, schema, 0, MODE);
     }
 }

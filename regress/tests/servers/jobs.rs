@@ -328,3 +328,27 @@ fn a_tablespace_is_made_on_every_node_or_on_none() -> anyhow::Result<()> {
     assert_eq!(spaces()?, 0);
     Ok(())
 }
+
+#[test]
+fn an_index_is_built_concurrently_after_a_schema_change_that_was_open() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (changer, builder) = (cluster.session(1)?, cluster.session(1)?);
+    changer.run(
+        "CREATE TABLE changed (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE built (id int) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    changer.run("BEGIN; CREATE INDEX ON changed (id)")?;
+    let building =
+        std::thread::spawn(move || builder.run("CREATE INDEX CONCURRENTLY by_id ON built (id)"));
+    let waits = eventually("the build waits", Duration::from_secs(30), || {
+        Ok((changer.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")? > 0).then_some(()))
+    });
+    changer.run("COMMIT")?;
+    waits?;
+    building.join().expect("the builder does not panic")?;
+    assert_eq!(
+        cluster.session(2)?.integer("SELECT count(*) FROM pg_class WHERE relname = 'by_id'")?,
+        1
+    );
+    Ok(())
+}
