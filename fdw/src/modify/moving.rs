@@ -9,12 +9,15 @@
 
 use pgrx::pg_sys;
 
+use super::ahead;
 use super::state::ModifyState;
 use super::transition;
 use crate::cluster_map;
 use crate::compat;
 use crate::compat::raw;
 use crate::error::{Error, Refusal, callback};
+use crate::row_triggers;
+use crate::session::{self, Target};
 
 /// Whether the new row belongs to another partition than the old one. Only of
 /// a partition that is updated through a parent: otherwise the row is refused
@@ -73,8 +76,31 @@ pub unsafe fn take_away(
                 .into());
             }
         }
-        state.take_away(plan_slot)
+        let was_there = state.take_away(plan_slot)?;
+        if !was_there {
+            check_lost_row(state, info, pg_sys::CmdType::CMD_DELETE)?;
+        }
+        Ok(was_there)
     }
+}
+
+/// Fails for a row that was locked when it was read and is not found by `command`, if a trigger or function of the
+/// statement may have changed it. Otherwise another part of the statement has, or a trigger there leaves it as it is.
+///
+/// # Safety
+/// `state` is that of `info`, in a running UPDATE or DELETE.
+pub unsafe fn check_lost_row(
+    state: &ModifyState,
+    info: *mut pg_sys::ResultRelInfo,
+    command: pg_sys::CmdType::Type,
+) -> Result<(), Error> {
+    // SAFETY: such a state has the executor's node, and a relation on a node is a leaf.
+    let is_lost = matches!(state.slot.target, Target::Node(_))
+        && unsafe {
+            session::has_nested_writes((*state.node).ps.state)
+                && !row_triggers::owner_changes_rows((*info).ri_RelationDesc, command)
+        };
+    if is_lost { Err(ahead::modified_by_trigger(state.operation)) } else { Ok(()) }
 }
 
 /// Whether the node has moved a row that it has updated to another range, and triggers here are to hear of it.

@@ -8,7 +8,7 @@ use pgrx::pg_sys::CmdType;
 
 use super::ahead;
 use super::conflict::Conflict;
-use super::moving::{belongs_elsewhere, has_changed_range, take_away};
+use super::moving::{belongs_elsewhere, check_lost_row, has_changed_range, take_away};
 use super::private::ModifyPrivate;
 use super::source::{self, Changed};
 use super::state::{ModifyState, Shape};
@@ -16,7 +16,7 @@ use super::transition::{self, Transition};
 use crate::compat;
 use crate::error::{Error, Refusal};
 use crate::row_triggers;
-use crate::session::{self, Target};
+use crate::session::Target;
 
 /// BeginForeignModify, for INSERT too.
 ///
@@ -85,24 +85,6 @@ pub unsafe fn begin(
     Ok(())
 }
 
-/// Fails for a row that was locked when it was read and is not found by `command`, if a trigger or function of the
-/// statement may have changed it. Otherwise another part of the statement has, or a trigger there leaves it as it is.
-///
-/// SAFETY: `state` is that of `info`, in a running UPDATE or DELETE.
-unsafe fn check_lost_row(
-    state: &ModifyState,
-    info: *mut pg_sys::ResultRelInfo,
-    command: CmdType::Type,
-) -> Result<(), Error> {
-    // SAFETY: such a state has the executor's node, and a relation on a node is a leaf.
-    let is_lost = matches!(state.slot.target, Target::Node(_))
-        && unsafe {
-            session::has_nested_writes((*state.node).ps.state)
-                && !row_triggers::owner_changes_rows((*info).ri_RelationDesc, command)
-        };
-    if is_lost { Err(ahead::modified_by_trigger(state.operation)) } else { Ok(()) }
-}
-
 /// What came of a row.
 #[derive(Clone, Copy)]
 pub enum Done {
@@ -134,8 +116,6 @@ pub unsafe fn one(
             let was_there = take_away(state, info, slot, plan_slot)?;
             if was_there {
                 state.note_changed(plan_slot)?;
-            } else {
-                check_lost_row(state, info, CmdType::CMD_DELETE)?;
             }
             return Ok(if was_there { Done::TakenAway } else { Done::Row(null_mut()) });
         }
