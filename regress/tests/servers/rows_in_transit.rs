@@ -209,6 +209,7 @@ fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
     until(&source, &is_second_awaited)?;
     standbys("late")?;
     writer.run("SET synchronous_commit = on")?;
+    let writers_pid = writer.integer("SELECT pg_backend_pid()")?;
     let next = std::sync::atomic::AtomicBool::new(true);
     let written = std::thread::scope(|scope| {
         // Commits wait for the standby only when the checkpointer has read the setting.
@@ -226,9 +227,10 @@ fn a_move_waits_for_a_commit_that_waits_for_a_standby() -> anyhow::Result<()> {
         let goes_on = waits.and_then(|()| second.run("ROLLBACK")).and_then(|()| {
             eventually("the move has copied the rows, or waits for the commit", BOUND, || {
                 let copies = destination.integer("SELECT count(snapshot) FROM shardman.move")?;
-                let waiting = source.integer(
-                    "SELECT count(*) FROM pg_stat_activity WHERE query ~ 'make_slot' AND wait_event = 'Extension'",
-                )?;
+                let waiting = source.integer(&format!(
+                    "SELECT count(*) FROM pg_stat_activity
+                     WHERE query ~ 'make_slot' AND {writers_pid} = ANY (pg_blocking_pids(pid))"
+                ))?;
                 Ok((copies + waiting > 0).then_some(()))
             })
         });
