@@ -43,6 +43,8 @@ impl Rows {
                 return None;
             }
             pg_sys::list_free(pg_sys::RelationGetIndexList(relation));
+            // The next lock may rebuild the cache entry, which then lacks the key until the list is read again.
+            let index = (*relation).rd_pkindex;
             let descriptor = (*relation).rd_att;
             let attributes = fdw::compat::attributes(descriptor);
             let place = |name: &str, is_generated: bool| {
@@ -70,7 +72,7 @@ impl Rows {
                 || pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
             Some(Rows {
                 relation,
-                index: (*relation).rd_pkindex,
+                index,
                 owner,
                 columns,
                 inputs,

@@ -138,6 +138,39 @@ fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_replica_is_kept_if_its_cache_entry_is_rebuilt_while_its_indexes_are_opened()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (source, holder) = (cluster.session(1)?, cluster.superuser(2)?);
+    let all = [&source, &holder];
+    source.run("CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 2, replicas = 1)")?;
+    have_replicas(&all)?;
+    source.run("INSERT INTO t SELECT generate_series(1, 20), 0")?;
+    are_equal(&all)?;
+    let before = made(&all)?;
+
+    let replica = holder
+        .value("SELECT 'shardman_replica.' || part_name FROM shardman.replicas WHERE source = 1")?;
+    let index = holder.value(&format!(
+        "SELECT indexrelid::regclass::text FROM pg_index WHERE indrelid = '{replica}'::regclass"
+    ))?;
+    // The first statement locks the index alone, and the second invalidates the table's entry at COMMIT.
+    let blocker = cluster.superuser(2)?;
+    blocker.run(&format!("BEGIN; ALTER INDEX {index} SET TABLESPACE pg_default; ALTER TABLE {replica} SET (fillfactor = 90)"))?;
+    source.run(&format!("UPDATE t SET v = 1 WHERE id = {}", key_on_node(&cluster, "t", 1)?))?;
+    eventually("the change waits for the index", BOUND, || {
+        let waiting = format!(
+            "SELECT count(*) FROM pg_locks WHERE relation = '{index}'::regclass AND NOT granted"
+        );
+        Ok((holder.integer(&waiting)? > 0).then_some(()))
+    })?;
+    blocker.run("COMMIT")?;
+    are_equal(&all)?;
+    ensure!(made(&all)? == before, "replicas were made anew");
+    Ok(())
+}
+
+#[test]
 fn replicas_change_with_their_tables_amid_transfers() -> anyhow::Result<()> {
     let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = bank(&cluster)?;
