@@ -92,9 +92,12 @@ unsafe fn estimate(
             // security condition hides waits for it here.
             let keeps_secrets =
                 (*info).security_level <= (*rel).baserestrict_min_security || (*info).leakproof;
+            let stays_here = || match is_target {
+                true => may_run_sub_select(root, (*info).clause.cast()),
+                false => waits_in_vain(root, there, (*info).clause.cast()),
+            };
             let ships = keeps_secrets
-                && (is_target || !waits_in_vain(root, there, (*info).clause.cast()))
-                && !may_run_sub_select(root, (*info).clause.cast())
+                && !stays_here()
                 && is_shippable((*info).clause.cast(), (*rel).relid, there).is_ok();
             let list = if ships { &mut remote } else { &mut local };
             *list = pg_sys::lappend(*list, info.cast());
