@@ -133,7 +133,8 @@ pub unsafe fn fire_for_columns(triggers: *const TriggerDesc, assigned: &[i16]) -
     }
 }
 
-fn event_of(command: CmdType::Type) -> i16 {
+/// The bit of a command in the type of a trigger.
+pub fn event_of(command: CmdType::Type) -> i16 {
     let event = match command {
         CmdType::CMD_INSERT => pg_sys::TRIGGER_TYPE_INSERT,
         CmdType::CMD_UPDATE => pg_sys::TRIGGER_TYPE_UPDATE,

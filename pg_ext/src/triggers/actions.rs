@@ -47,7 +47,7 @@ pub unsafe fn check_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), R
 /// Checks an action that is about to change a row, which it may leave to another node.
 ///
 /// # Safety
-/// What a trigger for each row is told.
+/// `data` is that of a call of a row trigger.
 pub unsafe fn check_row(data: &TriggerData) -> Result<(), Report> {
     let command = match data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK {
         pg_sys::TRIGGER_EVENT_UPDATE => CmdType::CMD_UPDATE,
@@ -92,11 +92,8 @@ unsafe fn check(
 
 /// Whether it is a user's trigger FOR EACH STATEMENT that fires where actions of foreign keys do.
 fn is_for_statement(trigger: &Trigger, command: CmdType::Type) -> bool {
-    let event = match command {
-        CmdType::CMD_DELETE => pg_sys::TRIGGER_TYPE_DELETE,
-        _ => pg_sys::TRIGGER_TYPE_UPDATE,
-    };
-    trigger.tgtype as u32 & (event | pg_sys::TRIGGER_TYPE_ROW) == event
+    let event = fdw::event_of(command);
+    trigger.tgtype & (event | pg_sys::TRIGGER_TYPE_ROW as i16) == event
         && !trigger.tgisinternal
         && [pg_sys::TRIGGER_FIRES_ON_ORIGIN, pg_sys::TRIGGER_FIRES_ALWAYS]
             .contains(&(trigger.tgenabled as u8))
