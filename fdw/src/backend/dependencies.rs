@@ -1,7 +1,7 @@
 //! Functions and domains that a plan depends on, although PostgreSQL's cache of plans does not see that.
 //!
-//! Planning inlines functions and leaves out the check of a domain that has no constraint. For an expression or a plan
-//! within one of the extension's plan nodes nobody else remembers it, so all plans are made anew if one of them changes.
+//! Planning inlines functions and leaves out the check of a domain that has no constraint. PostgreSQL does not record
+//! that for what is inside the extension's plan nodes, so all plans are invalidated if one of them changes.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;

@@ -334,8 +334,8 @@ impl<'a> Driver<'a> {
             lock_ddl()?;
             let others = all_others()?;
             let everywhere = |command: MoveCommand| {
-                let told = NodeCommand::Move(command.clone());
-                peers::tell_several_beside(&others, &[&told], || switch::apply(&command))
+                let for_others = NodeCommand::Move(command.clone());
+                peers::tell_several_beside(&others, &[&for_others], || switch::apply(&command))
             };
             everywhere(MoveCommand::GetReady(relocation))?;
             for _ in 0..LAST_ROUNDS {

@@ -41,7 +41,7 @@ SELECT coalesce(json_agg(json_build_array(c.class::bigint, c.id::bigint, format(
 FROM compared AS c
      CROSS JOIN LATERAL pg_identify_object(c.class, c.id, 0) AS o
      CROSS JOIN LATERAL (
-         -- The rights of owners go with the objects, whoever owns them.
+         -- The rights of owners go with the objects, whichever role owns them.
          WITH present AS (SELECT a.grantee, a.privilege_type, a.is_grantable
                           FROM unnest(c.acl) AS e(item), aclexplode(ARRAY[e.item]) AS a WHERE a.grantee <> c.owner),
               initial AS (SELECT a.grantee, a.privilege_type, a.is_grantable

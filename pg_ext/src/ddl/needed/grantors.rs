@@ -1,4 +1,4 @@
-//! Who has granted a right. The copy of an object gets all rights from its owner first; a last
+//! The grantors of rights. The copy of an object gets all rights from its owner first; a last
 //! attachment then puts the grantors in, or `REVOKE … CASCADE` would miss what was passed on.
 #![allow(unsafe_code)]
 
