@@ -74,23 +74,30 @@ pub unsafe fn parameters(
     }
 }
 
+/// Expressions to evaluate, and where their results go.
+#[derive(Clone, Copy)]
+pub struct Evaluation {
+    /// The prepared expressions.
+    pub expressions: *mut *mut ExprState,
+    /// Their results.
+    pub values: *mut pg_sys::Datum,
+    /// Whether those are NULL.
+    pub nulls: *mut bool,
+    /// The length of each of the three arrays.
+    pub count: usize,
+}
+
 /// Evaluates expressions.
 ///
 /// # Safety
-/// All three arrays have `count` entries, `states` those of prepared expressions; the caller is a
-/// plain-old frame, so that an error in one keeps all its fields.
-pub unsafe fn evaluate(
-    states: *mut *mut ExprState,
-    context: *mut ExprContext,
-    values: *mut pg_sys::Datum,
-    nulls: *mut bool,
-    count: usize,
-) {
+/// The arrays are valid; the caller is a plain-old frame, so that an error in an expression keeps all its fields.
+pub unsafe fn evaluate(evaluation: Evaluation, context: *mut ExprContext) {
+    let Evaluation { expressions, values, nulls, count } = evaluation;
     let mut i = 0;
     while i < count {
         // SAFETY: per the contract.
         unsafe {
-            let state = *states.add(i);
+            let state = *expressions.add(i);
             if let Some(evaluate) = (*state).evalfunc {
                 *values.add(i) = evaluate(state, context, nulls.add(i));
             }

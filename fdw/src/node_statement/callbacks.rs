@@ -87,9 +87,8 @@ unsafe fn start(node: *mut NodesScan) {
         loop {
             match callback(|| Running::of(node).start(node)) {
                 Step::Ready => break,
-                Step::Evaluate { expressions, values, nulls, count } => {
-                    let context = (*node).scan.ss.ps.ps_ExprContext;
-                    nested::evaluate(expressions, context, values, nulls, count);
+                Step::Evaluate(evaluation) => {
+                    nested::evaluate(evaluation, (*node).scan.ss.ps.ps_ExprContext);
                 }
                 Step::Plan { query, parameters, is_share } => {
                     let source = (*estate).es_sourceText;

@@ -86,9 +86,8 @@ pub unsafe fn prepare(node: *mut RouterScan) {
         loop {
             match callback(|| Running::of(node).prepare(node)) {
                 Step::Ready => break,
-                Step::Evaluate { expressions, values, nulls, count } => {
-                    let context = (*node).scan.ss.ps.ps_ExprContext;
-                    nested::evaluate(expressions, context, values, nulls, count);
+                Step::Evaluate(evaluation) => {
+                    nested::evaluate(evaluation, (*node).scan.ss.ps.ps_ExprContext);
                 }
                 Step::Plan { query, parameters } => {
                     let planned = nested::plan(query, (*estate).es_sourceText, parameters);

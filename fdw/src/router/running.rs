@@ -16,7 +16,7 @@ use super::routed::{Repetition, Violation};
 use super::statement_triggers::StatementTriggers;
 use crate::backend::{Attribute, attributes, cells};
 use crate::error::{Error, Refusal, SqlState};
-use crate::nested;
+use crate::nested::{self, Evaluation};
 use crate::scan::{Effects, Evaluated, ScanState};
 use crate::session::{self, Errand, Statement, StatementSnapshot};
 use crate::types::{ColumnReader, ColumnReaders, ParameterWriter, RowReader};
@@ -27,16 +27,7 @@ pub enum Step {
     /// The statement can be asked for rows.
     Ready,
     /// Evaluate the parameters, then step again.
-    Evaluate {
-        /// ExprStates.
-        expressions: *mut *mut pg_sys::ExprState,
-        /// Results.
-        values: *mut pg_sys::Datum,
-        /// Whether they are NULL.
-        nulls: *mut bool,
-        /// How many.
-        count: usize,
-    },
+    Evaluate(Evaluation),
     /// Plan this, hand it to [`Running::planned`], step again.
     Plan {
         /// Over local leaves; the planner may change it.
@@ -146,12 +137,7 @@ impl Running {
         match &self.stage {
             Stage::New => {
                 self.stage = Stage::Evaluating;
-                Ok(Step::Evaluate {
-                    expressions: self.parameters.expressions,
-                    values: self.parameters.values,
-                    nulls: self.parameters.nulls,
-                    count: self.types.len(),
-                })
+                Ok(Step::Evaluate(self.parameters.evaluation(self.types.len())))
             }
             Stage::Evaluating => {
                 // SAFETY: per the contract; the parameters have been evaluated.

@@ -27,9 +27,7 @@ pub unsafe extern "C-unwind" fn iterate(
         loop {
             match callback(|| ScanState::of(node).step(node)) {
                 Step::Slot => return (*node).ss.ss_ScanTupleSlot,
-                Step::Evaluate { context, expressions, values, nulls, count } => {
-                    nested::evaluate(expressions, context, values, nulls, count);
-                }
+                Step::Evaluate(evaluation, context) => nested::evaluate(evaluation, context),
             }
         }
     }

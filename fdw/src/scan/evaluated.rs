@@ -4,6 +4,7 @@
 use pgrx::pg_sys;
 
 use crate::backend::cells;
+use crate::nested::Evaluation;
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
 /// Expressions of the plan and what they were last evaluated to.
@@ -68,6 +69,11 @@ impl Evaluated {
                 wire: Vec::new(),
             }
         }
+    }
+
+    /// What a plain-old frame needs to evaluate the first `count` expressions.
+    pub fn evaluation(&self, count: usize) -> Evaluation {
+        Evaluation { expressions: self.expressions, values: self.values, nulls: self.nulls, count }
     }
 
     /// What turns the values into wire form.

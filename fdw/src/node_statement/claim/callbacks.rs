@@ -85,9 +85,8 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
         loop {
             match callback(|| Running::of(node).step()) {
                 Step::Done => break,
-                Step::Evaluate { states, values, nulls, count } => {
-                    let context = (*node).scan.ss.ps.ps_ExprContext;
-                    nested::evaluate(states, context, values, nulls, count);
+                Step::Evaluate(evaluation) => {
+                    nested::evaluate(evaluation, (*node).scan.ss.ps.ps_ExprContext);
                 }
                 Step::Look { planned, parameters } => {
                     let started = nested::start(estate, planned, parameters);

@@ -15,7 +15,7 @@ use crate::backend::{attributes, cells, text_of};
 use crate::cluster_map;
 use crate::compat::copy_datum;
 use crate::error::{Error, Refusal, SqlState};
-use crate::nested;
+use crate::nested::{self, Evaluation};
 use crate::scan::Evaluated;
 use crate::session::{self, Everywhere, StatementSnapshot};
 use crate::types::{EncodingGuard, ParameterWriter};
@@ -29,16 +29,7 @@ const GROWTH: u64 = 10;
 #[derive(Clone, Copy)]
 pub enum Step {
     /// Evaluate the values, then step again.
-    Evaluate {
-        /// ExprStates.
-        states: *mut *mut pg_sys::ExprState,
-        /// Results.
-        values: *mut pg_sys::Datum,
-        /// Whether they are NULL.
-        nulls: *mut bool,
-        /// How many.
-        count: usize,
-    },
+    Evaluate(Evaluation),
     /// Plan this, hand it to [`Running::planned`], step again.
     Plan {
         /// A copy.
@@ -157,12 +148,7 @@ impl Running {
     pub unsafe fn step(&mut self) -> Result<Step, Error> {
         if !self.is_evaluated {
             self.is_evaluated = true;
-            return Ok(Step::Evaluate {
-                states: self.values.expressions,
-                values: self.values.values,
-                nulls: self.values.nulls,
-                count: self.types.len(),
-            });
+            return Ok(Step::Evaluate(self.values.evaluation(self.types.len())));
         }
         if self.limit == 0 {
             // SAFETY: the last value, a bigint: how many rows are wanted. NULL: all.

@@ -243,9 +243,13 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
                     return raw::ExecStoreMinimalTuple(row, (*node).slot, false);
                 }
             } else {
-                let (expressions, values) = (&raw mut (*node).expressions, &raw mut (*node).values);
-                let (nulls, context) = (&raw mut (*node).nulls, (*node).scan.ss.ps.ps_ExprContext);
-                nested::evaluate(expressions.cast(), context, values.cast(), nulls.cast(), 2);
+                let evaluation = nested::Evaluation {
+                    expressions: (&raw mut (*node).expressions).cast(),
+                    values: (&raw mut (*node).values).cast(),
+                    nulls: (&raw mut (*node).nulls).cast(),
+                    count: 2,
+                };
+                nested::evaluate(evaluation, (*node).scan.ss.ps.ps_ExprContext);
             }
             if !callback(|| advance(node)) {
                 return (*node).slot;

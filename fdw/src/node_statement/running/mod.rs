@@ -24,7 +24,7 @@ use crate::cluster_map;
 use crate::compat;
 use crate::compat::copy_datum;
 use crate::error::Error;
-use crate::nested;
+use crate::nested::{self, Evaluation};
 use crate::router::gather::FIRST;
 use crate::scan::{Effects, Effort, Evaluated, FIRST_ROWS, ScanState, statement_writes};
 use crate::session::{self, Statement, StatementSnapshot, Target};
@@ -36,16 +36,7 @@ pub enum Step {
     /// The nodes are at work.
     Ready,
     /// Evaluate the parameters, then step again.
-    Evaluate {
-        /// ExprStates.
-        expressions: *mut *mut pg_sys::ExprState,
-        /// Results.
-        values: *mut pg_sys::Datum,
-        /// Whether they are NULL.
-        nulls: *mut bool,
-        /// How many.
-        count: usize,
-    },
+    Evaluate(Evaluation),
     /// Plan this, hand it to [`Running::planned`], step again.
     Plan {
         /// A copy.
@@ -189,12 +180,7 @@ impl Running {
     pub unsafe fn start(&mut self, node: *mut NodesScan) -> Result<Step, Error> {
         if !self.is_evaluated {
             self.is_evaluated = true;
-            return Ok(Step::Evaluate {
-                expressions: self.parameters.expressions,
-                values: self.parameters.values,
-                nulls: self.parameters.nulls,
-                count: self.types.len(),
-            });
+            return Ok(Step::Evaluate(self.parameters.evaluation(self.types.len())));
         }
         if let Some(source) = self.fragment.sources.get(self.sources) {
             // SAFETY: the plan's own query; the executor's pointers.

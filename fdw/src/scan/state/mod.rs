@@ -18,6 +18,7 @@ use super::timing::{Timing, snapshot_timing};
 use super::together::Together;
 use crate::backend::{Attribute, attributes, cells, form_tuple};
 use crate::error::Error;
+use crate::nested::Evaluation;
 use crate::placement::Placement;
 use crate::session::{self, Errand, Statement, StatementSnapshot, Target};
 use crate::transport::RowBuffer;
@@ -28,19 +29,8 @@ use crate::types::{ColumnReaders, ParameterWriter, RowReader};
 pub enum Step {
     /// The scan slot holds the row, or is empty at the end.
     Slot,
-    /// Evaluate the parameters, then step again.
-    Evaluate {
-        /// Where to.
-        context: *mut pg_sys::ExprContext,
-        /// ExprStates.
-        expressions: *mut *mut pg_sys::ExprState,
-        /// Results.
-        values: *mut pg_sys::Datum,
-        /// Whether they are NULL.
-        nulls: *mut bool,
-        /// How many.
-        count: usize,
-    },
+    /// Evaluate the parameters of this scan or another one, in its context, then step again.
+    Evaluate(Evaluation, *mut pg_sys::ExprContext),
 }
 
 /// What a statement does over there besides returning rows.
@@ -407,14 +397,9 @@ impl ScanState {
             return None;
         }
         p.is_fresh = true;
-        Some(Step::Evaluate {
-            // SAFETY: per the contract.
-            context: unsafe { (*node).ss.ps.ps_ExprContext },
-            expressions: p.expressions,
-            values: p.values,
-            nulls: p.nulls,
-            count: p.writers.len(),
-        })
+        // SAFETY: per the contract.
+        let context = unsafe { (*node).ss.ps.ps_ExprContext };
+        Some(Step::Evaluate(p.evaluation(p.writers.len()), context))
     }
 
     /// No rows have been asked for.
