@@ -49,7 +49,7 @@ pub fn rewrite(schema: &Schema, plan: &Plan, target: Target) -> anyhow::Result<S
     }
     let mut earlier = Vec::new();
     for statement in &before {
-        if is_about_the_extension(statement) {
+        if is_about_the_extension(statement) || target == Target::Plain && is_own_right(statement) {
             earlier.push(statement.remove());
         } else if let Some((name, open)) = created_table(statement) {
             let edits = rewriter.create_table(statement, &name, open);
@@ -68,6 +68,13 @@ fn is_about_the_extension(statement: &Statement<'_>) -> bool {
     ["CREATE EXTENSION IF NOT EXISTS shardman", "COMMENT ON EXTENSION shardman"]
         .iter()
         .any(|words| statement.after(0, words).is_some())
+}
+
+/// Whether it grants or revokes a right on the extension's schema or on something in it.
+fn is_own_right(statement: &Statement<'_>) -> bool {
+    // One word for the kind of the object stands between ON and the name.
+    matches!(statement.token(0), "GRANT" | "REVOKE")
+        && statement.find(1, "ON").is_some_and(|on| statement.token(on + 2) == "shardman")
 }
 
 /// The table that a statement creates, and the index after its name.
@@ -257,6 +264,17 @@ CREATE INDEX i ON public.b USING btree (id);
         assert!(written.contains("NOT NULL\n)\nWITH (fillfactor = '70');\n"), "{written}");
         assert!(written.contains("CREATE TABLE public.b (\n    id integer\n)\nPARTITION BY HASH"));
         assert!(!written.contains("EXTENSION"));
+    }
+
+    #[test]
+    fn rights_on_the_extensions_objects_are_only_for_a_cluster() {
+        let users = "GRANT SELECT(id) ON TABLE public.shardman TO shardman;\n";
+        let all = format!(
+            "{users}REVOKE ALL ON FUNCTION shardman.health() FROM PUBLIC;GRANT CREATE ON SCHEMA shardman TO app;"
+        );
+        let written = |target| rewrite(&schema(&all, ""), &Plan::default(), target).unwrap();
+        assert_eq!(written(Target::Plain).before_rows, users);
+        assert_eq!(written(Target::Cluster).before_rows, all);
     }
 
     #[test]
