@@ -15,11 +15,11 @@ use super::apart::Apart;
 use super::callbacks::SCAN_METHODS;
 use super::gather::Gathered;
 use super::own_partitions::mark;
+use super::path::expressions_of;
 use super::private::{Fragment, Writing};
 use super::split::{for_this_node, sql_of};
 use super::values::{from_sources, steady};
 use crate::backend::cells;
-use crate::backend::dependencies::plan_expression;
 use crate::error::Error;
 use crate::router::column_pins::ColumnPins;
 use crate::router::decision::{Named, refuse, want_constants};
@@ -193,9 +193,7 @@ impl Write {
             let is_large = is_insert || rows_of(child) > MANY_ROWS;
             let writing = if is_large { Writing::Together } else { Writing::InOrder };
             let scan: *mut CustomScan = node(NodeTag::T_CustomScan);
-            let values = self.fragment.values.iter().fold(null_mut(), |list, value| {
-                pg_sys::lappend(list, plan_expression(*value).cast())
-            });
+            let values = expressions_of(&self.fragment);
             (*scan).custom_private =
                 Fragment { values: Vec::new(), writing, ..self.fragment }.to_list();
             (*scan).custom_exprs = values;
