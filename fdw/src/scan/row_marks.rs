@@ -33,12 +33,17 @@ pub unsafe fn choose_row_locks(query: *mut pg_sys::Query, cursor_options: i32) -
     let mut found = Found { locks: false, leaves_rows_out: is_for_cursor(cursor_options) };
     // SAFETY: per the contract; the walker gets its own context back.
     unsafe { look(query.cast(), (&raw mut found).cast()) };
-    LOCKS_LATE.replace(found.locks && found.leaves_rows_out)
+    // SAFETY: per the contract. A function on any level of the statement may change rows that are still to come.
+    let calls_volatile = || unsafe { pg_sys::contain_volatile_functions(query.cast()) };
+    LOCKS_LATE.replace(found.locks && (found.leaves_rows_out || calls_volatile()))
 }
 
-/// Whether a statement is planned for a cursor that was declared or opened as such.
+/// Whether a statement is planned for a cursor that was declared or opened as such, or for a FOR loop of PL/pgSQL.
 pub fn is_for_cursor(cursor_options: i32) -> bool {
-    cursor_options as u32 & pg_sys::CURSOR_OPT_FAST_PLAN != 0
+    let has = |option: u32| cursor_options as u32 & option != 0;
+    // PL/pgSQL allows parallel plans for the queries that it runs to their end.
+    has(pg_sys::CURSOR_OPT_FAST_PLAN)
+        || has(pg_sys::CURSOR_OPT_NO_SCROLL) && !has(pg_sys::CURSOR_OPT_PARALLEL_OK)
 }
 
 /// Brings the decision for the statement around back.
@@ -70,11 +75,7 @@ unsafe extern "C-unwind" fn look(node: *mut Node, context: *mut c_void) -> bool 
         });
         found.leaves_rows_out |= !query.limitCount.is_null()
             || !query.limitOffset.is_null()
-            || (!query.rowMarks.is_null()
-                && (query.hasSubLinks
-                    || !is_one_relation
-                    || pg_sys::contain_volatile_functions(query.jointree.cast())
-                    || pg_sys::contain_volatile_functions(query.targetList.cast())));
+            || (!query.rowMarks.is_null() && (query.hasSubLinks || !is_one_relation));
         pg_sys::query_tree_walker(node.cast(), Some(look), context, 0)
     }
 }

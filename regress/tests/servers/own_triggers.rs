@@ -170,6 +170,32 @@ fn a_locking_cursor_skips_rows_that_were_changed_after_it_was_opened() -> anyhow
 }
 
 #[test]
+fn a_locking_query_skips_rows_that_its_reader_has_changed() -> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; INSERT INTO t SELECT g, 0 FROM generate_series(13, 24) AS g;
+         CREATE FUNCTION reset_later_rows(int) RETURNS int LANGUAGE sql
+             AS 'UPDATE t SET v = -1 WHERE id > 12; SELECT $1'"
+    );
+    let in_loop = |query: &str| {
+        format!(
+            "DO $$ DECLARE r record; BEGIN
+                 FOR r IN {query} LOOP
+                     IF r.id = 1 THEN UPDATE t SET v = 100 WHERE id > 12; END IF;
+                     UPDATE t SET v = r.v + 1 WHERE id = r.id;
+                 END LOOP;
+             END $$"
+        )
+    };
+    let query = "SELECT * FROM t ORDER BY id FOR UPDATE";
+    let statements = [
+        in_loop(query),
+        in_loop(&format!("EXECUTE '{query}'")),
+        format!("INSERT INTO s SELECT id + 100, reset_later_rows(v) FROM ({query}) AS locked"),
+    ];
+    are_as_on_one_server(&schema, &statements, &format!("SELECT ({ROWS}), count(*) FROM s"))
+}
+
+#[test]
 fn a_change_beside_a_with_passes_over_rows_that_its_cascade_deletes() -> anyhow::Result<()> {
     let schema =
         format!("{TABLES}; ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES s ON DELETE CASCADE");
