@@ -121,7 +121,9 @@ CREATE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boolean, detai
             UNION ALL
             SELECT 'partitions have their replicas', format('%s of %s: %s of %s are there', p.part_name, p.rel, count(r.node_id), l.replicas)
             FROM shardman.replica_level AS l
-                 JOIN shardman.sharded_table AS t ON t.group_id = l.group_id AND t.table_id = l.group_id
+                 -- The oldest table stands for its group.
+                 CROSS JOIN LATERAL (SELECT o.rel FROM shardman.sharded_table AS o
+                                     WHERE o.group_id = l.group_id ORDER BY o.table_id LIMIT 1) AS t
                  JOIN shardman.parts AS p ON p.rel = t.rel
                  LEFT JOIN shardman.replicas AS r ON r.part_name = p.part_name AND r.in_sync
             GROUP BY p.part_name, p.rel, l.replicas HAVING count(r.node_id) < l.replicas

@@ -307,3 +307,125 @@ CREATE OR REPLACE FUNCTION shardman.describe_managed_roles() RETURNS text[]
     $$;
 
 ALTER FUNCTION shardman.pgzlog_check(text) SECURITY DEFINER;
+
+CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boolean, detail text)
+    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+        WITH answer AS MATERIALIZED (SELECT node_id AS id, answer AS a FROM shardman.on_all_nodes('health')),
+        job AS MATERIALIZED (SELECT * FROM shardman.cmd_log WHERE status IN ('waiting', 'in progress')),
+        -- One that has just ended may have moved what this statement's snapshot shows elsewhere.
+        mover AS MATERIALIZED (
+            SELECT FROM shardman.cmd_log
+            WHERE cmd_type IN ('pin', 'rebalance', 'move', 'drain_node') AND (ended IS NULL OR ended > statement_timestamp() - interval '2 s')),
+        witness AS (SELECT id FROM shardman.node WHERE state = 'witness'),
+        -- Asked for only if there is a difference.
+        definition AS MATERIALIZED (
+            SELECT n.node_id AS id, o.key AS object, o.value AS hash
+            FROM shardman.on_all_nodes('schema') AS n, jsonb_each_text(n.answer) AS o
+            WHERE n.node_id NOT IN (SELECT id FROM witness)
+              AND (SELECT count(DISTINCT a->>'digest') FROM answer WHERE id NOT IN (SELECT id FROM witness)) > 1),
+        difference(position, detail) AS (
+            SELECT row_number() OVER (ORDER BY object),
+                   format(CASE count(*) WHEN 1 THEN '%s is on node %s only' ELSE '%s differs: that of node %s' END,
+                          object, string_agg(nodes, ' from that of node ' ORDER BY nodes))
+            FROM (SELECT object, string_agg(id::text, ', ' ORDER BY id) AS nodes, count(*) AS number
+                  FROM definition GROUP BY object, hash) AS d
+            GROUP BY object
+            HAVING count(*) > 1 OR min(number) < (SELECT count(DISTINCT id) FROM definition)),
+        -- One row a trouble; a check without one is all right.
+        trouble(name, detail) AS (
+            SELECT 'nodes answer', format('node %s (%s) does not answer', n.id, n.name)
+            FROM shardman.node AS n WHERE n.id NOT IN (SELECT id FROM answer)
+            UNION ALL
+            SELECT 'nodes are active', format('node %s (%s) is %s', n.id, n.name, n.state)
+            FROM shardman.node AS n WHERE n.state NOT IN ('active', 'witness')
+            UNION ALL
+            SELECT 'metadata log has a leader', format('node %s: %s', id, coalesce(a->'raft'->>'reason', 'knows no leader'))
+            FROM answer WHERE a->'raft'->>'leader' IS NULL OR a->'raft'->>'state' IN ('stopped', 'barred')
+            UNION ALL
+            SELECT 'metadata log has a leader', format('node %s leads and has not heard from a majority for %s ms', id,
+                                                       a->'raft'->>'millis_since_quorum_ack')
+            FROM answer
+            WHERE a->'raft'->>'state' = 'leader' AND (a->'raft'->>'millis_since_quorum_ack')::bigint > 3000
+            UNION ALL
+            SELECT 'metadata log is applied', format('node %s is at %s of %s', id, a->'positions'->>'nodes', m.last)
+            FROM answer, (SELECT max((a->'raft'->>'applied_index')::bigint) AS last FROM answer) AS m
+            -- An entry takes a moment, and those of row logs are told about now and then.
+            WHERE (a->'raft'->>'applied_index')::bigint < m.last - 900 OR (a->'positions'->>'nodes')::bigint < m.last - 900
+            UNION ALL
+            SELECT 'schema changes are applied', format('node %s stands at %s', id, f)
+            FROM answer, jsonb_array_elements_text(a->'failures') AS f
+            UNION ALL
+            SELECT 'schema is the same', detail FROM difference WHERE position <= 20
+            UNION ALL
+            SELECT 'schema is the same', format('… and %s more', count(*) - 20) FROM difference HAVING count(*) > 20
+            UNION ALL
+            SELECT 'no old prepared transactions', format('node %s: "%s" for %s s', id, p.gid, round(p.age))
+            FROM answer, jsonb_to_recordset(a->'prepared') AS p(gid text, age numeric) WHERE p.age > 15
+            UNION ALL
+            SELECT 'indexes are valid', format('node %s: %s', id, i)
+            FROM answer, jsonb_array_elements_text(a->'invalid') AS i
+            -- While one is built it is not valid yet.
+            WHERE NOT EXISTS (SELECT FROM job WHERE cmd_type IN ('create_index', 'reindex'))
+            UNION ALL
+            SELECT 'nothing is left over', format('node %s: %s %s %s', node_id, kind, name, l.detail)
+            FROM shardman.leftovers() AS l
+            UNION ALL
+            SELECT 'partitions have a node', format('%s of %s are lost: node %s was removed', count(*), rel, node_id)
+            FROM shardman.parts WHERE node_id NOT IN (SELECT id FROM shardman.node) GROUP BY rel, node_id
+            UNION ALL
+            SELECT 'pinned partitions are in place', format('%s is on node %s and not on node %s', i.part_name, p.node_id, i.node_id)
+            FROM shardman.pins AS i JOIN shardman.parts AS p ON p.rel = i.rel AND p.pnum = i.pnum
+            WHERE NOT i.in_place AND NOT EXISTS (SELECT FROM mover)
+            UNION ALL
+            SELECT 'pinned partitions are in place', format('%s partitions that are not pinned are on node %s, too', count(*), p.node_id)
+            FROM shardman.parts AS p
+            WHERE p.node_id IN (SELECT node_id FROM shardman.pins WHERE alone)
+              AND NOT EXISTS (SELECT FROM shardman.pins AS i WHERE i.rel = p.rel AND i.pnum = p.pnum)
+              AND NOT EXISTS (SELECT FROM mover)
+            GROUP BY p.node_id
+            UNION ALL
+            SELECT 'standbys are in sync', format('that of node %s is not: it takes no place by itself', node_id)
+            FROM shardman.standbys WHERE NOT in_sync
+            UNION ALL
+            SELECT 'partitions have their replicas', format('%s of %s: %s of %s are there', p.part_name, p.rel, count(r.node_id), l.replicas)
+            FROM shardman.replica_level AS l
+                 -- The oldest table stands for its group.
+                 CROSS JOIN LATERAL (SELECT o.rel FROM shardman.sharded_table AS o
+                                     WHERE o.group_id = l.group_id ORDER BY o.table_id LIMIT 1) AS t
+                 JOIN shardman.parts AS p ON p.rel = t.rel
+                 LEFT JOIN shardman.replicas AS r ON r.part_name = p.part_name AND r.in_sync
+            GROUP BY p.part_name, p.rel, l.replicas HAVING count(r.node_id) < l.replicas
+            UNION ALL
+            SELECT 'settings fit', format('node %s cannot prepare transactions: max_prepared_transactions is 0', id)
+            FROM answer WHERE a->'settings'->>'max_prepared_transactions' = '0'
+            UNION ALL
+            SELECT 'settings fit', format('node %s has wal_level = %s; no partition moves from there: set logical', id, a->'settings'->>'wal_level')
+            FROM answer WHERE a->'settings'->>'wal_level' <> 'logical'
+            UNION ALL
+            SELECT 'settings fit', format('node %s has %s = %s; what needs more never goes on: set %s', id, s.name, a->'sizes'->>s.name, s.recommended)
+            FROM answer, shardman.sizes((SELECT count(*)::integer FROM shardman.node), 50, (SELECT count(*)::integer FROM shardman.logs)) AS s
+            WHERE (a->'sizes'->>s.name)::integer < s.minimum AND s.name <> 'max_prepared_transactions'
+            UNION ALL
+            SELECT 'settings fit', format('%s differs: %s', s.key, string_agg(format('%s on node %s', s.value, id), ', ' ORDER BY id))
+            FROM answer, jsonb_each_text(a->'settings') AS s WHERE s.key <> 'max_prepared_transactions'
+            GROUP BY s.key HAVING count(DISTINCT s.value) > 1
+            UNION ALL
+            SELECT 'versions are the same', format('%s: %s', v.key, string_agg(format('%s on node %s', v.value, id), ', ' ORDER BY id))
+            FROM answer, jsonb_each_text(a->'versions') AS v GROUP BY v.key HAVING count(DISTINCT v.value) > 1
+            UNION ALL
+            SELECT 'clocks agree', format('they are %s s apart', round(max((a->>'clock')::numeric) - min((a->>'clock')::numeric)))
+            FROM answer HAVING max((a->>'clock')::numeric) - min((a->>'clock')::numeric) > 5
+            UNION ALL
+            SELECT 'jobs go on', format('job %s: %s', id, message) FROM job WHERE message <> ''),
+        checks AS (
+            SELECT * FROM unnest(ARRAY[
+                'nodes answer', 'nodes are active', 'metadata log has a leader', 'metadata log is applied',
+                'schema changes are applied', 'schema is the same', 'no old prepared transactions', 'indexes are valid',
+                'nothing is left over', 'partitions have a node', 'pinned partitions are in place', 'standbys are in sync',
+                'partitions have their replicas', 'settings fit', 'versions are the same', 'clocks agree',
+                'jobs go on']) WITH ORDINALITY AS c(name, position))
+        SELECT c.name, count(t.name) = 0, coalesce(string_agg(t.detail, '; ' ORDER BY t.detail), '')
+        FROM checks AS c LEFT JOIN trouble AS t ON t.name = c.name
+        GROUP BY c.position, c.name ORDER BY c.position
+    $$;

@@ -110,3 +110,34 @@ fn a_replica_is_not_read_while_an_acknowledged_commit_is_prepared() -> anyhow::R
     ensure!(reader.value(&read)? == "new");
     Ok(())
 }
+
+/// No table has the id of these colocation groups.
+#[test]
+fn health_misses_replicas_of_a_schema_and_of_a_group_without_its_first_table() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::up(2)?;
+    let admin = cluster.superuser(1)?;
+    admin.run("CREATE SCHEMA tenant; CREATE TABLE tenant.t (id int PRIMARY KEY)")?;
+    admin.run("SELECT shardman.distribute_schema('tenant')")?;
+    admin.run(
+        "CREATE TABLE first (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 1);
+         CREATE TABLE second (id int PRIMARY KEY) WITH (distributed_by = 'id', colocate_with = 'first');
+         CREATE TABLE third (id int PRIMARY KEY) WITH (distributed_by = 'id', colocate_with = 'first')",
+    )?;
+    admin.run("DROP TABLE first")?;
+    // No slot is made, and so no replica, before these transactions end.
+    let old = [cluster.session(1)?, cluster.session(2)?];
+    old.iter().try_for_each(|session| session.run("BEGIN; SELECT pg_current_xact_id()"))?;
+    admin.run("SELECT shardman.set_replevel('tenant.t', 1), shardman.set_replevel('third', 1)")?;
+    let check = "FROM shardman.health() WHERE \"check\" = 'partitions have their replicas'";
+    let detail = admin
+        .value(&format!(r"SELECT regexp_replace(detail, 'shard_\S+ of ', '', 'g') {check}"))?;
+    ensure!(
+        detail == "tenant.t: 0 of 1 are there; public.second: 0 of 1 are there",
+        "health() says \"{detail}\""
+    );
+    drop(old);
+    eventually("they are there", BOUND, || {
+        Ok((admin.value(&format!("SELECT ok {check}"))? == "t").then_some(()))
+    })
+}
