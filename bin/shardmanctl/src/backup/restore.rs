@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use cluster::conninfo::{self, quoted};
+use futures_util::future::try_join_all;
 use serde::Serialize;
 use tls::driver::Config;
 use tokio_postgres::Client;
@@ -84,9 +85,11 @@ pub fn restore(arguments: &RestoreArguments, output: Output) -> anyhow::Result<(
         started.push((server, lasting));
     }
     let restored = connect::runtime()?.block_on(async {
+        // All at once: no majority confirms a copy, so each holds its first statement for ten seconds.
+        let disabled = try_join_all(started.iter().map(|(it, _)| it.end_recovery())).await?;
         let mut restored = Vec::new();
-        for (server, lasting) in &started {
-            restored.push(server.end_recovery(lasting).await?);
+        for ((server, lasting), disabled) in started.iter().zip(disabled) {
+            restored.push(server.restart(lasting, disabled)?);
             output.progress(&format!("node {} runs at {}", server.node, server.connstr));
         }
         if let Some((first, _)) = started.first().filter(|_| arguments.ids.is_empty()) {
@@ -227,12 +230,17 @@ impl Server<'_> {
         Ok(lasting)
     }
 
-    /// Waits for the end of recovery, disables subscriptions, and restarts the server with the
-    /// `lasting` postgresql.auto.conf.
-    async fn end_recovery(&self, lasting: &[u8]) -> anyhow::Result<Restored> {
-        let client = self.recovered().await?;
-        let disabled_subscriptions = isolation::disable_subscriptions(&client).await?;
-        drop(client);
+    /// Waits for the end of recovery, and disables subscriptions.
+    async fn end_recovery(&self) -> anyhow::Result<Vec<Subscription>> {
+        isolation::disable_subscriptions(&self.recovered().await?).await
+    }
+
+    /// Restarts the server with the `lasting` postgresql.auto.conf.
+    fn restart(
+        &self,
+        lasting: &[u8],
+        disabled_subscriptions: Vec<Subscription>,
+    ) -> anyhow::Result<Restored> {
         self.programs.stop(&self.pgdata)?;
         let path = self.pgdata.join(AUTO_CONF);
         // In place: the file keeps its owner and mode.

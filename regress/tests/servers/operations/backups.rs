@@ -163,3 +163,33 @@ fn a_restored_copy_writes_nothing_of_its_original() -> anyhow::Result<()> {
         Ok((subscriber.integer("SELECT count(*) FROM news")? == 1).then_some(()))
     })
 }
+
+/// Each restored server holds its first statement for ten seconds.
+#[test]
+fn a_restore_waits_for_all_servers_at_the_same_time() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
+         INSERT INTO t SELECT generate_series(1, 10)",
+    )?;
+    super::lost_disk::have_replicas(&[&one, &two])?;
+    let dir = |name: &str| cluster.dir().join(name).display().to_string();
+    let (saved, restored) = (dir("saved"), dir("restored"));
+    cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.superuser_connstr(1)])?;
+    let port = cluster.port(3).to_string();
+    let outcome =
+        cluster.ctl(&["restore", "--from", &saved, "--to", &restored, "--base-port", &port]);
+    let started = |node| {
+        let port = cluster.port(node);
+        Session::open(&format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"))?
+            .integer("SELECT extract(epoch FROM pg_postmaster_start_time())::bigint")
+    };
+    let apart = outcome.and_then(|_| Ok(started(4)? - started(3)?));
+    for node in 1..=2 {
+        super::server::stop(Path::new(&format!("{restored}/node{node}")))?;
+    }
+    let apart = apart?;
+    ensure!(apart < 10, "the second server was ready {apart} s after the first");
+    Ok(())
+}
