@@ -31,6 +31,11 @@ impl Jobs {
         self.jobs.get(&id)
     }
 
+    /// Whether a job is over, also one that is not remembered. One that has yet to be submitted is not.
+    pub fn has_ended(&self, id: JobId) -> bool {
+        (1..=self.last_id).contains(&id.0) && self.get(id).is_none_or(|job| job.status.is_over())
+    }
+
     /// Whether a tablespace was made on every node by a job.
     pub fn has_tablespace(&self, name: &str) -> bool {
         self.tablespaces.contains(name)

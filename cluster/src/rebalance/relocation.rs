@@ -29,7 +29,24 @@ pub struct Relocation {
 impl Relocation {
     /// Of the slot and of the publication on the source.
     pub fn name(&self) -> String {
-        format!("{}{}_{}", Self::PREFIX, self.group, self.partition)
+        Self::name_of(self.place())
+    }
+
+    /// The group and the partition.
+    pub fn place(&self) -> (TableId, PartitionNumber) {
+        (self.group, self.partition)
+    }
+
+    /// The name of any move of a partition.
+    pub fn name_of((group, partition): (TableId, PartitionNumber)) -> String {
+        format!("{}{group}_{partition}", Self::PREFIX)
+    }
+
+    /// The inverse; `None` for other names.
+    pub fn place_of(name: &str) -> Option<(TableId, PartitionNumber)> {
+        let (group, partition) = name.strip_prefix(Self::PREFIX)?.split_once('_')?;
+        let place = (TableId(group.parse().ok()?), PartitionNumber(partition.parse().ok()?));
+        (Self::name_of(place) == name).then_some(place)
     }
 
     /// What names of slots and publications of moves begin with.

@@ -1,6 +1,9 @@
 //! What a kind of job is made of.
 
+use cluster::jobs::JobId;
+
 use super::driving::Driving;
+use super::kinds::LooseIndex;
 pub use super::task::Tasking;
 use crate::report::Report;
 
@@ -26,6 +29,12 @@ pub trait Kind {
     /// transaction. Errors have it repeated.
     fn clean_up(&self, _driving: &mut Driving) -> Result<Next, Report> {
         Ok(Next::Finished(String::new()))
+    }
+
+    /// The indexes that cleaning up drops on this node. It does so itself if it was down then. In no
+    /// transaction.
+    fn indexes_left(&self, _job: JobId) -> Result<Vec<LooseIndex>, Report> {
+        Ok(Vec::new())
     }
 
     /// Does this node's task, on any node. In no transaction. Returns a word

@@ -18,6 +18,7 @@ use pgrx::prelude::*;
 use super::older::older_job;
 use super::statistics::Refresher;
 use super::submit::submit_as;
+use super::sweep::Sweeper;
 use super::{log, work, worker};
 use crate::catalog;
 use crate::membership::{Dialog, Dialogs, current_user, my_identity_if_any};
@@ -25,7 +26,7 @@ use crate::replicas;
 use crate::report::Report;
 use crate::worker::ask_log;
 use crate::worker::process::{self, LastTrouble};
-use crate::{settings, subparts};
+use crate::{schema_change, settings, subparts};
 
 /// For one look at the log: so often something is done without news.
 const LOOK: Duration = Duration::from_secs(1);
@@ -74,6 +75,7 @@ struct Launcher {
     statistics: Refresher,
     replicas: replicas::Keeper,
     retention: subparts::Keeper,
+    sweeper: Sweeper,
 }
 
 impl Launcher {
@@ -82,7 +84,12 @@ impl Launcher {
     fn look(&mut self) -> Result<bool, Report> {
         let is_ready = work::in_transaction(|| Ok(catalog::is_installed()))?;
         let identity = if is_ready { my_identity_if_any()? } else { None };
-        let Some(identity) = identity else { return Ok(false) };
+        let Some(identity) = identity else {
+            if is_ready {
+                self.sweeper.look(&Jobs::default(), false);
+            }
+            return Ok(false);
+        };
         let me = identity.node_id;
         self.statistics.look()?;
         let (index, metadata) = work::outside(|| ask_log(self.seen, LOOK))?;
@@ -96,6 +103,11 @@ impl Launcher {
         self.workers.retain(|(_, worker)| !process::has_ended(worker));
         if self.workers.len() < before {
             self.full_since = None;
+        }
+        // Changes of the schema that it has yet to apply may need what is there.
+        if schema_change::is_serving() {
+            let has_tasks = self.workers.iter().any(|(it, _)| matches!(it.role, Role::Task { .. }));
+            self.sweeper.look(metadata.jobs(), has_tasks);
         }
         let is_witness = metadata.node(me).is_some_and(|it| it.state == NodeState::Witness);
         let is_done = metadata.jobs().all().all(|job| job.status.is_over());

@@ -20,6 +20,7 @@ mod older;
 mod sql;
 mod statistics;
 mod submit;
+mod sweep;
 mod task;
 mod top_level;
 mod trouble;

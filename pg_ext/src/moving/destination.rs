@@ -8,14 +8,22 @@ use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, quote_identifier};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
+use super::leftovers::Place;
 use crate::catalog::ActingAs;
-use crate::copies::{Leaf, find, has_key, index_name, leaves, make_finder, make_like_parent};
+use crate::copies::{
+    Leaf, find, has_key, index_name, leaves, leaves_of, make_finder, make_like_parent,
+};
 use crate::replicas::is_held;
 use crate::report::Report;
 
 /// The key of a move in `shardman.move`.
 pub fn key(relocation: &Relocation) -> [DatumWithOid<'static>; 2] {
-    [(relocation.group.0 as i64).into(), i32::from(relocation.partition.0).into()]
+    key_of(relocation.place())
+}
+
+/// The same of any move of a partition.
+pub fn key_of((group, partition): Place) -> [DatumWithOid<'static>; 2] {
+    [(group.0 as i64).into(), i32::from(partition.0).into()]
 }
 
 /// The condition of it, with the key as $1 and $2.
@@ -48,7 +56,7 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
 
 /// Makes tables like the parents, without indexes, anew.
 pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> Result<(), Report> {
-    discard(relocation)?;
+    discard(relocation.place())?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let (mut bytes, mut rows) = (0, Some(0));
     for leaf in leaves(relocation)? {
@@ -146,9 +154,9 @@ fn make_index(leaf: &Leaf, index: &Index) -> Result<(), Report> {
 }
 
 /// Drops what was copied.
-pub fn discard(relocation: &Relocation) -> Result<(), Report> {
+pub fn discard(place @ (group, partition): Place) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    for leaf in leaves(relocation)? {
+    for leaf in leaves_of(group, partition)? {
         if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
             evict_others(table)?;
             Spi::run(&format!("DROP TABLE {}", leaf.within(MOVING_SCHEMA)))?;
@@ -160,7 +168,7 @@ pub fn discard(relocation: &Relocation) -> Result<(), Report> {
              SET snapshot = NULL, applied = NULL, is_indexed = false, rows_copied = NULL, behind = NULL
              WHERE {IS_IT}"
         ),
-        &key(relocation),
+        &key_of(place),
     )?)
 }
 

@@ -8,6 +8,7 @@ mod catch_up;
 mod copy;
 mod destination;
 mod driver;
+pub mod leftovers;
 mod lost;
 mod obstacles;
 mod old_snapshots;

@@ -8,10 +8,11 @@ use cluster::rebalance::{
 use cluster::sharding::LEAF_SCHEMA;
 use pgrx::prelude::*;
 
+use super::leftovers::Place;
 use crate::catalog::{ActingAs, plans};
 use crate::compat;
 use crate::copies::{
-    Leaf, create_slot, drop_slot, find, has_generated, identify, leaves, lock_leftovers,
+    Leaf, create_slot, drop_slot, find, has_generated, identify, leaves, leaves_of, lock_leftovers,
     tell_rows_apart, wait_for_running_transactions,
 };
 use crate::replicas::holders_of;
@@ -66,7 +67,7 @@ pub fn publish(relocation: &Relocation) -> Result<(), Report> {
 }
 
 /// Whoever wants a leaf waits behind this transaction while it waits for a lock.
-fn bound_locks() -> Result<(), Report> {
+pub fn bound_locks() -> Result<(), Report> {
     let milliseconds = settings::move_lock_timeout();
     Ok(Spi::run(&format!("SET LOCAL lock_timeout = '{milliseconds}ms'"))?)
 }
@@ -183,14 +184,13 @@ fn forward(slot: &str, applied: &str) -> Result<Lsn, Report> {
 
 /// Removes publication and slot, and the replica identity of the leaves that are
 /// still here.
-pub fn clean_up(relocation: &Relocation) -> Result<(), Report> {
+pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let name = relocation.name();
-    bound_locks()?;
+    let name = Relocation::name_of(place);
     lock_leftovers();
     drop_slot(&name)?;
     Spi::run(&format!("DROP PUBLICATION IF EXISTS {name}"))?;
-    for leaf in leaves(relocation)? {
+    for leaf in leaves_of(group, partition)? {
         let is_full = Spi::get_one_with_args::<bool>(
             "SELECT relreplident OPERATOR(pg_catalog.=) 'f' FROM pg_catalog.pg_class
              WHERE oid OPERATOR(pg_catalog.=) $1",

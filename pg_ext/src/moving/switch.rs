@@ -9,6 +9,7 @@
 
 use cluster::NodeId;
 use cluster::ddl::DroppedReplicas;
+use cluster::jobs::JobId;
 use cluster::rebalance::{MoveCommand, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
 use pgrx::prelude::*;
@@ -21,6 +22,7 @@ use crate::copies::{
 };
 use crate::ddl::{Flip, OwnWork, RowTriggers, enforce_from_now_on};
 use crate::membership::my_identity;
+use crate::recovery::confirmed_metadata;
 use crate::report::Report;
 use crate::{replicas, schema_change, subparts};
 
@@ -82,20 +84,32 @@ fn register(relocation: &Relocation) -> Result<(), Report> {
         ],
     )?;
     match other {
-        Some(job) if job != relocation.job => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
-            format!(
-                "partition {} of group {} is being moved already",
-                relocation.partition, relocation.group
-            ),
-        )
-        .detail(format!("Job {job} does it."))),
+        Some(job) if job != relocation.job => Err(registered_by(JobId(job as u64), relocation)?),
         _ if relocation.stays => Ok(Spi::run_with_args(
             &format!("UPDATE shardman.move SET stays = true WHERE {IS_IT}"),
             &key(relocation),
         )?),
         _ => Ok(()),
     }
+}
+
+/// The refusal of a second job for a partition. It passes if the first one is over, since this node is
+/// about to clear its row away.
+fn registered_by(other: JobId, relocation: &Relocation) -> Result<Report, Report> {
+    let Relocation { group, partition, .. } = relocation;
+    if confirmed_metadata()?.jobs().has_ended(other) {
+        return Ok(Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            format!(
+                "what job {other} has left of partition {partition} of group {group} is not cleared away yet"
+            ),
+        ));
+    }
+    Ok(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+        format!("partition {partition} of group {group} is being moved already"),
+    )
+    .detail(format!("Job {other} does it.")))
 }
 
 fn forget(relocation: &Relocation) -> Result<(), Report> {

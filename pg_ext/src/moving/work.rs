@@ -53,9 +53,11 @@ fn run(work: &str) -> Result<String, Report> {
         }
         MoveWork::HoldersOfLocks(relocation) => json(&obstacles::holders_of_locks(&relocation)?),
         MoveWork::OldTransactions => json(&obstacles::old_transactions()?),
-        MoveWork::Discard(relocation) => nothing(destination::discard(&relocation)),
+        MoveWork::Discard(relocation) => nothing(destination::discard(relocation.place())),
         MoveWork::CleanUp(relocation) => {
-            nothing(source::clean_up(&relocation).and_then(|()| destination::discard(&relocation)))
+            source::bound_locks()?;
+            source::clean_up(relocation.place())?;
+            nothing(destination::discard(relocation.place()))
         }
         MoveWork::NameStream(_) => json(&replicas::own_stream()?),
         MoveWork::OpenStream { name } => nothing(replicas::publish(&name)),

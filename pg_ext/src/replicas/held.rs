@@ -12,7 +12,7 @@ use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, find_catalog, plans, registry};
-use crate::copies::{Leaf, find, leaves, leaves_of, lock_leftovers};
+use crate::copies::{Leaf, find, leaves, leaves_of};
 use crate::ddl::{OwnWork, run_generated};
 use crate::report::Report;
 
@@ -322,7 +322,6 @@ pub fn sweep() -> Result<(), Report> {
            AND relnamespace OPERATOR(pg_catalog.=) $1::pg_catalog.regnamespace",
         &[REPLICA_SCHEMA.into()],
     )?;
-    sweep_moving()?;
     Spi::run(
         "DELETE FROM shardman.replica_level AS l
          WHERE NOT EXISTS (SELECT FROM shardman.placement AS p WHERE p.group_id OPERATOR(pg_catalog.=) l.group_id)",
@@ -340,33 +339,6 @@ pub fn sweep() -> Result<(), Report> {
         ))?;
     }
     Ok(())
-}
-
-/// Clears away what is here of copies that nobody makes any more: this node was away when the job
-/// ended, or the table was dropped meanwhile.
-fn sweep_moving() -> Result<(), Report> {
-    run_generated(&format!(
-        "SELECT pg_catalog.format('DROP TABLE {MOVING_SCHEMA}.%I', relname) FROM pg_catalog.pg_class
-         WHERE relkind OPERATOR(pg_catalog.=) 'r'
-           AND relnamespace OPERATOR(pg_catalog.=) '{MOVING_SCHEMA}'::pg_catalog.regnamespace
-           AND NOT EXISTS (SELECT FROM shardman.sharded_table
-                           WHERE pg_catalog.starts_with(relname::pg_catalog.text, pg_catalog.concat('shard_', table_id, '_')))"
-    ))?;
-    lock_leftovers();
-    Spi::run(&format!(
-        "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
-         WHERE pg_catalog.starts_with(slot_name::pg_catalog.text, '{0}') AND NOT active
-           AND NOT EXISTS (SELECT FROM shardman.move
-                           WHERE slot_name OPERATOR(pg_catalog.=) pg_catalog.concat('{0}', group_id, '_', pnum)::pg_catalog.name)",
-        Relocation::PREFIX
-    ))?;
-    run_generated(&format!(
-        "SELECT pg_catalog.format('DROP PUBLICATION %I', pubname) FROM pg_catalog.pg_publication
-         WHERE pg_catalog.starts_with(pubname::pg_catalog.text, '{0}')
-           AND NOT EXISTS (SELECT FROM shardman.move
-                           WHERE pubname OPERATOR(pg_catalog.=) pg_catalog.concat('{0}', group_id, '_', pnum)::pg_catalog.name)",
-        Relocation::PREFIX
-    ))
 }
 
 /// The tables of a replica, and what they are replicas of.

@@ -184,3 +184,13 @@ fn only_so_many_ended_jobs_are_remembered() {
     assert_eq!(jobs.all().count(), KEPT + 1);
     assert!(jobs.get(ONE).is_some() && jobs.get(JobId(2)).is_none());
 }
+
+#[test]
+fn a_job_has_ended_when_it_is_over_or_forgotten() {
+    let mut jobs = claimed();
+    assert!([0, 1, 2].iter().all(|id| !jobs.has_ended(JobId(*id))));
+    finish(&mut jobs, 1).expect("finished");
+    assert!(jobs.has_ended(ONE));
+    jobs.forget_old(0);
+    assert!(jobs.has_ended(ONE) && !jobs.has_ended(JobId(2)));
+}

@@ -86,6 +86,16 @@ impl Kind for CreateIndex {
         Ok(Next::Finished(String::new()))
     }
 
+    /// What became part of the parent's index is no more ours.
+    fn indexes_left(&self, id: JobId) -> Result<Vec<LooseIndex>, Report> {
+        let (suffix, on_copy) = (index_suffix(id), index_name(id, self.0.table, None));
+        let is_built = |index: &LooseIndex| match index.is_of_leaf() {
+            true => index.name.ends_with(&suffix),
+            false => index.name == on_copy,
+        };
+        Ok(loose_indexes_of(self.0.table)?.into_iter().filter(is_built).collect())
+    }
+
     fn task(&self, tasking: &Tasking) -> Result<String, Report> {
         match tasking.what.as_str() {
             BUILD => self.build(tasking),
@@ -138,18 +148,9 @@ impl CreateIndex {
         ))
     }
 
-    /// What became part of the parent's index is no more ours.
     fn drop_built(&self, id: JobId) -> Result<String, Report> {
-        let (suffix, on_copy) = (index_suffix(id), index_name(id, self.0.table, None));
-        let is_built = |index: &&LooseIndex| match index.is_of_leaf() {
-            true => index.name.ends_with(&suffix),
-            false => index.name == on_copy,
-        };
-        let built = loose_indexes_of(self.0.table)?;
-        let built: Vec<_> = built.iter().filter(is_built).collect();
-        for index in &built {
-            drop_loose_index(index)?;
-        }
+        let built = self.indexes_left(id)?;
+        built.iter().try_for_each(drop_loose_index)?;
         Ok(format!("dropped from {} partitions", built.len()))
     }
 

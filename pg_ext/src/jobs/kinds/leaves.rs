@@ -75,6 +75,11 @@ pub struct LooseIndex {
 }
 
 impl LooseIndex {
+    /// Its name, qualified and quoted.
+    pub fn qualified(&self) -> String {
+        format!("{}.{}", quote_identifier(&self.schema), quote_identifier(&self.name))
+    }
+
     /// Whether it belongs to a leaf, where users have no indexes of their own.
     pub fn is_of_leaf(&self) -> bool {
         [LEAF_SCHEMA, REPLICA_SCHEMA].contains(&self.schema.as_str())
@@ -131,8 +136,7 @@ pub fn leaf_indexes_of(index: &str) -> Result<Vec<String>, Report> {
 
 /// Drops such an index, whatever state it is in.
 pub fn drop_loose_index(index: &LooseIndex) -> Result<(), Report> {
-    let (schema, name) = (quote_identifier(&index.schema), quote_identifier(&index.name));
-    top_level::run(&format!("DROP INDEX CONCURRENTLY IF EXISTS {schema}.{name}"))
+    top_level::run(&format!("DROP INDEX CONCURRENTLY IF EXISTS {}", index.qualified()))
 }
 
 fn rows(query: &str, table: i64) -> Result<Vec<(String, String)>, Report> {

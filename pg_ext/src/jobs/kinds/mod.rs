@@ -20,6 +20,7 @@ mod tablespace;
 use cluster::jobs::JobKind;
 use cluster::rebalance::Pin;
 
+pub use leaves::LooseIndex;
 pub use remove_node::check_empty;
 pub use switch::{give_up_locks_soon, role_of, run_as};
 

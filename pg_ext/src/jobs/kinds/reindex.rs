@@ -2,9 +2,12 @@
 //! does its own leaves, one after the other, or its copy.
 
 use cluster::TableId;
+use cluster::jobs::JobId;
 use cluster::sharding::quote_identifier;
 
-use super::leaves::{copy_of, drop_loose_index, leaf_indexes_of, leaves_of, loose_indexes_of};
+use super::leaves::{
+    LooseIndex, copy_of, drop_loose_index, leaf_indexes_of, leaves_of, loose_indexes_of,
+};
 use crate::jobs::driving::Driving;
 use crate::jobs::kind::{Kind, Next, Tasking};
 use crate::jobs::top_level;
@@ -35,8 +38,17 @@ impl Kind for Reindex {
         Ok(Next::Finished(String::new()))
     }
 
+    /// What an interrupted rebuild has left.
+    fn indexes_left(&self, _job: JobId) -> Result<Vec<LooseIndex>, Report> {
+        let is_transient = |index: &LooseIndex| {
+            let stem = index.name.trim_end_matches(|c: char| c.is_ascii_digit());
+            !index.is_valid && TRANSIENT.iter().any(|suffix| stem.ends_with(suffix))
+        };
+        Ok(loose_indexes_of(self.table)?.into_iter().filter(is_transient).collect())
+    }
+
     fn task(&self, tasking: &Tasking) -> Result<String, Report> {
-        self.drop_transient()?;
+        self.indexes_left(tasking.job.id)?.iter().try_for_each(drop_loose_index)?;
         match tasking.what.as_str() {
             REBUILD => self.rebuild(tasking),
             DROP => Ok(String::new()),
@@ -68,16 +80,5 @@ impl Reindex {
             top_level::run(statement)?;
         }
         Ok(format!("{0} of {0} partitions", statements.len()))
-    }
-
-    /// What an interrupted rebuild has left.
-    fn drop_transient(&self) -> Result<(), Report> {
-        for index in loose_indexes_of(self.table)? {
-            let stem = index.name.trim_end_matches(|c: char| c.is_ascii_digit());
-            if !index.is_valid && TRANSIENT.iter().any(|suffix| stem.ends_with(suffix)) {
-                drop_loose_index(&index)?;
-            }
-        }
-        Ok(())
     }
 }

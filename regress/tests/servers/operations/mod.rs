@@ -8,6 +8,7 @@ mod credential;
 mod failover;
 mod few_workers;
 mod incomplete_replicas;
+mod leftovers;
 mod long_paths;
 pub mod lost_disk;
 mod newcomers;
