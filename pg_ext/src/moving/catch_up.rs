@@ -89,7 +89,7 @@ fn state(relocation: &Relocation) -> Result<(String, Lsn), Report> {
              WHERE {IS_IT} FOR UPDATE"
         );
         let mut rows = client.update(&query, None, &key(relocation))?;
-        let row = rows.next().ok_or_else(|| damaged("move"))?;
+        let row = rows.next().ok_or_else(|| taken_back(relocation))?;
         let snapshot = row.get::<String>(1)?.ok_or_else(|| damaged("snapshot"))?;
         let applied = row.get::<String>(2)?.unwrap_or_default();
         Ok((snapshot, applied.parse().map_err(|()| damaged("position"))?))
@@ -178,6 +178,16 @@ fn read(row: &[Option<String>]) -> Result<Change, Report> {
 
 fn malformed(error: Malformed) -> Report {
     damaged("change").detail(error.to_string())
+}
+
+/// A change of the tables takes the registration of a replica's job away, which then begins anew.
+fn taken_back(Relocation { group, partition, .. }: &Relocation) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!(
+            "the tables were changed while partition {partition} of group {group} was being copied"
+        ),
+    )
 }
 
 fn damaged(what: &str) -> Report {

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use super::destination::{IS_IT, key};
 use super::pause::Pause;
+use super::refuse::group_is_gone;
 use super::switch;
 use crate::catalog::{Member, forget_registry, registry};
 use crate::copies::sleep;
@@ -153,12 +154,7 @@ impl<'a> Driver<'a> {
             let registry = registry()?;
             let placement = registry.placement(relocation.group).unwrap_or_default();
             let at = placement.get(usize::from(relocation.partition.0)).copied();
-            let at = at.ok_or_else(|| {
-                Report::new(
-                    PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
-                    format!("colocation group {} does not exist any more", relocation.group),
-                )
-            })?;
+            let at = at.ok_or_else(|| group_is_gone(relocation.group))?;
             let [group, partition] = key(&relocation);
             let is_registered = Spi::get_one_with_args::<bool>(
                 &format!(

@@ -49,6 +49,14 @@ pub fn not_while_moving(group: TableId, message: &str) -> Result<(), Report> {
     Err(in_use(message, &format!("Job {job} is moving its partition {partition} to another node.")))
 }
 
+/// For a job whose tables were dropped or redistributed.
+pub fn group_is_gone(group: TableId) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+        format!("colocation group {group} does not exist any more"),
+    )
+}
+
 fn in_use(message: &str, detail: &str) -> Report {
     Report::new(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, message)
         .detail(detail)

@@ -9,6 +9,7 @@ use cluster::sharding::LEAF_SCHEMA;
 use pgrx::prelude::*;
 
 use super::leftovers::Place;
+use super::refuse::group_is_gone;
 use crate::catalog::{ActingAs, plans};
 use crate::compat;
 use crate::copies::{
@@ -52,6 +53,9 @@ pub fn publish(relocation: &Relocation) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     bound_locks()?;
     let leaves = leaves(relocation)?;
+    if leaves.is_empty() {
+        return Err(group_is_gone(relocation.group));
+    }
     leaves.iter().try_for_each(tell_rows_apart)?;
     let names: Vec<_> = leaves.iter().map(|leaf| leaf.within(LEAF_SCHEMA)).collect();
     let mut options = "";

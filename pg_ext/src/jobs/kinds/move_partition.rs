@@ -6,8 +6,10 @@ use cluster::{NodeId, PartitionNumber, TableId};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
+use crate::ddl::lock_ddl;
 use crate::jobs::driving::Driving;
 use crate::jobs::in_transaction;
+use crate::jobs::is_passing;
 use crate::jobs::kind::{Kind, Next};
 use crate::moving::{Driver, abandon};
 use crate::replicas;
@@ -50,6 +52,14 @@ impl MovePartition {
         })
     }
 
+    fn is_group_gone(&self) -> Result<bool, Report> {
+        in_transaction(|| {
+            // Another node may have committed the change before this one.
+            lock_ddl()?;
+            Ok(registry()?.placement(self.group).is_none())
+        })
+    }
+
     fn relocation(&self, driving: &Driving) -> Relocation {
         Relocation {
             job: driving.job().id.0 as i64,
@@ -83,7 +93,13 @@ impl Kind for MovePartition {
                 ));
             }
             None => {
-                if !Driver::begin(relocation, &mut |word| driving.tell(word))?.run()? {
+                let done = Driver::begin(relocation, &mut |word| driving.tell(word))?.run();
+                // Whichever step has missed the tables: the next one finds that no replica is wanted.
+                let is_failure = done.as_ref().is_err_and(|report| !is_passing(report));
+                if is_failure && self.stays && self.is_group_gone()? {
+                    return Ok(Next::Again);
+                }
+                if !done? {
                     return Ok(Next::Again);
                 }
             }

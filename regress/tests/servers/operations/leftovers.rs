@@ -94,3 +94,41 @@ fn an_index_build_that_was_canceled_without_a_node_leaves_nothing_there() -> any
     wait_until(&admin, "status = 'canceled' FROM shardman.cmd_log")?;
     wait_until(&bring_back(&cluster)?, &format!("count(*) = 0 {indexes}"))
 }
+
+#[test]
+fn work_for_a_replica_says_that_its_tables_are_gone() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let admin = cluster.superuser(1)?;
+    let relocation =
+        r#""job": 1, "group": 7, "partition": 0, "source": 1, "destination": 2, "stays": true"#;
+    for (work, message) in [
+        (format!(r#""publish", {relocation}"#), "colocation group 7 does not exist any more"),
+        (
+            format!(r#""catch_up", "relocation": {{{relocation}}}, "is_last": false"#),
+            "the tables were changed while partition 0 of group 7 was being copied",
+        ),
+    ] {
+        let error =
+            admin.failure(&format!(r#"SELECT shardman.move_work('{{"work": {work}}}')"#))?;
+        ensure!(error.message() == message, "{error:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_replica_whose_table_is_dropped_meanwhile_is_no_failure() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (owner, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    owner.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2)")?;
+    // The slot waits for this transaction.
+    let old = cluster.session(1)?;
+    old.run("BEGIN; SELECT pg_current_xact_id()")?;
+    let job = admin.integer(
+        "SELECT shardman.create_replica(part_name, 2) FROM shardman.parts WHERE node_id = 1",
+    )?;
+    wait_until(&admin, "count(*) = 1 FROM pg_replication_slots")?;
+    owner.run("DROP TABLE t")?;
+    old.run("COMMIT")?;
+    jobs::succeeded(&cluster, job)?;
+    wait_until(&admin, "count(*) = 0 FROM shardman.leftovers()")
+}
