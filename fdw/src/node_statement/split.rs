@@ -212,7 +212,9 @@ unsafe fn split_alone(
         let lacks_key = gathered.is_some() && clauses.has(Clause::FunctionalDependency);
         // One that is made to be run by each node.
         let is_whole = (apart.is_whole() && !lacks_key) || q.querySource == FROM_PARAMETERS;
-        if is_whole || is_plain {
+        // PostgreSQL calls set-returning functions after it has sorted and applied DISTINCT ON.
+        let expands_sorted_rows = q.hasTargetSRFs && (q.hasDistinctOn || !q.sortClause.is_null());
+        if (is_whole || is_plain) && !expands_sorted_rows {
             let whole = finish(whole(query, is_whole), &whereabouts);
             if whole.is_ok() || !is_plain && !is_grouped {
                 return whole.map(Some);

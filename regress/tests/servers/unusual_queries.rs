@@ -35,6 +35,9 @@ const QUERIES: &[&str] = &[
     "SELECT DISTINCT unnest(tags) t FROM {a} ORDER BY 1",
     "SELECT DISTINCT ON (k) k, unnest(tags) t FROM {a} ORDER BY 1, 2 LIMIT 4",
     "SELECT k, generate_series(1, g % 3) s FROM {a} ORDER BY s DESC, k LIMIT 5",
+    // Sets that are expanded after the rows were sorted.
+    "SELECT DISTINCT ON (g) g, k, unnest(ARRAY[k, -k]) FROM {a} ORDER BY g, k DESC",
+    "SELECT g, generate_series(1, 3) FROM {a} ORDER BY g LIMIT 20 OFFSET 2",
     // Tables that are not kept together.
     "SELECT count(*) FROM here h LEFT JOIN (SELECT k, count(*) FROM {a} GROUP BY k) q ON q.k = h.i
      WHERE q.k IS NULL",
