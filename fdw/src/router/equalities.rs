@@ -11,7 +11,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
 use super::column_ref::ColumnRef;
-use super::levels::Levels;
+use super::levels::{Levels, Role};
 use crate::backend::cells;
 use crate::compat::{self, Clause, Clauses};
 use crate::error::Refusal;
@@ -152,6 +152,10 @@ impl Equalities<'_> {
                             // No value: rows with others stay.
                             self.pins.truncate(known.0);
                             self.lists.truncate(known.1);
+                            // Nor a value of a row around it, to which the left side may be tied.
+                            if self.may_see_outer_rows() {
+                                self.links.truncate(known.2);
+                            }
                             self.keep_links_across(known.2, &entries_of(right));
                         }
                         _ => return Err(Refusal::not_supported("it contains a full join")),
@@ -161,6 +165,21 @@ impl Equalities<'_> {
                 _ => Err(Refusal::not_supported("its FROM contains more than tables and joins")),
             }
         }
+    }
+
+    /// Whether something in the FROM of the query at hand may refer to a row outside of its join.
+    fn may_see_outer_rows(&self) -> bool {
+        let levels = self.levels;
+        let mut around = std::iter::successors(Some(self.level), |at| levels.level(*at).outer);
+        around.any(|at| {
+            let level = levels.level(at);
+            // SAFETY: the statement lives, and its range tables hold RangeTblEntry nodes.
+            let has_lateral = unsafe {
+                cells::<pg_sys::RangeTblEntry>((*level.query).rtable)
+                    .any(|entry| (*entry).lateral && !(*entry).subquery.is_null())
+            };
+            has_lateral || level.role == Role::Expression
+        })
     }
 
     /// Keeps, of the links of a full join's condition (those from `first` on), one for each column of

@@ -49,6 +49,10 @@ const LEVELS: &[&str] = &[
     "SELECT id, (SELECT count(o.k) FROM generate_series(1, w.id) s LEFT JOIN {o} o ON o.g = s) FROM wish w ORDER BY 1",
     "SELECT id, (SELECT count(*) FROM tag t WHERE t.grp = w.id AND EXISTS (SELECT FROM {o} o WHERE o.g = t.id))
      FROM wish w ORDER BY 1",
+    // A full join keeps all rows of one side, though the other one is tied to an outer row.
+    "SELECT k, (SELECT count(*) FROM (SELECT k FROM line WHERE k = o.k) s FULL JOIN line t ON s.k = t.k) FROM {o} o ORDER BY 1",
+    "SELECT count(*) FROM {o} o, LATERAL (SELECT k FROM line WHERE k = o.k) s FULL JOIN line t ON s.k = t.k",
+    "SELECT k FROM {o} o WHERE EXISTS (SELECT FROM tag FULL JOIN line t ON id = t.k AND t.k = o.k WHERE t.pos = o.k) ORDER BY 1",
     // A column of the outer query beside an aggregate.
     "SELECT id, (SELECT max(k) + t.grp FROM {o} o WHERE o.g = t.id) FROM tag t ORDER BY 1",
     "SELECT k FROM {o} o WHERE 50 < (SELECT max(pos) + o.k FROM line WHERE pos = o.g * 10) ORDER BY 1",
