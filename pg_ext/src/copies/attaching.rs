@@ -5,9 +5,10 @@ use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REPLICA_SCHEMA, qu
 use pgrx::pg_sys::AsPgCStr;
 use pgrx::prelude::*;
 
+use super::checks;
 use super::leaves::{Leaf, find};
 use crate::catalog::{plans, qualified_name};
-use crate::ddl::{Flip, run_generated};
+use crate::ddl::Flip;
 use crate::lists::text;
 use crate::report::Report;
 
@@ -45,7 +46,7 @@ impl Bound {
         Spi::run(&format!(
             "ALTER TABLE {table} ADD CONSTRAINT {BOUND} CHECK ({condition}) NOT VALID"
         ))?;
-        add_missing_checks(*parent, copy)?;
+        checks::add_missing(*parent, copy)?;
         // Also those that were validated on the partition since the copy has them.
         Spi::run_with_args(
             "UPDATE pg_catalog.pg_constraint SET convalidated = true
@@ -65,24 +66,6 @@ impl Bound {
         flip.back()?;
         Ok(Spi::run(&format!("ALTER TABLE {table} DROP CONSTRAINT {BOUND}"))?)
     }
-}
-
-/// Those that were NOT VALID when the copy was made.
-fn add_missing_checks(parent: pg_sys::Oid, copy: pg_sys::Oid) -> Result<(), Report> {
-    let (parent, copy) = (parent.to_u32(), copy.to_u32());
-    run_generated(&format!(
-        "SELECT pg_catalog.format('ALTER TABLE %s ADD CONSTRAINT %I %s %s', {copy}::pg_catalog.regclass, k.conname,
-                                  pg_catalog.pg_get_constraintdef(k.oid), CASE WHEN k.convalidated THEN 'NOT VALID' END)
-         FROM pg_catalog.pg_constraint AS k
-              LEFT JOIN pg_catalog.pg_attribute AS a ON (a.attrelid, a.attnum) OPERATOR(pg_catalog.=) (k.conrelid, k.conkey[1])
-         WHERE k.conrelid OPERATOR(pg_catalog.=) {parent}
-           AND CASE k.contype
-                   WHEN 'c' THEN k.conname OPERATOR(pg_catalog.<>) ALL (
-                       SELECT conname FROM pg_catalog.pg_constraint WHERE conrelid OPERATOR(pg_catalog.=) {copy})
-                   WHEN 'n' THEN a.attname OPERATOR(pg_catalog.<>) ALL (
-                       SELECT attname FROM pg_catalog.pg_attribute WHERE attrelid OPERATOR(pg_catalog.=) {copy} AND attnotnull)
-               END"
-    ))
 }
 
 /// Before a copy goes to the schema of leaves. PostgreSQL shortens the names that it chooses for indexes,

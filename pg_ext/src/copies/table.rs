@@ -2,11 +2,11 @@
 
 use cluster::sharding::{LeafName, subpart_statement};
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::attaching::rename_array_type;
-use super::leaves::{Leaf, owner_of, role_name};
-use crate::ddl::{run_generated, tablespace_clause};
+use super::checks;
+use super::leaves::{Leaf, find, owner_of, role_name};
+use crate::ddl::tablespace_clause;
 use crate::report::Report;
 use crate::subparts;
 
@@ -25,13 +25,7 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         tablespace_clause(leaf.parent)
     ))?;
     rename_array_type(leaf, schema)?;
-    // Rows may come that these would refuse. The copy gets them when it is attached.
-    run_generated(&format!(
-        "SELECT pg_catalog.format('ALTER TABLE %s DROP CONSTRAINT %I', {}, conname) FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) {} AND contype OPERATOR(pg_catalog.=) ANY ('{{c,n}}') AND NOT convalidated",
-        quote_literal(&name),
-        leaf.parent.to_u32()
-    ))?;
+    find(schema, &leaf.name).map_or(Ok(()), |copy| checks::drop_refusing(leaf.parent, copy))?;
     if let (Some(level), Some(own)) = (&level, LeafName::parse(&leaf.name)) {
         // Nobody gets to them but by way of the leaf: they are where they will stay.
         for subpart in &level.subparts {

@@ -13,7 +13,8 @@ use super::held::{self, Held};
 use super::{progress, publishing, receiver};
 use crate::catalog::{ActingAs, find_catalog, plans, qualified_name, registry};
 use crate::copies::{
-    Bound, Leaf, find, has_key, leaf_of, make_finder, make_like_parent, owner_of, sleep,
+    Bound, Leaf, drop_refusing_checks, find, has_key, leaf_of, make_finder, make_like_parent,
+    owner_of, sleep,
 };
 use crate::ddl::{OwnWork, RowTriggers, SchemaRights, run_generated};
 use crate::report::Report;
@@ -64,8 +65,9 @@ impl Following {
     pub fn detach(&self) -> Result<(), Report> {
         let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
         self.replicas.iter().try_for_each(|(replica, _)| {
-            let (parent, replica) = (qualified_name(self.parent), qualified_name(*replica));
-            Ok(Spi::run(&format!("ALTER TABLE {parent} DETACH PARTITION {replica}"))?)
+            let (parent, name) = (qualified_name(self.parent), qualified_name(*replica));
+            Spi::run(&format!("ALTER TABLE {parent} DETACH PARTITION {name}"))?;
+            drop_refusing_checks(self.parent, *replica)
         })
     }
 }

@@ -3,6 +3,7 @@
 mod altered_replicas;
 mod backups;
 mod bank;
+mod checked_rows;
 mod copies;
 mod credential;
 mod failover;

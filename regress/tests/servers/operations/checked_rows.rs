@@ -1,0 +1,40 @@
+//! A row that its partition has accepted is not checked again by a copy.
+
+use regress::TestCluster;
+
+use super::lost_disk::{LostDisk, are_equal, have_replicas};
+
+#[test]
+fn checks_that_depend_on_the_session_stop_no_replica_move_or_failover() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let all = [cluster.session(1)?, cluster.session(2)?, cluster.session(3)?];
+    let (one, nodes) = (&all[0], all.each_ref());
+    // The second constraint has another form when it is printed and read again.
+    one.run(
+        "SET TimeZone = 'Asia/Kolkata';
+         CREATE TABLE t (gone int, id int PRIMARY KEY, at timestamptz CONSTRAINT midnight CHECK (extract(hour FROM at) = 0),
+                         kind varchar CHECK (kind IN ('a', 'b') OR at > now()))
+             WITH (distributed_by = 'id', num_parts = 3);
+         ALTER TABLE t DROP gone;
+         INSERT INTO t SELECT g, '2020-01-01', 'a' FROM generate_series(1, 12) AS g",
+    )?;
+    let admin = cluster.superuser(1)?;
+    let moved = admin.value(
+        "SELECT shardman.wait_cmd(shardman.move_part(part_name, 1)) FROM shardman.parts WHERE node_id = 2",
+    )?;
+    assert_eq!(moved, "success");
+    admin.run("SELECT shardman.set_replevel('t', 1)")?;
+    have_replicas(&nodes)?;
+    one.run("ALTER TABLE t ADD note text")?;
+    one.run("INSERT INTO t SELECT g, '2020-01-01', 'b' FROM generate_series(13, 24) AS g")?;
+    are_equal(&nodes)?;
+
+    let _lost = LostDisk::of(&cluster, 3)?;
+    assert_eq!(one.integer("SELECT count(*) FROM t")?, 24);
+    for id in 1..=24 {
+        let refused =
+            one.failure(&format!("UPDATE t SET at = '2020-01-01 12:00' WHERE id = {id}"))?;
+        assert_eq!(refused.constraint(), Some("midnight"), "{refused:?}");
+    }
+    Ok(())
+}
