@@ -11,7 +11,7 @@ use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use crate::{
     advisory, gate, hooks, lasting_user, node_session, passing_errors, postmaster_death,
-    references, replicated, row_log, schema_change, sequence, snapshot, standby,
+    references, replicas, replicated, row_log, schema_change, sequence, snapshot, standby,
     statement_snapshot, triggers, unique,
 };
 
@@ -23,7 +23,7 @@ type PartStep = unsafe extern "C-unwind" fn(
     *mut c_void,
 );
 
-const AT_TRANSACTION: [Step; 20] = [
+const AT_TRANSACTION: [Step; 21] = [
     // Writes what deferred triggers have left to be written, before anything else looks.
     unique::at_transaction,
     // Likewise; then it looks at other nodes for what deferred foreign keys need.
@@ -33,6 +33,8 @@ const AT_TRANSACTION: [Step; 20] = [
     statement_snapshot::at_transaction,
     // Refuses what the isolation level does not allow, before anything is prepared.
     snapshot::at_transaction,
+    // Refuses a user's PREPARE TRANSACTION that a failover would lose.
+    replicas::check_prepare,
     // Refuses a commit whose advisory lock is lost. All writes are done, and nothing is prepared.
     advisory::at_transaction,
     // After the commit: what others are told next must outlive this server.

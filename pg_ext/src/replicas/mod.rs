@@ -19,6 +19,7 @@ mod keeping;
 mod launcher;
 mod leases;
 mod output;
+mod prepared;
 mod progress;
 mod publishing;
 mod reading;
@@ -40,6 +41,7 @@ pub use held::{adopt, are_possible, complete, drop_all, note_change};
 pub use keeping::{Keeper, levels, want};
 pub use launcher::Launcher;
 pub use leases::{LEASES, watch as watch_lease};
+pub use prepared::at_transaction as check_prepare;
 pub use progress::{PROGRESS, are_received};
 pub use publishing::{
     add, decisions, hold, holder_of, holders_of, keep_changes, late_holders, name_of, publish,

@@ -50,6 +50,26 @@ fn prepare_transaction_is_refused_and_leaves_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_transaction_that_has_used_a_table_with_replicas_cannot_be_prepared() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE guarded (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 1, replicas = 1)",
+    )?;
+    let owner = cluster.session(1)?.integer("SELECT node_id FROM shardman.parts")?;
+    let session = cluster.session(cluster.node_with_id(owner)?)?;
+    for statement in ["INSERT INTO guarded VALUES (1)", "TABLE guarded"] {
+        session.run(&format!("BEGIN; {statement}"))?;
+        let refused = session.failure("PREPARE TRANSACTION 'by hand'")?;
+        assert!(refused.detail().is_some_and(|it| it.contains("has replicas")), "{refused:?}");
+    }
+    session.run("CREATE TABLE here (i int); BEGIN; INSERT INTO here VALUES (1)")?;
+    session.run("PREPARE TRANSACTION 'by hand'")?;
+    session.run("COMMIT PREPARED 'by hand'")?;
+    assert_eq!(session.integer("SELECT count(*) FROM guarded")?, 0);
+    Ok(())
+}
+
+#[test]
 fn temporary_tables_stay_on_the_coordinator() -> anyhow::Result<()> {
     let (cluster, session) = cluster()?;
     session.run(

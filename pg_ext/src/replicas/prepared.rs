@@ -1,0 +1,59 @@
+//! A user's PREPARE TRANSACTION is refused if the transaction has used a table with replicas.
+//!
+//! Replicas get a transaction when it commits, and a failover finishes only those that nodes have prepared. A user's
+//! would be committed later into partitions that no longer count, and its locks would keep the node from returning.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+
+use pgrx::prelude::*;
+
+use super::levels;
+use crate::catalog::{is_installed, printed_name, registry};
+use crate::compat::holds_lock;
+use crate::node_session::is_node_session;
+use crate::report::Report;
+
+/// A plain-old frame.
+pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+    if event == pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE {
+        // SAFETY: this event may raise, and this frame has nothing to drop.
+        unsafe { fdw::callback(|| Ok(check()?)) }
+    }
+}
+
+fn check() -> Result<(), Report> {
+    if !crate::in_cluster_database() || is_node_session() || !is_installed() {
+        return Ok(());
+    }
+    // SAFETY: guarded; the snapshot is popped below, or by the abort.
+    unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot()) };
+    let (registry, levels) = (registry()?, levels()?);
+    // SAFETY: the one pushed above.
+    unsafe { pg_sys::PopActiveSnapshot() };
+    let has_replicas = |group| levels.get(group).is_some_and(|count| *count > 0);
+    let mut tables = registry.tables().iter();
+    let Some(used) = tables.find(|it| has_replicas(&it.group_id) && is_locked(it.rel)) else {
+        return Ok(());
+    };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot PREPARE a transaction that has used table {}", printed_name(used.rel)),
+    )
+    .detail("The table has replicas, and a failover would lose the prepared transaction.")
+    .hint("Use COMMIT instead."))
+}
+
+/// Whether this transaction has a lock of any mode on a table.
+fn is_locked(rel: pg_sys::Oid) -> bool {
+    let tag = pg_sys::LOCKTAG {
+        // SAFETY: reads a variable of the backend.
+        locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
+        locktag_field2: rel.to_u32(),
+        locktag_type: pg_sys::LockTagType::LOCKTAG_RELATION as u8,
+        locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
+        ..pg_sys::LOCKTAG::default()
+    };
+    (pg_sys::AccessShareLock..=pg_sys::AccessExclusiveLock)
+        .any(|mode| holds_lock(&tag, mode as i32))
+}
