@@ -8,6 +8,7 @@ use cluster::sharding::LEAF_SCHEMA;
 use cluster::txn::GateRequest;
 use pgrx::prelude::*;
 
+use super::leaf_rights::CreatedLeaf;
 use super::meaning::set as set_setting;
 use super::only::WholeTable;
 use super::step::{Finish, Received, Step};
@@ -83,8 +84,12 @@ unsafe fn decide(
     if aborted || OwnWork::is_going_on() {
         // SAFETY: the caller's.
         let ordinary = if aborted { None } else { unsafe { create_table::without_options(pstmt) } };
-        let run = |statement| Step::Run { statement, finish: None };
-        return Ok(ordinary.map_or(Step::Pass, run));
+        // SAFETY: the caller's.
+        let finish = unsafe { CreatedLeaf::of((*pstmt).utilityStmt) }.map(Finish::CreateLeaf);
+        return Ok(match (ordinary, finish) {
+            (None, None) => Step::Pass,
+            (statement, finish) => Step::Run { statement: statement.unwrap_or_default(), finish },
+        });
     }
     // In every database: roles are the server's.
     // SAFETY: the caller's.

@@ -20,7 +20,7 @@ use super::maintenance::{self, is_concurrent};
 use super::managed_role::concerns_managed_role;
 use super::meaning::{current_settings, set};
 use super::named_together::KeptTo;
-use super::needed::{TypeChange, bring_along, changes_needed, check_grantor};
+use super::needed::{TypeChange, bring_along, bring_objects, changes_needed, check_grantor};
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::one_value::{self, Received, Values};
@@ -293,6 +293,7 @@ unsafe fn carry(
                     let values = one_value::compute(node.cast(), query, rel);
                     values.of_each_node.first().map_or(Ok(()), |it| Err(it.refusal()))?;
                     here.carried.computed = values.computed;
+                    here.values.used = values.used;
                     here.carried.moved = tablespace::moved_by(node.cast());
                     let start = usize::try_from((*pstmt).stmt_location).unwrap_or(0);
                     let text = &here.carried.statement;
@@ -373,6 +374,7 @@ impl CarriedHere {
             if self.may_need_more {
                 bring_along(rel)?;
             }
+            bring_objects(&self.values.used)?;
         }
         reach::check_reached(self.table.as_slice())?;
         if let Some(password) = &self.password {

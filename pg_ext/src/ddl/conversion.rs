@@ -12,14 +12,15 @@ use cluster::sharding::{
     ForeignKeyDefinition, RequestedDistribution, SequenceDefinition, TableDefinition,
     quote_identifier,
 };
+use pgrx::PgRelation;
 use pgrx::prelude::*;
 
 use super::create_table::CreatedTable;
 use super::leaves::parent;
 use super::table_kind::is_upgraded;
 use super::{
-    OwnWork, attach, create_from_definition, foreign_keys, refuse_subscribed, sequences,
-    set_setting, share_used_sequences,
+    OwnWork, attach, create_from_definition, foreign_keys, note_switch, refuse_subscribed,
+    sequences, set_setting, share_used_sequences,
 };
 use crate::catalog::{
     ActingAs, future_definition_of_sequence, note_table_id, owned_sequences, plans, printed_name,
@@ -188,6 +189,10 @@ impl Change {
             attach(&bare)?;
         }
         peers::tell_all(&NodeCommand::CreateTable(bare))?;
+        // SAFETY: the transaction has locked the old table.
+        if unsafe { PgRelation::open(self.rel) }.rd_createSubid == 0 {
+            note_switch(&self.definition.qualified_name())?;
+        }
         self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))
     }
 

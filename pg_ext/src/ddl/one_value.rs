@@ -6,10 +6,11 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 
-use cluster::ddl::ComputedValue;
+use cluster::ddl::{ComputedValue, ObjectAddress};
 use cluster::sharding::quote_identifier;
 use fdw::compat::mutate_expression;
 use fdw::{TransmissionModes, is_stored_as_oid};
@@ -17,6 +18,7 @@ use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid}
 use pgrx::prelude::*;
 
 use super::fences::relation_of;
+use super::used_objects::add_used;
 use super::{OwnWork, same_value};
 use crate::catalog::qualified_name;
 use crate::compat::owns_relation;
@@ -36,6 +38,8 @@ pub struct Values {
     pub of_each_node: Vec<OfEachNode>,
     /// The columns whose values come from volatile functions, so that copies of a row get different ones.
     pub drawn: Vec<String>,
+    /// The objects of users that every node needs to compute them.
+    pub used: BTreeSet<ObjectAddress>,
 }
 
 impl Values {
@@ -95,6 +99,7 @@ pub unsafe fn compute(
             let Some(expression) = expression else { continue };
             let expression = with_all_arguments(expression, null_mut());
             let folded = fold(expression, null_mut());
+            add_used(folded, &mut values.used);
             let reason = same_value::why_not(folded);
             let of_each_node = reason.map(|reason| OfEachNode { column: name.clone(), reason });
             values.of_each_node.extend(of_each_node);

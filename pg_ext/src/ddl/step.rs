@@ -9,6 +9,7 @@ use super::deferral::Deferral;
 use super::distribute::FilledTable;
 use super::drop::DroppedObjects;
 use super::keyless::Keyless;
+use super::leaf_rights::CreatedLeaf;
 use super::maintenance::{self, MaintainedHere};
 use super::major_upgrade::Restored;
 use super::reach::Reach;
@@ -57,6 +58,8 @@ pub enum Finish {
     CreateTable(CreatedTable),
     /// Registration, other nodes.
     CreateReplicated(CreatedReplicated),
+    /// Default privileges are taken away.
+    CreateLeaf(CreatedLeaf),
     /// Other nodes.
     CreateIndex(CreatedIndex),
     /// Leaves, other nodes.
@@ -108,6 +111,7 @@ impl Finish {
                 rest.as_ref().map_or(Reach::ThisNode, |rest| rest.reach())
             }
             Finish::Copy(_)
+            | Finish::CreateLeaf(_)
             | Finish::Maintain(_)
             | Finish::EndMaintenance
             | Finish::Subscription(_)
@@ -123,6 +127,7 @@ impl Finish {
             Finish::Carry(carried) => carried.finish(),
             Finish::CreateTable(created) => created.finish(),
             Finish::CreateReplicated(created) => created.finish(),
+            Finish::CreateLeaf(created) => created.finish(),
             Finish::CreateIndex(created) => created.finish(),
             Finish::Deferral(deferral) => deferral.finish(),
             Finish::Distribute(filled) => filled.finish(),

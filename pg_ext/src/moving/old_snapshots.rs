@@ -5,7 +5,8 @@
 //! a snapshot may be older than the locks that its statement has waited for
 //! (EXECUTE, statements of stable functions). So a statement that uses a table of
 //! the group with a snapshot that does not see the move gets a new one, if it may,
-//! or is told to run the transaction again.
+//! or is told to run the transaction again. The same holds for tables that were filled
+//! with the rows of others (`ddl::note_switch`).
 #![allow(unsafe_code)]
 
 use cluster::TableId;
@@ -93,7 +94,7 @@ fn group_of(registry: &Registry, rel: pg_sys::Oid) -> Option<TableId> {
     registry.table(LeafName::parse(&name)?.table).map(|table| table.group_id)
 }
 
-/// Whether a snapshot sees a transaction of this node that has committed.
+/// Whether a snapshot sees a transaction of this node that has committed, or is the running one.
 ///
 /// SAFETY: `snapshot` is valid.
 unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
@@ -104,7 +105,9 @@ unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
         if next.saturating_sub(transaction) > u64::from(u32::MAX / 4) {
             return true;
         }
-        !pg_sys::XidInMVCCSnapshot(pg_sys::TransactionId::from(transaction as u32), snapshot)
+        let transaction = pg_sys::TransactionId::from(transaction as u32);
+        pg_sys::TransactionIdIsCurrentTransactionId(transaction)
+            || !pg_sys::XidInMVCCSnapshot(transaction, snapshot)
     }
 }
 

@@ -89,6 +89,9 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
         share_sequences(rel)?;
         share_used_sequences(rel)?;
         make_elsewhere(table)?;
+        if (*relation).rd_createSubid == 0 {
+            crate::ddl::note_switch(&crate::catalog::qualified_name(rel))?;
+        }
         if !is_partitioned(rel) {
             let mut outgoing = Outgoing::to_others(table.table_id)?;
             pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());

@@ -13,7 +13,7 @@ use super::key::{Column, Key, SCHEMA, as_owner};
 use super::writing::{self, Names, Written};
 use crate::catalog::{ActingAs, owner_of, plans, qualified_name, registry};
 use crate::copies::find;
-use crate::ddl::check_key_type;
+use crate::ddl::{check_key_type, note_switch};
 use crate::lists::text;
 use crate::report::Report;
 use crate::statement_snapshot::with_latest_rows;
@@ -216,7 +216,11 @@ fn make(mut key: Key) -> Result<(), Report> {
     ))?;
     // SAFETY: the transaction has locked the table.
     let is_new = unsafe { PgRelation::open(key.rel) }.rd_createSubid != 0;
-    if is_new { fill(&key) } else { with_latest_rows(&[key.rel], || fill(&key)) }
+    if is_new {
+        return fill(&key);
+    }
+    note_switch(&key.kept_in)?;
+    with_latest_rows(&[key.rel], || fill(&key))
 }
 
 /// For the table of a key; it needs no quotes.

@@ -274,3 +274,29 @@ fn keys_tell_their_partition() -> anyhow::Result<()> {
     assert_eq!(wrong.code().code(), "22P02");
     Ok(())
 }
+
+#[test]
+fn a_snapshot_from_before_rows_were_copied_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, old) = (cluster.session(1)?, cluster.session(2)?);
+    let cases = [
+        ("a", "", "SELECT shardman.distribute_table('a', 'id', 3)"),
+        ("b", "", "SELECT shardman.replicate_table('b')"),
+        ("c", "WITH (distributed_by = 'id', num_parts = 3)", "ALTER TABLE c ADD UNIQUE (v)"),
+    ];
+    for (table, options, change) in cases {
+        one.run(&format!("CREATE TABLE {table} (id int PRIMARY KEY, v int) {options}"))?;
+        one.run(&format!("INSERT INTO {table} SELECT g, g FROM generate_series(1, 20) AS g"))?;
+        let read = format!("SELECT count(*) FROM {table} WHERE v = 3");
+        old.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
+        one.run("BEGIN")?;
+        one.run(change)?;
+        assert_eq!(one.integer(&read)?, 1, "{change}");
+        one.run("COMMIT")?;
+        assert_eq!(old.failure(&read)?.code().code(), "40001", "{change}");
+        old.run("ROLLBACK; BEGIN ISOLATION LEVEL REPEATABLE READ")?;
+        assert_eq!(old.integer(&read)?, 1, "{change}");
+        old.run("COMMIT")?;
+    }
+    Ok(())
+}

@@ -121,3 +121,32 @@ fn nothing_of_a_users_runs_with_the_rights_of_the_extension() -> anyhow::Result<
     assert_eq!(there.code().code(), "42501", "{there}");
     Ok(())
 }
+
+#[test]
+fn default_privileges_give_no_rights_on_partitions() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    administer(
+        &cluster,
+        "CREATE ROLE reader ROLE app; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO reader",
+    )?;
+    let one = cluster.session(1)?;
+    one.run(
+        "SET shardman.broadcast_ddl = on; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO reader",
+    )?;
+    let granted = "SELECT count(*) FROM pg_class
+         WHERE relnamespace::regnamespace::text ~ '^shardman_(data|remote|replica)$' AND relkind IN ('r', 'p', 'f')
+           AND has_table_privilege('reader', oid, 'SELECT')";
+    for statement in [
+        "CREATE TABLE t (id int PRIMARY KEY, e text UNIQUE) WITH (distributed_by = 'id', num_parts = 3, replicas = 1)",
+        "CREATE TABLE u (id int) WITH (distributed_by = 'id', num_parts = 3)",
+        "ALTER TABLE u SET (num_parts = 4)",
+        "CREATE TABLE v (id int, n int) WITH (distributed_by = 'id', num_parts = 3, partition_by = 'n', partition_bounds = '{{0,10}}')",
+    ] {
+        one.run(statement)?;
+        for node in superusers(&cluster)? {
+            assert_eq!(node.integer(granted)?, 0, "{statement}");
+        }
+    }
+    assert_eq!(one.value("SELECT has_table_privilege('reader', 'u', 'SELECT')")?, "t");
+    Ok(())
+}

@@ -348,7 +348,7 @@ SELECT json_agg(json_build_array(d.class::bigint, d.id::bigint, json_build_objec
                          'name', lower(d.kind) || ' ' || d.identity,
                          'id', d.found,
                          -- Functions of triggers may be a node's own.
-                         'catalog', CASE WHEN d.kind IN ('TYPE', 'COLLATION', 'VIEW')
+                         'catalog', CASE WHEN d.kind IN ('TYPE', 'COLLATION', 'VIEW', 'TEXT SEARCH CONFIGURATION', 'TEXT SEARCH DICTIONARY')
                                            OR d.kind = 'FUNCTION' AND (SELECT p.prorettype FROM pg_proc AS p WHERE p.oid = d.id) <> 'trigger'::regtype
                                          THEN d.class::bigint END,
                          -- The others are made for their owners.

@@ -67,7 +67,15 @@ const DEFAULT_PRIVILEGES: u32 = 826;
 
 /// Makes what a table needs now on the other nodes. The right to change the schema is held.
 pub fn bring_along(table: pg_sys::Oid) -> Result<(), Report> {
-    let objects = needed_by_relation(table)?;
+    bring_objects(&BTreeSet::from([relation(table)]))
+}
+
+/// The same for any objects, and for those themselves unless they are tables.
+pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let objects = with_names_of_the_system(|| needed_by(&Vec::from_iter(wanted.iter().copied())))?;
     if objects.is_empty() {
         Ok(())
     } else {

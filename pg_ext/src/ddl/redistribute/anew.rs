@@ -1,7 +1,7 @@
 //! Tables that are made anew in a schema of their own, and then take the places of the present ones.
 
 use cluster::TableId;
-use cluster::ddl::{NodeCommand, TableLock};
+use cluster::ddl::TableLock;
 use cluster::jobs::{Goal, Redistribution};
 use cluster::redistribution::{Remaking, remake, take_views_along, without_a_look};
 use cluster::sharding::{TableDefinition, quote_identifier};
@@ -17,8 +17,8 @@ use crate::catalog::{
 use crate::copies::role_name;
 use crate::ddl::needed::sets_grantors;
 use crate::ddl::next_layout::NextLayout;
+use crate::ddl::switched::{note_switch, run_everywhere};
 use crate::ddl::{OwnWork, is_on_every_node, keep_off, share_used_sequences, storage_of};
-use crate::peers;
 use crate::report::Report;
 use crate::unique;
 
@@ -248,24 +248,6 @@ pub fn drop_schema(schema: &str, groups: &[TableId]) -> Result<(), Report> {
         moved.collect::<String>()
     ))?;
     note_changed_placement()
-}
-
-/// Has snapshots from before be refused for a table that is not sharded.
-fn note_switch(table: &str) -> Result<(), Report> {
-    run_everywhere(&format!(
-        "DELETE FROM shardman.switched_table WHERE pg_catalog.pg_relation_filenode(rel) IS NULL;
-         INSERT INTO shardman.switched_table
-         SELECT rel, pg_catalog.pg_current_xact_id() FROM pg_catalog.to_regclass({}) AS rel WHERE rel IS NOT NULL",
-        quote_literal(table)
-    ))
-}
-
-/// What replaces or drops something on each node that has it.
-fn run_everywhere(statement: &str) -> Result<(), Report> {
-    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
-    Spi::run(statement)?;
-    let statement = statement.to_owned();
-    peers::tell_all(&NodeCommand::Drop { tables: Vec::new(), statement })
 }
 
 /// What a sharded or an ordinary table is. The latter has no placement.
