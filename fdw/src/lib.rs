@@ -36,7 +36,7 @@ mod shippable;
 mod transport;
 mod types;
 
-pub use backend::{cells, oids, text_of};
+pub use backend::{cells, may_see_values, oids, own_function, text_of};
 pub use cluster_map::{
     ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey, register,
 };
@@ -61,4 +61,6 @@ pub use transport::{
     CHANGED_ROW, CROWDED, ConnectionsLeft, Outage, Phase, end_watch, learn_outages_from,
     wait_in_kernel, watch,
 };
-pub use types::{TransmissionModes, base_type, find_within, is_stored_as_oid};
+pub use types::{
+    TransmissionModes, base_type, find_within, is_builtin, is_stored_as_oid, names_an_object,
+};

@@ -23,6 +23,10 @@ impl SqlState {
     pub const INVALID_ROW_COUNT_IN_LIMIT_CLAUSE: SqlState = SqlState(*b"2201W");
     /// 22023
     pub const INVALID_PARAMETER_VALUE: SqlState = SqlState(*b"22023");
+    /// 23502
+    pub const NOT_NULL_VIOLATION: SqlState = SqlState(*b"23502");
+    /// 23514
+    pub const CHECK_VIOLATION: SqlState = SqlState(*b"23514");
     /// 25P01
     pub const NO_ACTIVE_TRANSACTION: SqlState = SqlState(*b"25P01");
     /// 25P02

@@ -12,6 +12,7 @@ use super::properties::opening_statement;
 use super::registry;
 use super::slot::Lease;
 use super::{Look, Request, Session, Slot, Target};
+use crate::backend::are_rows_hidden;
 use crate::backend::check_for_interrupts;
 use crate::cluster_map;
 use crate::error::{Error, RemoteError, Report, SqlState, emit};
@@ -161,7 +162,10 @@ pub(super) fn finish(
     }
     let is_node = session.node.is_some();
     let failed = |command: String, error: RemoteError| {
-        let error = if is_node { error.of_moved_partition(&command) } else { error };
+        let error = match is_node {
+            true => without_hidden_values(error.of_moved_partition(&command)),
+            false => error,
+        };
         Error::Remote { node: node(), command, error: Box::new(error) }
     };
     if let Some((command, error)) = session.connection.take_detached_failure() {
@@ -187,6 +191,19 @@ pub(super) fn finish(
         row_triggers::note(std::mem::take(&mut reply.changes));
     }
     Ok(reply)
+}
+
+/// A node shows all values of a failing row that it was sent, since it takes them for the user's own. But they may
+/// come from the stored row, from defaults or from triggers.
+fn without_hidden_values(mut error: RemoteError) -> RemoteError {
+    let shows_row = [SqlState::NOT_NULL_VIOLATION, SqlState::CHECK_VIOLATION].map(Some);
+    if shows_row.contains(&error.sqlstate)
+        && let (Some(schema), Some(table)) = (&error.schema, &error.table)
+        && are_rows_hidden(schema, table)
+    {
+        error.detail = None;
+    }
+    error
 }
 
 fn check_handshake(session: &mut Session) -> Result<(), Error> {

@@ -62,17 +62,7 @@ fn violation(key: &ForeignKey, message: String) -> Report {
 
 /// Values are shown to users who may read them.
 fn detail(key: &ForeignKey, end: End, values: &[String], how: &str) -> String {
-    let may_read = |column: i16| {
-        // SAFETY: guarded; reads catalogues.
-        unsafe {
-            let (rel, user) = (key.rel(end), pg_sys::GetUserId());
-            let select = pg_sys::ACL_SELECT as pg_sys::AclMode;
-            pg_sys::pg_class_aclcheck(rel, user, select) == pg_sys::AclResult::ACLCHECK_OK
-                || pg_sys::pg_attribute_aclcheck(rel, column, user, select)
-                    == pg_sys::AclResult::ACLCHECK_OK
-        }
-    };
-    if !key.columns(end).all(|column| may_read(column.number)) {
+    if !fdw::may_see_values(key.rel(end), key.columns(end).map(|column| column.number)) {
         return format!("Key {how}.");
     }
     let columns: Vec<_> = key.columns(end).map(|column| column.name.as_str()).collect();

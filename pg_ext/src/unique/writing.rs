@@ -48,6 +48,8 @@ pub struct Names {
     columns: CString,
     /// The same for the table that holds the values.
     own_columns: CString,
+    /// Whether the user may see the key's values.
+    shows_values: bool,
     /// `could not create unique index …`, if the key is being made.
     failure: CString,
 }
@@ -248,6 +250,10 @@ impl Names {
             key: c_string(key.name()),
             columns: c_string(format!("({columns})=")),
             own_columns: c_string(format!("({})=", own.join(", "))),
+            shows_values: fdw::may_see_values(
+                key.rel,
+                key.columns[..key.width].iter().map(|column| column.number),
+            ),
             failure: CString::default(),
         }
     }
@@ -298,7 +304,10 @@ pub unsafe fn speak_the_users(report: &ErrorData) {
         } else if let Some(message) = replaced(report.message, own, &names.key) {
             raw::errmsg_internal(verbatim, message);
         }
-        if let Some(mut detail) = replaced(report.detail, &names.own_columns, &names.columns) {
+        if !names.shows_values {
+            raw::errdetail_internal(c"Another row has the same key.".as_ptr());
+        } else if let Some(mut detail) = replaced(report.detail, &names.own_columns, &names.columns)
+        {
             if !names.failure.is_empty() {
                 detail = replaced(detail, c"already exists", c"is duplicated").unwrap_or(detail);
             }

@@ -3,7 +3,7 @@
 use regress::{Session, TestCluster};
 use tokio_postgres::error::DbError;
 
-use crate::privileges::allow_programs;
+use crate::privileges::{administer, allow_programs};
 
 /// A unique violation with all that a client may act upon.
 fn assert_complete(error: &DbError, context: &str) {
@@ -122,5 +122,37 @@ fn an_error_in_a_copy_names_the_users_row_and_in_an_insert_nothing_of_how_it_tra
     let context = inserted.where_().unwrap_or_default();
     assert!(!context.contains(", line") && !context.contains("row "), "{context}");
     assert_eq!(session.integer("SELECT count(*) FROM t")?, 19);
+    Ok(())
+}
+
+#[test]
+fn a_violation_shows_no_values_that_the_user_may_not_read() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    administer(&cluster, "CREATE ROLE clerk ROLE app")?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE staff (id int PRIMARY KEY, name text NOT NULL, salary int, UNIQUE (name, salary))
+             WITH (distributed_by = 'id', num_parts = 6);
+         INSERT INTO staff SELECT g, 'n' || g, 70000 FROM generate_series(1, 6) AS g;
+         CREATE VIEW directory AS SELECT id, name FROM staff;
+         GRANT SELECT, INSERT, UPDATE ON directory TO clerk",
+    )?;
+    for (role, may_read) in [("clerk", false), ("NONE", true)] {
+        session.run(&format!("SET ROLE {role}"))?;
+        for id in 2..=6 {
+            for statement in [
+                format!(
+                    "INSERT INTO directory VALUES ({id}, 'x') ON CONFLICT (id) DO UPDATE SET name = NULL"
+                ),
+                format!("UPDATE directory SET name = NULL, id = id + 50 WHERE id = {id}"),
+                format!("UPDATE directory SET name = 'n1' WHERE id = {id}"),
+            ] {
+                let error = session.failure(&statement)?;
+                assert!(error.code().code().starts_with("23"), "{error:?}");
+                let is_shown = error.detail().is_some_and(|detail| detail.contains("70000"));
+                assert_eq!(is_shown, may_read, "{statement}: {error:?}");
+            }
+        }
+    }
     Ok(())
 }
