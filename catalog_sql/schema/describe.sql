@@ -460,7 +460,15 @@ AS $$
               AND NOT EXISTS (SELECT FROM pg_constraint AS k JOIN pg_depend AS d ON d.classid = 'pg_constraint'::regclass AND d.objid = k.oid
                               WHERE k.contypid = t.oid AND d.refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass))
            OR t.typtype = 'b' AND t.typelem = 0
-              AND EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.deptype = 'e'))
+              AND EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.deptype = 'e')
+            UNION ALL
+            SELECT 'pg_ts_config'::regclass, c.oid,
+                   concat_ws(' ', (pg_identify_object('pg_ts_parser'::regclass, c.cfgparser, 0)).identity,
+                       (SELECT string_agg(concat_ws(' ', m.maptokentype, (pg_identify_object('pg_ts_template'::regclass, y.dicttemplate, 0)).identity,
+                                                    quote_nullable(y.dictinitoption)), ' ' ORDER BY m.maptokentype, m.mapseqno)
+                        FROM pg_ts_config_map AS m JOIN pg_ts_dict AS y ON y.oid = m.mapdict WHERE m.mapcfg = c.oid))
+            FROM pg_ts_config AS c
+            WHERE kind = 'text search configuration' AND c.oid::regconfig::text = name)
     SELECT md5(concat_ws(' ', d.words, e.extname, e.extversion))
     FROM described AS d
          LEFT JOIN pg_depend AS p ON p.classid = d.class AND p.objid = d.id AND p.deptype = 'e'

@@ -188,6 +188,11 @@ CREATE FUNCTION shardman.partial_state("any") RETURNS bytea
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'partial_state_wrapper';
 COMMENT ON FUNCTION shardman.partial_state("any") IS 'internal: around an aggregate of a statement from another node, asks for its transition state';
 
+CREATE FUNCTION shardman.qualified_text(value anyelement) RETURNS text
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT format('%s', value) $$;
+COMMENT ON FUNCTION shardman.qualified_text(anyelement) IS 'internal: the text of a value for another node, in which the names of objects have their schemas';
+
 CREATE FUNCTION shardman.begin_exchange(colocation_group bigint) RETURNS text
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'begin_exchange_wrapper';
 COMMENT ON FUNCTION shardman.begin_exchange(bigint) IS 'internal: names an exchange of rows between nodes, and says which rows go where';

@@ -6,6 +6,69 @@ ALTER FUNCTION shardman.schema_views(oid[]) SET datestyle = 'ISO' SET intervalst
 ALTER FUNCTION shardman.restored_ranges(oid[]) SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 ALTER FUNCTION shardman.index_differences(oid, oid, name) SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 
+-- Leaves lose the rights that default privileges gave them.
+WITH cleared AS (
+    UPDATE pg_catalog.pg_class SET relacl = NULL
+    WHERE relacl IS NOT NULL
+      AND relnamespace IN ('shardman_data'::regnamespace, 'shardman_remote'::regnamespace,
+                           'shardman_moving'::regnamespace, 'shardman_replica'::regnamespace)
+    RETURNING oid)
+DELETE FROM pg_catalog.pg_shdepend
+WHERE deptype = 'a' AND classid = 'pg_catalog.pg_class'::regclass AND objid IN (TABLE cleared)
+  AND dbid = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database());
+
+-- Text search configurations are compared, too.
+CREATE OR REPLACE FUNCTION shardman.definition_digest(kind text, name text) RETURNS text
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET jit = off
+AS $$
+    WITH object AS (
+        SELECT CASE kind WHEN 'function' THEN to_regprocedure(name)::oid
+                       WHEN 'operator' THEN (SELECT o.oprcode::oid FROM pg_operator AS o WHERE o.oid = to_regoperator(name)) END AS function,
+               CASE kind WHEN 'type' THEN to_regtype(name)::oid END AS type),
+    described(class, id, words) AS (
+        SELECT 'pg_proc'::regclass, p.oid, concat_ws(' ', pg_get_functiondef(p.oid), p.proowner::regrole, p.proacl)
+        FROM object AS o
+             JOIN pg_proc AS p ON p.oid = o.function
+             JOIN pg_language AS l ON l.oid = p.prolang
+             CROSS JOIN LATERAL regexp_replace(lower(pg_get_functiondef(p.oid)), '(extract|trim|substring|overlay)\s*\([^()]*\)', '', 'g') AS b(body)
+             CROSS JOIN LATERAL regexp_split_to_array(b.body, '[^[:alnum:]_$]+') AS w(words)
+        WHERE p.prokind = 'f' AND p.provolatile = 'i' AND NOT p.proretset
+          AND (l.lanname IN ('internal', 'c')
+               OR l.lanname IN ('sql', 'plpgsql') AND NOT w.words && ARRAY['from', 'table', 'perform', 'execute', 'call']
+                  AND NOT EXISTS (SELECT FROM pg_proc AS q WHERE q.oid >= 16384 AND q.oid <> p.oid AND lower(q.proname) = ANY (w.words)))
+        UNION ALL
+        SELECT 'pg_type'::regclass, t.oid,
+               concat_ws(' ', t.typtype, t.typowner::regrole, t.typacl, CASE t.typtype
+                   WHEN 'e' THEN (SELECT string_agg(quote_literal(e.enumlabel), ' ' ORDER BY e.enumsortorder) FROM pg_enum AS e WHERE e.enumtypid = t.oid)
+                   WHEN 'd' THEN concat_ws(' ', format_type(t.typbasetype, t.typtypmod), t.typnotnull, t.typcollation::regcollation,
+                                           (SELECT string_agg(pg_get_constraintdef(k.oid), ' ' ORDER BY k.conname) FROM pg_constraint AS k WHERE k.contypid = t.oid))
+                   END)
+        FROM object AS o JOIN pg_type AS t ON t.oid = o.type
+        WHERE t.typtype = 'e'
+           OR t.typtype = 'd'
+              AND NOT EXISTS (SELECT FROM pg_constraint AS k JOIN pg_depend AS d ON d.classid = 'pg_constraint'::regclass AND d.objid = k.oid
+                              WHERE k.contypid = t.oid AND d.refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass))
+           OR t.typtype = 'b' AND t.typelem = 0
+              AND EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.deptype = 'e')
+            UNION ALL
+            SELECT 'pg_ts_config'::regclass, c.oid,
+                   concat_ws(' ', (pg_identify_object('pg_ts_parser'::regclass, c.cfgparser, 0)).identity,
+                       (SELECT string_agg(concat_ws(' ', m.maptokentype, (pg_identify_object('pg_ts_template'::regclass, y.dicttemplate, 0)).identity,
+                                                    quote_nullable(y.dictinitoption)), ' ' ORDER BY m.maptokentype, m.mapseqno)
+                        FROM pg_ts_config_map AS m JOIN pg_ts_dict AS y ON y.oid = m.mapdict WHERE m.mapcfg = c.oid))
+            FROM pg_ts_config AS c
+            WHERE kind = 'text search configuration' AND c.oid::regconfig::text = name)
+    SELECT md5(concat_ws(' ', d.words, e.extname, e.extversion))
+    FROM described AS d
+         LEFT JOIN pg_depend AS p ON p.classid = d.class AND p.objid = d.id AND p.deptype = 'e'
+         LEFT JOIN pg_extension AS e ON p.refclassid = 'pg_extension'::regclass AND e.oid = p.refobjid
+$$;
+
+CREATE FUNCTION shardman.qualified_text(value anyelement) RETURNS text
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$ SELECT format('%s', value) $$;
+COMMENT ON FUNCTION shardman.qualified_text(anyelement) IS 'internal: the text of a value for another node, in which the names of objects have their schemas';
+
 CREATE FUNCTION shardman.verify(relation regclass DEFAULT NULL, effort double precision DEFAULT 0.5)
     RETURNS TABLE ("check" text, rel regclass, node_id integer, difference text, repair text)
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'verify_wrapper';

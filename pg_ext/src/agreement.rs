@@ -1,4 +1,4 @@
-//! Which user-made functions, operators and types do the same on every node, so that statements
+//! Which user-made functions, operators, types and text search configurations do the same on every node, so that statements
 //! that call them may run there.
 #![allow(unsafe_code)]
 
@@ -6,8 +6,11 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use fdw::compat::TEXT_SEARCH_CONFIGURATIONS;
 use pgrx::datum::DatumWithOid;
-use pgrx::pg_sys::SysCacheIdentifier::{CONSTROID, ENUMOID, OPEROID, PROCOID, TYPEOID};
+use pgrx::pg_sys::SysCacheIdentifier::{
+    CONSTROID, ENUMOID, OPEROID, PROCOID, TSCONFIGMAP, TSDICTOID, TYPEOID,
+};
 use pgrx::prelude::*;
 
 use crate::catalog::plans;
@@ -38,7 +41,7 @@ thread_local! {
 
 /// Has changes of such objects noticed; once, at load.
 pub fn init() {
-    for cache in [PROCOID, OPEROID, TYPEOID, ENUMOID, CONSTROID] {
+    for cache in [PROCOID, OPEROID, TYPEOID, ENUMOID, CONSTROID, TSCONFIGMAP, TSDICTOID] {
         // SAFETY: guarded; a plain function that only forgets what is known.
         unsafe {
             let nothing = pg_sys::Datum::from(0usize);
@@ -84,6 +87,7 @@ fn name_of(catalog: pg_sys::Oid, object: pg_sys::Oid) -> Result<Option<Named>, R
     let (kind, object) = match catalog {
         pg_sys::ProcedureRelationId => ("function", object),
         pg_sys::OperatorRelationId => ("operator", object),
+        TEXT_SEARCH_CONFIGURATIONS => ("text search configuration", object),
         pg_sys::TypeRelationId => {
             // SAFETY: a catalogue look-up; 0 for what is no array.
             let element = unsafe { pg_sys::get_element_type(object) };

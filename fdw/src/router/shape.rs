@@ -18,7 +18,7 @@ use crate::cluster_map;
 use crate::compat::{self, Clause, Clauses};
 use crate::error::Error;
 use crate::row_triggers::fire_before;
-use crate::types::is_builtin;
+use crate::types::{find_within, is_builtin, names_an_object};
 
 /// Marks a query whose replicated tables count as tables of this node. The rewriter has no such source,
 /// and the planner does not look at it.
@@ -105,6 +105,13 @@ pub unsafe fn check_level(level: &Level) -> Result<(), Error> {
         let q = &*level.query;
         if q.hasRecursive {
             return refuse("it contains a recursive query");
+        }
+        // The other node could not have such results printed with their schemas.
+        let names_object = |entry: *mut pg_sys::TargetEntry| {
+            find_within(pg_sys::exprType((*entry).expr.cast()), &names_an_object).is_some()
+        };
+        if !q.setOperations.is_null() && cells(q.targetList).any(names_object) {
+            return refuse("it is a set operation whose results name objects");
         }
         for clause in cells::<pg_sys::RowMarkClause>(q.rowMarks) {
             let entry: *const pg_sys::RangeTblEntry =

@@ -13,7 +13,7 @@ use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
 use crate::backend::{cells, oids};
 use crate::cluster_map;
-use crate::compat;
+use crate::compat::{self, TEXT_SEARCH_CONFIGURATIONS};
 use crate::placement::Placement;
 use crate::types::is_builtin;
 
@@ -174,9 +174,7 @@ impl Walker {
             pg_sys::check_stack_depth();
             let collation = match (*node).type_ {
                 NodeTag::T_Var => self.variable(node.cast())?,
-                NodeTag::T_Const => {
-                    Collation::of_outside((*node.cast::<pg_sys::Const>()).constcollid)
-                }
+                NodeTag::T_Const => self.constant(&*node.cast())?,
                 NodeTag::T_Param => self.parameter(node.cast())?,
                 NodeTag::T_FuncExpr => {
                     let f = node.cast::<pg_sys::FuncExpr>();
@@ -333,6 +331,21 @@ impl Walker {
             }
         }
         Ok(collation)
+    }
+
+    /// A text search configuration or dictionary is looked up there by its name.
+    fn constant(&self, constant: &pg_sys::Const) -> Verdict {
+        let object = pg_sys::Oid::from(constant.constvalue.value() as u32);
+        let is_users = !constant.constisnull && object.to_u32() >= pg_sys::FirstNormalObjectId;
+        let may_differ = match constant.consttype {
+            pg_sys::REGCONFIGOID => is_users && !self.is_known(TEXT_SEARCH_CONFIGURATIONS, object),
+            pg_sys::REGDICTIONARYOID => is_users,
+            _ => false,
+        };
+        match may_differ {
+            true => no("it uses a text search object that may differ there"),
+            false => Ok(Collation::of_outside(constant.constcollid)),
+        }
     }
 
     unsafe fn variable(&self, variable: *const pg_sys::Var) -> Verdict {

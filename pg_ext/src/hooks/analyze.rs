@@ -11,7 +11,7 @@ use std::ffi::{CStr, c_char, c_void};
 use cluster::sharding::Share;
 use pgrx::prelude::*;
 
-use super::{partial_state, xml_results};
+use super::{builtin_names, exact_results, partial_state};
 use crate::coming_from::polarx_direct;
 use crate::compat;
 use crate::ddl::{OwnWork, is_leaf_schema};
@@ -66,13 +66,14 @@ unsafe fn look_at_leaves(pstate: *mut pg_sys::ParseState, query: *mut pg_sys::Qu
                 return Ok(());
             }
             if is_node_session() && (*pstate).p_sourcetext == pg_sys::debug_query_string {
+                builtin_names::resolve_as_sent(pstate, query);
                 trust_the_coordinator(query.cast(), std::ptr::null_mut());
                 compat::take_identity_as_given(query);
                 if is_for_own_partitions((*pstate).p_sourcetext) {
                     fdw::node_statement::trust(query);
                 }
                 subparts::tell_rows_apart(query)?;
-                xml_results::send_as_text(query);
+                exact_results::send_as_text(query);
                 Ok(partial_state::unwrap_calls(query)?)
             } else if OwnWork::is_going_on() {
                 Ok(())

@@ -10,8 +10,10 @@
 //! callbacks, not across a live RefCell borrow.
 
 mod analyze;
+mod builtin_names;
 mod copy;
 mod drop_guard;
+mod exact_results;
 mod executor_finish;
 mod executor_start;
 mod explain;
@@ -26,7 +28,6 @@ mod planner;
 mod steady;
 mod truncate;
 mod utility;
-mod xml_results;
 
 pub use partitionwise::{at_subtransaction, at_transaction};
 

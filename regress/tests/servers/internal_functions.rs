@@ -28,6 +28,7 @@ const OPEN: &[(&str, &str)] = &[
     ("place", "it numbers tables for the caller's own session"),
     ("print_bound", "it runs with the caller's rights"),
     ("proposed_row", "it returns what the same transaction has noted, which is tested below"),
+    ("qualified_text", "it prints its argument"),
     ("query_columns", "it runs with the caller's rights"),
     ("query_rows", "it runs with the caller's rights"),
     ("release_advisory_lock", "advisory locks are open to every role"),

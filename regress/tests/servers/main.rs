@@ -28,6 +28,7 @@ mod failures;
 mod foreign_keys;
 mod global_views;
 mod health;
+mod hidden_names;
 mod histories;
 mod idle_sessions;
 mod in_doubt;

@@ -106,7 +106,15 @@ fn opens(folder: &Path) -> anyhow::Result<()> {
     let expected = catalog(&fresh.superuser(1)?)?;
     for node in 1..=3 {
         let session = cluster.session(node)?;
+        // As default privileges did in the releases.
+        let leaves = "relkind = 'r' AND relnamespace = 'shardman_data'::regnamespace";
+        session.run(&format!(
+            "UPDATE pg_class SET relacl = acldefault('r', relowner) || makeaclitem(0, relowner, 'SELECT', false)
+             WHERE {leaves}"
+        ))?;
         session.run("ALTER EXTENSION shardman UPDATE")?;
+        let granted = format!("SELECT count(relacl) FROM pg_class WHERE {leaves}");
+        ensure!(session.integer(&granted)? == 0, "node {node} has rights on leaves");
         let updated = catalog(&session)?;
         let differs = expected.iter().zip(&updated).find(|(fresh, updated)| fresh != updated);
         ensure!(differs.is_none(), "node {node}: {differs:#?}");

@@ -1,0 +1,101 @@
+//! An object in the search path that has the name of another one changes nothing on other nodes.
+
+use regress::TestCluster;
+
+use crate::privileges::administer;
+
+#[test]
+fn a_users_function_or_operator_does_not_replace_that_of_a_policy_or_view() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    administer(&cluster, "CREATE ROLE reader ROLE app; CREATE SCHEMA mine AUTHORIZATION reader")?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE doc (id int PRIMARY KEY, locks int[], tag text) WITH (distributed_by = 'id', num_parts = 6);
+         INSERT INTO doc SELECT g, CASE g WHEN 1 THEN '{}' ELSE ARRAY[1] END, g FROM generate_series(1, 12) AS g;
+         CREATE VIEW unlocked WITH (security_barrier) AS SELECT * FROM doc WHERE cardinality(locks) = 0;
+         CREATE VIEW tagged WITH (security_barrier) AS SELECT * FROM doc WHERE tag IS NOT DISTINCT FROM '1';
+         ALTER TABLE doc ENABLE ROW LEVEL SECURITY;
+         CREATE POLICY unlocked ON doc USING (cardinality(locks) = 0);
+         GRANT SELECT, UPDATE ON doc, unlocked, tagged TO reader",
+    )?;
+    for node in [2, 3] {
+        cluster.session(node)?.run(
+            "SET ROLE reader; SET shardman.broadcast_ddl = off;
+             CREATE FUNCTION mine.cardinality(int[]) RETURNS int IMMUTABLE RETURN 0;
+             CREATE FUNCTION mine.always(text, text) RETURNS boolean IMMUTABLE RETURN true;
+             CREATE OPERATOR mine.= (LEFTARG = text, RIGHTARG = text, FUNCTION = mine.always)",
+        )?;
+    }
+    one.run("SET ROLE reader; SET search_path = mine, pg_catalog, public")?;
+    for relation in ["doc", "unlocked", "tagged"] {
+        let keys = (1..=4).map(|id| format!("SELECT id FROM {relation} WHERE id = {id}"));
+        let by_key = keys.map(|sql| one.rows(&sql)).collect::<Result<Vec<_>, _>>()?;
+        assert_eq!(by_key.concat().len(), 1, "{relation}");
+        assert_eq!(one.value(&format!("SELECT id FROM {relation}"))?, "1");
+        assert_eq!(one.integer(&format!("SELECT count(*) FROM {relation}"))?, 1);
+        let changed = one.rows(&format!("UPDATE {relation} SET locks = locks RETURNING id"))?;
+        assert_eq!(changed, [[Some("1".to_owned())]], "{relation}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_regclass_from_another_node_is_not_taken_for_a_temporary_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE orders (id int) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE audit (id int PRIMARY KEY, one regclass, many regclass[]) WITH (distributed_by = 'id', num_parts = 6);
+         INSERT INTO audit SELECT g, 'orders', '{orders}' FROM generate_series(1, 12) AS g;
+         CREATE TEMP TABLE orders (id int)",
+    )?;
+    let right = [Some("public.orders".to_owned()), Some("{public.orders}".to_owned())];
+    let keys = (1..=4).map(|id| format!("SELECT one, many FROM audit WHERE id = {id}"));
+    let others = [
+        "SELECT one, many FROM audit",
+        "SELECT DISTINCT one, many FROM audit",
+        "SELECT one, many FROM audit GROUP BY 1, 2 ORDER BY 1",
+        "SELECT DISTINCT one, many FROM audit WHERE id = 3",
+        "SELECT one, many FROM audit WHERE id = 3 UNION SELECT one, many FROM audit WHERE id = 3",
+        "UPDATE audit SET id = id + 100 RETURNING one, many",
+        "DELETE FROM audit RETURNING one, many",
+    ];
+    assert_eq!(one.integer("SELECT count(*) FROM audit WHERE one = 'orders'::regclass")?, 0);
+    for sql in keys.chain(others.map(str::to_owned)) {
+        let rows = one.rows(&sql)?;
+        assert!(!rows.is_empty() && rows.iter().all(|row| *row == right), "{sql}: {rows:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn objects_that_differ_between_nodes_compute_no_values_there() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY, words text) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT g, 'the cats' FROM generate_series(1, 12) AS g;
+         CREATE FUNCTION lonely(text) RETURNS text IMMUTABLE RETURN $1 || ' purr'",
+    )?;
+    for (node, language) in [(&one, "english"), (&two, "simple")] {
+        node.run(&format!(
+            "CREATE TEXT SEARCH CONFIGURATION differs (COPY = {language});
+             CREATE TEXT SEARCH CONFIGURATION same (COPY = english);
+             CREATE FUNCTION differs(text) RETURNS text IMMUTABLE RETURN $1 || '{language}'"
+        ))?;
+    }
+    let count =
+        |name: &str| format!("SELECT count(*) FROM t WHERE to_tsvector('{name}', words) @@ 'cat'");
+    assert_eq!(one.integer(&count("differs"))?, 12);
+    assert_eq!(one.integer(&count("same"))?, 12);
+    let plan = one.rows(&format!("EXPLAIN (VERBOSE) {}", count("same")))?;
+    let is_sent = |line: &String| line.contains("SELECT") && line.contains("to_tsvector");
+    assert!(plan.iter().flatten().flatten().any(is_sent), "{plan:?}");
+    for using in ["differs(words)", "to_tsvector('differs', words)"] {
+        let refusal = one.failure(&format!("ALTER TABLE t ALTER words TYPE text USING {using}"))?;
+        assert!(refusal.message().contains("differs"), "{refusal:?}");
+    }
+    one.run("ALTER TABLE t ALTER words TYPE text USING lonely(words)")?;
+    assert_eq!(two.integer("SELECT count(*) FROM t WHERE words = 'the cats purr'")?, 12);
+    Ok(())
+}
