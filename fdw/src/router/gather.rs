@@ -287,7 +287,10 @@ unsafe fn arrays_of(
         pg_sys::ChangeVarNodes((*entry).securityQuals.cast(), index as i32, 1, 0);
         let select = select_from(entry);
         compat::take_permissions(select, query, entry);
-        (*select).cteList = pg_sys::copyObjectImpl((*query).cteList.cast()).cast();
+        // A table needs no WITH queries, and those of the subquery that it stands in may refer to outer rows.
+        if (*entry).rtekind != RTEKind::RTE_RELATION {
+            (*select).cteList = pg_sys::copyObjectImpl((*query).cteList.cast()).cast();
+        }
         (*select).hasRecursive = (*query).hasRecursive;
         (*select).hasRowSecurity = (*query).hasRowSecurity;
         // Those of policies.

@@ -49,6 +49,9 @@ const LEVELS: &[&str] = &[
     "SELECT id, (SELECT count(o.k) FROM generate_series(1, w.id) s LEFT JOIN {o} o ON o.g = s) FROM wish w ORDER BY 1",
     "SELECT id, (SELECT count(*) FROM tag t WHERE t.grp = w.id AND EXISTS (SELECT FROM {o} o WHERE o.g = t.id))
      FROM wish w ORDER BY 1",
+    // A WITH query with an outer column, beside a table that is read first.
+    "SELECT count(*) FROM {o} o JOIN tag ON o.k = id,
+         LATERAL (WITH w AS MATERIALIZED (SELECT grp) SELECT word.k FROM w LEFT JOIN word ON word.k = w.grp) l",
     // A full join keeps all rows of one side, though the other one is tied to an outer row.
     "SELECT k, (SELECT count(*) FROM (SELECT k FROM line WHERE k = o.k) s FULL JOIN line t ON s.k = t.k) FROM {o} o ORDER BY 1",
     "SELECT count(*) FROM {o} o, LATERAL (SELECT k FROM line WHERE k = o.k) s FULL JOIN line t ON s.k = t.k",
