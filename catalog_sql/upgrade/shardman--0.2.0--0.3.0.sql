@@ -9,7 +9,7 @@ ALTER FUNCTION shardman.index_differences(oid, oid, name) SET datestyle = 'ISO' 
 -- Leaves lose the rights that default privileges gave them.
 WITH cleared AS (
     UPDATE pg_catalog.pg_class SET relacl = NULL
-    WHERE relacl IS NOT NULL
+    WHERE relacl IS NOT NULL AND starts_with(relname, 'shard_')
       AND relnamespace IN ('shardman_data'::regnamespace, 'shardman_remote'::regnamespace,
                            'shardman_moving'::regnamespace, 'shardman_replica'::regnamespace)
     RETURNING oid)
