@@ -18,6 +18,7 @@ use crate::cluster_map;
 use crate::compat::{self, Clause, Clauses};
 use crate::error::Error;
 use crate::row_triggers::fire_before;
+use crate::shippable::implied_operators;
 use crate::types::{find_within, is_builtin, names_an_object};
 
 /// Marks a query whose replicated tables count as tables of this node. The rewriter has no such source,
@@ -141,6 +142,7 @@ unsafe fn joins_are_sent(item: *mut Node) -> bool {
             Some(NodeTag::T_JoinExpr) => {
                 let join = &*item.cast::<pg_sys::JoinExpr>();
                 Clauses::of_join(join).are_among(SENT)
+                    && (join.usingClause.is_null() || implied_operators(join.quals).is_ok())
                     && joins_are_sent(join.larg)
                     && joins_are_sent(join.rarg)
             }

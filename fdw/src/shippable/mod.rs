@@ -15,6 +15,6 @@ pub use stable::mixes_forms;
 
 pub use effects::{is_users_volatile, may_run_sub_select};
 pub use walker::{
-    NotShippable, is_comparable, is_shippable, is_shippable_grouped, is_shippable_query,
-    is_shippable_with_outer,
+    NotShippable, implied_operators, is_comparable, is_shippable, is_shippable_grouped,
+    is_shippable_query, is_shippable_with_outer,
 };

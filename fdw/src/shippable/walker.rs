@@ -186,6 +186,9 @@ impl Walker {
                 NodeTag::T_OpExpr | NodeTag::T_DistinctExpr | NodeTag::T_NullIfExpr => {
                     let o = node.cast::<pg_sys::OpExpr>();
                     self.operator((*o).opno)?;
+                    if (*node).type_ != NodeTag::T_OpExpr {
+                        implied_operator((*o).opno)?;
+                    }
                     let arguments = self.all((*o).args, case_argument)?;
                     self.input(arguments, (*o).inputcollid)?;
                     arguments.of_result((*o).opcollid)
@@ -262,7 +265,7 @@ impl Walker {
                     let operators = oids((*r).opnos).into_iter().zip(oids((*r).inputcollids));
                     let sides = cells::<Node>((*r).largs).zip(cells::<Node>((*r).rargs));
                     for ((operator, input), (left, right)) in operators.zip(sides) {
-                        self.operator(operator)?;
+                        implied_operator(operator)?;
                         let left = self.walk(left, case_argument)?;
                         self.input(left.and(self.walk(right, case_argument)?), input)?;
                     }
@@ -298,7 +301,12 @@ impl Walker {
                 }
                 NodeTag::T_SubLink if self.takes_queries => {
                     let link = node.cast::<pg_sys::SubLink>();
-                    self.walk((*link).testexpr, None)?;
+                    // Several columns are compared by one operator's name.
+                    let test = (*link).testexpr;
+                    if !test.is_null() && (*test).type_ == NodeTag::T_BoolExpr {
+                        implied_operators(test)?;
+                    }
+                    self.walk(test, None)?;
                     Collation::of_column(pg_sys::exprCollation(node))
                 }
                 _ if self.takes_queries && compat::is_merge_action(node) => {
@@ -439,6 +447,9 @@ impl Walker {
                 if argument.is_some() && !compares_the_argument((*when).expr.cast()) {
                     return no("it contains a CASE that the planner has rewritten");
                 }
+                if argument.is_some() {
+                    implied_operators((*when).expr.cast())?;
+                }
                 self.walk((*when).expr.cast(), argument)?;
                 results = results.and(self.walk((*when).result.cast(), outer)?);
             }
@@ -477,6 +488,33 @@ impl Walker {
             Ok(())
         } else {
             Err(NotShippable { reason: "its collation does not come from a foreign column" })
+        }
+    }
+}
+
+/// An operator that the text cannot name with its schema, as that of IS DISTINCT FROM, NULLIF, a simple CASE, a comparison
+/// of rows or USING. The other side looks for it in `pg_catalog`, where it may find that of another type.
+fn implied_operator(operator: pg_sys::Oid) -> Result<(), NotShippable> {
+    match is_builtin(operator) {
+        true => Ok(()),
+        false => Err(NotShippable { reason: "it implies an operator that is not built in" }),
+    }
+}
+
+/// The same of a comparison, or of several that are joined by AND or OR.
+///
+/// # Safety
+/// `comparisons` is null or a valid expression.
+pub unsafe fn implied_operators(comparisons: *mut Node) -> Result<(), NotShippable> {
+    // SAFETY: per the contract; casts follow the tags.
+    unsafe {
+        match comparisons.as_ref().map(|node| node.type_) {
+            Some(NodeTag::T_OpExpr) => {
+                implied_operator((*comparisons.cast::<pg_sys::OpExpr>()).opno)
+            }
+            Some(NodeTag::T_BoolExpr) => cells((*comparisons.cast::<pg_sys::BoolExpr>()).args)
+                .try_for_each(|part| implied_operators(part)),
+            _ => Ok(()),
         }
     }
 }

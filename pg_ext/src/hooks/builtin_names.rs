@@ -9,11 +9,13 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use cluster::environment::SEARCH_PATH;
+use cluster::metadata::LogVersion;
 use fdw::{TransmissionModes, is_builtin, names_an_object};
 use pgrx::pg_sys::{Node, NodeTag, ParseState, Query, RawStmt};
 use pgrx::prelude::*;
 
 use crate::lists::elements;
+use crate::schema_change::all_have;
 
 /// Replaces a query by its analysis under the sender's search path, if that may differ.
 ///
@@ -22,7 +24,8 @@ use crate::lists::elements;
 pub unsafe fn resolve_as_sent(first: *mut ParseState, query: *mut Query) {
     // SAFETY: per the contract; the parser returns a list of RawStmts; guarded calls.
     unsafe {
-        if !may_name_users_object(query.cast(), null_mut()) {
+        // Release 0.2.0 leaves it to the user's path to find the operator of IS DISTINCT FROM and its like.
+        if !may_name_users_object(query.cast(), null_mut()) || !all_have(LogVersion(3)) {
             return;
         }
         let source = (*first).p_sourcetext;

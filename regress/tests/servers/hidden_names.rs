@@ -99,3 +99,36 @@ fn objects_that_differ_between_nodes_compute_no_values_there() -> anyhow::Result
     assert_eq!(two.integer("SELECT count(*) FROM t WHERE words = 'the cats purr'")?, 12);
     Ok(())
 }
+
+#[test]
+fn an_operator_that_a_statement_only_implies_is_that_of_its_type() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    administer(&cluster, "CREATE EXTENSION citext")?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY, lower citext) WITH (distributed_by = 'id', num_parts = 6);
+         CREATE TABLE u (id int PRIMARY KEY, lower citext) WITH (distributed_by = 'id', colocate_with = 't');
+         INSERT INTO t SELECT g, 'a' FROM generate_series(1, 12) AS g;
+         INSERT INTO u SELECT g, 'A' FROM generate_series(1, 12) AS g",
+    )?;
+    for all_rows in [
+        "t WHERE lower IS NOT DISTINCT FROM 'A'",
+        "t WHERE nullif(lower, 'A') IS NULL",
+        "t WHERE CASE lower WHEN 'A' THEN true END",
+        "t WHERE (lower, id) > ('A', 0) AND (lower, id) < ('A', 13)",
+        "t WHERE (id, lower) IN (TABLE u)",
+        "t JOIN u USING (id, lower)",
+        "t NATURAL JOIN u",
+    ] {
+        assert_eq!(one.integer(&format!("SELECT count(*) FROM {all_rows}"))?, 12, "{all_rows}");
+    }
+    for id in 1..=12 {
+        one.run(&format!("DELETE FROM t WHERE id = {id} AND lower IS DISTINCT FROM 'A'"))?;
+        one.run(&format!(
+            "INSERT INTO t VALUES ({id}, 'A') ON CONFLICT (id) DO UPDATE SET lower = 'changed'
+             WHERE t.lower IS DISTINCT FROM excluded.lower"
+        ))?;
+    }
+    assert_eq!(one.integer("SELECT count(*) FROM t WHERE lower::text = 'a'")?, 12);
+    Ok(())
+}
