@@ -5,6 +5,8 @@
 //! spelled out. So it means the same under any search_path, and the same path
 //! serves CREATE TABLE and a node that joins later.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -140,6 +142,15 @@ impl ConstraintDefinition {
         self.definition.starts_with("CHECK ") && self.definition.ends_with(NOT_VALID)
     }
 
+    /// How the columns of a key or an exclusion constraint begin: the same for those that CREATE TABLE
+    /// would merge, and for a few more.
+    fn indexed(&self) -> Option<&str> {
+        let (kind, rest) = self.definition.split_once('(')?;
+        let has_index =
+            ["PRIMARY KEY ", "UNIQUE ", "EXCLUDE "].iter().any(|it| kind.starts_with(it));
+        rest.split(')').next().filter(|_| has_index)
+    }
+
     fn clause(&self) -> String {
         format!("CONSTRAINT {} {}", quote_identifier(&self.name), self.definition)
     }
@@ -169,9 +180,11 @@ impl TableDefinition {
             }
             clause
         });
-        // CREATE TABLE would mark them as valid.
-        let (unchecked, constraints): (Vec<_>, Vec<_>) =
-            self.constraints.iter().partition(|it| it.is_unchecked());
+        // CREATE TABLE would mark checks as valid, and make one index for keys on the same columns.
+        let mut seen = BTreeSet::new();
+        let (added, constraints): (Vec<_>, Vec<_>) = self.constraints.iter().partition(|it| {
+            it.is_unchecked() || it.indexed().is_some_and(|columns| !seen.insert(columns))
+        });
         let constraints = constraints.into_iter().map(ConstraintDefinition::clause);
         let elements: Vec<_> = columns.chain(constraints).collect();
         let ending = match &self.partition_key {
@@ -187,7 +200,7 @@ impl TableDefinition {
         let indexes = self.indexes.iter().cloned();
         sequences
             .chain([create])
-            .chain(unchecked.into_iter().map(|it| it.add_statement(&self.qualified_name())))
+            .chain(added.into_iter().map(|it| it.add_statement(&self.qualified_name())))
             .chain(owned)
             .chain(indexes)
             .chain(self.attaching.clone())

@@ -346,12 +346,37 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
                         can_change_key(rel)?
                             || can_have_any_key() && makes_other_keys(alter, table)?
                     }
-                    None => is_restored(rel)?,
+                    None => {
+                        is_restored(rel)? || OwnWork::is_going_on() && adds_other_key(alter, rel)?
+                    }
                 };
                 Ok(may.then_some(rel))
             }
             _ => Ok(None),
         }
+    }
+}
+
+/// Whether an ALTER TABLE only adds a key that lacks a part of the partition key, as a table's
+/// definition does for keys on the same columns.
+///
+/// SAFETY: a valid AlterTableStmt of the table.
+unsafe fn adds_other_key(
+    alter: *mut pg_sys::AlterTableStmt,
+    rel: pg_sys::Oid,
+) -> Result<bool, Report> {
+    use pg_sys::ConstrType::{CONSTR_PRIMARY, CONSTR_UNIQUE};
+    // SAFETY: `cmds` is a list of AlterTableCmd, `def` of AT_AddConstraint is a Constraint, and its `keys` are strings.
+    unsafe {
+        let commands: Vec<_> = elements::<pg_sys::AlterTableCmd>((*alter).cmds).collect();
+        let [command] = commands[..] else { return Ok(false) };
+        if (*command).subtype != pg_sys::AlterTableType::AT_AddConstraint {
+            return Ok(false);
+        }
+        let key: *mut pg_sys::Constraint = (*command).def.cast();
+        let columns = elements::<pg_sys::String>((*key).keys).map(|it| text((*it).sval));
+        Ok([CONSTR_PRIMARY, CONSTR_UNIQUE].contains(&(*key).contype)
+            && lacks_key(rel, columns.collect())?)
     }
 }
 

@@ -485,3 +485,30 @@ fn what_keys_cannot_keep_is_refused() -> anyhow::Result<()> {
         ],
     )
 }
+
+/// CREATE TABLE makes one index of such keys, but LIKE and ALTER TABLE do not.
+#[test]
+fn keys_on_the_same_columns_are_on_every_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = [cluster.session(1)?, cluster.session(2)?];
+    nodes[0].run(
+        "CREATE TABLE model (k int, g int UNIQUE);
+         ALTER TABLE model ADD PRIMARY KEY (g);
+         CREATE TABLE by_other (LIKE model INCLUDING ALL, UNIQUE (g)) WITH (distributed_by = 'k', num_parts = 4);
+         CREATE TABLE by_key (LIKE model INCLUDING ALL) WITH (distributed_by = 'g', num_parts = 4);
+         CREATE TABLE copied (LIKE model INCLUDING ALL) WITH (replicated);
+         SELECT shardman.distribute_table('model', 'k', 4)",
+    )?;
+    for (table, keys) in [("by_other", 3), ("by_key", 2), ("copied", 2), ("model", 2)] {
+        for (value, session) in nodes.iter().enumerate() {
+            let count = format!(
+                "SELECT count(*) FROM pg_constraint WHERE conrelid = '{table}'::regclass AND conindid <> 0"
+            );
+            assert_eq!(session.integer(&count)?, keys, "{table}");
+            session.run(&format!("INSERT INTO {table} VALUES (1, {value})"))?;
+            let twice = session.failure(&format!("INSERT INTO {table} VALUES (2, 0)"))?;
+            assert_eq!(twice.code().code(), "23505", "{table}");
+        }
+    }
+    regress::schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
+}
