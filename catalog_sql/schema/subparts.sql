@@ -93,6 +93,9 @@ CREATE FUNCTION shardman.subparts_due(relid regclass, at timestamptz DEFAULT pg_
         begins timestamptz;
         ends timestamptz;
         number bigint;
+        kept_from timestamptz;
+        passed integer := 0;
+        made integer := 0;
     BEGIN
         SELECT l.*, a.atttypid AS type INTO rule
         FROM shardman.second_level AS l
@@ -102,19 +105,35 @@ CREATE FUNCTION shardman.subparts_due(relid regclass, at timestamptz DEFAULT pg_
         IF NOT FOUND THEN
             RETURN;
         END IF;
+        -- In February '1 month -30 days' is less than nothing.
+        kept_from := CASE WHEN at - rule.keep > at THEN at ELSE at - rule.keep END;
         RETURN QUERY
             SELECT 'drop', s.snum::integer, ARRAY[coalesce(s.lower, 'minvalue'), s.upper]
             FROM shardman.subpart AS s
-            WHERE s.table_id = rule.table_id AND NOT s.is_detached AND s.upper::timestamptz <= at - rule.keep
+            WHERE s.table_id = rule.table_id AND NOT s.is_detached AND s.upper::timestamptz <= kept_from
             ORDER BY s.upper::timestamptz;
         SELECT max(s.upper::timestamptz) FILTER (WHERE NOT s.is_detached), coalesce(max(s.snum) + 1, 0) INTO begins, number
         FROM shardman.subpart AS s WHERE s.table_id = rule.table_id;
         begins := coalesce(begins, date_trunc(CASE WHEN rule.step >= '1 month' THEN 'month'
                                                    WHEN rule.step >= '1 day' THEN 'day' ELSE 'hour' END, at));
+        -- Steps without days and months are all of one length, and need not be taken one by one.
+        IF isfinite(begins) AND begins < kept_from AND rule.step > '0' AND date_trunc('day', rule.step)::text = interval '0'::text THEN
+            begins := date_bin(rule.step, kept_from, begins);
+        END IF;
         WHILE begins <= at + rule.ahead * rule.step LOOP
             ends := begins + rule.step;
+            IF ends <= begins OR made >= 10000 OR passed >= 100000 THEN
+                RAISE EXCEPTION 'subpartitions of % cannot come and go so', relid USING ERRCODE = 'invalid_parameter_value',
+                    DETAIL = CASE WHEN ends <= begins THEN format('A step of %s does not advance from %s.', rule.step, begins)
+                                  WHEN made >= 10000 THEN 'More than 10000 ranges are due.'
+                                  ELSE 'The last range ended more than 100000 steps ago.' END,
+                    HINT = 'Take a longer step, or create a range up to the present with shardman.create_subpart().';
+            END IF;
             -- None that would be dropped at once.
-            IF rule.keep IS NULL OR ends > at - rule.keep THEN
+            IF ends <= kept_from THEN
+                passed := passed + 1;
+            ELSE
+                made := made + 1;
                 RETURN QUERY SELECT 'create', number::integer, CASE rule.type
                     WHEN 'date'::regtype THEN ARRAY[begins::date::text, ends::date::text]
                     WHEN 'timestamp'::regtype THEN ARRAY[begins::timestamp::text, ends::timestamp::text]

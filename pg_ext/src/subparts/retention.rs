@@ -27,6 +27,8 @@ const TYPE: &str = "shardman retention worker";
 const LOOK: Duration = Duration::from_secs(10);
 /// Ranges after the present one.
 const MOST_AHEAD: i32 = 1000;
+/// Of a step.
+const SHORTEST_MICROS: i64 = 1_000_000;
 /// Others wait behind a change that waits for a lock.
 const PATIENCE: &str = "SET LOCAL lock_timeout = '5s'";
 
@@ -41,7 +43,9 @@ fn retention(
         let (table, level) = begin(relid)?;
         let rule =
             step.map(|step| rule(relid, &level, step, ahead.unwrap_or(0), keep)).transpose()?;
-        everywhere(table, SubpartChange::Retain(rule))
+        everywhere(table, SubpartChange::Retain(rule))?;
+        // A rule that cannot be followed from the table's last range raises its error here.
+        due_of(relid).map(drop)
     };
     set().or_raise();
 }
@@ -75,6 +79,13 @@ fn rule(
     if let Some(wrong) = wrong {
         return Err(refused(wrong));
     }
+    // Months and days differ in length, so such a step may not advance.
+    if step.months() < 0 || step.days() < 0 || step.micros() < 0 {
+        return Err(refused("No part of a step can be negative.".to_owned()));
+    }
+    if step.months() == 0 && step.days() == 0 && step.micros() < SHORTEST_MICROS {
+        return Err(refused("A step is at least a second.".to_owned()));
+    }
     let ahead = u32::try_from(ahead).ok().filter(|_| ahead <= MOST_AHEAD);
     let ahead = ahead.ok_or_else(|| refused(format!("There can be 0 to {MOST_AHEAD} ahead.")))?;
     if let Some(last) = level.attached().find(|subpart| subpart.range.upper.is_none()) {
@@ -107,8 +118,9 @@ impl Keeper {
         if active.next().map(|node| node.id) != Some(me) {
             return;
         }
-        let due = self.trouble.note("could not look for subpartitions", in_transaction(due));
-        if due.is_some_and(|due| !due.is_empty()) {
+        let (due, outcome) = due();
+        self.trouble.note("could not look for subpartitions", outcome);
+        if !due.is_empty() {
             // Without a free worker it is tried again next time.
             self.worker = process::start(TYPE, TYPE, "shardman_retention_main", "");
         }
@@ -128,10 +140,10 @@ struct Due {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
     process::begin_as_backend();
-    let all = in_transaction(due).unwrap_or_else(|report| {
+    let (all, outcome) = due();
+    if let Err(report) = outcome {
         log!("shardman: could not look for subpartitions that are due: {}", report.message);
-        Vec::new()
-    });
+    }
     for Due { rel, is_new, number, bounds } in all {
         let done = in_transaction(|| {
             Spi::run(PATIENCE)?;
@@ -144,26 +156,43 @@ pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
     }
 }
 
-fn due() -> Result<Vec<Due>, Report> {
+/// What is due, and the first error. Each table has a transaction of its own, so that one whose
+/// rule cannot be followed does not hold up the others.
+fn due() -> (Vec<Due>, Result<(), Report>) {
+    let tables = match in_transaction(tables_with_rules) {
+        Ok(tables) => tables,
+        Err(report) => return (Vec::new(), Err(report)),
+    };
+    let (mut all, mut outcome) = (Vec::new(), Ok(()));
+    for rel in tables {
+        outcome = outcome.and(in_transaction(|| due_of(rel)).map(|due| all.extend(due)));
+    }
+    (all, outcome)
+}
+
+fn tables_with_rules() -> Result<Vec<pg_sys::Oid>, Report> {
     if !is_upgraded() {
         return Ok(Vec::new());
     }
+    let tables = "SELECT ARRAY(SELECT rel::pg_catalog.oid FROM shardman.retention ORDER BY 1)";
+    let found = Spi::connect(|client| client.select(tables, None, &[])?.first().get_one())?;
+    Ok(found.unwrap_or_default())
+}
+
+fn due_of(rel: pg_sys::Oid) -> Result<Vec<Due>, Report> {
     Spi::connect(|client| {
         let rows = client.select(
-            "SELECT t.rel, d.action OPERATOR(pg_catalog.=) 'create', d.snum, d.partition_bound
-             FROM shardman.second_level AS l
-                  JOIN shardman.sharded_table AS t ON t.table_id OPERATOR(pg_catalog.=) l.table_id
-                  CROSS JOIN LATERAL shardman.subparts_due(t.rel) AS d
-             WHERE l.step IS NOT NULL",
+            "SELECT action OPERATOR(pg_catalog.=) 'create', snum, partition_bound
+             FROM shardman.subparts_due($1::pg_catalog.regclass)",
             None,
-            &[],
+            &[rel.into()],
         )?;
         let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
             Ok(Due {
-                rel: row.get(1)?.unwrap_or(pg_sys::InvalidOid),
-                is_new: row.get(2)?.unwrap_or_default(),
-                number: row.get(3)?.unwrap_or_default(),
-                bounds: row.get(4)?.unwrap_or_default(),
+                rel,
+                is_new: row.get(1)?.unwrap_or_default(),
+                number: row.get(2)?.unwrap_or_default(),
+                bounds: row.get(3)?.unwrap_or_default(),
             })
         };
         rows.map(read).collect()

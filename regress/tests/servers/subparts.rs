@@ -321,6 +321,40 @@ fn ranges_come_and_go_by_themselves(session: &Session) -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_rule_that_cannot_be_followed_holds_up_no_other() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    session.run("SET statement_timeout = '30s'")?;
+    for table in ["stuck", "sound"] {
+        session.run(&format!(
+            "CREATE TABLE {table} (d int, at timestamp)
+                 WITH (distributed_by = 'd', num_parts = 1, partition_by = 'at', partition_bounds = '{{{{2021-01-01,2021-01-30}}}}')"
+        ))?;
+    }
+    for step in ["1 month -29 days", "1 day -23 hours", "1 microsecond", "1 minute"] {
+        refused(&session, &format!("SELECT shardman.retention('stuck', '{step}')"), "22023")?;
+    }
+    // Steps whose ranges would be dropped at once do not count.
+    let due = "SELECT count(*) FROM shardman.subparts_due('stuck') WHERE action = 'create'";
+    session.run("BEGIN; SELECT shardman.retention('stuck', '1 minute', 2, '5 minutes')")?;
+    assert_eq!(session.integer(due)?, 8);
+    session.run("ROLLBACK")?;
+    // As an earlier release may have stored them.
+    for step in ["1 microsecond", "1 month -29 days"] {
+        admin.run(&format!(
+            "UPDATE shardman.second_level SET step = '{step}', ahead = 2
+             WHERE table_id = (SELECT table_id FROM shardman.sharded_table WHERE rel = 'stuck'::regclass)"
+        ))?;
+        refused(&session, due, "22023")?;
+    }
+    session.run("SELECT shardman.retention('sound', '100 years', 0)")?;
+    regress::eventually("the other table gets its range", Duration::from_secs(60), || {
+        let ranges = "SELECT count(*) FROM shardman.subparts WHERE rel = 'sound'::regclass";
+        Ok((session.integer(ranges)? == 2).then_some(()))
+    })
+}
+
 /// Writes rows of one device until it is told to stop, moves some to another range, and returns
 /// how many there are.
 fn write(cluster: &TestCluster, device: u16, is_over: &AtomicBool) -> anyhow::Result<i64> {
