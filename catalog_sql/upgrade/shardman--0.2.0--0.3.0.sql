@@ -296,6 +296,22 @@ GRANT SELECT ON shardman.restored_schema TO PUBLIC;
 SELECT pg_catalog.pg_extension_config_dump('shardman.restored_schema',
     'UNION SELECT pg_catalog.encode(pg_catalog.convert_to(schema::pg_catalog.text, ''UTF8''), ''hex'') FROM shardman.distributed_schema');
 
+CREATE FUNCTION shardman.given_values() RETURNS TABLE (rel oid, last_given bigint)
+    LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'given_values_wrapper';
+COMMENT ON FUNCTION shardman.given_values() IS 'internal: where the last block ends that any node was given, of the managed sequences that the caller may read';
+
+-- pg_dump writes the position of one node for a sequence. Where this table is missing, psql takes its rows for comments.
+CREATE TABLE shardman.restored_sequence (
+    name_in_hex text NOT NULL,
+    last_given  bigint NOT NULL
+);
+COMMENT ON TABLE shardman.restored_sequence IS 'how far managed sequences had got on any node where a restored dump was taken; shardman.repair() has them go on from there';
+GRANT SELECT ON shardman.restored_sequence TO PUBLIC;
+SELECT pg_catalog.pg_extension_config_dump('shardman.restored_sequence',
+    $$UNION SELECT '--' || pg_catalog.encode(pg_catalog.convert_to(n.nspname::pg_catalog.text, 'UTF8'), 'hex')
+                   || '.' || pg_catalog.encode(pg_catalog.convert_to(c.relname::pg_catalog.text, 'UTF8'), 'hex'), g.last_given
+      FROM shardman.given_values() AS g JOIN pg_catalog.pg_class AS c ON c.oid = g.rel JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace$$);
+
 CREATE OR REPLACE FUNCTION shardman.subparts_due(relid regclass, at timestamptz DEFAULT pg_catalog.now())
     RETURNS TABLE (action text, snum integer, partition_bound text[])
     LANGUAGE plpgsql STABLE STRICT PARALLEL SAFE

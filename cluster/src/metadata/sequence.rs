@@ -102,6 +102,14 @@ impl SequencePosition {
         };
     }
 
+    /// The value before the next one, if it is within bounds; at the end, the last of them.
+    pub fn last_given(&self, bounds: &SequenceBounds) -> Option<i64> {
+        match self.0 {
+            Some(next) => next.checked_sub(bounds.increment).filter(|last| bounds.contains(*last)),
+            None => Some(if bounds.increment > 0 { bounds.max } else { bounds.min }),
+        }
+    }
+
     /// Takes up to `wanted` values, at least one.
     pub fn take(
         &mut self,

@@ -155,6 +155,12 @@ impl Metadata {
         self.sequences.keys().copied()
     }
 
+    /// Where the last block of a sequence ends; `None` if it stands before its bounds.
+    pub fn last_given(&self, sequence: SequenceId, bounds: &SequenceBounds) -> Option<i64> {
+        let position = self.sequences.get(&sequence).copied();
+        position.unwrap_or(SequencePosition::at_start(bounds)).last_given(bounds)
+    }
+
     /// Managed DDL.
     pub fn ddl(&self) -> &DdlLog {
         &self.ddl

@@ -8,10 +8,7 @@
 use std::collections::BTreeMap;
 
 use cluster::ddl::NodeCommand;
-use cluster::sharding::{
-    ForeignKeyDefinition, RequestedDistribution, SequenceDefinition, TableDefinition,
-    quote_identifier,
-};
+use cluster::sharding::{ForeignKeyDefinition, RequestedDistribution, TableDefinition};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
@@ -80,16 +77,23 @@ fn add_keys_among(changes: &mut [Change]) -> Result<(), Report> {
 /// Has views read the new tables, and drops the old ones.
 pub fn replace_old<'a>(views: &[String], old: impl Iterator<Item = &'a str>) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
+    with_system_names(|| {
+        views.iter().try_for_each(|view| Spi::run(view))?;
+        // Together, since they may reference each other.
+        Ok(Spi::run(&format!("DROP TABLE {}", old.collect::<Vec<_>>().join(", ")))?)
+    })
+}
+
+/// Works as the owner of the catalogues, with only PostgreSQL's own objects in the search path.
+pub fn with_system_names<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     // SAFETY: a nest level that is left below; an abort leaves it too.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     set_setting("search_path", "pg_catalog, pg_temp")?;
-    views.iter().try_for_each(|view| Spi::run(view))?;
-    // Together, since they may reference each other.
-    Spi::run(&format!("DROP TABLE {}", old.collect::<Vec<_>>().join(", ")))?;
+    let value = work()?;
     // SAFETY: the level of above.
     unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    Ok(())
+    Ok(value)
 }
 
 /// Makes a locked table of this node a sharded one: an ordinary table, or one whose
@@ -161,10 +165,6 @@ impl Change {
             // Those of the leaves are more, and the caller adds them.
             definition.foreign_keys.clear();
         }
-        // A node's own position says nothing of what the others had drawn.
-        definition.sequences.iter_mut().try_for_each(|sequence| {
-            sources.iter().try_for_each(|rows| go_beyond(sequence, rows))
-        })?;
         Ok(Change { rel, owner, created, definition, owned, old: String::new(), sources })
     }
 
@@ -242,28 +242,6 @@ fn check_keys(rel: pg_sys::Oid, definition: &TableDefinition) -> Result<(), Repo
         "Its unique index {index} lacks the column, and each partition can check its own rows only."
     ))
     .hint("Distribute the table by a column that all its unique keys have, or drop the index."))
-}
-
-/// Has a sequence begin after all values that rows have in its column.
-fn go_beyond(sequence: &mut SequenceDefinition, rows: &str) -> Result<(), Report> {
-    let Some(column) = sequence.column.as_deref().map(quote_identifier) else { return Ok(()) };
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let last = match sequence.increment > 0 {
-        true => {
-            Spi::get_one::<i64>(&format!("SELECT pg_catalog.max({column})::bigint FROM {rows}"))?
-        }
-        false => {
-            Spi::get_one::<i64>(&format!("SELECT pg_catalog.min({column})::bigint FROM {rows}"))?
-        }
-    };
-    let Some(last) = last else { return Ok(()) };
-    let next = last.saturating_add(sequence.increment);
-    let is_beyond =
-        if sequence.increment > 0 { next > sequence.first } else { next < sequence.first };
-    if is_beyond && (sequence.min..=sequence.max).contains(&next) {
-        sequence.first = next;
-    }
-    Ok(())
 }
 
 /// What the table is while nothing acts on its rows.

@@ -9,11 +9,11 @@ use std::collections::HashMap;
 use cluster::sharding::{StorageParameter, quote_identifier, separate_options};
 use pgrx::prelude::*;
 
-use super::conversion::{make_sharded, storage_of};
+use super::conversion::{make_sharded, storage_of, with_system_names};
 use super::distribute::check_session;
 use super::lock_ddl;
 use crate::catalog::{
-    ActingAs, find_catalog, owner_name, owner_of, plans, printed_name, qualified_name,
+    ActingAs, find_catalog, owner_name, owner_of, plans, printed_name, qualified_name, registry,
 };
 use crate::lists::text;
 use crate::replicated;
@@ -36,7 +36,7 @@ fn repair() -> i32 {
 
 fn repair_all() -> Result<i32, Report> {
     check_session()?;
-    if restored()?.is_empty() && restored_schemas()?.is_empty() {
+    if restored()?.is_empty() && restored_schemas()?.is_empty() && noted_positions()?.is_empty() {
         return Ok(0);
     }
     lock_ddl()?;
@@ -52,6 +52,7 @@ fn repair_all() -> Result<i32, Report> {
         .detail(table.obstacle.clone().unwrap_or_default())
         .hint("Drop what depends on it, and make it again afterwards."));
     }
+    advance_sequences()?;
     let foreign_keys: Vec<String> = list("SELECT shardman.restored_foreign_keys()")?;
     let references: Vec<pg_sys::Oid> = list("SELECT shardman.restored_references()")?;
     references.into_iter().try_for_each(replicated::replicate)?;
@@ -70,12 +71,13 @@ fn repair_all() -> Result<i32, Report> {
     if has_notes_of_dumps() {
         plans::write("DELETE FROM shardman.restored_foreign_key", &[])?;
         plans::write("DELETE FROM shardman.restored_schema", &[])?;
+        plans::write("DELETE FROM shardman.restored_sequence", &[])?;
     }
     Ok(i32::try_from(tables.len()).unwrap_or(i32::MAX))
 }
 
-/// Whether the catalogue keeps a dump's foreign keys and distributed schemas; that of an earlier
-/// release does not.
+/// Whether the catalogue keeps a dump's foreign keys, distributed schemas and positions of
+/// sequences; that of an earlier release does not.
 fn has_notes_of_dumps() -> bool {
     find_catalog(c"restored_schema").is_some()
 }
@@ -91,6 +93,78 @@ fn restored_schemas() -> Result<Vec<pg_sys::Oid>, Report> {
                OPERATOR(pg_catalog.=) ANY (SELECT name_in_hex FROM shardman.restored_schema)
          ORDER BY n.oid",
     )
+}
+
+/// The sequences of which the dump says how far they had got on any node, each with a query of that value.
+fn noted_positions() -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+    if !has_notes_of_dumps() {
+        return Ok(Vec::new());
+    }
+    positions(
+        "SELECT c.oid, format('SELECT %s', r.last_given)
+         FROM pg_class AS c
+              JOIN pg_namespace AS n ON n.oid = c.relnamespace
+              JOIN shardman.restored_sequence AS r
+                   ON r.name_in_hex = format('--%s.%s', encode(convert_to(n.nspname::text, 'UTF8'), 'hex'),
+                                             encode(convert_to(c.relname::text, 'UTF8'), 'hex'))
+         WHERE c.relkind = 'S'",
+    )
+}
+
+/// The sequences that columns of the tables to be repaired draw from, each with a query of the last
+/// value that rows have. Not every dump has notes.
+fn positions_in_rows() -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+    positions(
+        "WITH source(rel, rows) AS (
+             SELECT rel, unnest(leaves) FROM shardman.restored_tables()
+             UNION SELECT r, r FROM shardman.restored_references() AS r),
+         drawing(sequence, rel, attnum) AS (
+             SELECT objid, refobjid, refobjsubid FROM pg_depend
+             WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass AND deptype IN ('a', 'i')
+             UNION
+             SELECT p.refobjid, d.adrelid, d.adnum FROM pg_attrdef AS d JOIN pg_depend AS p ON p.objid = d.oid
+             WHERE p.classid = 'pg_attrdef'::regclass AND p.refclassid = 'pg_class'::regclass)
+         SELECT q.seqrelid,
+                format('SELECT %s(%2$I)::bigint FROM %3$s WHERE %2$I BETWEEN %4$s AND %5$s AND %2$I::numeric + %6$s BETWEEN %4$s AND %5$s',
+                       CASE WHEN q.seqincrement > 0 THEN 'max' ELSE 'min' END, a.attname, s.rows::regclass,
+                       q.seqmin, q.seqmax, q.seqincrement)
+         FROM source AS s
+              JOIN drawing AS d USING (rel)
+              JOIN pg_sequence AS q ON q.seqrelid = d.sequence
+              JOIN pg_attribute AS a ON a.attrelid = d.rel AND a.attnum = d.attnum
+              JOIN pg_type AS t ON t.oid = a.atttypid
+         WHERE ARRAY[t.oid, t.typbasetype] && '{int2,int4,int8,numeric,float8}'::regtype[]::oid[]",
+    )
+}
+
+fn positions(query: &str) -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+    with_system_names(|| {
+        Spi::connect(|client| {
+            let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
+                Ok((row.get(1)?.unwrap_or(pg_sys::InvalidOid), row.get(2)?.unwrap_or_default()))
+            };
+            client.select(query, None, &[])?.map(read).collect()
+        })
+    })
+}
+
+/// The dump sets a sequence where one node stood, which says nothing of what the others had drawn.
+/// None is set back.
+fn advance_sequences() -> Result<(), Report> {
+    for (sequence, last) in noted_positions()?.into_iter().chain(positions_in_rows()?) {
+        let present = match registry()?.sequence(sequence) {
+            Some(_) => "shardman.unused_value($1::regclass)".to_owned(),
+            None => format!("last_value FROM {}", qualified_name(sequence)),
+        };
+        let advance = format!(
+            "SELECT setval($1::regclass, l.value)
+             FROM ({last}) AS l(value), (SELECT {present}) AS p(value), pg_sequence AS q
+             WHERE q.seqrelid = $1 AND l.value BETWEEN q.seqmin AND q.seqmax
+               AND CASE WHEN q.seqincrement > 0 THEN l.value >= p.value ELSE l.value <= p.value END"
+        );
+        with_system_names(|| Ok(Spi::run_with_args(&advance, &[sequence.into()])?))?;
+    }
+    Ok(())
 }
 
 fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {

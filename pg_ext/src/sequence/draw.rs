@@ -2,7 +2,9 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
+use std::time::Duration;
 
+use cluster::LogIndex;
 use cluster::metadata::{MetadataCommand, Outcome, Refusal, SequenceBlock, SequenceBounds};
 use fdw::compat::raw;
 use pgrx::prelude::*;
@@ -63,6 +65,49 @@ fn unused_value(rel: pg_sys::Oid) -> i64 {
         }
     };
     taken().or_raise()
+}
+
+/// `shardman.given_values()`: for pg_dump, which is to work without a majority of the voters, too.
+/// So this node's copy of the log answers.
+#[pg_extern(sql = false)]
+fn given_values() -> TableIterator<'static, (name!(rel, pg_sys::Oid), name!(last_given, i64))> {
+    TableIterator::new(read_given_values().or_raise())
+}
+
+fn read_given_values() -> Result<Vec<(pg_sys::Oid, i64)>, Report> {
+    let known = registry()?;
+    if known.has_no_sequences() {
+        return Ok(Vec::new());
+    }
+    let metadata = match worker::ask_log(LogIndex(0), Duration::ZERO) {
+        Ok((_, metadata)) => metadata,
+        // The rows of a server that has no log to ask are still worth a dump.
+        Err(report) => {
+            warning!(
+                "could not read how far sequences have got on other nodes: {}",
+                report.message
+            );
+            return Ok(Vec::new());
+        }
+    };
+    let mut given = Vec::new();
+    for sequence in known.sequences() {
+        let (rights, mut is_missing) = (pg_sys::ACL_SELECT as pg_sys::AclMode, false);
+        // SAFETY: a syscache look-up, which sets `is_missing` for a relation that is gone.
+        let result = unsafe {
+            pg_sys::pg_class_aclcheck_ext(
+                sequence.rel,
+                pg_sys::GetUserId(),
+                rights,
+                &mut is_missing,
+            )
+        };
+        if result == pg_sys::AclResult::ACLCHECK_OK {
+            let last = metadata.last_given(sequence.id, &bounds_of(sequence)?);
+            given.extend(last.map(|last| (sequence.rel, last)));
+        }
+    }
+    Ok(given)
 }
 
 /// A value that is given to nobody else, for a sequence whose parameters change.

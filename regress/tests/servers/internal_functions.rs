@@ -12,6 +12,7 @@ const OPEN: &[(&str, &str)] = &[
     ("definition_digest", "it reads public catalogues with the caller's rights"),
     ("distribute_on", "it checks the table's owner, which is tested below"),
     ("end_exchange", "it deletes rows that the caller's own session keeps"),
+    ("given_values", "it shows the sequences that the caller may read"),
     ("has_pgzlog_metadata", "it runs with the caller's rights"),
     ("hold_advisory_lock", "advisory locks are open to every role"),
     ("index_differences", "it reads public catalogues with the caller's rights"),

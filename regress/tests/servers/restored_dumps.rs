@@ -162,3 +162,42 @@ fn distributed_schemas_and_foreign_keys_to_other_nodes_come_back() -> anyhow::Re
     assert_eq!(one.value(schemas)?, "Mandant ü 3");
     Ok(())
 }
+
+/// The dumped node has drawn the first values, or none.
+#[test]
+fn sequences_go_on_after_what_other_nodes_drew() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two, admin) = (cluster.session(1)?, cluster.session(2)?, cluster.superuser(1)?);
+    one.run(
+        "CREATE TABLE currency (code text PRIMARY KEY, n serial) WITH (replicated);
+         CREATE TABLE lone (n int GENERATED ALWAYS AS IDENTITY PRIMARY KEY) WITH (replicated);
+         CREATE SEQUENCE \"Down\" INCREMENT -1; ALTER SEQUENCE \"Down\" SET (global);
+         CREATE TABLE bill (id bigserial, n bigint DEFAULT nextval('\"Down\"'), code text REFERENCES currency)
+             WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO currency VALUES ('a'); INSERT INTO bill DEFAULT VALUES",
+    )?;
+    let in_rows = [
+        ("currency_n_seq", two.integer("INSERT INTO currency VALUES ('b') RETURNING n")?),
+        ("\"Down\"", two.integer("INSERT INTO bill DEFAULT VALUES RETURNING n")?),
+        ("bill_id_seq", two.integer("SELECT max(id) FROM bill")?),
+    ];
+    let in_no_row = ["lone_n_seq", "bill_id_seq"]
+        .map(|name| anyhow::Ok((name, two.integer(&format!("SELECT nextval('{name}')"))?)));
+    let in_no_row = in_no_row.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    let file = cluster.dir().join("dump.sql");
+    dump(&cluster, 1, &file, true)?;
+    for has_notes in [true, false] {
+        admin.run("DROP TABLE bill, currency; DROP TABLE lone; DROP SEQUENCE \"Down\"")?;
+        restore(&cluster, &file)?;
+        if !has_notes {
+            // As a dump of release 0.2.0.
+            admin.run("DELETE FROM shardman.restored_sequence")?;
+        }
+        assert_eq!(admin.integer("SELECT shardman.repair()")?, 1);
+        for (name, drawn) in in_rows.iter().chain(in_no_row.iter().filter(|_| has_notes)) {
+            let next = one.integer(&format!("SELECT nextval('{name}')"))?;
+            assert!(next.abs() > drawn.abs(), "{name}: {next} after {drawn}, {has_notes}");
+        }
+    }
+    Ok(())
+}
