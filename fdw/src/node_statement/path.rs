@@ -67,7 +67,7 @@ unsafe extern "C-unwind" fn add_nodes(
             });
         }
         if (*entry).rtekind == RTEKind::RTE_FUNCTION && own_partitions::is_planned_for(root) {
-            callback(|| exchange::add_path(rel, entry));
+            callback(|| exchange::add_path(root, rel, entry));
         }
         if Fragment::is_in(entry) {
             callback(|| replace_paths(root, rel, entry));
@@ -75,7 +75,7 @@ unsafe extern "C-unwind" fn add_nodes(
         // This one belongs to VALUES: rows of the subquery are claimed.
         if (*entry).rtekind == RTEKind::RTE_SUBQUERY && !(*entry).values_lists.is_null() {
             callback(|| {
-                claim::replace_paths(rel, entry);
+                claim::replace_paths(root, rel, entry);
                 Ok(())
             });
         }

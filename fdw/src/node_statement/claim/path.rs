@@ -30,7 +30,11 @@ static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
 ///
 /// # Safety
 /// The planner's pointers, of a subquery that stands for a claim.
-pub unsafe fn replace_paths(rel: *mut RelOptInfo, entry: *mut RangeTblEntry) {
+pub unsafe fn replace_paths(
+    root: *mut pg_sys::PlannerInfo,
+    rel: *mut RelOptInfo,
+    entry: *mut RangeTblEntry,
+) {
     // SAFETY: per the contract; nodes made here; guarded.
     unsafe {
         let path: *mut CustomPath = node(NodeTag::T_CustomPath);
@@ -38,6 +42,7 @@ pub unsafe fn replace_paths(rel: *mut RelOptInfo, entry: *mut RangeTblEntry) {
         top.pathtype = NodeTag::T_CustomScan;
         top.parent = rel;
         top.pathtarget = (*rel).reltarget;
+        top.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
         top.rows = DEFAULT_ROWS;
         top.total_cost = DEFAULT_ROWS;
         (*path).flags = pg_sys::CUSTOMPATH_SUPPORT_PROJECTION;

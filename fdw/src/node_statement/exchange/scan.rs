@@ -87,7 +87,11 @@ unsafe fn known_text(argument: *mut Node) -> Option<String> {
 ///
 /// # Safety
 /// The planner's pointers, for such an entry.
-pub unsafe fn add_path(rel: *mut RelOptInfo, entry: *mut RangeTblEntry) -> Result<(), Error> {
+pub unsafe fn add_path(
+    root: *mut PlannerInfo,
+    rel: *mut RelOptInfo,
+    entry: *mut RangeTblEntry,
+) -> Result<(), Error> {
     // SAFETY: per the contract; nodes made here; guarded.
     unsafe {
         let Some(item) = call_in(entry) else { return Ok(()) };
@@ -111,6 +115,8 @@ pub unsafe fn add_path(rel: *mut RelOptInfo, entry: *mut RangeTblEntry) -> Resul
         top.pathtype = NodeTag::T_CustomScan;
         top.parent = rel;
         top.pathtarget = (*rel).reltarget;
+        // The scan computes the outputs of a LATERAL subquery around it, which may need an outer row.
+        top.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
         top.rows = (*rel).rows;
         let conditions = &(*rel).baserestrictcost;
         let each = (1.0 + TRANSFER) * pg_sys::cpu_tuple_cost + conditions.per_tuple;
