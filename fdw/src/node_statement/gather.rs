@@ -367,7 +367,7 @@ impl Moving<'_> {
             self.sources.push(source);
             self.rows += rows;
             let is_joined = place.0 == 0 && is_always_there((*self.query).jointree.cast(), place.1);
-            if is_joined && rows <= MOST_VALUES {
+            if is_joined && rows <= MOST_VALUES && self.pins.do_equalities_filter() {
                 self.name(place, &columns, first, rows);
             }
             self.moved.push(Moved { place, columns, first, rows });
@@ -410,6 +410,9 @@ impl Moving<'_> {
         rows: f64,
     ) -> (Vec<*mut Node>, f64) {
         let (mut conditions, mut share) = (Vec::new(), 1.0);
+        if !self.pins.do_equalities_filter() {
+            return (conditions, share);
+        }
         let mut best: Option<(f64, f64, KeyColumn, *mut Query)> = None;
         for column in columns {
             // The parameter with the fewest values, and what they leave.

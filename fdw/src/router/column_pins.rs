@@ -70,6 +70,12 @@ impl ColumnPins<'_> {
         unsafe { Ok(ColumnPins { levels, equalities: Equalities::of(levels, true)? }) }
     }
 
+    /// Whether the rows of a table count only where it has the values of the columns that it equals. Beside a full join
+    /// they may count without them.
+    pub fn do_equalities_filter(&self) -> bool {
+        !self.equalities.has_full_join
+    }
+
     /// The value that fixes a key column of a table.
     pub fn value_of(&self, table: Place, column: &KeyColumn) -> Option<KeyValue> {
         let first = (table.0, table.1, column.attribute);

@@ -62,6 +62,8 @@ pub struct Equalities<'a> {
     /// The query that is being looked at.
     level: usize,
     takes_full_joins: bool,
+    /// Whether some of the links are those of a full join, whose rows stay if they meet none.
+    pub has_full_join: bool,
     /// `column = value`.
     pub pins: Vec<Pin>,
     /// `column = ANY (values)`: the value is the array.
@@ -80,6 +82,7 @@ impl Equalities<'_> {
             levels,
             level: 0,
             takes_full_joins,
+            has_full_join: false,
             pins: Vec::new(),
             lists: Vec::new(),
             links: Vec::new(),
@@ -143,6 +146,7 @@ impl Equalities<'_> {
                             self.look_at_condition((*join).quals, &inside);
                         }
                         pg_sys::JoinType::JOIN_FULL if self.takes_full_joins => {
+                            self.has_full_join = true;
                             let [on_left, on_right]: [Reach; 2] =
                                 [left, right].map(|side| Some(entries_of(side).into()));
                             self.look_at_join(left, &on_left)?;

@@ -34,7 +34,7 @@ INSERT INTO sharded.city SELECT * FROM single.city;
 ANALYZE sharded.bill, sharded.visit, sharded.buyer, single.bill, single.visit, single.buyer";
 
 /// Each with the tables whose rows are exchanged for it.
-const QUERIES: [(&str, u32); 25] = [
+const QUERIES: [(&str, u32); 27] = [
     ("SELECT b.*, v.* FROM bill b JOIN visit v ON b.buyer = v.who WHERE b.id < 200", 2),
     ("SELECT count(*), sum(amount), max(at) FROM bill JOIN visit ON buyer = who", 2),
     ("SELECT b.id, v.id FROM bill b LEFT JOIN visit v ON buyer = who", 2),
@@ -62,6 +62,10 @@ const QUERIES: [(&str, u32); 25] = [
     ("SELECT size, count(*) FROM bill JOIN buyer ON buyer.id = buyer LEFT JOIN city ON name = city GROUP BY size", 1),
     // One side is read again and again, and in part, while the other's last rows wait.
     ("SELECT b.id FROM bill b WHERE b.id < 50 AND buyer IN (SELECT who FROM visit WHERE who < b.id)", 2),
+    // The rows of a full join stay without a partner among a few; an output needs an outer row.
+    ("SELECT count(*), count(b.id) FROM (SELECT max(id) AS id FROM buyer) m FULL JOIN bill b ON m.id = b.id RIGHT JOIN visit ON buyer = who", 2),
+    ("SELECT l.n FROM (SELECT id FROM buyer ORDER BY 1 LIMIT 9) u JOIN bill b ON u.id = b.buyer
+      LEFT JOIN LATERAL (SELECT coalesce(u.id, 0) AS n, who FROM visit) l ON b.buyer = l.who", 3),
     // Inside of others, and with windows.
     ("SELECT max(n) FROM (SELECT who, count(*) n FROM bill JOIN visit ON buyer = who GROUP BY who) q", 2),
     ("SELECT id, rank() OVER (PARTITION BY buyer ORDER BY id) FROM (SELECT b.id, buyer FROM bill b JOIN visit ON buyer = who) q", 2),
