@@ -135,6 +135,8 @@ unsafe fn may_be_managed(call: *mut pg_sys::FuncExpr) -> Result<bool, Report> {
             return Ok(false);
         }
         let rel = pg_sys::Oid::from((*constant).constvalue.value() as u32);
+        // The sequence must not become a managed one between this decision and the call.
+        super::draw::lock(rel);
         // A catalogue snapshot, a look at tables of ours: not for the sequences
         // of a database that has none that are managed.
         Ok(registry()?.sequence(rel).is_some())
