@@ -23,6 +23,15 @@ pub const SEARCH_PATH: Setting = ("search_path", "pg_catalog, pg_temp");
 /// Without it, a null element of an array is read as the string `NULL`.
 pub const ARRAY_NULLS: Setting = ("array_nulls", "on");
 
+/// A query for the schemas in which extensions have equality operators, as a part of a search path. Printed
+/// definitions need them there: the operator of IS DISTINCT FROM has no name in the text.
+pub const OPERATOR_SCHEMAS: &str = "
+    SELECT pg_catalog.string_agg(DISTINCT o.oprnamespace::pg_catalog.regnamespace::pg_catalog.text, ', ')
+    FROM pg_catalog.pg_operator AS o
+         JOIN pg_catalog.pg_depend AS d ON d.objid OPERATOR(pg_catalog.=) o.oid AND d.classid OPERATOR(pg_catalog.=) o.tableoid
+    WHERE o.oprname OPERATOR(pg_catalog.=) '=' AND d.deptype OPERATOR(pg_catalog.=) 'e'
+      AND o.oprnamespace OPERATOR(pg_catalog.<>) 'pg_catalog'::pg_catalog.regnamespace::pg_catalog.oid";
+
 /// With these and [`SEARCH_PATH`], a value has the same text on every node, and that text is read
 /// back as the same value.
 pub const VALUES: &[Setting] = &[

@@ -1,5 +1,6 @@
 //! Views of a table that another one is about to take the place of.
 
+use crate::environment::OPERATOR_SCHEMAS;
 use crate::sql_text::literal;
 
 /// Has the views of a node that read a table read the one of the same name in the schema `new`, if that is on the
@@ -26,7 +27,7 @@ pub fn take_views_along(schema: &str, table: &str, new: &str) -> String {
                  WHERE oid OPERATOR(pg_catalog.=) present;
              DROP SCHEMA {aside};
              -- As they were printed.
-             PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+             PERFORM pg_catalog.set_config('search_path', pg_catalog.concat_ws(', ', 'pg_catalog', ({OPERATOR_SCHEMAS}), 'pg_temp'), true);
              FOREACH view IN ARRAY views LOOP
                  EXECUTE pg_catalog.replace(view, pg_catalog.format('%I.%I', '{aside}', {table}), new);
              END LOOP;

@@ -16,8 +16,8 @@ use super::create_table::CreatedTable;
 use super::leaves::parent;
 use super::table_kind::is_upgraded;
 use super::{
-    OwnWork, attach, create_from_definition, foreign_keys, note_switch, refuse_subscribed,
-    sequences, set_setting, share_used_sequences,
+    OwnWork, as_printed, attach, create_from_definition, foreign_keys, note_switch,
+    refuse_subscribed, sequences, set_setting, share_used_sequences,
 };
 use crate::catalog::{
     ActingAs, future_definition_of_sequence, note_table_id, owned_sequences, plans, printed_name,
@@ -78,7 +78,7 @@ fn add_keys_among(changes: &mut [Change]) -> Result<(), Report> {
 pub fn replace_old<'a>(views: &[String], old: impl Iterator<Item = &'a str>) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     with_system_names(|| {
-        views.iter().try_for_each(|view| Spi::run(view))?;
+        as_printed(|| Ok(views.iter().try_for_each(|view| Spi::run(view))?))?;
         // Together, since they may reference each other.
         Ok(Spi::run(&format!("DROP TABLE {}", old.collect::<Vec<_>>().join(", ")))?)
     })
@@ -181,13 +181,13 @@ impl Change {
     pub fn make(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
         let bare = bare(&self.definition);
-        {
+        as_printed(|| {
             let _own_work = OwnWork::begin();
             bare.parent_statements().iter().try_for_each(|sql| Spi::run(sql))?;
             bare.sequences.iter().try_for_each(sequences::register_definition)?;
             create_from_definition(&bare)?;
-            attach(&bare)?;
-        }
+            attach(&bare)
+        })?;
         peers::tell_all(&NodeCommand::CreateTable(bare))?;
         // SAFETY: the transaction has locked the old table.
         if unsafe { PgRelation::open(self.rel) }.rd_createSubid == 0 {
@@ -199,7 +199,7 @@ impl Change {
     /// Gives it what hung on the old table, which is gone.
     pub fn attach(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
-        attach(&self.definition)?;
+        as_printed(|| attach(&self.definition))?;
         peers::tell_all(&NodeCommand::Attach(self.definition.clone()))?;
         self.created.keep_replicas(self.definition.group_id)
     }

@@ -16,6 +16,31 @@ pub struct Referencing {
     pub add: Vec<String>,
 }
 
+/// Waits for transactions that change the rights on tables, their sequences or the views over them, and keeps others
+/// from it. These take no lock on the table that a conversion would wait for, and it would copy the old definitions.
+pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    plans::write(
+        "WITH rules AS (
+             SELECT ev_class FROM pg_catalog.pg_rewrite WHERE oid OPERATOR(pg_catalog.=) ANY (
+                 SELECT objid FROM pg_catalog.pg_depend
+                 WHERE classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
+                   AND refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+                   AND refobjid OPERATOR(pg_catalog.=) ANY ($1))
+             FOR SHARE),
+         relations AS (
+             SELECT FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) ANY (ARRAY(
+                 SELECT pg_catalog.unnest($1) UNION ALL TABLE rules
+                 UNION ALL SELECT shardman.owned_sequences(rel) FROM pg_catalog.unnest($1) AS rel))
+             FOR SHARE),
+         columns AS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) FOR SHARE)
+         TABLE relations UNION ALL TABLE columns",
+        &[rels.to_vec().into()],
+    )?;
+    // SAFETY: takes in what those transactions have committed.
+    unsafe { pg_sys::AcceptInvalidationMessages() };
+    Ok(())
+}
+
 /// Refuses tables that something refers to which would be lost. Views may be taken along to other tables, if
 /// they can be replaced: they are no session's own, and no type of a column goes with the table.
 pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {

@@ -237,6 +237,7 @@ fn distribute(
         unsafe { pg_sys::LockRelationOid(*rel, pg_sys::ShareRowExclusiveLock as i32) };
         facts.check(*rel, &rels)?;
     }
+    dependents::hold_definitions(&rels)?;
     dependents::refuse(rels.clone(), is_upgraded())?;
     let views = is_upgraded()
         .then(|| plans::look_up::<Vec<String>>("SELECT shardman.schema_views($1)", &[rels.into()]));

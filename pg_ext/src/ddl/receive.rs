@@ -6,8 +6,8 @@ use cluster::ddl::NodeCommand;
 use pgrx::prelude::*;
 
 use super::{
-    OwnWork, attach, broadcast, carry, create_from_definition, create_index, deferral, drop,
-    foreign_keys, keep_off, needed, sequences, storage,
+    OwnWork, as_printed, attach, broadcast, carry, create_from_definition, create_index, deferral,
+    drop, foreign_keys, keep_off, needed, sequences, storage,
 };
 use crate::catalog::{begin_sequence_anew, note_table_id};
 use crate::moving;
@@ -35,17 +35,17 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         NodeCommand::NoteDdlPosition { position } => schema_change::note_position(position),
         NodeCommand::NoteTableId { last } => note_table_id(last),
         NodeCommand::Provide { objects, is_decided } => needed::provide(&objects, is_decided),
-        NodeCommand::CreateTable(definition) => {
+        NodeCommand::CreateTable(definition) => as_printed(|| {
             let _own_work = OwnWork::begin();
             definition.parent_statements().iter().try_for_each(|sql| Spi::run(sql))?;
             definition.sequences.iter().try_for_each(sequences::register_definition)?;
             create_from_definition(&definition)?;
             attach(&definition)
-        }
+        }),
         NodeCommand::CreateIndex { schema, table, is_unique, statement } => {
-            create_index::apply(&schema, &table, is_unique, &statement)
+            as_printed(|| create_index::apply(&schema, &table, is_unique, &statement))
         }
-        NodeCommand::Attach(definition) => attach(&definition),
+        NodeCommand::Attach(definition) => as_printed(|| attach(&definition)),
         NodeCommand::CreateSequence(definition) => sequences::create(&definition),
         NodeCommand::AlignSequences { table, sequences } => sequences::align(table, &sequences),
         NodeCommand::LockTable { table, lock, within } => {

@@ -56,7 +56,9 @@ pub fn replicate_under(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Re
     }
     // SAFETY: waits, answering to cancel.
     unsafe { pg_sys::LockRelationOid(rel, pg_sys::AccessExclusiveLock as i32) };
-    with_partitions(rel)?.into_iter().try_for_each(|rel| replicate_one(rel, log))
+    let tables = with_partitions(rel)?;
+    crate::ddl::hold_definitions(&tables)?;
+    tables.into_iter().try_for_each(|rel| replicate_one(rel, log))
 }
 
 /// A partition is what its parent is.

@@ -48,6 +48,7 @@ pub fn convert_tables(schema: pg_sys::Oid, tables: &[pg_sys::Oid]) -> Result<(),
         // SAFETY: a guarded call.
         unsafe { pg_sys::LockRelationOid(*table, pg_sys::ShareRowExclusiveLock as i32) };
     }
+    crate::ddl::hold_definitions(tables)?;
     // SAFETY: a syscache look-up; the schema exists.
     let name = unsafe { text(pg_sys::get_namespace_name(schema)) };
     let refused = format!("cannot distribute the tables of schema \"{name}\"");

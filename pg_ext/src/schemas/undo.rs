@@ -13,8 +13,8 @@ use crate::catalog::{
     unregister_table,
 };
 use crate::ddl::{
-    OwnWork, attach, check_session, forget_dropped_sequences, keep_off, lock_ddl, put_aside,
-    replace_old, set_setting,
+    OwnWork, as_printed, attach, check_session, forget_dropped_sequences, keep_off, lock_ddl,
+    put_aside, replace_old, set_setting,
 };
 use crate::moving::tables_not_while_moving;
 use crate::peers;
@@ -62,7 +62,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         let definitions = definitions.collect::<Result<Vec<_>, _>>()?;
         let tables = rels.iter().zip(definitions).map(|(rel, it)| Table::put_aside(*rel, it));
         let tables = tables.collect::<Result<Vec<_>, _>>()?;
-        tables.iter().try_for_each(Table::make)?;
+        as_printed(|| tables.iter().try_for_each(Table::make))?;
         replace_old(&views, tables.iter().map(|table| table.old.as_str()))?;
         tables.iter().try_for_each(|table| unregister_table(table.definition.table_id))?;
         forget_dropped_sequences()?;
@@ -73,7 +73,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
             // There it takes views along.
             statement: format!("DROP TABLE IF EXISTS {names} CASCADE"),
         })?;
-        tables.iter().try_for_each(Table::attach)?;
+        as_printed(|| tables.iter().try_for_each(Table::attach))?;
         tables.iter().try_for_each(Table::add_foreign_keys)?;
     }
     forget(name)

@@ -1,6 +1,8 @@
 //! Ordinary tables become sharded ones with everything that they have.
 
-use regress::{TestCluster, schemas_are_equal};
+use std::time::Duration;
+
+use regress::{Session, TestCluster, eventually, schemas_are_equal};
 
 use crate::privileges::{administer, superusers};
 
@@ -298,5 +300,62 @@ fn a_snapshot_from_before_rows_were_copied_is_refused() -> anyhow::Result<()> {
         assert_eq!(old.integer(&read)?, 1, "{change}");
         old.run("COMMIT")?;
     }
+    Ok(())
+}
+
+/// Runs `open` in a transaction that commits when `waiting`, in another session of node 1, waits for it.
+fn beside(cluster: &TestCluster, open: &str, waiting: &str) -> anyhow::Result<Session> {
+    let (first, second) = (cluster.session(1)?, cluster.session(1)?);
+    let process = second.integer("SELECT pg_backend_pid()")?;
+    first.run(&format!("BEGIN; {open}"))?;
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(move || second.run(waiting).map(|()| second));
+        let is_blocked = format!("SELECT pg_backend_pid() = ANY (pg_blocking_pids({process}))");
+        let waited = eventually(waiting, Duration::from_secs(30), || {
+            Ok((first.value(&is_blocked)? == "t").then_some(()))
+        });
+        first.run("COMMIT")?;
+        waited?;
+        thread.join().expect("the statement does not panic")
+    })
+}
+
+#[test]
+fn a_conversion_keeps_what_an_open_transaction_changes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    administer(&cluster, "CREATE ROLE reader")?;
+    let one = cluster.session(1)?;
+    let rights = "SELECT has_any_column_privilege('reader', 't', 'SELECT, UPDATE') OR has_sequence_privilege('reader', 't_id_seq', 'USAGE')";
+    for convert in
+        ["SELECT shardman.distribute_table('t', 'id', 2)", "SELECT shardman.replicate_table('t')"]
+    {
+        for right in ["SELECT ON t", "UPDATE (v) ON t", "USAGE ON t_id_seq"] {
+            one.run(&format!(
+                "CREATE TABLE t (id serial PRIMARY KEY, v int); GRANT {right} TO reader"
+            ))?;
+            beside(&cluster, &format!("REVOKE {right} FROM reader"), convert)?;
+            for node in 1..=2 {
+                assert_eq!(cluster.session(node)?.value(rights)?, "f", "{right}: {convert}");
+            }
+            one.run("DROP TABLE t")?;
+        }
+    }
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE VIEW v AS TABLE t",
+    )?;
+    let replace = "CREATE OR REPLACE VIEW v AS SELECT * FROM t WHERE id < 0";
+    beside(&cluster, replace, "SELECT shardman.distribute_table('t', 'id', 2)")?;
+    assert_eq!(one.integer("SELECT count(*) FROM v")?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_value_that_waits_for_its_sequence_to_become_managed_is_not_given_again() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE SEQUENCE s; SELECT nextval('s')")?;
+    let waited = beside(&cluster, "ALTER SEQUENCE s SET (global)", "SELECT nextval('s')")?;
+    assert!(one.integer("SELECT nextval('s')")? > waited.integer("SELECT currval('s')")?);
     Ok(())
 }

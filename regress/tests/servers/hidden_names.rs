@@ -132,3 +132,50 @@ fn an_operator_that_a_statement_only_implies_is_that_of_its_type() -> anyhow::Re
     assert_eq!(one.integer("SELECT count(*) FROM t WHERE lower::text = 'a'")?, 12);
     Ok(())
 }
+
+#[test]
+fn definitions_keep_their_operators_and_constants_when_they_are_copied() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    administer(&cluster, "CREATE EXTENSION citext")?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run("CREATE DOMAIN login AS citext CHECK (value IS DISTINCT FROM 'admin')")?;
+    for (table, changes) in [
+        (
+            "s",
+            &[
+                "SELECT shardman.distribute_table('public.s', 'id', 2)",
+                "ALTER TABLE public.s SET (num_parts = 3)",
+            ][..],
+        ),
+        ("r", &["SELECT shardman.replicate_table('public.r')"]),
+    ] {
+        one.run(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, who login, e citext CHECK (e IS DISTINCT FROM 'bad'),
+                                   g text GENERATED ALWAYS AS (nullif(e, 'a')) STORED, list text[] DEFAULT '{{NULL}}');
+             INSERT INTO {table} (id, e) SELECT n, 'A' FROM generate_series(1, 6) AS n;
+             CREATE VIEW others_of_{table} AS SELECT * FROM {table} WHERE e IS DISTINCT FROM 'a'"
+        ))?;
+        for change in changes {
+            one.run("SET search_path = ''; SET array_nulls = off")?;
+            one.run(change)?;
+            one.run("RESET search_path; RESET array_nulls")?;
+            assert_eq!(
+                one.integer(&format!("SELECT count(*) FROM others_of_{table}"))?,
+                0,
+                "{change}"
+            );
+            for node in [&one, &two] {
+                assert_eq!(node.integer(&format!("SELECT count(g) FROM {table}"))?, 0, "{change}");
+                let default =
+                    format!("UPDATE {table} SET list = DEFAULT WHERE id = 1 RETURNING list");
+                assert_eq!(node.value(&default)?, "{NULL}", "{change}");
+                for (id, set) in (1..=6).flat_map(|id| [(id, "who = 'ADMIN'"), (id, "e = 'BAD'")]) {
+                    let refused =
+                        node.failure(&format!("UPDATE {table} SET {set} WHERE id = {id}"))?;
+                    assert_eq!(refused.code().code(), "23514", "{change}: {refused:?}");
+                }
+            }
+        }
+    }
+    Ok(())
+}

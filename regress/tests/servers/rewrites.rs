@@ -52,6 +52,8 @@ const LEVELS: &[&str] = &[
     // A WITH query with an outer column, beside a table that is read first.
     "SELECT count(*) FROM {o} o JOIN tag ON o.k = id,
          LATERAL (WITH w AS MATERIALIZED (SELECT grp) SELECT word.k FROM w LEFT JOIN word ON word.k = w.grp) l",
+    "SELECT k, (WITH w AS (SELECT o.g) SELECT count(*) FROM w JOIN word ON word.k = w.g JOIN w v ON v.g = word.k) FROM {o} o ORDER BY 1",
+    "SELECT k FROM {o} o WHERE EXISTS (WITH w AS MATERIALIZED (SELECT * FROM word WHERE word.k = o.g) SELECT FROM w JOIN line ON pos = w.k) ORDER BY 1",
     // A full join keeps all rows of one side, though the other one is tied to an outer row.
     "SELECT k, (SELECT count(*) FROM (SELECT k FROM line WHERE k = o.k) s FULL JOIN line t ON s.k = t.k) FROM {o} o ORDER BY 1",
     "SELECT count(*) FROM {o} o, LATERAL (SELECT k FROM line WHERE k = o.k) s FULL JOIN line t ON s.k = t.k",

@@ -21,7 +21,7 @@ use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
 
 use super::meaning::set;
-use super::{OwnWork, create_index, leaves};
+use super::{OwnWork, as_printed, create_index, leaves};
 use crate::catalog::{ActingAs, plans};
 use crate::peers;
 use crate::report::Report;
@@ -228,7 +228,7 @@ fn make(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
         None => ActingAs::owner_of_the_catalogs(),
     };
     let statements = object.definition.iter().chain(&object.attachments);
-    statements.into_iter().try_for_each(|statement| run_attachment(statement))
+    as_printed(|| statements.into_iter().try_for_each(|statement| run_attachment(statement)))
 }
 
 /// What this node has under the object's name.

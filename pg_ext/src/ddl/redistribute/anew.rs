@@ -18,7 +18,9 @@ use crate::copies::role_name;
 use crate::ddl::needed::sets_grantors;
 use crate::ddl::next_layout::NextLayout;
 use crate::ddl::switched::{note_switch, run_everywhere};
-use crate::ddl::{OwnWork, is_on_every_node, keep_off, share_used_sequences, storage_of};
+use crate::ddl::{
+    OwnWork, as_printed, is_on_every_node, keep_off, share_used_sequences, storage_of,
+};
 use crate::report::Report;
 use crate::unique;
 
@@ -190,7 +192,9 @@ impl<'a> Anew<'a> {
     pub fn take_views_along(&self) -> Result<(), Report> {
         self.rels.iter().try_for_each(|rel| {
             let present = definition(*rel)?;
-            run_everywhere(&take_views_along(&present.schema, &present.name, &self.schema))
+            as_printed(|| {
+                run_everywhere(&take_views_along(&present.schema, &present.name, &self.schema))
+            })
         })
     }
 
@@ -271,5 +275,5 @@ fn owner_of(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
 
 /// As the user would.
 pub fn run(statement: &str) -> Result<(), Report> {
-    Ok(Spi::run(statement)?)
+    as_printed(|| Ok(Spi::run(statement)?))
 }
