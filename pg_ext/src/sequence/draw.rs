@@ -124,7 +124,7 @@ fn native(rel: pg_sys::Oid, checks_permissions: bool) -> i64 {
 
 /// The lock that PostgreSQL's nextval takes itself, once a transaction: not to
 /// be waited for under a lightweight lock. It conflicts with ALTER and DROP.
-pub(super) fn lock(rel: pg_sys::Oid) {
+fn lock(rel: pg_sys::Oid) {
     let mine = (rel, compat::local_transaction_id());
     if LOCKED.get() == mine {
         return;

@@ -2,8 +2,8 @@
 //!
 //! PostgreSQL asks it whenever it simplifies an expression: in plans, in the
 //! defaults of COPY and ALTER TABLE, in SQL functions that are inlined. Where
-//! the sequence is managed, or cannot be known yet, the call is made one of
-//! ours, with the same arguments. Nothing that is stored changes: a column's
+//! the sequence is managed, can become so, or cannot be known yet, the call is made
+//! one of ours, with the same arguments. Nothing that is stored changes: a column's
 //! default stays `nextval('…')`.
 //!
 //! `catalog_sql` enters it into pg_proc without a dependency, which would make
@@ -120,7 +120,7 @@ unsafe fn answer(request: *mut pg_sys::Node) -> Result<*mut pg_sys::Node, Report
     }
 }
 
-/// Whether the sequence is managed, or is known only when the call runs.
+/// Whether the sequence is managed, can become so, or is known only when the call runs.
 unsafe fn may_be_managed(call: *mut pg_sys::FuncExpr) -> Result<bool, Report> {
     // SAFETY: a valid call of a function whose first argument is a regclass.
     unsafe {
@@ -135,11 +135,14 @@ unsafe fn may_be_managed(call: *mut pg_sys::FuncExpr) -> Result<bool, Report> {
             return Ok(false);
         }
         let rel = pg_sys::Oid::from((*constant).constvalue.value() as u32);
-        // The sequence must not become a managed one between this decision and the call.
-        super::draw::lock(rel);
-        // A catalogue snapshot, a look at tables of ours: not for the sequences
-        // of a database that has none that are managed.
-        Ok(registry()?.sequence(rel).is_some())
+        // One of this node may become managed after a kept plan is checked, while the call waits for
+        // its lock. PostgreSQL's function would then draw values that are handed out again.
+        let known = registry()?;
+        let may_become = || {
+            !known.members().is_empty()
+                && !pg_sys::isAnyTempNamespace(pg_sys::get_rel_namespace(rel))
+        };
+        Ok(known.sequence(rel).is_some() || may_become())
     }
 }
 
