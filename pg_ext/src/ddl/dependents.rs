@@ -19,6 +19,13 @@ pub struct Referencing {
 /// Waits for transactions that change the rights on tables, their sequences or the views over them, and keeps others
 /// from it. These take no lock on the table that a conversion would wait for, and it would copy the old definitions.
 pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    // Nobody sets a sequence or draws from it once its position is read.
+    for rel in rels {
+        for sequence in crate::catalog::owned_sequences(*rel)? {
+            // SAFETY: a guarded call, which takes any OID; the lock is that of ALTER SEQUENCE.
+            unsafe { pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) };
+        }
+    }
     plans::write(
         "WITH rules AS (
              SELECT ev_class FROM pg_catalog.pg_rewrite WHERE oid OPERATOR(pg_catalog.=) ANY (
@@ -37,6 +44,19 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
         &[rels.to_vec().into()],
     )?;
     // SAFETY: takes in what those transactions have committed.
+    unsafe { pg_sys::AcceptInvalidationMessages() };
+    Ok(())
+}
+
+/// The same for the rights on a schema and on its functions.
+pub fn hold_schema(schema: pg_sys::Oid) -> Result<(), Report> {
+    plans::write(
+        "WITH itself AS (SELECT FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1 FOR SHARE),
+         functions AS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace OPERATOR(pg_catalog.=) $1 FOR SHARE)
+         TABLE itself UNION ALL TABLE functions",
+        &[schema.into()],
+    )?;
+    // SAFETY: a guarded call in a transaction; waiting for a row reads no invalidation messages.
     unsafe { pg_sys::AcceptInvalidationMessages() };
     Ok(())
 }

@@ -80,7 +80,7 @@ pub use before::before_utility;
 pub use broadcast::{is_broadcasting, rows_here};
 pub use conversion::{Change, convert_together, put_aside, replace_old, storage_of};
 pub use deferral::{check_deferred, defer_constraints};
-pub use dependents::{hold_definitions, refuse as refuse_dependents};
+pub use dependents::{hold_definitions, hold_schema, refuse as refuse_dependents};
 pub use distribute::check_session;
 pub use fences::{is_leaf_schema, leaf_by_hand, relation_of, table_of_index};
 pub use flip::Flip;

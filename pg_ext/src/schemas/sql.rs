@@ -51,6 +51,7 @@ fn distribute(schema: pg_sys::Oid, node: Option<i32>) -> Result<(), Report> {
         .detail("It belongs to the system."));
     }
     lock_ddl()?;
+    crate::ddl::hold_schema(schema)?;
     let node = node.map(|node| Ok::<_, Report>(active(&*registry()?, node)?.id)).transpose()?;
     match (find(schema)?, node) {
         (None, _) => found(schema, &name, node)?,

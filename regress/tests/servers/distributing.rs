@@ -305,7 +305,17 @@ fn a_snapshot_from_before_rows_were_copied_is_refused() -> anyhow::Result<()> {
 
 /// Runs `open` in a transaction that commits when `waiting`, in another session of node 1, waits for it.
 fn beside(cluster: &TestCluster, open: &str, waiting: &str) -> anyhow::Result<Session> {
-    let (first, second) = (cluster.session(1)?, cluster.session(1)?);
+    beside_in(cluster, open, cluster.session(1)?, waiting)
+}
+
+/// The same with a session that is there already.
+fn beside_in(
+    cluster: &TestCluster,
+    open: &str,
+    second: Session,
+    waiting: &str,
+) -> anyhow::Result<Session> {
+    let first = cluster.session(1)?;
     let process = second.integer("SELECT pg_backend_pid()")?;
     first.run(&format!("BEGIN; {open}"))?;
     std::thread::scope(|scope| {
@@ -357,5 +367,45 @@ fn a_value_that_waits_for_its_sequence_to_become_managed_is_not_given_again() ->
     one.run("CREATE SEQUENCE s; SELECT nextval('s')")?;
     let waited = beside(&cluster, "ALTER SEQUENCE s SET (global)", "SELECT nextval('s')")?;
     assert!(one.integer("SELECT nextval('s')")? > waited.integer("SELECT currval('s')")?);
+    Ok(())
+}
+
+#[test]
+fn a_kept_plan_draws_no_value_that_is_given_again() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE SEQUENCE s")?;
+    // The plan is made before the other transaction locks the sequence.
+    let second = cluster.session(1)?;
+    second.run("PREPARE draw AS SELECT nextval('s'); EXECUTE draw")?;
+    let waited = beside_in(&cluster, "ALTER SEQUENCE s SET (global)", second, "EXECUTE draw")?;
+    assert!(one.integer("SELECT nextval('s')")? > waited.integer("SELECT currval('s')")?);
+    Ok(())
+}
+
+#[test]
+fn a_schema_keeps_the_rights_and_positions_that_an_open_transaction_sets() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let cases = [
+        ("ALTER SEQUENCE @.t_id_seq RESTART 1000", "nextval('@.t_id_seq') >= 1000"),
+        (
+            "REVOKE USAGE ON SCHEMA @ FROM PUBLIC",
+            "NOT has_schema_privilege('public', '@', 'USAGE')",
+        ),
+        (
+            "REVOKE EXECUTE ON FUNCTION @.f FROM PUBLIC",
+            "NOT has_function_privilege('public', '@.f()', 'EXECUTE')",
+        ),
+    ];
+    for (number, (change, is_kept)) in cases.into_iter().enumerate() {
+        let named = |sql: &str| sql.replace('@', &format!("s{number}"));
+        one.run(&named(
+            "CREATE SCHEMA @; GRANT USAGE ON SCHEMA @ TO PUBLIC;
+             CREATE TABLE @.t (id serial PRIMARY KEY); CREATE FUNCTION @.f() RETURNS int RETURN 1",
+        ))?;
+        beside(&cluster, &named(change), &named("SELECT shardman.distribute_schema('@', 2)"))?;
+        assert_eq!(two.value(&named(&format!("SELECT {is_kept}")))?, "t", "{change}");
+    }
     Ok(())
 }
