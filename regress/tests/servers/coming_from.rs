@@ -121,10 +121,13 @@ fn tables_of_another_node_are_distributed(cluster: &TestCluster) -> anyhow::Resu
         "SET shardman.broadcast_ddl = on;
          CREATE FUNCTION is_noted(integer) RETURNS boolean LANGUAGE plpgsql AS
              $$ BEGIN INSERT INTO noted VALUES ($1); RETURN true; END $$;
+         -- A move evaluates only checks that seem immutable.
+         CREATE FUNCTION seems_immutable(integer) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS
+             $$ BEGIN RETURN is_noted($1); END $$;
          CREATE TABLE noted (id integer);
          SET shardman.broadcast_ddl = off;
          CREATE TABLE here (id integer);
-         CREATE TABLE watched (id integer PRIMARY KEY CHECK (is_noted(id))) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE watched (id integer PRIMARY KEY CHECK (seems_immutable(id))) WITH (distributed_by = 'id', num_parts = 4);
          INSERT INTO watched SELECT generate_series(1, 20)",
     )?;
     two.run(
