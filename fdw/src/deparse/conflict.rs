@@ -7,7 +7,7 @@
 //! parameter; the rest must mean the same over there.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString, c_void};
+use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::null_mut;
 
 use pgrx::pg_sys;
@@ -19,7 +19,7 @@ use crate::backend::{bytes_of, cells, ints, name_of, oids, quote_identifier, str
 use crate::compat;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, is_shippable_grouped};
-use crate::types::is_builtin;
+use crate::types::{TransmissionModes, is_builtin};
 
 /// What the leaf is called in an INSERT with DO UPDATE.
 pub const ALIAS: &CStr = c"r1";
@@ -157,7 +157,7 @@ unsafe fn conflict_target(arbiters: *mut pg_sys::List, root: pg_sys::Relation) -
                 let name = (*(*root).rd_rel).relname.data.as_ptr();
                 let context = pg_sys::deparse_context_for(name, (*root).rd_id);
                 let whole = pg_sys::make_ands_explicit(predicate);
-                bytes_of(pg_sys::deparse_expression(whole.cast(), context, false, false))
+                printed(|| pg_sys::deparse_expression(whole.cast(), context, false, false))
             };
             pg_sys::index_close(relation, pg_sys::AccessShareLock as i32);
             if chosen.is_none() || predicate.is_empty() {
@@ -165,7 +165,7 @@ unsafe fn conflict_target(arbiters: *mut pg_sys::List, root: pg_sys::Relation) -
             }
         }
         let Some((index, predicate)) = chosen else { return Vec::new() };
-        let columns = bytes_of(pg_sys::pg_get_indexdef_columns(index, false));
+        let columns = printed(|| pg_sys::pg_get_indexdef_columns(index, false));
         let mut target = [b" (", columns.as_slice(), b")"].concat();
         if !predicate.is_empty() {
             target.extend(b" WHERE (");
@@ -174,6 +174,17 @@ unsafe fn conflict_target(arbiters: *mut pg_sys::List, root: pg_sys::Relation) -
         }
         target
     }
+}
+
+/// What one of PostgreSQL's printers writes with qualified names and exact constants.
+///
+/// SAFETY: `print` returns a C string.
+unsafe fn printed(print: impl FnOnce() -> *mut c_char) -> Vec<u8> {
+    let modes = TransmissionModes::enter(Some("pg_catalog"));
+    let text = print();
+    modes.leave();
+    // SAFETY: the caller's.
+    unsafe { bytes_of(text) }
 }
 
 struct Printer<'a> {
@@ -201,8 +212,9 @@ impl Printer<'_> {
                 && !is_builtin((*copy.cast::<pg_sys::Const>()).consttype);
             if is_foreign_value {
                 let value = self.parameters.value(copy);
-                let text = pg_sys::deparse_expression(value, self.context, true, false);
-                return Ok(bytes_of(text));
+                return Ok(printed(|| {
+                    pg_sys::deparse_expression(value, self.context, true, false)
+                }));
             }
             let copy = fixed_to_parameters(copy, (self.parameters as *mut Parameters).cast());
             // A column as it is needs no operator, and may be of any type.
@@ -210,7 +222,7 @@ impl Printer<'_> {
                 let both = pg_sys::bms_add_member(pg_sys::bms_make_singleton(1), 2);
                 is_shippable_grouped(copy, both, self.there)?;
             }
-            Ok(bytes_of(pg_sys::deparse_expression(copy, self.context, true, false)))
+            Ok(printed(|| pg_sys::deparse_expression(copy, self.context, true, false)))
         }
     }
 }

@@ -228,8 +228,10 @@ pub unsafe fn resolve(
             ((*(*info).ri_onConflict).oc_Existing, (*(*info).ri_onConflict).oc_ProjSlot);
         let has_checks = !(*info).ri_WithCheckOptions.is_null();
         if has_checks {
-            // Before the user's condition sees the row.
-            raw::ExecWithCheckOptions(VIEW_CONFLICT_CHECK, info, existing, estate);
+            // Before the user's condition sees the row, as in the newer minor releases of PostgreSQL.
+            for kind in [pg_sys::WCOKind::WCO_RLS_CONFLICT_CHECK, VIEW_CONFLICT_CHECK] {
+                raw::ExecWithCheckOptions(kind, info, existing, estate);
+            }
         }
         let context = (*node).ps.ps_ExprContext;
         (*context).ecxt_scantuple = existing;
@@ -242,14 +244,6 @@ pub unsafe fn resolve(
             if is_null || holds.value() == 0 {
                 return nothing;
             }
-        }
-        if has_checks {
-            raw::ExecWithCheckOptions(
-                pg_sys::WCOKind::WCO_RLS_CONFLICT_CHECK,
-                info,
-                existing,
-                estate,
-            );
         }
         let projection = (*(*info).ri_onConflict).oc_ProjInfo;
         clear(new);

@@ -203,3 +203,41 @@ fn policies_hold_for_the_rows_in_the_way_on_other_nodes() -> anyhow::Result<()> 
     }
     Ok(())
 }
+
+#[test]
+fn do_update_means_the_same_on_every_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    administer(&cluster, "CREATE EXTENSION citext; CREATE ROLE guest ROLE app")?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TYPE mood AS ENUM ('sad', 'glad');
+         CREATE TABLE t (id int PRIMARY KEY, c citext, m mood, f float8, at timestamptz, s text)
+             WITH (distributed_by = 'id', num_parts = 6);
+         INSERT INTO t SELECT g, 'a', 'sad' FROM generate_series(1, 12) AS g;
+         SET extra_float_digits = -8; SET DateStyle = 'SQL, DMY'; SET TimeZone = 'Asia/Kolkata';
+         SET standard_conforming_strings = off",
+    )?;
+    one.run(
+        r"INSERT INTO t SELECT g, 'A' FROM generate_series(1, 12) AS g ON CONFLICT (id)
+          DO UPDATE SET f = 0.1234567890123::float8, at = '2020-01-01 00:00+00', s = E'a\\b'
+          WHERE t.c = excluded.c AND t.m = 'sad'",
+    )?;
+    one.run("RESET extra_float_digits; RESET DateStyle; RESET standard_conforming_strings")?;
+    let right = r"SELECT count(*) FROM t WHERE f = 0.1234567890123 AND at = '2020-01-01 00:00+00' AND s = 'a\b'";
+    assert_eq!(one.integer(right)?, 12);
+
+    // The condition does not get to see a row that a policy hides.
+    one.run(
+        "ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON t USING (s = 'guest');
+         GRANT SELECT, INSERT, UPDATE ON t TO guest",
+    )?;
+    let remote = one.integer(
+        "SELECT min(id) FROM t WHERE (shardman.get_partition_for_value('t', id)).rgid <> shardman.my_id()",
+    )?;
+    one.run("SET ROLE guest")?;
+    let refused = one.failure(&format!(
+        "INSERT INTO t (id, s) VALUES ({remote}, 'guest') ON CONFLICT (id) DO UPDATE SET f = 0 WHERE t.s::int = 1"
+    ))?;
+    assert_eq!(refused.code().code(), "42501", "{refused:?}");
+    Ok(())
+}
