@@ -107,6 +107,9 @@ pub unsafe fn check_level(level: &Level) -> Result<(), Error> {
         if q.hasRecursive {
             return refuse("it contains a recursive query");
         }
+        if q.commandType == CmdType::CMD_SELECT && has_unwritten_source(q) {
+            return refuse("a rule has added to its FROM");
+        }
         // The other node could not have such results printed with their schemas.
         let names_object = |entry: *mut pg_sys::TargetEntry| {
             find_within(pg_sys::exprType((*entry).expr.cast()), &names_an_object).is_some()
@@ -125,6 +128,20 @@ pub unsafe fn check_level(level: &Level) -> Result<(), Error> {
             return refuse("it has a clause that cannot be sent to other nodes");
         }
         Ok(())
+    }
+}
+
+/// Whether FROM has an entry that the user has not written, which PostgreSQL's printer leaves out.
+///
+/// SAFETY: a valid query.
+unsafe fn has_unwritten_source(query: &pg_sys::Query) -> bool {
+    // SAFETY: the cast follows the tag, and a reference is to an entry of the range table.
+    unsafe {
+        let items = query.jointree.as_ref().map_or(null_mut(), |from| from.fromlist);
+        cells::<Node>(items).filter(|item| (**item).type_ == NodeTag::T_RangeTblRef).any(|item| {
+            let at = (*item.cast::<pg_sys::RangeTblRef>()).rtindex - 1;
+            !(*pg_sys::list_nth(query.rtable, at).cast::<pg_sys::RangeTblEntry>()).inFromCl
+        })
     }
 }
 

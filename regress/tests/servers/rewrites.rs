@@ -26,6 +26,10 @@ INSERT INTO secret SELECT i, i FROM generate_series(1, 12) i;
 INSERT INTO tag SELECT i, i % 3 FROM generate_series(1, 8) i;
 INSERT INTO wish SELECT i, i + 1, 'w' || 2 * i, '{}' FROM generate_series(1, 6) i;
 CREATE VIEW ord AS SELECT * FROM "Bestellung für";
+CREATE VIEW counter AS TABLE total;
+CREATE RULE counted AS ON INSERT TO counter DO INSTEAD INSERT INTO total SELECT 1, 1;
+CREATE VIEW inbox AS TABLE total;
+CREATE RULE noted AS ON INSERT TO inbox DO INSTEAD INSERT INTO total SELECT new.k, new.n;
 CREATE VIEW best AS SELECT k FROM "Bestellung für" ORDER BY k DESC;
 CREATE VIEW offer AS SELECT k, t, (SELECT max(k) FROM word) AS top FROM "Bestellung für";
 CREATE FUNCTION group_of(wanted int) RETURNS int STABLE RETURN (SELECT g FROM "Bestellung für" WHERE k = wanted);
@@ -49,6 +53,9 @@ const LEVELS: &[&str] = &[
     "SELECT id, (SELECT count(o.k) FROM generate_series(1, w.id) s LEFT JOIN {o} o ON o.g = s) FROM wish w ORDER BY 1",
     "SELECT id, (SELECT count(*) FROM tag t WHERE t.grp = w.id AND EXISTS (SELECT FROM {o} o WHERE o.g = t.id))
      FROM wish w ORDER BY 1",
+    // A rule joins its action with the rows of the statement.
+    "INSERT INTO counter SELECT k, g FROM {o} WHERE k < 7; SELECT count(*) FROM total",
+    "INSERT INTO inbox SELECT k, g FROM {o} WHERE k < 7; SELECT * FROM total ORDER BY 1",
     // A WITH query with an outer column, beside a table that is read first.
     "SELECT count(*) FROM {o} o JOIN tag ON o.k = id,
          LATERAL (WITH w AS MATERIALIZED (SELECT grp) SELECT word.k FROM w LEFT JOIN word ON word.k = w.grp) l",
