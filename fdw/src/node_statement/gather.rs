@@ -21,7 +21,8 @@ use super::private::{Cut, CutColumn};
 use super::rewrite::{is_joined_in, reaches_out};
 use super::selects::{Selects, read_nothing_for_exists};
 use super::source::{
-    ask_more, is_one_of, order_conditions, put_entry_apart, read_each_once, values_of_column,
+    ask_more, is_one_of, is_read_by, order_conditions, put_entry_apart, read_each_once,
+    values_of_column,
 };
 use super::tables::{Read, columns_of, distinct_values, estimate, tables_of};
 use crate::backend::cells;
@@ -336,10 +337,12 @@ impl Moving<'_> {
         unsafe {
             let entry: *mut RangeTblEntry =
                 pg_sys::list_nth((*inner).rtable, place.1 as i32 - 1).cast();
-            let (columns, relid, all) = (columns_of(entry), (*entry).relid, rows);
+            let (mut columns, relid, all) = (columns_of(entry), (*entry).relid, rows);
             let (conditions, share) = self.named(place, relid, &columns, rows);
             let first = self.next;
             let source = put_entry_apart(inner, place.1, first)?;
+            // A column may equal another table's only by conditions that the source has taken along.
+            columns.retain(|column| is_read_by(source, column.attribute));
             // PostgreSQL cannot tell how many values will be named.
             let rows = pg_sys::clamp_row_est(estimate(source) * share);
             ask_more(source, place.1, conditions);

@@ -54,6 +54,18 @@ pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Opti
     }
 }
 
+/// Whether a source returns the values of a column. It returns NULL for those that the query does not read.
+///
+/// # Safety
+/// `source` is of [`put_entry_apart`], for an entry that has this column.
+pub unsafe fn is_read_by(source: *mut Query, number: i16) -> bool {
+    // SAFETY: such a source has an output for each column of its entry.
+    unsafe {
+        let output = pg_sys::get_tle_by_resno((*source).targetList, number);
+        (*(*output).expr).type_ != NodeTag::T_Const
+    }
+}
+
 /// Has a source read only rows that meet more conditions, on columns of the entry that it was made of.
 ///
 /// # Safety

@@ -21,6 +21,8 @@ INSERT INTO "Bestellung für"
     FROM generate_series(1, 40) i;
 INSERT INTO line SELECT i % 20 + 1, i FROM generate_series(1, 50) i;
 INSERT INTO word SELECT 'w' || i % 3 || repeat(' ', i / 3), i FROM generate_series(0, 17) i;
+CREATE TABLE pair (a int, b int);
+INSERT INTO pair SELECT i, i + i % 2 FROM generate_series(1, 6) i;
 INSERT INTO shop VALUES (100);
 INSERT INTO secret SELECT i, i FROM generate_series(1, 12) i;
 INSERT INTO tag SELECT i, i % 3 FROM generate_series(1, 8) i;
@@ -53,6 +55,11 @@ const LEVELS: &[&str] = &[
     "SELECT id, (SELECT count(o.k) FROM generate_series(1, w.id) s LEFT JOIN {o} o ON o.g = s) FROM wish w ORDER BY 1",
     "SELECT id, (SELECT count(*) FROM tag t WHERE t.grp = w.id AND EXISTS (SELECT FROM {o} o WHERE o.g = t.id))
      FROM wish w ORDER BY 1",
+    // A column of a table that is read first equals the join column, and is not read itself.
+    "SELECT count(*) FROM {o} o JOIN pair p ON o.k = p.b WHERE p.b = p.a",
+    "SELECT count(*) FROM {o} o JOIN pair p ON o.g = p.b WHERE p.b = p.a",
+    "SELECT count(*) FROM {o} o JOIN (SELECT a, b FROM pair WHERE a = b OFFSET 0) p ON o.k = p.b",
+    "DELETE FROM line l WHERE NOT EXISTS (SELECT FROM pair p WHERE p.a = p.b AND p.b = l.k); SELECT count(*) FROM line",
     // A rule joins its action with the rows of the statement.
     "INSERT INTO counter SELECT k, g FROM {o} WHERE k < 7; SELECT count(*) FROM total",
     "INSERT INTO inbox SELECT k, g FROM {o} WHERE k < 7; SELECT * FROM total ORDER BY 1",
