@@ -238,10 +238,10 @@ fn a_rebalancing_tries_again_what_fails_and_says_why_it_did() -> anyhow::Result<
         Ok(())
     };
     refuse(false)?;
-    // Where it is switched on, no row is taken.
+    // Where it is switched on, no row is taken. A move evaluates only checks that seem immutable.
     stage.session.run(
         "SET shardman.broadcast_ddl = on;
-         CREATE FUNCTION is_taken() RETURNS boolean LANGUAGE plpgsql VOLATILE AS $$
+         CREATE FUNCTION is_taken() RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
              BEGIN
                  IF current_setting('item.is_refused')::boolean THEN RAISE 'no room today'; END IF;
                  RETURN true;

@@ -92,9 +92,9 @@ fn waits(session: &Session, pid: i64) -> anyhow::Result<bool> {
 }
 
 /// Whether a row is seen. A node that makes the reader wait shows nothing.
-fn is_seen(session: &Session, id: i64) -> anyhow::Result<bool> {
+fn is_seen(session: &Session, table: &str, id: i64) -> anyhow::Result<bool> {
     session.run("SET statement_timeout = '2s'")?;
-    match session.integer(&format!("SELECT count(*) FROM {TABLE} WHERE id = {id}")) {
+    match session.integer(&format!("SELECT count(*) FROM {table} WHERE id = {id}")) {
         Err(error) if db_error(&error).is_some_and(|it| it.code().code() == "57014") => Ok(false),
         count => Ok(count? == 1),
     }
@@ -106,14 +106,16 @@ fn an_interrupted_commit_is_not_seen_before_its_replica_has_it() -> anyhow::Resu
     const TAKES_EFFECT: Duration = Duration::from_millis(500);
     let stage = Replicated::set_up(TestCluster::up(3)?)?;
     let insert = |id: i64| format!("INSERT INTO {TABLE} VALUES ({id})");
-    let prepare = format!("BEGIN; {}; PREPARE TRANSACTION 'mine'", insert(2));
-    for (id, statements) in
-        [(1, ("SELECT 1", &*insert(1))), (2, (&*prepare, "COMMIT PREPARED 'mine'"))]
+    // A user cannot prepare a write of the table with replicas, but every commit of its node waits.
+    stage.cluster.session(stage.source)?.run("CREATE TABLE own (id int)")?;
+    let prepare = "BEGIN; INSERT INTO own VALUES (1); PREPARE TRANSACTION 'mine'";
+    for (table, statements) in
+        [(TABLE, ("SELECT 1", &*insert(1))), ("own", (prepare, "COMMIT PREPARED 'mine'"))]
     {
         let answer = stage.while_commit_waits(statements, |other, pid| {
             other.run(&format!("SELECT pg_cancel_backend({pid})"))?;
             std::thread::sleep(TAKES_EFFECT);
-            ensure!(!is_seen(other, id)?, "a cancel has shown {statements:?}");
+            ensure!(!is_seen(other, table, 1)?, "a cancel has shown {statements:?}");
             ensure!(waits(other, pid)?);
             Ok(())
         })?;
@@ -125,17 +127,17 @@ fn an_interrupted_commit_is_not_seen_before_its_replica_has_it() -> anyhow::Resu
     let answer = stage.while_commit_waits(("SELECT 1", &insert(3)), |other, pid| {
         other.run(&format!("SELECT pg_terminate_backend({pid})"))?;
         std::thread::sleep(TAKES_EFFECT);
-        ensure!(!is_seen(other, 3)?, "a termination has shown the commit");
+        ensure!(!is_seen(other, TABLE, 3)?, "a termination has shown the commit");
         eventually("the backend ends", BOUND, || Ok((!waits(other, pid)?).then_some(())))?;
         std::thread::sleep(TAKES_EFFECT);
-        ensure!(!is_seen(other, 3)?, "the end of the backend has shown the commit");
+        ensure!(!is_seen(other, TABLE, 3)?, "the end of the backend has shown the commit");
         Ok(())
     })?;
     ensure!(answer.is_err(), "a commit that no replica had was acknowledged");
     stage.in_sync()?;
     ensure!(
         stage.cluster.session(stage.source)?.integer(&format!("SELECT count(*) FROM {TABLE}"))?
-            == 3
+            == 2
     );
     Ok(())
 }
@@ -152,7 +154,7 @@ fn a_commit_that_a_crash_has_interrupted_is_not_seen_while_a_replica_in_sync_lac
         stage.cluster.kill_process(keeper)?;
         let session = eventually("the node shows the row", BOUND, || {
             let session = stage.cluster.session(stage.source)?;
-            Ok((!waits(&session, pid)? && is_seen(&session, 1)?).then_some(session))
+            Ok((!waits(&session, pid)? && is_seen(&session, TABLE, 1)?).then_some(session))
         })?;
         let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
         ensure!(session.integer(in_sync)? == 0, "a replica without the row would be promoted");
