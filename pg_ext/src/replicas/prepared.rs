@@ -1,7 +1,7 @@
 //! A user's PREPARE TRANSACTION is refused if the transaction has used a table with replicas.
 //!
 //! Replicas get a transaction when it commits, and a failover finishes only those that nodes have prepared. A user's
-//! would be committed later into partitions that no longer count, and its locks would keep the node from returning.
+//! would be committed later into partitions that the failover has replaced, and its locks would keep the node from returning.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 
 use super::levels;
 use crate::catalog::{is_installed, printed_name, registry};
-use crate::compat::holds_lock;
+use crate::compat::{holds_lock, relation_tag};
 use crate::node_session::is_node_session;
 use crate::report::Report;
 
@@ -46,14 +46,7 @@ fn check() -> Result<(), Report> {
 
 /// Whether this transaction has a lock of any mode on a table.
 fn is_locked(rel: pg_sys::Oid) -> bool {
-    let tag = pg_sys::LOCKTAG {
-        // SAFETY: reads a variable of the backend.
-        locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
-        locktag_field2: rel.to_u32(),
-        locktag_type: pg_sys::LockTagType::LOCKTAG_RELATION as u8,
-        locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
-        ..pg_sys::LOCKTAG::default()
-    };
+    let tag = relation_tag(rel);
     (pg_sys::AccessShareLock..=pg_sys::AccessExclusiveLock)
         .any(|mode| holds_lock(&tag, mode as i32))
 }

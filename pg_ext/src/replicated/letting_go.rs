@@ -130,14 +130,7 @@ unsafe fn own_by_transaction() {
 unsafe fn release(rel: pg_sys::Oid) {
     // SAFETY: a complete tag; the transaction owns the lock.
     unsafe {
-        let tag = pg_sys::LOCKTAG {
-            locktag_field1: pg_sys::MyDatabaseId.to_u32(),
-            locktag_field2: rel.to_u32(),
-            locktag_field3: 0,
-            locktag_field4: 0,
-            locktag_type: pg_sys::LockTagType::LOCKTAG_RELATION as u8,
-            locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
-        };
+        let tag = compat::relation_tag(rel);
         let present = pg_sys::CurrentResourceOwner;
         pg_sys::CurrentResourceOwner = pg_sys::CurTransactionResourceOwner;
         while compat::holds_lock(&tag, MODE) && pg_sys::LockRelease(&raw const tag, MODE, false) {}
