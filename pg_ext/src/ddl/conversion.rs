@@ -8,16 +8,18 @@
 use std::collections::BTreeMap;
 
 use cluster::ddl::NodeCommand;
+use cluster::environment::SEARCH_PATH;
 use cluster::sharding::{ForeignKeyDefinition, RequestedDistribution, TableDefinition};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
 use super::create_table::CreatedTable;
 use super::leaves::parent;
+use super::meaning::with_settings;
 use super::table_kind::is_upgraded;
 use super::{
     OwnWork, as_printed, attach, create_from_definition, foreign_keys, note_switch,
-    refuse_subscribed, sequences, set_setting, share_used_sequences,
+    refuse_subscribed, sequences, share_used_sequences,
 };
 use crate::catalog::{
     ActingAs, future_definition_of_sequence, note_table_id, owned_sequences, plans, printed_name,
@@ -87,13 +89,7 @@ pub fn replace_old<'a>(views: &[String], old: impl Iterator<Item = &'a str>) -> 
 /// Works as the owner of the catalogues, with only PostgreSQL's own objects in the search path.
 pub fn with_system_names<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    // SAFETY: a nest level that is left below; an abort leaves it too.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    set_setting("search_path", "pg_catalog, pg_temp")?;
-    let value = work()?;
-    // SAFETY: the level of above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    Ok(value)
+    with_settings(&[SEARCH_PATH], work)
 }
 
 /// Makes a locked table of this node a sharded one: an ordinary table, or one whose

@@ -39,6 +39,19 @@ pub fn current_settings() -> Vec<(String, String)> {
     SETTINGS.iter().map(|name| read(name)).collect()
 }
 
+/// Runs `work` under some settings.
+pub fn with_settings<R>(
+    settings: &[(&str, &str)],
+    work: impl FnOnce() -> Result<R, Report>,
+) -> Result<R, Report> {
+    // SAFETY: a nest level that is left below; an abort leaves it too.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    let done = settings.iter().try_for_each(|(name, value)| set(name, value)).and_then(|()| work());
+    // SAFETY: the level of above.
+    unsafe { pg_sys::AtEOXact_GUC(true, level) };
+    done
+}
+
 /// Puts one in force, within the current nest level of settings.
 pub fn set(name: &str, value: &str) -> Result<(), Report> {
     let (Ok(c_name), Ok(c_value)) = (CString::new(name), CString::new(value)) else {

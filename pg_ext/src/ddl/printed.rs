@@ -7,23 +7,19 @@
 use cluster::environment::{ARRAY_NULLS, OPERATOR_SCHEMAS};
 use pgrx::prelude::*;
 
-use super::meaning::set;
+use super::meaning::with_settings;
 use crate::catalog::plans;
 use crate::lists::text;
 use crate::report::Report;
 
 /// Runs `work`, which executes such definitions here or sends them to other nodes with the search path.
 pub fn as_printed<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // SAFETY: a nest level that is left below; an abort leaves it too. The setting's variable is a C string.
-    let (level, path) = unsafe { (pg_sys::NewGUCNestLevel(), text(pg_sys::namespace_search_path)) };
-    set(ARRAY_NULLS.0, ARRAY_NULLS.1)?;
-    set("xmloption", "content")?;
-    if let Some(schemas) = plans::look_up::<String>(OPERATOR_SCHEMAS, &[])? {
-        let own = if path.trim().is_empty() { "pg_catalog" } else { &path };
-        set("search_path", &format!("{own}, {schemas}"))?;
-    }
-    let done = work();
-    // SAFETY: the level of above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    done
+    let path = plans::look_up::<String>(OPERATOR_SCHEMAS, &[])?.map(|schemas| {
+        // SAFETY: the setting's variable is a C string.
+        let own = unsafe { text(pg_sys::namespace_search_path) };
+        format!("{}, {schemas}", if own.trim().is_empty() { "pg_catalog" } else { &own })
+    });
+    let mut settings = vec![ARRAY_NULLS, ("xmloption", "content")];
+    settings.extend(path.as_deref().map(|path| ("search_path", path)));
+    with_settings(&settings, work)
 }

@@ -16,11 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
 
 use cluster::ddl::{NeededObject, NodeCommand, ObjectAddress, in_order_of_need};
+use cluster::environment::SEARCH_PATH;
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
 
-use super::meaning::set;
+use super::meaning::{set, with_settings};
 use super::{OwnWork, as_printed, create_index, leaves};
 use crate::catalog::{ActingAs, plans};
 use crate::peers;
@@ -277,18 +278,15 @@ fn make_room(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(),
 /// Meanwhile names in statements are those of the system unless they are qualified, and constants
 /// are printed so that every session reads them alike.
 fn with_names_of_the_system<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // SAFETY: a nest level that is left below; an abort leaves it too.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    set("search_path", "pg_catalog, pg_temp")?;
-    set("datestyle", "ISO")?;
-    set("intervalstyle", "postgres")?;
-    set("extra_float_digits", "3")?;
-    // To compile queries of the catalogues takes longer than to run them.
-    set("jit", "off")?;
-    let result = work()?;
-    // SAFETY: the level of above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    Ok(result)
+    let settings = [
+        SEARCH_PATH,
+        ("datestyle", "ISO"),
+        ("intervalstyle", "postgres"),
+        ("extra_float_digits", "3"),
+        // To compile queries of the catalogues takes longer than to run them.
+        ("jit", "off"),
+    ];
+    with_settings(&settings, work)
 }
 
 /// The answer of a query that gives one JSON array, or NULL for an empty one.
