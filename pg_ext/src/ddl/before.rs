@@ -88,7 +88,8 @@ unsafe fn decide(
         let finish = unsafe { CreatedLeaf::of((*pstmt).utilityStmt) }.map(Finish::CreateLeaf);
         return Ok(match (ordinary, finish) {
             (None, None) => Step::Pass,
-            (statement, finish) => Step::Run { statement: statement.unwrap_or_default(), finish },
+            (Some(statement), finish) => Step::Run { statement, finish },
+            (None, finish) => Step::Run { statement: std::ptr::null_mut(), finish },
         });
     }
     // In every database: roles are the server's.

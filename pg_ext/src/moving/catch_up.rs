@@ -180,7 +180,7 @@ fn malformed(error: Malformed) -> Report {
     damaged("change").detail(error.to_string())
 }
 
-/// A change of the tables takes the registration of a replica's job away, which then begins anew.
+/// A change of the tables takes the registration of a replica's job away, which then starts again.
 fn taken_back(Relocation { group, partition, .. }: &Relocation) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
