@@ -193,7 +193,9 @@ def tables_are_as_they_should(inspector):
     indexes = {index["name"]: index for index in inspector.get_indexes("posts")}
     assert indexes.keys() == {"ix_posts_lower_title", "ix_posts_loud", "uq_posts_author_id_slug"}, indexes
     assert indexes["ix_posts_loud"]["column_names"] == ["author_id", "words"]
-    assert inspector.get_sequence_names() == ["authors_id_seq", "comment_numbers"], inspector.get_sequence_names()
+    # The inspector's query has no ORDER BY.
+    sequences = sorted(inspector.get_sequence_names())
+    assert sequences == ["authors_id_seq", "comment_numbers"], sequences
 
 
 def migrations():

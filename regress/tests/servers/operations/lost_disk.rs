@@ -10,26 +10,43 @@ use super::server::Erased;
 
 const NODES: u16 = 3;
 
-/// Waits until each partition of the tables that are to have replicas has as many, in sync.
+/// Waits until each partition of the tables that are to have replicas has as many, in sync. They are made two at a time,
+/// so the bound holds for each step and not for their sum, which depends on their number and on the load.
 pub fn have_replicas(sessions: &[&Session]) -> anyhow::Result<()> {
-    eventually("all partitions have their replicas", BOUND, || {
-        // A surplus one does not make up for one that another partition lacks.
-        let mut wanted = sessions[0].rows(
-            "SELECT group_id, pnum, node_id FROM shardman.placement JOIN shardman.replica_level USING (group_id), generate_series(1, replicas)",
-        )?;
-        let (mut held, mut sources) = (Vec::new(), 0);
-        for session in sessions {
-            held.extend(session.rows(
-                "SELECT group_id, pnum, source FROM shardman.held_replica WHERE is_complete",
-            )?);
-            sources +=
-                session.integer("SELECT count(DISTINCT source) FROM shardman.held_replica")?;
+    let mut fewest = usize::MAX;
+    while fewest > 0 {
+        fewest = eventually("one more partition has its replicas", BOUND, || {
+            let faults = faults_of_replicas(sessions)?;
+            ensure!(faults.len() < fewest, "{}", faults.join("; "));
+            Ok(Some(faults.len()))
+        })?;
+    }
+    Ok(())
+}
+
+/// One line for each replica that is missing or too many, and one if streams are not in sync.
+fn faults_of_replicas(sessions: &[&Session]) -> anyhow::Result<Vec<String>> {
+    let mut missing = sessions[0].rows(
+        "SELECT group_id, pnum, node_id FROM shardman.placement JOIN shardman.replica_level USING (group_id), generate_series(1, replicas)",
+    )?;
+    let (mut faults, mut sources) = (Vec::new(), 0);
+    for session in sessions {
+        let held = "SELECT group_id, pnum, source FROM shardman.held_replica WHERE is_complete";
+        for replica in session.rows(held)? {
+            match missing.iter().position(|wanted| *wanted == replica) {
+                Some(at) => drop(missing.swap_remove(at)),
+                None => faults.push(format!("{replica:?} is too many")),
+            }
         }
-        wanted.sort();
-        held.sort();
-        let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
-        Ok((held == wanted && sessions[0].integer(in_sync)? == sources).then_some(()))
-    })
+        sources += session.integer("SELECT count(DISTINCT source) FROM shardman.held_replica")?;
+    }
+    faults.extend(missing.iter().map(|replica| format!("{replica:?} is missing")));
+    let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
+    let in_sync = sessions[0].integer(in_sync)?;
+    if in_sync != sources {
+        faults.push(format!("{in_sync} of {sources} streams are in sync"));
+    }
+    Ok(faults)
 }
 
 /// Waits until all replicas are equal to their partitions.
