@@ -9,13 +9,14 @@ use regress::{Session, TestCluster, eventually};
 const TABLES: &str = "
 CREATE SCHEMA sharded; CREATE SCHEMA single;
 CREATE TYPE single.mood AS ENUM ('good', 'bad');
-CREATE TABLE sharded.bill (id bigint PRIMARY KEY, buyer int, part int, amount numeric, note text, felt single.mood)
+CREATE DOMAIN single.part AS int CHECK (VALUE >= 0);
+CREATE TABLE sharded.bill (id bigint PRIMARY KEY, buyer int, part single.part, amount numeric, note text, felt single.mood)
     WITH (distributed_by = 'id', num_parts = 12);
 CREATE TABLE sharded.visit (id int, who bigint, at timestamptz, note varchar(40), felt single.mood, pages int[], PRIMARY KEY (id))
     WITH (distributed_by = 'id', num_parts = 5);
 CREATE TABLE sharded.buyer (id int PRIMARY KEY, city text) WITH (distributed_by = 'id', num_parts = 6);
 CREATE TABLE sharded.city (name text PRIMARY KEY, size int) WITH (replicated);
-CREATE TABLE single.bill (id bigint PRIMARY KEY, buyer int, part int, amount numeric, note text, felt single.mood);
+CREATE TABLE single.bill (id bigint PRIMARY KEY, buyer int, part single.part, amount numeric, note text, felt single.mood);
 CREATE TABLE single.visit (id int PRIMARY KEY, who bigint, at timestamptz, note varchar(40), felt single.mood, pages int[]);
 CREATE TABLE single.buyer (id int PRIMARY KEY, city text);
 CREATE TABLE single.city (name text PRIMARY KEY, size int);

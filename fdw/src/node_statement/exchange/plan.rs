@@ -258,8 +258,10 @@ impl Exchanging {
             (*item).funccolnames =
                 pg_sys::copyObjectImpl((*(*function).eref).colnames.cast()).cast();
             for (kind, ..) in &types {
-                let collation = pg_sys::get_typcollation(*kind);
-                (*item).funccoltypes = pg_sys::lappend_oid((*item).funccoltypes, *kind);
+                // The query around the call reads the values of a domain as those of its base type.
+                let (kind, _) = base_type(*kind, -1);
+                let collation = pg_sys::get_typcollation(kind);
+                (*item).funccoltypes = pg_sys::lappend_oid((*item).funccoltypes, kind);
                 (*item).funccolcollations =
                     pg_sys::lappend_oid((*item).funccolcollations, collation);
             }
