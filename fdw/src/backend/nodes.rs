@@ -25,6 +25,46 @@ pub fn parameter(
     }
 }
 
+/// How often `$number` stands in a query.
+///
+/// # Safety
+/// `query` is valid and analysed.
+pub unsafe fn mentions_of(query: *mut pg_sys::Query, number: i32) -> usize {
+    let mut mentions = Mentions { number, count: 0 };
+    // SAFETY: per the contract; the counter comes back as the context.
+    unsafe { count_mentions(query.cast(), (&raw mut mentions).cast()) };
+    mentions.count
+}
+
+struct Mentions {
+    number: i32,
+    count: usize,
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn count_mentions(node: *mut Node, context: *mut c_void) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: casts follow the tags; `context` is the Mentions of the caller.
+    unsafe {
+        match (*node).type_ {
+            NodeTag::T_Param => {
+                let (parameter, mentions) =
+                    (&*node.cast::<pg_sys::Param>(), &mut *context.cast::<Mentions>());
+                let is_meant = parameter.paramkind == pg_sys::ParamKind::PARAM_EXTERN
+                    && parameter.paramid == mentions.number;
+                mentions.count += usize::from(is_meant);
+                false
+            }
+            NodeTag::T_Query => {
+                pg_sys::query_tree_walker(node.cast(), Some(count_mentions), context, 0)
+            }
+            _ => pg_sys::expression_tree_walker(node, Some(count_mentions), context),
+        }
+    }
+}
+
 /// The type of an expression: OID, modifier and collation.
 ///
 /// # Safety

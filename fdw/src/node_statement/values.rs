@@ -9,7 +9,7 @@ use cluster::sharding::Steady;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Query};
 
-use crate::backend::bytes_of;
+use crate::backend::{bytes_of, mentions_of};
 use crate::error::Error;
 use crate::router::decision::refuse;
 use crate::router::gather::FIRST;
@@ -21,40 +21,8 @@ use crate::router::routed::Key;
 /// `sent` is the caller's own copy.
 pub unsafe fn is_read_once(sent: *mut Query, key: &[Key], count: usize) -> bool {
     let [Key { parameter: Some(at), .. }] = key else { return false };
-    let mut mentions = Mentions { number: *at as i32 + 1, count: 0 };
-    // SAFETY: the caller's own copy; the counter comes back as the context.
-    unsafe { count_mentions(sent.cast(), (&raw mut mentions).cast()) };
-    *at < count && mentions.count == 1
-}
-
-/// How often a parameter stands in a query.
-struct Mentions {
-    number: i32,
-    count: usize,
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn count_mentions(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tags; `context` is the Mentions of the caller.
-    unsafe {
-        match (*node).type_ {
-            NodeTag::T_Param => {
-                let (parameter, mentions) =
-                    (&*node.cast::<pg_sys::Param>(), &mut *context.cast::<Mentions>());
-                let is_meant = parameter.paramkind == pg_sys::ParamKind::PARAM_EXTERN
-                    && parameter.paramid == mentions.number;
-                mentions.count += usize::from(is_meant);
-                false
-            }
-            NodeTag::T_Query => {
-                pg_sys::query_tree_walker(node.cast(), Some(count_mentions), context, 0)
-            }
-            _ => pg_sys::expression_tree_walker(node, Some(count_mentions), context),
-        }
-    }
+    // SAFETY: the caller's own copy.
+    *at < count && unsafe { mentions_of(sent, *at as i32 + 1) } == 1
 }
 
 /// Names values that are computed of nothing that the client sends, or read first, in a comment.

@@ -14,7 +14,7 @@ use super::plan::{has_subpartitions, is_local, leaf_of, repeats_leaf};
 use super::replicas;
 use super::routed::{Repetition, Violation};
 use super::statement_triggers::StatementTriggers;
-use crate::backend::{Attribute, attributes, cells};
+use crate::backend::{Attribute, attributes, cells, mentions_of};
 use crate::error::{Error, Refusal, SqlState};
 use crate::nested::{self, Evaluation};
 use crate::scan::{Effects, Evaluated, ScanState};
@@ -265,9 +265,14 @@ impl Running {
             let translators =
                 self.memo.take_translators().unwrap_or_else(|| self.translators(node));
             let Translators { writers, columns } = &translators;
+            // The other node cannot infer a user's type for a value that only chooses the partition.
+            let declared = |(number, writer): (i32, &ParameterWriter)| match writer.type_oid() {
+                0 if mentions_of(private.query, number) == 0 => pg_sys::TEXTOID.to_u32(),
+                kind => kind,
+            };
             let statement = Statement {
                 sql: sql.into(),
-                types: writers.iter().map(ParameterWriter::type_oid).collect(),
+                types: (1..).zip(writers).map(declared).collect(),
                 parameter_formats: writers.iter().map(|w| w.format().code()).collect(),
                 result_formats: columns.iter().map(|(_, c)| c.format().code()).collect(),
                 is_kept: true,

@@ -512,3 +512,22 @@ fn keys_on_the_same_columns_are_on_every_node() -> anyhow::Result<()> {
     }
     regress::schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
 }
+
+/// The value of the distribution column is looked up and chooses the partition, but the statement does not mention it.
+#[test]
+fn a_key_finds_its_row_if_the_distribution_column_has_an_extensions_type() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    administer(&cluster, "CREATE EXTENSION citext")?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE login (id int PRIMARY KEY, tenant citext, uses int) WITH (distributed_by = 'tenant', num_parts = 4);
+         INSERT INTO login SELECT g, 'Tenant ' || g, 0 FROM generate_series(1, 8) AS g",
+    )?;
+    for id in 1..=8 {
+        let tenant = session.value(&format!("SELECT tenant FROM login WHERE id = {id}"))?;
+        assert_eq!(tenant, format!("Tenant {id}"));
+        let count = format!("UPDATE login SET uses = uses + 1 WHERE id = {id} RETURNING uses");
+        assert_eq!(session.integer(&count)?, 1);
+    }
+    Ok(())
+}
