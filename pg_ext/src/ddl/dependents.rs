@@ -48,8 +48,11 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     Ok(())
 }
 
-/// The same for the rights on a schema and on its functions.
+/// The same for the rights on a schema and on its functions, and for transactions that create relations in it.
 pub fn hold_schema(schema: pg_sys::Oid) -> Result<(), Report> {
+    let (class, mode) = (pg_sys::NamespaceRelationId, pg_sys::AccessExclusiveLock as i32);
+    // SAFETY: a guarded call in a transaction; the OIDs only form the lock's tag.
+    unsafe { pg_sys::LockDatabaseObject(class, schema, 0, mode) };
     plans::write(
         "WITH itself AS (SELECT FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1 FOR SHARE),
          functions AS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace OPERATOR(pg_catalog.=) $1 FOR SHARE)

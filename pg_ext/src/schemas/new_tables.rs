@@ -78,8 +78,13 @@ unsafe fn distributed_schema(relation: *mut pg_sys::RangeVar) -> Result<Option<S
             return Ok(None);
         }
         let schema = pg_sys::RangeVarGetCreationNamespace(relation);
-        let is_distributed = !pg_sys::isAnyTempNamespace(schema) && find(schema)?.is_some();
-        Ok(is_distributed.then(|| text(pg_sys::get_namespace_name(schema))))
+        if pg_sys::isAnyTempNamespace(schema) {
+            return Ok(None);
+        }
+        // CREATE TABLE takes this lock later. It waits for a transaction that distributes the schema.
+        let mode = pg_sys::AccessShareLock as i32;
+        pg_sys::LockDatabaseObject(pg_sys::NamespaceRelationId, schema, 0, mode);
+        Ok(find(schema)?.map(|_| text(pg_sys::get_namespace_name(schema))))
     }
 }
 

@@ -1,10 +1,9 @@
 //! Ordinary tables become sharded ones with everything that they have.
 
-use std::time::Duration;
-
-use regress::{Session, TestCluster, eventually, schemas_are_equal};
+use regress::{TestCluster, schemas_are_equal};
 
 use crate::privileges::{administer, superusers};
+use crate::waiting::{beside, beside_in};
 
 #[test]
 fn a_filled_table_keeps_all_that_it_has() -> anyhow::Result<()> {
@@ -303,33 +302,6 @@ fn a_snapshot_from_before_rows_were_copied_is_refused() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs `open` in a transaction that commits when `waiting`, in another session of node 1, waits for it.
-fn beside(cluster: &TestCluster, open: &str, waiting: &str) -> anyhow::Result<Session> {
-    beside_in(cluster, open, cluster.session(1)?, waiting)
-}
-
-/// The same with a session that is there already.
-fn beside_in(
-    cluster: &TestCluster,
-    open: &str,
-    second: Session,
-    waiting: &str,
-) -> anyhow::Result<Session> {
-    let first = cluster.session(1)?;
-    let process = second.integer("SELECT pg_backend_pid()")?;
-    first.run(&format!("BEGIN; {open}"))?;
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(move || second.run(waiting).map(|()| second));
-        let is_blocked = format!("SELECT pg_backend_pid() = ANY (pg_blocking_pids({process}))");
-        let waited = eventually(waiting, Duration::from_secs(30), || {
-            Ok((first.value(&is_blocked)? == "t").then_some(()))
-        });
-        first.run("COMMIT")?;
-        waited?;
-        thread.join().expect("the statement does not panic")
-    })
-}
-
 #[test]
 fn a_conversion_keeps_what_an_open_transaction_changes() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
@@ -406,6 +378,21 @@ fn a_schema_keeps_the_rights_and_positions_that_an_open_transaction_sets() -> an
         ))?;
         beside(&cluster, &named(change), &named("SELECT shardman.distribute_schema('@', 2)"))?;
         assert_eq!(two.value(&named(&format!("SELECT {is_kept}")))?, "t", "{change}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_table_that_is_created_while_its_schema_is_distributed_is_on_every_node() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let create = "CREATE TABLE @.t (id int PRIMARY KEY); INSERT INTO @.t VALUES (1)";
+    let distribute = "SELECT shardman.distribute_schema('@', 2)";
+    for (schema, open, waiting) in [("early", create, distribute), ("late", distribute, create)] {
+        one.run(&format!("CREATE SCHEMA {schema}"))?;
+        beside(&cluster, &open.replace('@', schema), &waiting.replace('@', schema))?;
+        assert_eq!(two.integer(&format!("SELECT count(*) FROM {schema}.t"))?, 1);
     }
     Ok(())
 }

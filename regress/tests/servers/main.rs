@@ -115,4 +115,5 @@ mod upgrading;
 mod upserts;
 mod vanished_nodes;
 mod verifying;
+mod waiting;
 mod wrapper;
