@@ -4,6 +4,25 @@ CREATE FUNCTION shardman.sizes(nodes integer, clients integer, logs integer DEFA
     LANGUAGE c STRICT IMMUTABLE PARALLEL SAFE AS 'MODULE_PATHNAME', 'sizes_wrapper';
 COMMENT ON FUNCTION shardman.sizes(integer, integer, integer) IS 'what settings of each server have to be in a cluster of so many nodes with so many clients each and so many logs: with less than the minimum something never goes on, with less than what is recommended something waits';
 
+CREATE FUNCTION shardman.local_schema() RETURNS jsonb
+    LANGUAGE plpgsql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+    BEGIN
+        FOR attempts_left IN REVERSE 4..0 LOOP
+            BEGIN
+                RETURN (SELECT coalesce(jsonb_object_agg(object, md5(definition)), '{}') FROM shardman.schema_objects());
+            EXCEPTION WHEN internal_error THEN
+                -- PostgreSQL's functions that print definitions fail so when their object is dropped meanwhile.
+                -- Locks on all tables would prevent that, but hold up schema changes.
+                IF attempts_left = 0 THEN
+                    RAISE;
+                END IF;
+            END;
+        END LOOP;
+    END
+    $$;
+COMMENT ON FUNCTION shardman.local_schema() IS 'internal: what this node tells shardman.health() when schemas differ';
+
 CREATE FUNCTION shardman.local_health() RETURNS jsonb
     LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$
@@ -11,7 +30,7 @@ CREATE FUNCTION shardman.local_health() RETURNS jsonb
             'raft', shardman.raft_status_json()::jsonb,
             'positions', (SELECT jsonb_object_agg(queue, applied_index) FROM shardman.log_position),
             'failures', (SELECT coalesce(jsonb_agg(format('entry %s: %s', log_position, message)), '[]') FROM shardman.ddl_failure),
-            'digest', shardman.schema_digest(),
+            'digest', md5(shardman.local_schema()::text),
             'prepared', (SELECT coalesce(jsonb_agg(jsonb_build_object(
                                     'gid', gid, 'age', extract(epoch FROM clock_timestamp() - prepared))), '[]')
                          FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, 'sc_')),
@@ -33,11 +52,6 @@ CREATE FUNCTION shardman.local_health() RETURNS jsonb
             'clock', extract(epoch FROM clock_timestamp()))
     $$;
 COMMENT ON FUNCTION shardman.local_health() IS 'internal: what this node tells shardman.health() of itself';
-
-CREATE FUNCTION shardman.local_schema() RETURNS jsonb
-    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-    AS $$ SELECT coalesce(jsonb_object_agg(object, md5(definition)), '{}') FROM shardman.schema_objects() $$;
-COMMENT ON FUNCTION shardman.local_schema() IS 'internal: what this node tells shardman.health() when schemas differ';
 
 CREATE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boolean, detail text)
     LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp

@@ -449,6 +449,53 @@ CREATE OR REPLACE FUNCTION shardman.describe_managed_roles() RETURNS text[]
 
 ALTER FUNCTION shardman.pgzlog_check(text) SECURITY DEFINER;
 
+CREATE OR REPLACE FUNCTION shardman.local_schema() RETURNS jsonb
+    LANGUAGE plpgsql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+    BEGIN
+        FOR attempts_left IN REVERSE 4..0 LOOP
+            BEGIN
+                RETURN (SELECT coalesce(jsonb_object_agg(object, md5(definition)), '{}') FROM shardman.schema_objects());
+            EXCEPTION WHEN internal_error THEN
+                -- PostgreSQL's functions that print definitions fail so when their object is dropped meanwhile.
+                -- Locks on all tables would prevent that, but hold up schema changes.
+                IF attempts_left = 0 THEN
+                    RAISE;
+                END IF;
+            END;
+        END LOOP;
+    END
+    $$;
+
+CREATE OR REPLACE FUNCTION shardman.local_health() RETURNS jsonb
+    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+        SELECT jsonb_build_object(
+            'raft', shardman.raft_status_json()::jsonb,
+            'positions', (SELECT jsonb_object_agg(queue, applied_index) FROM shardman.log_position),
+            'failures', (SELECT coalesce(jsonb_agg(format('entry %s: %s', log_position, message)), '[]') FROM shardman.ddl_failure),
+            'digest', md5(shardman.local_schema()::text),
+            'prepared', (SELECT coalesce(jsonb_agg(jsonb_build_object(
+                                    'gid', gid, 'age', extract(epoch FROM clock_timestamp() - prepared))), '[]')
+                         FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, 'sc_')),
+            'invalid', (SELECT coalesce(jsonb_agg(format('%I.%I', n.nspname, x.relname)), '[]')
+                        FROM pg_index AS i
+                             JOIN pg_class AS x ON x.oid = i.indexrelid
+                             JOIN pg_namespace AS n ON n.oid = x.relnamespace
+                        WHERE NOT (i.indisvalid AND i.indisready)
+                          AND (n.nspname = 'shardman_data'
+                               OR i.indrelid IN (SELECT rel FROM shardman.sharded_table
+                                                 UNION ALL SELECT rel FROM shardman.replicated_table))),
+            'settings', (SELECT jsonb_object_agg(name, setting) FROM pg_settings
+                         WHERE name IN ('max_prepared_transactions', 'wal_level', 'shardman.database', 'shardman.node_timeout')),
+            'sizes', (SELECT jsonb_object_agg(p.name, p.setting) FROM shardman.sizes(1, 1) AS s JOIN pg_settings AS p ON p.name = s.name),
+            'versions', jsonb_build_object(
+                'library', (SELECT library FROM shardman.version_info()),
+                'extension', (SELECT extversion FROM pg_extension WHERE extname = 'shardman'),
+                'PostgreSQL', current_setting('server_version_num')::integer / 10000),
+            'clock', extract(epoch FROM clock_timestamp()))
+    $$;
+
 CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boolean, detail text)
     LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$

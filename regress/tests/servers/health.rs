@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
+use crate::waiting::beside_in;
+
 const BOUND: Duration = Duration::from_secs(60);
 
 /// The checks that are not all right, with their details.
@@ -104,4 +106,18 @@ fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
         Ok(found.iter().any(|(name, _)| name == "metadata log has a leader").then_some(()))
     })?;
     Ok(())
+}
+
+#[test]
+fn a_table_may_be_dropped_while_health_looks_at_it() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (dropping, asking) = (cluster.session(1)?, cluster.superuser(1)?);
+    dropping.run(
+        "CREATE TABLE t (id integer PRIMARY KEY, s text CHECK (s <> '')) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE INDEX ON t (lower(s));
+         CREATE POLICY own ON t USING (s = current_user);
+         CREATE TRIGGER same BEFORE UPDATE ON t FOR EACH ROW WHEN (old.s = new.s) EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+    )?;
+    let asking = beside_in(&cluster, "DROP TABLE t", asking, "SELECT * FROM shardman.health()")?;
+    is_well(&asking)
 }
