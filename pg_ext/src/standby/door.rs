@@ -6,7 +6,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
-use std::ffi::c_int;
+use std::ffi::{CStr, c_int};
 
 use pgrx::prelude::*;
 
@@ -25,8 +25,8 @@ unsafe extern "C" {
 static mut PREVIOUS: LoginHook = None;
 
 thread_local! {
-    /// What the default was, if this session has been told that it is read-only.
-    static WAS_READ_ONLY: Cell<Option<bool>> = const { Cell::new(None) };
+    /// Whether this session has been told that it is read-only.
+    static IS_TOLD_READ_ONLY: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Looks at all logins.
@@ -47,7 +47,7 @@ unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
             previous(port, status);
         }
         if is_shut() {
-            WAS_READ_ONLY.set(Some(pg_sys::DefaultXactReadOnly));
+            IS_TOLD_READ_ONLY.set(true);
             pg_sys::DefaultXactReadOnly = true;
         }
     }
@@ -55,7 +55,7 @@ unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
 
 /// Whether a statement has to be looked at. Raises nothing.
 pub fn is_watched() -> bool {
-    is_shut() || WAS_READ_ONLY.get().is_some()
+    is_shut() || IS_TOLD_READ_ONLY.get()
 }
 
 /// Refuses a statement of a client. Other nodes are served, for they decide who has the
@@ -71,12 +71,8 @@ pub fn refuse_clients() -> Result<(), Report> {
         wait_for_return();
     }
     if !is_client || is_node_session() || !is_shut() {
-        if let Some(was_read_only) = WAS_READ_ONLY.take() {
-            // SAFETY: variables of this backend, before its first statement runs.
-            unsafe {
-                pg_sys::DefaultXactReadOnly = was_read_only;
-                pg_sys::XactReadOnly = was_read_only;
-            }
+        if IS_TOLD_READ_ONLY.take() {
+            take_back_read_only();
         }
         return Ok(());
     }
@@ -85,4 +81,16 @@ pub fn refuse_clients() -> Result<(), Report> {
         "this server does not serve clients: another one may have its node's place",
     )
     .hint("Connect to another node; shardman.nodes shows where each is reached."))
+}
+
+/// Gives the session the default that its server, database, role and client have chosen. At the login only the
+/// server's was known.
+fn take_back_read_only() {
+    // SAFETY: a guarded call, which returns a static string for a boolean setting; variables of this backend, before its
+    // first statement runs.
+    unsafe {
+        let default = pg_sys::GetConfigOptionResetString(c"default_transaction_read_only".as_ptr());
+        pg_sys::DefaultXactReadOnly = CStr::from_ptr(default) == c"on";
+        pg_sys::XactReadOnly = pg_sys::DefaultXactReadOnly || pg_sys::RecoveryInProgress();
+    }
 }

@@ -193,3 +193,31 @@ fn a_restore_waits_for_all_servers_at_the_same_time() -> anyhow::Result<()> {
     ensure!(apart < 10, "the second server was ready {apart} s after the first");
     Ok(())
 }
+
+/// A restored server tells new sessions that they are read-only, and takes that back for those of other nodes.
+#[test]
+fn a_server_whose_transactions_are_read_only_by_default_is_restored() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
+         INSERT INTO t SELECT generate_series(1, 10)",
+    )?;
+    super::lost_disk::have_replicas(&[&one, &two])?;
+    cluster.superuser(2)?.run("ALTER SYSTEM SET default_transaction_read_only = on")?;
+    let dir = |name: &str| cluster.dir().join(name).display().to_string();
+    let (saved, restored) = (dir("saved"), dir("restored"));
+    cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.superuser_connstr(1)])?;
+    let port = cluster.port(3).to_string();
+    let outcome =
+        cluster.ctl(&["restore", "--from", &saved, "--to", &restored, "--base-port", &port]);
+    let rows = outcome.and_then(|_| {
+        Session::open(&format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"))?
+            .integer("SELECT count(*) FROM t")
+    });
+    for node in 1..=2 {
+        super::server::stop(Path::new(&format!("{restored}/node{node}")))?;
+    }
+    assert_eq!(rows?, 10);
+    Ok(())
+}
