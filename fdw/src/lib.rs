@@ -51,6 +51,7 @@ pub use modify::{
 };
 pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;
+pub use router::column_ref::OwnColumn;
 pub use row_triggers::{FiredBySender, columns_of, event_of, of_description, report, report_rows};
 pub use scan::{borrow_statistics, choose_row_locks, restore_row_locks};
 pub use session::{

@@ -23,7 +23,7 @@ pub fn drop_refusing(parent: Oid, copy: Oid) -> Result<(), Report> {
         copy.to_u32(),
         parent.to_u32()
     ))?;
-    for (name, condition) in checks_of(copy) {
+    for (name, condition) in current_checks(copy) {
         // SAFETY: a stored expression; guarded.
         if unsafe { pg_sys::contain_mutable_functions(condition) } {
             let (copy, name) = (qualified_name(copy), quote_identifier(&name));
@@ -35,7 +35,7 @@ pub fn drop_refusing(parent: Oid, copy: Oid) -> Result<(), Report> {
 
 /// Gives them back, without a look at the rows.
 pub fn add_missing(parent: Oid, copy: Oid) -> Result<(), Report> {
-    let had: Vec<String> = checks_of(copy).into_iter().map(|(name, _)| name).collect();
+    let had: Vec<String> = current_checks(copy).into_iter().map(|(name, _)| name).collect();
     let (from, to) = (parent.to_u32(), copy.to_u32());
     run_generated(&format!(
         "SELECT pg_catalog.format('ALTER TABLE %s ADD CONSTRAINT %I %s %s', {to}::pg_catalog.regclass, k.conname,
@@ -50,7 +50,7 @@ pub fn add_missing(parent: Oid, copy: Oid) -> Result<(), Report> {
                        SELECT attname FROM pg_catalog.pg_attribute WHERE attrelid OPERATOR(pg_catalog.=) {to} AND attnotnull)
                END"
     ))?;
-    let mut added = checks_of(parent).into_iter().filter(|(name, _)| !had.contains(name));
+    let mut added = current_checks(parent).into_iter().filter(|(name, _)| !had.contains(name));
     added.try_for_each(|(name, condition)| set_condition(copy, &name, condition, parent))
 }
 
@@ -80,13 +80,20 @@ fn set_condition(copy: Oid, name: &str, condition: *mut Node, parent: Oid) -> Re
 }
 
 /// The names and conditions of a table's CHECK constraints, in the current memory context.
-fn checks_of(table: Oid) -> Vec<(String, *mut Node)> {
+pub fn checks_of(table: &PgRelation) -> Vec<(String, *mut Node)> {
     // SAFETY: guarded; the constraints are copied while the table is open, and there are as many as it says.
     unsafe {
-        pg_sys::CommandCounterIncrement();
-        let table = PgRelation::with_lock(table, pg_sys::AccessShareLock as i32);
         let Some(constraints) = (*table.rd_att).constr.as_ref() else { return Vec::new() };
         let checks = (0..usize::from(constraints.num_check)).map(|at| &*constraints.check.add(at));
         checks.map(|it| (text(it.ccname), pg_sys::stringToNode(it.ccbin).cast())).collect()
     }
+}
+
+/// [`checks_of`] a table as this transaction has changed it.
+fn current_checks(table: Oid) -> Vec<(String, *mut Node)> {
+    // SAFETY: guarded calls in a transaction.
+    checks_of(&unsafe {
+        pg_sys::CommandCounterIncrement();
+        PgRelation::with_lock(table, pg_sys::AccessShareLock as i32)
+    })
 }

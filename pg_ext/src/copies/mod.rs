@@ -13,7 +13,7 @@ mod table;
 
 pub use attaching::{Bound, index_name, rename_array_type, rename_taken_indexes};
 pub use changes::{execute, mark_generated, set_up};
-pub use checks::drop_refusing as drop_refusing_checks;
+pub use checks::{checks_of, drop_refusing as drop_refusing_checks};
 pub use identity::{has_generated, has_key, identify, make_finder, tell_rows_apart};
 pub use input::{Input, with_base_types};
 pub use leaves::{

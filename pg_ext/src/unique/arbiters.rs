@@ -1,15 +1,19 @@
 //! Keys as arbiters of ON CONFLICT: each row passes `shardman.arbitrate()` before it is inserted.
 //!
 //! ```sql
-//! INSERT INTO t SELECT (r).* FROM (SELECT arbitrate(ROW(…)::t, …) AS r FROM source) AS s
+//! INSERT INTO t SELECT (r).*
+//! FROM (SELECT CASE WHEN conditions THEN arbitrate(r, …) ELSE r END AS r FROM (SELECT ROW(…)::t AS r FROM source))
 //! WHERE r IS DISTINCT FROM NULL ON CONFLICT …
 //! ```
+//!
+//! A row that does not meet the conditions of constraints and policies goes on as it is, for PostgreSQL to refuse it.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
 use std::ptr::null_mut;
 use std::rc::Rc;
 
+use fdw::OwnColumn;
 use fdw::compat::attributes;
 use pgrx::PgRelation;
 use pgrx::pg_sys::{InvalidOid, Node, NodeTag, Oid, Query, RangeTblEntry, TargetEntry};
@@ -17,6 +21,7 @@ use pgrx::prelude::*;
 
 use super::conflict::Action;
 use super::key::{Key, function, keys_of};
+use super::proposed::{bases_of, conditions, is_not_null};
 use crate::lists::{elements, list_of, oids};
 use crate::report::Report;
 
@@ -55,19 +60,42 @@ unsafe fn arbitrate_insert(query: *mut Query, changed: &[Oid]) -> Result<(), Rep
         let Some(first) = keys.first() else { return Ok(()) };
         let table = PgRelation::open(first.rel);
         check(query, &table, &keys, changed)?;
-        let numbers = [first.rel.to_u32(), action_of(query, first) as u32];
+        let numbers = [first.rel.to_u32(), action_of(query, &table, first) as u32];
         let numbers = numbers.into_iter().chain(keys.iter().map(|key| key.index.to_u32()));
         let constant =
             |it: u32| pg_sys::makeConst(pg_sys::OIDOID, -1, InvalidOid, 4, it.into(), false, true);
-        let arguments =
-            pg_sys::lcons(proposed_row(query, &table).cast(), list_of(numbers.map(constant)));
+        let place = wrap_source(query, proposed_row(query, &table).cast());
+        let row = || row_at(&table, place);
+        let arguments = pg_sys::lcons(row().cast(), list_of(numbers.map(constant)));
         let (function, row_type) = (function("arbitrate")?, (*table.rd_rel).reltype);
         let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
         let call =
             pg_sys::makeFuncExpr(function, row_type, arguments, InvalidOid, InvalidOid, form);
-        insert_from(query, &table, wrap_source(query, call.cast()));
+        let conditions = conditions(query, target, &table, |column| field_of(row(), column));
+        let mut when = PgBox::<pg_sys::CaseWhen>::alloc_node(NodeTag::T_CaseWhen);
+        when.expr = pg_sys::make_ands_explicit(list_of(conditions));
+        (when.result, when.location) = (call.cast(), -1);
+        let mut case = PgBox::<pg_sys::CaseExpr>::alloc_node(NodeTag::T_CaseExpr);
+        (case.casetype, case.args) = (row_type, list_of([when.into_pg()]));
+        (case.defresult, case.location) = (row().cast(), -1);
+        insert_from(query, &table, wrap_source(query, case.into_pg().cast()));
     }
     Ok(())
+}
+
+/// The one column of a subquery that [`wrap_source`] has put at a place of the range table.
+fn row_at(table: &PgRelation, place: i32) -> *mut Node {
+    // SAFETY: the table is open; guarded.
+    unsafe { pg_sys::makeVar(place, 1, (*table.rd_rel).reltype, -1, InvalidOid, 0).cast() }
+}
+
+fn field_of(row: *mut Node, column: &pg_sys::FormData_pg_attribute) -> *mut Node {
+    // SAFETY: a zeroed node of the right size and tag.
+    let mut field = unsafe { PgBox::<pg_sys::FieldSelect>::alloc_node(NodeTag::T_FieldSelect) };
+    (field.arg, field.fieldnum) = (row.cast(), column.attnum);
+    (field.resulttype, field.resulttypmod) = (column.atttypid, column.atttypmod);
+    field.resultcollid = column.attcollation;
+    field.into_pg().cast()
 }
 
 /// Those of the table's keys that the statement means.
@@ -148,7 +176,7 @@ unsafe fn check(
 }
 
 /// SAFETY: an INSERT with ON CONFLICT into the key's table.
-unsafe fn action_of(query: *mut Query, key: &Key) -> Action {
+unsafe fn action_of(query: *mut Query, table: &PgRelation, key: &Key) -> Action {
     // SAFETY: the caller's; guarded.
     unsafe {
         let clause = &*(*query).onConflict;
@@ -158,8 +186,8 @@ unsafe fn action_of(query: *mut Query, key: &Key) -> Action {
         let parts = list_of([clause.onConflictSet.cast(), clause.onConflictWhere]);
         let is_placing =
             |number| number == 0 || key.columns[key.width..].iter().any(|it| it.number == number);
-        let mut read = elements::<pg_sys::Var>(pg_sys::pull_vars_of_level(parts.cast(), 0));
-        match read.any(|it| (*it).varno == clause.exclRelIndex && is_placing((*it).varattno)) {
+        let read = OwnColumn::numbers_in(parts.cast(), clause.exclRelIndex as u32);
+        match read.into_iter().flat_map(|number| bases_of(table, number)).any(is_placing) {
             true => Action::UpdateInPlace,
             false => Action::Update,
         }
@@ -216,6 +244,9 @@ unsafe fn wrap_source(query: *mut Query, value: *mut pg_sys::Expr) -> i32 {
         entry.eref = pg_sys::makeAlias(name(), list_of([pg_sys::makeString(name())]));
         entries.insert(place as usize - 1, entry.into_pg());
         (*query).rtable = list_of(entries);
+        let mut source = PgBox::<pg_sys::RangeTblRef>::alloc_node(NodeTag::T_RangeTblRef);
+        source.rtindex = place;
+        (*query).jointree = pg_sys::makeFromExpr(list_of([source.into_pg()]), null_mut());
         place
     }
 }
@@ -249,30 +280,20 @@ unsafe extern "C-unwind" fn lower(node: *mut Node, depth: *mut c_void) -> bool {
 unsafe fn insert_from(query: *mut Query, table: &PgRelation, place: i32) {
     // SAFETY: the caller's; guarded calls that make nodes.
     unsafe {
-        let row = || pg_sys::makeVar(place, 1, (*table.rd_rel).reltype, -1, InvalidOid, 0).cast();
+        let row = || row_at(table, place);
         // PostgreSQL checks the domain of a column that is left out.
         let is_given = |column: &&pg_sys::FormData_pg_attribute| {
             !pg_sys::get_tle_by_resno((*query).targetList, column.attnum).is_null()
                 || pg_sys::getBaseType(column.atttypid) == column.atttypid
         };
         let field = |column: &pg_sys::FormData_pg_attribute| -> *mut TargetEntry {
-            let mut field = PgBox::<pg_sys::FieldSelect>::alloc_node(NodeTag::T_FieldSelect);
-            (field.arg, field.fieldnum) = (row(), column.attnum);
-            (field.resulttype, field.resulttypmod) = (column.atttypid, column.atttypmod);
-            field.resultcollid = column.attcollation;
             let name = pg_sys::pstrdup(column.attname.data.as_ptr());
-            pg_sys::makeTargetEntry(field.into_pg().cast(), column.attnum, name, false)
+            pg_sys::makeTargetEntry(field_of(row(), column).cast(), column.attnum, name, false)
         };
         let stored =
             attributes(table.rd_att).iter().filter(|it| !it.attisdropped && it.attgenerated == 0);
         (*query).targetList = list_of(stored.filter(is_given).map(field));
-        let mut is_there = PgBox::<pg_sys::NullTest>::alloc_node(NodeTag::T_NullTest);
-        (is_there.arg, is_there.location) = (row(), -1);
-        is_there.nulltesttype = pg_sys::NullTestType::IS_NOT_NULL;
-        let mut source = PgBox::<pg_sys::RangeTblRef>::alloc_node(NodeTag::T_RangeTblRef);
-        source.rtindex = place;
-        (*query).jointree =
-            pg_sys::makeFromExpr(list_of([source.into_pg()]), is_there.into_pg().cast());
+        (*(*query).jointree).quals = is_not_null(row());
     }
 }
 

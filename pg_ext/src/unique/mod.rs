@@ -20,6 +20,7 @@ mod finding;
 mod key;
 mod making;
 mod missing;
+mod proposed;
 mod queries;
 mod statements;
 mod trigger;

@@ -126,6 +126,22 @@ const CONFLICTS: &[&str] = &[
     "INSERT INTO {t} VALUES (81, 'v') ON CONFLICT (a) DO NOTHING",
 ];
 
+/// The row that is proposed is checked, although it is left out or meets its rival in another partition.
+const PROPOSED: &[&str] = &[
+    "ALTER TABLE {t} ADD g int GENERATED ALWAYS AS (b * 10) STORED, ADD CONSTRAINT small CHECK (id < 1000 AND g < 100);
+     INSERT INTO {t} VALUES (3, 'm', 0, 0)",
+    "INSERT INTO {t} VALUES (5000, 'm', 1) ON CONFLICT (email) DO UPDATE SET a = excluded.a",
+    "INSERT INTO {t} VALUES (NULL, 'm', 2) ON CONFLICT (email) DO UPDATE SET a = excluded.a",
+    "INSERT INTO {t} VALUES (4, 'n', 1, 1), (5, 'm', 0, 10) ON CONFLICT (email) DO NOTHING",
+    "INSERT INTO {t} VALUES (5, 'm', 0, 9) ON CONFLICT (email) DO UPDATE SET a = excluded.g",
+    "ALTER TABLE {t} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+     CREATE POLICY reads ON {t} FOR SELECT USING (true); CREATE POLICY changes ON {t} FOR UPDATE USING (true);
+     CREATE POLICY adds ON {t} FOR INSERT WITH CHECK (id IN (SELECT generate_series(1, 99)) AND {t} IS DISTINCT FROM NULL)",
+    "INSERT INTO {t} VALUES (500, 'm', 3) ON CONFLICT (email) DO UPDATE SET a = excluded.a",
+    "WITH s AS MATERIALIZED (SELECT 500 AS id) INSERT INTO {t} SELECT id, 'm' FROM s ON CONFLICT DO NOTHING",
+    "INSERT INTO {t} VALUES (50, 'm', 4), (51, 'o', 5) ON CONFLICT (email) DO UPDATE SET a = excluded.a",
+];
+
 const DEFERRED: &[&str] = &[
     "ALTER TABLE {t} DROP CONSTRAINT {t}_email_key, DROP CONSTRAINT {t}_a_b_key,
          ADD CONSTRAINT {t}_a UNIQUE (a) DEFERRABLE, ADD UNIQUE (email) DEFERRABLE INITIALLY DEFERRED",
@@ -209,6 +225,26 @@ fn keys_may_be_computed_and_are_arbiters() -> anyhow::Result<()> {
     compare(&cluster, CONFLICTS)?;
     compare(&cluster, COMPUTED)?;
     upserts_of_all_nodes_are_counted(&cluster)
+}
+
+#[test]
+fn a_proposed_row_is_checked_and_computed_as_it_is() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    compare(&cluster, PROPOSED)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE, g int GENERATED ALWAYS AS (id * 10) STORED, x int)
+             WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t (id, u) VALUES (3, 3)",
+    )?;
+    let upsert = |id| {
+        format!(
+            "INSERT INTO t (id, u) VALUES ({id}, 3) ON CONFLICT (u) DO UPDATE SET x = excluded.g RETURNING x"
+        )
+    };
+    assert_eq!(session.failure(&upsert(50))?.code().code(), "0A000");
+    assert_eq!(session.integer(&upsert(3))?, 30);
+    Ok(())
 }
 
 /// Each is an INSERT or an UPDATE of one row, whatever other sessions do.
