@@ -36,7 +36,9 @@ pub unsafe fn snapshot_timing(node: *mut pg_sys::ForeignScanState) -> Timing {
             return Timing::WhenAsked;
         }
         let Some(target) = (*node).resultRelInfo.as_ref() else {
-            return if awaited_locks(statement) > 1 { Timing::First } else { Timing::WhenAsked };
+            let own = (*(*node).ss.ps.plan.cast::<pg_sys::Scan>()).scanrelid;
+            let waits_elsewhere = awaited_locks(statement).any(|entry| entry != own);
+            return if waits_elsewhere { Timing::First } else { Timing::WhenAsked };
         };
         let root = target.ri_RootResultRelInfo.as_ref().unwrap_or(target);
         let fires_first = root
@@ -45,7 +47,7 @@ pub unsafe fn snapshot_timing(node: *mut pg_sys::ForeignScanState) -> Timing {
             .is_some_and(|it| it.trig_update_before_statement || it.trig_delete_before_statement);
         let may_wait_first = fires_first
             || pg_sys::list_length(statement.resultRelations) > 1
-            || awaited_locks(statement) > 0
+            || awaited_locks(statement).next().is_some()
             || calls_functions(statement);
         // The action of a foreign key runs when the request of another part ends. With the older snapshot, a row
         // that it has changed would count as changed by a trigger, which is an error.
@@ -61,8 +63,8 @@ pub unsafe fn snapshot_timing(node: *mut pg_sys::ForeignScanState) -> Timing {
     }
 }
 
-/// In how many relations the statement may wait for the lock of a row that it reads.
-fn awaited_locks(statement: &PlannedStmt) -> usize {
+/// The range table entries in which the statement may wait for the lock of a row that it reads.
+fn awaited_locks(statement: &PlannedStmt) -> impl Iterator<Item = pg_sys::Index> {
     // SAFETY: this list of a plan holds PlanRowMarks.
     let marks = unsafe { cells::<pg_sys::PlanRowMark>(statement.rowMarks).map(|mark| &*mark) };
     let awaited = marks.filter(|mark| {
@@ -70,7 +72,7 @@ fn awaited_locks(statement: &PlannedStmt) -> usize {
             && mark.strength != pg_sys::LockClauseStrength::LCS_NONE
             && mark.waitPolicy == pg_sys::LockWaitPolicy::LockWaitBlock
     });
-    awaited.count()
+    awaited.map(|mark| mark.rti)
 }
 
 /// How many of the statement and its WITH queries write.

@@ -62,8 +62,14 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         {
             fdw::callback(|| Ok(check_snapshot(statement)?));
         }
+        let mut taken = None;
         if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && replicated::concerns(statement) {
-            fdw::callback(|| Ok(replicated::before_statement(statement)?));
+            fdw::callback(|| {
+                if replicated::needs_writer_lock(statement)? {
+                    taken = snapshot::before_waiting(statement)?;
+                }
+                Ok(replicated::before_statement(statement)?)
+            });
         }
         if !(was_serving && schema_change::serves_clients())
             && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
@@ -77,11 +83,11 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && row_log::concerns(statement) {
             fdw::callback(|| Ok(row_log::before_statement(statement)?));
         }
-        let sees_one_instant = flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
+        if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
             && pg_sys::ParallelWorkerNumber < 0
-            && snapshot::may_concern(statement);
-        if sees_one_instant {
-            fdw::callback(|| Ok(snapshot::before_statement(statement)?));
+            && snapshot::may_concern(statement)
+        {
+            taken = fdw::callback(|| Ok(snapshot::before_statement(statement)?)).or(taken);
         }
         if statement_snapshot::is_latest_wanted() {
             fdw::callback(|| {
@@ -94,13 +100,16 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         // Plain code that raises nothing.
         schema_change::note_query(statement);
+        if let Some(taken) = taken {
+            taken.before_start(statement);
+        }
         match PREVIOUS {
             Some(previous) => previous(statement, flags),
             None => raw::standard_ExecutorStart(statement, flags),
         }
-        if sees_one_instant {
+        if let Some(taken) = taken {
             fdw::callback(|| {
-                snapshot::after_start((*statement).estate);
+                taken.after_start((*statement).estate);
                 Ok(())
             });
         }

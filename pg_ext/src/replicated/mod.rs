@@ -46,6 +46,7 @@ pub use partitions::{
 pub use returning::{bring_up_to_date, catch_up};
 pub use ship::{Rows, changes, present_rows};
 pub use starting::{
-    before_statement, before_truncate, concerns, is_referential_check, pass_over_locked,
+    before_statement, before_truncate, concerns, is_referential_check, needs_writer_lock,
+    pass_over_locked,
 };
 pub use turning::{replicate, replicate_under};

@@ -48,6 +48,26 @@ pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
     }
 }
 
+/// Whether a client's statement writes a replicated table that has writer locks, or locks rows of one.
+///
+/// # Safety
+/// As for [`concerns`].
+pub unsafe fn needs_writer_lock(statement: *mut pg_sys::QueryDesc) -> Result<bool, Report> {
+    if !crate::in_cluster_database() || apply::is_applying() || is_node_session() {
+        return Ok(false);
+    }
+    // SAFETY: the caller's; a range table holds such entries.
+    let entries = unsafe { elements::<pg_sys::RangeTblEntry>((*(*statement).plannedstmt).rtable) };
+    // SAFETY: as above.
+    for entry in entries.map(|entry| unsafe { &*entry }) {
+        let is_locked = entry.rellockmode > pg_sys::AccessShareLock as i32;
+        if is_locked && registry()?.triggered_of(entry.relid).is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Takes the locks of a statement that writes a replicated table, or locks rows of
 /// some. COPY, and statements that write several tables, take theirs in the table's
 /// trigger.

@@ -11,5 +11,5 @@ mod take;
 pub use check::{allowing_ddl, at_transaction, check_access, check_import};
 pub use current::{is_of_the_cluster, isolation, joins_the_cluster};
 pub use restore_point::create as create_restore_point;
-pub use statement::{after_start, before_statement, may_concern};
+pub use statement::{before_statement, before_waiting, may_concern};
 pub use take::{after_setting, is_wanted};

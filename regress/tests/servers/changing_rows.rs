@@ -174,3 +174,27 @@ fn a_replicated_row_that_is_being_changed_keeps_its_partners() -> anyhow::Result
     }
     Ok(())
 }
+
+#[test]
+fn a_statement_that_waits_for_a_replicated_table_reads_all_nodes_as_before() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let writer = cluster.session(1)?;
+    writer.run(
+        "CREATE TABLE r (id int PRIMARY KEY, x int) WITH (replicated);
+         CREATE TABLE s (id int PRIMARY KEY, x int) WITH (distributed_by = 'id', num_parts = 6);
+         INSERT INTO r VALUES (1, 0); INSERT INTO s SELECT g, 0 FROM generate_series(1, 12) AS g",
+    )?;
+    for (statement, answer) in [
+        ("SELECT count(*) FROM (SELECT FROM s JOIN r USING (x) FOR UPDATE) AS locked", "12"),
+        ("UPDATE r SET x = (SELECT sum(x) FROM s) RETURNING x", "0"),
+        ("WITH w AS (UPDATE r SET x = x RETURNING id) SELECT sum(x) FROM w, s", "0"),
+    ] {
+        for node in 1..=3 {
+            writer.run("UPDATE r SET x = 0; UPDATE s SET x = 0")?;
+            writer.run("BEGIN; UPDATE r SET x = 1; UPDATE s SET x = 1")?;
+            let found = while_it_waits(&cluster, (node, &[1]), statement, || writer.run("COMMIT"))?;
+            assert_eq!(found?, [[Some(answer.to_owned())]], "{statement}, through node {node}");
+        }
+    }
+    Ok(())
+}
