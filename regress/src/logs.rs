@@ -16,9 +16,12 @@ pub struct Tolerated {
 }
 
 impl Tolerated {
-    /// The first line that tells of a signal, a panic or an internal error (XX000).
+    /// The first line that tells of a signal, a panic, an internal error (XX000) or a lock that is given back twice.
     pub fn first_fault<'a>(&self, log: &'a str) -> Option<&'a str> {
-        log.lines().find(|line| self.is_crash(line) || self.is_internal_error(line))
+        let is_unowned_lock = |line: &str| line.contains("WARNING:  you don't own a lock");
+        log.lines().find(|line| {
+            self.is_crash(line) || self.is_internal_error(line) || is_unowned_lock(line)
+        })
     }
 
     fn is_crash(&self, line: &str) -> bool {

@@ -20,7 +20,8 @@ pub use fdw::compat::{
 pub use processes::{
     client_socket, do_commits_wait, handle_signal, has_begun_block, has_connections_left,
     has_standby_flushed, holds_lock, is_written_by_transaction, let_index_builds_pass,
-    local_transaction_id, process_number, relation_tag, renew_virtual_transaction, transaction_of,
+    local_transaction_id, lock_once_more, process_number, relation_tag, renew_virtual_transaction,
+    transaction_of,
 };
 
 /// What a publication says to have generated columns, too. From 18 on PostgreSQL refuses to change rows

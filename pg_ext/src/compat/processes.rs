@@ -171,6 +171,25 @@ pub fn holds_lock(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> bool {
     }
 }
 
+/// Takes a lock that this process holds once more, for the current resource owner. Returns the process's record of it.
+pub fn lock_once_more(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> *mut pg_sys::LOCALLOCK {
+    let mut lock = std::ptr::null_mut();
+    // SAFETY: guarded; reads the tag, and sets the pointer.
+    unsafe {
+        pg_sys::LockAcquireExtended(
+            tag,
+            mode,
+            false,
+            false,
+            true,
+            &raw mut lock,
+            #[cfg(feature = "pg18")]
+            false,
+        );
+    }
+    lock
+}
+
 /// Has a function handle a signal. 18 has another name for it.
 ///
 /// # Safety

@@ -7,8 +7,7 @@
 //! looks afterwards whether its plan still fits.
 #![allow(unsafe_code)]
 
-use std::ptr::null_mut;
-
+use pgrx::PgRelation;
 use pgrx::prelude::*;
 
 use crate::catalog::qualified_name;
@@ -35,7 +34,7 @@ struct Column {
 impl LetGo {
     /// Gives the lock back. `None` if it is better kept: within a savepoint, whose
     /// locks have several owners, for a foreign key's action, which has locks of the statement
-    /// around it, and under row security, whose policies are part of the plan.
+    /// around it, while such a statement has the table open, and under row security, whose policies are part of the plan.
     ///
     /// # Safety
     /// A statement is about to be started that writes `rel`, and holds no more than
@@ -50,10 +49,9 @@ impl LetGo {
                 return None;
             }
             let (columns, indexes, has_policies) = describe(rel);
-            if has_policies {
+            if has_policies || is_in_use(rel) {
                 return None;
             }
-            own_by_transaction();
             release(rel);
             // The planner has locked them, too.
             indexes.iter().for_each(|index| release(*index));
@@ -86,6 +84,12 @@ impl LetGo {
 }
 
 /// SAFETY: `rel` is a table, locked.
+unsafe fn is_in_use(rel: pg_sys::Oid) -> bool {
+    // SAFETY: the caller's. One of the references is that which is made here.
+    unsafe { PgRelation::open(rel).rd_refcnt > 1 }
+}
+
+/// SAFETY: `rel` is a table, locked.
 unsafe fn describe(rel: pg_sys::Oid) -> (Vec<Column>, Vec<pg_sys::Oid>, bool) {
     // SAFETY: the caller's; an entry of the relation cache, read at once.
     unsafe {
@@ -107,33 +111,26 @@ unsafe fn describe(rel: pg_sys::Oid) -> (Vec<Column>, Vec<pg_sys::Oid>, bool) {
     }
 }
 
-/// Has the transaction own the locks that belong to the portal, as it would when that
-/// ends: they can be given back only by their owner.
-unsafe fn own_by_transaction() {
-    // SAFETY: the chain of owners ends at the transaction's; the present one is put
-    // back.
-    unsafe {
-        let present = pg_sys::CurrentResourceOwner;
-        while pg_sys::CurrentResourceOwner != pg_sys::CurTransactionResourceOwner {
-            let parent = pg_sys::ResourceOwnerGetParent(pg_sys::CurrentResourceOwner);
-            if parent.is_null() {
-                break;
-            }
-            pg_sys::LockReassignCurrentOwner(null_mut(), 0);
-            pg_sys::CurrentResourceOwner = parent;
-        }
-        pg_sys::CurrentResourceOwner = present;
-    }
-}
-
-/// However often it was taken.
+/// However often it was taken, and by whichever of the transaction's portals: EXECUTE has two.
 unsafe fn release(rel: pg_sys::Oid) {
-    // SAFETY: a complete tag; the transaction owns the lock.
+    // SAFETY: a complete tag; the record of a lock that is held has as many owners as it says, which are copied before
+    // it changes. The present owner is put back.
     unsafe {
         let tag = compat::relation_tag(rel);
+        if !compat::holds_lock(&tag, MODE) {
+            return;
+        }
+        let lock = &*compat::lock_once_more(&tag, MODE);
+        let owners =
+            std::slice::from_raw_parts(lock.lockOwners, lock.numLockOwners as usize).to_vec();
         let present = pg_sys::CurrentResourceOwner;
-        pg_sys::CurrentResourceOwner = pg_sys::CurTransactionResourceOwner;
-        while compat::holds_lock(&tag, MODE) && pg_sys::LockRelease(&raw const tag, MODE, false) {}
+        // Only its owner can give a lock back. One without an owner is the session's.
+        for held in owners.iter().filter(|held| !held.owner.is_null()) {
+            pg_sys::CurrentResourceOwner = held.owner;
+            for _ in 0..held.nLocks {
+                pg_sys::LockRelease(&raw const tag, MODE, false);
+            }
+        }
         pg_sys::CurrentResourceOwner = present;
     }
 }

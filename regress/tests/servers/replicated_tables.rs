@@ -681,3 +681,18 @@ fn values_that_alter_table_draws_are_equal_in_all_copies() -> anyhow::Result<()>
     assert_eq!(cluster.session(2)?.integer("SELECT count(DISTINCT t) FROM r")?, 2);
     Ok(())
 }
+
+/// The trigger's statement lets go of its table while it waits for the writer lock, and of nothing else.
+#[test]
+fn a_trigger_writes_one_while_its_statement_has_indexes_open() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE noted (id int) WITH (replicated);
+         CREATE TABLE t (id int PRIMARY KEY);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO noted VALUES (new.id); RETURN NULL; END';
+         CREATE TRIGGER note AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION note()",
+    )?;
+    cluster.session(1)?.run("INSERT INTO t VALUES (1), (2)")?;
+    assert_eq!(cluster.session(2)?.integer("SELECT sum(id) FROM noted")?, 3);
+    Ok(())
+}
