@@ -9,6 +9,7 @@ use super::keyless::key_columns;
 use super::unique_keys::check_unique_key;
 use crate::catalog::{printed_name, registry};
 use crate::lists::{elements, text};
+use crate::references;
 use crate::report::Report;
 use crate::{compat, settings};
 
@@ -36,6 +37,11 @@ pub unsafe fn check(
                 | Alter::AT_DetachPartitionFinalize => {
                     return Err(refused("attach or detach partitions of a sharded table")
                         .detail("A sharded table has all its partitions from the start."));
+                }
+                Alter::AT_DisableTrigAll if references::concern(rel)? => {
+                    return Err(refused("disable all triggers of a sharded table that has a foreign key between nodes")
+                        .detail("The foreign key cannot be switched off.")
+                        .hint("Use DISABLE TRIGGER USER, or drop the foreign key and add it again afterwards."));
                 }
                 Alter::AT_SetUnLogged => {
                     return Err(refused("make a sharded table unlogged")

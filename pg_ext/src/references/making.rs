@@ -59,6 +59,17 @@ pub fn keep(constraint: Oid) -> Result<(), Report> {
     Ok(())
 }
 
+/// Whether a table is at either end of a foreign key that is kept so.
+pub fn concern(rel: Oid) -> Result<bool, Report> {
+    let found = plans::look_up::<bool>(
+        "SELECT true FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) $1
+           AND tgfoid::pg_catalog.oid OPERATOR(pg_catalog.=) ANY (ARRAY[pg_catalog.to_regproc('shardman.keep_reference'),
+                                                        pg_catalog.to_regproc('shardman.keep_referenced')]::pg_catalog.oid[])",
+        &[rel.into()],
+    )?;
+    Ok(found.is_some())
+}
+
 fn read(row: Vec<Option<String>>) -> Option<Due> {
     let mut row = row.into_iter();
     let mut next = || row.next().flatten();

@@ -23,7 +23,7 @@ mod trigger;
 mod validating;
 mod violation;
 
-pub use making::{align, align_all, keep};
+pub use making::{align, align_all, concern, keep};
 pub use noted::{are_noted, at_subtransaction, at_transaction};
 pub use scope::{keep_lost, key_with_action_on, stays_on_a_node};
 pub use settling::settle;
