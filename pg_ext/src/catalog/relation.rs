@@ -80,6 +80,14 @@ pub fn qualified_name(rel: pg_sys::Oid) -> String {
 
 /// An error unless the current user owns a table.
 pub fn check_owner(rel: pg_sys::Oid) -> Result<(), Report> {
+    // SAFETY: a syscache look-up, which takes any OID.
+    if unsafe { pg_sys::get_rel_relkind(rel) } == 0 {
+        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE;
+        return Err(Report::new(
+            code,
+            format!("relation with OID {} does not exist", rel.to_u32()),
+        ));
+    }
     if compat::owns_relation(rel) {
         return Ok(());
     }

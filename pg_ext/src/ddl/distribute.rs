@@ -228,6 +228,7 @@ fn distribute(
 ) -> Result<(), Report> {
     check_session()?;
     let rels: Vec<_> = tables.iter().map(|(rel, _)| *rel).collect();
+    rels.iter().copied().try_for_each(crate::catalog::check_owner)?;
     let facts = rels.iter().map(|rel| Facts::of(*rel)).collect::<Result<Vec<_>, _>>()?;
     lock_ddl()?;
     // The rows, and what the tables were here.

@@ -4,7 +4,7 @@
 use regress::TestCluster;
 
 /// With the answer of a server without the extension.
-const REFUSED: [(&str, &str); 9] = [
+const REFUSED: [(&str, &str); 11] = [
     ("CREATE STATISTICS x ON a FROM foo NATURAL JOIN bar", "0A000"),
     ("CREATE STATISTICS x ON a FROM (SELECT 1 AS a) AS t", "0A000"),
     ("CREATE STATISTICS x ON a FROM (VALUES (1)) AS t (a)", "0A000"),
@@ -14,6 +14,8 @@ const REFUSED: [(&str, &str); 9] = [
     ("COMMENT ON COLUMN a IS 'x'", "42601"),
     ("DROP TRIGGER x ON a.b.c.d", "42601"),
     ("CREATE TABLE s (id integer) WITH (distributed_by = 5)", "22023"),
+    ("SELECT shardman.distribute_table(99999999, 'a')", "42P01"),
+    ("SELECT shardman.replicate_table(99999999)", "42P01"),
 ];
 
 #[test]
