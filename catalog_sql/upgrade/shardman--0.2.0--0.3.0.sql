@@ -17,6 +17,16 @@ DELETE FROM pg_catalog.pg_shdepend
 WHERE deptype = 'a' AND classid = 'pg_catalog.pg_class'::regclass AND objid IN (TABLE cleared)
   AND dbid = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database());
 
+-- A constraint that is NOT VALID on a sharded table is so on its foreign leaves. Their new version of pg_class has them read anew.
+WITH changed AS (
+    UPDATE pg_catalog.pg_constraint AS own SET convalidated = false
+    FROM shardman.sharded_table AS t
+         JOIN pg_catalog.pg_constraint AS k ON k.conrelid = t.rel AND k.contype IN ('c', 'n') AND NOT k.convalidated
+         CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS leaf
+    WHERE own.conrelid = leaf.relid AND own.conname = k.conname AND own.convalidated
+    RETURNING own.conrelid)
+UPDATE pg_catalog.pg_class SET relchecks = relchecks WHERE oid IN (TABLE changed);
+
 -- Text search configurations are compared, too.
 CREATE OR REPLACE FUNCTION shardman.definition_digest(kind text, name text) RETURNS text
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET jit = off

@@ -8,7 +8,7 @@ use cluster::sharding::LEAF_SCHEMA;
 use cluster::txn::GateRequest;
 use pgrx::prelude::*;
 
-use super::leaf_rights::CreatedLeaf;
+use super::created_leaf::CreatedLeaf;
 use super::meaning::set as set_setting;
 use super::only::WholeTable;
 use super::step::{Finish, Received, Step};

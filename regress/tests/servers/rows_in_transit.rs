@@ -368,3 +368,37 @@ fn a_table_with_a_long_name_moves_and_fails_over() -> anyhow::Result<()> {
     assert_eq!(all[0].integer(failed)?, 0);
     Ok(())
 }
+
+#[test]
+fn rows_that_break_an_unvalidated_check_are_found_wherever_they_go() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (admin, nodes) = (cluster.superuser(1)?, [cluster.session(1)?, cluster.session(2)?]);
+    for (table, ranges) in
+        [("t", ""), ("ranged", ", partition_by = 'v', partition_bounds = '{{1,30},{30,61}}'")]
+    {
+        nodes[0].run(&format!(
+            "CREATE TABLE {table} (id int, v int) WITH (distributed_by = 'id', num_parts = 2{ranges});
+             INSERT INTO {table} SELECT g, g FROM generate_series(1, 60) AS g;
+             ALTER TABLE {table} ADD CHECK (v < 25) NOT VALID"
+        ))?;
+        for change in [
+            format!("ALTER TABLE {table} ADD UNIQUE (id, v)"),
+            format!(
+                "SELECT shardman.wait_cmd(shardman.move_part(part_name, 2)) FROM shardman.parts
+                 WHERE rel = '{table}'::regclass AND node_id = 1"
+            ),
+        ] {
+            admin.run(&change)?;
+            let locked = format!(
+                "SELECT count(*) FROM (SELECT FROM {table} WHERE v >= 25 FOR UPDATE) AS locked"
+            );
+            for session in &nodes {
+                assert_eq!(session.integer(&locked)?, 36, "{change}");
+            }
+        }
+        let moved =
+            format!("SELECT min(node_id) FROM shardman.parts WHERE rel = '{table}'::regclass");
+        assert_eq!(admin.integer(&moved)?, 2);
+    }
+    Ok(())
+}
