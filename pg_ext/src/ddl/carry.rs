@@ -18,7 +18,7 @@ use super::foreign_keys::{self, LeftOut, Taken};
 use super::keep_off::{keep_off, lock_of};
 use super::maintenance::{self, is_concurrent};
 use super::managed_role::concerns_managed_role;
-use super::meaning::{current_settings, set};
+use super::meaning::{set, settings_for};
 use super::named_together::KeptTo;
 use super::needed::{TypeChange, bring_along, bring_objects, changes_needed, check_grantor};
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
@@ -203,7 +203,8 @@ unsafe fn carry(
     let mut here = CarriedHere {
         carried: CarriedStatement {
             statement,
-            settings: current_settings(),
+            // SAFETY: the caller's.
+            settings: unsafe { settings_for(node) },
             table: None,
             // SAFETY: the caller's.
             is_about_several: unsafe { (*node).type_ == pg_sys::NodeTag::T_ReassignOwnedStmt },

@@ -5,20 +5,24 @@ use std::ffi::{CStr, CString};
 
 use pgrx::prelude::*;
 
-use crate::lists::text;
+use crate::lists::{elements, text};
 use crate::report::Report;
 
 /// What the text of a statement depends on besides the catalogues.
-const SETTINGS: [&CStr; 17] = [
+const SETTINGS: [&CStr; 21] = [
     c"search_path",
     c"check_function_bodies",
     c"standard_conforming_strings",
     c"datestyle",
     c"intervalstyle",
     c"timezone",
+    c"timezone_abbreviations",
     c"extra_float_digits",
     c"bytea_output",
     c"lc_monetary",
+    c"lc_numeric",
+    c"lc_time",
+    c"default_text_search_config",
     c"array_nulls",
     c"xmloption",
     c"xmlbinary",
@@ -31,12 +35,50 @@ const SETTINGS: [&CStr; 17] = [
 
 /// Their values here, by name.
 pub fn current_settings() -> Vec<(String, String)> {
-    let read = |name: &CStr| {
-        // SAFETY: a setting that exists; the string is copied at once.
-        let value = unsafe { text(pg_sys::GetConfigOption(name.as_ptr(), true, false)) };
-        (name.to_string_lossy().into_owned(), value)
+    SETTINGS.into_iter().filter_map(read).collect()
+}
+
+/// The same with those that a statement takes by SET … FROM CURRENT.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn settings_for(statement: *mut pg_sys::Node) -> Vec<(String, String)> {
+    use pg_sys::NodeTag::*;
+    // SAFETY: the caller's; casts follow the tags, and the grammar gives the option `set` such a statement.
+    unsafe {
+        let of_options = |options| {
+            let sets =
+                elements::<pg_sys::DefElem>(options).filter(|it| text((**it).defname) == "set");
+            sets.map(|it| (*it).arg.cast()).collect()
+        };
+        let sets: Vec<*mut pg_sys::VariableSetStmt> = match (*statement).type_ {
+            T_CreateFunctionStmt => {
+                of_options((*statement.cast::<pg_sys::CreateFunctionStmt>()).options)
+            }
+            T_AlterFunctionStmt => {
+                of_options((*statement.cast::<pg_sys::AlterFunctionStmt>()).actions)
+            }
+            T_AlterRoleSetStmt => vec![(*statement.cast::<pg_sys::AlterRoleSetStmt>()).setstmt],
+            T_AlterDatabaseSetStmt => {
+                vec![(*statement.cast::<pg_sys::AlterDatabaseSetStmt>()).setstmt]
+            }
+            _ => Vec::new(),
+        };
+        let taken =
+            sets.into_iter().filter(|it| (**it).kind == pg_sys::VariableSetKind::VAR_SET_CURRENT);
+        let taken = taken.filter_map(|it| read(CStr::from_ptr((*it).name)));
+        current_settings().into_iter().chain(taken).collect()
+    }
+}
+
+/// `None` if there is no such setting.
+fn read(name: &CStr) -> Option<(String, String)> {
+    // SAFETY: guarded; the string is copied at once.
+    let value = unsafe {
+        let value = pg_sys::GetConfigOption(name.as_ptr(), true, false);
+        (!value.is_null()).then(|| text(value))
     };
-    SETTINGS.iter().map(|name| read(name)).collect()
+    Some((name.to_string_lossy().into_owned(), value?))
 }
 
 /// Runs `work` under some settings.

@@ -118,6 +118,34 @@ fn the_log_brings_the_schema_to_nodes_that_were_away() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_node_that_was_away_reads_a_statement_under_the_settings_of_its_session() -> anyhow::Result<()>
+{
+    let config = ["shardman.node_timeout=6s", "shardman.lease_timeout=5s"];
+    let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config: &config })?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT generate_series(1, 30)",
+    )?;
+    let state = format!("SELECT state FROM shardman.nodes WHERE id = {}", cluster.member_id(3)?);
+    let becomes =
+        |wanted| eventually(wanted, BOUND, || Ok((session.value(&state)? == wanted).then_some(())));
+    cluster.on_node("kill", 3)?;
+    becomes("down")?;
+    session.run(
+        "SET timezone_abbreviations = 'India'; SET work_mem = '9MB'; SET shardman.broadcast_ddl = on;
+         ALTER TABLE t ADD at timestamptz DEFAULT '2020-01-01 00:00 IST';
+         CREATE FUNCTION memory() RETURNS text SET work_mem FROM CURRENT RETURN current_setting('work_mem')",
+    )?;
+    cluster.on_node("start", 3)?;
+    becomes("active")?;
+    digests_agree(&cluster)?;
+    assert_eq!(session.integer("SELECT count(*) FROM t WHERE at = '2019-12-31 18:30 UTC'")?, 30);
+    assert_eq!(cluster.session(3)?.value("SELECT memory()")?, "9MB");
+    Ok(())
+}
+
+#[test]
 fn sessions_on_two_nodes_create_tables_at_the_same_time() -> anyhow::Result<()> {
     const TABLES: usize = 15;
     let cluster = TestCluster::up(3)?;
