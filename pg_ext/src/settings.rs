@@ -23,6 +23,7 @@ static ENABLE_ROUTER: GucSetting<bool> = GucSetting::<bool>::new(true);
 static GLOBAL_ADVISORY_LOCKS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static GLOBAL_SNAPSHOT: GucSetting<bool> = GucSetting::<bool>::new(true);
 static GLOBAL_STATEMENT_SNAPSHOT: GucSetting<bool> = GucSetting::<bool>::new(false);
+static INTERNAL_EVENT_TRIGGERS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static MAX_RUNNING_JOBS: GucSetting<i32> = GucSetting::<i32>::new(2);
 static MAX_PARALLEL_MOVES: GucSetting<i32> = GucSetting::<i32>::new(2);
 static MOVE_LOCK_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300);
@@ -114,6 +115,11 @@ pub fn global_snapshot() -> bool {
 /// Whether a READ COMMITTED statement sees all nodes at one instant.
 pub fn global_statement_snapshot() -> bool {
     GLOBAL_STATEMENT_SNAPSHOT.get()
+}
+
+/// Whether event triggers fire for the extension's own statements.
+pub fn internal_event_triggers() -> bool {
+    INTERNAL_EVENT_TRIGGERS.get()
 }
 
 /// How long this node may go by what a majority has last confirmed; zero for
@@ -260,6 +266,14 @@ pub fn define() {
         c"Off, each node is seen at a moment of its own: a transaction that is just being committed on several nodes may be seen on some of them only.",
         &GLOBAL_STATEMENT_SNAPSHOT,
         GucContext::Userset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"shardman.internal_event_triggers",
+        c"Sets whether event triggers fire for the statements with which shardman makes and changes partitions and copies.",
+        c"It is for watching that work. A trigger that changes these tables can make queries miss rows.",
+        &INTERNAL_EVENT_TRIGGERS,
+        GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_int_guc(

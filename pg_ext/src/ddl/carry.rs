@@ -30,8 +30,8 @@ use super::sequences::SequenceChange;
 use super::step::{Finish, Step};
 use super::target::sharded_target;
 use super::{
-    OwnWork, alter_table, is_broadcasting, lock_ddl, reach, sequences, share_used_sequences,
-    tablespace,
+    EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, reach, sequences,
+    share_used_sequences, tablespace,
 };
 use crate::catalog::{
     ActingAs, definition_of, no_such_table, printed_name, qualified_name, registry,
@@ -430,6 +430,8 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
         let _left_out = is_sharded.then(LeftOut::begin);
         let _kept_to = carried.subject.is_list.then(|| KeptTo::begin(&carried.subject));
         let _received = Received::begin(&carried.computed);
+        // Each node has such an object for itself.
+        let _event_triggers = carried.table.is_none().then(EventTriggers::fire);
         Spi::run(&carried.statement)?;
     }
     rel.map_or(Ok(()), |rel| one_value::take_defaults_back(rel, &carried.computed))?;

@@ -22,6 +22,7 @@ mod deferral;
 mod dependents;
 mod distribute;
 mod drop;
+mod event_triggers;
 mod fences;
 mod flip;
 mod foreign_keys;
@@ -82,6 +83,7 @@ pub use conversion::{Change, convert_together, put_aside, replace_old, storage_o
 pub use deferral::{check_deferred, defer_constraints};
 pub use dependents::{hold_definitions, hold_schema, refuse as refuse_dependents};
 pub use distribute::check_session;
+pub use event_triggers::EventTriggers;
 pub use fences::{is_leaf_schema, leaf_by_hand, relation_of, table_of_index};
 pub use flip::Flip;
 pub use foreign_keys::{

@@ -7,6 +7,7 @@
 use cluster::environment::{ARRAY_NULLS, OPERATOR_SCHEMAS};
 use pgrx::prelude::*;
 
+use super::EventTriggers;
 use super::meaning::with_settings;
 use crate::catalog::plans;
 use crate::lists::text;
@@ -21,5 +22,6 @@ pub fn as_printed<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Repo
     });
     let mut settings = vec![ARRAY_NULLS, ("xmloption", "content")];
     settings.extend(path.as_deref().map(|path| ("search_path", path)));
+    let _event_triggers = EventTriggers::pass_over();
     with_settings(&settings, work)
 }

@@ -8,7 +8,7 @@ use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
 use super::{copy, truncate};
-use crate::ddl::{self, Finish, Reach, Received, Step};
+use crate::ddl::{self, EventTriggers, Finish, Reach, Received, Step};
 use crate::unique::{self, Later};
 use crate::{advisory, references, standby};
 
@@ -102,7 +102,7 @@ unsafe extern "C-unwind" fn process_utility(
                 decision.statement,
                 query_string,
                 read_only,
-                context,
+                EventTriggers::context_for(context),
                 params,
                 query_env,
                 dest,

@@ -22,6 +22,7 @@ mod dumping;
 mod effective_user;
 mod encryption;
 mod error_fields;
+mod event_triggers;
 mod exact_values;
 mod exchanging;
 mod failures;

@@ -74,7 +74,10 @@ fn jobs_survive_any_death_at_any_step() -> anyhow::Result<()> {
 
 fn die_at(step: Step, victims: &[u16], changes: &[(&str, &str)]) -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    cluster.superuser(1)?.run(&STOPS.replace("{port}", &cluster.port(1).to_string()))?;
+    let admin = cluster.superuser(1)?;
+    admin.run("ALTER SYSTEM SET shardman.internal_event_triggers = on")?;
+    admin.run("SELECT pg_reload_conf()")?;
+    admin.run(&STOPS.replace("{port}", &cluster.port(1).to_string()))?;
     for victim in victims {
         account(&cluster)?.run(
             "ALTER TABLE account ADD CHECK (id > 60 OR stop_at(CASE WHEN owner < 0 THEN 4 ELSE 3 END))",
