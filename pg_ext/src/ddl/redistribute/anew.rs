@@ -78,7 +78,7 @@ impl<'a> Anew<'a> {
 
     /// Keeps others from writing to the present ones.
     pub fn lock_writers_out(&self) -> Result<(), Report> {
-        run(&format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", self.names.join(", ")))
+        self.lock("SHARE ROW EXCLUSIVE")
     }
 
     /// Keeps others from using the present ones. The owner acts.
@@ -86,7 +86,13 @@ impl<'a> Anew<'a> {
         let mut rels = self.rels.iter().copied();
         rels.try_for_each(|rel| keep_off(rel, TableLock::AccessExclusive))?;
         // Partitions, too: a transaction may be over on one node and not yet on another.
-        run(&format!("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE", self.names.join(", ")))
+        self.lock("ACCESS EXCLUSIVE")
+    }
+
+    /// An owner may have revoked its own rights that LOCK TABLE asks for.
+    fn lock(&self, mode: &str) -> Result<(), Report> {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        run(&format!("LOCK TABLE {} IN {mode} MODE", self.names.join(", ")))
     }
 
     /// How each is made, as they are now.

@@ -222,3 +222,21 @@ fn a_distributed_schema_has_the_same_rights_and_views_on_every_node() -> anyhow:
     assert_eq!(one.value("SELECT has_table_privilege('public', 'shop.later', 'SELECT')")?, "t");
     schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
 }
+
+#[test]
+fn a_table_whose_owner_has_revoked_its_own_rights_keeps_no_job_going() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 10);
+         REVOKE UPDATE, DELETE, TRUNCATE ON t FROM current_user",
+    )?;
+    session.run("SET statement_timeout = '90s'")?;
+    session.run("ALTER TABLE t SET (num_parts = 4)")?;
+    assert_eq!(session.integer("SELECT count(*) FROM t")?, 10);
+    assert_eq!(cluster.session(2)?.failure("DELETE FROM t")?.code().code(), "42501");
+    session.run("REVOKE SELECT ON t FROM current_user")?;
+    assert_eq!(session.failure("ALTER TABLE t SET (num_parts = 3)")?.code().code(), "42501");
+    session.run("DROP TABLE t")
+}
