@@ -19,9 +19,10 @@ use pgrx::prelude::*;
 use super::by_content::Found;
 use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
+use super::partitions::is_partitioned;
 use super::referrers::refuse_truncate_for_own_table;
 use super::{epoch, standing};
-use crate::catalog::{ActingAs, no_such_table, printed_name, registry};
+use crate::catalog::{ActingAs, no_such_table, plans, printed_name, registry};
 use crate::compat;
 use crate::lists::list_of;
 use crate::membership;
@@ -128,7 +129,10 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
         }
         // Entries of a log are made while others wait for their turn to commit,
         // whom a lock on the whole table would keep from it.
-        let done = if empties && table.log.is_none() && can_be_truncated(table.rel)? {
+        let done = if empties && is_partitioned(table.rel) {
+            // Each of its partitions is emptied by a change of its own.
+            Ok(())
+        } else if empties && table.log.is_none() && can_be_truncated(table.rel)? {
             truncate(relation)
         } else if empties {
             let mut target = Target::begin(relation, checks)?;
@@ -473,14 +477,25 @@ unsafe fn truncate(relation: pg_sys::Relation) -> Result<(), Report> {
     Ok(())
 }
 
-/// Whether only replicated tables refer to it, directly or by way of others.
+/// Whether only replicated tables refer to it, directly or by way of others, and PostgreSQL would fire no user's
+/// trigger for any of them: those have fired on the writer's node.
 fn can_be_truncated(rel: pg_sys::Oid) -> Result<bool, Report> {
     for rel in with_referrers(rel)? {
-        if has_other_referrers(rel)? {
+        if has_other_referrers(rel)? || has_truncate_triggers(rel)? {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+fn has_truncate_triggers(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let found = plans::read_latest(
+        pg_sys::TriggerRelationId,
+        "SELECT oid FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) $1 AND NOT tgisinternal
+           AND (tgtype::pg_catalog.int4 OPERATOR(pg_catalog.&) $2) OPERATOR(pg_catalog.<>) 0",
+        &[rel.into(), (pg_sys::TRIGGER_TYPE_TRUNCATE as i32).into()],
+    )?;
+    Ok(!found.is_empty())
 }
 
 /// Whether tables refer to it that are not replicated: PostgreSQL would refuse

@@ -17,7 +17,7 @@ use fdw::session::{Call, Calling, Everywhere};
 use pgrx::prelude::*;
 
 use super::by_content;
-use super::compare::BATCH_BYTES;
+use super::compare::{BATCH_BYTES, send_again};
 use super::key::Key;
 use super::overlap::{self, Overlap};
 use super::partitions::is_partitioned;
@@ -46,7 +46,14 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         let overlap = overlap::end(rel);
         let rows = [(*data).tg_oldtable, (*data).tg_newtable];
         if !is_partitioned(rel) {
-            return send(relation, rows, overlap, Change::Delete);
+            send(relation, rows, overlap, Change::Delete)?;
+            // Triggers AFTER TRUNCATE that fire before ours may have written rows, which the others have just lost.
+            let is_refilled = rows.iter().all(|it| it.is_null())
+                && pg_sys::RelationGetNumberOfBlocksInFork(
+                    relation,
+                    pg_sys::ForkNumber::MAIN_FORKNUM,
+                ) > 0;
+            return if is_refilled { send_again(rel) } else { Ok(()) };
         }
         let gone = if (*data).tg_newtable.is_null() { Change::Delete } else { Change::Moved };
         each_partition(relation, rows, overlap == Overlap::None, |partition, rows| {

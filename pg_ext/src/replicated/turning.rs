@@ -142,6 +142,11 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
     {
         return Err(refused("It is not an ordinary permanent table."));
     }
+    // SAFETY: the caller's.
+    if unsafe { !(*relation).rd_rules.is_null() } {
+        return Err(refused("It has a rule, which the other nodes would not have.")
+            .hint("Replace the rule by a trigger."));
+    }
     let inherits = {
         let _acting = ActingAs::owner_of_the_catalogs();
         Spi::get_one_with_args::<bool>(
