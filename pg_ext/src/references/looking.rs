@@ -41,6 +41,9 @@ struct Question {
     of: End,
     /// Each with its partition, if that is known.
     keys: Vec<(Option<u16>, Values)>,
+    /// The partitions that the node is taken to have, if keys may be in any. Release 0.2.0 sends none.
+    #[serde(default)]
+    partitions: Vec<u16>,
 }
 
 /// A partition on this node.
@@ -101,7 +104,7 @@ impl Asked {
         keys: &[&Values],
     ) -> Result<Asked, Report> {
         let rel = foreign_key.rel(at);
-        // Partitions stay where they are from here on.
+        // The table keeps its number of partitions from here on.
         // SAFETY: a guarded call; any OID can be locked.
         unsafe { pg_sys::LockRelationOid(rel, pg_sys::RowShareLock as i32) };
         let registry = registry()?;
@@ -120,7 +123,7 @@ impl Asked {
             };
             nodes.into_iter().for_each(|node| asked.entry(node).or_default().push(place));
         }
-        let question = |places: &[usize]| Question {
+        let question = |node: NodeId, places: &[usize]| Question {
             table,
             name: foreign_key.name.clone(),
             at,
@@ -129,19 +132,24 @@ impl Asked {
                 .iter()
                 .map(|place| (numbers.as_ref().map(|it| it[*place]), keys[*place].clone()))
                 .collect(),
+            partitions: match numbers {
+                Some(_) => Vec::new(),
+                None => (0..).zip(placement).filter(|it| *it.1 == node).map(|it| it.0).collect(),
+            },
         };
-        let own = asked.remove(&my_identity()?.node_id);
+        let me = my_identity()?.node_id;
+        let own = asked.remove(&me);
         let others: Vec<_> = asked.keys().copied().collect();
         if !others.is_empty() {
             Everywhere::open(&others)?;
         }
         let mut sent = Vec::with_capacity(others.len());
         for (node, places) in asked {
-            let text = serde_json::to_string(&question(&places)).unwrap_or_default();
+            let text = serde_json::to_string(&question(node, &places)).unwrap_or_default();
             let call = Call::new("SELECT shardman.look_for_keys($1)").text(&text);
             sent.push((Everywhere::open(&[node])?.call(call, false)?, places));
         }
-        Ok(Asked { own: own.map(|places| (question(&places), places)), sent })
+        Ok(Asked { own: own.map(|places| (question(me, &places), places)), sent })
     }
 
     /// The places of the keys that were found.
@@ -191,9 +199,13 @@ pub unsafe extern "C-unwind" fn look_for_keys_wrapper(call: pg_sys::FunctionCall
 fn answer(question: &Question) -> Result<Vec<usize>, Report> {
     let rel = registry()?.managed_rel(question.table).ok_or_else(not_sharded)?;
     let foreign_key = key_named(rel, &question.name)?;
+    // Partitions neither leave this node nor come to it from here on.
+    // SAFETY: a guarded call; any OID can be locked.
+    unsafe { pg_sys::LockRelationOid(foreign_key.rel(question.at), pg_sys::RowShareLock as i32) };
     let parts = parts_of(foreign_key.rel(question.at))?;
     let is_here = |number: u16| parts.iter().any(|part| part.number == number);
-    if question.keys.iter().any(|(number, _)| number.is_some_and(|number| !is_here(number))) {
+    let of_keys = question.keys.iter().filter_map(|(number, _)| *number);
+    if !of_keys.chain(question.partitions.iter().copied()).all(is_here) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
             "could not check a foreign key while a partition moved",

@@ -1,5 +1,6 @@
 //! Foreign keys that follow no distribution column hold as those of plain tables do.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -473,4 +474,46 @@ fn tables_with_all_rows_on_one_node_have_keys_from_and_to_sharded_ones() -> anyh
         ],
         "SELECT ARRAY(SELECT i::text FROM item AS i ORDER BY id), ARRAY(SELECT s::text FROM shop AS s ORDER BY id)",
     )
+}
+
+#[test]
+fn a_check_that_meets_a_move_waits_or_is_to_be_repeated() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let admin = cluster.superuser(1)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE parent (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE child (id serial PRIMARY KEY, parent int REFERENCES parent) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO parent SELECT generate_series(1, 20)",
+    )?;
+    let is_over = AtomicBool::new(false);
+    let write = |node| {
+        let session = cluster.session(node)?;
+        let mut written = 0;
+        while !is_over.load(Ordering::Relaxed) {
+            match failure(
+                &session,
+                &format!("INSERT INTO child (parent) VALUES ({})", 1 + written % 20),
+            )? {
+                None => written += 1,
+                Some(error) => anyhow::ensure!(error[0] == "40001", "{error:?}"),
+            }
+        }
+        Ok(written)
+    };
+    let written = thread::scope(|scope| {
+        let writers = [1, 2, 3].map(|node| scope.spawn(move || write(node)));
+        let moved = (0..3).try_for_each(|_| {
+            let status = admin.value(
+                "SELECT shardman.wait_cmd(shardman.move_part(part_name, node_id % 3 + 1)) FROM shardman.parts
+                 WHERE rel = 'parent'::regclass AND pnum = 0",
+            )?;
+            anyhow::ensure!(status == "success", "{status}");
+            Ok(())
+        });
+        is_over.store(true, Ordering::Relaxed);
+        let written = writers.into_iter().map(|it| it.join().expect("a writer does not panic"));
+        moved.and(written.sum::<anyhow::Result<i64>>())
+    })?;
+    assert_eq!(admin.integer("SELECT count(*) FROM child")?, written);
+    Ok(())
 }
