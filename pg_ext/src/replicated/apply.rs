@@ -32,6 +32,12 @@ use crate::triggers::reporting;
 
 thread_local! {
     static APPLYING: Cell<bool> = const { Cell::new(false) };
+    static IS_TRUNCATING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a table is being emptied for another node: the only change that fires the triggers of replicated tables.
+pub fn is_truncating() -> bool {
+    IS_TRUNCATING.get()
 }
 
 /// Whether changes of another node are being made.
@@ -59,6 +65,7 @@ impl Applying {
 impl Drop for Applying {
     fn drop(&mut self) {
         APPLYING.set(false);
+        IS_TRUNCATING.set(false);
     }
 }
 
@@ -469,7 +476,9 @@ unsafe fn truncate(relation: pg_sys::Relation) -> Result<(), Report> {
         let relations = list_of(opened.iter().copied());
         let is_logged = pg_sys::wal_level >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as i32;
         let logged = if is_logged { pg_sys::list_copy(oids) } else { std::ptr::null_mut() };
+        IS_TRUNCATING.set(true);
         compat::truncate_guarded(relations, oids, logged, pg_sys::DropBehavior::DROP_RESTRICT);
+        IS_TRUNCATING.set(false);
         opened.into_iter().for_each(|relation| {
             pg_sys::table_close(relation, pg_sys::NoLock as i32);
         });

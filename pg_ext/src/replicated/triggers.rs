@@ -23,7 +23,7 @@ macro_rules! trigger_function {
             unsafe {
                 fdw::callback(|| {
                     let data = trigger_data(call)?;
-                    if apply::is_applying() {
+                    if apply::is_truncating() {
                         return Ok(());
                     }
                     not_on_a_participant()?;
@@ -66,7 +66,7 @@ unsafe fn trigger_data(call: pg_sys::FunctionCallInfo) -> Result<*mut pg_sys::Tr
 
 /// A statement that another node runs here cannot reach further nodes.
 fn not_on_a_participant() -> Result<(), Report> {
-    if !is_node_session() {
+    if !is_node_session() && !apply::is_applying() {
         return Ok(());
     }
     Err(Report::new(

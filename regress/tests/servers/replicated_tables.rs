@@ -730,3 +730,21 @@ fn triggers_for_truncate_fire_once() -> anyhow::Result<()> {
     assert_eq!(stage.rows("parent")?, "(7)");
     Ok(())
 }
+
+#[test]
+fn a_trigger_that_a_cascade_fires_on_another_node_writes_no_copy_alone() -> anyhow::Result<()> {
+    let stage = Stage::set()?;
+    stage.nodes[0].run(
+        "CREATE TABLE product (id int PRIMARY KEY) WITH (replicated); INSERT INTO product VALUES (1);
+         CREATE TABLE removed (id int) WITH (replicated)",
+    )?;
+    stage.nodes[1].run(
+        "CREATE TABLE cart (product int REFERENCES product ON DELETE CASCADE); INSERT INTO cart VALUES (1);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO removed VALUES (old.product); RETURN NULL; END';
+         CREATE TRIGGER note AFTER DELETE ON cart FOR EACH ROW EXECUTE FUNCTION note()",
+    )?;
+    assert_eq!(stage.nodes[0].failure("DELETE FROM product")?.code().code(), "0A000");
+    stage.nodes[1].run("DELETE FROM product")?;
+    assert_eq!(stage.rows("removed")?, "(1)");
+    Ok(())
+}
