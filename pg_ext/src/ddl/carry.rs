@@ -126,7 +126,7 @@ pub unsafe fn before(
                 carry(pstmt, query, None, coverage)
             }
             (None, _, _) => {
-                foreign_keys::refuse_reference_from_outside(statement)?;
+                foreign_keys::refuse_reference_from_ordinary(statement)?;
                 Ok(Step::Pass)
             }
         }

@@ -89,7 +89,7 @@ pub unsafe fn before(
         };
         let Some(mut distribution) = distribution.or_else(by_default) else {
             refuse_partition_by_hand(statement)?;
-            foreign_keys::refuse_reference_from_outside(statement.cast())?;
+            foreign_keys::refuse_reference_from_ordinary(statement.cast())?;
             return Ok(Step::Pass);
         };
         if distribution.lacks_key() {

@@ -349,3 +349,18 @@ fn a_node_catches_up_with_entries_from_before_and_after_a_schema_change() -> any
     assert_eq!(cluster.session(3)?.value(rows)?, "(1,) (2,20)");
     Ok(())
 }
+
+#[test]
+fn an_ordinary_table_cannot_reference_one() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (id int PRIMARY KEY) WITH (replicated, log = 'l'); CREATE TABLE own (t int)")?;
+    are_refused(
+        &session,
+        &[
+            ("CREATE TABLE other (t int REFERENCES t)", "0A000"),
+            ("ALTER TABLE own ADD FOREIGN KEY (t) REFERENCES t", "0A000"),
+        ],
+    )
+}

@@ -112,6 +112,27 @@ pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Res
     Ok(())
 }
 
+/// The same for an ordinary table, which cannot reference a table with a log either.
+///
+/// # Safety
+/// `statement` is a valid utility statement, of a table that is neither sharded nor replicated.
+pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Result<(), Report> {
+    // SAFETY: the caller's.
+    for (_, referenced) in unsafe { references_in(statement) } {
+        if registry()?.logged_of(referenced).is_some() {
+            let name = crate::catalog::printed_name(referenced);
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!("cannot reference table {name}, which has a log, from an ordinary table"),
+            )
+            .detail("Other nodes would delete referenced rows without a look at this node's table.")
+            .hint("Create both tables with the same log."));
+        }
+    }
+    // SAFETY: the caller's.
+    unsafe { refuse_reference_from_outside(statement) }
+}
+
 /// From now on whoever takes a row away from a table with a log that the statement
 /// refers to must know of that. To be called before anything is locked.
 ///

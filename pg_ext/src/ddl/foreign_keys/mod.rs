@@ -20,7 +20,10 @@ mod taken;
 
 pub use add::{add, add_defined, add_defined_everywhere, drop_named, take_triggers};
 pub use around_type::drop_around_type_change;
-pub use checks::{fence_referenced, referencing_tables, refuse_reference_from_outside};
+pub use checks::{
+    fence_referenced, referencing_tables, refuse_reference_from_ordinary,
+    refuse_reference_from_outside,
+};
 pub use follow::follow;
 pub use leaves::{enforce, enforce_from_now_on, join_leaves_with_parents, set_validated};
 pub use taken::{LeftOut, Taken, are_left_out, take_from_alter, take_from_create};
