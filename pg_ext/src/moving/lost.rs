@@ -15,8 +15,8 @@ use crate::catalog::{ActingAs, move_partition, printed_name, registry};
 use crate::copies::{leaves, make_like_parent};
 use crate::ddl::{OwnWork, enforce_from_now_on, lock_ddl};
 use crate::membership::my_identity;
-use crate::peers;
 use crate::report::{OrRaise, Report};
+use crate::{peers, references, unique};
 
 /// For a superuser: gives every lost partition of a table's colocation group to
 /// a node. Returns how many there were.
@@ -27,13 +27,53 @@ fn recreate_lost_partitions(rel: pg_sys::Oid) -> i32 {
 
 fn recreate_all(rel: pg_sys::Oid) -> Result<i32, Report> {
     lock_ddl()?;
-    let Some(table) = registry()?.table_of(rel).map(|table| table.group_id) else {
-        return Err(Report::new(
+    let group = group_of(rel)?;
+    let tables = registry()?.tables().to_vec();
+    for table in &tables {
+        // The table of a unique key is written anew from the rows, once these have all their partitions.
+        if unique::tables_of_keys(table.rel)?.contains(&rel) {
+            let count = lost_partitions(group)?.len();
+            if count == 0 || !lost_partitions(table.group_id)?.is_empty() {
+                return Ok(0);
+            }
+            return rebuild_keys(table.rel).map(|()| count as i32);
+        }
+    }
+    let count = recreate(group)?;
+    if count == 0 {
+        return Ok(0);
+    }
+    for table in tables.iter().filter(|table| table.group_id == group) {
+        rebuild_keys(table.rel)?;
+        if references::concern(table.rel)? {
+            warning!(
+                "table {} has a foreign key between nodes, whose rows may have lost what they reference: run shardman.verify()",
+                printed_name(table.rel)
+            );
+        }
+    }
+    Ok(count)
+}
+
+/// Values of lost rows are free again, and those of the others are taken, whichever partitions of the keys are lost.
+fn rebuild_keys(rel: pg_sys::Oid) -> Result<(), Report> {
+    for kept_in in unique::tables_of_keys(rel)? {
+        recreate(group_of(kept_in)?)?;
+    }
+    unique::rebuild(rel)
+}
+
+fn group_of(rel: pg_sys::Oid) -> Result<TableId, Report> {
+    registry()?.table_of(rel).map(|table| table.group_id).ok_or_else(|| {
+        Report::new(
             PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{} is not a sharded table", printed_name(rel)),
-        ));
-    };
-    let lost = lost_partitions(table)?;
+        )
+    })
+}
+
+fn recreate(group: TableId) -> Result<i32, Report> {
+    let lost = lost_partitions(group)?;
     for relocation in &lost {
         apply(relocation)?;
         peers::tell_all(&NodeCommand::RecreatePartition(*relocation))?;

@@ -9,7 +9,7 @@ use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 use super::entry::{Entry, entry_of, row_of};
-use super::key::{Column, Key, SCHEMA, as_owner};
+use super::key::{Column, Key, SCHEMA, as_owner, keys_of};
 use super::writing::{self, Names, Written};
 use crate::catalog::{ActingAs, owner_of, plans, qualified_name, registry};
 use crate::copies::find;
@@ -286,6 +286,22 @@ fn fill(key: &Key) -> Result<(), Report> {
         writing::insert(key, &entries.iter().collect::<Vec<_>>())?;
     }
     Ok(())
+}
+
+/// Writes the tables of a table's keys anew from its rows. All of them have all their partitions.
+pub fn rebuild(rel: Oid) -> Result<(), Report> {
+    for key in keys_of(rel)? {
+        schema_change::note_other_work();
+        run(&format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", qualified_name(rel)))?;
+        run(&format!("TRUNCATE {}", key.kept_in))?;
+        with_latest_rows(&[rel], || fill(&key))?;
+    }
+    Ok(())
+}
+
+/// The tables that hold the values of a table's keys.
+pub fn tables_of_keys(rel: Oid) -> Result<Vec<Oid>, Report> {
+    Ok(keys_of(rel)?.iter().map(|key| key.entries).collect())
 }
 
 /// Drops what is left of keys whose indexes or tables are gone.

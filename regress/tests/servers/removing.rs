@@ -140,3 +140,34 @@ fn the_extension_is_dropped_where_nobody_counts_on_it() -> anyhow::Result<()> {
     one.run("DROP TABLE t")?;
     admin.run("DROP EXTENSION shardman CASCADE")
 }
+
+#[test]
+fn unique_keys_hold_for_the_rows_that_a_lost_node_has_left() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    for table in ["first", "second"] {
+        session.run(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, u int UNIQUE) WITH (distributed_by = 'id', num_parts = 3);
+             INSERT INTO {table} SELECT g, -g FROM generate_series(1, 30) AS g"
+        ))?;
+    }
+    let lost = cluster.member_id(3)?;
+    cluster.on_node("kill", 3)?;
+    let state = format!("SELECT state FROM shardman.nodes WHERE id = {lost}");
+    eventually("it is marked down", BOUND, || Ok((admin.value(&state)? == "down").then_some(())))?;
+    admin.run(&format!("SELECT shardman.wait_cmd(shardman.rm_node({lost}, force => true))"))?;
+    admin.run("SELECT shardman.recreate_lost_partitions('first')")?;
+    // The table of the key comes before its own table.
+    admin.run(
+        "SELECT shardman.recreate_lost_partitions(rel) FROM (SELECT rel FROM shardman.lost_parts ORDER BY rel::oid DESC) AS lost",
+    )?;
+    assert_eq!(admin.integer("SELECT count(*) FROM shardman.lost_parts")?, 0);
+    for table in ["first", "second"] {
+        let left = session.integer(&format!("SELECT count(*) FROM {table}"))?;
+        assert!((1..30).contains(&left), "{left} rows are left");
+        session.run(&format!("INSERT INTO {table} SELECT 100 + g, -g FROM generate_series(1, 30) AS g ON CONFLICT DO NOTHING"))?;
+        let values = format!("SELECT (count(*), count(DISTINCT u)) FROM {table}");
+        assert_eq!(cluster.session(2)?.value(&values)?, "(30,30)", "{table}");
+    }
+    Ok(())
+}
