@@ -49,7 +49,8 @@ pub fn drop_managed_tables() -> Result<(), Report> {
         "SELECT pg_catalog.format('DROP TABLE %I.%I CASCADE', n.nspname, c.relname)
          FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
               JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace",
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE NOT c.relispartition",
     )?;
     // Those of columns are gone with their tables.
     run_generated(

@@ -11,6 +11,10 @@ fn a_server_joins_through_any_node_and_is_told_what_it_lacks() -> anyhow::Result
     let (one, admin, two) = (cluster.session(1)?, cluster.superuser(1)?, cluster.superuser(2)?);
     // Its home is the first node, not the one that admits the server.
     one.run("CREATE TABLE m (id integer PRIMARY KEY) WITH (replicated); INSERT INTO m VALUES (1)")?;
+    one.run(
+        "CREATE TABLE parted (id integer PRIMARY KEY) PARTITION BY LIST (id) WITH (replicated);
+         CREATE TABLE part PARTITION OF parted DEFAULT",
+    )?;
     let third = cluster.member_id(3)?;
     admin.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({third}))"))?;
     cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
