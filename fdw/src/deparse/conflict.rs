@@ -137,7 +137,7 @@ pub unsafe fn noting_clause(
         let leaf = alias.unwrap_or(ALIAS).to_string_lossy();
         clause.extend(format!(" = {leaf}.").as_bytes());
         clause.extend(&name);
-        clause.extend(format!(" WHERE shardman.is_first_change({leaf}.xmin, {leaf}.cmin, $1) AND shardman.note_conflict({leaf}.ctid, excluded)").as_bytes());
+        clause.extend(format!(" WHERE shardman.is_first_change({leaf}.xmin, {leaf}.cmin, $1) AND shardman.note_conflict({leaf}.ctid, excluded.*)").as_bytes());
         OnConflict { clause, has_alias: alias.is_none(), parameters: 1 }
     }
 }

@@ -72,7 +72,7 @@ unsafe extern "C-unwind" fn plan(
         if lasting_user::is_to_be_resumed() {
             fdw::callback(|| Ok(lasting_user::resume()?));
         }
-        let query = fdw::callback(|| prepare(query));
+        let query = fdw::callback(|| prepare(query, query_string));
         let planning = fdw::callback(|| before(query, query_string, cursor_options, parameters));
         if !planning.routed.is_null() {
             return planning.routed;
@@ -137,8 +137,11 @@ unsafe extern "C-unwind" fn plan(
     }
 }
 
-/// SAFETY: `query` is valid.
-unsafe fn prepare(query: *mut pg_sys::Query) -> Result<*mut pg_sys::Query, fdw::Error> {
+/// SAFETY: `query` is valid, `source` null or its text.
+unsafe fn prepare(
+    query: *mut pg_sys::Query,
+    source: *const c_char,
+) -> Result<*mut pg_sys::Query, fdw::Error> {
     if !crate::in_cluster_database() {
         return Ok(query);
     }
@@ -150,7 +153,9 @@ unsafe fn prepare(query: *mut pg_sys::Query) -> Result<*mut pg_sys::Query, fdw::
         }
         let query = sequence::replace_identity_values(query)?;
         if !is_node_session() {
+            let outer = unique::begin_planning(source);
             unique::arbitrate_inserts(query)?;
+            unique::end_planning(outer);
         }
         Ok(query)
     }

@@ -20,6 +20,7 @@ use pgrx::pg_sys::{InvalidOid, Node, NodeTag, Oid, Query, RangeTblEntry, TargetE
 use pgrx::prelude::*;
 
 use super::conflict::Action;
+use super::finding::is_for_client;
 use super::key::{Key, function, keys_of};
 use super::proposed::{bases_of, conditions, is_not_null};
 use crate::lists::{elements, list_of, oids};
@@ -181,7 +182,13 @@ unsafe fn action_of(query: *mut Query, table: &PgRelation, key: &Key) -> Action 
     unsafe {
         let clause = &*(*query).onConflict;
         if clause.action == pg_sys::OnConflictAction::ONCONFLICT_NOTHING {
-            return Action::Nothing;
+            // Policies hide rows from the look for that of a computed key.
+            let is_hidden = key.is_computed && (*table.rd_rel).relrowsecurity;
+            return if is_for_client() || is_hidden {
+                Action::Nothing
+            } else {
+                Action::NothingInside
+            };
         }
         let parts = list_of([clause.onConflictSet.cast(), clause.onConflictWhere]);
         let is_placing =

@@ -35,6 +35,8 @@ pub enum Action {
     Update,
     /// The same, and it reads distribution columns of EXCLUDED: they have to stay as they are.
     UpdateInPlace,
+    /// DO NOTHING in a function or trigger. A statement around it may have taken the row of an entry away.
+    NothingInside,
 }
 
 #[allow(missing_docs)]
@@ -65,7 +67,8 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
     let [proposed, rel, action, arbiters @ ..] = arguments else { return Err(for_plans_only()) };
     claims::begin(statement);
     let oid = |argument: &pg_sys::NullableDatum| Oid::from(argument.value.value() as u32);
-    let action = [Action::Nothing, Action::Update, Action::UpdateInPlace][action.value.value()];
+    let action = [Action::Nothing, Action::Update, Action::UpdateInPlace, Action::NothingInside]
+        [action.value.value()];
     // SAFETY: the statement has locked the table, of whose row type the first argument is.
     let (table, mut row) = unsafe { (pgrx::PgRelation::open(oid(rel)), row_of(proposed.value)) };
     for key in
@@ -75,7 +78,7 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
         let Some(entry) = (unsafe { entry_of(key, table.rd_att, &raw mut row) }) else { continue };
         let Some(rival) = claim(key, &entry, action)? else { continue };
         return match action {
-            Action::Nothing => Ok(Datum::null()),
+            Action::Nothing | Action::NothingInside => Ok(Datum::null()),
             _ if rival[key.width..] == entry[key.width..] => Ok(proposed.value),
             Action::UpdateInPlace => Err(is_elsewhere(key)),
             // SAFETY: as above.
@@ -93,21 +96,22 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
 
 /// Writes an entry, or returns the one that is in its way.
 fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, Report> {
-    let updates = action != Action::Nothing;
+    let updates = matches!(action, Action::Update | Action::UpdateInPlace);
     let mut missed = None;
     loop {
         if writing::run(key, Deed::InsertUnlessThere, &[entry])? == 1 {
             claims::note(key, entry.clone());
             return Ok(None);
         }
-        if !updates && !claims::are_there() {
+        if action == Action::Nothing && !claims::are_there() {
             return Ok(Some(entry.clone()));
         }
         if let Some(rival) = find_entry(key, entry)? {
             let is_settled = match claims::has(key, &rival) {
                 // DO NOTHING may have left its row out for another key.
                 true => updates || has_row(key, &rival, "")?,
-                false => !updates || has_row(key, &rival, "FOR NO KEY UPDATE")?,
+                false if updates => has_row(key, &rival, "FOR NO KEY UPDATE")?,
+                false => action == Action::Nothing || has_row(key, &rival, "")?,
             };
             if is_settled {
                 return Ok(Some(rival));

@@ -34,9 +34,14 @@ pub fn end_planning(outer: bool) {
     MAY_FIND.set(outer);
 }
 
+/// Whether a client has sent the statement that is being planned.
+pub fn is_for_client() -> bool {
+    MAY_FIND.get()
+}
+
 /// The unique keys of a sharded table by which the statement that is being planned may look for rows.
 pub fn to_look_up(rel: Oid) -> Result<Vec<UniqueKey>, Report> {
-    if !MAY_FIND.get() {
+    if !is_for_client() {
         return Ok(Vec::new());
     }
     // The table of a key that is deferred lacks rows of the transaction.

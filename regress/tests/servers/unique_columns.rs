@@ -567,3 +567,23 @@ fn a_key_finds_its_row_if_the_distribution_column_has_an_extensions_type() -> an
     }
     Ok(())
 }
+
+#[test]
+fn do_nothing_does_not_leave_a_row_out_for_one_that_the_statement_around_has_deleted()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE seat (id int PRIMARY KEY, code text UNIQUE, excluded bool) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO seat SELECT g, g FROM generate_series(1, 8) AS g;
+         CREATE FUNCTION refill(code text) RETURNS int LANGUAGE sql
+             AS 'INSERT INTO seat VALUES (100, $1) ON CONFLICT (code) DO NOTHING RETURNING id'",
+    )?;
+    assert_eq!(session.rows("SELECT refill('1')")?, [[None]]);
+    let refused = session.failure("DELETE FROM seat WHERE id = 1 RETURNING refill(code)")?;
+    assert_eq!(refused.code().code(), "23505");
+    let upsert = "INSERT INTO seat SELECT g, g FROM generate_series(1, 8) AS g ON CONFLICT (id) DO UPDATE SET excluded = true";
+    session.run(upsert)?;
+    assert_eq!(session.integer("SELECT count(*) FROM seat WHERE excluded")?, 8);
+    Ok(())
+}
