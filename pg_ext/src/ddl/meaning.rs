@@ -9,7 +9,7 @@ use crate::lists::{elements, text};
 use crate::report::Report;
 
 /// What the text of a statement depends on besides the catalogues.
-const SETTINGS: [&CStr; 21] = [
+const SETTINGS: [&CStr; 18] = [
     c"search_path",
     c"check_function_bodies",
     c"standard_conforming_strings",
@@ -20,9 +20,6 @@ const SETTINGS: [&CStr; 21] = [
     c"extra_float_digits",
     c"bytea_output",
     c"lc_monetary",
-    c"lc_numeric",
-    c"lc_time",
-    c"default_text_search_config",
     c"array_nulls",
     c"xmloption",
     c"xmlbinary",
