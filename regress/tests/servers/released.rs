@@ -104,8 +104,14 @@ fn opens(folder: &Path) -> anyhow::Result<()> {
     // One node after the other gets what is new in SQL, whatever the others have.
     let fresh = TestCluster::up(1)?;
     let expected = catalog(&fresh.superuser(1)?)?;
+    cluster
+        .session(1)?
+        .run("ALTER TABLE app.customer ADD CONSTRAINT named CHECK (name <> '') NOT VALID")?;
     for node in 1..=3 {
         let session = cluster.session(node)?;
+        // As a move did in the releases.
+        let validated = "UPDATE pg_constraint SET convalidated = true WHERE conname = 'named' AND coninhcount > 0 RETURNING 1";
+        ensure!(!session.rows(validated)?.is_empty());
         // As default privileges did in the releases.
         let leaves = "relkind = 'r' AND relnamespace = 'shardman_data'::regnamespace";
         session.run(&format!(
@@ -115,6 +121,9 @@ fn opens(folder: &Path) -> anyhow::Result<()> {
         session.run("ALTER EXTENSION shardman UPDATE")?;
         let granted = format!("SELECT count(relacl) FROM pg_class WHERE {leaves}");
         ensure!(session.integer(&granted)? == 0, "node {node} has rights on leaves");
+        let validated =
+            "SELECT count(*) FROM pg_constraint WHERE conname = 'named' AND convalidated";
+        ensure!(session.integer(validated)? == 0, "node {node} takes a constraint for valid");
         let updated = catalog(&session)?;
         let differs = expected.iter().zip(&updated).find(|(fresh, updated)| fresh != updated);
         ensure!(differs.is_none(), "node {node}: {differs:#?}");
