@@ -18,7 +18,9 @@ pub struct Tolerated {
 impl Tolerated {
     /// The first line that tells of a signal, a panic, an internal error (XX000) or a lock that is given back twice.
     pub fn first_fault<'a>(&self, log: &'a str) -> Option<&'a str> {
-        let is_unowned_lock = |line: &str| line.contains("WARNING:  you don't own a lock");
+        // For the modes of advisory locks it is PostgreSQL's answer to a client.
+        let is_unowned_lock =
+            |line: &str| line.contains("WARNING:  you don't own a lock of type RowExclusiveLock");
         log.lines().find(|line| {
             self.is_crash(line) || self.is_internal_error(line) || is_unowned_lock(line)
         })
