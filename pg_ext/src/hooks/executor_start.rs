@@ -44,35 +44,34 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if fdw::are_rows_held() {
             fdw::callback(|| fdw::send_held_rows((*statement).plannedstmt));
         }
+        let is_run = flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0;
         // Before anything waits: the statement has its snapshot.
         let was_serving = schema_change::serves_clients();
         let has_named_snapshot = statement_snapshot::concerns(statement);
         if has_named_snapshot {
             fdw::callback(|| Ok(statement_snapshot::before_checks(statement)?));
         }
-        if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-            && pg_sys::ParallelWorkerNumber < 0
-            && in_doubt::may_be_any()
-        {
+        if is_run && pg_sys::ParallelWorkerNumber < 0 && in_doubt::may_be_any() {
             fdw::callback(|| Ok(in_doubt::before_reading(statement)?));
         }
-        if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-            && pg_sys::ParallelWorkerNumber < 0
-            && may_be_old(statement)
-        {
+        if is_run && pg_sys::ParallelWorkerNumber < 0 && may_be_old(statement) {
             fdw::callback(|| Ok(check_snapshot(statement)?));
         }
         let mut taken = None;
-        if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && replicated::concerns(statement) {
-            fdw::callback(|| {
-                if replicated::needs_writer_lock(statement)? {
-                    taken = snapshot::before_waiting(statement)?;
-                }
-                Ok(replicated::before_statement(statement)?)
+        // A query's WITH takes its writer lock later, in the table's trigger.
+        if is_run
+            && (replicated::concerns(statement) || (*(*statement).plannedstmt).hasModifyingCTE)
+        {
+            taken = fdw::callback(|| match replicated::needs_writer_lock(statement)? {
+                true => Ok(snapshot::before_waiting(statement)?),
+                false => Ok(None),
             });
         }
+        if is_run && replicated::concerns(statement) {
+            fdw::callback(|| Ok(replicated::before_statement(statement)?));
+        }
         if !(was_serving && schema_change::serves_clients())
-            && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
+            && is_run
             && pg_sys::ParallelWorkerNumber < 0
         {
             fdw::callback(|| {
@@ -80,13 +79,10 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
                 Ok(replicated::see_what_was_missed(statement)?)
             });
         }
-        if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0 && row_log::concerns(statement) {
+        if is_run && row_log::concerns(statement) {
             fdw::callback(|| Ok(row_log::before_statement(statement)?));
         }
-        if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-            && pg_sys::ParallelWorkerNumber < 0
-            && snapshot::may_concern(statement)
-        {
+        if is_run && pg_sys::ParallelWorkerNumber < 0 && snapshot::may_concern(statement) {
             taken = fdw::callback(|| Ok(snapshot::before_statement(statement)?)).or(taken);
         }
         if statement_snapshot::is_latest_wanted() {
@@ -116,9 +112,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if has_named_snapshot {
             fdw::callback(|| Ok(statement_snapshot::after_start(statement)?));
         }
-        if flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0
-            && fdw::session::calls_functions((*statement).plannedstmt)
-        {
+        if is_run && fdw::session::calls_functions((*statement).plannedstmt) {
             fdw::callback(|| {
                 fdw::session::share_snapshot_with_functions((*statement).estate);
                 Ok(())
