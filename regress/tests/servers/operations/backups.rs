@@ -164,9 +164,11 @@ fn a_restored_copy_writes_nothing_of_its_original() -> anyhow::Result<()> {
     })
 }
 
-/// Each restored server holds its first statement for ten seconds.
-#[test]
-fn a_restore_waits_for_all_servers_at_the_same_time() -> anyhow::Result<()> {
+/// Backs up two nodes with replicas after `prepare`, and restores them. `look` gets a way to connect to the restored nodes.
+fn in_restored_copy(
+    prepare: impl FnOnce(&TestCluster) -> anyhow::Result<()>,
+    look: impl FnOnce(&dyn Fn(u16) -> anyhow::Result<Session>) -> anyhow::Result<i64>,
+) -> anyhow::Result<i64> {
     let cluster = TestCluster::up(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     one.run(
@@ -174,50 +176,43 @@ fn a_restore_waits_for_all_servers_at_the_same_time() -> anyhow::Result<()> {
          INSERT INTO t SELECT generate_series(1, 10)",
     )?;
     super::lost_disk::have_replicas(&[&one, &two])?;
+    prepare(&cluster)?;
     let dir = |name: &str| cluster.dir().join(name).display().to_string();
     let (saved, restored) = (dir("saved"), dir("restored"));
     cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.superuser_connstr(1)])?;
     let port = cluster.port(3).to_string();
     let outcome =
         cluster.ctl(&["restore", "--from", &saved, "--to", &restored, "--base-port", &port]);
-    let started = |node| {
-        let port = cluster.port(node);
-        Session::open(&format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"))?
-            .integer("SELECT extract(epoch FROM pg_postmaster_start_time())::bigint")
+    let connect = |node: u16| {
+        let port = cluster.port(2 + node);
+        Session::open(&format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"))
     };
-    let apart = outcome.and_then(|_| Ok(started(4)? - started(3)?));
+    let found = outcome.and_then(|_| look(&connect));
     for node in 1..=2 {
         super::server::stop(Path::new(&format!("{restored}/node{node}")))?;
     }
-    let apart = apart?;
+    found
+}
+
+/// Each restored server holds its first statement for ten seconds.
+#[test]
+fn a_restore_waits_for_all_servers_at_the_same_time() -> anyhow::Result<()> {
+    let started = "SELECT extract(epoch FROM pg_postmaster_start_time())::bigint";
+    let apart = in_restored_copy(
+        |_| Ok(()),
+        |node| Ok(node(2)?.integer(started)? - node(1)?.integer(started)?),
+    )?;
     ensure!(apart < 10, "the second server was ready {apart} s after the first");
     Ok(())
 }
 
-/// A restored server tells new sessions that they are read-only, and takes that back for those of other nodes.
+/// A restored server reports new sessions as read-only, and takes that back for those of other nodes.
 #[test]
 fn a_server_whose_transactions_are_read_only_by_default_is_restored() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
-    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
-    one.run(
-        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
-         INSERT INTO t SELECT generate_series(1, 10)",
+    let rows = in_restored_copy(
+        |cluster| cluster.superuser(2)?.run("ALTER SYSTEM SET default_transaction_read_only = on"),
+        |node| node(1)?.integer("SELECT count(*) FROM t"),
     )?;
-    super::lost_disk::have_replicas(&[&one, &two])?;
-    cluster.superuser(2)?.run("ALTER SYSTEM SET default_transaction_read_only = on")?;
-    let dir = |name: &str| cluster.dir().join(name).display().to_string();
-    let (saved, restored) = (dir("saved"), dir("restored"));
-    cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.superuser_connstr(1)])?;
-    let port = cluster.port(3).to_string();
-    let outcome =
-        cluster.ctl(&["restore", "--from", &saved, "--to", &restored, "--base-port", &port]);
-    let rows = outcome.and_then(|_| {
-        Session::open(&format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"))?
-            .integer("SELECT count(*) FROM t")
-    });
-    for node in 1..=2 {
-        super::server::stop(Path::new(&format!("{restored}/node{node}")))?;
-    }
-    assert_eq!(rows?, 10);
+    assert_eq!(rows, 10);
     Ok(())
 }
