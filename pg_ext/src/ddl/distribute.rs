@@ -275,12 +275,6 @@ impl Facts {
 
     fn check(&self, rel: pg_sys::Oid, together: &[pg_sys::Oid]) -> Result<(), Report> {
         let name = printed_name(rel);
-        // SAFETY: syscache look-ups.
-        let may = unsafe { pg_sys::has_privs_of_role(pg_sys::GetUserId(), self.owner) };
-        if !may {
-            let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
-            return Err(Report::new(code, format!("must be owner of table {name}")));
-        }
         let wrong = |why: &str| {
             Report::new(
                 PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
