@@ -17,7 +17,7 @@ DELETE FROM pg_catalog.pg_shdepend
 WHERE deptype = 'a' AND classid = 'pg_catalog.pg_class'::regclass AND objid IN (TABLE cleared)
   AND dbid = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database());
 
--- A constraint that is NOT VALID on a sharded table is so on its foreign leaves. Their new version of pg_class has them read anew.
+-- A constraint that is NOT VALID on a sharded table is so on its foreign leaves. Updating pg_class invalidates their cached descriptions.
 WITH changed AS (
     UPDATE pg_catalog.pg_constraint AS own SET convalidated = false
     FROM shardman.sharded_table AS t

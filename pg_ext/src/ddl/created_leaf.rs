@@ -43,7 +43,7 @@ impl CreatedLeaf {
         schemas.contains(&leaf.schema.as_str()).then_some(leaf)
     }
 
-    /// Takes both away.
+    /// Takes away its default rights, and the validation of constraints that are NOT VALID on its parent.
     pub fn finish(&self) -> Result<(), Report> {
         // SAFETY: guarded; makes the new relation visible.
         unsafe { pg_sys::CommandCounterIncrement() };

@@ -30,7 +30,7 @@ fn recreate_all(rel: pg_sys::Oid) -> Result<i32, Report> {
     let group = group_of(rel)?;
     let tables = registry()?.tables().to_vec();
     for table in &tables {
-        // The table of a unique key is written anew from the rows, once these have all their partitions.
+        // The table of a unique key is rebuilt from the rows, once these have all their partitions.
         if unique::tables_of_keys(table.rel)?.contains(&rel) {
             let count = lost_partitions(group)?.len();
             if count == 0 || !lost_partitions(table.group_id)?.is_empty() {

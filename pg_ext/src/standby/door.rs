@@ -25,8 +25,8 @@ unsafe extern "C" {
 static mut PREVIOUS: LoginHook = None;
 
 thread_local! {
-    /// Whether this session has been told that it is read-only.
-    static IS_TOLD_READ_ONLY: Cell<bool> = const { Cell::new(false) };
+    /// Whether this session was reported as read-only at its login.
+    static IS_REPORTED_READ_ONLY: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Looks at all logins.
@@ -47,7 +47,7 @@ unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
             previous(port, status);
         }
         if is_shut() {
-            IS_TOLD_READ_ONLY.set(true);
+            IS_REPORTED_READ_ONLY.set(true);
             pg_sys::DefaultXactReadOnly = true;
         }
     }
@@ -55,7 +55,7 @@ unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
 
 /// Whether a statement has to be looked at. Raises nothing.
 pub fn is_watched() -> bool {
-    is_shut() || IS_TOLD_READ_ONLY.get()
+    is_shut() || IS_REPORTED_READ_ONLY.get()
 }
 
 /// Refuses a statement of a client. Other nodes are served, for they decide who has the
@@ -71,7 +71,7 @@ pub fn refuse_clients() -> Result<(), Report> {
         wait_for_return();
     }
     if !is_client || is_node_session() || !is_shut() {
-        if IS_TOLD_READ_ONLY.take() {
+        if IS_REPORTED_READ_ONLY.take() {
             take_back_read_only();
         }
         return Ok(());

@@ -288,7 +288,7 @@ fn fill(key: &Key) -> Result<(), Report> {
     Ok(())
 }
 
-/// Writes the tables of a table's keys anew from its rows. All of them have all their partitions.
+/// Rebuilds the tables of a table's keys from its rows. All of them have all their partitions.
 pub fn rebuild(rel: Oid) -> Result<(), Report> {
     for key in keys_of(rel)? {
         schema_change::note_other_work();
