@@ -51,6 +51,8 @@ pub struct WaitGraph {
     started: HashMap<DistributedId, i64>,
     /// Those that work on other nodes than their coordinator's.
     distributed: BTreeSet<DistributedId>,
+    /// The transaction that has the right to change the schema.
+    schema_holder: Option<DistributedId>,
 }
 
 impl WaitGraph {
@@ -130,6 +132,7 @@ impl WaitGraph {
             })
         };
         for (there, holder, _) in asked(|since| since == 0) {
+            self.schema_holder = Some(whose(processes, there, holder.pid));
             for (at, process, since) in asked(|since| since != 0) {
                 self.edges.push(Edge {
                     waiter: whose(processes, at, process.pid),
@@ -162,6 +165,12 @@ impl WaitGraph {
     #[cfg(test)]
     pub(super) fn retain(&mut self, keeps: impl Fn(&Edge) -> bool) {
         self.edges.retain(keeps);
+    }
+
+    /// The transaction that has the right to change the schema, if one has. It waits for a table
+    /// in short tries, so a look between two of them misses a deadlock.
+    pub fn schema_holder(&self) -> Option<DistributedId> {
+        self.schema_holder
     }
 
     /// Whether it works on other nodes than its coordinator's.

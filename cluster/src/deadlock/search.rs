@@ -86,6 +86,15 @@ impl WaitGraph {
         found
     }
 
+    /// Whether node `me` may end a cycle. One through a schema change dissolves by itself if the
+    /// wait for that change ends with the change's current try. So it is left to the node of that
+    /// wait, until the wait began no later than `before_any_try` by that node's clock.
+    pub fn may_end(&self, deadlock: &Deadlock, me: NodeId, before_any_try: i64) -> bool {
+        let waits_for_change = |edge: &&Edge| Some(edge.blocker) == self.schema_holder();
+        let wait = deadlock.edges.iter().find(waits_for_change);
+        wait.is_none_or(|wait| wait.at == me && wait.since <= before_any_try)
+    }
+
     /// Turns a cycle so that it begins with the youngest of its distributed
     /// transactions; of all, if none is known to be distributed.
     fn turned_to_its_victim(&self, cycle: &[&Edge]) -> Deadlock {

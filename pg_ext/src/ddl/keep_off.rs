@@ -109,17 +109,27 @@ pub fn lock_parent(table: TableId, lock: TableLock, within: u32) -> Result<(), R
 }
 
 /// A `lock_timeout` for one lock; what was in force before is so again when it is dropped.
-struct LockLimit(i32);
+struct LockLimit {
+    lock_timeout: i32,
+    deadlock_timeout: i32,
+}
 
 impl LockLimit {
     fn enter(milliseconds: u32) -> LockLimit {
-        // SAFETY: the variable behind the setting, read when a wait begins.
+        // SAFETY: the variables behind the settings, read when a wait begins.
         unsafe {
-            let former = pg_sys::LockTimeout;
+            let former = LockLimit {
+                lock_timeout: pg_sys::LockTimeout,
+                deadlock_timeout: pg_sys::DeadlockTimeout,
+            };
             if milliseconds > 0 {
                 pg_sys::LockTimeout = milliseconds as i32;
             }
-            LockLimit(former)
+            // PostgreSQL looks for a deadlock once in each wait, and would in none of the tries.
+            if milliseconds == LONGEST_TRY_MS {
+                pg_sys::DeadlockTimeout = former.deadlock_timeout.min(milliseconds as i32 / 2);
+            }
+            former
         }
     }
 }
@@ -127,7 +137,10 @@ impl LockLimit {
 impl Drop for LockLimit {
     fn drop(&mut self) {
         // SAFETY: as above.
-        unsafe { pg_sys::LockTimeout = self.0 }
+        unsafe {
+            pg_sys::LockTimeout = self.lock_timeout;
+            pg_sys::DeadlockTimeout = self.deadlock_timeout;
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use cluster::deadlock::WaitGraph;
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 
-use super::place::Place;
+use super::place::{self, Place};
 use super::round::{Observers, Round};
 use super::victim::{EPOCH, waiting_since};
 use crate::membership::my_identity_if_any;
@@ -24,6 +24,10 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// and after twice as long each time: a node may not have answered.
 const AGAIN: Duration = Duration::from_secs(1);
 const LATEST: Duration = Duration::from_secs(16);
+/// The same while a transaction changes the schema: half as long as its tries for a table's lock.
+const BESIDE_A_CHANGE: Duration = Duration::from_millis(200);
+/// No wait for a lock of such a try lasts so long, in microseconds.
+const LONGER_THAN_A_TRY: i64 = 1_000_000;
 /// Sessions with other nodes are closed when nothing has waited for so long.
 const KEPT: Duration = Duration::from_secs(10);
 
@@ -34,6 +38,14 @@ type Wait = (i32, i64);
 struct Known {
     due: Instant,
     pause: Duration,
+}
+
+/// What came of looking for deadlocks.
+#[derive(Default)]
+struct Look {
+    /// What an operator should know.
+    troubles: Vec<String>,
+    is_beside_a_change: bool,
 }
 
 /// Registers the worker. Called while the library is preloaded.
@@ -71,10 +83,14 @@ pub extern "C-unwind" fn shardman_deadlock_main(_argument: pg_sys::Datum) {
         if !is_any_due(&mut known, &waits) {
             continue;
         }
-        let troubles = match look(&mut observers) {
-            Ok(troubles) => troubles,
-            Err(report) => vec![format!("could not look for deadlocks: {}", report.message)],
-        };
+        let Look { troubles, is_beside_a_change } = look(&mut observers).unwrap_or_else(|report| {
+            let troubles = vec![format!("could not look for deadlocks: {}", report.message)];
+            Look { troubles, ..Look::default() }
+        });
+        if is_beside_a_change {
+            let due = Instant::now() + BESIDE_A_CHANGE;
+            known.values_mut().for_each(|known| *known = Known { due, pause: AGAIN });
+        }
         // The same trouble is told once, not with every look.
         if troubles != told {
             troubles.iter().for_each(|trouble| warning!("shardman: {trouble}"));
@@ -156,17 +172,20 @@ fn is_any_due(known: &mut HashMap<Wait, Known>, waits: &[Wait]) -> bool {
     is_due
 }
 
-/// Looks twice at all nodes and ends what stands both times. Returns what an
-/// operator should know.
-fn look(observers: &mut Observers) -> Result<Vec<String>, Report> {
+/// Looks twice at all nodes and ends what stands both times.
+fn look(observers: &mut Observers) -> Result<Look, Report> {
+    let before_any_try = place::now() - LONGER_THAN_A_TRY;
     let first = round(observers)?;
     let graph = WaitGraph::join(&first.reports);
+    let is_beside_a_change = graph.schema_holder().is_some();
     if graph.deadlocks().is_empty() {
-        return Ok(first.troubles);
+        return Ok(Look { troubles: first.troubles, is_beside_a_change });
     }
     let second = round(observers)?;
-    let deadlocks = graph.standing(&WaitGraph::join(&second.reports)).deadlocks();
-    let Some(identity) = my_identity_if_any()? else { return Ok(Vec::new()) };
+    let graph = graph.standing(&WaitGraph::join(&second.reports));
+    let Some(identity) = my_identity_if_any()? else { return Ok(Look::default()) };
+    let mut deadlocks = graph.deadlocks();
+    deadlocks.retain(|deadlock| graph.may_end(deadlock, identity.node_id, before_any_try));
     for deadlock in &deadlocks {
         let victim = deadlock.victim();
         if observers.end(deadlock, identity.node_id)? {
@@ -178,7 +197,7 @@ fn look(observers: &mut Observers) -> Result<Vec<String>, Report> {
             );
         }
     }
-    Ok(second.troubles)
+    Ok(Look { troubles: second.troubles, is_beside_a_change })
 }
 
 /// Opens the sessions that a look will need.

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use regress::{Session, TestCluster, db_error, eventually};
+use regress::{Session, TestCluster, db_error, eventually, key_on_node};
 
 const BOUND: Duration = Duration::from_secs(30);
 
@@ -27,6 +27,7 @@ fn the_line_moves_on() -> anyhow::Result<()> {
     those_who_wait_get_their_turn(&cluster)?;
     who_gives_up_is_as_after_any_failed_statement(&cluster)?;
     a_deadlock_is_reported(&cluster)?;
+    a_deadlock_with_an_earlier_wait_for_a_row_is_reported(&cluster)?;
     many_at_once_all_succeed(&cluster)?;
     nobody_waits_for_a_node_that_waits_for_him(&cluster)
 }
@@ -102,6 +103,33 @@ fn a_deadlock_is_reported(cluster: &TestCluster) -> anyhow::Result<()> {
         assert_eq!(code, Some("40P01"), "{:#}", errors[0]);
     }
     watcher.run("DROP TABLE t")
+}
+
+/// The writer's server has looked for a deadlock, as it does once, before the change closes the cycle.
+fn a_deadlock_with_an_earlier_wait_for_a_row_is_reported(
+    cluster: &TestCluster,
+) -> anyhow::Result<()> {
+    let (changer, writer, watcher) =
+        (cluster.session(1)?, cluster.session(1)?, cluster.session(1)?);
+    watcher.run(&create("t"))?;
+    watcher.run("INSERT INTO t SELECT generate_series(1, 30)")?;
+    let key = key_on_node(cluster, "t", 1)?;
+    let lock = format!(
+        "BEGIN; SET LOCAL statement_timeout = '30s'; SELECT FROM t WHERE id = {key} FOR UPDATE"
+    );
+    changer.run(&lock)?;
+    thread::scope(|scope| {
+        let writing = scope.spawn(|| writer.run(&lock));
+        eventually("the writer has waited for longer than deadlock_timeout", BOUND, || {
+            let waits =
+                "SELECT count(*) FROM pg_locks WHERE clock_timestamp() - waitstart > '1.5 s'";
+            Ok((watcher.integer(waits)? == 1).then_some(()))
+        })?;
+        assert_eq!(changer.failure("ALTER TABLE t ADD COLUMN v integer")?.code().code(), "40P01");
+        changer.run("ROLLBACK")?;
+        writing.join().map_err(|_| anyhow::anyhow!("a session panicked"))?
+    })?;
+    writer.run("ROLLBACK; DROP TABLE t")
 }
 
 fn many_at_once_all_succeed(cluster: &TestCluster) -> anyhow::Result<()> {

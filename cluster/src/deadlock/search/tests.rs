@@ -122,6 +122,22 @@ fn who_waits_for_the_right_to_change_the_schema_waits_for_its_holder() {
 }
 
 #[test]
+fn a_cycle_through_a_schema_change_is_ended_once_it_outlasts_a_try() {
+    let mut stage = Stage::new(2, &[1, 2]);
+    stage.wait(2, 0, 1);
+    stage.wait(1, 1, 0);
+    let may_end = |stage: &Stage, node, before_any_try| {
+        let graph = stage.graph();
+        graph.may_end(&graph.deadlocks()[0], NodeId(node), before_any_try)
+    };
+    assert!(may_end(&stage, 2, 4), "no schema change takes part");
+    stage.reports.get_mut(&1).expect("a node").processes[0].schema_since = Some(0);
+    assert!(!may_end(&stage, 1, 4), "the wait may be for a lock of this try");
+    assert!(!may_end(&stage, 2, 5), "the wait's age is known on its own node");
+    assert!(may_end(&stage, 1, 5));
+}
+
+#[test]
 fn two_transactions_over_two_nodes() {
     let mut stage = Stage::new(2, &[1, 2]);
     stage.wait(2, 0, 1);
