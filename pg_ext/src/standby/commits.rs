@@ -173,6 +173,10 @@ pub fn is_unsure() -> bool {
 /// Until the standby has it, or the node goes on without one; false if the session is ended.
 fn wait_for(written: pg_sys::XLogRecPtr) -> bool {
     const PAUSE_MICROS: i64 = 1000;
+    // PostgreSQL leaves the commit of a transaction that has logged nothing to the WAL writer's next
+    // round, and followers are sent only what is flushed.
+    // SAFETY: `written` is the end of a record that has been inserted.
+    unsafe { pg_sys::XLogFlush(written) };
     while !compat::has_standby_flushed(written) {
         // SAFETY: a flag that a signal handler sets; interrupts are held, as the wait asks for,
         // and the setting is still in force. The pause is for a wait that ends at once.

@@ -215,3 +215,20 @@ fn the_others_go_on_when_the_leader_of_the_log_cannot_be_reached() -> anyhow::Re
     })?;
     two.run(&format!("INSERT INTO t VALUES ({key})"))
 }
+
+#[test]
+fn a_commit_that_has_logged_nothing_does_not_wait_for_the_wal_writer() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let (session, admin) =
+        (stage.cluster.session(stage.source)?, stage.cluster.superuser(stage.source)?);
+    session.run("CREATE TEMP TABLE scratch (i int)")?;
+    let idle = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'WalWriterMain'";
+    let _paused = eventually("the WAL writer is idle", BOUND, || {
+        let paused = PausedProcess::stop(&admin.value(idle)?)?;
+        admin.value(idle).map(|_| Some(paused))
+    })?;
+    // So many that the flushes of others do not carry them all.
+    (0..50).try_for_each(|_| session.run("INSERT INTO scratch VALUES (1)"))?;
+    assert_eq!(session.integer("SELECT count(*) FROM scratch")?, 50);
+    Ok(())
+}
