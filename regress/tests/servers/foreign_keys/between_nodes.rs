@@ -145,9 +145,7 @@ fn keys_between_nodes_hold_as_those_of_plain_tables() -> anyhow::Result<()> {
     let superuser = cluster.superuser(1)?;
     plain.run(&tables("plain_", ""))?;
     nodes[0].run(&tables("kept_", OPTIONS))?;
-    for (at, statement) in
-        STATEMENTS.iter().take(if std::env::var("SHORT").is_ok() { 0 } else { 1000 }).enumerate()
-    {
+    for (at, statement) in STATEMENTS.iter().enumerate() {
         let (of_plain, of_kept) = match statement.contains("session_replication_role") {
             true => (&superuser, &superuser),
             false => (&plain, &nodes[at % 3]),

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 use regress::{ORDINARY_ROLE, Session, TestCluster};
@@ -67,6 +67,7 @@ impl Erased {
         let mut make = program("initdb", &self.directory)?;
         make.args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8"]);
         make.args(["--no-sync", "--no-instructions", "--pgdata"]).arg(&self.directory);
+        make.stdout(Stdio::null());
         run(make)?;
         for (name, content) in self.configuration {
             fs::write(self.directory.join(name), content)?;
