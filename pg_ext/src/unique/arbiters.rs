@@ -182,13 +182,7 @@ unsafe fn action_of(query: *mut Query, table: &PgRelation, key: &Key) -> Action 
     unsafe {
         let clause = &*(*query).onConflict;
         if clause.action == pg_sys::OnConflictAction::ONCONFLICT_NOTHING {
-            // Policies hide rows from the look for that of a computed key.
-            let is_hidden = key.is_computed && (*table.rd_rel).relrowsecurity;
-            return if is_for_client() || is_hidden {
-                Action::Nothing
-            } else {
-                Action::NothingInside
-            };
+            return if is_for_client() { Action::Nothing } else { Action::NothingInside };
         }
         let parts = list_of([clause.onConflictSet.cast(), clause.onConflictWhere]);
         let is_placing =

@@ -18,6 +18,7 @@ use super::key::{Key, keys_of};
 use super::writing::{self, Deed};
 use super::{claims, queries};
 use crate::catalog::{ActingAs, owner_of, plans, qualified_name};
+use crate::ddl::with_settings;
 use crate::jobs::pause;
 use crate::lists::text;
 use crate::report::Report;
@@ -111,7 +112,11 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
                 // DO NOTHING may have left its row out for another key.
                 true => updates || has_row(key, &rival, "")?,
                 false if updates => has_row(key, &rival, "FOR NO KEY UPDATE")?,
-                false => action == Action::Nothing || has_row(key, &rival, "")?,
+                false => {
+                    action == Action::Nothing
+                        || has_row(key, &rival, "")?
+                        || has_hidden_row(key, &rival)?
+                }
             };
             if is_settled {
                 return Ok(Some(rival));
@@ -139,6 +144,32 @@ fn find_entry(key: &Key, like: &Entry) -> Result<Option<Entry>, Report> {
 
 /// Whether the row of an entry is there.
 fn has_row(key: &Key, entry: &Entry, locking: &str) -> Result<bool, Report> {
+    let query = query_for_row(key, entry, locking)?;
+    let acting = match key.is_computed {
+        // Functions of an index run as the user that writes, under that user's search path.
+        // SAFETY: reads a variable of the backend.
+        true => ActingAs::client(unsafe { pg_sys::GetUserId() }),
+        false => ActingAs::keeping_keys(owner_of(key.rel)),
+    };
+    Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
+}
+
+/// Whether the row of a computed key's entry is there though policies hide it from [`has_row`]. The
+/// owner computes the key, so the user's search path must not count.
+fn has_hidden_row(key: &Key, entry: &Entry) -> Result<bool, Report> {
+    // SAFETY: the statement has locked the table.
+    if !key.is_computed || !unsafe { (*pgrx::PgRelation::open(key.rel).rd_rel).relrowsecurity } {
+        return Ok(false);
+    }
+    with_settings(&[("search_path", "pg_catalog, pg_temp")], || {
+        let query = query_for_row(key, entry, "")?;
+        let acting = ActingAs::keeping_keys(owner_of(key.rel));
+        Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
+    })
+}
+
+/// A query whose parameters are the entry's values.
+fn query_for_row(key: &Key, entry: &Entry, locking: &str) -> Result<String, Report> {
     let mut conditions = Vec::new();
     for ((at, column), value) in (1i32..).zip(&key.columns).zip(entry) {
         let name = match column.number {
@@ -156,24 +187,18 @@ fn has_row(key: &Key, entry: &Entry, locking: &str) -> Result<bool, Report> {
             _ => format!("({name}) {} ${at}", column.equals),
         });
     }
-    let acting = if key.is_computed {
+    if key.is_computed {
         conditions.extend(plans::look_up::<String>(
             "SELECT pg_catalog.pg_get_expr(indpred, indrelid) FROM pg_catalog.pg_index
              WHERE indexrelid OPERATOR(pg_catalog.=) $1",
             &[key.index.into()],
         )?);
-        // Functions of an index run as the user that writes, under that user's search path.
-        // SAFETY: reads a variable of the backend.
-        ActingAs::client(unsafe { pg_sys::GetUserId() })
-    } else {
-        ActingAs::keeping_keys(owner_of(key.rel))
-    };
-    let query = format!(
+    }
+    Ok(format!(
         "SELECT FROM {} WHERE {} {locking}",
         qualified_name(key.rel),
         conditions.join(" AND ")
-    );
-    Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
+    ))
 }
 
 /// A row with the distribution columns of another one.

@@ -587,3 +587,25 @@ fn do_nothing_does_not_leave_a_row_out_for_one_that_the_statement_around_has_del
     assert_eq!(session.integer("SELECT count(*) FROM seat WHERE excluded")?, 8);
     Ok(())
 }
+
+#[test]
+fn do_nothing_tells_a_deleted_row_from_one_that_a_policy_hides() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE seat (id int PRIMARY KEY, code text) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE UNIQUE INDEX ON seat (lower(code));
+         INSERT INTO seat SELECT g, 'A' || g FROM generate_series(1, 8) AS g;
+         ALTER TABLE seat ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY most ON seat USING (id NOT BETWEEN 2 AND 8);
+         CREATE FUNCTION refill(code text) RETURNS int LANGUAGE sql
+             AS 'INSERT INTO seat VALUES (100, $1) ON CONFLICT (lower(code)) DO NOTHING RETURNING id'",
+    )?;
+    assert_eq!(
+        session.integer("SELECT count(refill('a' || g)) FROM generate_series(1, 8) AS g")?,
+        0
+    );
+    let refused = session.failure("DELETE FROM seat WHERE id = 1 RETURNING refill(code)")?;
+    assert_eq!(refused.code().code(), "23505");
+    Ok(())
+}
