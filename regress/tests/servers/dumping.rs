@@ -111,6 +111,8 @@ fn replicated_tables_come_back_as_such_and_one_table_can_be_dumped_alone() -> an
          CREATE TABLE seen (id integer PRIMARY KEY, code text REFERENCES currency) WITH (replicated);
          CREATE TABLE {ODD_TABLE} ({ODD_COLUMN} text) WITH (replicated);
          INSERT INTO {ODD_TABLE} VALUES ('a'), ('a');
+         CREATE TYPE pair AS (id integer, v text);
+         CREATE TABLE typed OF pair (PRIMARY KEY (id)) WITH (replicated);
          CREATE TABLE logged (id integer PRIMARY KEY) WITH (replicated, log = 'events');
          CREATE TABLE price (id integer PRIMARY KEY, code text REFERENCES currency)
              WITH (distributed_by = 'id', num_parts = 4);
@@ -130,13 +132,15 @@ fn replicated_tables_come_back_as_such_and_one_table_can_be_dumped_alone() -> an
         Ok(file)
     };
     let (all, price) = (dump("all.sql", &[])?, dump("price.sql", &["-t", "price"])?);
-    one.run(&format!("DROP TABLE price, seen, currency, logged, {ODD_TABLE}"))?;
+    one.run(&format!(
+        "DROP TABLE price, seen, currency, logged, typed, {ODD_TABLE}; SET LOCAL shardman.broadcast_ddl = on; DROP TYPE pair"
+    ))?;
     restore(&all, &cluster.superuser_connstr(1))?;
     let kinds = "SELECT string_agg(quote_ident(relname) || ' ' || kind, ',' ORDER BY relname) FROM shardman.global_tables";
     for session in [&one, &two] {
         assert_eq!(
             session.value(kinds)?,
-            format!("{ODD_TABLE} trigger,currency trigger,logged log,seen trigger")
+            format!("{ODD_TABLE} trigger,currency trigger,logged log,seen trigger,typed trigger")
         );
         assert_eq!(
             session.value("SELECT string_agg(code || n, ' ' ORDER BY n) FROM public.currency")?,

@@ -169,7 +169,8 @@ impl<'a> Rewriter<'a> {
     ) -> Option<Vec<Edit>> {
         let mut edits = Vec::new();
         if let Some(key) = self.keys.get(&table.name) {
-            let last_column = statement.closing(open)? - 1;
+            // A typed table has OF and its type before the list.
+            let last_column = statement.closing(statement.find(open, "(")?)? - 1;
             edits.push(statement.append(last_column, format!(",\n    {key}")));
         }
         let own = match &table.log {
