@@ -9,7 +9,7 @@ use cluster::txn::GateRequest;
 use pgrx::prelude::*;
 
 use super::created_leaf::CreatedLeaf;
-use super::meaning::set as set_setting;
+use super::meaning::with_settings;
 use super::only::WholeTable;
 use super::step::{Finish, Received, Step};
 use super::{
@@ -137,16 +137,10 @@ unsafe fn decide(
 
 /// Decides as if `shardman.broadcast_ddl` were on, if `is_on`.
 fn broadcasting<R>(is_on: bool, decide: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    if !is_on {
-        return decide();
+    match is_on {
+        true => with_settings(&[("shardman.broadcast_ddl", "on")], decide),
+        false => decide(),
     }
-    // SAFETY: a nest level that is left below; an abort leaves it too.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    set_setting("shardman.broadcast_ddl", "on")?;
-    let decided = decide()?;
-    // SAFETY: the level of above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    Ok(decided)
 }
 
 /// SAFETY: as for `before_utility`.

@@ -3,7 +3,7 @@
 
 use pgrx::prelude::*;
 
-use super::meaning::set;
+use super::meaning::with_settings;
 use super::refuse_subscribed;
 use crate::catalog::{ActingAs, plans};
 use crate::report::Report;
@@ -136,12 +136,9 @@ pub fn tie_to_this_node(
 /// Foreign keys from other tables.
 pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    // Names are printed with their schemas.
-    // SAFETY: a nest level that is left below; an abort leaves it too.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    set("search_path", "pg_catalog")?;
-    let found = Spi::connect(|client| {
-        let rows = client.select(
+    let read = || {
+        Spi::connect(|client| {
+            let rows = client.select(
             "SELECT k.conrelid::pg_catalog.regclass::pg_catalog.text, pg_catalog.quote_ident(k.conname),
                     pg_catalog.pg_get_constraintdef(k.oid),
                     pg_catalog.quote_literal(pg_catalog.obj_description(k.oid, 'pg_constraint'))
@@ -153,24 +150,24 @@ pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
             None,
             &[rels.into()],
         )?;
-        let mut found = Vec::new();
-        for row in rows {
-            let text = |at| Ok::<_, Report>(row.get::<String>(at)?.unwrap_or_default());
-            let (table, name, definition) = (text(1)?, text(2)?, text(3)?);
-            let add = format!("ALTER TABLE {table} ADD CONSTRAINT {name} {definition}");
-            let comment = row.get::<String>(4)?;
-            let comment =
-                comment.map(|it| format!("COMMENT ON CONSTRAINT {name} ON {table} IS {it}"));
-            found.push(Referencing {
-                drop: format!("ALTER TABLE {table} DROP CONSTRAINT {name}"),
-                add: [add].into_iter().chain(comment).collect(),
-            });
-        }
-        Ok::<_, Report>(found)
-    });
-    // SAFETY: the level of above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    found
+            let mut found = Vec::new();
+            for row in rows {
+                let text = |at| Ok::<_, Report>(row.get::<String>(at)?.unwrap_or_default());
+                let (table, name, definition) = (text(1)?, text(2)?, text(3)?);
+                let add = format!("ALTER TABLE {table} ADD CONSTRAINT {name} {definition}");
+                let comment = row.get::<String>(4)?;
+                let comment =
+                    comment.map(|it| format!("COMMENT ON CONSTRAINT {name} ON {table} IS {it}"));
+                found.push(Referencing {
+                    drop: format!("ALTER TABLE {table} DROP CONSTRAINT {name}"),
+                    add: [add].into_iter().chain(comment).collect(),
+                });
+            }
+            Ok::<_, Report>(found)
+        })
+    };
+    // Names are printed with their schemas.
+    with_settings(&[("search_path", "pg_catalog")], read)
 }
 
 /// Takes away what roles were given on a new table by default: it gets the rights of another one.
