@@ -27,6 +27,7 @@ mod gate;
 mod hooks;
 mod in_doubt;
 mod jobs;
+mod json;
 mod keeper;
 mod lasting_user;
 mod leaving_rows;

@@ -7,6 +7,7 @@ use pgrx::spi::quote_literal;
 
 use crate::catalog::{Member, Registry, registry};
 use crate::ddl::needed_for;
+use crate::json::to_json;
 use crate::membership;
 use crate::node_session::APPLY;
 use crate::report::Report;
@@ -56,14 +57,14 @@ pub fn tell_several_beside(
     commands: &[&NodeCommand],
     own_part: impl FnOnce() -> Result<(), Report>,
 ) -> Result<(), Report> {
-    let statements: Vec<_> = commands.iter().map(|command| statement(command)).collect();
+    let statements: Vec<_> =
+        commands.iter().map(|command| statement(command)).collect::<Result<_, _>>()?;
     let statements = statements.join("; ");
     snapshot::allowing_ddl(|| fdw::session::execute_on_all_beside(nodes, &statements, own_part))
 }
 
-fn statement(command: &NodeCommand) -> String {
-    let command = serde_json::to_string(command).unwrap_or_default();
-    format!("SET {APPLY} TO {}", quote_literal(&command))
+fn statement(command: &NodeCommand) -> Result<String, Report> {
+    Ok(format!("SET {APPLY} TO {}", quote_literal(to_json(command)?)))
 }
 
 /// The refusal of a node that holds partitions and is no member any more.

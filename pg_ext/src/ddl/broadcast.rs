@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 
 use super::meaning::{current_settings, set};
 use crate::catalog::registry;
+use crate::json::to_json;
 use crate::lists::text;
 use crate::membership::my_identity;
 use crate::node_session::is_node_session;
@@ -103,9 +104,7 @@ pub(super) fn not_in_a_function() -> Report {
 #[pg_extern(sql = false)]
 fn query_rows(statement: &str) -> SetOfIterator<'static, String> {
     let rows = rows_here(statement).or_raise();
-    let texts: Vec<_> =
-        rows.iter().map(|row| serde_json::to_string(row).unwrap_or_default()).collect();
-    SetOfIterator::new(texts)
+    SetOfIterator::new(rows.iter().map(to_json).collect::<Result<Vec<_>, _>>().or_raise())
 }
 
 pub(super) type Row = Vec<Option<String>>;

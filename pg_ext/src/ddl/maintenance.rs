@@ -19,6 +19,7 @@ use super::one_node::is_here;
 use super::step::{Finish, Step};
 use crate::catalog::{Registry, ReplicatedTable, ShardedTable, qualified_name, registry};
 use crate::compat;
+use crate::json::to_json;
 use crate::lists::{elements, list_of, text};
 use crate::membership::{Dialog, my_identity};
 use crate::node_session::{self, MAINTAIN, is_node_session};
@@ -332,7 +333,7 @@ impl Sent {
             let statement = statement.clone();
             let subject = subject.clone();
             let command = Maintenance { user: user.clone(), statement, is_whole, subject };
-            let json = serde_json::to_string(&command).unwrap_or_default();
+            let json = to_json(&command)?;
             Ok((dialog, format!("SET {MAINTAIN} TO {}", quote_literal(json))))
         };
         let opened = statements.iter().map(open).collect::<Result<Vec<_>, Report>>()?;

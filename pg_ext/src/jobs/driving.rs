@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use super::kind::Next;
 use super::older::{older_job, waits_for};
 use super::{kinds, log, trouble, work};
+use crate::json::to_json;
 use crate::report::Report;
 use crate::worker::ask_log;
 
@@ -177,7 +178,7 @@ impl Driving {
     /// Keeps where the job is. An error if it is somebody else's by now: then
     /// nothing more may be done for it.
     pub fn save(&mut self, state: &impl Serialize) -> Result<(), Report> {
-        let state = serde_json::to_string(state).unwrap_or_default();
+        let state = to_json(state)?;
         self.keep(state, String::new())
     }
 

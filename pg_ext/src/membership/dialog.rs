@@ -11,6 +11,7 @@ use pgrx::spi::quote_literal;
 
 use super::{Address, credentials, my_identity};
 use crate::catalog::Member;
+use crate::json::to_json;
 use crate::node_session::{APPLY, EFFECTIVE_USER, NODE_ROLE};
 use crate::report::Report;
 
@@ -166,7 +167,7 @@ impl Dialog {
     /// Has the other end carry out a command as a user, in a transaction of its
     /// own. Only in a session of the node role.
     pub fn apply(&mut self, user: &str, command: &NodeCommand) -> Result<(), Report> {
-        let command = serde_json::to_string(command).unwrap_or_default();
+        let command = to_json(command)?;
         self.connection.query(&format!(
             "BEGIN; SET {EFFECTIVE_USER} TO {}; SET {APPLY} TO {}; COMMIT",
             quote_literal(user),

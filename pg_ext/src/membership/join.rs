@@ -36,6 +36,7 @@ use crate::catalog::{
     qualified_name, registry, standalone_sequences,
 };
 use crate::ddl::{ForNewcomer, always, lock_ddl};
+use crate::json::to_json;
 use crate::replicas;
 use crate::replicated::{self, Copying};
 use crate::report::Report;
@@ -237,7 +238,7 @@ fn admit(
 }
 
 fn adopt_there(newcomer: &mut Dialog, identity: &Identity) -> Result<(), Report> {
-    let json = serde_json::to_string(identity).unwrap_or_default();
+    let json = to_json(identity)?;
     let literal = pgrx::spi::quote_literal(&json);
     newcomer.keep_secret()?;
     newcomer.value(&format!("SELECT shardman.adopt({literal})")).map(drop)

@@ -14,6 +14,7 @@ use super::dialog::Dialog;
 use super::role::random_hex;
 use super::{Address, my_identity, system_identifier};
 use crate::catalog::{ActingAs, qualified_name, registry};
+use crate::json::to_json;
 use crate::report::Report;
 use crate::sequence::bounds_of;
 use crate::{recovery, schema_change, worker};
@@ -75,7 +76,7 @@ pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result
     // The others first lose what they were when there is a log to receive.
     begin_anew(identity(&known_here), Some(Box::new(decided)))?;
     for server in servers.iter_mut().filter(|server| !is_here(server)) {
-        let identity = serde_json::to_string(&identity(&server.knows)).unwrap_or_default();
+        let identity = to_json(&identity(&server.knows))?;
         server.session.keep_secret()?;
         server
             .session

@@ -9,6 +9,7 @@ use super::{
     restore,
 };
 use crate::catalog::plans;
+use crate::json::to_json;
 use crate::moving;
 use crate::node_session::is_node_session;
 use crate::report::{OrRaise, Report};
@@ -71,7 +72,7 @@ fn restore_cluster(connstrs: Option<Vec<String>>, lost: Option<Vec<i32>>) {
 
 #[pg_extern(sql = false)]
 fn survivor() -> String {
-    serde_json::to_string(&restore::survivor().or_raise()).unwrap_or_default()
+    to_json(&restore::survivor().or_raise()).or_raise()
 }
 
 #[pg_extern(sql = false)]
@@ -129,7 +130,7 @@ fn version_info() -> TableIterator<
 #[pg_extern(sql = false)]
 fn describe_server() -> String {
     let description = describe::describe_this_server().or_raise();
-    serde_json::to_string(&description).unwrap_or_default()
+    to_json(&description).or_raise()
 }
 
 #[pg_extern(sql = false)]

@@ -23,6 +23,7 @@ use crate::catalog::{Member, forget_registry, registry};
 use crate::copies::sleep;
 use crate::ddl::lock_ddl;
 use crate::jobs::in_transaction;
+use crate::json::to_json;
 use crate::membership::{Dialog, my_identity};
 use crate::peers;
 use crate::report::Report;
@@ -223,7 +224,7 @@ impl<'a> Driver<'a> {
         let work = MoveWork::Copy(self.relocation);
         self.destination.rows(&format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ; {}; COMMIT",
-            statement(&work)
+            statement(&work)?
         ))?;
         Ok(())
     }
@@ -454,18 +455,17 @@ fn phase_of(step: Step) -> &'static str {
     }
 }
 
-fn statement(work: &MoveWork) -> String {
-    let work = serde_json::to_string(work).unwrap_or_default();
-    format!("SELECT shardman.move_work({})", quote_literal(work))
+fn statement(work: &MoveWork) -> Result<String, Report> {
+    Ok(format!("SELECT shardman.move_work({})", quote_literal(to_json(work)?)))
 }
 
 /// Has the node of a session do its part.
 pub fn have_done(session: &mut Dialog, work: &MoveWork) -> Result<(), Report> {
-    session.rows(&statement(work)).map(drop)
+    session.rows(&statement(work)?).map(drop)
 }
 
 fn answer<T: DeserializeOwned>(session: &mut Dialog, work: &MoveWork) -> Result<T, Report> {
-    read(&session.value(&statement(work))?)
+    read(&session.value(&statement(work)?)?)
 }
 
 fn read<T: DeserializeOwned>(text: &str) -> Result<T, Report> {

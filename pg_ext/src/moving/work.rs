@@ -5,10 +5,10 @@ use std::cell::Cell;
 
 use cluster::rebalance::MoveWork;
 use pgrx::prelude::*;
-use serde::Serialize;
 
 use super::{catch_up, copy, destination, obstacles, source};
 use crate::ddl::OwnWork;
+use crate::json::to_json;
 use crate::replicas;
 use crate::report::{OrRaise, Report};
 
@@ -36,11 +36,11 @@ fn run(work: &str) -> Result<String, Report> {
     IS_MOVER.set(true);
     let _own_work = OwnWork::begin();
     match work {
-        MoveWork::ObserveSource(relocation) => json(&source::observe(&relocation)?),
-        MoveWork::ObserveDestination(relocation) => json(&destination::observe(&relocation)?),
+        MoveWork::ObserveSource(relocation) => to_json(&source::observe(&relocation)?),
+        MoveWork::ObserveDestination(relocation) => to_json(&destination::observe(&relocation)?),
         MoveWork::Publish(relocation) => nothing(source::publish(&relocation)),
         MoveWork::MakeSlot(relocation) => nothing(source::make_slot(&relocation)),
-        MoveWork::Describe(relocation) => json(&source::describe(&relocation)?),
+        MoveWork::Describe(relocation) => to_json(&source::describe(&relocation)?),
         MoveWork::MakeLeaves { relocation, description } => {
             nothing(destination::make_leaves(&relocation, &description))
         }
@@ -49,35 +49,31 @@ fn run(work: &str) -> Result<String, Report> {
             nothing(destination::make_indexes(&relocation, &description))
         }
         MoveWork::CatchUp { relocation, is_last } => {
-            json(&catch_up::catch_up(&relocation, is_last)?)
+            to_json(&catch_up::catch_up(&relocation, is_last)?)
         }
-        MoveWork::HoldersOfLocks(relocation) => json(&obstacles::holders_of_locks(&relocation)?),
-        MoveWork::OldTransactions => json(&obstacles::old_transactions()?),
+        MoveWork::HoldersOfLocks(relocation) => to_json(&obstacles::holders_of_locks(&relocation)?),
+        MoveWork::OldTransactions => to_json(&obstacles::old_transactions()?),
         MoveWork::Discard(relocation) => nothing(destination::discard(relocation.place())),
         MoveWork::CleanUp(relocation) => {
             source::bound_locks()?;
             source::clean_up(relocation.place())?;
             nothing(destination::discard(relocation.place()))
         }
-        MoveWork::NameStream(_) => json(&replicas::own_stream()?),
+        MoveWork::NameStream(_) => to_json(&replicas::own_stream()?),
         MoveWork::OpenStream { name } => nothing(replicas::publish(&name)),
         MoveWork::KeepChanges { name } => nothing(replicas::keep_changes(&name)),
         MoveWork::Hold { relocation, timeout_ms } => {
-            json(&replicas::hold(&relocation, timeout_ms)?)
+            to_json(&replicas::hold(&relocation, timeout_ms)?)
         }
         MoveWork::Adopt { relocation, since } => nothing(replicas::adopt(&relocation, since)),
         MoveWork::AddToStream { relocation, name } => nothing(replicas::add(&relocation, &name)),
-        MoveWork::Decisions => json(&replicas::decisions()?),
+        MoveWork::Decisions => to_json(&replicas::decisions()?),
         MoveWork::Complete { relocation, decisions } => {
             nothing(replicas::complete(&relocation, &decisions))
         }
         MoveWork::WaitForHolders { holders } => nothing(replicas::wait_for_holders(&holders)),
         MoveWork::Note { relocation, phase } => nothing(destination::note(&relocation, &phase)),
     }
-}
-
-fn json(value: &impl Serialize) -> Result<String, Report> {
-    Ok(serde_json::to_string(value).unwrap_or_default())
 }
 
 fn nothing(done: Result<(), Report>) -> Result<String, Report> {

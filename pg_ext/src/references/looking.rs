@@ -17,6 +17,7 @@ use super::memory::{Memory, recall};
 use super::placing::partitions;
 use crate::catalog::{ActingAs, owner_of, plans, registry};
 use crate::in_doubt;
+use crate::json::to_json;
 use crate::membership::my_identity;
 use crate::node_session::{for_nodes_only, is_called_by_node};
 use crate::report::Report;
@@ -145,7 +146,7 @@ impl Asked {
         }
         let mut sent = Vec::with_capacity(others.len());
         for (node, places) in asked {
-            let text = serde_json::to_string(&question(node, &places)).unwrap_or_default();
+            let text = to_json(&question(node, &places))?;
             let call = Call::new("SELECT shardman.look_for_keys($1)").text(&text);
             sent.push((Everywhere::open(&[node])?.call(call, false)?, places));
         }

@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 
 use super::{applied, transaction};
 use crate::catalog::{Member, registry};
+use crate::json::to_json;
 use crate::lists::text;
 use crate::membership::{self, current_user};
 use crate::peers;
@@ -42,11 +43,8 @@ pub fn tell_all_beside(
         own_part().inspect_err(|_| is_own_error = true)
     })
     .map_err(|report| if is_own_error { report } else { advise(report) })?;
-    let step = DdlStep {
-        user: current_user(),
-        search_path: search_path(),
-        command: serde_json::to_string(command).unwrap_or_default(),
-    };
+    let step =
+        DdlStep { user: current_user(), search_path: search_path(), command: to_json(command)? };
     transaction::with(|change| {
         if !has_begun {
             change.note_begun();

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{ActingAs, no_such_table, owner_of, registry};
 use crate::copies::sleep;
 use crate::ddl::{rows_here, set_setting, tentatively};
+use crate::json::to_json;
 use crate::membership::my_identity;
 use crate::report::{OrRaise, Report};
 use crate::{in_doubt, replicas, replicated};
@@ -131,7 +132,7 @@ impl Nodes {
         if node == self.this_node {
             return answer(request);
         }
-        let request = serde_json::to_string(request).map_err(unreadable)?;
+        let request = to_json(request)?;
         let session = fdw::session::for_node(node)?;
         let rows = session.query("SELECT shardman.verify_on_node($1)", &[Some(&request)])?;
         let answer: String = field(rows.first().ok_or_else(|| unreadable("no row"))?, 0)?;
@@ -168,7 +169,7 @@ pub fn check_caller() -> Result<(), Report> {
 fn verify_on_node(request: &str) -> String {
     check_caller().or_raise();
     let request = serde_json::from_str(request).map_err(unreadable).or_raise();
-    serde_json::to_string(&answer(&request).or_raise()).map_err(unreadable).or_raise()
+    to_json(&answer(&request).or_raise()).or_raise()
 }
 
 fn answer(request: &Request) -> Result<Vec<Row>, Report> {

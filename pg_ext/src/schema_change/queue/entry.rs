@@ -10,6 +10,7 @@ use super::super::applied;
 use super::pass::{in_transaction, propose};
 use super::prepared;
 use crate::catalog::{ActingAs, Member};
+use crate::json::to_json;
 use crate::membership::Dialog;
 use crate::node_session::{APPLY, EFFECTIVE_USER};
 use crate::report::Report;
@@ -37,7 +38,7 @@ pub fn run(
         return Ok(());
     }
     let session = prepared::open(session, own)?;
-    let pin = apply(&NodeCommand::PinTime { now: entry.now });
+    let pin = apply(&NodeCommand::PinTime { now: entry.now })?;
     let claim = format!("SELECT shardman.claim_schema_change({token}, {position})");
     // Waits for the coordinator, if that is this node and it is at it.
     if session.rows(&format!("BEGIN; {pin}; {claim}"))? == [[Some("t".to_owned())]] {
@@ -50,7 +51,7 @@ pub fn run(
                 }
                 Ok(NodeCommand::Provide { objects, .. }) => {
                     let decided = NodeCommand::Provide { objects, is_decided: true };
-                    session.rows(&as_user(apply(&decided)))?;
+                    session.rows(&as_user(apply(&decided)?))?;
                 }
                 _ => drop(session.rows(&as_user(apply_text(&step.command)))?),
             }
@@ -80,8 +81,8 @@ fn run_or_leave_out(
     Ok(())
 }
 
-fn apply(command: &NodeCommand) -> String {
-    apply_text(&serde_json::to_string(command).unwrap_or_default())
+fn apply(command: &NodeCommand) -> Result<String, Report> {
+    Ok(apply_text(&to_json(command)?))
 }
 
 fn apply_text(command: &str) -> String {
