@@ -7,8 +7,8 @@ use cluster::sharding::quote_identifier;
 use pgrx::pg_sys::{DependencyType, ObjectAddress, Oid};
 use pgrx::prelude::*;
 
-use super::key::PG_CONSTRAINT;
-use crate::catalog::{ActingAs, plans, qualified_name};
+use super::key::{End, PG_CONSTRAINT, key_of};
+use crate::catalog::{ActingAs, plans, printed_name, qualified_name};
 use crate::ddl::OwnWork;
 use crate::lists::list_of;
 use crate::report::Report;
@@ -49,6 +49,7 @@ pub fn keep(constraint: Oid) -> Result<(), Report> {
     )?;
     for due in rows.into_iter().filter_map(read) {
         if let Some(former) = &due.former {
+            refuse_if_pending(constraint, &due)?;
             let _own_work = OwnWork::begin();
             let _acting = ActingAs::owner_of_the_catalogs();
             let (name, table) = (quote_identifier(former), qualified_name(due.rel));
@@ -57,6 +58,25 @@ pub fn keep(constraint: Oid) -> Result<(), Report> {
         create(constraint, &due);
     }
     Ok(())
+}
+
+/// PostgreSQL forgets the pending events of a trigger that is dropped, so their rows would never be checked.
+fn refuse_if_pending(constraint: Oid, due: &Due) -> Result<(), Report> {
+    // SAFETY: reads the transaction's queue of events.
+    if !unsafe { pg_sys::AfterTriggerPendingOnRel(due.rel) } {
+        return Ok(());
+    }
+    let key = key_of(constraint)?;
+    let table = key.rel(if due.is_referencing { End::Referencing } else { End::Referenced });
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+        format!(
+            "cannot change table {} because it has pending trigger events",
+            printed_name(table)
+        ),
+    )
+    .detail(format!("The statement changes when foreign key \"{}\" is checked.", key.name))
+    .hint("Run SET CONSTRAINTS ALL IMMEDIATE first."))
 }
 
 /// Whether a table is at either end of a foreign key that is kept so.

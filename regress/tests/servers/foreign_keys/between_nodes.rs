@@ -180,6 +180,42 @@ fn keys_between_nodes_hold_as_those_of_plain_tables() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_schema_change_does_not_discard_deferred_checks() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(&format!(
+        "CREATE TABLE city (id int PRIMARY KEY) {OPTIONS};
+         CREATE TABLE late (id int PRIMARY KEY, city int CONSTRAINT fk REFERENCES city DEFERRABLE INITIALLY DEFERRED) {OPTIONS};
+         CREATE FUNCTION same() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'"
+    ))?;
+    let alter = "ALTER TABLE late ALTER CONSTRAINT fk NOT DEFERRABLE";
+    let trigger = |table: &str| {
+        format!("CREATE TRIGGER same BEFORE UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION same()")
+    };
+    for node in 1..=2 {
+        let id = key_on_node(&cluster, "city", node)?;
+        session.run(&format!(
+            "INSERT INTO city VALUES ({id}); INSERT INTO late VALUES ({id}, {id})"
+        ))?;
+        for (orphan, table) in [
+            (format!("UPDATE late SET city = -1 WHERE id = {id}"), "late"),
+            (format!("DELETE FROM city WHERE id = {id}"), "city"),
+        ] {
+            for change in [alter, &trigger(table)] {
+                let sql = format!("BEGIN; {orphan}; {change}; COMMIT");
+                let error = session.failure(&sql)?;
+                assert!(["55006", "23503"].contains(&error.code().code()), "{sql}: {error:?}");
+                session.run("ROLLBACK")?;
+            }
+        }
+    }
+    session.run(&format!(
+        "BEGIN; UPDATE late SET city = (SELECT min(id) FROM city); SET CONSTRAINTS ALL IMMEDIATE; {alter}; {}; COMMIT",
+        trigger("late")
+    ))
+}
+
+#[test]
 fn no_row_is_orphaned_by_sessions_of_other_nodes() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     rows_count_that_are_prepared_only(&cluster)?;
