@@ -17,6 +17,7 @@ use super::statement_triggers::StatementTriggers;
 use crate::backend::{Attribute, attributes, cells, mentions_of};
 use crate::error::{Error, Refusal, SqlState};
 use crate::nested::{self, Evaluation};
+use crate::placement::Placement;
 use crate::scan::{Effects, Evaluated, ScanState};
 use crate::session::{self, Errand, Statement, StatementSnapshot};
 use crate::types::{ColumnReader, ColumnReaders, ParameterWriter, RowReader};
@@ -85,8 +86,8 @@ pub struct Running {
     stage: Stage,
     /// Of a statement that is run for each partition, the present one.
     partition: u32,
-    /// Held from the start by a statement whose triggers may write before a node is asked.
-    before_triggers: Option<Rc<StatementSnapshot>>,
+    /// Held from the start by a statement that may wait, or whose triggers may write, before a node is asked.
+    snapshot: Option<Rc<StatementSnapshot>>,
     /// Keeps the plan over local leaves where it is.
     in_use: Option<Rc<()>>,
 }
@@ -104,20 +105,40 @@ impl Running {
             let expressions = (*plan).custom_exprs;
             let mut state = Running {
                 memo: Memo::of(plan),
-                before_triggers: None,
+                snapshot: None,
                 parameters: Evaluated::unwritten(node.cast(), expressions, context),
                 types: cells::<pg_sys::Node>(expressions).map(|e| pg_sys::exprType(e)).collect(),
                 stage: Stage::New,
                 partition: 0,
                 in_use: None,
             };
-            let triggers = state.triggers();
-            if triggers.fire() || triggers.rows && state.partitions().is_some() {
-                let snapshot = StatementSnapshot::of((*node).scan.ss.ps.state);
+            if state.triggers().fire() || state.partitions().is_some() {
+                let estate = (*node).scan.ss.ps.state;
+                let snapshot = StatementSnapshot::of(estate);
                 snapshot.use_later();
-                state.before_triggers = Some(snapshot);
+                if (*estate).es_top_eflags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32 == 0 {
+                    state.take_snapshots_first(&snapshot)?;
+                }
+                state.snapshot = Some(snapshot);
             }
             (*node).running = PgMemoryContexts::For(context).leak_and_drop_on_delete(state);
+        }
+        Ok(())
+    }
+
+    /// A statement that is run for each partition may wait for a lock in one before it comes to the next.
+    ///
+    /// # Safety
+    /// The plan is running.
+    unsafe fn take_snapshots_first(&self, snapshot: &StatementSnapshot) -> Result<(), Error> {
+        for remainder in 0..self.partitions().unwrap_or(0) {
+            // SAFETY: a running plan has locked its parents.
+            let leaf = unsafe { leaf_of(self.memo.private.parents[0], remainder)? };
+            if !is_local(leaf)
+                && let Placement::Node(node) = Placement::of(leaf)?
+            {
+                snapshot.want_first(node);
+            }
         }
         Ok(())
     }
@@ -307,6 +328,9 @@ impl Running {
                 ScanState::of_statement(statement, leaves.to_vec(), rows, parameters, effects);
             scan.read_as(estate);
             scan.overlook_nested_writes(estate);
+            if self.partitions().is_some() {
+                scan.change_as_of_start();
+            }
             Stage::Remote { scan: Box::new(scan), leaves, sql, is_started: false }
         }
     }

@@ -103,6 +103,26 @@ fn a_writer_does_not_miss_a_row_that_is_moved_to_the_node_where_it_waits() -> an
 }
 
 #[test]
+fn a_merge_does_not_meet_rows_that_were_inserted_while_it_waited() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let first = cluster.session(1)?;
+    // The unique column has the MERGE run for one partition after the other.
+    first.run(
+        "CREATE TABLE t (id int PRIMARY KEY, n int, code text UNIQUE) WITH (distributed_by = 'id', num_parts = 6)",
+    )?;
+    let merge =
+        "MERGE INTO t USING generate_series(1, 60) AS s(i) ON id = i WHEN MATCHED THEN DELETE";
+    for node in 1..=3 {
+        first.run("TRUNCATE t; INSERT INTO t SELECT generate_series(1, 30)")?;
+        first.run("BEGIN; UPDATE t SET n = 1; INSERT INTO t SELECT generate_series(31, 60)")?;
+        while_it_waits(&cluster, (node, &[1, 2, 3]), merge, || first.run("COMMIT"))??;
+        let left = first.value("SELECT min(id) || ':' || count(*) FROM t")?;
+        assert_eq!(left, "31:30", "through node {node}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_writer_follows_a_changed_row_of_a_table_with_ranges() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let first = cluster.session(1)?;
