@@ -7,6 +7,7 @@
 
 mod names;
 
+use std::cell::Cell;
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
@@ -18,7 +19,8 @@ use crate::{coming_from, deadlock, standby};
 /// errors brings back the stack of error contexts as it was, and an error that
 /// reaches the main loop empties it; so this is called wherever a transaction or
 /// a part of one ends, which is outside of all that, and again when a
-/// transaction turns out to be distributed.
+/// transaction turns out to be distributed. An error in a transaction that has failed ends nothing,
+/// so this is also called when such a transaction is left, or its savepoint begins again.
 pub fn listen() {
     static mut CONTEXT: pg_sys::ErrorContextCallback = pg_sys::ErrorContextCallback {
         previous: null_mut(),
@@ -60,6 +62,34 @@ pub unsafe extern "C-unwind" fn at_transaction(
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
         listen();
     }
+    if event == XACT_EVENT_ABORT {
+        listen_after_rollback();
+    }
+}
+
+/// PostgreSQL has no event for the ROLLBACK of a failed transaction, but frees its memory then.
+fn listen_after_rollback() {
+    thread_local! {
+        static IS_REGISTERED: Cell<bool> = const { Cell::new(false) };
+    }
+    unsafe extern "C-unwind" fn at_rollback(_argument: *mut c_void) {
+        IS_REGISTERED.set(false);
+        listen();
+    }
+    static mut CALLBACK: pg_sys::MemoryContextCallback = pg_sys::MemoryContextCallback {
+        func: Some(at_rollback),
+        arg: null_mut(),
+        next: null_mut(),
+    };
+    if !IS_REGISTERED.replace(true) {
+        // SAFETY: a transaction that aborts has this context; the callback is on no list, and the call raises nothing.
+        unsafe {
+            pg_sys::MemoryContextRegisterResetCallback(
+                pg_sys::TopTransactionContext,
+                &raw mut CALLBACK,
+            );
+        }
+    }
 }
 
 pub unsafe extern "C-unwind" fn at_subtransaction(
@@ -68,7 +98,8 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     _parent: pg_sys::SubTransactionId,
     _argument: *mut c_void,
 ) {
-    if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
+    use pg_sys::SubXactEvent::{SUBXACT_EVENT_ABORT_SUB, SUBXACT_EVENT_START_SUB};
+    if matches!(event, SUBXACT_EVENT_ABORT_SUB | SUBXACT_EVENT_START_SUB) {
         listen();
     }
 }
