@@ -13,6 +13,7 @@ use super::entry::Entry;
 use super::key::Key;
 use super::writing::write_down_unless;
 use super::{claims, deferring, missing};
+use crate::triggers::depth;
 
 /// What a row's change means for a key.
 pub struct Change {
@@ -26,6 +27,8 @@ pub struct Change {
 
 struct Noted {
     change: Rc<Change>,
+    /// The trigger depth of the statement that made it, plus one.
+    depth: i32,
     noted_in: SubTransactionId,
     /// It is written down, which a savepoint may undo.
     written_in: Option<SubTransactionId>,
@@ -37,19 +40,26 @@ thread_local! {
     static PUT_OFF: RefCell<Vec<Noted>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Notes a change. Returns how many wait to be written down.
-pub fn note(change: Change) -> usize {
+/// Notes a change of the statement whose triggers run at this depth. Returns how many wait to be written down.
+pub fn note(change: Change, depth: i32) -> usize {
     // SAFETY: reads a variable of the backend.
     let noted_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
     NOTED.with_borrow_mut(|noted| {
-        noted.push(Noted { change: Rc::new(change), noted_in, written_in: None });
+        noted.push(Noted { change: Rc::new(change), depth, noted_in, written_in: None });
         noted.len()
     })
 }
 
 /// Whether there are any.
-pub fn are_noted() -> bool {
+pub fn are_any() -> bool {
     NOTED.with_borrow(|noted| !noted.is_empty()) || deferring::are_due()
+}
+
+/// Whether there are some of the statement that ends. A statement further out may have noted a part of its
+/// changes only, in which a row takes a value that another one has not given up yet.
+pub fn are_noted() -> bool {
+    let is_due = |last: &Noted| last.depth > depth();
+    NOTED.with_borrow(|noted| noted.last().is_some_and(is_due)) || deferring::are_due()
 }
 
 /// Whether all that wait are of rows that have come.
@@ -112,7 +122,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
         XACT_EVENT_PREPARE,
     };
-    let is_something_left = || are_noted() || PUT_OFF.with_borrow(|put_off| !put_off.is_empty());
+    let is_something_left = || are_any() || PUT_OFF.with_borrow(|put_off| !put_off.is_empty());
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && is_something_left() {
         // SAFETY: an error ends the transaction here.
         unsafe {

@@ -16,7 +16,7 @@ use super::entry::{Entry, Value, entry_of, row_of};
 use super::finding::for_plans_only;
 use super::key::{Key, keys_of};
 use super::writing::{self, Deed};
-use super::{claims, queries};
+use super::{changes, claims, queries};
 use crate::catalog::{ActingAs, owner_of, plans, qualified_name};
 use crate::ddl::with_settings;
 use crate::jobs::pause;
@@ -67,6 +67,10 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
         unsafe { ((*call).args.as_slice((*call).nargs as usize), (*(*call).flinfo).fn_mcxt) };
     let [proposed, rel, action, arbiters @ ..] = arguments else { return Err(for_plans_only()) };
     claims::begin(statement);
+    // A rival may be a row of a statement whose trigger runs this one.
+    if changes::are_any() {
+        writing::write_down()?;
+    }
     let oid = |argument: &pg_sys::NullableDatum| Oid::from(argument.value.value() as u32);
     let action = [Action::Nothing, Action::Update, Action::UpdateInPlace, Action::NothingInside]
         [action.value.value()];

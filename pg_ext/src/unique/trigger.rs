@@ -11,6 +11,7 @@ use super::{claims, writing};
 use crate::catalog::ActingAs;
 use crate::lists::text;
 use crate::report::Report;
+use crate::triggers::depth;
 
 /// So many changes are kept in memory, if they are all of rows that come.
 const MANY: usize = 10_000;
@@ -63,7 +64,7 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
             return Ok(());
         }
         let new = new.filter(|entry| !claims::take(&key, entry));
-        if (old.is_some() || new.is_some()) && note(Change { key, old, new }) >= MANY {
+        if (old.is_some() || new.is_some()) && note(Change { key, old, new }, depth()) >= MANY {
             writing::write_down_arrivals()?;
         }
         Ok(())

@@ -18,6 +18,7 @@ use super::{missing, queries};
 use crate::catalog::ActingAs;
 use crate::lists::text;
 use crate::report::Report;
+use crate::triggers::depth;
 
 pub use super::changes::are_noted;
 
@@ -68,7 +69,7 @@ pub fn is_writing() -> bool {
 /// not come. Raises nothing.
 pub fn end_statement(statement: pg_sys::MemoryContext) {
     for (key, entry) in claims::take_all_of(statement) {
-        changes::note(Change { key, old: Some(entry), new: None });
+        changes::note(Change { key, old: Some(entry), new: None }, depth() + 1);
     }
 }
 

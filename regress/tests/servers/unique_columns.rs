@@ -609,3 +609,50 @@ fn do_nothing_tells_a_deleted_row_from_one_that_a_policy_hides() -> anyhow::Resu
     assert_eq!(refused.code().code(), "23505");
     Ok(())
 }
+
+#[test]
+fn values_go_from_row_to_row_beside_a_trigger_that_runs_statements() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    // As on one server, each row takes the value that the row before it has given up.
+    session.run(
+        "CREATE TABLE seat (id int PRIMARY KEY, code int UNIQUE) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE audit (id int);
+         INSERT INTO seat SELECT g, 100 - g FROM generate_series(1, 40) AS g;
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO audit VALUES (NEW.id); RETURN NULL; END';
+         CREATE TRIGGER note AFTER UPDATE ON seat FOR EACH ROW EXECUTE FUNCTION note()",
+    )?;
+    session.run("UPDATE seat SET code = code + 1")?;
+    assert_eq!(session.integer("SELECT count(*) FROM seat WHERE id + code = 101")?, 40);
+    assert_eq!(session.integer("SELECT id FROM seat WHERE code = 99")?, 2);
+    assert_eq!(session.integer("SELECT count(*) FROM audit")?, 40);
+
+    // An upsert in a trigger meets the row that has fired it.
+    session.run(
+        "CREATE FUNCTION again() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO seat VALUES (NEW.id + 1, NEW.code) ON CONFLICT (code) DO NOTHING; RETURN NULL; END';
+         CREATE TRIGGER zz_again AFTER INSERT ON seat FOR EACH ROW EXECUTE FUNCTION again();
+         INSERT INTO seat VALUES (500, 500), (600, 600)",
+    )?;
+    assert_eq!(session.integer("SELECT count(*) FROM seat WHERE code >= 500")?, 2);
+    Ok(())
+}
+
+#[test]
+fn a_violation_has_the_users_names_after_an_error_in_a_failed_transaction() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2); INSERT INTO t VALUES (1)",
+    )?;
+    for (begin, end) in [("BEGIN", "ROLLBACK"), ("BEGIN; SAVEPOINT s", "ROLLBACK TO s")] {
+        session.run(begin)?;
+        session.failure("SELECT 1 / 0")?;
+        assert_eq!(session.failure("SELECT 1")?.code().code(), "25P02");
+        session.run(end)?;
+        let error = session.failure("INSERT INTO t VALUES (1)")?;
+        assert_eq!(error.constraint(), Some("t_pkey"), "after {end}");
+    }
+    Ok(())
+}
