@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cluster::metadata::{Decided, NodeRecord, Survivor, Unrestorable, restore};
-use cluster::{ClusterId, Identity, NodeId};
+use cluster::{ClusterId, Identity, LogIndex, NodeId};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use raft::{Request, Response};
@@ -12,15 +12,19 @@ use raft::{Request, Response};
 use super::credential::credential;
 use super::dialog::Dialog;
 use super::role::random_hex;
-use super::{Address, my_identity, system_identifier};
+use super::{Address, folder, my_identity, system_identifier};
 use crate::catalog::{ActingAs, qualified_name, registry};
 use crate::json::to_json;
+use crate::recovery::files::{read_if_present, write_whole};
 use crate::report::Report;
 use crate::sequence::bounds_of;
 use crate::{recovery, schema_change, worker};
 
 /// For logging in to a server and for each of its answers.
 const BOUND: Duration = Duration::from_secs(30);
+
+/// Names the new cluster and the other nodes, from before it is founded until they have joined.
+const UNFINISHED: &str = "unfinished_restore";
 
 /// One of the servers, and a session with it.
 struct Server {
@@ -30,9 +34,15 @@ struct Server {
 }
 
 /// Founds a new cluster with the servers at these addresses, or at those that this database
-/// lists. Nodes that are `lost` stay in it, to be removed or replaced.
+/// lists. Nodes that are `lost` stay in it, to be removed or replaced. If an earlier call has
+/// founded the cluster and failed afterwards, this one completes it.
 pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result<(), Report> {
-    check_without_leader()?;
+    if let Err(runs) = check_without_leader() {
+        let nodes = unfinished()?.ok_or(runs)?;
+        // The failure has rolled this back.
+        count_markers_as_applied()?;
+        return admit_all(&nodes);
+    }
     let (me, registry) = (my_identity()?, registry()?);
     let addresses = match connstrs {
         Some(given) => {
@@ -52,7 +62,7 @@ pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result
             left.map(|member| member.connstr.clone()).collect()
         }
     };
-    let mut servers = addresses.into_iter().map(meet).collect::<Result<Vec<_>, Report>>()?;
+    let servers = addresses.into_iter().map(meet).collect::<Result<Vec<_>, Report>>()?;
     let is_here = |server: &Server| server.knows.system_identifier == me.system_identifier;
     let Some(known_here) = servers.iter().find(|it| is_here(it)).map(|it| it.knows.clone()) else {
         return Err(Report::new(
@@ -65,35 +75,67 @@ pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result
     let cluster_id = ClusterId(random_hex(16)?);
     let decided = restore(cluster_id.clone(), &known, lost).map_err(refused)?;
     let schema = decided.metadata.ddl().tail().position;
-    let records: Vec<NodeRecord> = decided.metadata.nodes().cloned().collect();
-    let credential = credential()?;
-    let identity = |knows: &Survivor| Identity {
-        cluster_id: cluster_id.clone(),
-        node_id: knows.node,
-        system_identifier: knows.system_identifier,
-        credential: credential.clone(),
-    };
+    let others: Vec<_> = servers.iter().filter(|it| !is_here(it)).map(|it| it.knows.node).collect();
+    write_whole(UNFINISHED, &to_json(&(&cluster_id, &others))?).map_err(file_failed)?;
     // The others first lose what they were when there is a log to receive.
-    begin_anew(identity(&known_here), Some(Box::new(decided)))?;
-    for server in servers.iter_mut().filter(|server| !is_here(server)) {
-        let identity = to_json(&identity(&server.knows))?;
-        server.session.keep_secret()?;
-        server
-            .session
-            .rows(&format!("SELECT shardman.join_restored({})", quote_literal(identity)))?;
-        if let Some(node) = records.iter().find(|record| record.id == server.knows.node) {
-            worker::ask(&Request::AddMember { node: node.clone() })?;
-        }
-    }
+    begin_anew(identity_in(cluster_id.clone(), &known_here)?, Some(Box::new(decided)))?;
     log!("shardman: cluster {cluster_id} begins with schema change {schema}");
-    Ok(())
+    admit_all(&others)
+}
+
+fn identity_in(cluster_id: ClusterId, server: &Survivor) -> Result<Identity, Report> {
+    let (node_id, system_identifier) = (server.node, server.system_identifier);
+    Ok(Identity { cluster_id, node_id, system_identifier, credential: credential()? })
+}
+
+/// The nodes that this server has founded its cluster for, unless all of them have joined it.
+fn unfinished() -> Result<Option<Vec<NodeId>>, Report> {
+    let Some(text) = read_if_present(folder().join(UNFINISHED)).map_err(file_failed)? else {
+        return Ok(None);
+    };
+    let (cluster_id, nodes): (ClusterId, _) = serde_json::from_str(&text).map_err(unreadable)?;
+    Ok((cluster_id == my_identity()?.cluster_id).then_some(nodes))
+}
+
+/// Makes those of the nodes that have not been removed since members of this server's cluster.
+fn admit_all(nodes: &[NodeId]) -> Result<(), Report> {
+    let (_, metadata) = worker::ask_log(LogIndex::default(), Duration::ZERO)?;
+    for node in nodes.iter().filter_map(|id| metadata.node(*id)) {
+        admit(node).map_err(|error| {
+            error.replace_hint(&format!(
+                "The new cluster is founded, and node {} has not joined it. Call shardman.restore_cluster() on this server again.",
+                node.id
+            ))
+        })?;
+    }
+    std::fs::remove_file(folder().join(UNFINISHED)).map_err(file_failed)
+}
+
+fn admit(node: &NodeRecord) -> Result<(), Report> {
+    let has_joined = matches!(
+        worker::ask(&Request::LeaderStatus)?,
+        Response::Status(log) if log.voters.contains(&node.id) || log.learners.contains(&node.id)
+    );
+    if !has_joined {
+        let Server { mut session, knows, .. } = meet(node.connstr.clone())?;
+        if (knows.node, knows.system_identifier) != (node.id, node.system_identifier) {
+            return Err(refused(Unrestorable::OtherCluster { node: node.id }));
+        }
+        let identity = to_json(&identity_in(my_identity()?.cluster_id.clone(), &knows)?)?;
+        session.keep_secret()?;
+        session.rows(&format!("SELECT shardman.join_restored({})", quote_literal(identity)))?;
+    }
+    worker::ask(&Request::AddMember { node: node.clone() }).map(drop)
+}
+
+fn file_failed(error: std::io::Error) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not record the progress of the restore")
+        .detail(format!("File \"shardman/{UNFINISHED}\": {error}."))
 }
 
 /// Makes this server what it is in the new cluster.
 fn begin_anew(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    schema_change::note_position(schema_change::done_here()?)?;
-    Spi::run("DELETE FROM shardman.ddl_done")?;
+    count_markers_as_applied()?;
     schema_change::end_to_serve();
     recovery::forget_earlier().map_err(|error| {
         Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not write this server's lives")
@@ -102,6 +144,15 @@ fn begin_anew(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), R
     worker::ask(&Request::Restore { identity, decided })?;
     schema_change::note_new_identity();
     Ok(())
+}
+
+/// The new log may lack the entries of schema changes that are done here.
+fn count_markers_as_applied() -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    // The queue must not advance between the reads of the markers and of the position.
+    Spi::run("LOCK shardman.ddl_done IN EXCLUSIVE MODE")?;
+    schema_change::note_position(schema_change::done_here()?)?;
+    Ok(Spi::run("DELETE FROM shardman.ddl_done")?)
 }
 
 fn meet(connstr: String) -> Result<Server, Report> {

@@ -13,7 +13,7 @@ mod background;
 mod decision;
 mod elsewhere;
 mod failover;
-mod files;
+pub mod files;
 mod life;
 mod local;
 mod nodes;

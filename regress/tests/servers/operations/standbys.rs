@@ -154,7 +154,22 @@ fn copies_of_all_nodes_begin_a_cluster_of_their_own() -> anyhow::Result<()> {
     ensure!(alone.message().contains("a cluster that runs"), "{alone:?}");
     let addresses: Vec<_> =
         copies.iter().map(|copy| format!("\"{}\"", copy.superuser_connstr())).collect();
-    admin.run(&format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(",")))?;
+    let restore = format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(","));
+    // The last server fails to join, when the others have; the same call completes the cluster.
+    let last = copies[2].superuser()?;
+    last.run("BEGIN; LOCK shardman.ddl_done IN SHARE MODE")?;
+    let failed = std::thread::scope(|scope| {
+        let call = scope.spawn(|| copies[0].superuser()?.failure(&restore));
+        let cancel = "SELECT count(pg_cancel_backend(pid)) FROM pg_locks
+                      WHERE NOT granted AND relation = 'shardman.ddl_done'::regclass";
+        let watcher = copies[2].superuser()?;
+        eventually("it waits", BOUND, || Ok((watcher.integer(cancel)? > 0).then_some(())))?;
+        call.join().expect("the call does not panic")
+    })?;
+    ensure!(failed.hint().is_some_and(|it| it.contains("node 3 has not joined")), "{failed:?}");
+    last.run("ROLLBACK")?;
+    admin.run(&restore)?;
+    ensure!(admin.failure(&restore)?.message().contains("a cluster that runs"));
     let mut rows = 18_000;
     for copy in &copies {
         let session = copy.session()?;
