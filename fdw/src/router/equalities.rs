@@ -12,6 +12,7 @@ use pgrx::pg_sys::{Node, NodeTag};
 
 use super::column_ref::ColumnRef;
 use super::levels::{Levels, Role};
+use super::security::may_change;
 use crate::backend::cells;
 use crate::compat::{self, Clause, Clauses};
 use crate::error::Refusal;
@@ -330,7 +331,8 @@ impl Equalities<'_> {
     }
 
     /// The column that an expression of the query `level` is, under relabelling and
-    /// the names that joins give.
+    /// the names that joins give. A column that has been written anew is none: the conditions
+    /// of its query were about its old value.
     ///
     /// # Safety
     /// `node` is an expression of that query.
@@ -339,8 +341,12 @@ impl Equalities<'_> {
         // and alias lists are the analysis's own.
         unsafe {
             let named = ColumnRef::of(under_relabelling(node)).filter(|it| it.is_ordinary())?;
-            let level = self.levels.around(level, named.levels_up())?;
+            let reader = level;
+            let level = self.levels.around(reader, named.levels_up())?;
             let column = named.at(named.levels_up())?;
+            if self.is_new_value(reader, (level, column.entry, column.number)) {
+                return None;
+            }
             let query = self.levels.level(level).query;
             let entry: *const pg_sys::RangeTblEntry =
                 pg_sys::list_nth((*query).rtable, column.entry as i32 - 1).cast();
@@ -354,6 +360,25 @@ impl Equalities<'_> {
                 }
                 _ => None,
             }
+        }
+    }
+
+    /// Whether the query `reader` may see another value in a column than the conditions of the
+    /// column's own query did.
+    unsafe fn is_new_value(&self, reader: usize, (level, entry, number): Column) -> bool {
+        let query = self.levels.level(level).query;
+        // SAFETY: the statement lives, and its target is locked.
+        unsafe {
+            entry == (*query).resultRelation as u32
+                && self.levels.sees_new_rows(reader, level)
+                && match (*query).commandType {
+                    pg_sys::CmdType::CMD_UPDATE => {
+                        may_change(query, (*query).targetList, &|it| it == number)
+                    }
+                    pg_sys::CmdType::CMD_MERGE => true,
+                    // A deleted row stays as it was, and no condition is about an inserted one.
+                    _ => false,
+                }
         }
     }
 }

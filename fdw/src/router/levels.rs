@@ -71,6 +71,23 @@ impl Levels {
         (0..up).try_fold(at, |at, _| self.0[at].outer)
     }
 
+    /// Whether the level `at` sees the target of the level `writer` as it has been written: it is part
+    /// of that one's RETURNING, or of a check of its new rows.
+    ///
+    /// # Safety
+    /// The statement still lives.
+    pub unsafe fn sees_new_rows(&self, at: usize, writer: usize) -> bool {
+        let mut collecting = Collecting { levels: Vec::new(), outer: 0 };
+        // SAFETY: per the contract; the walker gets `collecting` back as its context.
+        unsafe {
+            let query = self.0[writer].query;
+            for list in [(*query).returningList, (*query).withCheckOptions] {
+                visit(list.cast(), (&raw mut collecting).cast());
+            }
+        }
+        collecting.levels.iter().any(|level| level.query == self.0[at].query)
+    }
+
     /// The query that a range table entry of the level `at` reads from: a subquery
     /// in FROM, a view or a CTE.
     ///

@@ -430,14 +430,27 @@ unsafe fn reads_assigned(
         let reads = |attribute: i16| read.contains(&attribute);
         let reads_below_columns = read.iter().any(|attribute| *attribute <= 0);
         let has_subquery = pg_sys::checkExprHasSubLink(condition);
-        let assigned = cells::<pg_sys::TargetEntry>(assigned)
-            .any(|entry| !(*entry).resjunk && reads((*entry).resno));
-        let entry: *const pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, target - 1).cast();
-        has_subquery
-            || reads_below_columns
-            || assigned
-            || has_generated_or_triggers((*entry).relid, &reads, CmdType::CMD_UPDATE)
+        has_subquery || reads_below_columns || may_change(query, assigned, &reads)
+    }
+}
+
+/// Whether a row of the target that is updated with the assignments `assigned` may get another value in
+/// a column that counts.
+///
+/// # Safety
+/// `query` is a valid statement that writes, and its target is locked.
+pub unsafe fn may_change(
+    query: *const pg_sys::Query,
+    assigned: *mut pg_sys::List,
+    counts: &dyn Fn(i16) -> bool,
+) -> bool {
+    // SAFETY: per the contract; the target is an entry of the range table.
+    unsafe {
+        let target: *const pg_sys::RangeTblEntry =
+            pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
+        cells::<pg_sys::TargetEntry>(assigned)
+            .any(|entry| !(*entry).resjunk && counts((*entry).resno))
+            || has_generated_or_triggers((*target).relid, counts, CmdType::CMD_UPDATE)
     }
 }
 

@@ -3,6 +3,8 @@
 
 use regress::TestCluster;
 
+use crate::twins::Twins;
+
 /// The same rows in sharded tables and in tables of node 1.
 const TABLES: &str = "
 CREATE SCHEMA sharded; CREATE SCHEMA single;
@@ -157,5 +159,59 @@ fn what_is_planned_once_follows_the_tables() -> anyhow::Result<()> {
             assert_eq!(found, session.rows(&wanted)?, "{change}, {limit}");
         }
     }
+    Ok(())
+}
+
+#[test]
+fn what_reads_a_new_row_is_not_told_the_values_of_the_old_one() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    let spread = "distributed_by = 'id', num_parts = 3";
+    twins.create(
+        "CREATE TABLE o (id int PRIMARY KEY, st int, v int, next int GENERATED ALWAYS AS (v + 1) STORED)",
+        spread,
+    )?;
+    twins.create("CREATE TABLE stepped (id int PRIMARY KEY, st int, v int)", spread)?;
+    twins.create(
+        "CREATE TABLE beside (id int PRIMARY KEY)",
+        "distributed_by = 'id', colocate_with = 'o'",
+    )?;
+    twins.create(
+        "CREATE TABLE apart (id int PRIMARY KEY)",
+        "distributed_by = 'id', num_parts = 4",
+    )?;
+    twins.nodes[0].run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE FUNCTION step() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.st := NEW.st + 1; RETURN NEW; END';
+         RESET shardman.broadcast_ddl",
+    )?;
+    let prepare = [
+        "INSERT INTO o SELECT i, i, i - 1 FROM generate_series(1, 12) i",
+        "INSERT INTO stepped SELECT i, i FROM generate_series(1, 12) i",
+        "INSERT INTO beside SELECT generate_series(1, 40)",
+        "INSERT INTO apart SELECT generate_series(1, 40)",
+        "CREATE TRIGGER step BEFORE UPDATE ON stepped FOR EACH ROW EXECUTE FUNCTION public.step()",
+    ];
+    twins.compare(&prepare, "SELECT")?;
+    let changes =
+        [("o", "st = st + 1", "st"), ("o", "v = v + 1", "next"), ("stepped", "v = 0", "st")];
+    for (table, assignment, column) in changes {
+        let statements: Vec<String> = (1..=12)
+            .map(|id| {
+                let other = if id <= 6 { "beside" } else { "apart" };
+                let value = if id % 2 == 0 { "id".to_owned() } else { id.to_string() };
+                format!(
+                    "UPDATE {table} t SET {assignment} WHERE id = {id} AND {column} = {value}
+                     RETURNING (SELECT id FROM {other} WHERE {other}.id = t.{column})"
+                )
+            })
+            .collect();
+        let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
+        twins.compare(&statements, &format!("SELECT * FROM {table} ORDER BY id"))?;
+    }
+    let unchanged = twins.nodes[0].rows(
+        "EXPLAIN UPDATE o SET st = 0 WHERE id = 1 RETURNING (SELECT id FROM beside WHERE beside.id = o.id)",
+    )?;
+    assert!(!format!("{unchanged:?}").contains("Append"), "{unchanged:?}");
     Ok(())
 }
