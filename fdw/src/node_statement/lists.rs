@@ -74,13 +74,16 @@ unsafe fn as_rows(any: *mut ScalarArrayOpExpr) -> Option<*mut Node> {
         let element = pg_sys::get_element_type(kind);
         let (mut left, mut right) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
         pg_sys::op_input_types((*any).opno, &raw mut left, &raw mut right);
+        // The rows have the collation of their type. Only deterministic ones agree on what is equal.
+        let is_collation_idle = (*any).inputcollid == pg_sys::InvalidOid
+            || (*any).inputcollid == collation && pg_sys::get_collation_isdeterministic(collation);
         let is_same = (*any).useOr
             && (*column).type_ == NodeTag::T_Var
             && ((*any).location == OF_MANY || is_long(list))
             && is_builtin(element)
             && element == right
             && pg_sys::op_hashjoinable((*any).opno, left)
-            && ((*any).inputcollid == pg_sys::InvalidOid || (*any).inputcollid == collation);
+            && is_collation_idle;
         if !is_same {
             return None;
         }

@@ -11,12 +11,13 @@ use super::decision::refuse;
 use super::gather::FROM_PARAMETERS;
 use super::levels::Level;
 use super::merge::{actions, conjuncts};
+use super::rows::values_of;
 use super::security::behind_guard;
 use crate::backend::cells;
 use crate::compat;
 use crate::error::{Error, Refusal};
 use crate::placement::Placement;
-use crate::shippable::{is_shippable_query, mixes_forms};
+use crate::shippable::{is_shippable_query, loses_collation, mixes_forms};
 use crate::types::is_builtin;
 
 /// All nodes are alike for what may be sent.
@@ -32,6 +33,9 @@ pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
         let q = &*level.query;
         if q.querySource == FROM_PARAMETERS {
             return Ok(());
+        }
+        if columns_made(level).into_iter().any(|column| loses_collation(column)) {
+            return refuse("a column takes its collation from a parameter");
         }
         let entries = cells::<pg_sys::RangeTblEntry>(q.rtable).count() as i32;
         let relids = pg_sys::bms_add_range(std::ptr::null_mut(), 1, entries);
@@ -133,6 +137,31 @@ pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
             return refuse("it prints values, and returns others in their text form");
         }
         Ok(())
+    }
+}
+
+/// The expressions of a query whose collation counts elsewhere: they are read as columns, or rows are
+/// sorted or grouped by them.
+///
+/// SAFETY: the level's query is valid.
+unsafe fn columns_made(level: &Level) -> Vec<*mut Node> {
+    // SAFETY: lists hold what analysis has put there.
+    unsafe {
+        let mut columns: Vec<*mut Node> = cells::<pg_sys::TargetEntry>((*level.query).targetList)
+            .filter(|entry| level.outer.is_some() || (**entry).ressortgroupref != 0)
+            .map(|entry| (*entry).expr.cast())
+            .collect();
+        // What is inserted as it is gets the collation of its column.
+        let inserted = values_of(level.query).map(|(_, entry)| entry);
+        for entry in cells::<pg_sys::RangeTblEntry>((*level.query).rtable) {
+            let functions = cells::<pg_sys::RangeTblFunction>((*entry).functions);
+            columns.extend(functions.map(|function| (*function).funcexpr));
+            if inserted != Some(entry) {
+                let rows = cells::<pg_sys::List>((*entry).values_lists);
+                columns.extend(rows.flat_map(|row| cells::<Node>(row)));
+            }
+        }
+        columns
     }
 }
 

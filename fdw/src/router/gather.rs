@@ -177,6 +177,10 @@ impl Column {
             if pg_sys::get_typtype(kind) as u8 == pg_sys::TYPTYPE_PSEUDO {
                 return None;
             }
+            // COLLATE cannot say that two collations are in conflict.
+            if collation == pg_sys::InvalidOid && pg_sys::type_is_collatable(kind) {
+                return None;
+            }
             let own = pg_sys::get_array_type(kind);
             if is_builtin(kind) && own != pg_sys::InvalidOid {
                 return Some(Column {
@@ -354,7 +358,10 @@ unsafe fn from_parameters(names: *mut List, columns: &[Column], first: i32) -> *
             inner = pg_sys::lappend(inner, label.cast());
 
             let value = pg_sys::makeVar(1, arrays, column.sent, -1, collation, 0).cast();
-            let mut value = Column::converted(value, column.kind, column.collation);
+            // A cast is printed without its collation, so it has the one that the parser would give it.
+            let derived =
+                if column.collation == pg_sys::InvalidOid { column.collation } else { collation };
+            let mut value = Column::converted(value, column.kind, derived);
             if pg_sys::exprCollation(value) != column.collation {
                 let collate: *mut pg_sys::CollateExpr = node(NodeTag::T_CollateExpr);
                 (*collate).arg = value.cast();

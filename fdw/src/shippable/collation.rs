@@ -3,7 +3,12 @@
 //! may matter: the foreign columns' own and, between nodes of one cluster
 //! (which have the same locale), the default.
 
+use std::ffi::c_void;
+
 use pgrx::pg_sys;
+use pgrx::pg_sys::{Node, NodeTag};
+
+use crate::types::base_type;
 
 /// The collation of a subexpression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,5 +68,42 @@ impl Collation {
         input == pg_sys::InvalidOid
             || self == Collation::Safe(input)
             || (same_locale && self == Collation::None && input == pg_sys::DEFAULT_COLLATION_OID)
+    }
+}
+
+/// Whether a parameter has another collation over there, where it gets that of its base type.
+pub(super) fn is_lost(parameter: &pg_sys::Param) -> bool {
+    #[allow(unsafe_code)]
+    // SAFETY: a guarded look-up.
+    let there = unsafe { pg_sys::get_typcollation(base_type(parameter.paramtype, -1).0) };
+    parameter.paramcollid != there
+}
+
+/// Whether the collation of an expression may come from such a parameter.
+///
+/// # Safety
+/// `expression` is null or a valid expression of an analysed query.
+#[allow(unsafe_code)]
+pub unsafe fn loses_collation(expression: *mut Node) -> bool {
+    // SAFETY: per the contract; the walker needs no context.
+    unsafe {
+        pg_sys::exprCollation(expression) != pg_sys::InvalidOid
+            && visit(expression, std::ptr::null_mut())
+    }
+}
+
+#[allow(unsafe_code)]
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool {
+    // SAFETY: null or a valid node; the cast follows the tag.
+    unsafe {
+        match node.as_ref().map(|node| node.type_) {
+            None | Some(NodeTag::T_Query | NodeTag::T_CollateExpr) => false,
+            Some(NodeTag::T_Param) => {
+                let parameter = &*node.cast::<pg_sys::Param>();
+                parameter.paramkind == pg_sys::ParamKind::PARAM_EXTERN && is_lost(parameter)
+            }
+            Some(_) => pg_sys::expression_tree_walker(node, Some(visit), context),
+        }
     }
 }

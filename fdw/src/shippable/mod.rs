@@ -11,6 +11,7 @@ mod values;
 mod walker;
 
 pub use aggregate::{StateForm, is_extreme, state_form, transition};
+pub use collation::loses_collation;
 pub use stable::mixes_forms;
 
 pub use effects::{is_users_volatile, may_run_sub_select};

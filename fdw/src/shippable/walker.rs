@@ -7,7 +7,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
-use super::collation::Collation;
+use super::collation::{Collation, is_lost};
 use super::extensions::{comes_with_columns, is_known_there};
 use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
@@ -431,7 +431,7 @@ impl Walker {
         if !matches!(p.paramkind, pg_sys::ParamKind::PARAM_EXTERN | pg_sys::ParamKind::PARAM_EXEC) {
             return no("it contains a parameter that another part of the plan computes");
         }
-        Ok(Collation::of_outside(p.paramcollid))
+        Ok(if is_lost(p) { Collation::Unsafe } else { Collation::of_outside(p.paramcollid) })
     }
 
     unsafe fn case(&self, case: *const pg_sys::CaseExpr, outer: Option<Collation>) -> Verdict {

@@ -1,7 +1,7 @@
 //! Rows that are read first and sent to all nodes: joins and sub-selects over tables that are not kept
 //! together give the rows of tables of one server.
 
-use regress::TestCluster;
+use regress::{TestCluster, caseless_collation};
 
 use crate::twins::Twins;
 
@@ -213,5 +213,58 @@ fn what_reads_a_new_row_is_not_told_the_values_of_the_old_one() -> anyhow::Resul
         "EXPLAIN UPDATE o SET st = 0 WHERE id = 1 RETURNING (SELECT id FROM beside WHERE beside.id = o.id)",
     )?;
     assert!(!format!("{unchanged:?}").contains("Append"), "{unchanged:?}");
+    Ok(())
+}
+
+#[test]
+fn values_that_travel_keep_their_collation() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.nodes[0].run(&format!("CREATE COLLATION ci ({})", caseless_collation()?))?;
+    twins.create(
+        "CREATE TABLE small (id int PRIMARY KEY, t text, list text[])",
+        "distributed_by = 'id', num_parts = 3",
+    )?;
+    twins.create(
+        "CREATE TABLE capital (id int PRIMARY KEY, t text COLLATE public.ci, list text[] COLLATE public.ci)",
+        "distributed_by = 'id', num_parts = 4",
+    )?;
+    let prepare = [
+        "INSERT INTO small SELECT i, 'a', '{a}' FROM generate_series(1, 900) i",
+        "INSERT INTO capital SELECT i, 'A', '{A}' FROM generate_series(1, 600) i",
+        "ANALYZE small, capital",
+    ];
+    twins.compare(&prepare, "SELECT")?;
+    for statement in [
+        "SELECT count(*) FROM small WHERE t IN (SELECT t FROM capital)",
+        "SELECT count(*) FROM small WHERE t IN (SELECT t FROM capital WHERE id < 3)",
+        "SELECT count(*) FROM small WHERE t NOT IN (SELECT t FROM capital)",
+        "SELECT count(*) FROM small WHERE t <> ALL (SELECT t FROM capital)",
+        "SELECT count(*) FROM small WHERE t = (SELECT min(t) FROM capital)",
+        "SELECT count(*) FROM small WHERE t = ANY (ARRAY(SELECT t FROM capital))",
+        "SELECT count(*) FROM capital WHERE t IN (SELECT t FROM small)",
+        "SELECT count(*) FROM small s JOIN capital c ON c.list = s.list AND c.id = 1",
+        "SELECT count(*) FROM small s JOIN capital c ON s.t = ANY (c.list) AND c.id = 1",
+        "SELECT sum((SELECT count(*) FROM small s WHERE s.t = c.t AND s.id < 9)) FROM capital c WHERE id < 4",
+        "UPDATE small s SET t = s.t FROM capital c WHERE c.list = s.list AND c.id = 1",
+        "MERGE INTO small s USING (VALUES (1, 'A' COLLATE public.ci), (2, 'A'), (3, 'A')) v (id, t)
+         ON s.id = v.id WHEN MATCHED AND s.t = v.t THEN UPDATE SET t = s.t",
+    ] {
+        twins.compare(&[statement; 3], "SELECT")?;
+    }
+    for query in [
+        "SELECT count(*) FROM small, (SELECT x OFFSET 0) s (y) WHERE t = y",
+        "SELECT count(*) FROM small, (VALUES (x), ('b')) s (y) WHERE t = y AND id = 1",
+        "SELECT count(*) FROM small WHERE t IN (SELECT x)",
+        "SELECT count(*) FROM small WHERE t = (SELECT x) AND id = 1",
+        "SELECT count(*) FROM (SELECT DISTINCT CASE WHEN i = 1 THEN t ELSE x END
+                               FROM small, generate_series(1, 2) i WHERE id = 1) s",
+    ] {
+        let block = format!(
+            "DO $$ DECLARE x text COLLATE public.ci := 'A'; n int := ({query});
+             BEGIN UPDATE capital SET list = ARRAY[n] WHERE id = 2; END $$"
+        );
+        twins.compare(&[block.as_str(); 3], "SELECT list FROM capital WHERE id = 2")?;
+    }
     Ok(())
 }
