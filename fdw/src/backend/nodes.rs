@@ -6,6 +6,8 @@ use std::ffi::c_void;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
+use super::lists::cells;
+
 /// `$number`, of a type.
 pub fn parameter(
     number: i32,
@@ -77,6 +79,29 @@ pub unsafe fn type_of(expression: *mut pg_sys::Node) -> (pg_sys::Oid, i32, pg_sy
             pg_sys::exprTypmod(expression),
             pg_sys::exprCollation(expression),
         )
+    }
+}
+
+/// The operand of a cast or a test for null, to which it makes no difference whether that is of a domain.
+///
+/// # Safety
+/// `node` is a valid expression.
+pub unsafe fn read_as_base_type(node: *mut Node) -> Option<*mut Node> {
+    use pg_sys::CoercionForm::{COERCE_EXPLICIT_CAST, COERCE_IMPLICIT_CAST};
+    // SAFETY: per the contract; casts follow the tags.
+    unsafe {
+        match (*node).type_ {
+            NodeTag::T_RelabelType => Some((*node.cast::<pg_sys::RelabelType>()).arg.cast()),
+            NodeTag::T_CoerceViaIO => Some((*node.cast::<pg_sys::CoerceViaIO>()).arg.cast()),
+            NodeTag::T_NullTest => Some((*node.cast::<pg_sys::NullTest>()).arg.cast()),
+            NodeTag::T_FuncExpr => {
+                let call = &*node.cast::<pg_sys::FuncExpr>();
+                let is_cast =
+                    matches!(call.funcformat, COERCE_EXPLICIT_CAST | COERCE_IMPLICIT_CAST);
+                cells(call.args).next().filter(|_| is_cast)
+            }
+            _ => None,
+        }
     }
 }
 

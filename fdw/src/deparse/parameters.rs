@@ -9,9 +9,9 @@ use std::ffi::c_void;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
-use crate::backend::{parameter, type_of};
+use crate::backend::{cells, parameter, read_as_base_type, type_of};
 use crate::compat;
-use crate::types::{Format, is_builtin, wire_format};
+use crate::types::{Format, base_type, is_builtin, wire_format};
 
 /// The plan's expressions behind `$1`, `$2`, …
 pub struct Parameters {
@@ -102,7 +102,7 @@ impl Parameters {
     unsafe fn operands(&mut self, arguments: *mut pg_sys::List) -> *mut pg_sys::List {
         // SAFETY: a list of valid expressions; guarded.
         unsafe {
-            crate::backend::cells::<Node>(arguments).fold(std::ptr::null_mut(), |list, argument| {
+            cells::<Node>(arguments).fold(std::ptr::null_mut(), |list, argument| {
                 pg_sys::lappend(list, self.number_operand(argument).cast())
             })
         }
@@ -122,7 +122,7 @@ impl Parameters {
     unsafe fn position(&mut self, parameter: *mut Node) -> i32 {
         // SAFETY: guarded calls on valid nodes.
         unsafe {
-            for (i, known) in crate::backend::cells::<Node>(self.found).enumerate() {
+            for (i, known) in cells::<Node>(self.found).enumerate() {
                 if pg_sys::equal(known.cast(), parameter.cast()) {
                     return i as i32 + 1;
                 }
@@ -155,6 +155,31 @@ pub unsafe fn typed(parameter: *mut Node) -> *mut Node {
         (*cast).relabelformat = pg_sys::CoercionForm::COERCE_EXPLICIT_CAST;
         (*cast).location = -1;
         cast.cast()
+    }
+}
+
+/// Has a cast or a test for null take its value as one of the base type. A cast to the domain would check
+/// the value again, and an outer join or an empty sub-select makes nulls of a domain that allows none.
+///
+/// # Safety
+/// `node` is a valid expression and the caller's own copy, whose parameters are [`typed`].
+pub unsafe fn without_domain_check(node: *mut Node) -> *mut Node {
+    // SAFETY: per the contract; casts follow the tags.
+    unsafe {
+        let Some(value) = read_as_base_type(node) else { return node };
+        let kind = match (*value).type_ {
+            NodeTag::T_Const => &mut (*value.cast::<pg_sys::Const>()).consttype,
+            NodeTag::T_RelabelType => {
+                let cast = &mut *value.cast::<pg_sys::RelabelType>();
+                if (*cast.arg).type_ != NodeTag::T_Param {
+                    return node;
+                }
+                &mut cast.resulttype
+            }
+            _ => return node,
+        };
+        *kind = base_type(*kind, -1).0;
+        node
     }
 }
 
@@ -195,6 +220,6 @@ unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mu
                 return parameters.value(node);
             }
         }
-        compat::mutate_expression(node, mutate, context)
+        without_domain_check(compat::mutate_expression(node, mutate, context))
     }
 }

@@ -10,7 +10,7 @@ use pgrx::pg_sys::{Node, NodeTag};
 
 use crate::backend::{calls_any, cells, depends_on_rows, parameter, type_of};
 use crate::compat;
-use crate::deparse::typed;
+use crate::deparse::{typed, without_domain_check};
 use crate::types::is_builtin;
 
 /// The expressions behind `$1`, `$2`, …
@@ -159,7 +159,7 @@ unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mu
             }
             _ => {}
         }
-        compat::mutate_expression(node, mutate, context)
+        without_domain_check(compat::mutate_expression(node, mutate, context))
     }
 }
 

@@ -11,11 +11,11 @@ use super::collation::{Collation, is_lost};
 use super::extensions::{comes_with_columns, is_known_there};
 use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
-use crate::backend::{cells, oids};
+use crate::backend::{cells, oids, read_as_base_type};
 use crate::cluster_map;
 use crate::compat::{self, TEXT_SEARCH_CONFIGURATIONS};
 use crate::placement::Placement;
-use crate::types::is_builtin;
+use crate::types::{base_type, is_builtin};
 
 /// Why an expression stays here.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,6 +127,8 @@ struct Walker {
     takes_queries: bool,
     /// All of the expression.
     whole: Cell<*mut Node>,
+    /// What the node that was entered last reads as a value of its base type.
+    base_operand: Cell<Option<*mut Node>>,
 }
 
 impl Walker {
@@ -139,6 +141,7 @@ impl Walker {
             takes_outer_columns: false,
             takes_queries: false,
             whole: Cell::new(null_mut()),
+            base_operand: Cell::new(None),
         }
     }
 
@@ -172,10 +175,11 @@ impl Walker {
         // SAFETY: per the contract; each cast is the struct that the tag names.
         unsafe {
             pg_sys::check_stack_depth();
+            let is_base_value = self.base_operand.replace(read_as_base_type(node)) == Some(node);
             let collation = match (*node).type_ {
                 NodeTag::T_Var => self.variable(node.cast())?,
                 NodeTag::T_Const => self.constant(&*node.cast())?,
-                NodeTag::T_Param => self.parameter(node.cast())?,
+                NodeTag::T_Param => self.parameter(node.cast(), is_base_value)?,
                 NodeTag::T_FuncExpr => {
                     let f = node.cast::<pg_sys::FuncExpr>();
                     self.function((*f).funcid)?;
@@ -417,7 +421,7 @@ impl Walker {
         }
     }
 
-    unsafe fn parameter(&self, parameter: *const pg_sys::Param) -> Verdict {
+    unsafe fn parameter(&self, parameter: *const pg_sys::Param, is_base_value: bool) -> Verdict {
         // SAFETY: a valid Param.
         let p = unsafe { &*parameter };
         // The columns of a sub-select, compared or assigned.
@@ -430,6 +434,11 @@ impl Walker {
         }
         if !matches!(p.paramkind, pg_sys::ParamKind::PARAM_EXTERN | pg_sys::ParamKind::PARAM_EXEC) {
             return no("it contains a parameter that another part of the plan computes");
+        }
+        // An outer join or an empty sub-select makes a null that the domain may not allow.
+        let is_from_rows = p.paramkind == pg_sys::ParamKind::PARAM_EXEC;
+        if is_from_rows && !is_base_value && base_type(p.paramtype, -1).0 != p.paramtype {
+            return no("it contains a value of a domain, which would be checked again there");
         }
         Ok(if is_lost(p) { Collation::Unsafe } else { Collation::of_outside(p.paramcollid) })
     }

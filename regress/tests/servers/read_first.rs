@@ -268,3 +268,40 @@ fn values_that_travel_keep_their_collation() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_null_of_a_domain_that_allows_none_is_sent_as_a_parameter() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.nodes[0].run("CREATE DOMAIN given AS int NOT NULL")?;
+    twins.create("CREATE TABLE d (id int PRIMARY KEY, v public.given)", "distributed_by = 'id'")?;
+    twins.create(
+        "CREATE TABLE b (id int PRIMARY KEY, n numeric)",
+        "distributed_by = 'id', num_parts = 4",
+    )?;
+    let prepare =
+        ["INSERT INTO d VALUES (1, 2)", "INSERT INTO b SELECT i, i FROM generate_series(1, 9) i"];
+    twins.compare(&prepare, "SELECT")?;
+    for condition in [
+        "b.id = {}",
+        "b.n > {}",
+        "b.id > 3 OR {} IS NULL",
+        "b.id::text > {}::text",
+        "b.id > coalesce({}, 4)",
+        "b.id IS DISTINCT FROM {}",
+        "b.id = coalesce({}, {})",
+    ] {
+        let by_row = format!(
+            "SELECT i, (SELECT count(*) FROM b WHERE {})
+             FROM generate_series(1, 2) i LEFT JOIN d ON d.id = i ORDER BY i",
+            condition.replace("{}", "d.v")
+        );
+        let once = format!(
+            "SELECT count(*) FROM b WHERE {}",
+            condition.replace("{}", "(SELECT v FROM d WHERE id = 7)")
+        );
+        twins.compare(&[by_row.as_str(); 3], "SELECT")?;
+        twins.compare(&[once.as_str(); 3], "SELECT")?;
+    }
+    Ok(())
+}
