@@ -500,9 +500,8 @@ unsafe fn is_check_of_conflict(
         let read = OwnColumn::numbers_in((*option).qual, (*query).resultRelation as u32);
         let is_common = |number: &i16| {
             let mut arbiters = cells::<pg_sys::InferenceElem>((*conflict).arbiterElems);
-            let mut assigned = cells::<pg_sys::TargetEntry>((*conflict).onConflictSet);
             arbiters.any(|it| OwnColumn::of((*it).expr).is_some_and(|it| it.number == *number))
-                && !assigned.any(|entry| (*entry).resno == *number)
+                && !may_change(query, (*conflict).onConflictSet, &|it| it == *number)
         };
         match read.iter().all(is_common) {
             true => Ok(true),

@@ -390,8 +390,11 @@ pub unsafe fn begin_row(info: *mut pg_sys::ResultRelInfo, command: CmdType::Type
     }
 }
 
-/// SAFETY: an open relation.
-unsafe fn is_leaf(relation: pg_sys::Relation) -> Result<bool, Error> {
+/// Whether a relation is a partition of a sharded table.
+///
+/// # Safety
+/// An open relation.
+pub unsafe fn is_leaf(relation: pg_sys::Relation) -> Result<bool, Error> {
     // SAFETY: the caller's.
     let (is_partition, relid) =
         unsafe { ((*(*relation).rd_rel).relispartition, (*relation).rd_id) };

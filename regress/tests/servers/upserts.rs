@@ -205,6 +205,46 @@ fn policies_hold_for_the_rows_in_the_way_on_other_nodes() -> anyhow::Result<()> 
 }
 
 #[test]
+fn policies_hold_for_what_triggers_make_of_a_row_on_its_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    administer(&cluster, "CREATE ROLE tenant ROLE app")?;
+    let node = cluster.session(1)?;
+    node.run(
+        "CREATE FUNCTION give_away() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN IF NEW.v = 9 THEN NEW.owner := 2; END IF; RETURN NEW; END'",
+    )?;
+    node.run(
+        "CREATE TABLE t (id int, owner int, v int, PRIMARY KEY (id, owner))
+             WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT i, 1, 0 FROM generate_series(1, 6) AS i;
+         ALTER TABLE t ENABLE ROW LEVEL SECURITY; GRANT ALL ON t TO tenant;
+         CREATE POLICY own ON t USING (owner = 1)",
+    )?;
+    for (event, template) in [
+        (
+            "UPDATE",
+            "INSERT INTO t VALUES ({id}, 1, 0) ON CONFLICT (id, owner) DO UPDATE SET v = {v}",
+        ),
+        ("UPDATE", "UPDATE t SET v = {v} WHERE id = {id}"),
+        ("INSERT", "INSERT INTO t VALUES ({id} + 10, 1, {v})"),
+        ("INSERT", "INSERT INTO t SELECT {id} * 100 + i, 1, {v} FROM generate_series(1, 2) AS i"),
+    ] {
+        node.run(&format!(
+            "CREATE OR REPLACE TRIGGER give_away BEFORE {event} ON t FOR EACH ROW EXECUTE FUNCTION give_away()"
+        ))?;
+        node.run("SET ROLE tenant")?;
+        for id in 1..=6 {
+            let statement = template.replace("{id}", &id.to_string());
+            let refused = node.failure(&statement.replace("{v}", "9"))?;
+            assert_eq!(refused.code().code(), "42501", "{statement}: {refused:?}");
+            node.run(&statement.replace("{v}", "1"))?;
+        }
+        node.run("RESET ROLE")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn do_update_means_the_same_on_every_node() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     administer(&cluster, "CREATE EXTENSION citext; CREATE ROLE guest ROLE app")?;
