@@ -101,6 +101,7 @@ pub extern "C-unwind" fn _PG_init() {
     fdw::node_statement::init();
     hooks::install();
     standby::watch_logins();
+    standby::define_setting();
     worker::register();
     recovery::init();
     schema_change::register();

@@ -10,12 +10,19 @@ use crate::NodeId;
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     prepared: BTreeMap<NodeId, BTreeSet<TransactionName>>,
+    unconfirmed: BTreeSet<NodeId>,
 }
 
 impl Listing {
     /// Notes what a node answered.
     pub fn note(&mut self, node: NodeId, prepared: impl IntoIterator<Item = TransactionName>) {
         self.prepared.insert(node, prepared.into_iter().collect());
+    }
+
+    /// Notes that a node's followers may lack the end of a part that it does not list. After a
+    /// failover that part would be prepared again.
+    pub fn note_unconfirmed(&mut self, node: NodeId) {
+        self.unconfirmed.insert(node);
     }
 
     /// Whether a node answered.
@@ -33,7 +40,8 @@ impl Listing {
         is_member: impl Fn(NodeId) -> bool,
     ) -> bool {
         participants.iter().filter(|node| is_member(**node)).all(|node| {
-            self.prepared.get(node).is_some_and(|prepared| !prepared.contains(&transaction))
+            !self.unconfirmed.contains(node)
+                && self.prepared.get(node).is_some_and(|prepared| !prepared.contains(&transaction))
         })
     }
 }
@@ -58,6 +66,16 @@ mod tests {
         assert!(listing.settles(transaction(5), &both[1..], |_| true));
         assert!(!listing.settles(transaction(4), &[NodeId(3), NodeId(4)], |_| true));
         assert!(listing.settles(transaction(4), &[NodeId(3), NodeId(4)], |node| node.0 != 4));
+    }
+
+    #[test]
+    fn a_decision_is_kept_while_the_followers_of_a_participant_may_lack_it() {
+        let mut listing = Listing::default();
+        listing.note(NodeId(2), []);
+        listing.note(NodeId(3), []);
+        listing.note_unconfirmed(NodeId(3));
+        assert!(!listing.settles(transaction(5), &[NodeId(2), NodeId(3)], |_| true));
+        assert!(listing.settles(transaction(5), &[NodeId(2)], |_| true));
     }
 
     #[test]

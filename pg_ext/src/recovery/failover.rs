@@ -73,9 +73,7 @@ fn unfinished_commits(failed: NodeId) -> Result<BTreeSet<(Life, u64)>, Report> {
     let takes_part = |node| decided.iter().any(|it| it.participants.contains(&node));
     for member in registry.members().iter().filter(|it| it.is_active && takes_part(it.id)) {
         // The transactions of a node that does not answer count as unfinished.
-        if let Ok(prepared) = sessions.list(member) {
-            listing.note(member.id, prepared.iter().map(|part| part.gid.transaction));
-        }
+        sessions.survey(member, &mut listing).ok();
     }
     let is_member = |node| registry.member(node).is_some();
     let unfinished =

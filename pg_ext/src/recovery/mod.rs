@@ -26,7 +26,9 @@ mod unblocking;
 
 pub use decision::{record_commit, record_part};
 pub use elsewhere::decided_elsewhere;
-pub use failover::{confirmed_metadata, forget_overruled_decisions, record_outcome};
+pub use failover::{
+    confirmed_metadata, forget_overruled_decisions, local_metadata, record_outcome,
+};
 pub use life::{
     begin_after_promotion, draw_life, drawn_life, ensure_entered, forget_drawn_life,
     forget_earlier, is_remembered, present_life,

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use cluster::NodeId;
-use cluster::txn::{Answer, Gid};
+use cluster::txn::{Answer, Gid, Listing};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use crate::catalog::Member;
 use crate::membership::{Dialog, Dialogs};
 use crate::report::Report;
+use crate::standby::UNCONFIRMED_SETTING;
 
 /// A participant younger than this is left to the backend that prepared it.
 pub const GRACE: Duration = Duration::from_secs(2);
@@ -33,6 +34,25 @@ impl Sessions {
     /// Closes those with nodes that have left or have another address.
     pub fn keep_only(&mut self, members: &[Member]) {
         self.0.keep_only(members);
+    }
+
+    /// Lists a member's parts, and notes in the listing what decisions they still need.
+    pub fn survey(
+        &mut self,
+        member: &Member,
+        listing: &mut Listing,
+    ) -> Result<Vec<Prepared>, Report> {
+        let found = self.list(member)?;
+        // Asked second: a node notes an unconfirmed commit before the part leaves its list.
+        let question = format!(
+            "SELECT pg_catalog.current_setting('{}', true)",
+            UNCONFIRMED_SETTING.to_string_lossy()
+        );
+        if self.rows(member, &question)? == [[Some("on".to_owned())]] {
+            listing.note_unconfirmed(member.id);
+        }
+        listing.note(member.id, found.iter().map(|part| part.gid.transaction));
+        Ok(found)
     }
 
     /// Parts of distributed transactions that are prepared on a member.

@@ -122,11 +122,8 @@ impl Pass<'_> {
                 self.tally.leftovers = Leftovers::Some;
                 continue;
             }
-            match self.sessions.list(member) {
-                Ok(found) => {
-                    self.listing.note(member.id, found.iter().map(|part| part.gid.transaction));
-                    self.prepared.extend(found);
-                }
+            match self.sessions.survey(member, &mut self.listing) {
+                Ok(found) => self.prepared.extend(found),
                 Err(report) => {
                     // What is prepared on a node whose partitions have gone on elsewhere is in no snapshot.
                     if !member.is_down || has_partitions(member.id) {

@@ -30,4 +30,4 @@ pub use commits::{
 pub use door::{install as watch_logins, is_watched, refuse_clients};
 pub use in_sync::Watch;
 pub use taking_over::until_promoted;
-pub use unconfirmed::{UNCONFIRMED, may_lack_commits};
+pub use unconfirmed::{UNCONFIRMED, UNCONFIRMED_SETTING, define_setting, may_lack_commits};

@@ -4,9 +4,11 @@
 //! A client that saw such a commit could lose it in a failover. So the node serves no managed tables
 //! until the followers have confirmed it, or the metadata log no longer calls them in sync.
 
+use std::ffi::{CStr, c_char};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use pgrx::prelude::*;
+use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
 use super::commits::are_named_by_keeper;
 use crate::shared_memory::Shared;
@@ -22,6 +24,33 @@ const CONFIRMED: u64 = 1;
 pub static UNCONFIRMED: Shared<AtomicU64> =
     // SAFETY: zero is a valid atomic integer.
     unsafe { Shared::zeroed(c"shardman unconfirmed commits", || 1) };
+
+/// Shows [`may_lack_commits`] to other nodes. Unlike a function, a setting can be asked of a node of any release,
+/// and needs no update of the extension's catalogue.
+pub const UNCONFIRMED_SETTING: &CStr = c"shardman.has_unconfirmed_commits";
+
+/// Defines that setting; once, at load.
+#[allow(unsafe_code)]
+pub fn define_setting() {
+    static UNUSED: GucSetting<bool> = GucSetting::<bool>::new(false);
+    unsafe extern "C-unwind" fn show() -> *const c_char {
+        if may_lack_commits() { c"on".as_ptr() } else { c"off".as_ptr() }
+    }
+    // SAFETY: the hook raises nothing and returns a static string.
+    unsafe {
+        GucRegistry::define_bool_guc_with_hooks(
+            UNCONFIRMED_SETTING,
+            c"Internal: whether followers that are in sync may lack a commit of this node.",
+            c"Other nodes keep their commit decisions meanwhile.",
+            &UNUSED,
+            GucContext::Internal,
+            GucFlags::NO_SHOW_ALL,
+            None,
+            None,
+            Some(show),
+        );
+    }
+}
 
 /// Records that the commit at this position is about to become visible. Safe in a signal handler.
 pub fn note(commit: pg_sys::XLogRecPtr) {

@@ -14,6 +14,7 @@ use super::super::token::unexpected;
 use super::super::{applied, queue::entry, queue::prepared, queue::shard_map};
 use crate::catalog::{Member, is_installed, registry};
 use crate::membership::my_identity_if_any;
+use crate::recovery;
 use crate::references;
 use crate::replicated;
 use crate::report::Report;
@@ -73,11 +74,13 @@ impl Queue {
         self.serve(state, position)?;
         self.report(me, position, &view)?;
         // A node that was only cut off takes its place back, unless its standby is about to get it.
+        // On a fenced node prepared rows stay locked until the failover is over; copying would keep the writer locks so long.
         if state == NodeState::Down
             && position >= view.tail.position
             && !standing::has_stepped_down()
+            && !recovery::local_metadata()?.is_failing_over(me)
         {
-            in_transaction(crate::recovery::forget_overruled_decisions)?;
+            in_transaction(recovery::forget_overruled_decisions)?;
             shard_map::compare(&own)?;
             replicated::catch_up(&own, || {
                 standing::note_return();

@@ -175,6 +175,58 @@ fn a_participant_that_fails_with_its_coordinator_gets_the_same_outcome() -> anyh
 }
 
 #[test]
+fn a_fenced_participant_that_is_back_neither_loses_its_part_nor_keeps_others_from_returning()
+-> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    ensure!(one.integer("SELECT node_id FROM shardman.replicas WHERE source = 2")? == 3);
+    let (coordinator, victim) = (cluster.superuser(1)?, cluster.superuser(2)?);
+    let keys = [keys_on_node(&cluster, T, 1)?[0], keys_on_node(&cluster, T, 2)?[0]];
+    // Node 3 receives node 2's PREPARE, but not its COMMIT PREPARED.
+    let keeper = pause(&coordinator, "backend_type = 'shardman keeper'")?;
+    let _keeper = pause(&victim, "backend_type = 'shardman keeper'")?;
+    let sender = pause(&coordinator, "backend_type = 'walsender'")?;
+    let (_, commit) = commit_unacknowledged(&cluster, 1, &[(T, keys[0]), (T, keys[1])])?;
+    let _sender = pause(&victim, "backend_type = 'walsender'")?;
+    drop(sender);
+    let runs = |condition: &str| format!("count(*) > 0 FROM pg_stat_activity WHERE {condition}");
+    until(&victim, &runs("wait_event = 'SyncRep' AND query LIKE 'COMMIT PREPARED%'"))?;
+    // This part is still prepared when node 2 is back, and its row stays locked until the failover is over.
+    let writer = cluster.session(1)?;
+    let prepared = std::thread::spawn(move || writer.run("INSERT INTO r VALUES (1)"));
+    until(
+        &victim,
+        "count(*) = 2 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%PREPARE%'",
+    )?;
+    // The failover fences node 2, and then waits for this worker to end.
+    let receiver = pause(&cluster.superuser(3)?, "backend_type = 'shardman replica worker'")?;
+    cluster.on_node("kill", 2)?;
+    drop(keeper);
+    commit.join().expect("no panic")?;
+    ensure!(prepared.join().expect("no panic").is_err(), "the commit was acknowledged");
+    until(&cluster.superuser(3)?, &runs("query LIKE 'SELECT shardman.finish_replicas(2,%'"))?;
+    eventually("writers leave node 2 out", BOUND, || {
+        one.run("INSERT INTO r VALUES (1)").map(Some)
+    })?;
+    cluster.on_node("start", 2)?;
+    eventually("node 2 knows that it is down", BOUND, || {
+        let state = cluster.superuser(2)?.value("SELECT state FROM shardman.nodes WHERE id = 2")?;
+        Ok((state == "down").then_some(()))
+    })?;
+
+    // Node 3 needs the replicated table's writer lock to return, and the failover needs node 3.
+    cluster.on_node("kill", 3)?;
+    drop(receiver);
+    until(&coordinator, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    // Recovery does nothing until node 1's followers have all of its commits.
+    one.run(&format!("UPDATE {T} SET v = v WHERE id = {}", keys[0]))?;
+    coordinator.run("SELECT shardman.recover_xacts()")?;
+    restart(&cluster, 3, &one)?;
+    until_failed_over(&one, 2)?;
+    ensure_changed(&one, T, &keys)
+}
+
+#[test]
 fn replicas_of_a_node_stay_together_after_another_has_joined() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     cluster.dev(&["add"])?;
