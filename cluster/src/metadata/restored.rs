@@ -127,7 +127,11 @@ pub fn restore(
     metadata.stopped.clear();
     metadata.accepted.clear();
     metadata.standbys.clear();
-    metadata.replica_holders.clear();
+    // Replicas of lost nodes are all that is left of their partitions: the failover promotes them.
+    metadata.replica_holders.retain(|id, _| !is_there(*id));
+    for holders in metadata.replica_holders.values_mut() {
+        holders.in_sync.retain(|id| is_there(*id));
+    }
     metadata.forget_outcomes_of_active_nodes();
     metadata.epoch += 1;
     Ok(decided)

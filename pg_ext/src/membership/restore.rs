@@ -18,7 +18,7 @@ use crate::json::to_json;
 use crate::recovery::files::{read_if_present, write_whole};
 use crate::report::Report;
 use crate::sequence::bounds_of;
-use crate::{recovery, schema_change, worker};
+use crate::{recovery, schema_change, standby, worker};
 
 /// For logging in to a server and for each of its answers.
 const BOUND: Duration = Duration::from_secs(30);
@@ -149,6 +149,8 @@ fn begin_anew(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), R
 /// The new log may lack the entries of schema changes that are done here.
 fn count_markers_as_applied() -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
+    // The new cluster knows none of this node's followers.
+    standby::commit_locally();
     // The queue must not advance between the reads of the markers and of the position.
     Spi::run("LOCK shardman.ddl_done IN EXCLUSIVE MODE")?;
     schema_change::note_position(schema_change::done_here()?)?;
@@ -203,6 +205,8 @@ fn refused(why: Unrestorable) -> Report {
 /// What this server knows.
 pub fn survivor() -> Result<Survivor, Report> {
     check_without_leader()?;
+    // Followers may be lost, and without a leader the node cannot stop waiting for them.
+    standby::commit_locally();
     let identity = my_identity()?;
     let log = match worker::try_ask(&Request::Recollect)? {
         Ok(Response::Decided { index, decided }) => {

@@ -40,7 +40,7 @@ pub(super) fn is_wait_required() -> bool {
 }
 
 /// Has the running transaction commit without waiting for followers.
-pub(super) fn commit_locally() {
+pub fn commit_locally() {
     set_level(c"local");
 }
 

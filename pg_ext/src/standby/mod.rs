@@ -24,8 +24,8 @@ mod unconfirmed;
 
 pub use catalog_locks::{at_transaction as check_catalog_locks, explain_timeout};
 pub use commits::{
-    at_transaction, before_record, before_utility, check_has_all, has_standby_all, is_unsure,
-    wait_for_standby,
+    at_transaction, before_record, before_utility, check_has_all, commit_locally, has_standby_all,
+    is_unsure, wait_for_standby,
 };
 pub use door::{install as watch_logins, is_watched, refuse_clients};
 pub use in_sync::Watch;

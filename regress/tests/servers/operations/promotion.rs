@@ -322,6 +322,32 @@ fn a_failover_waits_for_a_replica_node_that_is_down() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_only_survivor_promotes_its_replicas_when_the_cluster_is_restored() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_unusual_defaults(3)?;
+    create(&cluster.session(2)?, T, 3, 2)?;
+    let _keepers = [1, 3]
+        .map(|node| pause(&cluster.superuser(node)?, "backend_type = 'shardman keeper'"))
+        .into_iter()
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    let keeper = pause(&cluster.superuser(2)?, "backend_type = 'shardman keeper'")?;
+    cluster.on_node("kill", 1)?;
+    cluster.on_node("kill", 3)?;
+    drop(keeper);
+    // A node that is cut off ends its sessions once.
+    eventually("the survivor has no leader", BOUND, || {
+        cluster.superuser(2)?.run("SELECT shardman.restore_cluster(lost => '{1, 3}')").map(Some)
+    })?;
+    let two = cluster.superuser(2)?;
+    until_failed_over(&two, 1)?;
+    until_failed_over(&two, 3)?;
+    eventually("the table can be written", BOUND, || {
+        two.run(&format!("UPDATE {T} SET v = 1")).map(Some)
+    })?;
+    ensure!(two.integer(&format!("SELECT sum(v) FROM {T}"))? == 100);
+    Ok(())
+}
+
+#[test]
 fn a_failover_ends_the_transactions_that_block_it() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     create(&one, "u", 3, 0)?;
