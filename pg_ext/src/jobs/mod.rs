@@ -12,6 +12,7 @@
 //! implements [`kind::Kind`], and a line in [`kinds::of`].
 
 mod driving;
+mod held_up;
 pub mod kind;
 pub mod kinds;
 mod launcher;

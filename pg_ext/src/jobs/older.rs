@@ -3,7 +3,7 @@
 use cluster::jobs::{Job, JobId, Jobs, Member, Named, ahead_of};
 use pgrx::prelude::*;
 
-use crate::catalog::registry;
+use crate::catalog::{plans, registry};
 use crate::report::Report;
 
 /// The older job that works at the same tables, as far as this node knows them. In
@@ -25,7 +25,7 @@ pub fn older_job(job: &Job, jobs: &Jobs) -> Result<Option<JobId>, Report> {
 
 /// The table of an index, given qualified and quoted; none if there is no such index.
 fn table_of_index(index: &str) -> Option<pg_sys::Oid> {
-    Spi::get_one_with_args::<pg_sys::Oid>(
+    plans::look_up::<pg_sys::Oid>(
         "SELECT (SELECT indrelid FROM pg_catalog.pg_index
                  WHERE indexrelid OPERATOR(pg_catalog.=) pg_catalog.to_regclass($1))",
         &[index.into()],

@@ -8,6 +8,7 @@ use cluster::{LogIndex, NodeId};
 use pgrx::prelude::*;
 use raft::Request;
 
+use super::held_up::{Holdings, LOOKS_APART};
 use super::kinds::check_empty;
 use super::older::{older_job, waits_for};
 use super::{log, submit};
@@ -80,10 +81,16 @@ fn wait_cmd(id: i64) -> &'static str {
     // The job may have to wait for what this transaction holds: its snapshot,
     // at least, which a statement that is alone needs no more.
     crate::membership::not_in_a_block("shardman.wait_cmd()").or_raise();
-    compat::let_index_builds_pass();
     // What another node was told before this call is known here after it.
     worker::ask(&Request::Confirm).or_raise();
-    submit::wait(job_id(id)).or_raise().status.as_str()
+    let mut holdings = Holdings::find().or_raise();
+    if !holdings.changes_tables {
+        compat::let_index_builds_pass();
+    }
+    let job = submit::wait_checking(job_id(id), LOOKS_APART, |job, jobs| holdings.check(job, jobs));
+    // The transaction may go on to write, and then index builds have to wait for it.
+    compat::renew_virtual_transaction();
+    job.or_raise().status.as_str()
 }
 
 /// Has a job stop and take back what it has made.

@@ -4,7 +4,7 @@
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use cluster::jobs::{Job, JobAnswer, JobCommand, JobId, JobKind, JobRefusal, JobStatus};
+use cluster::jobs::{Job, JobAnswer, JobCommand, JobId, JobKind, JobRefusal, JobStatus, Jobs};
 use cluster::{LogIndex, NodeId};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
@@ -64,14 +64,24 @@ pub fn wait_until_applied(index: LogIndex) -> Result<(), Report> {
 
 /// Waits until a job is over. Answers to cancel, which leaves the job alone.
 pub fn wait(id: JobId) -> Result<Job, Report> {
+    wait_checking(id, LOOK, |_, _| Ok(()))
+}
+
+/// The same, unless `check` fails. It is called when the log has news, and after `patience` without.
+pub fn wait_checking(
+    id: JobId,
+    patience: Duration,
+    mut check: impl FnMut(&Job, &Jobs) -> Result<(), Report>,
+) -> Result<Job, Report> {
     let mut seen = LogIndex(0);
     loop {
-        let (index, metadata) = ask_log(seen, LOOK)?;
+        let (index, metadata) = ask_log(seen, patience)?;
         let job =
             metadata.jobs().get(id).ok_or(JobRefusal::Unknown { id }).map_err(log::refused)?;
         if job.status.is_over() {
             return Ok(job.clone());
         }
+        check(job, metadata.jobs())?;
         seen = index;
     }
 }

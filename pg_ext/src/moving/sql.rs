@@ -5,7 +5,7 @@ use cluster::{LogIndex, NodeId};
 use pgrx::prelude::*;
 
 use super::pins::{check_nothing_is_pinned, check_place};
-use super::wanted::{named_group, plan_moves};
+use super::wanted::{named_group, nodes_that_stay, plan_moves};
 use crate::catalog::registry;
 use crate::copies::{part_name, partition_of};
 use crate::jobs;
@@ -64,7 +64,7 @@ fn drain_node(id: i32) -> i64 {
         let registry = registry()?;
         let node = active(&registry, id)?.id;
         // Refused now rather than by a job.
-        plan_moves(&without(node))?;
+        nodes_that_stay(&without(node))?;
         drain(node)
     };
     submitted().or_raise()

@@ -34,22 +34,10 @@ pub type Wanted = RebalanceGoal;
 
 /// The moves, from where partitions are now. In a transaction.
 pub fn plan_moves(wanted: &Wanted) -> Result<Vec<PlannedMove>, Report> {
-    wanted.without.iter().try_for_each(|node| check_nothing_is_pinned(*node))?;
     let sizes = sizes()?;
     crate::catalog::forget_registry();
+    let stay = nodes_that_stay(wanted)?;
     let registry = registry()?;
-    let stay: Vec<NodeId> = registry
-        .members()
-        .iter()
-        .filter(|member| member.is_active && !wanted.without.contains(&member.id))
-        .map(|member| member.id)
-        .collect();
-    if stay.is_empty() {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "there is no node that could take the partitions",
-        ));
-    }
     let groups = groups(wanted, &registry);
     let groups: Vec<Group> = groups
         .into_iter()
@@ -72,6 +60,25 @@ pub fn plan_moves(wanted: &Wanted) -> Result<Vec<PlannedMove>, Report> {
         // Only what has to leave, to where there is least.
         moves.into_iter().filter(|one| wanted.without.contains(&one.source)).collect()
     })
+}
+
+/// The nodes that are to hold the partitions; an error if what is wanted is impossible. Unlike a plan,
+/// this assigns no transaction id.
+pub fn nodes_that_stay(wanted: &Wanted) -> Result<Vec<NodeId>, Report> {
+    wanted.without.iter().try_for_each(|node| check_nothing_is_pinned(*node))?;
+    let stay: Vec<NodeId> = registry()?
+        .members()
+        .iter()
+        .filter(|member| member.is_active && !wanted.without.contains(&member.id))
+        .map(|member| member.id)
+        .collect();
+    if stay.is_empty() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "there is no node that could take the partitions",
+        ));
+    }
+    Ok(stay)
 }
 
 /// The groups that it is about, by their ids.

@@ -117,4 +117,5 @@ mod upserts;
 mod vanished_nodes;
 mod verifying;
 mod waiting;
+mod waiting_for_jobs;
 mod wrapper;

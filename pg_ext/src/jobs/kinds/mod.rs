@@ -21,6 +21,7 @@ use cluster::jobs::JobKind;
 use cluster::rebalance::Pin;
 
 pub use leaves::LooseIndex;
+pub use rebalance::moves_of;
 pub use remove_node::check_empty;
 pub use switch::{give_up_locks_soon, role_of, run_as};
 

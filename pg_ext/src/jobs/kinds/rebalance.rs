@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::LogIndex;
-use cluster::jobs::{JobCommand, JobId, JobKind};
+use cluster::jobs::{Job, JobCommand, JobId, JobKind, Jobs};
 use cluster::metadata::Metadata;
 use cluster::rebalance::{Campaign, CampaignStep, PlannedMove};
 use serde::{Deserialize, Serialize};
@@ -37,6 +37,12 @@ struct State {
 /// What the keys of its moves begin with.
 fn key_of(job: JobId) -> String {
     format!("rebalance {job} ")
+}
+
+/// The moves that a job has submitted and that are not over, also those that it has not noted yet.
+pub fn moves_of(job: JobId, jobs: &Jobs) -> impl Iterator<Item = &Job> {
+    let key = key_of(job);
+    jobs.all().filter(move |job| job.key.starts_with(&key) && !job.status.is_over())
 }
 
 impl Kind for Rebalance {
@@ -89,11 +95,8 @@ impl Kind for Rebalance {
     }
 
     fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
-        // Also those that were submitted and not noted any more.
-        let (key, (_, metadata)) =
-            (key_of(driving.job().id), ask_log(LogIndex(0), Duration::ZERO)?);
-        let moves = metadata.jobs().all().filter(|job| job.key.starts_with(&key));
-        for job in moves.filter(|job| !job.status.is_over()) {
+        let (_, metadata) = ask_log(LogIndex(0), Duration::ZERO)?;
+        for job in moves_of(driving.job().id, metadata.jobs()) {
             log::change(JobCommand::Cancel { job: job.id, at: log::now() })?;
         }
         Ok(Next::Finished(String::new()))

@@ -9,7 +9,7 @@ use raft::{Request, Response};
 use serde::{Deserialize, Serialize};
 
 use super::promoting::{choose, partitions_of, replicas_on};
-use crate::catalog::registry;
+use crate::catalog::{plans, registry};
 use crate::jobs::driving::Driving;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::work;
@@ -207,7 +207,8 @@ impl RemoveNode {
 
 /// Refuses to remove a node that holds partitions.
 pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
-    let held = Spi::get_one_with_args::<i64>(
+    // Without a transaction id: the caller may go on to wait for the job.
+    let held = plans::look_up::<i64>(
         "SELECT pg_catalog.count(*) FROM shardman.parts WHERE node_id OPERATOR(pg_catalog.=) $1",
         &[(node.0 as i32).into()],
     )?;
