@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 
 use super::destination::{IS_IT, key};
 use super::pause::Pause;
-use super::refuse::group_is_gone;
+use super::refuse::{group_is_gone, has_gone_on};
 use super::switch;
 use crate::catalog::{Member, forget_registry, registry};
 use crate::copies::sleep;
@@ -133,6 +133,10 @@ impl<'a> Driver<'a> {
                 }
                 Step::CatchUp => self.catch_up_and_switch()?,
                 Step::CleanUp => self.clean_up()?,
+                // A promotion on the destination has done the move's work, but left its row.
+                Step::Finish if observed.is_registered => {
+                    self.everywhere(MoveCommand::Forget(self.relocation))?;
+                }
                 Step::Finish => return Ok(true),
             }
         }
@@ -150,12 +154,7 @@ impl<'a> Driver<'a> {
 
     fn observe(&mut self) -> Result<Observed, Report> {
         let relocation = self.relocation;
-        let (is_there, is_registered) = in_transaction(|| {
-            forget_registry();
-            let registry = registry()?;
-            let placement = registry.placement(relocation.group).unwrap_or_default();
-            let at = placement.get(usize::from(relocation.partition.0)).copied();
-            let at = at.ok_or_else(|| group_is_gone(relocation.group))?;
+        let (at, is_registered) = in_transaction(|| {
             let [group, partition] = key(&relocation);
             let is_registered = Spi::get_one_with_args::<bool>(
                 &format!(
@@ -164,12 +163,17 @@ impl<'a> Driver<'a> {
                 ),
                 &[group, partition, relocation.job.into()],
             )?;
-            Ok((at == relocation.destination, is_registered == Some(true)))
+            Ok((node_of(&relocation)?, is_registered == Some(true)))
         })?;
         let source = answer(&mut self.source, &MoveWork::ObserveSource(relocation))?;
         let observe = MoveWork::ObserveDestination(relocation);
         let destination: ObservedDestination = answer(&mut self.destination, &observe)?;
-        let is_there = if relocation.stays { destination.is_held } else { is_there };
+        let is_there =
+            if relocation.stays { destination.is_held } else { at == relocation.destination };
+        // Before the registration, which checks the place, this node may not have heard of the last move.
+        if is_registered && !is_there && at != relocation.source {
+            return Err(has_gone_on(at));
+        }
         Ok(Observed { is_registered, is_there, source, destination })
     }
 
@@ -234,6 +238,7 @@ impl<'a> Driver<'a> {
         answer(&mut self.destination, &work)
     }
 
+    /// Returns without a switch if a promotion has taken the partition from the source.
     fn catch_up_and_switch(&mut self) -> Result<(), Report> {
         let mut last_try = Instant::now();
         let mut told = None;
@@ -247,6 +252,9 @@ impl<'a> Driver<'a> {
                 if round.changes == 0 {
                     sleep(PAUSE_MS);
                 }
+            }
+            if in_transaction(|| node_of(&self.relocation))? != self.relocation.source {
+                return (self.tell)("");
             }
             // While the switch waits for a lock, everybody waits behind it: so it is
             // not tried too often in vain.
@@ -361,6 +369,15 @@ impl<'a> Driver<'a> {
         );
         Ok(())
     }
+}
+
+/// Where the partition is now. In a transaction.
+fn node_of(relocation: &Relocation) -> Result<NodeId, Report> {
+    forget_registry();
+    let registry = registry()?;
+    let placement = registry.placement(relocation.group).unwrap_or_default();
+    let at = placement.get(usize::from(relocation.partition.0)).copied();
+    at.ok_or_else(|| group_is_gone(relocation.group))
 }
 
 /// Locks a partition on its two nodes until the transaction ends. The destination first: a statement

@@ -1,6 +1,6 @@
 //! DDL on tables that are on the move.
 
-use cluster::TableId;
+use cluster::{NodeId, TableId};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, printed_name, registry};
@@ -54,6 +54,14 @@ pub fn group_is_gone(group: TableId) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
         format!("colocation group {group} does not exist any more"),
+    )
+}
+
+/// For a job whose partition was promoted on another node meanwhile.
+pub fn has_gone_on(at: NodeId) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("the partition has gone on from its replica on node {at}"),
     )
 }
 

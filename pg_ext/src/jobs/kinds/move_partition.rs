@@ -11,7 +11,7 @@ use crate::jobs::driving::Driving;
 use crate::jobs::in_transaction;
 use crate::jobs::is_passing;
 use crate::jobs::kind::{Kind, Next};
-use crate::moving::{Driver, abandon};
+use crate::moving::{Driver, abandon, has_gone_on};
 use crate::replicas;
 use crate::report::Report;
 
@@ -39,7 +39,8 @@ impl MovePartition {
         }
     }
 
-    /// Where the partition is instead of on its source, which is down: it goes on from a replica.
+    /// Where the partition is instead of on its source, which is down: it goes on from a replica. With
+    /// a source that is up the driver finds that out.
     fn promoted_on(&self, driving: &Driving) -> Result<Option<NodeId>, Report> {
         if self.stays || driving.active_nodes().contains(&self.source) {
             return Ok(None);
@@ -86,12 +87,7 @@ impl Kind for MovePartition {
         let relocation = self.relocation(driving);
         match self.promoted_on(driving)? {
             Some(at) if at == self.destination => abandon(relocation, &driving.active_nodes())?,
-            Some(at) => {
-                return Err(Report::new(
-                    PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                    format!("the partition has gone on from its replica on node {at}"),
-                ));
-            }
+            Some(at) => return Err(has_gone_on(at)),
             None => {
                 let done = Driver::begin(relocation, &mut |word| driving.tell(word))?.run();
                 // Whichever step has missed the tables: the next one finds that no replica is wanted.

@@ -6,6 +6,7 @@ mod kills;
 mod large;
 mod late;
 mod phases;
+mod promoted;
 mod survivor;
 
 use std::time::Duration;
