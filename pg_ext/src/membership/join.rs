@@ -366,7 +366,7 @@ fn cannot_make(report: Report, what: &str, node: NodeId) -> Report {
     let why = format!("{}.", capitalized(&report.message));
     Report::new(report.code, format!("cannot make {what} on node {node}"))
         .detail(why)
-        .hint("What tables use and is not managed (schemas, types, functions, roles) has to be on the new server first. Make it there, and call the function again: it goes on where it has stopped.")
+        .hint("What tables use and is not managed (schemas, types, functions, roles, and tablespaces, on which the owners need CREATE) has to be on the new server first. Make it there, and call the function again: it goes on where it has stopped.")
 }
 
 /// Statements that make the managed roles of this node on another.

@@ -431,3 +431,29 @@ fn comments_on_parts_of_types_come_along() -> anyhow::Result<()> {
     assert_eq!(cluster.session(2)?.integer(said)?, 2);
     Ok(())
 }
+
+#[test]
+fn a_newcomer_that_lacks_a_tablespace_is_told_what_to_make() -> anyhow::Result<()> {
+    const MAKE: [&str; 2] =
+        ["SET allow_in_place_tablespaces = on", "CREATE TABLESPACE ts LOCATION ''"];
+    const GRANT: &str = "GRANT CREATE ON TABLESPACE ts TO owner";
+    let cluster = TestCluster::up(1)?;
+    let member = cluster.superuser(1)?;
+    member.run("CREATE ROLE owner; GRANT CREATE ON SCHEMA public TO owner")?;
+    MAKE.iter().chain([&GRANT]).try_for_each(|sql| member.run(sql))?;
+    member.run(
+        "SET ROLE owner; CREATE TABLE t (id int) WITH (distributed_by = 'id') TABLESPACE ts; RESET ROLE",
+    )?;
+    let server = standalone(&[PRELOADED, "max_prepared_transactions=10"])?;
+    let newcomer = server.session(1)?;
+    newcomer.run("CREATE EXTENSION shardman")?;
+    let add = format!("SELECT shardman.add_node('{}')", server.connstr(1));
+    for (code, remedy) in [("42704", MAKE.as_slice()), ("42501", &[GRANT])] {
+        let error = member.failure(&add)?;
+        assert_eq!(error.code().code(), code, "{error:?}");
+        assert!(error.hint().is_some_and(|hint| hint.contains("tablespaces")), "{error:?}");
+        remedy.iter().try_for_each(|sql| newcomer.run(sql))?;
+    }
+    assert_eq!(member.integer(&add)?, 2);
+    Ok(())
+}
