@@ -10,7 +10,7 @@ use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, quote_identifier};
 use fdw::session::{CopyOut, Remote};
 use pgrx::prelude::*;
 
-use super::destination::{IS_IT, evict_others, key};
+use super::destination::{IS_IT, evict_others, key, lock_row};
 use crate::catalog::ActingAs;
 use crate::copies;
 use crate::copies::Pace;
@@ -71,6 +71,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     // Flushes the source's WAL. After a crash the source would otherwise assign transaction ids again
     // that the snapshot counts as copied, and their changes would be skipped.
     source.query("SELECT shardman.move_forward($1, '0/0')", &[Some(&relocation.name())])?;
+    lock_row(relocation)?;
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
         &format!("UPDATE shardman.move SET snapshot = $3, rows_copied = $4 WHERE {IS_IT}"),

@@ -29,6 +29,19 @@ pub fn key_of((group, partition): Place) -> [DatumWithOid<'static>; 2] {
 /// The condition of it, with the key as $1 and $2.
 pub const IS_IT: &str = "group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2";
 
+/// Locks the job's row for a transaction that has locked tables. A change of the schema deletes the row
+/// of a replica that is being built and then waits for those tables. To wait for the row would be a
+/// deadlock, whose victim might be the user; so this fails with 55P03, and the job tries again.
+pub fn lock_row(relocation: &Relocation) -> Result<(), Report> {
+    if !relocation.stays {
+        return Ok(());
+    }
+    Ok(Spi::run_with_args(
+        &format!("SELECT FROM shardman.move WHERE {IS_IT} FOR NO KEY UPDATE NOWAIT"),
+        &key(relocation),
+    )?)
+}
+
 /// What there is.
 pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -56,8 +69,8 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
 
 /// Makes tables like the parents, without indexes, anew.
 pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> Result<(), Report> {
-    discard(relocation.place())?;
     let _acting = ActingAs::owner_of_the_catalogs();
+    drop_copies(relocation.place())?;
     let (mut bytes, mut rows) = (0, Some(0));
     for leaf in leaves(relocation)? {
         let described = described(description, &leaf)?;
@@ -65,6 +78,8 @@ pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> 
         rows = rows.zip(described.rows).map(|(sum, rows)| sum + rows);
         make_like_parent(&leaf, MOVING_SCHEMA, "")?;
     }
+    lock_row(relocation)?;
+    forget_progress(relocation.place())?;
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
         &format!("UPDATE shardman.move SET bytes_total = $3, rows_total = $4 WHERE {IS_IT}"),
@@ -101,6 +116,7 @@ pub fn make_indexes(
         }
         Spi::run(&format!("ANALYZE {}", leaf.within(MOVING_SCHEMA)))?;
     }
+    lock_row(relocation)?;
     Ok(Spi::run_with_args(
         &format!("UPDATE shardman.move SET is_indexed = true WHERE {IS_IT}"),
         &key(relocation),
@@ -154,14 +170,23 @@ fn make_index(leaf: &Leaf, index: &Index) -> Result<(), Report> {
 }
 
 /// Drops what was copied.
-pub fn discard(place @ (group, partition): Place) -> Result<(), Report> {
+pub fn discard(place: Place) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
+    drop_copies(place)?;
+    forget_progress(place)
+}
+
+fn drop_copies((group, partition): Place) -> Result<(), Report> {
     for leaf in leaves_of(group, partition)? {
         if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
             evict_others(table)?;
             Spi::run(&format!("DROP TABLE {}", leaf.within(MOVING_SCHEMA)))?;
         }
     }
+    Ok(())
+}
+
+fn forget_progress(place: Place) -> Result<(), Report> {
     Ok(Spi::run_with_args(
         &format!(
             "UPDATE shardman.move

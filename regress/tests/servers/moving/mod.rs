@@ -2,6 +2,7 @@
 
 mod checks;
 mod client;
+mod dropped;
 mod kills;
 mod large;
 mod late;
