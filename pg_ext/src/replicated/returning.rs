@@ -10,6 +10,7 @@ use pgrx::spi::quote_literal;
 use super::apply::apply_own;
 use super::compare::{Rows, bytes_of, read_rows, rows_here};
 use crate::catalog::{ActingAs, Member, ReplicatedTable, owner_name, owner_of, registry};
+use crate::ddl::with_settings;
 use crate::membership::Dialog;
 use crate::node_session::EFFECTIVE_USER;
 use crate::report::Report;
@@ -45,7 +46,13 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
     ))?;
     for copy in &copies {
         session.rows(&format!("SET {EFFECTIVE_USER} TO {}", quote_literal(&copy.owner)))?;
-        in_transaction(|| bring_up_to_date(&mut session, copy.table))?;
+        // A prepared transaction may hold a row here until a failover that needs the writer locks is over.
+        let bound = BOUND.as_millis().to_string();
+        in_transaction(|| {
+            with_settings(&[("lock_timeout", &bound)], || {
+                bring_up_to_date(&mut session, copy.table)
+            })
+        })?;
     }
     admit()?;
     // Whoever still took this node for one that is down would leave it out.
