@@ -13,7 +13,7 @@ use super::{
     buffer, insert as inserting, moving, reported, resolving, transition, update as updating,
 };
 use crate::compat::raw;
-use crate::error::{Error, callback};
+use crate::error::callback;
 use crate::row_triggers;
 
 /// BeginForeignModify.
@@ -57,24 +57,6 @@ unsafe fn check_policies(estate: *mut EState, info: *mut ResultRelInfo, slot: *m
     }
 }
 
-/// Whether policies have to look at a row again when it is written: triggers on its node may have made
-/// something else of it.
-///
-/// # Safety
-/// The executor's pointer.
-pub(super) unsafe fn is_checked_again(
-    info: *mut ResultRelInfo,
-    command: pg_sys::CmdType::Type,
-) -> Result<bool, Error> {
-    // SAFETY: per the contract; its relation is open.
-    unsafe {
-        let relation = (*info).ri_RelationDesc;
-        Ok(!(*info).ri_WithCheckOptions.is_null()
-            && row_triggers::is_leaf(relation)?
-            && row_triggers::owner_changes_rows(relation, command))
-    }
-}
-
 /// ExecForeignInsert.
 pub unsafe extern "C-unwind" fn insert(
     estate: *mut EState,
@@ -103,9 +85,6 @@ unsafe fn insert_row(
         match callback(|| inserting::one(info, slot)) {
             inserting::Done::Row(row) => {
                 if !row.is_null() {
-                    if callback(|| is_checked_again(info, pg_sys::CmdType::CMD_INSERT)) {
-                        check_policies(estate, info, row);
-                    }
                     let capture = callback(|| inserting::copied_to(info));
                     if !capture.is_null() {
                         return transition::collect_copied(capture, estate, info, row);
@@ -181,16 +160,7 @@ unsafe fn update_row(
         }
         loop {
             check_policies(estate, info, slot);
-            let done = callback(|| updating::one(info, slot, old));
-            let written = match done {
-                Done::Row(row) => row,
-                Done::InOtherRange => slot,
-                Done::TakenAway | Done::NotFound => null_mut(),
-            };
-            if !written.is_null() && callback(|| is_checked_again(info, operation)) {
-                check_policies(estate, info, written);
-            }
-            match done {
+            match callback(|| updating::one(info, slot, old)) {
                 Done::Row(row) => {
                     if !row.is_null() && !transition.is_null() {
                         let mut old = moving::old_row(info, plan_slot);

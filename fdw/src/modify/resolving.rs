@@ -11,7 +11,6 @@ use std::rc::Rc;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, EState, ModifyTableState, ResultRelInfo, TupleTableSlot};
 
-use super::callbacks::is_checked_again;
 use super::conflict::{Conflict, VIEW_CONFLICT_CHECK};
 use super::insert::collected_in;
 use super::private::ModifyPrivate;
@@ -269,9 +268,6 @@ pub unsafe fn resolve(
         }
         let row = callback(|| resolver(info)?.change(info, new, slot));
         if !row.is_null() {
-            if callback(|| is_checked_again(info, CmdType::CMD_UPDATE)) {
-                raw::ExecWithCheckOptions(pg_sys::WCOKind::WCO_RLS_UPDATE_CHECK, info, row, estate);
-            }
             if !triggers.is_null() {
                 if (*triggers).trig_update_after_row {
                     let none = std::ptr::null_mut();

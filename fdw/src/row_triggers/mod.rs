@@ -22,6 +22,7 @@ use pgrx::pg_sys::{CmdType, Trigger, TriggerDesc};
 mod reach;
 mod report;
 mod reported;
+mod secured;
 
 pub use reach::init;
 pub use report::{IS_ACTION, report, report_rows};
@@ -58,12 +59,12 @@ impl FiredBySender {
     unsafe fn of(triggers: &TriggerDesc) -> FiredBySender {
         // SAFETY: per the contract.
         let triggers = unsafe { of_description(triggers) };
-        let reach = |when| {
-            triggers.iter().any(|it| {
-                is_users(it, when) && !is_disabled(it) && reach::reach_of(it.tgfoid).is_beyond_row
-            })
-        };
-        FiredBySender { before: reach(BEFORE), after: reach(AFTER) }
+        let at = |when| triggers.iter().filter(move |it| is_users(it, when) && !is_disabled(it));
+        let reach = |when| at(when).any(|it| reach::reach_of(it.tgfoid).is_beyond_row);
+        // Policies are checked here, and have to see what the triggers have made of a row.
+        let is_secured =
+            || at(BEFORE).next().is_some_and(|it| secured::is_on_secured_table(it.tgoid));
+        FiredBySender { before: reach(BEFORE) || is_secured(), after: reach(AFTER) }
     }
 
     /// Whether the triggers BEFORE UPDATE of each row are among them.
@@ -194,7 +195,8 @@ pub unsafe fn take_inserts_as_they_come(triggers: *const TriggerDesc) -> bool {
     // SAFETY: per the contract.
     unsafe {
         triggers.as_ref().is_none_or(|triggers| {
-            !triggers.trig_insert_after_statement
+            !fire_before(triggers, CmdType::CMD_INSERT)
+                && !triggers.trig_insert_after_statement
                 && !triggers.trig_insert_new_table
                 && of_description(triggers)
                     .iter()
@@ -390,11 +392,8 @@ pub unsafe fn begin_row(info: *mut pg_sys::ResultRelInfo, command: CmdType::Type
     }
 }
 
-/// Whether a relation is a partition of a sharded table.
-///
-/// # Safety
-/// An open relation.
-pub unsafe fn is_leaf(relation: pg_sys::Relation) -> Result<bool, Error> {
+/// SAFETY: an open relation.
+unsafe fn is_leaf(relation: pg_sys::Relation) -> Result<bool, Error> {
     // SAFETY: the caller's.
     let (is_partition, relid) =
         unsafe { ((*(*relation).rd_rel).relispartition, (*relation).rd_id) };

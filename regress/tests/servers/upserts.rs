@@ -205,7 +205,7 @@ fn policies_hold_for_the_rows_in_the_way_on_other_nodes() -> anyhow::Result<()> 
 }
 
 #[test]
-fn policies_hold_for_what_triggers_make_of_a_row_on_its_node() -> anyhow::Result<()> {
+fn policies_hold_for_what_triggers_make_of_a_row() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     administer(&cluster, "CREATE ROLE tenant ROLE app")?;
     let node = cluster.session(1)?;
@@ -241,6 +241,24 @@ fn policies_hold_for_what_triggers_make_of_a_row_on_its_node() -> anyhow::Result
         }
         node.run("RESET ROLE")?;
     }
+    // The proposed row is checked even if it meets a conflict.
+    node.run("SET ROLE tenant")?;
+    for id in 1..=6 {
+        let proposed = format!("INSERT INTO t VALUES ({id}, 1, 9) ON CONFLICT DO NOTHING");
+        assert_eq!(node.failure(&proposed)?.code().code(), "42501", "{proposed}");
+    }
+    // A trigger may make a row acceptable.
+    node.run(
+        "RESET ROLE; TRUNCATE t;
+         CREATE OR REPLACE FUNCTION give_away() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN NEW.owner := 1; RETURN NEW; END';
+         SET ROLE tenant",
+    )?;
+    for id in 1..=6 {
+        node.run(&format!("INSERT INTO t VALUES ({id}, 2, 0)"))?;
+    }
+    node.run("INSERT INTO t SELECT i, 2, 0 FROM generate_series(7, 20) AS i")?;
+    assert_eq!(node.integer("SELECT count(*) FROM t")?, 20);
     Ok(())
 }
 

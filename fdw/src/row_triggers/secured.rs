@@ -1,0 +1,49 @@
+//! Which triggers belong to tables with row security.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use pgrx::pg_sys;
+use pgrx::pg_sys::{Datum, Oid};
+
+use super::parent_of;
+
+/// Whether row security is enabled on the table that has a trigger, or whose partition has it.
+pub fn is_on_secured_table(trigger: Oid) -> bool {
+    thread_local! {
+        static TABLES: RefCell<HashMap<Oid, Oid>> = RefCell::default();
+    }
+    let known = TABLES.with_borrow(|tables| tables.get(&trigger).copied());
+    let Some(mut table) = known.or_else(|| table_of(trigger)) else { return false };
+    TABLES.with_borrow_mut(|tables| tables.insert(trigger, table));
+    // SAFETY: guarded look-ups; the cache's entry is released after it has been read.
+    unsafe {
+        while pg_sys::get_rel_relispartition(table) {
+            table = parent_of(table);
+        }
+        let entry =
+            pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, Datum::from(table));
+        if entry.is_null() {
+            return false;
+        }
+        let is_secured =
+            (*pg_sys::GETSTRUCT(entry).cast::<pg_sys::FormData_pg_class>()).relrowsecurity;
+        pg_sys::ReleaseSysCache(entry);
+        is_secured
+    }
+}
+
+/// PostgreSQL's description of a trigger does not name its table.
+fn table_of(trigger: Oid) -> Option<Oid> {
+    let lock = pg_sys::AccessShareLock as i32;
+    // SAFETY: guarded; the row is a copy of one of pg_trigger, or null.
+    unsafe {
+        let catalog = pg_sys::table_open(pg_sys::TriggerRelationId, lock);
+        let row =
+            pg_sys::get_catalog_object_by_oid(catalog, pg_sys::Anum_pg_trigger_oid as i16, trigger);
+        pg_sys::table_close(catalog, lock);
+        (!row.is_null())
+            .then(|| (*pg_sys::GETSTRUCT(row).cast::<pg_sys::FormData_pg_trigger>()).tgrelid)
+    }
+}
