@@ -64,6 +64,7 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
     let held = copying.finish(&mut session)?;
     propose(MetadataCommand::AdmitNode { node: record.id, token })?;
     replicated::end_writing();
+    others.push((record.name.clone(), session));
     wait_until_active_everywhere(record.id, &mut others)?;
     log!(
         "shardman: writers of replicated tables waited {} ms for node {} to join",
