@@ -88,8 +88,10 @@ fn wait_cmd(id: i64) -> &'static str {
         compat::let_index_builds_pass();
     }
     let job = submit::wait_checking(job_id(id), LOOKS_APART, |job, jobs| holdings.check(job, jobs));
-    // The transaction may go on to write, and then index builds have to wait for it.
-    compat::renew_virtual_transaction();
+    if !holdings.changes_tables {
+        // The transaction may go on to write, and then index builds have to wait for it.
+        compat::renew_virtual_transaction();
+    }
     job.or_raise().status.as_str()
 }
 

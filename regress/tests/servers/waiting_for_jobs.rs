@@ -107,3 +107,37 @@ fn index_builds_do_not_pass_a_writer_that_waits_for_a_job() -> anyhow::Result<()
     ensure!(in_index == in_table, "the index has {in_index} of {in_table} rows");
     waited
 }
+
+#[test]
+fn an_index_build_goes_on_waiting_for_a_writer_that_has_waited_for_a_job() -> anyhow::Result<()> {
+    let (cluster, admin) = set()?;
+    let (writer, builder) = (cluster.superuser(1)?, cluster.superuser(1)?);
+    let until =
+        |sql: &str| eventually(sql, BOUND, || Ok((!admin.rows(sql)?.is_empty()).then_some(())));
+    let job = admin.integer("SELECT shardman.rebalance()")?;
+    admin.run(&format!("SELECT shardman.wait_cmd({job})"))?;
+    admin.run("CREATE TABLE plain (v int); SELECT pg_advisory_lock(1), pg_advisory_lock(2)")?;
+    let block = format!(
+        "DO $$ BEGIN
+             INSERT INTO plain VALUES (7);
+             PERFORM pg_advisory_lock(1); PERFORM shardman.wait_cmd({job}); PERFORM pg_advisory_lock(2);
+         END $$"
+    );
+    let waits = "SELECT 1 FROM pg_locks WHERE NOT granted AND";
+    let phase = std::thread::scope(|scope| {
+        let writing = scope.spawn(move || writer.run(&block));
+        until(&format!("{waits} objid = 1"))?;
+        let building = scope.spawn(move || builder.run("CREATE INDEX CONCURRENTLY ON plain (v)"));
+        until(&format!("{waits} locktype = 'virtualxid'"))?;
+        admin.run("SELECT pg_advisory_unlock(1)")?;
+        until(&format!("{waits} objid = 2"))?;
+        until(&format!("{waits} locktype = 'virtualxid'"))?;
+        let phase = admin.value("SELECT phase FROM pg_stat_progress_create_index")?;
+        admin.run("SELECT pg_advisory_unlock(2)")?;
+        writing.join().expect("no panic")?;
+        building.join().expect("no panic")?;
+        anyhow::Ok(phase)
+    })?;
+    assert_eq!(phase, "waiting for writers before build");
+    Ok(())
+}
