@@ -33,6 +33,8 @@ pub use tuples::{attribute, attribute_map, attributes, form_minimal_tuple};
 
 /// The OID of `pg_ts_config`, which the bindings lack.
 pub const TEXT_SEARCH_CONFIGURATIONS: pg_sys::Oid = pg_sys::Oid::from_u32(3602);
+/// The OID of `pg_cast`, which the bindings lack.
+pub const CASTS: pg_sys::Oid = pg_sys::Oid::from_u32(2605);
 
 /// SAFETY: a valid list of such nodes.
 unsafe fn elements<T>(list: *mut pg_sys::List) -> impl Iterator<Item = *mut T> {

@@ -4,12 +4,16 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::{CString, c_void};
+use std::ptr::null_mut;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::SysCacheIdentifier::{PROCNAMEARGSNSP, PROCOID};
+use pgrx::pg_sys::SysCacheIdentifier::{
+    CASTSOURCETARGET, OPEROID, PROCNAMEARGSNSP, PROCOID, TSCONFIGOID,
+};
 use pgrx::pg_sys::{Datum, Oid};
 
 use crate::backend::bytes_of;
+use crate::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS};
 use crate::types::is_builtin;
 
 /// Built-in functions that give another value each time, and do nothing else.
@@ -50,11 +54,13 @@ pub struct Reach {
     pub may_hold_back: bool,
 }
 
-/// Has changes of functions noticed; once, at load.
+/// Has changes of functions, and of what they may use, noticed; once, at load.
 pub fn init() {
-    // SAFETY: guarded; a plain function that only forgets what is known and planned.
-    unsafe {
-        pg_sys::CacheRegisterSyscacheCallback(PROCOID as i32, Some(forget), Datum::from(0usize));
+    for cache in [PROCOID, OPEROID, CASTSOURCETARGET, TSCONFIGOID] {
+        // SAFETY: guarded; a plain function that only forgets what is known and planned.
+        unsafe {
+            pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(forget), Datum::from(0usize))
+        };
     }
 }
 
@@ -102,9 +108,38 @@ fn look_into(function: Oid) -> Reach {
         let Some(source) = source.filter(|_| language == plpgsql) else { return UNKNOWN };
         let source = String::from_utf8_lossy(&source);
         Reach {
-            is_beyond_row: !cluster::minds_its_row_only(&source, is_harmless),
+            is_beyond_row: !cluster::minds_its_row_only(&source, is_harmless)
+                || may_use_objects_of_this_node(),
             may_hold_back: !cluster::lets_rows_pass(&source),
         }
+    }
+}
+
+/// The text of a function does not show which operators, casts and text search configurations it
+/// uses, and other nodes may lack those that users have made.
+fn may_use_objects_of_this_node() -> bool {
+    [pg_sys::OperatorRelationId, CASTS, TEXT_SEARCH_CONFIGURATIONS]
+        .into_iter()
+        .any(has_users_objects)
+}
+
+/// Whether a catalogue has an object that belongs neither to PostgreSQL nor to an extension.
+fn has_users_objects(catalog: Oid) -> bool {
+    let lock = pg_sys::AccessShareLock as i32;
+    // SAFETY: guarded calls in a transaction; the rows of these catalogues begin with their OID.
+    unsafe {
+        let table = pg_sys::table_open(catalog, lock);
+        let scan =
+            pg_sys::systable_beginscan(table, pg_sys::InvalidOid, false, null_mut(), 0, null_mut());
+        let rows = std::iter::repeat_with(|| pg_sys::systable_getnext(scan))
+            .take_while(|row| !row.is_null());
+        let is_any = rows.map(|row| *pg_sys::GETSTRUCT(row).cast::<Oid>()).any(|object| {
+            object.to_u32() >= pg_sys::FirstNormalObjectId
+                && pg_sys::getExtensionOfObject(catalog, object) == pg_sys::InvalidOid
+        });
+        pg_sys::systable_endscan(scan);
+        pg_sys::table_close(table, lock);
+        is_any
     }
 }
 
