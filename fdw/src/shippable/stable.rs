@@ -144,7 +144,7 @@ unsafe extern "C-unwind" fn differs(function: Oid, context: *mut c_void) -> bool
         }
         let arguments = arguments(context.cast());
         if PRINT.contains(&number) {
-            return cells::<Node>(arguments).any(|argument| prints_names(argument));
+            return cells::<Node>(arguments).any(|it| prints_names(it) || has_cast_to_json(it));
         }
         let is_date = FOLLOW_DATE_PATTERN.contains(&number);
         if !is_date && !FOLLOW_NUMBER_PATTERN.contains(&number) {
@@ -182,6 +182,20 @@ unsafe fn prints_names(argument: *mut Node) -> bool {
         names_an_object(value)
             || pg_sys::get_typtype(value) as u8 == pg_sys::TYPTYPE_COMPOSITE
             || value == pg_sys::RECORDOID
+    }
+}
+
+/// Whether `to_json()` and its kin would call a user's cast, which other nodes may lack. Casts of base
+/// types come with their extensions.
+unsafe fn has_cast_to_json(argument: *mut Node) -> bool {
+    // SAFETY: a valid expression; guarded look-ups.
+    unsafe {
+        let (mut value, _) = base_type(pg_sys::exprType(argument), -1);
+        while pg_sys::get_element_type(value) != pg_sys::InvalidOid {
+            value = base_type(pg_sys::get_element_type(value), -1).0;
+        }
+        pg_sys::get_typtype(value) as u8 != pg_sys::TYPTYPE_BASE
+            && pg_sys::get_cast_oid(value, pg_sys::JSONOID, true) != pg_sys::InvalidOid
     }
 }
 

@@ -3,6 +3,7 @@
 mod advisory_locks;
 mod applications;
 mod asynchronous;
+mod casts;
 mod certificates;
 mod changing_rows;
 mod cluster_suite;

@@ -4,25 +4,31 @@
 WITH RECURSIVE reached(from_class, from_id, class, id) AS (
     SELECT 0::oid, 0::oid, r.class, r.id FROM unnest($1, $2) AS r(class, id)
     UNION
-    SELECT o.class, o.id, n.class, n.id
+    SELECT n.from_class, n.from_id, n.class, n.id
     FROM reached AS o
          CROSS JOIN LATERAL (
-             SELECT d.refclassid, d.refobjid
+             SELECT o.class, o.id, d.refclassid, d.refobjid
              FROM pg_depend AS d
              WHERE d.classid = o.class AND d.objid = o.id AND d.refobjid >= 16384 AND d.deptype IN ('n', 'a', 'i', 'e')
                -- A sequence comes before the table that it belongs to.
                AND NOT (d.deptype = 'a' AND d.classid = 'pg_class'::regclass
                         AND (SELECT s.relkind FROM pg_class AS s WHERE s.oid = d.objid) = 'S')
              UNION ALL
+             -- An expression that calls the function of a cast may be written as that cast, which PostgreSQL does not record.
+             SELECT o.from_class, o.from_id, d.classid, d.objid
+             FROM pg_depend AS d
+             WHERE o.class = 'pg_proc'::regclass AND o.from_class <> 'pg_cast'::regclass
+               AND d.refclassid = o.class AND d.refobjid = o.id AND d.classid = 'pg_cast'::regclass
+             UNION ALL
              -- Its parts, each with needs of its own; a composite type's columns are those of a relation.
-             SELECT d.classid, d.objid
+             SELECT o.class, o.id, d.classid, d.objid
              FROM pg_depend AS d
              WHERE d.refclassid = o.class AND d.refobjid = o.id AND d.deptype IN ('a', 'i')
                AND (d.classid IN ('pg_attrdef'::regclass, 'pg_constraint'::regclass, 'pg_trigger'::regclass,
                                   'pg_policy'::regclass, 'pg_rewrite'::regclass, 'pg_statistic_ext'::regclass,
                                   'pg_amop'::regclass, 'pg_amproc'::regclass)
                     OR d.classid = 'pg_class'::regclass
-                       AND (SELECT i.relkind FROM pg_class AS i WHERE i.oid = d.objid) IN ('i', 'I', 'c'))) AS n(class, id)
+                       AND (SELECT i.relkind FROM pg_class AS i WHERE i.oid = d.objid) IN ('i', 'I', 'c'))) AS n(from_class, from_id, class, id)
     -- Another table is managed, or this node's own.
     WHERE CASE WHEN o.class <> 'pg_class'::regclass OR o.id = ANY ($2) THEN true
                ELSE (SELECT c.relkind FROM pg_class AS c WHERE c.oid = o.id) NOT IN ('r', 'p', 'f', 'm', 'S') END)
@@ -32,6 +38,6 @@ FROM (SELECT DISTINCT from_class, from_id, class, id,
                         WHEN 'pg_constraint'::regclass THEN (SELECT 'k' FROM pg_constraint AS k WHERE k.oid = id AND k.contype = 'f')
                         ELSE CASE WHEN class IN ('pg_namespace'::regclass, 'pg_extension'::regclass, 'pg_type'::regclass, 'pg_proc'::regclass,
                                                  'pg_collation'::regclass, 'pg_ts_dict'::regclass, 'pg_ts_config'::regclass, 'pg_operator'::regclass,
-                                                 'pg_opfamily'::regclass, 'pg_opclass'::regclass) THEN 'd' END
+                                                 'pg_opfamily'::regclass, 'pg_opclass'::regclass, 'pg_cast'::regclass) THEN 'd' END
                         END AS kind
       FROM reached ORDER BY 1, 2, 3, 4) AS r

@@ -1,0 +1,83 @@
+//! A user's cast, made on one node, means the same for the rows of all.
+
+use regress::{Session, TestCluster};
+
+/// A table with 12 rows of an enum that has a cast to `target`, which gives `Low` and `High`.
+fn table_with_cast(cluster: &TestCluster, target: &str) -> anyhow::Result<Session> {
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TYPE level AS ENUM ('lo', 'hi');
+         CREATE TABLE t (id int PRIMARY KEY, e level, note text) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT i, 'lo' FROM generate_series(1, 12) AS i",
+    )?;
+    session.run(&format!(
+        r#"CREATE FUNCTION spell(level) RETURNS {target} IMMUTABLE LANGUAGE sql
+               AS $$SELECT CASE $1 WHEN 'lo' THEN '"Low"' ELSE '"High"' END::{target}$$;
+           CREATE CAST (level AS {target}) WITH FUNCTION spell(level)"#
+    ))?;
+    Ok(session)
+}
+
+#[test]
+fn a_cast_comes_along_with_what_uses_it() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let other = cluster.session(2)?;
+    let clean_up = || {
+        cluster.session(1)?.run("DROP TABLE t")?;
+        (1..=2).try_for_each(|node| cluster.session(node)?.run("DROP TYPE IF EXISTS level CASCADE"))
+    };
+
+    let session = table_with_cast(&cluster, "text")?;
+    session.run(r#"ALTER TABLE t ADD CHECK (e::text <> '"High"')"#)?;
+    for id in 1..=12 {
+        let refused = session.failure(&format!("UPDATE t SET e = 'hi' WHERE id = {id}"))?;
+        assert_eq!(refused.code().code(), "23514");
+    }
+    clean_up()?;
+
+    table_with_cast(&cluster, "text")?.run(
+        r#"CREATE POLICY low ON t USING (e::text = '"Low"');
+           ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"#,
+    )?;
+    assert_eq!(other.integer("SELECT count(*) FROM t")?, 12);
+    clean_up()?;
+
+    table_with_cast(&cluster, "text")?.run("ALTER TABLE t ALTER e TYPE text USING e::text")?;
+    assert_eq!(other.value("SELECT string_agg(DISTINCT e, ' ') FROM t")?, r#""Low""#);
+    Ok(())
+}
+
+#[test]
+fn to_json_calls_a_cast_of_the_clients_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = table_with_cast(&cluster, "json")?;
+    for value in ["to_json(e)", "to_jsonb(ARRAY[e]) -> 0", "json_build_array(e) -> 0"] {
+        let count = format!(r#"SELECT count(*) FROM t WHERE ({value})::text = '"Low"'"#);
+        assert_eq!(session.integer(&count)?, 12, "{value}");
+    }
+    session.run("UPDATE t SET note = to_json(e)")?;
+    assert_eq!(session.value("SELECT string_agg(DISTINCT note, ' ') FROM t")?, r#""Low""#);
+    Ok(())
+}
+
+#[test]
+fn a_trigger_uses_the_casts_and_operators_of_the_clients_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = table_with_cast(&cluster, "text")?;
+    session.run(
+        "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN NEW.note := NEW.e::text || NEW.id % 1; RETURN NEW; END';
+         CREATE TRIGGER note BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION note()",
+    )?;
+    let notes_after = |change: &str| {
+        session.run(change)?;
+        session.run("UPDATE t SET note = NULL")?;
+        session.value("SELECT string_agg(DISTINCT note, ' ') FROM t")
+    };
+    assert_eq!(notes_after("SELECT")?, r#""Low"0"#);
+    session.run("DROP CAST (level AS text)")?;
+    let operator = "CREATE FUNCTION join_up(text, int) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT $1 || '!'$$;
+                    CREATE OPERATOR || (LEFTARG = text, RIGHTARG = int, FUNCTION = join_up)";
+    assert_eq!(notes_after(operator)?, "lo!");
+    Ok(())
+}
