@@ -6,6 +6,7 @@ use std::cell::Cell;
 use pgrx::prelude::*;
 
 use crate::compat;
+use crate::ddl::fences::relation_of;
 use crate::lists::{elements, list_of, text};
 use crate::report::Report;
 
@@ -66,6 +67,9 @@ pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<
         let mut kept = Vec::new();
         for command in elements::<pg_sys::AlterTableCmd>((*statement).cmds) {
             match (*command).subtype {
+                Alter::AT_AddColumn if is_skipped(statement, command) => {
+                    take_from_column((*command).def.cast(), &mut Taken::default())?;
+                }
                 Alter::AT_AddColumn => take_from_column((*command).def.cast(), &mut taken)?,
                 Alter::AT_AddConstraint if is_foreign_key((*command).def.cast()) => {
                     taken.constraints.push((*command).def.cast());
@@ -81,6 +85,33 @@ pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<
         }
     }
     Ok(taken)
+}
+
+/// Whether ADD COLUMN IF NOT EXISTS finds the column: then PostgreSQL leaves its constraints out, too.
+///
+/// SAFETY: a valid AlterTableStmt, and an ADD COLUMN of it.
+unsafe fn is_skipped(
+    statement: *mut pg_sys::AlterTableStmt,
+    add: *mut pg_sys::AlterTableCmd,
+) -> bool {
+    use pg_sys::AlterTableType::{AT_AddColumn, AT_DropColumn};
+    // SAFETY: the caller's; the grammar's node types; a syscache look-up.
+    unsafe {
+        let added = |command: *mut pg_sys::AlterTableCmd| {
+            (*(*command).def.cast::<pg_sys::ColumnDef>()).colname
+        };
+        let commands = || elements::<pg_sys::AlterTableCmd>((*statement).cmds);
+        let name = text(added(add));
+        // Columns are dropped before any is added, wherever that stands.
+        let is_dropped =
+            commands().any(|it| (*it).subtype == AT_DropColumn && text((*it).name) == name);
+        let is_there = relation_of((*statement).relation)
+            .is_some_and(|rel| pg_sys::get_attnum(rel, added(add)) != 0);
+        let is_added = commands()
+            .take_while(|it| *it != add)
+            .any(|it| (*it).subtype == AT_AddColumn && text(added(it)) == name);
+        (*add).missing_ok && (is_there && !is_dropped || is_added)
+    }
 }
 
 /// SAFETY: a valid Constraint.

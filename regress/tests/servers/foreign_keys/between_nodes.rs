@@ -216,6 +216,29 @@ fn a_schema_change_does_not_discard_deferred_checks() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_column_that_exists_already_gets_no_foreign_key() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(&format!(
+        "CREATE TABLE city (id int PRIMARY KEY) {OPTIONS}; CREATE TABLE trip (id int PRIMARY KEY, a int) {OPTIONS}"
+    ))?;
+    for (change, keys) in [
+        ("ADD IF NOT EXISTS a int REFERENCES city", 0),
+        ("ADD b int, ADD IF NOT EXISTS b int REFERENCES city", 0),
+        ("ADD IF NOT EXISTS a int REFERENCES city, DROP a", 1),
+        ("ADD IF NOT EXISTS c int REFERENCES city", 2),
+        ("ADD IF NOT EXISTS c int REFERENCES city", 2),
+    ] {
+        session.run(&format!("ALTER TABLE trip {change}"))?;
+        let count = "SELECT count(*) FROM pg_constraint WHERE conrelid = 'trip'::regclass AND contype = 'f'";
+        for node in 1..=2 {
+            assert_eq!(cluster.session(node)?.integer(count)?, keys, "{change}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn no_row_is_orphaned_by_sessions_of_other_nodes() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     rows_count_that_are_prepared_only(&cluster)?;
