@@ -3,8 +3,10 @@
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 
+use super::key::keys_of;
 use super::making::{Keeper, drop_lost, has_keys, has_schema, is_making, keep_new_keys, keepers};
 use super::writing::write_down_table;
 use crate::catalog::{check_owner, printed_name, registry};
@@ -57,6 +59,7 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
             T_IndexStmt => (*statement.cast::<pg_sys::IndexStmt>()).relation,
             T_AlterTableStmt => (*statement.cast::<pg_sys::AlterTableStmt>()).relation,
             T_RenameStmt => (*statement.cast::<pg_sys::RenameStmt>()).relation,
+            T_ReindexStmt => (*statement.cast::<pg_sys::ReindexStmt>()).relation,
             T_CreateTrigStmt => (*statement.cast::<pg_sys::CreateTrigStmt>()).relation,
             T_CreateStmt if is_users() => {
                 return Ok(Some(Later::NewTable(
@@ -69,6 +72,9 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
         };
         let rel = if is_users() { relation_of(named).map(table_of_index) } else { None };
         let Some(rel) = sharded(rel)? else { return Ok(None) };
+        if (*statement).type_ == T_ReindexStmt {
+            return warn_of_computed_keys(rel, relation_of(named)).map(|()| None);
+        }
         let mut kept = if has_keys(rel)? { keepers(Some(rel))? } else { Vec::new() };
         match (*statement).type_ {
             T_AlterTableStmt => {
@@ -85,6 +91,20 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
         }
         Ok(Some(Later::Table(rel, kept)))
     }
+}
+
+/// After a function has been replaced, REINDEX is how users have an index follow it. `named` is the table or one index.
+fn warn_of_computed_keys(rel: Oid, named: Option<Oid>) -> Result<(), Report> {
+    let is_named = |index| [Some(rel), Some(index)].contains(&named);
+    for key in keys_of(rel)?.iter().filter(|key| key.is_computed && is_named(key.index)) {
+        let message =
+            format!("REINDEX does not compute the values of unique key \"{}\" again", key.name());
+        ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, message, pgrx::function_name!())
+            .set_detail("Rows of different partitions are compared by the values that were computed when they were written.")
+            .set_hint("If a function of the key gives other results now, drop the index and create it again.")
+            .report(PgLogLevel::WARNING);
+    }
+    Ok(())
 }
 
 impl Later {

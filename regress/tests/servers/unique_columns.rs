@@ -656,3 +656,24 @@ fn a_violation_has_the_users_names_after_an_error_in_a_failed_transaction() -> a
     }
     Ok(())
 }
+
+#[test]
+fn reindex_warns_of_a_key_that_it_does_not_compute() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, a text UNIQUE) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE UNIQUE INDEX folded ON t (lower(a))",
+    )?;
+    for (what, warnings) in [
+        ("INDEX t_a_key", 0),
+        ("TABLE t", 1),
+        ("INDEX folded", 2),
+        ("INDEX CONCURRENTLY folded", 3),
+    ] {
+        session.run(&format!("REINDEX {what}"))?;
+        let log = std::fs::read_to_string(cluster.dir().join("node1.log"))?;
+        assert_eq!(log.matches("REINDEX does not compute").count(), warnings, "{what}");
+    }
+    Ok(())
+}
