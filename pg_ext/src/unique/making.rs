@@ -299,6 +299,17 @@ pub fn rebuild(rel: Oid) -> Result<(), Report> {
     Ok(())
 }
 
+/// Empties the table `kept_in` of a key after a TRUNCATE of `rel`. Triggers that have fired earlier may have
+/// inserted rows again.
+pub fn after_truncate(rel: Oid, kept_in: &str) -> Result<(), Report> {
+    {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        Spi::run(&format!("TRUNCATE {SCHEMA}.{}", quote_identifier(kept_in)))?;
+    }
+    let entries = find(SCHEMA, kept_in);
+    keys_of(rel)?.iter().filter(|key| Some(key.entries) == entries).try_for_each(|key| fill(key))
+}
+
 /// The tables that hold the values of a table's keys.
 pub fn tables_of_keys(rel: Oid) -> Result<Vec<Oid>, Report> {
     Ok(keys_of(rel)?.iter().map(|key| key.entries).collect())

@@ -7,8 +7,7 @@ use pgrx::prelude::*;
 use super::changes::{Change, note};
 use super::entry::entry_of;
 use super::key::key_of;
-use super::{claims, writing};
-use crate::catalog::ActingAs;
+use super::{claims, making, writing};
 use crate::lists::text;
 use crate::report::Report;
 use crate::triggers::depth;
@@ -48,9 +47,7 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
         if event == pg_sys::TRIGGER_EVENT_TRUNCATE {
             writing::write_down_table((*data.tg_relation).rd_id)?;
             let kept_in = text(*(*data.tg_trigger).tgargs);
-            let kept_in = cluster::sharding::quote_identifier(&kept_in);
-            let _acting = ActingAs::owner_of_the_catalogs();
-            return Ok(Spi::run(&format!("TRUNCATE shardman_unique.{kept_in}"))?);
+            return making::after_truncate((*data.tg_relation).rd_id, &kept_in);
         }
         let key = key_of((*data.tg_relation).rd_id, &*data.tg_trigger)?;
         let (before, after) = match event {

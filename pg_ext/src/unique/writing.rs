@@ -149,18 +149,23 @@ fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
     in_parts(gone, most, |rows| {
         let found: HashSet<_> =
             run_and_take(key, Deed::Delete, rows, || queries::entries(key))?.into_iter().collect();
-        if found.len() == rows.len() {
-            return Ok(());
-        }
-        // If an entry of another row was found in the place of one of them, nothing is known of the rest.
-        let are_own = rows.iter().filter(|row| found.contains(**row)).count() == found.len();
-        rows.iter().filter(|row| !found.contains(**row)).try_for_each(|row| {
-            if run(key, Deed::InsertUnlessThere, &[row])? == 1 && are_own {
-                missing::note(key, row);
-            }
-            run(key, Deed::Delete, &[row]).map(drop)
-        })
+        let own: HashSet<_> = rows.iter().copied().collect();
+        // Entries are deleted by their keys alone, so these may be of other rows.
+        insert(key, &found.iter().filter(|it| !own.contains(it)).collect::<Vec<_>>())?;
+        rows.iter().filter(|row| !found.contains(**row)).try_for_each(|row| delete_one(key, row))
     })
+}
+
+/// Deletes an entry that was not found as it is. If it has not been written yet, a running statement has
+/// still to note its row, and the value may be another row's until then.
+fn delete_one(key: &Key, gone: &Entry) -> Result<(), Report> {
+    let was_free = run(key, Deed::InsertUnlessThere, &[gone])? == 1;
+    let found = run_and_take(key, Deed::Delete, &[gone], || queries::entries(key))?;
+    let others: Vec<_> = found.iter().filter(|it| it[key.width..] != gone[key.width..]).collect();
+    if was_free || !others.is_empty() {
+        missing::note(key, gone);
+    }
+    insert(key, &others)
 }
 
 /// Up to `most` at a time, in few different numbers: each has a plan.

@@ -677,3 +677,43 @@ fn reindex_warns_of_a_key_that_it_does_not_compute() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn keys_follow_what_triggers_do_to_the_rows_of_their_statement() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    for (event, body, statement, rows) in [
+        // The duplicate is gone before the key is checked.
+        (
+            "INSERT ON t FOR EACH ROW",
+            "DELETE FROM t WHERE id = NEW.id",
+            "INSERT INTO t VALUES (8, 1)",
+            "1=1 2=2 3=3",
+        ),
+        (
+            "INSERT OR UPDATE ON t FOR EACH ROW",
+            "DELETE FROM t WHERE id < NEW.id",
+            "UPDATE t SET id = 9 - id",
+            "8=1",
+        ),
+        ("TRUNCATE ON t", "INSERT INTO t VALUES (5, 5)", "TRUNCATE t", "5=5"),
+    ] {
+        session.run(&format!(
+            "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE) WITH (distributed_by = 'id', num_parts = 4);
+             INSERT INTO t VALUES (1, 1), (2, 2), (3, 3);
+             CREATE OR REPLACE FUNCTION act() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN {body}; RETURN NULL; END';
+             CREATE TRIGGER act AFTER {event} EXECUTE FUNCTION act()"
+        ))?;
+        session.run(statement)?;
+        let entries =
+            admin.value("SELECT 'shardman_unique.' || kept_in FROM shardman.unique_keys")?;
+        for (table, id, value) in [("t", "id", "u"), (&entries, "d1", "k1")] {
+            let all = format!(
+                "SELECT string_agg({id} || '=' || {value}, ' ' ORDER BY {id}) FROM {table}"
+            );
+            assert_eq!(admin.value(&all)?, rows, "{table} after {statement}");
+        }
+        session.run("DROP TABLE t")?;
+    }
+    Ok(())
+}
