@@ -331,7 +331,7 @@ impl Equalities<'_> {
     }
 
     /// The column that an expression of the query `level` is, under relabelling and
-    /// the names that joins give. A column that has been written anew is none: the conditions
+    /// the names that joins give. A column that the statement may have changed is none: the conditions
     /// of its query were about its old value.
     ///
     /// # Safety

@@ -117,7 +117,7 @@ impl Running {
                 let snapshot = StatementSnapshot::of(estate);
                 snapshot.use_later();
                 if (*estate).es_top_eflags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32 == 0 {
-                    state.take_snapshots_first(&snapshot)?;
+                    state.want_snapshots_first(&snapshot)?;
                 }
                 state.snapshot = Some(snapshot);
             }
@@ -130,7 +130,7 @@ impl Running {
     ///
     /// # Safety
     /// The plan is running.
-    unsafe fn take_snapshots_first(&self, snapshot: &StatementSnapshot) -> Result<(), Error> {
+    unsafe fn want_snapshots_first(&self, snapshot: &StatementSnapshot) -> Result<(), Error> {
         for remainder in 0..self.partitions().unwrap_or(0) {
             // SAFETY: a running plan has locked its parents.
             let leaf = unsafe { leaf_of(self.memo.private.parents[0], remainder)? };

@@ -18,7 +18,7 @@ use crate::report::Report;
 pub const LOOKS_APART: Duration = Duration::from_secs(1);
 
 /// The types of this transaction's own locks for which others wait: `virtualxid` for concurrent index
-/// builds, `transactionid` for the creation of a slot. Whoever waits for a row instead has a
+/// builds, `transactionid` for the creation of a slot. A process that waits for a row instead has a
 /// transaction id or a tuple lock.
 const AWAITED: &str = "
     WITH lock AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks)

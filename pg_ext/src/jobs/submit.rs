@@ -67,15 +67,15 @@ pub fn wait(id: JobId) -> Result<Job, Report> {
     wait_checking(id, LOOK, |_, _| Ok(()))
 }
 
-/// The same, unless `check` fails. It is called when the log has news, and after `patience` without.
+/// The same, unless `check` fails. It is called when the log has news, and after `timeout` without.
 pub fn wait_checking(
     id: JobId,
-    patience: Duration,
+    timeout: Duration,
     mut check: impl FnMut(&Job, &Jobs) -> Result<(), Report>,
 ) -> Result<Job, Report> {
     let mut seen = LogIndex(0);
     loop {
-        let (index, metadata) = ask_log(seen, patience)?;
+        let (index, metadata) = ask_log(seen, timeout)?;
         let job =
             metadata.jobs().get(id).ok_or(JobRefusal::Unknown { id }).map_err(log::refused)?;
         if job.status.is_over() {

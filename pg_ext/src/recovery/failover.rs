@@ -73,7 +73,9 @@ fn unfinished_commits(failed: NodeId) -> Result<BTreeSet<(Life, u64)>, Report> {
     let takes_part = |node| decided.iter().any(|it| it.participants.contains(&node));
     for member in registry.members().iter().filter(|it| it.is_active && takes_part(it.id)) {
         // The transactions of a node that does not answer count as unfinished.
-        sessions.survey(member, &mut listing).ok();
+        if let Err(report) = sessions.survey(member, &mut listing) {
+            log!("shardman: could not look at node {}: {}", member.id, report.message);
+        }
     }
     let is_member = |node| registry.member(node).is_some();
     let unfinished =

@@ -17,7 +17,7 @@ fn until_somebody_waits(sessions: &[&Session], locktype: &str) -> anyhow::Result
 fn a_job_that_builds_a_replica_gives_way_to_drop_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let one = cluster.superuser(1)?;
-    // The copy checks each row, so whoever has this lock holds it up.
+    // The copy checks each row, so a session that has this lock holds it up.
     one.run(
         "CREATE FUNCTION passes(int) RETURNS boolean LANGUAGE plpgsql IMMUTABLE
              AS 'BEGIN PERFORM pg_advisory_xact_lock_shared($1); RETURN true; END';
