@@ -1,6 +1,10 @@
 //! The text of SQL, piece by piece: as much of its grammar as it takes to tell names, strings and
 //! comments apart.
 
+use std::ops::Range;
+
+use crate::sharding::parse_qualified_name;
+
 /// A piece of a text. Blanks and comments are none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Piece<'a> {
@@ -132,6 +136,34 @@ pub fn without_only(text: &str, start: usize, name_at: usize) -> Option<String> 
     Some(text)
 }
 
+/// What a text may have looked up in the search path: its words and quoted names that follow no dot,
+/// and strings that are one name, as those of `regclass` are.
+pub fn unqualified_names(text: &str) -> Vec<String> {
+    // A quote that is written twice ends one piece and begins the next.
+    let mut spans: Vec<Range<usize>> = Vec::new();
+    let mut is_after_dot = false;
+    for (at, piece) in pieces(text) {
+        if let Piece::Word(it) | Piece::Name(it) | Piece::Text(it) = piece {
+            let goes_on = it.starts_with(['"', '\'']) && text[..at].ends_with(&it[..1]);
+            match spans.last_mut() {
+                Some(last) if goes_on && last.end == at => last.end += it.len(),
+                _ if is_after_dot || goes_on => {}
+                _ => spans.push(at..at + it.len()),
+            }
+        }
+        is_after_dot = piece == Piece::Sign('.');
+    }
+    let name = |span: Range<usize>| {
+        let written = &text[span];
+        let string = written.strip_prefix('\'').and_then(|it| it.strip_suffix('\''));
+        match parse_qualified_name(&string.map_or(written.to_owned(), |it| it.replace("''", "'"))) {
+            Ok((None, name)) => Some(name),
+            Ok((Some(_), _)) | Err(_) => None,
+        }
+    };
+    spans.into_iter().filter_map(name).collect()
+}
+
 /// A text as a string of SQL, whatever `standard_conforming_strings` says.
 pub fn literal(text: &str) -> String {
     let quoted = text.replace('\'', "''");
@@ -225,6 +257,12 @@ mod tests {
     }
 
     #[test]
+    fn names_with_a_schema_are_not_looked_up_in_the_search_path() {
+        let text = r#"Like s."a""b", "C""d" /* e */ ('F'::g, '"h''i"', 's.j', 'k l')"#;
+        assert_eq!(unqualified_names(text), ["like", "s", "C\"d", "f", "g", "h'i"]);
+    }
+
+    #[test]
     fn no_text_can_end_its_literal() {
         assert_eq!(literal("it's"), "'it''s'");
         assert_eq!(literal(r"a'b\"), r"E'a''b\\'");
@@ -250,6 +288,7 @@ mod tests {
         fn any_text_ends(text in "[a-z'\"$/*\\-;()\\\\é \n]{0,40}") {
             let total: usize = pieces(&text).count();
             prop_assert!(total <= text.len());
+            prop_assert!(unqualified_names(&text).len() <= total);
             if let Some((statement, rest)) = first_statement(&text) {
                 prop_assert_eq!(format!("{statement};{rest}"), text);
             }

@@ -30,7 +30,7 @@ use super::sequences::SequenceChange;
 use super::step::{Finish, Step};
 use super::target::sharded_target;
 use super::{
-    EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, reach, sequences,
+    EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, reach, sequences, shadowed,
     share_used_sequences, tablespace,
 };
 use crate::catalog::{
@@ -196,6 +196,7 @@ unsafe fn carry(
     // SAFETY: the caller's.
     let (statement, node) = unsafe { (statement_text(pstmt, query), (*pstmt).utilityStmt) };
     if coverage.is_schema_change() {
+        shadowed::check(&statement)?;
         lock_ddl()?;
         type_change()?.as_ref().map_or(Ok(()), TypeChange::prepare)?;
         check_grantor()?;

@@ -64,6 +64,7 @@ mod same_value;
 mod schema_rights;
 mod sequence_options;
 mod sequences;
+mod shadowed;
 mod step;
 mod storage;
 mod subscriptions;

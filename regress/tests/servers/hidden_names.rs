@@ -3,6 +3,7 @@
 use regress::TestCluster;
 
 use crate::privileges::administer;
+use crate::twins::are_refused;
 
 #[test]
 fn a_users_function_or_operator_does_not_replace_that_of_a_policy_or_view() -> anyhow::Result<()> {
@@ -65,6 +66,36 @@ fn a_regclass_from_another_node_is_not_taken_for_a_temporary_table() -> anyhow::
         let rows = one.rows(&sql)?;
         assert!(!rows.is_empty() && rows.iter().all(|row| *row == right), "{sql}: {rows:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_schema_change_names_no_object_that_a_temporary_one_hides() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        r#"SET shardman.broadcast_ddl = on;
+           CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+           CREATE TABLE "Allowed" (id int) WITH (replicated);
+           CREATE TYPE mood AS ENUM ('calm');
+           CREATE TEMP TABLE "Allowed" (id int, more text);
+           CREATE TYPE pg_temp.mood AS ENUM ('calm');
+           CREATE TEMP TABLE note (id int)"#,
+    )?;
+    are_refused(
+        &one,
+        &[
+            (r#"CREATE POLICY p ON t USING (id IN (SELECT id FROM "Allowed"))"#, "0A000"),
+            (r#"ALTER TABLE t ADD whole "Allowed""#, "0A000"),
+            (r#"ALTER TABLE t ADD source regclass DEFAULT '"Allowed"'"#, "0A000"),
+            (r#"CREATE TABLE alike (LIKE "Allowed") WITH (is_local)"#, "0A000"),
+            ("DROP TYPE mood", "0A000"),
+            (r#"CREATE TABLE u (id int, whole "Allowed") WITH (distributed_by = 'id')"#, "0A000"),
+            ("CREATE TABLE u (id int, m mood) WITH (replicated)", "0A000"),
+        ],
+    )?;
+    one.run(r#"ALTER TABLE t ADD whole public."Allowed", ADD m public.mood, ADD note text"#)?;
+    assert_eq!(cluster.session(2)?.integer("SELECT count((whole, m, note)) FROM t")?, 0);
     Ok(())
 }
 

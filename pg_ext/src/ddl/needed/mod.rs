@@ -24,6 +24,7 @@ use serde::de::DeserializeOwned;
 use super::meaning::{set, with_settings};
 use super::{OwnWork, as_printed, create_index, leaves};
 use crate::catalog::{ActingAs, plans};
+use crate::lists::text;
 use crate::peers;
 use crate::report::Report;
 
@@ -42,6 +43,7 @@ type Described = (u32, u32, NeededObject);
 const VIEW: Option<char> = Some('v');
 const FOREIGN_KEY: Option<char> = Some('k');
 const DEFINITION: Option<char> = Some('d');
+const TEMPORARY: Option<char> = Some('T');
 
 /// What a command to other nodes needs there.
 pub fn needed_for(command: &NodeCommand) -> Result<Vec<NeededObject>, Report> {
@@ -136,6 +138,7 @@ fn relation(rel: pg_sys::Oid) -> ObjectAddress {
 /// What objects of this node need besides tables, in an order in which it can be made.
 fn needed_by(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
     let needs = read_needs(objects)?;
+    refuse_temporary(&needs)?;
     let needed = with_definitions(&needs);
     needed.iter().copied().for_each(keep_as_it_is);
     describe(&needed, &needs)
@@ -149,6 +152,21 @@ fn with_definitions(needs: &[Need]) -> BTreeSet<ObjectAddress> {
 
 fn read_needs(objects: &[ObjectAddress]) -> Result<Vec<Need>, Report> {
     read(include_str!("reached.sql"), &addresses(objects))
+}
+
+/// What depends on a temporary object is dropped with it at the end of the session, on this node alone.
+fn refuse_temporary(needs: &[Need]) -> Result<(), Report> {
+    let Some(need) = needs.iter().find(|need| need.4 == TEMPORARY) else { return Ok(()) };
+    let address =
+        pg_sys::ObjectAddress { classId: need.2.into(), objectId: need.3.into(), objectSubId: 0 };
+    // SAFETY: a guarded look-up of an object that pg_depend has just named.
+    let object = unsafe { text(pg_sys::getObjectDescription(&address, false)) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "a sharded or replicated table cannot depend on a temporary object",
+    )
+    .detail(format!("Other nodes do not have {object}."))
+    .hint("If a permanent object of the same name is meant, write the name with its schema."))
 }
 
 /// How to make objects, in order.

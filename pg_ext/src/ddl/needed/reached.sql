@@ -1,6 +1,6 @@
 -- What the objects of the catalogues $1 with the OIDs $2 need, as pairs: an object, and one that must be there
 -- before it; with the latter's kind: that of pg_class for relations, "k" for a foreign key, "d" for what has a
--- definition of its own. search_path is pg_catalog.
+-- definition of its own, "T" for a temporary relation or schema. search_path is pg_catalog.
 WITH RECURSIVE reached(from_class, from_id, class, id) AS (
     SELECT 0::oid, 0::oid, r.class, r.id FROM unnest($1, $2) AS r(class, id)
     UNION
@@ -34,9 +34,11 @@ WITH RECURSIVE reached(from_class, from_id, class, id) AS (
                ELSE (SELECT c.relkind FROM pg_class AS c WHERE c.oid = o.id) NOT IN ('r', 'p', 'f', 'm', 'S') END)
 SELECT json_agg(json_build_array(from_class::bigint, from_id::bigint, class::bigint, id::bigint, kind))::text
 FROM (SELECT DISTINCT from_class, from_id, class, id,
-             CASE class WHEN 'pg_class'::regclass THEN (SELECT c.relkind::text FROM pg_class AS c WHERE c.oid = id)
+             CASE class WHEN 'pg_class'::regclass THEN (SELECT CASE c.relpersistence WHEN 't' THEN 'T' ELSE c.relkind::text END
+                                                        FROM pg_class AS c WHERE c.oid = id)
+                        WHEN 'pg_namespace'::regclass THEN CASE id WHEN pg_my_temp_schema() THEN 'T' ELSE 'd' END
                         WHEN 'pg_constraint'::regclass THEN (SELECT 'k' FROM pg_constraint AS k WHERE k.oid = id AND k.contype = 'f')
-                        ELSE CASE WHEN class IN ('pg_namespace'::regclass, 'pg_extension'::regclass, 'pg_type'::regclass, 'pg_proc'::regclass,
+                        ELSE CASE WHEN class IN ('pg_extension'::regclass, 'pg_type'::regclass, 'pg_proc'::regclass,
                                                  'pg_collation'::regclass, 'pg_ts_dict'::regclass, 'pg_ts_config'::regclass, 'pg_operator'::regclass,
                                                  'pg_opfamily'::regclass, 'pg_opclass'::regclass, 'pg_cast'::regclass) THEN 'd' END
                         END AS kind
