@@ -1,4 +1,4 @@
-//! Functions and domains that a plan depends on, although PostgreSQL's cache of plans does not see that.
+//! Functions, domains and casts that a plan depends on, although PostgreSQL's cache of plans does not see that.
 //!
 //! Planning inlines functions and leaves out the check of a domain that has no constraint. PostgreSQL does not record
 //! that for what is inside the extension's plan nodes, so all plans are invalidated if one of them changes.
@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::ptr::null_mut;
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::SysCacheIdentifier::{PROCOID, TYPEOID};
+use pgrx::pg_sys::SysCacheIdentifier::{CASTSOURCETARGET, PROCOID, TYPEOID};
 
 use super::cells;
 
@@ -20,7 +20,7 @@ thread_local! {
 
 /// Has changes noticed; once, at load.
 pub fn init() {
-    for cache in [PROCOID, TYPEOID] {
+    for cache in [PROCOID, TYPEOID, CASTSOURCETARGET] {
         // SAFETY: guarded; the function lives as long as the process.
         unsafe {
             pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(on_change), 0usize.into())
@@ -55,6 +55,16 @@ pub unsafe fn watch(items: *mut pg_sys::List) {
     let items =
         unsafe { cells::<pg_sys::PlanInvalItem>(items).map(|it| ((*it).cacheId, (*it).hashValue)) };
     WATCHED.with_borrow_mut(|watched| watched.extend(items));
+}
+
+/// Notes that a plan depends on whether there is a cast between two types.
+pub fn watch_cast(source: pg_sys::Oid, target: pg_sys::Oid) {
+    let cache = CASTSOURCETARGET as i32;
+    // SAFETY: guarded; the cache has these two keys.
+    let hash = unsafe {
+        pg_sys::GetSysCacheHashValue(cache, source.into(), target.into(), 0.into(), 0.into())
+    };
+    WATCHED.with_borrow_mut(|watched| watched.insert((cache, hash)));
 }
 
 /// A hash of 0 stands for all entries of the cache. Raises nothing.

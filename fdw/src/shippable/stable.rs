@@ -8,7 +8,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 
-use crate::backend::{calls_any, cells};
+use crate::backend::{calls_any, cells, dependencies};
 use crate::types::{Format, base_type, names_an_object, wire_format};
 
 /// Their results follow from TimeZone, or from what they are told to read.
@@ -194,8 +194,11 @@ unsafe fn has_cast_to_json(argument: *mut Node) -> bool {
         while pg_sys::get_element_type(value) != pg_sys::InvalidOid {
             value = base_type(pg_sys::get_element_type(value), -1).0;
         }
-        pg_sys::get_typtype(value) as u8 != pg_sys::TYPTYPE_BASE
-            && pg_sys::get_cast_oid(value, pg_sys::JSONOID, true) != pg_sys::InvalidOid
+        if pg_sys::get_typtype(value) as u8 == pg_sys::TYPTYPE_BASE {
+            return false;
+        }
+        dependencies::watch_cast(value, pg_sys::JSONOID);
+        pg_sys::get_cast_oid(value, pg_sys::JSONOID, true) != pg_sys::InvalidOid
     }
 }
 

@@ -61,6 +61,20 @@ fn to_json_calls_a_cast_of_the_clients_node() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_prepared_statement_notices_a_new_cast_to_json() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = table_with_cast(&cluster, "json")?;
+    session.run(
+        r#"DROP CAST (level AS json); SET plan_cache_mode = force_generic_plan;
+           PREPARE spelled AS SELECT count(*) FROM t WHERE to_json(e)::text = '"Low"'"#,
+    )?;
+    assert_eq!(session.integer("EXECUTE spelled")?, 0);
+    session.run("CREATE CAST (level AS json) WITH FUNCTION spell(level)")?;
+    assert_eq!(session.integer("EXECUTE spelled")?, 12);
+    Ok(())
+}
+
+#[test]
 fn a_trigger_uses_the_casts_and_operators_of_the_clients_node() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = table_with_cast(&cluster, "text")?;
