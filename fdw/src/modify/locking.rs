@@ -69,7 +69,7 @@ impl RowLocker {
                 result_formats: rows.formats().into(),
                 is_kept: true,
             };
-            session::note_relations(&[relid]);
+            session::note_relations(estate, &[relid]);
             Ok(RowLocker {
                 relid,
                 slot: session::acquire(placement.target(pg_sys::GetUserId()))?,

@@ -323,7 +323,7 @@ impl Running {
             let parameters = Evaluated { writers, wire: Vec::new(), ..self.parameters };
             let sql = statement.sql.clone();
             // Prepared anew over there when a leaf's definition changes.
-            session::note_relations(&leaves);
+            session::note_relations(estate, &leaves);
             let mut scan =
                 ScanState::of_statement(statement, leaves.to_vec(), rows, parameters, effects);
             scan.read_as(estate);

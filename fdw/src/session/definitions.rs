@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use pgrx::pg_sys;
 
 use super::handing_on::now;
+use crate::backend::oids;
 
 thread_local! {
     static KNOWN: RefCell<HashSet<pg_sys::Oid>> = RefCell::default();
@@ -30,9 +31,15 @@ pub fn last_change() -> u64 {
     LAST_CHANGE.get()
 }
 
-/// A remote statement depends on these relations.
-pub fn note(relations: &[pg_sys::Oid]) {
-    KNOWN.with(|known| known.borrow_mut().extend(relations));
+/// A remote statement depends on these relations, and may on all others of the plan that it is a
+/// part of, such as replicated tables.
+///
+/// # Safety
+/// `estate` is that of a running plan.
+pub unsafe fn note(estate: *mut pg_sys::EState, relations: &[pg_sys::Oid]) {
+    // SAFETY: the caller's; the planner makes a list of OIDs.
+    let of_plan = unsafe { oids((*(*estate).es_plannedstmt).relationOids) };
+    KNOWN.with_borrow_mut(|known| known.extend(relations.iter().copied().chain(of_plan)));
 }
 
 /// Has changes of relations noticed; once, at load.

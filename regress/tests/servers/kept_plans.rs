@@ -61,3 +61,24 @@ fn a_prepared_statement_notices_changes_of_a_domain_and_of_an_inlined_function()
     }
     Ok(())
 }
+
+#[test]
+fn a_query_goes_on_after_a_column_of_a_replicated_table_has_changed_its_type() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE r (id int PRIMARY KEY, v int) WITH (replicated);
+         INSERT INTO t SELECT generate_series(1, 6); INSERT INTO r SELECT id, 7 FROM t",
+    )?;
+    let conditions = (1..=6).map(|id| format!("id = {id}")).chain(["true".to_owned()]);
+    for (condition, new_type) in conditions.zip(["bigint", "int"].into_iter().cycle()) {
+        let query = format!("SELECT v FROM t JOIN r USING (id) WHERE {condition}");
+        let before = session.rows(&query)?;
+        assert_eq!(before[0][0].as_deref(), Some("7"));
+        session.run(&format!("ALTER TABLE r ALTER v TYPE {new_type}"))?;
+        assert_eq!(session.rows(&query)?, before, "{query}");
+    }
+    Ok(())
+}

@@ -122,7 +122,7 @@ impl Running {
             let expressions = (*plan).custom_exprs;
             let fragment = Fragment::from_list((*plan).custom_private);
             // Prepared anew over there when a table's definition changes.
-            session::note_relations(&fragment.tables);
+            session::note_relations((*scan).ps.state, &fragment.tables);
             let snapshot = StatementSnapshot::of((*scan).ps.state);
             snapshot.add_scan();
             let state = Running {
