@@ -164,6 +164,9 @@ unsafe fn references_in(
             }
             NodeTag::T_AlterTableStmt => {
                 let alter: *mut pg_sys::AlterTableStmt = statement.cast();
+                if relation_of((*alter).relation).is_none() {
+                    return Vec::new();
+                }
                 definitions.extend(
                     elements::<pg_sys::AlterTableCmd>((*alter).cmds)
                         .map(|command| (*command).def)
