@@ -114,6 +114,15 @@ pub fn answers(node: NodeId, id: u64) -> Result<bool, Error> {
     }
 }
 
+/// The other nodes on which the running transaction is open, so that it may hold locks there.
+pub fn nodes_in_transaction() -> Vec<NodeId> {
+    let node = |slot: Rc<Slot>| match slot.target {
+        Target::Node(node) => Some(node),
+        _ => None,
+    };
+    registry::participants().into_iter().filter_map(node).collect()
+}
+
 /// The nodes on which the running transaction has written.
 pub fn node_writers() -> Vec<NodeId> {
     let writer = |slot: Rc<Slot>| match slot.try_lease() {

@@ -29,7 +29,7 @@ mod waiting;
 
 pub use api::{
     OpenSession, Remote, answers, disconnect, execute_on_all, execute_on_all_beside, for_node,
-    is_open, node_writers, open_sessions, unreachable,
+    is_open, node_writers, nodes_in_transaction, open_sessions, unreachable,
 };
 pub use callbacks::{at_subtransaction, at_transaction, init};
 pub use commit::leave_prepared;

@@ -32,6 +32,15 @@ pub fn look_up<T: FromDatum>(
     })
 }
 
+/// The first value of a query that is planned for this call and runs with the current user's rights.
+/// Unlike `Spi::get_one` it assigns no transaction id, for which moves would wait.
+pub fn select_one<T: FromDatum + IntoDatum>(
+    query: &str,
+    arguments: &[DatumWithOid<'_>],
+) -> Result<Option<T>, Report> {
+    Ok(Spi::connect(|client| client.select(query, None, arguments)?.first().get_one())?)
+}
+
 /// A change of our catalogues.
 pub fn write(query: &'static str, arguments: &[DatumWithOid<'_>]) -> Result<(), Report> {
     run(query, arguments, None, |_| ())

@@ -6,7 +6,7 @@ use cluster::sharding::{StorageParameter, parse_identifiers, separate_options};
 use cluster::sql_text::literal;
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, registry};
+use crate::catalog::{ActingAs, plans, registry};
 use crate::ddl::OwnWork;
 use crate::jobs;
 use crate::membership::{my_identity, not_in_a_block};
@@ -77,7 +77,7 @@ fn check_owner_on(node: NodeId, relation: &str) -> Result<(), Report> {
          WHERE oid OPERATOR(pg_catalog.=) {}::pg_catalog.regclass",
         literal(relation)
     );
-    let is_owner = Spi::get_one_with_args::<bool>(
+    let is_owner = plans::select_one::<bool>(
         "SELECT pg_catalog.bool_and(owns) FROM shardman.node_query($1, $2) AS answer (owns boolean)",
         &[node.to_string().into(), question.into()],
     )?;

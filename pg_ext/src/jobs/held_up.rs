@@ -41,6 +41,8 @@ pub struct Holdings {
     written_on: Vec<NodeId>,
     /// The sharded tables that it has locked on this node, with their colocation groups.
     locked: Vec<(pg_sys::Oid, TableId)>,
+    /// The nodes on which it may hold locks on them: this one, and those on which it is open.
+    open_on: Vec<NodeId>,
     last_look: Instant,
     /// The job that was held up then.
     suspect: Option<JobId>,
@@ -53,8 +55,9 @@ impl Holdings {
         let changes_tables = changes_tables()?;
         // SAFETY: reads backend state.
         let has_id = unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId;
+        let me = my_identity()?.node_id;
         if has_id || changes_tables {
-            written_on.push(my_identity()?.node_id);
+            written_on.push(me);
         }
         let rels = plans::look_up::<Vec<pg_sys::Oid>>(
             "SELECT pg_catalog.array_agg(relation) FROM pg_catalog.pg_locks
@@ -68,6 +71,7 @@ impl Holdings {
             changes_tables,
             written_on,
             locked,
+            open_on: [vec![me], fdw::session::nodes_in_transaction()].concat(),
             last_look: Instant::now(),
             suspect: None,
         })
@@ -98,7 +102,7 @@ impl Holdings {
     fn held_up(&self, needed: &[&Job]) -> Result<Option<(JobId, String)>, Report> {
         let me = my_identity()?.node_id;
         for job in needed {
-            if let Some(rel) = self.lock_against(job, me)? {
+            if let Some(rel) = self.lock_against(job)? {
                 let table = printed_name(rel);
                 let why = format!("This transaction holds a lock on table {table}.");
                 return Ok(Some((job.id, why)));
@@ -124,15 +128,15 @@ impl Holdings {
         Ok(None)
     }
 
-    /// A table that this transaction has locked and that the switch of a move has yet to lock here.
-    fn lock_against(&self, job: &Job, me: NodeId) -> Result<Option<pg_sys::Oid>, Report> {
+    /// A table that this transaction has locked and that the switch of a move has yet to lock.
+    fn lock_against(&self, job: &Job) -> Result<Option<pg_sys::Oid>, Report> {
         let JobKind::MovePartition { group, partition, source, destination, .. } = job.kind else {
             return Ok(None);
         };
         let registry = registry()?;
         let at = registry.placement(group).unwrap_or_default().get(usize::from(partition.0));
-        let is_ahead =
-            job.ending.is_none() && at == Some(&source) && [source, destination].contains(&me);
+        let is_open_there = [source, destination].iter().any(|node| self.open_on.contains(node));
+        let is_ahead = job.ending.is_none() && at == Some(&source) && is_open_there;
         Ok(self.locked.iter().find(|(_, of)| is_ahead && *of == group).map(|(rel, _)| *rel))
     }
 }

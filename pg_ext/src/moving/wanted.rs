@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 use serde::Deserialize;
 
 use super::pins::{check_nothing_is_pinned, pins};
-use crate::catalog::{Registry, registry};
+use crate::catalog::{Registry, plans, registry};
 use crate::copies::sleep;
 use crate::deadlock::Observers;
 use crate::report::Report;
@@ -144,11 +144,8 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
 
 /// The sharded table that a user names.
 pub fn named_group(relation: &str) -> Result<TableId, Report> {
-    // Without a transaction id, for which moves would wait.
-    let rel = Spi::connect(|client| {
-        let sql = "SELECT $1::pg_catalog.regclass::pg_catalog.oid";
-        client.select(sql, None, &[relation.into()])?.first().get_one::<pg_sys::Oid>()
-    })?;
+    let sql = "SELECT $1::pg_catalog.regclass::pg_catalog.oid";
+    let rel = plans::select_one::<pg_sys::Oid>(sql, &[relation.into()])?;
     let registry = registry()?;
     let table = rel.and_then(|rel| registry.table_of(rel));
     table.map(|table| table.group_id).ok_or_else(|| {

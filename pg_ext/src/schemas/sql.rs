@@ -119,8 +119,5 @@ fn move_to(schema: pg_sys::Oid, node: i32) -> Result<Option<i64>, Report> {
         return Ok(None);
     }
     let part = part_name(home.group, PartitionNumber(0))?;
-    Ok(Spi::get_one_with_args::<i64>(
-        "SELECT shardman.move_part($1, $2)",
-        &[part.into(), node.into()],
-    )?)
+    plans::select_one("SELECT shardman.move_part($1, $2)", &[part.into(), node.into()])
 }

@@ -70,6 +70,30 @@ fn a_transaction_that_a_move_waits_for_cannot_wait_for_it() -> anyhow::Result<()
 }
 
 #[test]
+fn a_reader_on_a_third_node_cannot_wait_for_a_move_of_its_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let admin = cluster.superuser(3)?;
+    admin.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 3)")?;
+    admin.run("INSERT INTO t SELECT generate_series(1, 30); SET statement_timeout = '30s'")?;
+    let job = "(SELECT shardman.move_part(part_name, 2) FROM shardman.parts WHERE node_id = 1)";
+    is_refused(&admin, "PERFORM FROM t", job, "lock on table")?;
+    jobs::succeeded(&cluster, 1)?;
+    Ok(())
+}
+
+#[test]
+fn a_schema_is_moved_away_from_the_node_that_waits_for_it() -> anyhow::Result<()> {
+    let (_cluster, admin) = set()?;
+    admin.run("CREATE SCHEMA tenant CREATE TABLE bill (id int PRIMARY KEY)")?;
+    admin.run("SELECT shardman.distribute_schema('tenant', node => 1)")?;
+    assert_eq!(
+        admin.value("SELECT shardman.wait_cmd(shardman.move_schema('tenant', 2))")?,
+        "success"
+    );
+    Ok(())
+}
+
+#[test]
 fn index_builds_do_not_pass_a_writer_that_waits_for_a_job() -> anyhow::Result<()> {
     let (cluster, admin) = set()?;
     let open = || cluster.superuser(1);
