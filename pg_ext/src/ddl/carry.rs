@@ -25,7 +25,7 @@ use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::one_value::{self, Received, Values};
 use super::role_password::{Password, password_of};
-use super::row_dependence::{ForCopies, for_copies, needs_every_node};
+use super::row_dependence::{ForCopies, for_copies, may_drop_keys, needs_every_node};
 use super::sequences::SequenceChange;
 use super::step::{Finish, Step};
 use super::target::sharded_target;
@@ -119,7 +119,7 @@ pub unsafe fn before(
                 if is_broadcast
                     || settings::sync_schema()
                         && (concerns_managed_role(statement)
-                            || concerns_new_tables(statement)
+                            || concerns_new_objects(statement)
                             || tablespace::managed_tablespace(statement)?.is_some()
                             || changes_needed(statement)?) =>
             {
@@ -133,15 +133,10 @@ pub unsafe fn before(
     }
 }
 
-/// Rights that tables get when they are made are to be the same wherever that is.
-unsafe fn concerns_new_tables(statement: *mut pg_sys::Node) -> bool {
-    // SAFETY: the tag names the struct.
-    unsafe {
-        (*statement).type_ == pg_sys::NodeTag::T_AlterDefaultPrivilegesStmt && {
-            let alter: *mut pg_sys::AlterDefaultPrivilegesStmt = statement.cast();
-            (*(*alter).action).objtype == pg_sys::ObjectType::OBJECT_TABLE
-        }
-    }
+/// Rights that objects get when they are made are to be the same wherever that is.
+unsafe fn concerns_new_objects(statement: *mut pg_sys::Node) -> bool {
+    // SAFETY: every node has a tag.
+    unsafe { (*statement).type_ == pg_sys::NodeTag::T_AlterDefaultPrivilegesStmt }
 }
 
 /// LOCK TABLE in the mode that SELECT takes keeps off only what needs this
@@ -279,6 +274,9 @@ unsafe fn carry(
                     foreign_keys::refuse_reference_from_outside(node)?;
                     if registry.logged_of(rel).is_some() {
                         foreign_keys::fence_referenced(node)?;
+                        if may_drop_keys(node.cast()) {
+                            row_log::before_drop(rel)?;
+                        }
                     }
                     let values = one_value::compute(node.cast(), query, rel);
                     here.sends_rows = replicated::check_alter(node.cast(), &values)?;

@@ -94,6 +94,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     let tables: Vec<_> = managed.iter().map(|(rel, _)| table_of_index(*rel)).collect();
     tables.iter().try_for_each(|rel| table_not_on_the_move(*rel))?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
+    managed.iter().try_for_each(|(rel, _)| row_log::before_drop(*rel))?;
     tables.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
     tables.iter().try_for_each(|rel| replicated::before_change(*rel))?;
     let mut followed = Vec::new();

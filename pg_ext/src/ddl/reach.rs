@@ -18,7 +18,7 @@ use crate::lists::text;
 use crate::membership::my_identity_if_any;
 use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::report::Report;
-use crate::{replicated, settings};
+use crate::{replicated, row_log, settings};
 
 /// Where the running utility statement takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,7 +178,7 @@ pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
             false => table_not_on_the_move(rel)?,
         }
         let registry = registry()?;
-        if registry.logged_of(rel).is_some() {
+        if registry.logged_of(rel).is_some_and(|(table, _)| !row_log::is_fenced(table)) {
             let name = printed_name(rel);
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,

@@ -27,6 +27,20 @@ pub unsafe fn needs_every_node(statement: *mut pg_sys::Node, coverage: &Coverage
     }
 }
 
+/// Whether an ALTER TABLE may drop foreign keys, also to add them again.
+///
+/// # Safety
+/// `statement` is valid.
+pub unsafe fn may_drop_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
+    use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn, AT_DropConstraint};
+    // SAFETY: the caller's; the grammar makes a list of commands.
+    unsafe {
+        elements::<pg_sys::AlterTableCmd>((*statement).cmds).any(|it| {
+            [AT_AlterColumnType, AT_DropColumn, AT_DropConstraint].contains(&(*it).subtype)
+        })
+    }
+}
+
 /// What an ALTER TABLE means for copies of the table's rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ForCopies {

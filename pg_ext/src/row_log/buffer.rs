@@ -12,6 +12,7 @@ use cluster::row_log::{
 };
 use pgrx::prelude::*;
 
+use super::other_work;
 use super::references::Change;
 use super::refusal::too_large;
 use crate::compat;
@@ -39,11 +40,18 @@ pub struct Written {
 
 /// A table of which no row may have changed.
 #[derive(Clone, Copy)]
-struct Read {
-    table: TableId,
-    log: RowLogId,
-    shape: TokenId,
-    base: RowLogPosition,
+pub struct Read {
+    /// The table.
+    pub table: TableId,
+    /// Its log.
+    pub log: RowLogId,
+    /// Its shape.
+    pub shape: TokenId,
+    /// What this node had applied when the statement began.
+    pub base: RowLogPosition,
+    /// The statement locks rows. Other nodes do not see these locks, so the log takes them for a write
+    /// of all rows: of two transactions that would have waited for each other, the second is refused.
+    pub is_locked: bool,
 }
 
 #[derive(Default)]
@@ -52,6 +60,15 @@ struct Buffer {
     written: Vec<(pg_sys::SubTransactionId, Written)>,
     read: Vec<(pg_sys::SubTransactionId, Read)>,
     bytes: usize,
+}
+
+impl Buffer {
+    fn locked(&self) -> impl Iterator<Item = &Read> {
+        // SAFETY: reads the backend's transaction state. A lock on a row assigns an id.
+        let has_id =
+            || unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId;
+        self.read.iter().map(|(_, read)| read).filter(move |read| read.is_locked && has_id())
+    }
 }
 
 thread_local! {
@@ -83,27 +100,33 @@ pub fn push(written: Written) -> Result<(), Report> {
     if bytes > MAX_ENTRY_BYTES { Err(too_large()) } else { Ok(()) }
 }
 
-/// From now on no row of the table may change until the transaction commits, if
-/// it writes anything to the table's log.
-pub fn depend_on(table: TableId, log: RowLogId, shape: TokenId, base: RowLogPosition) {
+/// From now on no row of the table may change until the transaction commits: if it writes anything to
+/// the table's log or, after a lock, anything at all.
+pub fn depend_on(read: Read) {
     with(|buffer| {
-        if !buffer.read.iter().any(|(_, read)| read.table == table) {
-            buffer.read.push((subtransaction(), Read { table, log, shape, base }));
+        let covers = |it: &Read| it.table == read.table && it.is_locked >= read.is_locked;
+        if !buffer.read.iter().any(|(_, earlier)| covers(earlier)) {
+            buffer.read.push((subtransaction(), read));
         }
     });
 }
 
-/// Whether the transaction has written any.
+/// Whether the transaction has nothing to append to any log.
 pub fn is_empty() -> bool {
     // Called at the end of every transaction.
     BUFFER.with_borrow(|buffer| {
-        buffer.written.is_empty() || buffer.transaction != compat::local_transaction_id()
+        buffer.transaction != compat::local_transaction_id()
+            || buffer.written.is_empty()
+                && (buffer.locked().next().is_none() || !other_work::is_done())
     })
 }
 
-/// Whether the transaction has written this table.
+/// Whether the transaction has written or locked rows of this table.
 pub fn has_written(table: TableId) -> bool {
-    with(|buffer| buffer.written.iter().any(|(_, written)| written.table == table))
+    with(|buffer| {
+        buffer.written.iter().any(|(_, written)| written.table == table)
+            || buffer.locked().any(|read| read.table == table)
+    })
 }
 
 /// Everything, by log.
@@ -128,6 +151,13 @@ pub fn parts() -> Vec<Arc<RowPart>> {
             changes.extend_from_slice(&written.table.0.to_be_bytes());
             changes.extend_from_slice(&(written.bytes.len() as u32).to_be_bytes());
             changes.extend_from_slice(&written.bytes);
+        }
+        for read in buffer.locked() {
+            let (tables, _) = parts.entry(read.log).or_default();
+            let table = tables
+                .entry(read.table)
+                .or_insert_with(|| TableFootprint::new(read.table, read.shape));
+            table.all_written.get_or_insert(read.base);
         }
         for (_, read) in &buffer.read {
             let Some((tables, _)) = parts.get_mut(&read.log) else { continue };

@@ -110,7 +110,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 fn not_prepared() -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot PREPARE a transaction that has written a table with a log",
+        "cannot PREPARE a transaction that has written or locked rows of a table with a log",
     )
     .hint("Use COMMIT: it is atomic on all nodes.")
 }

@@ -13,7 +13,7 @@ use raft::{Request, Response};
 
 use super::refusal::{no_majority, refused, unexpected};
 use super::{buffer, memory};
-use crate::catalog::{ActingAs, ReplicatedTable, note_shape, printed_name, registry};
+use crate::catalog::{ActingAs, ReplicatedTable, note_shape, plans, printed_name, registry};
 use crate::report::Report;
 use crate::{peers, schema_change, worker};
 
@@ -32,7 +32,7 @@ pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
             format!(
-                "cannot change the definition of table {} after rows of it were changed in the same transaction",
+                "cannot change the definition of table {} after rows of it were changed or locked in the same transaction",
                 printed_name(table.rel)
             ),
         )
@@ -76,6 +76,25 @@ pub fn before_reference(rel: pg_sys::Oid) -> Result<(), Report> {
         )?
     };
     referenced.unwrap_or_default().into_iter().try_for_each(before_change)
+}
+
+/// The same for all tables that a table with a log has foreign keys with, in either direction, before
+/// a statement that may drop such a key.
+pub fn before_drop(rel: pg_sys::Oid) -> Result<(), Report> {
+    if registry()?.logged_of(rel).is_none() {
+        return Ok(());
+    }
+    let others = plans::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT pg_catalog.array_agg(DISTINCT other) FROM pg_catalog.pg_constraint, pg_catalog.unnest(ARRAY[conrelid, confrelid]) AS other
+         WHERE $1 OPERATOR(pg_catalog.=) ANY (ARRAY[conrelid, confrelid]) AND contype OPERATOR(pg_catalog.=) 'f'",
+        &[rel.into()],
+    )?;
+    others.unwrap_or_default().into_iter().try_for_each(before_change)
+}
+
+/// Whether the running transaction has fenced a table.
+pub fn is_fenced(table: ReplicatedTable) -> bool {
+    schema_change::current().is_some_and(|(token, _)| table.shape == token)
 }
 
 /// This node's part of that.

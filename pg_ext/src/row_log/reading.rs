@@ -79,7 +79,7 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
     // SAFETY: the caller's; a valid plan's range table holds RangeTblEntry nodes.
     unsafe {
         let planned = (*statement).plannedstmt;
-        let mut tables: Vec<(ReplicatedTable, RowLogId)> =
+        let tables: Vec<(ReplicatedTable, RowLogId)> =
             elements::<pg_sys::RangeTblEntry>((*planned).rtable)
                 .filter(|entry| (**entry).rtekind == pg_sys::RTEKind::RTE_RELATION)
                 .filter_map(|entry| registry.logged_of((*entry).relid))
@@ -97,22 +97,23 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         if is_fixed {
             LOOKED.with_borrow_mut(|looked| looked.logs.extend(tails.iter().map(|(log, _)| *log)));
         }
-        if snapshot::isolation() != pg_sys::XACT_SERIALIZABLE {
-            // What is locked must not change; what is only read may.
-            let locked: Vec<pg_sys::Oid> = elements::<pg_sys::PlanRowMark>((*planned).rowMarks)
-                .filter(|mark| (**mark).markType < pg_sys::RowMarkType::ROW_MARK_REFERENCE)
-                .map(|mark| {
-                    let at = (*mark).rti as i32 - 1;
-                    let entry: *mut pg_sys::RangeTblEntry =
-                        pg_sys::list_nth((*planned).rtable, at).cast();
-                    (*entry).relid
-                })
-                .collect();
-            tables.retain(|(table, _)| locked.contains(&table.rel));
-        }
+        let locked: Vec<pg_sys::Oid> = elements::<pg_sys::PlanRowMark>((*planned).rowMarks)
+            .filter(|mark| (**mark).markType < pg_sys::RowMarkType::ROW_MARK_REFERENCE)
+            .map(|mark| {
+                let at = (*mark).rti as i32 - 1;
+                let entry: *mut pg_sys::RangeTblEntry =
+                    pg_sys::list_nth((*planned).rtable, at).cast();
+                (*entry).relid
+            })
+            .collect();
         for (table, log) in tables {
-            let base = if is_fixed { position::seen(log)? } else { memory::position(log) };
-            buffer::depend_on(table.table_id, log, table.shape, base);
+            let is_locked = locked.contains(&table.rel);
+            // What is locked must not change; what is only read may.
+            if is_locked || snapshot::isolation() == pg_sys::XACT_SERIALIZABLE {
+                let base = if is_fixed { position::seen(log)? } else { memory::position(log) };
+                let (table, shape) = (table.table_id, table.shape);
+                buffer::depend_on(buffer::Read { table, log, shape, base, is_locked });
+            }
         }
     }
     Ok(())

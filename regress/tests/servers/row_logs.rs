@@ -364,3 +364,59 @@ fn an_ordinary_table_cannot_reference_one() -> anyhow::Result<()> {
         ],
     )
 }
+
+#[test]
+fn of_two_writers_that_have_locked_a_row_on_different_nodes_one_commits() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE room (id int PRIMARY KEY, n int) WITH (replicated, log = 'l');
+         CREATE TABLE booking (id int) WITH (distributed_by = 'id', num_parts = 3)",
+    )?;
+    one.run("INSERT INTO room VALUES (1, 0)")?;
+    let book = |lock: &str| {
+        format!("SELECT FROM room FOR {lock}; INSERT INTO booking VALUES (1), (2), (3)")
+    };
+    for (first, second) in
+        [(book("UPDATE"), book("UPDATE")), (book("SHARE"), "UPDATE room SET n = 1".to_owned())]
+    {
+        one.run(&format!("BEGIN; {first}"))?;
+        two.run(&format!("BEGIN; {second}"))?;
+        one.run("COMMIT")?;
+        are_refused(&two, &[("COMMIT", SERIALIZATION_FAILURE)])?;
+        all_see(&nodes(&cluster)?, "SELECT count(*) || ' ' || max(n) FROM booking, room", "3 0")?;
+        one.run("DELETE FROM booking")?;
+    }
+    // A transaction that writes nothing appends nothing.
+    let entries = "SELECT last_position FROM shardman.logs";
+    let before = one.integer(entries)?;
+    one.run("SELECT FROM room FOR UPDATE")?;
+    assert_eq!(one.integer(entries)?, before);
+    Ok(())
+}
+
+#[test]
+fn a_foreign_key_between_tables_of_a_log_can_be_dropped() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    let nodes = nodes(&cluster)?;
+    for drop in [
+        "ALTER TABLE c DROP CONSTRAINT c_p_fkey",
+        "ALTER TABLE c DROP COLUMN p",
+        "DROP TABLE c",
+        "DROP TABLE p CASCADE",
+    ] {
+        nodes[0].run("CREATE TABLE p (id int PRIMARY KEY) WITH (replicated, log = 'l')")?;
+        nodes[0].run(
+            "CREATE TABLE c (id int PRIMARY KEY, p int REFERENCES p) WITH (replicated, log = 'l')",
+        )?;
+        nodes[1].run("INSERT INTO p VALUES (1); INSERT INTO c VALUES (1, 1)")?;
+        nodes[0].run(drop)?;
+        let left = if drop.contains("CASCADE") { "c" } else { "p" };
+        nodes[2].run(&format!("DELETE FROM {left}"))?;
+        all_see(&nodes, &format!("SELECT count(*) FROM {left}"), "0")?;
+        nodes[0].run("DROP TABLE IF EXISTS p, c")?;
+    }
+    Ok(())
+}
