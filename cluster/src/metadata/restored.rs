@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{DdlPosition, Decided, NodeRecord, NodeState, SequenceBounds};
+use super::{DdlPosition, Decided, Metadata, NodeRecord, NodeState, SequenceBounds};
 use crate::row_log::{RowLogId, RowLogPosition};
 use crate::{ClusterId, LogIndex, NodeId, SequenceId, SystemIdentifier};
 
@@ -24,6 +24,9 @@ pub struct Survivor {
     /// Its blocks of sequences: what they count through, and where the next one that is
     /// free for sure begins, if there is one.
     pub sequences: Vec<(SequenceId, SequenceBounds, Option<i64>)>,
+    /// The nodes that its database lists as down.
+    #[serde(default)]
+    pub down: Vec<NodeId>,
     /// Its copy of the log, and how far that goes.
     pub log: Option<(LogIndex, Decided)>,
 }
@@ -83,6 +86,7 @@ pub fn restore(
         }
         metadata.ddl.go_on_after(schema);
     }
+    let behind = behind(metadata, servers);
     for (at, (server, connstr)) in servers.iter().enumerate() {
         let node = server.node;
         if Some(&server.cluster_id) != metadata.cluster_id.as_ref() {
@@ -101,7 +105,7 @@ pub fn restore(
         });
         record.connstr.clone_from(connstr);
         if !witnesses.contains(&node) {
-            record.state = NodeState::Active;
+            record.state = if behind.contains(&node) { NodeState::Down } else { NodeState::Active };
         }
         metadata.next_node_id = metadata.next_node_id.max(NodeId(node.0 + 1));
         metadata.lives.remove(&node);
@@ -135,6 +139,25 @@ pub fn restore(
     metadata.forget_outcomes_of_active_nodes();
     metadata.epoch += 1;
     Ok(decided)
+}
+
+/// The servers that may have missed writes of replicated tables. They begin as down, and catch up as
+/// every node does that comes back. If all may have, the others take the copies of one.
+fn behind(metadata: &Metadata, servers: &[(Survivor, String)]) -> Vec<NodeId> {
+    let is = |node, state| metadata.node(node).is_some_and(|it| it.state == state);
+    let servers = || servers.iter().map(|(server, _)| server);
+    let holders = || servers().filter(|server| !is(server.node, NodeState::Witness));
+    let was_down = |node: &NodeId| {
+        is(*node, NodeState::Down) || servers().any(|server| server.down.contains(node))
+    };
+    let mut behind: Vec<_> = holders().map(|server| server.node).filter(was_down).collect();
+    if behind.len() == holders().count() {
+        let newest = holders().max_by_key(|server| {
+            (is(server.node, NodeState::Active), server.log.as_ref().map(|(index, _)| *index))
+        });
+        behind.retain(|node| Some(*node) != newest.map(|server| server.node));
+    }
+    behind
 }
 
 #[cfg(test)]
@@ -187,6 +210,7 @@ mod tests {
             schema: DdlPosition(schema),
             row_logs: Vec::new(),
             sequences: vec![(SEQUENCE, BOUNDS, Some(next))],
+            down: Vec::new(),
             log: Some((LogIndex(u64::from(node)), log())),
         };
         (survivor, format!("host=new{node}"))
@@ -221,6 +245,20 @@ mod tests {
         assert_eq!(restore(new(), &one, &[]), Err(missing));
         let restored = restore(new(), &one, &[NodeId(2)]).expect("it is given up");
         assert_eq!(restored.metadata.node(NodeId(2)).map(|it| it.state), Some(NodeState::Down));
+    }
+
+    #[test]
+    fn a_node_that_was_down_begins_as_down_unless_all_were() {
+        let states = |down_for_one: &[NodeId], down_for_two: &[NodeId]| {
+            let mut servers = [server(1, 0, 11), server(2, 0, 11)];
+            servers[0].0.down = down_for_one.to_vec();
+            servers[1].0.down = down_for_two.to_vec();
+            let restored = restore(new(), &servers, &[]).expect("all are there");
+            restored.metadata.nodes().map(|it| it.state).collect::<Vec<_>>()
+        };
+        assert_eq!(states(&[NodeId(2)], &[]), [NodeState::Active, NodeState::Down]);
+        // The log of the second goes further.
+        assert_eq!(states(&[NodeId(2)], &[NodeId(1)]), [NodeState::Down, NodeState::Active]);
     }
 
     #[test]

@@ -221,6 +221,7 @@ pub fn survivor() -> Result<Survivor, Report> {
         schema: schema_change::done_here()?,
         row_logs: row_logs()?,
         sequences: sequences()?,
+        down: registry()?.members().iter().filter(|it| it.is_down).map(|it| it.id).collect(),
         log,
     })
 }

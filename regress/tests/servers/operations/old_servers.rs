@@ -113,25 +113,56 @@ fn the_old_servers_of_most_nodes_come_back_together_and_serve_nothing() -> anyho
     Ok(())
 }
 
-#[test]
-fn all_nodes_move_at_once() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
-    drop(bank(&cluster)?);
-    let mut directories = Vec::new();
-    for node in 1..=3 {
-        directories.push(cluster.superuser(node)?.value("SHOW data_directory")?);
-        cluster.on_node("stop", node)?;
-    }
+/// Stops node 3, runs `meanwhile`, stops the others, starts all at new addresses, and has node `caller`
+/// restore the cluster.
+fn move_all(
+    cluster: &TestCluster,
+    meanwhile: impl FnOnce() -> anyhow::Result<()>,
+    caller: usize,
+) -> anyhow::Result<Vec<Server>> {
+    let directory = |node| cluster.superuser(node)?.value("SHOW data_directory");
+    let directories = (1..=3).map(directory).collect::<Result<Vec<_>, _>>()?;
+    cluster.on_node("stop", 3)?;
+    meanwhile()?;
+    (1..=2).try_for_each(|node| cluster.on_node("stop", node).map(drop))?;
     let servers = (4..)
         .zip(directories)
-        .map(|(place, directory)| Server::moved(&cluster, directory.into(), place))
+        .map(|(place, directory)| Server::moved(cluster, directory.into(), place))
         .collect::<Result<Vec<_>, _>>()?;
     servers.iter().try_for_each(Server::start)?;
     let addresses: Vec<_> =
         servers.iter().map(|it| format!("\"{}\"", it.superuser_connstr())).collect();
-    let one = servers[0].superuser()?;
+    let session = servers[caller - 1].superuser()?;
     let restore = format!("SELECT shardman.restore_cluster('{{{}}}')", addresses.join(","));
-    eventually("the cluster begins anew", BOUND, || one.run(&restore).map(Some))?;
+    eventually("the cluster is restored", BOUND, || session.run(&restore).map(Some))?;
+    Ok(servers)
+}
+
+#[test]
+fn a_node_that_was_down_before_a_restore_gets_what_it_has_missed() -> anyhow::Result<()> {
+    for caller in [1, 3] {
+        let cluster = TestCluster::up(3)?;
+        let one = cluster.session(1)?;
+        one.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated); INSERT INTO r VALUES (1)")?;
+        let write = || {
+            eventually("writes go on without node 3", BOUND, || {
+                one.run("UPDATE r SET id = 2").map(Some)
+            })
+        };
+        for server in &move_all(&cluster, write, caller)? {
+            let id =
+                eventually("it serves", BOUND, || server.session()?.integer("TABLE r").map(Some))?;
+            assert_eq!(id, 2, "restored through node {caller}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn all_nodes_move_at_once() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    drop(bank(&cluster)?);
+    let servers = move_all(&cluster, || Ok(()), 1)?;
     for server in &servers {
         eventually("it serves at its new address", BOUND, || {
             let sum = server.session()?.integer("SELECT sum(balance) FROM account")?;
