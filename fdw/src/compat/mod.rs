@@ -21,8 +21,8 @@ pub use executor::{
 pub use groups::{GROUPS_ARE_ENTRIES, name_groups, spell_groups_out};
 pub use paths::{ForeignPath, join_path, members, scan_path, strategy, upper_path};
 pub use permissions::{
-    Permissions, add_to_plan, permissions, permissions_of_running, put_range_table_first,
-    take_permissions, take_range_table, user_of_target,
+    Permissions, add_to_plan, may_use_schema, permissions, permissions_of_running,
+    put_range_table_first, take_permissions, take_range_table, user_of_target,
 };
 pub use trees::{
     acts_without_source, columns_of, inserts_unmatched, is_merge_action, is_without_source,

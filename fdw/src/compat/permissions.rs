@@ -202,3 +202,19 @@ unsafe fn copy_permissions(to: *mut *mut List, from: *mut List, entry: *mut Rang
         }
     }
 }
+
+/// Whether the current user may look up names in a schema.
+pub fn may_use_schema(schema: pg_sys::Oid) -> bool {
+    let usage = pg_sys::ACL_USAGE as pg_sys::AclMode;
+    // SAFETY: guarded look-ups. From 16 on one function serves all catalogues.
+    let result = unsafe {
+        let user = pg_sys::GetUserId();
+        #[cfg(feature = "pg15")]
+        {
+            pg_sys::pg_namespace_aclcheck(schema, user, usage)
+        }
+        #[cfg(not(feature = "pg15"))]
+        pg_sys::object_aclcheck(pg_sys::NamespaceRelationId, schema, user, usage)
+    };
+    result == pg_sys::AclResult::ACLCHECK_OK
+}

@@ -44,6 +44,10 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
         if (*query).commandType == CmdType::CMD_UTILITY || (*query).hasModifyingCTE {
             return Ok(Rewritten::No(None));
         }
+        if !may_name_tables(query) {
+            let reason = "a view or policy reads a table in a schema that the user may not use";
+            return Ok(Rewritten::No(Some(Refusal::not_supported(reason))));
+        }
         let mut refusal = None;
         if is_select {
             match split(query, Place::Single) {
@@ -79,6 +83,21 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
             return Err(error);
         }
         Ok(if inner.has_changed { Rewritten::Yes(copy) } else { Rewritten::No(refusal) })
+    }
+}
+
+/// Other nodes look up the tables' names as the current user, which a view or policy here does not.
+///
+/// SAFETY: `query` is valid.
+unsafe fn may_name_tables(query: *mut Query) -> bool {
+    // SAFETY: per the contract; a syscache look-up of a relation that is locked.
+    unsafe {
+        let may_name = |entry: *mut RangeTblEntry| {
+            (*entry).rtekind != RTEKind::RTE_RELATION
+                || (*entry).relkind as u8 == pg_sys::RELKIND_VIEW
+                || compat::may_use_schema(pg_sys::get_rel_namespace((*entry).relid))
+        };
+        Levels::of(query).iter().all(|(_, level)| cells((*level.query).rtable).all(may_name))
     }
 }
 

@@ -8,6 +8,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 
 use crate::backend::text_of;
+use crate::compat;
 use crate::options;
 use crate::placement::Placement;
 use crate::types::{base_type, is_builtin};
@@ -30,6 +31,15 @@ pub fn is_known_there(class: pg_sys::Oid, object: pg_sys::Oid, there: Placement)
         text_of(pg_sys::get_extension_name(extension))
     };
     extension_names(named).any(|name| name == extension)
+}
+
+/// Whether the current user may look up an object in its schema, as another node would. A view or a
+/// policy needs no such right.
+pub fn may_name(class: Oid, object: Oid) -> bool {
+    let address = pg_sys::ObjectAddress { classId: class, objectId: object, objectSubId: 0 };
+    // SAFETY: a guarded look-up of an object that an expression uses.
+    let schema = unsafe { pg_sys::get_object_namespace(&address) };
+    schema == pg_sys::InvalidOid || compat::may_use_schema(schema)
 }
 
 /// Whether an object of the catalogue `class` is on every node because columns that the expression

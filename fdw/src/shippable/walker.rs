@@ -8,7 +8,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
 use super::collation::{Collation, is_lost};
-use super::extensions::{comes_with_columns, is_known_there};
+use super::extensions::{comes_with_columns, is_known_there, may_name};
 use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
 use crate::backend::{cells, oids, read_as_base_type};
@@ -472,6 +472,7 @@ impl Walker {
         let is_agreed = || cluster_map::map().is_some_and(|map| map.is_agreed_on(class, object));
         is_known_there(class, object, self.there)
             || matches!(self.there, Placement::Node(_))
+                && may_name(class, object)
                 // SAFETY: the expression that is being looked at.
                 && (unsafe { comes_with_columns(class, object, self.whole.get()) } || is_agreed())
     }

@@ -150,3 +150,26 @@ fn default_privileges_give_no_rights_on_partitions() -> anyhow::Result<()> {
     assert_eq!(one.value("SELECT has_table_privilege('reader', 'u', 'SELECT')")?, "t");
     Ok(())
 }
+
+#[test]
+fn a_view_needs_no_right_on_the_schema_of_its_tables() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    administer(&cluster, "CREATE ROLE guest ROLE app")?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE SCHEMA inside; CREATE TYPE inside.mood AS ENUM ('calm');
+         CREATE TABLE inside.t (id int, m inside.mood DEFAULT 'calm', n int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE inside.r (id int PRIMARY KEY) WITH (replicated);
+         INSERT INTO inside.t SELECT generate_series(1, 6); INSERT INTO inside.r SELECT id FROM inside.t;
+         CREATE VIEW v AS TABLE inside.t; CREATE VIEW joined AS SELECT id FROM v JOIN inside.r USING (id);
+         GRANT ALL ON v, joined TO guest; SET ROLE guest",
+    )?;
+    assert_eq!(session.integer("SELECT count(*) FROM v WHERE m = 'calm'")?, 6);
+    assert_eq!(session.integer("SELECT count(*) FROM joined")?, 6);
+    assert_eq!(session.rows("UPDATE v SET n = 1 RETURNING id")?.len(), 6);
+    for id in 1..=6 {
+        assert_eq!(session.integer(&format!("SELECT id FROM joined WHERE id = {id}"))?, id);
+        assert_eq!(session.integer(&format!("SELECT n FROM v WHERE id = {id} AND m = 'calm'"))?, 1);
+    }
+    Ok(())
+}
