@@ -122,6 +122,11 @@ pub unsafe fn evaluated(
     }
 }
 
+/// The type of the column `name`, or the one below its domains.
+pub fn base_type_of(rel: pg_sys::Oid, name: &str) -> Result<pg_sys::Oid, Report> {
+    Ok(fdw::base_type(Column::of(rel, name)?.type_oid, -1).0)
+}
+
 impl Column {
     fn of(rel: pg_sys::Oid, name: &str) -> Result<Column, Report> {
         let c_name = CString::new(name).unwrap_or_default();

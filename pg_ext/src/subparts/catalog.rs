@@ -2,9 +2,11 @@
 
 use cluster::TableId;
 use cluster::sharding::{Retention, SecondLevel, Subpart};
+use cluster::sql_text::literal;
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, plans};
+use super::bounds;
+use crate::catalog::{ActingAs, plans, registry};
 use crate::ddl::{OwnWork, is_upgraded, run_generated};
 use crate::report::Report;
 
@@ -39,9 +41,25 @@ pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
 
 /// The column by which the partitions of a sharded table are divided into ranges, if they are.
 pub fn range_column(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
-    let registry = crate::catalog::registry()?;
+    let registry = registry()?;
     let Some(table) = registry.table_of(rel) else { return Ok(None) };
     Ok(of(table.table_id)?.map(|level| level.column))
+}
+
+/// A sharded table with ranges, and the base type of their column.
+pub fn range_type(rel: pg_sys::Oid) -> Result<Option<(TableId, pg_sys::Oid)>, Report> {
+    let (Some(column), Some(table)) = (range_column(rel)?, registry()?.managed_id(rel)) else {
+        return Ok(None);
+    };
+    Ok(Some((table, bounds::base_type_of(rel, &column)?)))
+}
+
+/// The statements that give the bounds `old` of a table's ranges the text `new`.
+pub fn renaming_bound(table: TableId, old: &str, new: &str) -> [String; 2] {
+    let (old, new) = (literal(old), literal(new));
+    ["lower", "upper"].map(|bound| {
+        format!("UPDATE shardman.subpart SET {bound} = {new} WHERE table_id = {table} AND {bound} = {old}")
+    })
 }
 
 /// Enters the second level of a table that is registered as `rel`.

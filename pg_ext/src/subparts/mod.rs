@@ -17,7 +17,7 @@ mod statements;
 
 pub use apply::apply;
 pub use bounds::requested;
-pub use catalog::{align_owners, forget, of, range_column, register};
+pub use catalog::{align_owners, forget, of, range_column, range_type, register, renaming_bound};
 pub use places::{are_in_one_range, tell_rows_apart};
 pub use refuse::{
     has_ranges, missing_in_keys, refuse_move, refuse_reference, refuse_reference_between_nodes,

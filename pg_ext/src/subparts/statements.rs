@@ -40,7 +40,9 @@ pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<boo
         }
         let (_, level) = change::begin(rel)?;
         let name = text((*create.relation).relname);
-        if relation_of(create.relation).is_some() || find(create.relation)?.is_some() {
+        let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
+        let qualified = pg_sys::makeRangeVar(schema, (*create.relation).relname, -1);
+        if relation_of(qualified).is_some() || find(qualified)?.is_some() {
             let exists = format!("relation \"{name}\" already exists");
             if !create.if_not_exists {
                 return Err(Report::new(PgSqlErrorCode::ERRCODE_DUPLICATE_TABLE, exists));
@@ -113,21 +115,27 @@ pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, 
         .map(|()| true)
 }
 
-/// The table and the number of the range with a name that no relation has.
+/// The table and the number of the range with that name, unless a relation comes first in the search path.
 ///
 /// SAFETY: a valid RangeVar.
 unsafe fn find(name: *mut RangeVar) -> Result<Option<(Oid, i32)>, Report> {
     // SAFETY: the caller's; guarded look-ups, under the user's rights and search path.
     let (schemas, name) = unsafe {
-        if relation_of(name).is_some() || !is_upgraded() {
+        if !is_upgraded() {
             return Ok(None);
         }
-        let schemas: Vec<Oid> = match (*name).schemaname {
-            none if none.is_null() => crate::lists::oids(pg_sys::fetch_search_path(false)),
+        let mut schemas: Vec<Oid> = match (*name).schemaname {
+            none if none.is_null() => crate::lists::oids(pg_sys::fetch_search_path(true)),
             schema => vec![pg_sys::LookupExplicitNamespace(schema, true)],
         };
+        let has_relation =
+            |schema: &Oid| pg_sys::get_relname_relid((*name).relname, *schema) != Oid::INVALID;
+        schemas.truncate(schemas.iter().position(has_relation).unwrap_or(schemas.len()));
         (schemas, text((*name).relname))
     };
+    if schemas.is_empty() {
+        return Ok(None);
+    }
     let found = plans::look_up::<Vec<i64>>(
         "SELECT ARRAY[c.oid::pg_catalog.int8, s.snum]
          FROM shardman.subparts AS s JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) s.rel::pg_catalog.oid

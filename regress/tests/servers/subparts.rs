@@ -581,3 +581,40 @@ fn a_bound_has_the_value_of_its_expression_under_any_settings() -> anyhow::Resul
     }
     Ok(())
 }
+
+#[test]
+fn the_name_of_a_range_has_its_place_in_the_search_path() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE SCHEMA live; CREATE SCHEMA archive; SET search_path = live, archive;
+         CREATE TABLE t (id int, r int) PARTITION BY RANGE (r) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE archive.early AS SELECT 1 AS id;
+         CREATE TABLE IF NOT EXISTS early PARTITION OF t FOR VALUES FROM (0) TO (10);
+         INSERT INTO t SELECT id, 5 FROM generate_series(1, 6) AS id;
+         DROP TABLE early",
+    )?;
+    assert_eq!(session.integer("SELECT count(*) FROM t")?, 0);
+    assert_eq!(session.integer("SELECT count(*) FROM archive.early")?, 1);
+    Ok(())
+}
+
+#[test]
+fn bounds_follow_an_enums_label_that_is_renamed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TYPE urgency AS ENUM ('low', 'normal', 'high');
+         CREATE TABLE t (id int, r urgency) PARTITION BY RANGE (r) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE later PARTITION OF t FOR VALUES FROM ('normal') TO ('high');
+         ALTER TYPE urgency RENAME VALUE 'normal' TO 'it''s'; ALTER TYPE urgency RENAME VALUE 'high' TO 'normal'",
+    )?;
+    let bounds = "SELECT lower_bound || ' to ' || upper_bound FROM shardman.subparts";
+    for node in 1..=2 {
+        assert_eq!(cluster.session(node)?.value(bounds)?, "it's to normal");
+    }
+    session.run(
+        "CREATE TABLE u (id int, r urgency[]) PARTITION BY RANGE (r) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    refused(&session, "ALTER TYPE urgency RENAME VALUE 'low' TO 'least'", "0A000")
+}

@@ -11,17 +11,36 @@ use cluster::redistribution::job_of_schema;
 use pgrx::prelude::*;
 
 use super::changed::changed_object;
+use super::note_everywhere;
 use crate::catalog::{ActingAs, catalog, owner_of, plans, printed_name, registry};
 use crate::ddl::keep_off;
+use crate::lists::text;
 use crate::moving::not_while_moving;
 use crate::report::Report;
-use crate::{replicas, replicated, row_log};
+use crate::{replicas, replicated, row_log, subparts};
+
+/// Sharded and replicated tables, each with its schema.
+type Tables = Vec<(pg_sys::Oid, String)>;
 
 /// A statement that changes how the values of a type are read.
 pub struct TypeChange {
+    id: pg_sys::Oid,
     type_name: String,
-    /// The sharded and replicated tables with a column that contains the type, and their schemas.
-    tables: Vec<(pg_sys::Oid, String)>,
+    /// Those with a column that contains the type.
+    tables: Tables,
+    /// The type, and the types that contain it.
+    containing: Vec<pg_sys::Oid>,
+    bounds: Bounds,
+}
+
+/// What the change means for bounds of ranges, which are kept as text.
+enum Bounds {
+    /// Their text stays right.
+    Stay,
+    /// An enum's label gets another name.
+    Renamed { old: String, new: String },
+    /// A composite type gets other attributes.
+    Reshaped,
 }
 
 impl TypeChange {
@@ -34,20 +53,26 @@ impl TypeChange {
     pub unsafe fn of(statement: *mut pg_sys::Node) -> Result<Option<TypeChange>, Report> {
         use pg_sys::NodeTag::{T_AlterDomainStmt, T_AlterEnumStmt, T_AlterTableStmt, T_Constraint};
         // SAFETY: each arm casts to the struct that the statement's tag names; `def` is null or a node.
-        let (object, user) = unsafe {
-            let changes_values = match (*statement).type_ {
-                T_AlterEnumStmt => !(*statement.cast::<pg_sys::AlterEnumStmt>()).oldVal.is_null(),
+        let (bounds, object, user) = unsafe {
+            let bounds = match (*statement).type_ {
+                T_AlterEnumStmt => {
+                    let alter = &*statement.cast::<pg_sys::AlterEnumStmt>();
+                    let renamed =
+                        || Bounds::Renamed { old: text(alter.oldVal), new: text(alter.newVal) };
+                    (!alter.oldVal.is_null()).then(renamed)
+                }
                 T_AlterTableStmt => {
-                    (*statement.cast::<pg_sys::AlterTableStmt>()).objtype
-                        == pg_sys::ObjectType::OBJECT_TYPE
+                    let kind = (*statement.cast::<pg_sys::AlterTableStmt>()).objtype;
+                    (kind == pg_sys::ObjectType::OBJECT_TYPE).then_some(Bounds::Reshaped)
                 }
                 T_AlterDomainStmt => {
                     let definition = (*statement.cast::<pg_sys::AlterDomainStmt>()).def.as_ref();
-                    definition.is_some_and(|node| node.type_ == T_Constraint)
+                    definition.filter(|node| node.type_ == T_Constraint).map(|_| Bounds::Stay)
                 }
-                _ => false,
+                _ => None,
             };
-            (changes_values.then(|| changed_object(statement)).flatten(), pg_sys::GetUserId())
+            let Some(bounds) = bounds else { return Ok(None) };
+            (bounds, changed_object(statement), pg_sys::GetUserId())
         };
         let Some(id) = object.map(|(_, id)| pg_sys::Oid::from(id)) else { return Ok(None) };
         let type_name = plans::look_up::<String>(
@@ -55,9 +80,9 @@ impl TypeChange {
              WHERE oid OPERATOR(pg_catalog.=) $1 AND pg_catalog.pg_has_role($2, typowner, 'USAGE')",
             &[id.into(), user.into()],
         )?;
-        type_name
-            .map(|type_name| Ok(TypeChange { type_name, tables: tables_with(id)? }))
-            .transpose()
+        let Some(type_name) = type_name else { return Ok(None) };
+        let (containing, tables) = types_with(id)?;
+        Ok(Some(TypeChange { id, type_name, tables, containing, bounds }))
     }
 
     /// Prepares all tables for the change. The transaction holds the DDL lock.
@@ -72,7 +97,30 @@ impl TypeChange {
                 true => replicas::align_everywhere(rel),
                 false => Ok(()),
             }
-        })
+        })?;
+        let statements = self.for_bounds()?;
+        if statements.is_empty() { Ok(()) } else { note_everywhere("bounds of ranges", statements) }
+    }
+
+    /// The statements that keep the bounds of ranges what they are; an error if there are none.
+    fn for_bounds(&self) -> Result<Vec<String>, Report> {
+        let mut statements = Vec::new();
+        for (rel, _) in &self.tables {
+            let Some((table, column_type)) = subparts::range_type(*rel)? else { continue };
+            match &self.bounds {
+                Bounds::Stay => {}
+                _ if !self.containing.contains(&column_type) => {}
+                Bounds::Renamed { old, new } if column_type == self.id => {
+                    statements.extend(subparts::renaming_bound(table, old, new));
+                }
+                Bounds::Renamed { .. } | Bounds::Reshaped => {
+                    let code = PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED;
+                    return Err(Report::new(code, self.refusal(*rel))
+                        .detail("The bounds of the table's ranges contain values of the type."));
+                }
+            }
+        }
+        Ok(statements)
     }
 
     /// Refuses the change within a broadcast if rows are on their way. A broadcast runs on each node
@@ -80,15 +128,17 @@ impl TypeChange {
     pub fn check_in_broadcast(&self) -> Result<(), Report> {
         self.refuse_while_copied()?;
         let (registry, levels) = (registry()?, replicas::levels()?);
+        let has_bounds = !self.for_bounds()?.is_empty();
         let has_replicas = |rel: &pg_sys::Oid| {
-            registry.logged_of(*rel).is_some()
+            has_bounds
+                || registry.logged_of(*rel).is_some()
                 || registry.table_of(*rel).is_some_and(|table| levels.contains_key(&table.group_id))
         };
         let Some(rel) = self.tables.iter().map(|(rel, _)| *rel).find(has_replicas) else {
             return Ok(());
         };
         Err(Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, self.refusal(rel))
-            .detail("Other nodes apply the table's changes later, and a broadcast does not wait for them.")
+            .detail("A broadcast does not wait for changes that other nodes apply later, and does not change bounds of ranges.")
             .hint("Run the statement directly. It reaches every node by itself."))
     }
 
@@ -122,8 +172,9 @@ impl TypeChange {
     }
 }
 
-/// Follows arrays, domains, ranges and composite types.
-fn tables_with(type_id: pg_sys::Oid) -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+/// The types that contain one, and the managed tables among them. Follows arrays, domains, ranges and
+/// composite types.
+fn types_with(type_id: pg_sys::Oid) -> Result<(Vec<pg_sys::Oid>, Tables), Report> {
     let rows = plans::read_latest(
         catalog(c"sharded_table")?,
         "WITH RECURSIVE containing(id) AS (
@@ -137,7 +188,7 @@ fn tables_with(type_id: pg_sys::Oid) -> Result<Vec<(pg_sys::Oid, String)>, Repor
                        AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
              WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_type'::pg_catalog.regclass
                 OR c.oid IS NOT NULL AND d.objsubid OPERATOR(pg_catalog.>) 0)
-         SELECT y.typrelid, n.nspname
+         SELECT y.typrelid, n.nspname, y.oid
          FROM containing AS t
               JOIN pg_catalog.pg_type AS y ON y.oid OPERATOR(pg_catalog.=) t.id
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) y.typnamespace
@@ -145,9 +196,12 @@ fn tables_with(type_id: pg_sys::Oid) -> Result<Vec<(pg_sys::Oid, String)>, Repor
         &[type_id.into()],
     )?;
     let registry = registry()?;
+    let oid =
+        |value: &Option<String>| Some(pg_sys::Oid::from(value.as_ref()?.parse::<u32>().ok()?));
     let table = |row: &Vec<Option<String>>| {
-        let rel = pg_sys::Oid::from(row[0].as_ref()?.parse::<u32>().ok()?);
+        let rel = oid(&row[0])?;
         registry.managed_id(rel).and(row[1].clone()).map(|schema| (rel, schema))
     };
-    Ok(rows.iter().filter_map(table).collect())
+    let types = rows.iter().filter_map(|row| oid(&row[2]));
+    Ok((types.collect(), rows.iter().filter_map(table).collect()))
 }
