@@ -164,7 +164,11 @@ pub const COVERAGE: &[Coverage] = &[
     broadcast("ALTER COLLATION"),
     broadcast("ALTER CONVERSION"),
     local("ALTER DATABASE", SHARED),
-    on_tables("ALTER DEFAULT PRIVILEGES", OnSharded::EveryNode, "ON TABLES, whatever they will be"),
+    on_tables(
+        "ALTER DEFAULT PRIVILEGES",
+        OnSharded::EveryNode,
+        "always every node that has the roles and schemas",
+    ),
     broadcast("ALTER DOMAIN"),
     broadcast("ALTER EVENT TRIGGER"),
     Coverage { note: "shardman itself on this node only", ..broadcast("ALTER EXTENSION") },

@@ -20,12 +20,15 @@ pub struct Subject {
     /// what is neither managed nor among `relations`, or what it lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_list: bool,
+    /// A view that the statement replaces. A node that has it is not passed over: it would keep the old one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<String>,
 }
 
 impl Subject {
     /// Whether every node has it.
     pub fn is_everywhere(&self) -> bool {
-        let Self { relations, schemas, roles, is_list } = self;
+        let Self { relations, schemas, roles, is_list, replaced: _ } = self;
         relations.is_empty() && schemas.is_empty() && roles.is_empty() && !is_list
     }
 }

@@ -5,7 +5,9 @@ use cluster::ddl::Subject;
 use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 
+use super::fences::relation_of;
 use super::named_together::has_list;
+use super::needed::is_needed_view;
 use super::target::relations_of;
 use crate::catalog::{ActingAs, qualified_name, registry};
 use crate::lists::{elements, text};
@@ -87,15 +89,23 @@ pub unsafe fn subject_of(statement: *mut pg_sys::Node) -> Result<Subject, Report
     // SAFETY: the caller's; the tags name the structs, lists are the grammar's.
     unsafe {
         let relations = relations_of(statement)?.into_iter();
-        let relations = relations.filter(|rel| registry.managed_id(*rel).is_none());
-        subject.relations = relations.map(qualified_name).collect();
-        subject.is_list = !subject.relations.is_empty() && has_list(statement);
+        let relations: Vec<_> =
+            relations.filter(|rel| registry.managed_id(*rel).is_none()).collect();
+        subject.is_list = !relations.is_empty() && has_list(statement);
         // LOCK TABLE is broadcast never.
         let is_broadcast = settings::broadcast_ddl() && (*statement).type_ != NodeTag::T_LockStmt;
-        if subject.is_list && !is_broadcast {
-            subject.relations.clear();
+        let is_grant = (*statement).type_ == NodeTag::T_GrantStmt;
+        for rel in relations {
+            if !subject.is_list || is_broadcast || is_grant && is_needed_view(rel)? {
+                subject.relations.push(qualified_name(rel));
+            }
         }
         match (*statement).type_ {
+            NodeTag::T_ViewStmt => {
+                let create: *mut pg_sys::ViewStmt = statement.cast();
+                let replaced = relation_of((*create).view).filter(|_| (*create).replace);
+                subject.replaced = replaced.map(qualified_name);
+            }
             NodeTag::T_GrantStmt => {
                 let grant: *mut pg_sys::GrantStmt = statement.cast();
                 if !matches!((*grant).objtype, OBJECT_TABLE | OBJECT_SEQUENCE) {
@@ -161,7 +171,7 @@ pub fn is_here(subject: &Subject) -> Result<bool, Report> {
     if subject.is_everywhere() {
         return Ok(true);
     }
-    let Subject { relations, schemas, roles, is_list } = subject.clone();
+    let Subject { relations, schemas, roles, is_list, replaced } = subject.clone();
     if is_list {
         return Ok(true);
     }
@@ -170,8 +180,9 @@ pub fn is_here(subject: &Subject) -> Result<bool, Report> {
         "SELECT NOT EXISTS (SELECT FROM pg_catalog.unnest($1) AS r(name) WHERE pg_catalog.to_regclass(name) IS NULL)
             AND NOT EXISTS (SELECT FROM pg_catalog.unnest($2) AS s(name) WHERE pg_catalog.to_regnamespace(name) IS NULL)
             AND (pg_catalog.cardinality($3) OPERATOR(pg_catalog.=) 0
-                 OR EXISTS (SELECT FROM pg_catalog.unnest($3) AS r(name) WHERE pg_catalog.to_regrole(name) IS NOT NULL))",
-        &[relations.into(), schemas.into(), roles.into()],
+                 OR EXISTS (SELECT FROM pg_catalog.unnest($3) AS r(name) WHERE pg_catalog.to_regrole(name) IS NOT NULL))
+             OR pg_catalog.to_regclass($4) IS NOT NULL",
+        &[relations.into(), schemas.into(), roles.into(), replaced.into()],
     )?;
     Ok(found == Some(true))
 }

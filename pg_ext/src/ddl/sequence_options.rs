@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use cluster::ddl::NodeCommand;
+use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 
 use super::fences::relation_of;
@@ -161,6 +162,9 @@ fn manage(rel: pg_sys::Oid, block_size: Option<u32>) -> Result<(), Report> {
         .hint("Distribute the table by shardman.distribute_table(), or ALTER SEQUENCE … OWNED BY NONE first."));
     }
     definition.block_size = block_size.unwrap_or(definition.block_size);
+    // Other nodes create it as the current user, which may be a superuser or a member of the owner.
+    let (name, owner) = (qualified_name(rel), quote_identifier(&catalog::owner_name(rel)));
+    definition.attachments.insert(0, format!("ALTER SEQUENCE {name} OWNER TO {owner}"));
     sequences::register_definition(&definition)?;
     peers::tell_all(&NodeCommand::CreateSequence(definition))
 }

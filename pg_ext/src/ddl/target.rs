@@ -87,11 +87,13 @@ pub unsafe fn relations_of(statement: *mut pg_sys::Node) -> Result<Vec<pg_sys::O
             }
             NodeTag::T_GrantStmt => {
                 let grant: *mut pg_sys::GrantStmt = statement.cast();
-                if (*grant).objtype == pg_sys::ObjectType::OBJECT_SEQUENCE
-                    && (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_OBJECT
-                {
-                    let sequences = elements::<pg_sys::RangeVar>((*grant).objects);
-                    return Ok(sequences.filter_map(|range| relation_of(range)).collect());
+                if (*grant).objtype == pg_sys::ObjectType::OBJECT_SEQUENCE {
+                    if (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_OBJECT {
+                        let sequences = elements::<pg_sys::RangeVar>((*grant).objects);
+                        return Ok(sequences.filter_map(|range| relation_of(range)).collect());
+                    }
+                    let schemas = elements::<pg_sys::String>((*grant).objects);
+                    return sequences_in(schemas.map(|schema| text((*schema).sval)).collect());
                 }
                 // A role that may not use a schema may not use its tables.
                 let is_schema = (*grant).objtype == pg_sys::ObjectType::OBJECT_SCHEMA;
@@ -179,6 +181,17 @@ pub fn in_schema(schema: &str) -> Result<Vec<pg_sys::Oid>, Report> {
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
          WHERE n.nspname OPERATOR(pg_catalog.=) $1::pg_catalog.name",
         schema.into(),
+    )
+}
+
+/// The managed sequences in some schemas.
+fn sequences_in(schemas: Vec<String>) -> Result<Vec<pg_sys::Oid>, Report> {
+    relations(
+        "SELECT s.rel FROM shardman.managed_sequence AS s
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) s.rel
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE n.nspname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[])",
+        schemas.into(),
     )
 }
 

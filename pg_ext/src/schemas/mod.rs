@@ -15,7 +15,7 @@ mod reach;
 mod sql;
 mod undo;
 
-pub use home::{distributed_schemas, find as find_home, home_of, statements_for_newcomer};
+pub use home::{all, distributed_schemas, find as find_home, home_of, statements_for_newcomer};
 pub use new_tables::{by_default, by_default_as};
 pub use reach::{Created, after, reaches_every_node};
 pub use sql::define_setting;

@@ -3,18 +3,19 @@
 
 use cluster::ddl::{NodeCommand, TableLock};
 use cluster::sharding::TableDefinition;
+use cluster::sql_text::literal;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::convert::views_over;
 use super::home::{find, forget, not_distributed};
 use crate::catalog::{
-    ActingAs, check_owner, definition_of, owned_sequences, owner_of, printed_name, registry,
-    unregister_table,
+    ActingAs, check_owner, definition_of, owned_sequences, owner_of, printed_name, qualified_name,
+    registry, unregister_table,
 };
 use crate::ddl::{
-    OwnWork, as_printed, attach, check_session, forget_dropped_sequences, keep_off, lock_ddl,
-    put_aside, replace_old, set_setting,
+    OwnWork, always, as_printed, attach, check_session, forget_dropped_sequences, keep_off,
+    lock_ddl, note_switch, put_aside, replace_old, set_setting,
 };
 use crate::moving::tables_not_while_moving;
 use crate::peers;
@@ -58,6 +59,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
         let refused = format!("cannot make the tables of schema \"{name}\" those of one node");
         let views = views_over(&rels, refused)?;
+        check_other_nodes(&rels)?;
         let definitions = sharded.iter().map(|table| definition_of(table));
         let definitions = definitions.collect::<Result<Vec<_>, _>>()?;
         let tables = rels.iter().zip(definitions).map(|(rel, it)| Table::put_aside(*rel, it));
@@ -75,8 +77,18 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         })?;
         as_printed(|| tables.iter().try_for_each(Table::attach))?;
         tables.iter().try_for_each(Table::add_foreign_keys)?;
+        tables.iter().try_for_each(|table| note_switch(&table.definition.qualified_name()))?;
     }
     forget(name)
+}
+
+/// The other nodes drop the tables with CASCADE, which must take nothing but views along.
+fn check_other_nodes(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    let names: Vec<_> = rels.iter().map(|rel| literal(&qualified_name(*rel))).collect();
+    let block =
+        include_str!("dependents.sql").replace("{tables}", &format!("ARRAY[{}]", names.join(", ")));
+    let objects = vec![always("dependents of the tables", vec![format!("DO {}", literal(&block))])];
+    peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
 }
 
 impl Table {

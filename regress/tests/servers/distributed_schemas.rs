@@ -294,3 +294,17 @@ fn users_make_schemas_that_are_spread_evenly() -> anyhow::Result<()> {
     seller.run("INSERT INTO own.kept VALUES (1)")?;
     schemas_are_equal(&superusers(&cluster)?)
 }
+
+#[test]
+fn a_snapshot_from_before_undistribute_schema_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (owner, reader) = (cluster.session(1)?, cluster.session(1)?);
+    owner.run("CREATE SCHEMA s CREATE TABLE t (id int); INSERT INTO s.t VALUES (1)")?;
+    owner.run("SELECT shardman.distribute_schema('s', node => 2)")?;
+    reader.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
+    owner.run("SELECT shardman.undistribute_schema('s')")?;
+    assert_eq!(reader.failure("TABLE s.t")?.code().code(), "40001");
+    reader.run("ROLLBACK")?;
+    assert_eq!(reader.integer("TABLE s.t")?, 1);
+    Ok(())
+}

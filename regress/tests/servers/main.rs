@@ -95,6 +95,7 @@ mod schema_guards;
 mod schema_line;
 mod schema_log;
 mod schema_needs;
+mod schema_objects;
 mod schema_random;
 mod schema_reach;
 mod sequences;

@@ -6,11 +6,12 @@ use std::ptr::null_mut;
 use cluster::ddl::ObjectAddress;
 use pgrx::prelude::*;
 
-use super::{addresses, with_names_of_the_system};
+use super::{addresses, relation, with_names_of_the_system};
 use crate::catalog::{find_catalog, plans};
 use crate::ddl::fences::relation_of;
 use crate::lists::elements;
 use crate::report::Report;
+use crate::schemas;
 
 /// The catalogues pg_ts_config and pg_ts_dict.
 const TEXT_SEARCH_CONFIGURATIONS: pg_sys::Oid = pg_sys::Oid::from_u32(3602);
@@ -27,7 +28,10 @@ pub unsafe fn changes_needed(statement: *mut pg_sys::Node) -> Result<bool, Repor
     // SAFETY: the caller's; the tag names the struct.
     let (object, granted) = unsafe {
         match (*statement).type_ {
-            pg_sys::NodeTag::T_GrantStmt => (None, granted_objects(statement.cast())?),
+            pg_sys::NodeTag::T_GrantStmt => {
+                let grant = statement.cast();
+                (None, [granted_objects(grant)?, granted_views(grant)?].concat())
+            }
             _ => (changed_object(statement), Vec::new()),
         }
     };
@@ -50,12 +54,21 @@ pub unsafe fn changes_needed(statement: *mut pg_sys::Node) -> Result<bool, Repor
     Ok(is_needed)
 }
 
-/// Whether a managed table needs one of these, as of now.
+/// Whether a managed table or an object of a distributed schema needs a view.
+pub fn is_needed_view(rel: pg_sys::Oid) -> Result<bool, Report> {
+    // SAFETY: a syscache look-up.
+    let is_view = unsafe { pg_sys::get_rel_relkind(rel) } as u8 == pg_sys::RELKIND_VIEW;
+    Ok(is_view && is_needed(&[relation(rel)])?)
+}
+
+/// Whether a managed table or an object of a distributed schema needs one of these, as of now.
 fn is_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
     // Before CREATE EXTENSION no table is managed.
     let Some(source) = find_catalog(c"sharded_table") else { return Ok(false) };
+    let [catalogs, ids] = addresses(objects);
+    let arguments = [catalogs, ids, schemas::all()?.into()];
     with_names_of_the_system(|| {
-        let found = plans::read_latest(source, include_str!("users.sql"), &addresses(objects))?;
+        let found = plans::read_latest(source, include_str!("users.sql"), &arguments)?;
         Ok(found == [[Some("t".to_owned())]])
     })
 }
@@ -77,12 +90,10 @@ pub(super) unsafe fn granted_objects(
             return Ok(Vec::new());
         }
         if (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA {
-            let schemas = elements::<pg_sys::String>((*grant).objects);
-            let schemas = schemas.map(|name| pg_sys::get_namespace_oid((*name).sval, true));
             let functions = plans::look_up::<Vec<pg_sys::Oid>>(
                 "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_proc
                  WHERE pronamespace OPERATOR(pg_catalog.=) ANY ($1)",
-                &[schemas.collect::<Vec<_>>().into()],
+                &[granted_schemas(grant).into()],
             )?;
             let functions = functions.unwrap_or_default().into_iter();
             return Ok(functions
@@ -91,6 +102,37 @@ pub(super) unsafe fn granted_objects(
         }
         let objects = elements::<pg_sys::Node>((*grant).objects);
         Ok(objects.filter_map(|object| address(named(kind, object)?)).collect())
+    }
+}
+
+/// The views that GRANT or REVOKE names.
+///
+/// SAFETY: as above.
+unsafe fn granted_views(grant: *mut pg_sys::GrantStmt) -> Result<Vec<ObjectAddress>, Report> {
+    // SAFETY: the grammar makes a list of relations or of schemas.
+    unsafe {
+        if (*grant).objtype != pg_sys::ObjectType::OBJECT_TABLE {
+            return Ok(Vec::new());
+        }
+        if (*grant).targtype != pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA {
+            let named = elements((*grant).objects);
+            return Ok(named.filter_map(|range| address(view_or_type(range)?)).collect());
+        }
+        let views = plans::look_up::<Vec<pg_sys::Oid>>(
+            "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_class
+             WHERE relnamespace OPERATOR(pg_catalog.=) ANY ($1) AND relkind OPERATOR(pg_catalog.=) 'v'",
+            &[granted_schemas(grant).into()],
+        )?;
+        Ok(views.into_iter().flatten().map(relation).collect())
+    }
+}
+
+/// SAFETY: a valid GRANT or REVOKE on ALL … IN SCHEMA.
+unsafe fn granted_schemas(grant: *mut pg_sys::GrantStmt) -> Vec<pg_sys::Oid> {
+    // SAFETY: the grammar makes a list of names.
+    unsafe {
+        let names = elements::<pg_sys::String>((*grant).objects);
+        names.map(|name| pg_sys::get_namespace_oid((*name).sval, true)).collect()
     }
 }
 
@@ -126,9 +168,7 @@ pub(super) fn address((catalog, id): (pg_sys::Oid, pg_sys::Oid)) -> Option<Objec
 /// SAFETY: as above.
 pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<ObjectAddress> {
     use pg_sys::NodeTag::*;
-    use pg_sys::ObjectType::{
-        OBJECT_ATTRIBUTE, OBJECT_COLUMN, OBJECT_SCHEMA, OBJECT_TYPE, OBJECT_VIEW,
-    };
+    use pg_sys::ObjectType::OBJECT_SCHEMA;
     // SAFETY: each arm casts to the struct that the tag names; look-ups find nothing where there is
     // nothing.
     address(unsafe {
@@ -138,19 +178,14 @@ pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<Obje
                 type_named((*statement.cast::<pg_sys::AlterDomainStmt>()).typeName)
             }
             T_AlterTableStmt => {
-                let alter: *mut pg_sys::AlterTableStmt = statement.cast();
-                match (*alter).objtype {
-                    OBJECT_TYPE => composite((*alter).relation)?,
-                    OBJECT_VIEW => view((*alter).relation)?,
-                    _ => return None,
-                }
+                view_or_type((*statement.cast::<pg_sys::AlterTableStmt>()).relation)?
             }
             T_ViewStmt => {
                 let create: *mut pg_sys::ViewStmt = statement.cast();
                 if !(*create).replace {
                     return None;
                 }
-                view((*create).view)?
+                view_or_type((*create).view)?
             }
             T_AlterFunctionStmt => {
                 let alter: *mut pg_sys::AlterFunctionStmt = statement.cast();
@@ -174,19 +209,15 @@ pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<Obje
                 let rename: *mut pg_sys::RenameStmt = statement.cast();
                 match (*rename).renameType {
                     OBJECT_SCHEMA => schema((*rename).subname),
-                    OBJECT_VIEW => view((*rename).relation)?,
-                    OBJECT_COLUMN if (*rename).relationType == OBJECT_VIEW => {
-                        view((*rename).relation)?
-                    }
-                    OBJECT_ATTRIBUTE => composite((*rename).relation)?,
+                    _ if !(*rename).relation.is_null() => view_or_type((*rename).relation)?,
                     kind => named(kind, (*rename).object)?,
                 }
             }
             T_AlterObjectSchemaStmt => {
                 let alter: *mut pg_sys::AlterObjectSchemaStmt = statement.cast();
-                match (*alter).objectType {
-                    OBJECT_VIEW => view((*alter).relation)?,
-                    kind => named(kind, (*alter).object)?,
+                match (*alter).relation.is_null() {
+                    true => named((*alter).objectType, (*alter).object)?,
+                    false => view_or_type((*alter).relation)?,
                 }
             }
             T_AlterOwnerStmt => {
@@ -240,14 +271,19 @@ unsafe fn extension(name: *const std::ffi::c_char) -> (pg_sys::Oid, pg_sys::Oid)
     (pg_sys::ExtensionRelationId, unsafe { pg_sys::get_extension_oid(name, true) })
 }
 
-unsafe fn composite(range: *mut pg_sys::RangeVar) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
-    // SAFETY: the caller's RangeVar; a syscache look-up.
-    unsafe { relation_of(range).map(|rel| (pg_sys::TypeRelationId, pg_sys::get_rel_type_id(rel))) }
-}
-
-unsafe fn view(range: *mut pg_sys::RangeVar) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
-    // SAFETY: the caller's RangeVar.
-    unsafe { relation_of(range) }.map(|rel| (pg_sys::RelationRelationId, rel))
+/// The view or composite type of that name. The statement's own word does not tell: ALTER TABLE takes both.
+unsafe fn view_or_type(range: *mut pg_sys::RangeVar) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    // SAFETY: the caller's RangeVar; syscache look-ups.
+    unsafe {
+        let rel = relation_of(range)?;
+        match pg_sys::get_rel_relkind(rel) as u8 {
+            pg_sys::RELKIND_VIEW => Some((pg_sys::RelationRelationId, rel)),
+            pg_sys::RELKIND_COMPOSITE_TYPE => {
+                Some((pg_sys::TypeRelationId, pg_sys::get_rel_type_id(rel)))
+            }
+            _ => None,
+        }
+    }
 }
 
 unsafe fn type_named(names: *mut pg_sys::List) -> (pg_sys::Oid, pg_sys::Oid) {

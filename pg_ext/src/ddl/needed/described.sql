@@ -1,4 +1,5 @@
--- The objects $1 (catalogues) and $2 (OIDs), each as JSON: where to find it on a server, and how to make it there.
+-- The objects $1 (catalogues) and $2 (OIDs), each as JSON: where to find it on a server, how to make it there, its owner, and the
+-- statements that give it its rights.
 -- What belongs to an extension or to a type comes with it. search_path is pg_catalog.
 WITH wanted AS (
     SELECT w.class, w.id, i.type, i.identity
@@ -314,12 +315,6 @@ hanging(id, step, sql) AS (
              FROM pg_attribute AS a, col_description(a.attrelid, a.attnum) AS c
              WHERE a.attrelid = d.id AND a.attnum > 0 AND c IS NOT NULL AND d.kind <> 'TABLE'
              UNION ALL
-             SELECT 1, format('DO %L', format('BEGIN IF %s THEN GRANT %s (%I) ON %s TO %s%s; END IF; END',
-                           CASE g.grantee WHEN 0 THEN 'true' ELSE format('pg_catalog.to_regrole(%L) IS NOT NULL', g.grantee::regrole) END,
-                           g.privilege_type, a.attname, d.identity, CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END,
-                           CASE WHEN g.is_grantable THEN ' WITH GRANT OPTION' END))
-             FROM pg_attribute AS a, aclexplode(a.attacl) AS g WHERE a.attrelid = d.id AND d.kind <> 'TABLE'
-             UNION ALL
              SELECT 1, format('ALTER %s %s CLUSTER ON %I', d.kind, d.identity, c.relname)
              FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid WHERE i.indrelid = d.id AND i.indisclustered
              UNION ALL
@@ -329,7 +324,35 @@ hanging(id, step, sql) AS (
                               CASE r.ev_enabled WHEN 'D' THEN 'DISABLE' WHEN 'R' THEN 'ENABLE REPLICA' ELSE 'ENABLE ALWAYS' END, r.rulename)
              FROM pg_rewrite AS r WHERE r.ev_class = d.id AND r.ev_enabled <> 'O') AS s(step, sql)
     WHERE d.kind IN ('VIEW', 'MATERIALIZED VIEW', 'TABLE')),
--- Rights, of those roles that the server has.
+-- Takes back what the server's default privileges have given or taken, or what was granted there before.
+reset(class, id, sql) AS (
+    SELECT d.class, d.id, format('DO %L', format(
+               'DECLARE r oid; BEGIN
+                    IF EXISTS (SELECT FROM (%1$s) AS o(acl) WHERE acl IS NOT NULL) THEN
+                        FOR r IN SELECT DISTINCT a.grantee FROM (%1$s) AS o(acl), pg_catalog.aclexplode(o.acl) AS a LOOP
+                            EXECUTE %2$L || CASE r WHEN 0 THEN ''PUBLIC'' ELSE r::pg_catalog.regrole::text END || '' CASCADE'';
+                        END LOOP;
+                        GRANT ALL ON %3$s TO %4$I%5$s;
+                    END IF; END',
+               format(k.lists, d.found), format('REVOKE ALL ON %s FROM ', o.name), o.name, pg_get_userbyid(d.owner), k.others))
+    FROM described AS d
+         JOIN (VALUES ('SCHEMA', 'SCHEMA', 'SELECT nspacl FROM pg_catalog.pg_namespace WHERE oid = %s', ''),
+                      ('TYPE', 'TYPE', 'SELECT typacl FROM pg_catalog.pg_type WHERE oid = %s', ', PUBLIC'),
+                      ('FUNCTION', 'FUNCTION', 'SELECT proacl FROM pg_catalog.pg_proc WHERE oid = %s', ', PUBLIC'),
+                      ('PROCEDURE', 'PROCEDURE', 'SELECT proacl FROM pg_catalog.pg_proc WHERE oid = %s', ', PUBLIC'),
+                      ('VIEW', 'TABLE', 'SELECT relacl FROM pg_catalog.pg_class WHERE oid = %1$s
+                                         UNION ALL SELECT attacl FROM pg_catalog.pg_attribute WHERE attrelid = %1$s', ''))
+              AS k(kind, word, lists, others) USING (kind)
+         CROSS JOIN LATERAL (SELECT k.word || ' ' || d.identity) AS o(name)),
+-- Rights on columns, of those roles that the server has.
+on_columns(class, id, sql) AS (
+    SELECT d.class, d.id, format('DO %L', format('BEGIN IF %s THEN GRANT %s (%I) ON %s TO %s%s; END IF; END',
+               CASE g.grantee WHEN 0 THEN 'true' ELSE format('pg_catalog.to_regrole(%L) IS NOT NULL', g.grantee::regrole) END,
+               g.privilege_type, a.attname, d.identity, CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END,
+               CASE WHEN g.is_grantable THEN ' WITH GRANT OPTION' END))
+    FROM described AS d JOIN pg_attribute AS a ON a.attrelid = d.id, aclexplode(a.attacl) AS g
+    WHERE d.kind IN ('VIEW', 'MATERIALIZED VIEW')),
+-- Likewise those on the whole object.
 granted(class, id, sql) AS (
     SELECT d.class, d.id,
            ARRAY[format('REVOKE ALL ON %s %s FROM PUBLIC, %I', t.kind, d.identity, pg_get_userbyid(d.owner))]
@@ -354,8 +377,7 @@ SELECT json_agg(json_build_array(d.class::bigint, d.id::bigint, json_build_objec
                          -- The others are made for their owners.
                          'owner', CASE WHEN d.kind NOT IN ('SCHEMA', 'SERVER', 'OPERATOR FAMILY', 'OPERATOR CLASS') THEN pg_get_userbyid(d.owner) END,
                          'definition', d.statements,
-                         'attachments', coalesce(g.sql, '{}')
-                             || ARRAY(SELECT h.sql FROM hanging AS h WHERE d.class = 'pg_class'::regclass AND h.id = d.id ORDER BY h.step, h.sql)
+                         'attachments', ARRAY(SELECT h.sql FROM hanging AS h WHERE d.class = 'pg_class'::regclass AND h.id = d.id ORDER BY h.step, h.sql)
                              || ARRAY(SELECT format('COMMENT ON CONSTRAINT %I ON DOMAIN %s IS %L', k.conname, d.identity, c)
                                       FROM pg_constraint AS k, obj_description(k.oid, 'pg_constraint') AS c
                                       WHERE d.kind = 'TYPE' AND k.contypid = d.id AND k.contype = 'c' AND c IS NOT NULL ORDER BY 1)
@@ -363,5 +385,8 @@ SELECT json_agg(json_build_array(d.class::bigint, d.id::bigint, json_build_objec
                                       FROM pg_type AS t JOIN pg_attribute AS a ON a.attrelid = t.typrelid, col_description(a.attrelid, a.attnum) AS c
                                       WHERE d.kind = 'TYPE' AND t.oid = d.id AND a.attnum > 0 AND c IS NOT NULL ORDER BY 1)
                              || ARRAY(SELECT format('COMMENT ON %s %s IS %L', d.kind, d.identity, c) FROM obj_description(d.id, d.class::regclass::name) AS c
-                                      WHERE c IS NOT NULL AND d.kind NOT IN ('EXTENSION', 'TABLE', 'DEFAULT PRIVILEGES')))))::text
+                                      WHERE c IS NOT NULL AND d.kind NOT IN ('EXTENSION', 'TABLE', 'DEFAULT PRIVILEGES'))),
+                         pg_get_userbyid(d.owner),
+                         ARRAY(SELECT r.sql FROM reset AS r WHERE (r.class, r.id) = (d.class, d.id)) || coalesce(g.sql, '{}')
+                             || ARRAY(SELECT c.sql FROM on_columns AS c WHERE (c.class, c.id) = (d.class, d.id) ORDER BY 1)))::text
 FROM described AS d LEFT JOIN granted AS g USING (class, id)

@@ -28,7 +28,7 @@ use crate::lists::text;
 use crate::peers;
 use crate::report::Report;
 
-pub use changed::changes_needed;
+pub use changed::{changes_needed, is_needed_view};
 pub use grantors::{check_grantor, grantors_of_relations, run_attachment, sets_grantors};
 pub use joining::{ForNewcomer, read_objects};
 pub use schemas::is_about_one_of;
@@ -37,8 +37,8 @@ pub use stored::TypeChange;
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
 type Need = (u32, u32, u32, u32, Option<char>);
 
-/// An object's catalogue, OID and description.
-type Described = (u32, u32, NeededObject);
+/// An object's catalogue, OID, description and owner, and the statements that give it its rights.
+type Described = (u32, u32, NeededObject, Option<String>, Vec<String>);
 
 const VIEW: Option<char> = Some('v');
 const FOREIGN_KEY: Option<char> = Some('k');
@@ -86,11 +86,13 @@ pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
     }
 }
 
-/// Makes a schema on the nodes that lack it. The right to change the schema is held.
+/// Makes a schema on the nodes that lack it, and gives it the same rights on all. The right to change the schema is held.
 pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
     let address = (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
     keep_as_it_is(address);
-    let objects = with_names_of_the_system(|| describe(&BTreeSet::from([address]), &[]))?;
+    let objects = with_names_of_the_system(|| {
+        Ok([describe(&BTreeSet::from([address]), &[])?, alike(&[address])?].concat())
+    })?;
     peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
 }
 
@@ -105,11 +107,11 @@ pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
             own.into_iter().partition(|it| it.0 == DEFAULT_PRIVILEGES);
         let needs = read_needs(&own)?;
         let mut made = with_definitions(&needs);
-        made.extend(own);
+        made.extend(&own);
         made.iter().copied().for_each(keep_as_it_is);
         // Default privileges come last: what is made before has its own rights.
         let defaults = describe(&defaults.into_iter().collect(), &[])?;
-        Ok([describe(&made, &needs)?, defaults].concat())
+        Ok([describe(&made, &needs)?, alike(&own)?, defaults].concat())
     })?;
     if objects.is_empty() {
         return Ok(());
@@ -179,17 +181,44 @@ fn describe(
         return Ok(Vec::new());
     }
     let wanted: Vec<_> = objects.iter().copied().collect();
-    let described: Vec<Described> = read(include_str!("described.sql"), &addresses(&wanted))?;
-    let described = described.into_iter().map(|(catalog, id, object)| ((catalog, id), object));
+    let described =
+        read_described(&wanted)?.into_iter().map(|(catalog, id, mut object, _, rights)| {
+            object.attachments.extend(rights);
+            ((catalog, id), object)
+        });
     let mut described: BTreeMap<ObjectAddress, NeededObject> = described.collect();
-    for (object, attachment) in grantors::grantors_of(&wanted)? {
-        described.entry(object).and_modify(|object| object.attachments.push(attachment));
-    }
     let order = in_order_of_need(&pairs(needs)).into_iter();
     let mut ordered: Vec<_> = order.filter_map(|object| described.remove(&object)).collect();
     // Foreign keys: when all tables are there.
     ordered.extend(described.into_values());
     Ok(ordered)
+}
+
+/// With the grantors among the rights.
+fn read_described(objects: &[ObjectAddress]) -> Result<Vec<Described>, Report> {
+    let mut described: Vec<Described> = read(include_str!("described.sql"), &addresses(objects))?;
+    let mut grantors: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (object, attachment) in grantors::grantors_of(objects)? {
+        grantors.entry(object).or_default().push(attachment);
+    }
+    for (catalog, id, _, _, rights) in &mut described {
+        rights.extend(grantors.remove(&(*catalog, *id)).into_iter().flatten());
+    }
+    Ok(described)
+}
+
+/// What makes these objects the same as here on a node that has had them before: a function must be
+/// equal even if it is a trigger's, and rights are set as they are here.
+fn alike(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+    let mut steps = Vec::new();
+    for (catalog, _, object, owner, rights) in read_described(objects)? {
+        let name = format!("rights on {}", object.name);
+        if catalog == pg_sys::ProcedureRelationId.to_u32() && object.catalog.is_none() {
+            steps.push(NeededObject { catalog: Some(catalog), ..object });
+        }
+        steps.push(NeededObject { owner, ..always(&name, rights) });
+    }
+    Ok(steps)
 }
 
 /// Without foreign keys, through which tables may need each other.
@@ -261,7 +290,7 @@ fn find(object: &NeededObject) -> Result<Option<pg_sys::Oid>, Report> {
 fn compare(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), Report> {
     let own: Vec<Described> =
         read(include_str!("described.sql"), &addresses(&[(catalog, id.to_u32())]))?;
-    if own.first().is_none_or(|(_, _, own)| own.definition == object.definition) {
+    if own.first().is_none_or(|(_, _, own, ..)| own.definition == object.definition) {
         return Ok(());
     }
     Err(Report::new(

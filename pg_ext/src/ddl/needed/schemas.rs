@@ -4,6 +4,7 @@ use cluster::ddl::ObjectAddress;
 use pgrx::prelude::*;
 
 use super::changed::{address, changed_object, granted_objects, named};
+use super::relation;
 use crate::catalog::plans;
 use crate::ddl::fences::relation_of;
 use crate::ddl::target::relations_of;
@@ -84,10 +85,14 @@ unsafe fn objects_of(statement: *mut pg_sys::Node) -> Result<Vec<ObjectAddress>,
         let id = unsafe { pg_sys::get_namespace_oid((*name).sval, true) };
         address((pg_sys::NamespaceRelationId, id))
     };
+    let names_schemas = |grant: &pg_sys::GrantStmt| {
+        grant.objtype == OBJECT_SCHEMA
+            || grant.targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA
+    };
     // SAFETY: the tags name the structs; lists are the grammar's.
     unsafe {
         let mut objects = match (*statement).type_ {
-            T_GrantStmt if (*statement.cast::<pg_sys::GrantStmt>()).objtype == OBJECT_SCHEMA => {
+            T_GrantStmt if names_schemas(&*statement.cast()) => {
                 elements((*statement.cast::<pg_sys::GrantStmt>()).objects)
                     .filter_map(schema)
                     .collect()
@@ -149,8 +154,4 @@ unsafe fn object_named(
         let id = pg_sys::LookupTypeNameOid(std::ptr::null_mut(), object.cast(), true);
         Some((pg_sys::TypeRelationId, id))
     }
-}
-
-fn relation(rel: pg_sys::Oid) -> ObjectAddress {
-    (pg_sys::RelationRelationId.to_u32(), rel.to_u32())
 }

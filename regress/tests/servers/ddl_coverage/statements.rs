@@ -30,7 +30,7 @@ pub const STATEMENTS: &[(&str, About, &str)] = &[
     ),
     (
         "ALTER DEFAULT PRIVILEGES",
-        Other,
+        Sharded,
         "ALTER DEFAULT PRIVILEGES FOR ROLE cov_role GRANT USAGE ON TYPES TO cov_group",
     ),
     ("CREATE SCHEMA", Other, "CREATE SCHEMA cov_schema"),

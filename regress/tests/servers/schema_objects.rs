@@ -1,0 +1,162 @@
+//! Views, functions and sequences that every node has stay the same on all, with their rights.
+
+use regress::{Session, TestCluster};
+
+use crate::privileges::administer;
+use crate::twins::are_refused;
+
+/// Two nodes, a role `guest`, and a session of the ordinary role on each node.
+fn set() -> anyhow::Result<(TestCluster, Session, Session)> {
+    let cluster = TestCluster::up(2)?;
+    administer(&cluster, "CREATE ROLE guest")?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    Ok((cluster, one, two))
+}
+
+/// Runs each statement on `one`. It must change the answer to its question, and alike on `two`.
+fn reach(one: &Session, two: &Session, changes: &[(&str, &str)]) -> anyhow::Result<()> {
+    let mut missed = Vec::new();
+    for (statement, question) in changes {
+        let before = one.rows(question)?;
+        one.run(statement)?;
+        let after = one.rows(question)?;
+        assert_ne!(after, before, "{statement}");
+        if two.rows(question)? != after {
+            missed.push(statement);
+        }
+    }
+    assert!(missed.is_empty(), "on one node only: {missed:#?}");
+    Ok(())
+}
+
+const COLUMNS: &str =
+    "SELECT attname, atthasdef FROM pg_attribute WHERE attrelid = 's.v'::regclass";
+const OPTIONS: &str = "SELECT reloptions FROM pg_class WHERE oid = 's.v'::regclass";
+const READS_VIEW: &str = "SELECT has_table_privilege('guest', 's.v', 'SELECT')";
+const DRAWS: &str = "SELECT has_sequence_privilege('guest', 's.t_id_seq', 'USAGE')";
+
+/// Changes of the view `s.v` and of the sequence of `s.t`.
+const CHANGES: [(&str, &str); 9] = [
+    ("ALTER TABLE s.v SET (security_invoker)", OPTIONS),
+    ("ALTER TABLE s.v ALTER a SET DEFAULT 1", COLUMNS),
+    ("ALTER TABLE s.v RENAME a TO b", COLUMNS),
+    ("ALTER VIEW s.v RENAME COLUMN b TO c", COLUMNS),
+    ("GRANT SELECT ON s.v TO guest", READS_VIEW),
+    ("REVOKE ALL ON ALL TABLES IN SCHEMA s FROM guest", READS_VIEW),
+    ("GRANT ALL ON ALL SEQUENCES IN SCHEMA s TO guest", DRAWS),
+    ("REVOKE ALL ON ALL SEQUENCES IN SCHEMA s FROM guest", DRAWS),
+    ("ALTER TABLE s.v RENAME TO w", "SELECT to_regclass('s.w')"),
+];
+
+#[test]
+fn every_form_of_a_change_reaches_all_nodes() -> anyhow::Result<()> {
+    let (_cluster, one, two) = set()?;
+    for table in [
+        "SELECT shardman.distribute_schema('s'); CREATE TABLE s.t (id serial)",
+        "CREATE TABLE s.t (id serial) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE POLICY p ON s.t USING (id IN (TABLE s.v))",
+    ] {
+        one.run(&format!("CREATE SCHEMA s; CREATE VIEW s.v AS SELECT 1 AS a; {table}"))?;
+        reach(&one, &two, &CHANGES)?;
+        one.run("DROP SCHEMA s CASCADE")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn what_a_view_of_a_distributed_schema_uses_stays_the_same() -> anyhow::Result<()> {
+    let (_cluster, one, two) = set()?;
+    one.run(
+        "CREATE FUNCTION rate() RETURNS int LANGUAGE sql AS 'SELECT 19';
+         CREATE VIEW base AS SELECT 100 AS net; CREATE TABLE only_here (a int);
+         CREATE SCHEMA s; CREATE VIEW s.v AS SELECT net + rate() AS a FROM base;
+         SELECT shardman.distribute_schema('s')",
+    )?;
+    let changes = [
+        ("CREATE OR REPLACE FUNCTION rate() RETURNS int LANGUAGE sql AS 'SELECT 21'", "TABLE s.v"),
+        ("CREATE OR REPLACE VIEW base AS SELECT 200 AS net", "TABLE s.v"),
+        ("GRANT SELECT ON ALL TABLES IN SCHEMA s TO guest", READS_VIEW),
+    ];
+    reach(&one, &two, &changes)?;
+    are_refused(&one, &[("CREATE OR REPLACE VIEW s.v AS TABLE only_here", "42P01")])
+}
+
+#[test]
+fn default_privileges_count_for_new_functions_and_not_for_copies() -> anyhow::Result<()> {
+    let (_cluster, one, two) = set()?;
+    one.run(
+        "CREATE SCHEMA s; CREATE FUNCTION s.old() RETURNS int RETURN 1; CREATE VIEW s.v AS SELECT 1;
+         ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC;
+         ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO guest;
+         SELECT shardman.distribute_schema('s'); CREATE FUNCTION s.new() RETURNS int RETURN 2",
+    )?;
+    let calls = |name| format!("SELECT has_function_privilege('guest', 's.{name}()', 'EXECUTE')");
+    for node in [&one, &two] {
+        let rights =
+            [node.value(&calls("old"))?, node.value(&calls("new"))?, node.value(READS_VIEW)?];
+        assert_eq!(rights, ["t", "f", "f"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_schema_that_is_distributed_again_keeps_nothing_outdated() -> anyhow::Result<()> {
+    let (_cluster, one, two) = set()?;
+    let stamp = |value: i32| {
+        format!(
+            "CREATE OR REPLACE FUNCTION s.stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.id := {value}; RETURN new; END'"
+        )
+    };
+    let (distribute, undistribute) =
+        ("SELECT shardman.distribute_schema('s')", "SELECT shardman.undistribute_schema('s')");
+    one.run(&format!(
+        "CREATE SCHEMA s; CREATE TABLE s.t (id int); {}; CREATE VIEW s.v AS SELECT 1 AS a;
+         GRANT USAGE ON SCHEMA s TO guest; GRANT SELECT (a) ON s.v TO guest; {distribute}",
+        stamp(1)
+    ))?;
+    one.run(undistribute)?;
+    one.run(
+        "REVOKE ALL ON FUNCTION s.stamp FROM PUBLIC; REVOKE ALL ON SCHEMA s FROM guest;
+         REVOKE ALL ON s.v FROM guest",
+    )?;
+    one.run(distribute)?;
+    let rights = "SELECT has_function_privilege('guest', 's.stamp()', 'EXECUTE'), has_schema_privilege('guest', 's', 'USAGE'),
+                         has_any_column_privilege('guest', 's.v', 'SELECT')";
+    assert_eq!(two.rows(rights)?, [vec![Some("f".to_owned()); 3]]);
+    one.run(undistribute)?;
+    one.run(&stamp(2))?;
+    are_refused(&one, &[(distribute, "55000")])
+}
+
+#[test]
+fn undistribute_schema_drops_nothing_but_views_on_other_nodes() -> anyhow::Result<()> {
+    let (_cluster, one, two) = set()?;
+    one.run(
+        "CREATE SCHEMA s CREATE TABLE t (id int PRIMARY KEY, up int REFERENCES t) CREATE VIEW v AS SELECT id FROM t;
+         SELECT shardman.distribute_schema('s')",
+    )?;
+    let undistribute = "SELECT shardman.undistribute_schema('s')";
+    for dependent in [
+        "CREATE TABLE other (whole s.t)",
+        "CREATE TABLE other (id int) WITH (distributed_by = 'id'); CREATE POLICY p ON other USING (id IN (TABLE s.v))",
+    ] {
+        two.run(dependent)?;
+        are_refused(&one, &[(undistribute, "2BP01")])?;
+        two.run("DROP TABLE other")?;
+    }
+    one.run(undistribute)?;
+    assert_eq!(two.integer("SELECT count(to_regclass('s.v'))")?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_sequence_keeps_its_owner_when_a_superuser_distributes_it() -> anyhow::Result<()> {
+    let (cluster, one, two) = set()?;
+    one.run("CREATE SCHEMA s CREATE SEQUENCE ticket CREATE TABLE t (id int)")?;
+    let admin = cluster.superuser(1)?;
+    admin.run("SELECT shardman.distribute_schema('s'); ALTER TABLE s.t ADD n serial")?;
+    let own =
+        "SELECT count(*) FROM pg_sequences WHERE schemaname = 's' AND sequenceowner = current_user";
+    assert_eq!([one.integer(own)?, two.integer(own)?], [2, 2]);
+    Ok(())
+}
