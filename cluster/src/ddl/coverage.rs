@@ -295,7 +295,7 @@ pub const COVERAGE: &[Coverage] = &[
     on_tables(
         "DROP OWNED",
         OnSharded::EveryNode,
-        "if one of the roles owns a sharded table or has rights on one",
+        "if one of the roles owns a sharded table or has rights on one or on what one needs",
     ),
     on_tables("DROP POLICY", OnSharded::EveryNode, ""),
     broadcast("DROP PROCEDURE"),

@@ -173,13 +173,15 @@ fn make_sequence(rel: pg_sys::Oid, column: &str, type_name: &str) -> Result<Stri
     {
         let _own_work = OwnWork::begin();
         Spi::run(&format!("CREATE SEQUENCE {name} AS {type_name}"))?;
+        Spi::run(&sequences::owner_statement(&name, rel))?;
     }
     let sequence = Spi::get_one_with_args::<pg_sys::Oid>(
         "SELECT $1::pg_catalog.regclass::pg_catalog.oid",
         &[name.clone().into()],
     )?;
-    if let Some(definition) = sequences::register(sequence.unwrap_or(pg_sys::InvalidOid))? {
-        peers::tell_all(&NodeCommand::CreateSequence(definition))?;
+    let sequence = sequence.unwrap_or(pg_sys::InvalidOid);
+    if let Some(definition) = sequences::register(sequence)? {
+        sequences::create_elsewhere(sequence, definition)?;
     }
     Ok(name)
 }

@@ -5,7 +5,8 @@ use std::ffi::CStr;
 
 use cluster::TableId;
 use cluster::ddl::{
-    CarriedStatement, Coverage, Elsewhere, ForeignLeaves, NodeCommand, OnSharded, coverage_of,
+    CarriedStatement, Coverage, Elsewhere, ForeignLeaves, NodeCommand, ObjectAddress, OnSharded,
+    coverage_of,
 };
 use cluster::sharding::{ForeignKeyDefinition, quote_identifier};
 use pgrx::prelude::*;
@@ -20,7 +21,10 @@ use super::maintenance::{self, is_concurrent};
 use super::managed_role::concerns_managed_role;
 use super::meaning::{set, settings_for};
 use super::named_together::KeptTo;
-use super::needed::{TypeChange, bring_along, bring_objects, changes_needed, check_grantor};
+use super::needed::{
+    TypeChange, bring_along, bring_needs_of, bring_objects, changes_needed, check_grantor,
+    redefined,
+};
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::one_value::{self, Received, Values};
@@ -62,6 +66,8 @@ pub struct CarriedHere {
     dropped: Vec<(TableId, Vec<ForeignKeyDefinition>)>,
     /// It may need something that it did not need before.
     may_need_more: bool,
+    /// An object that tables need, and that may need others from now on.
+    redefined: Option<ObjectAddress>,
     /// Nodes may have come to other values for the rows of a replicated table.
     sends_rows: bool,
     /// What is known of those values.
@@ -240,6 +246,8 @@ unsafe fn carry(
         is_foreign_keys_only: false,
         dropped: Vec::new(),
         may_need_more: coverage.may_need_more(),
+        // SAFETY: the caller's.
+        redefined: if table.is_none() { unsafe { redefined(node) }? } else { None },
         sends_rows: false,
         values: Values::default(),
         replicas_follow: false,
@@ -376,6 +384,7 @@ impl CarriedHere {
             }
             bring_objects(&self.values.used)?;
         }
+        self.redefined.map_or(Ok(()), bring_needs_of)?;
         reach::check_reached(self.table.as_slice())?;
         if let Some(password) = &self.password {
             carried.statement = password.hide(carried.statement)?;

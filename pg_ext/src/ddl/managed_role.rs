@@ -11,6 +11,9 @@ use crate::lists::{elements, text};
 /// Membership in this role is what makes a role managed.
 const GLOBAL: &CStr = c"global";
 
+/// The options that name members of a role.
+const MEMBERS: &[&str] = &["rolemembers", "adminmembers"];
+
 /// Whether a statement makes or changes a managed role, so that it is for every
 /// node. Of memberships those of managed roles count, whatever they are in.
 ///
@@ -24,15 +27,16 @@ pub unsafe fn concerns_managed_role(statement: *mut pg_sys::Node) -> bool {
         match (*statement).type_ {
             NodeTag::T_CreateRoleStmt => {
                 let create: *mut pg_sys::CreateRoleStmt = statement.cast();
-                elements::<pg_sys::DefElem>((*create).options)
-                    .filter(|option| text((**option).defname) == "addroleto")
-                    .any(|option| {
-                        elements::<pg_sys::RoleSpec>((*option).arg.cast())
-                            .any(|role| is_global(&text((*role).rolename)))
-                    })
+                roles_of((*create).options, &["addroleto"])
+                    .any(|it| is_global(&text((*it).rolename)))
+                    || roles_of((*create).options, MEMBERS).any(|role| is_managed(role))
             }
             NodeTag::T_AlterRoleStmt => {
-                is_managed((*statement.cast::<pg_sys::AlterRoleStmt>()).role)
+                let alter: *mut pg_sys::AlterRoleStmt = statement.cast();
+                let mut members = roles_of((*alter).options, MEMBERS).peekable();
+                is_managed((*alter).role)
+                    || members.peek().is_some() && is_global(&text((*(*alter).role).rolename))
+                    || members.any(|role| is_managed(role))
             }
             NodeTag::T_AlterRoleSetStmt => {
                 is_managed((*statement.cast::<pg_sys::AlterRoleSetStmt>()).role)
@@ -59,6 +63,21 @@ pub unsafe fn concerns_managed_role(statement: *mut pg_sys::Node) -> bool {
             }
             _ => false,
         }
+    }
+}
+
+/// The roles that some options of CREATE ROLE or ALTER GROUP name.
+///
+/// SAFETY: `options` is the statement's list, and these options have lists of RoleSpec.
+unsafe fn roles_of(
+    options: *mut pg_sys::List,
+    names: &'static [&str],
+) -> impl Iterator<Item = *mut pg_sys::RoleSpec> {
+    // SAFETY: the caller's.
+    unsafe {
+        elements::<pg_sys::DefElem>(options)
+            .filter(move |option| names.contains(&text((**option).defname).as_str()))
+            .flat_map(|option| elements::<pg_sys::RoleSpec>((*option).arg.cast()))
     }
 }
 

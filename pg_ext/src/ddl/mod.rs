@@ -101,7 +101,7 @@ pub use major_upgrade::is_going_on as is_major_upgrade;
 pub use meaning::{set as set_setting, with_settings};
 pub use needed::{
     ForNewcomer, always, grantors_of_relations, is_about_one_of, needed_for, note_everywhere,
-    objects_everywhere, read_objects, schema_everywhere,
+    objects_everywhere, provide_elsewhere, read_objects, schema_everywhere,
 };
 pub use one_value::Values;
 pub use own_work::OwnWork;

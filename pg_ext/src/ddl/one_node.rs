@@ -112,6 +112,9 @@ pub unsafe fn subject_of(statement: *mut pg_sys::Node) -> Result<Subject, Report
                     subject.roles = role_names((*grant).grantees);
                 }
             }
+            NodeTag::T_DropOwnedStmt => {
+                subject.roles = role_names((*statement.cast::<pg_sys::DropOwnedStmt>()).roles);
+            }
             NodeTag::T_AlterDefaultPrivilegesStmt => {
                 let alter: *mut pg_sys::AlterDefaultPrivilegesStmt = statement.cast();
                 let mut roles = role_names((*(*alter).action).grantees);

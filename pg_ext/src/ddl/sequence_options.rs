@@ -2,8 +2,6 @@
 //! them, and sequences have no storage parameters of its own.
 #![allow(unsafe_code)]
 
-use cluster::ddl::NodeCommand;
-use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 
 use super::fences::relation_of;
@@ -15,7 +13,6 @@ use crate::catalog::{self, ActingAs, future_definition_of_sequence, qualified_na
 use crate::compat;
 use crate::lists::{elements, text};
 use crate::node_session::is_node_session;
-use crate::peers;
 use crate::report::Report;
 
 /// What a statement asks for.
@@ -162,9 +159,6 @@ fn manage(rel: pg_sys::Oid, block_size: Option<u32>) -> Result<(), Report> {
         .hint("Distribute the table by shardman.distribute_table(), or ALTER SEQUENCE … OWNED BY NONE first."));
     }
     definition.block_size = block_size.unwrap_or(definition.block_size);
-    // Other nodes create it as the current user, which may be a superuser or a member of the owner.
-    let (name, owner) = (qualified_name(rel), quote_identifier(&catalog::owner_name(rel)));
-    definition.attachments.insert(0, format!("ALTER SEQUENCE {name} OWNER TO {owner}"));
     sequences::register_definition(&definition)?;
-    peers::tell_all(&NodeCommand::CreateSequence(definition))
+    sequences::create_elsewhere(rel, definition)
 }

@@ -138,6 +138,22 @@ pub fn create(definition: &SequenceDefinition) -> Result<(), Report> {
     definition.attachments.iter().try_for_each(|sql| run_attachment(sql))
 }
 
+/// Has the other nodes create a sequence of this one, for the same owner. They act as the current
+/// user, which may be a superuser or a member of the owner.
+pub fn create_elsewhere(
+    rel: pg_sys::Oid,
+    mut definition: SequenceDefinition,
+) -> Result<(), Report> {
+    definition.attachments.insert(0, owner_statement(&definition.qualified_name(), rel));
+    peers::tell_all(&NodeCommand::CreateSequence(definition))
+}
+
+/// Gives the sequence with a qualified name to the owner of `like`.
+pub fn owner_statement(sequence: &str, like: pg_sys::Oid) -> String {
+    let owner = cluster::sharding::quote_identifier(&crate::catalog::owner_name(like));
+    format!("ALTER SEQUENCE {sequence} OWNER TO {owner}")
+}
+
 /// Registers a sequence that exists by its definition.
 pub fn register_definition(definition: &SequenceDefinition) -> Result<(), Report> {
     let name = definition.qualified_name();
@@ -331,7 +347,7 @@ impl SequenceChange {
                 // SAFETY: a syscache look-up.
                 let rel = unsafe { pg_sys::get_relname_relid(name.as_ptr(), *namespace) };
                 match register(rel)? {
-                    Some(definition) => peers::tell_all(&NodeCommand::CreateSequence(definition)),
+                    Some(definition) => create_elsewhere(rel, definition),
                     None => Ok(()),
                 }
             }

@@ -224,7 +224,8 @@ pub unsafe fn granted_to(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, R
     )
 }
 
-unsafe fn oids_of(roles: *mut pg_sys::List) -> Vec<pg_sys::Oid> {
+/// The OIDs of a list of RoleSpecs.
+pub unsafe fn oids_of(roles: *mut pg_sys::List) -> Vec<pg_sys::Oid> {
     // SAFETY: the caller's list of RoleSpecs.
     unsafe {
         elements::<pg_sys::RoleSpec>(roles)

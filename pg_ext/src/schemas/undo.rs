@@ -15,7 +15,7 @@ use crate::catalog::{
 };
 use crate::ddl::{
     OwnWork, always, as_printed, attach, check_session, forget_dropped_sequences, keep_off,
-    lock_ddl, note_switch, put_aside, replace_old, set_setting,
+    lock_ddl, note_switch, provide_elsewhere, put_aside, replace_old, set_setting,
 };
 use crate::moving::tables_not_while_moving;
 use crate::peers;
@@ -87,8 +87,10 @@ fn check_other_nodes(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     let names: Vec<_> = rels.iter().map(|rel| literal(&qualified_name(*rel))).collect();
     let block =
         include_str!("dependents.sql").replace("{tables}", &format!("ARRAY[{}]", names.join(", ")));
-    let objects = vec![always("dependents of the tables", vec![format!("DO {}", literal(&block))])];
-    peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
+    provide_elsewhere(vec![always(
+        "dependents of the tables",
+        vec![format!("DO {}", literal(&block))],
+    )])
 }
 
 impl Table {

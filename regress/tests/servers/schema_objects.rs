@@ -1,6 +1,8 @@
 //! Views, functions and sequences that every node has stay the same on all, with their rights.
 
-use regress::{Session, TestCluster};
+use std::time::Duration;
+
+use regress::{Session, TestCluster, eventually};
 
 use crate::privileges::administer;
 use crate::twins::are_refused;
@@ -159,4 +161,76 @@ fn a_sequence_keeps_its_owner_when_a_superuser_distributes_it() -> anyhow::Resul
         "SELECT count(*) FROM pg_sequences WHERE schemaname = 's' AND sequenceowner = current_user";
     assert_eq!([one.integer(own)?, two.integer(own)?], [2, 2]);
     Ok(())
+}
+
+#[test]
+fn changes_of_what_a_policy_uses_reach_all_nodes_with_what_they_need() -> anyhow::Result<()> {
+    let (cluster, one, two) = set()?;
+    one.run(
+        "CREATE SCHEMA s; CREATE VIEW s.v AS SELECT 1 AS a;
+         CREATE AGGREGATE total(int) (sfunc = int4pl, stype = int, initcond = 0);
+         CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE POLICY p ON t USING (id < (SELECT total(a) FROM s.v));
+         CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE FUNCTION seven() RETURNS int RETURN 7; GRANT SELECT ON s.v TO guest",
+    )?;
+    let (total, rules) =
+        ("SELECT total(a) FROM s.v", "SELECT rulename FROM pg_rules WHERE schemaname = 's'");
+    let triggers = "SELECT tgname FROM pg_trigger WHERE tgrelid = 's.v'::regclass";
+    let changes = [
+        (
+            "CREATE OR REPLACE AGGREGATE total(int) (sfunc = int4pl, stype = int, initcond = 5)",
+            total,
+        ),
+        ("CREATE OR REPLACE VIEW s.v AS SELECT seven() AS a", total),
+        ("CREATE RULE r AS ON DELETE TO s.v DO INSTEAD NOTHING", rules),
+        ("DROP RULE r ON s.v", rules),
+        (
+            "CREATE TRIGGER g INSTEAD OF DELETE ON s.v FOR EACH ROW EXECUTE FUNCTION nothing()",
+            triggers,
+        ),
+        ("DROP TRIGGER g ON s.v", triggers),
+        ("GRANT USAGE ON SCHEMA s TO guest", "SELECT has_schema_privilege('guest', 's', 'USAGE')"),
+    ];
+    reach(&one, &two, &changes)?;
+    let owner = "SELECT proowner::regrole FROM pg_proc WHERE proname = 'seven'";
+    let changes = [
+        ("DROP OWNED BY guest", READS_VIEW),
+        ("ALTER FUNCTION seven OWNER TO guest", owner),
+        ("REASSIGN OWNED BY guest TO app", owner),
+    ];
+    reach(&cluster.superuser(1)?, &two, &changes)
+}
+
+#[test]
+fn a_revoke_waits_for_a_transaction_with_which_its_view_comes_along() -> anyhow::Result<()> {
+    let (cluster, one, two) = set()?;
+    one.run(
+        "CREATE SCHEMA s; CREATE VIEW s.v AS SELECT 1 AS a; GRANT SELECT ON s.v TO guest;
+         CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    one.run("BEGIN; CREATE POLICY p ON t USING (id IN (TABLE s.v))")?;
+    let revoker = cluster.session(1)?;
+    std::thread::scope(|scope| {
+        let revoking = scope.spawn(move || revoker.run("REVOKE ALL ON s.v FROM guest"));
+        eventually("the REVOKE waits or is done", Duration::from_secs(30), || {
+            let waiting = one.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")?;
+            Ok((waiting > 0 || revoking.is_finished()).then_some(()))
+        })?;
+        one.run("COMMIT")?;
+        revoking.join().expect("no panic")
+    })?;
+    assert_eq!(two.value(READS_VIEW)?, "f");
+    Ok(())
+}
+
+#[test]
+fn every_form_of_a_managed_roles_membership_reaches_all_nodes() -> anyhow::Result<()> {
+    let (cluster, _one, two) = set()?;
+    let admin = cluster.superuser(1)?;
+    admin.run("CREATE ROLE clerk IN ROLE global")?;
+    let groups = "SELECT roleid::regrole::text FROM pg_auth_members WHERE member = 'clerk'::regrole ORDER BY 1";
+    let changes =
+        [("CREATE ROLE desk ROLE clerk", groups), ("ALTER GROUP guest ADD USER clerk", groups)];
+    reach(&admin, &two, &changes)
 }

@@ -6,9 +6,10 @@ use std::ptr::null_mut;
 use cluster::ddl::ObjectAddress;
 use pgrx::prelude::*;
 
-use super::{addresses, relation, with_names_of_the_system};
+use super::{addresses, read, relation, rights_tag, with_names_of_the_system};
 use crate::catalog::{find_catalog, plans};
 use crate::ddl::fences::relation_of;
+use crate::ddl::target::{oids_of, relations_of};
 use crate::lists::elements;
 use crate::report::Report;
 use crate::schemas;
@@ -26,17 +27,10 @@ const TEXT_SEARCH_DICTIONARIES: pg_sys::Oid = pg_sys::Oid::from_u32(3600);
 /// `statement` is a valid utility statement.
 pub unsafe fn changes_needed(statement: *mut pg_sys::Node) -> Result<bool, Report> {
     // SAFETY: the caller's; the tag names the struct.
-    let (object, granted) = unsafe {
-        match (*statement).type_ {
-            pg_sys::NodeTag::T_GrantStmt => {
-                let grant = statement.cast();
-                (None, [granted_objects(grant)?, granted_views(grant)?].concat())
-            }
-            _ => (changed_object(statement), Vec::new()),
-        }
-    };
+    let (object, several) =
+        unsafe { (changed_object(statement), objects_named_together(statement)?) };
     let Some(object) = object else {
-        return if granted.is_empty() { Ok(false) } else { is_needed(&granted) };
+        return if several.is_empty() { Ok(false) } else { is_any_needed(&several) };
     };
     if is_needed(&[object])? {
         return Ok(true);
@@ -54,11 +48,100 @@ pub unsafe fn changes_needed(statement: *mut pg_sys::Node) -> Result<bool, Repor
     Ok(is_needed)
 }
 
+/// Whether one of these is needed. If none is, none comes along before this transaction has ended: the
+/// copy would get the rights of before.
+fn is_any_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
+    if is_needed(objects)? {
+        return Ok(true);
+    }
+    // Changes of rights do not wait for each other.
+    let lock = pg_sys::RowExclusiveLock as i32;
+    let tags = || objects.iter().copied().map(rights_tag);
+    // SAFETY: guarded; the numbers only form a tag, and the lock goes with the transaction.
+    tags()
+        .for_each(|(class, id, part)| unsafe { pg_sys::LockDatabaseObject(class, id, part, lock) });
+    // A table may have been made that we have waited for.
+    let is_needed = is_needed(objects)?;
+    if is_needed {
+        // SAFETY: taken above. The session with the right to change the schema may want them.
+        tags().for_each(|(class, id, part)| unsafe {
+            pg_sys::UnlockDatabaseObject(class, id, part, lock)
+        });
+    }
+    Ok(is_needed)
+}
+
+/// The needed object that a statement changes, if it may use other objects afterwards than before.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn redefined(statement: *mut pg_sys::Node) -> Result<Option<ObjectAddress>, Report> {
+    use pg_sys::NodeTag::{T_AlterExtensionStmt, T_AlterOwnerStmt, T_RenameStmt};
+    // SAFETY: the caller's.
+    let (tag, object) = unsafe { ((*statement).type_, changed_object(statement)) };
+    match object {
+        _ if matches!(tag, T_AlterExtensionStmt | T_AlterOwnerStmt | T_RenameStmt) => Ok(None),
+        Some(object) if is_needed(&[object])? => Ok(Some(object)),
+        _ => Ok(None),
+    }
+}
+
+/// What a statement changes that can be about several objects.
+///
+/// SAFETY: `statement` is a valid utility statement.
+unsafe fn objects_named_together(
+    statement: *mut pg_sys::Node,
+) -> Result<Vec<ObjectAddress>, Report> {
+    use pg_sys::NodeTag::*;
+    // SAFETY: the caller's; the tags name the structs.
+    unsafe {
+        match (*statement).type_ {
+            T_GrantStmt => Ok([
+                granted_objects(statement.cast())?,
+                granted_views_and_schemas(statement.cast())?,
+            ]
+            .concat()),
+            T_DropOwnedStmt => of_roles((*statement.cast::<pg_sys::DropOwnedStmt>()).roles, "{a}"),
+            T_ReassignOwnedStmt => {
+                of_roles((*statement.cast::<pg_sys::ReassignOwnedStmt>()).roles, "{o}")
+            }
+            T_DropStmt => {
+                use pg_sys::ObjectType::{OBJECT_RULE, OBJECT_TRIGGER};
+                let kind = (*statement.cast::<pg_sys::DropStmt>()).removeType;
+                if !matches!(kind, OBJECT_RULE | OBJECT_TRIGGER) {
+                    return Ok(Vec::new());
+                }
+                Ok(relations_of(statement)?.into_iter().filter(is_view).map(relation).collect())
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+}
+
+/// The objects of this database that roles own (`{o}`) or have rights on (`{a}`).
+///
+/// SAFETY: `roles` is a list of RoleSpecs.
+unsafe fn of_roles(roles: *mut pg_sys::List, kinds: &str) -> Result<Vec<ObjectAddress>, Report> {
+    // SAFETY: the caller's.
+    let roles = unsafe { oids_of(roles) };
+    with_names_of_the_system(|| {
+        read(
+            "SELECT json_agg(json_build_array(d.classid::bigint, d.objid::bigint))::text
+             FROM pg_shdepend AS d JOIN pg_database AS b ON b.oid = d.dbid
+             WHERE b.datname = current_database() AND d.refobjid = ANY ($1) AND d.deptype = ANY ($2::\"char\"[])",
+            &[roles.into(), kinds.into()],
+        )
+    })
+}
+
+fn is_view(rel: &pg_sys::Oid) -> bool {
+    // SAFETY: a syscache look-up.
+    unsafe { pg_sys::get_rel_relkind(*rel) as u8 == pg_sys::RELKIND_VIEW }
+}
+
 /// Whether a managed table or an object of a distributed schema needs a view.
 pub fn is_needed_view(rel: pg_sys::Oid) -> Result<bool, Report> {
-    // SAFETY: a syscache look-up.
-    let is_view = unsafe { pg_sys::get_rel_relkind(rel) } as u8 == pg_sys::RELKIND_VIEW;
-    Ok(is_view && is_needed(&[relation(rel)])?)
+    Ok(is_view(&rel) && is_needed(&[relation(rel)])?)
 }
 
 /// Whether a managed table or an object of a distributed schema needs one of these, as of now.
@@ -105,12 +188,20 @@ pub(super) unsafe fn granted_objects(
     }
 }
 
-/// The views that GRANT or REVOKE names.
+/// The views and schemas that GRANT or REVOKE names.
 ///
 /// SAFETY: as above.
-unsafe fn granted_views(grant: *mut pg_sys::GrantStmt) -> Result<Vec<ObjectAddress>, Report> {
+unsafe fn granted_views_and_schemas(
+    grant: *mut pg_sys::GrantStmt,
+) -> Result<Vec<ObjectAddress>, Report> {
     // SAFETY: the grammar makes a list of relations or of schemas.
     unsafe {
+        if (*grant).objtype == pg_sys::ObjectType::OBJECT_SCHEMA {
+            let schemas = granted_schemas(grant).into_iter();
+            return Ok(schemas
+                .filter_map(|id| address((pg_sys::NamespaceRelationId, id)))
+                .collect());
+        }
         if (*grant).objtype != pg_sys::ObjectType::OBJECT_TABLE {
             return Ok(Vec::new());
         }
@@ -127,7 +218,7 @@ unsafe fn granted_views(grant: *mut pg_sys::GrantStmt) -> Result<Vec<ObjectAddre
     }
 }
 
-/// SAFETY: a valid GRANT or REVOKE on ALL … IN SCHEMA.
+/// SAFETY: a valid GRANT or REVOKE on schemas, or on ALL … IN SCHEMA.
 unsafe fn granted_schemas(grant: *mut pg_sys::GrantStmt) -> Vec<pg_sys::Oid> {
     // SAFETY: the grammar makes a list of names.
     unsafe {
@@ -191,7 +282,19 @@ pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<Obje
                 let alter: *mut pg_sys::AlterFunctionStmt = statement.cast();
                 function((*alter).objtype, (*alter).func.cast())
             }
-            T_CreateFunctionStmt => replaced_function(statement.cast())?,
+            T_RuleStmt => view_or_type((*statement.cast::<pg_sys::RuleStmt>()).relation)?,
+            T_CreateTrigStmt => {
+                view_or_type((*statement.cast::<pg_sys::CreateTrigStmt>()).relation)?
+            }
+            T_CreateFunctionStmt => {
+                let create = &*statement.cast::<pg_sys::CreateFunctionStmt>();
+                create.replace.then(|| function_taking(create.funcname, create.parameters))?
+            }
+            T_DefineStmt => replaced_aggregate(&*statement.cast())?,
+            T_AlterOperatorStmt => {
+                let name = (*statement.cast::<pg_sys::AlterOperatorStmt>()).opername;
+                named(pg_sys::ObjectType::OBJECT_OPERATOR, name.cast())?
+            }
             T_AlterExtensionStmt => {
                 extension((*statement.cast::<pg_sys::AlterExtensionStmt>()).extname)
             }
@@ -302,26 +405,37 @@ unsafe fn function(
     (pg_sys::ProcedureRelationId, unsafe { pg_sys::LookupFuncWithArgs(kind, named.cast(), true) })
 }
 
-/// The function that CREATE OR REPLACE would replace.
-unsafe fn replaced_function(
-    create: *mut pg_sys::CreateFunctionStmt,
-) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
-    use pg_sys::FunctionParameterMode::{FUNC_PARAM_OUT, FUNC_PARAM_TABLE};
-    // SAFETY: the caller's; a list of FunctionParameter.
-    unsafe {
-        if !(*create).replace {
-            return None;
+/// The aggregate that CREATE OR REPLACE would replace.
+unsafe fn replaced_aggregate(define: &pg_sys::DefineStmt) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    // SAFETY: the caller's; the first of `args` is a list of FunctionParameter, or null for a star. The old
+    // syntax has none, and then the name has to be unique.
+    define.replace.then(|| unsafe {
+        match define.oldstyle {
+            true => {
+                let id = pg_sys::LookupFuncName(define.defnames, -1, std::ptr::null(), true);
+                (pg_sys::ProcedureRelationId, id)
+            }
+            false => function_taking(define.defnames, pg_sys::list_nth(define.args, 0).cast()),
         }
-        let parameters = elements::<pg_sys::FunctionParameter>((*create).parameters);
-        let taken = parameters
+    })
+}
+
+/// The function with a name and a list of FunctionParameter.
+unsafe fn function_taking(
+    name: *mut pg_sys::List,
+    parameters: *mut pg_sys::List,
+) -> (pg_sys::Oid, pg_sys::Oid) {
+    use pg_sys::FunctionParameterMode::{FUNC_PARAM_OUT, FUNC_PARAM_TABLE};
+    // SAFETY: the caller's lists.
+    unsafe {
+        let taken = elements::<pg_sys::FunctionParameter>(parameters)
             .filter(|parameter| !matches!((**parameter).mode, FUNC_PARAM_OUT | FUNC_PARAM_TABLE));
         // PostgreSQL says itself what becomes of %TYPE.
         let _quiet = Quiet::begin();
         let types: Vec<_> = taken
             .map(|parameter| pg_sys::LookupTypeNameOid(null_mut(), (*parameter).argType, true))
             .collect();
-        let count = i32::try_from(types.len()).ok()?;
-        let id = pg_sys::LookupFuncName((*create).funcname, count, types.as_ptr(), true);
-        Some((pg_sys::ProcedureRelationId, id))
+        let id = pg_sys::LookupFuncName(name, types.len() as i32, types.as_ptr(), true);
+        (pg_sys::ProcedureRelationId, id)
     }
 }

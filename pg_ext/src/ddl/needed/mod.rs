@@ -28,7 +28,7 @@ use crate::lists::text;
 use crate::peers;
 use crate::report::Report;
 
-pub use changed::{changes_needed, is_needed_view};
+pub use changed::{changes_needed, is_needed_view, redefined};
 pub use grantors::{check_grantor, grantors_of_relations, run_attachment, sets_grantors};
 pub use joining::{ForNewcomer, read_objects};
 pub use schemas::is_about_one_of;
@@ -79,11 +79,20 @@ pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
         return Ok(());
     }
     let objects = with_names_of_the_system(|| needed_by(&Vec::from_iter(wanted.iter().copied())))?;
+    provide_elsewhere(objects)
+}
+
+/// The same for what an object needs that a statement has changed here and is about to change there.
+pub fn bring_needs_of(changed: ObjectAddress) -> Result<(), Report> {
+    provide_elsewhere(with_names_of_the_system(|| needed_besides(&[changed], Some(changed)))?)
+}
+
+/// Has the other nodes make those that they lack.
+pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
     if objects.is_empty() {
-        Ok(())
-    } else {
-        peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
+        return Ok(());
     }
+    peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
 }
 
 /// Makes a schema on the nodes that lack it, and gives it the same rights on all. The right to change the schema is held.
@@ -93,7 +102,7 @@ pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
     let objects = with_names_of_the_system(|| {
         Ok([describe(&BTreeSet::from([address]), &[])?, alike(&[address])?].concat())
     })?;
-    peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
+    provide_elsewhere(objects)
 }
 
 /// The same of what is in it besides tables and sequences, with what that needs.
@@ -113,10 +122,7 @@ pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
         let defaults = describe(&defaults.into_iter().collect(), &[])?;
         Ok([describe(&made, &needs)?, alike(&own)?, defaults].concat())
     })?;
-    if objects.is_empty() {
-        return Ok(());
-    }
-    peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
+    provide_elsewhere(objects)
 }
 
 /// Has every node run statements on our catalogues, as part of the change of the schema that is going
@@ -124,7 +130,7 @@ pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
 pub fn note_everywhere(name: &str, statements: Vec<String>) -> Result<(), Report> {
     let objects = vec![always(name, statements)];
     provide(&objects, false)?;
-    peers::tell_all(&NodeCommand::Provide { objects, is_decided: false })
+    provide_elsewhere(objects)
 }
 
 /// What is done whatever is there, as the server's own owner.
@@ -139,9 +145,17 @@ fn relation(rel: pg_sys::Oid) -> ObjectAddress {
 
 /// What objects of this node need besides tables, in an order in which it can be made.
 fn needed_by(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+    needed_besides(objects, None)
+}
+
+fn needed_besides(
+    objects: &[ObjectAddress],
+    left_out: Option<ObjectAddress>,
+) -> Result<Vec<NeededObject>, Report> {
     let needs = read_needs(objects)?;
     refuse_temporary(&needs)?;
-    let needed = with_definitions(&needs);
+    let mut needed = with_definitions(&needs);
+    needed.retain(|object| Some(*object) != left_out);
     needed.iter().copied().for_each(keep_as_it_is);
     describe(&needed, &needs)
 }
@@ -239,8 +253,18 @@ fn addresses(objects: &[ObjectAddress]) -> [DatumWithOid<'static>; 2] {
 /// transaction that does.
 fn keep_as_it_is((catalog, id): ObjectAddress) {
     let lock = pg_sys::AccessShareLock as i32;
-    // SAFETY: guarded; the lock goes with the transaction, and into its prepared part.
-    unsafe { pg_sys::LockDatabaseObject(catalog.into(), id.into(), 0, lock) }
+    let (class, shared, part) = rights_tag((catalog, id));
+    // SAFETY: guarded; the locks go with the transaction, and into its prepared part.
+    unsafe {
+        pg_sys::LockDatabaseObject(catalog.into(), id.into(), 0, lock);
+        pg_sys::LockDatabaseObject(class, shared, part, pg_sys::ShareLock as i32);
+    }
+}
+
+/// The tag of the lock on an object's rights, which PostgreSQL itself never takes. Objects share
+/// tags, so that a GRANT on thousands of them does not fill the lock table.
+fn rights_tag((catalog, id): ObjectAddress) -> (pg_sys::Oid, pg_sys::Oid, u16) {
+    (catalog.into(), (id % 512).into(), 1)
 }
 
 /// Makes those that this node lacks. One of its own that is different is in the way, unless the log

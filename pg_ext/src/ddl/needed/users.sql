@@ -1,4 +1,4 @@
--- Whether a sharded or replicated table, or a view, function or type in one of the schemas $3, needs one of the objects of
+-- Whether a sharded or replicated table, a managed sequence, or a view, function or type in one of the schemas $3, needs one of the objects of
 -- the catalogues $1 with the OIDs $2. search_path is pg_catalog.
 WITH RECURSIVE using_it(class, id) AS (
     SELECT o.class, o.id FROM unnest($1, $2) AS o(class, id)
@@ -21,7 +21,8 @@ WITH RECURSIVE using_it(class, id) AS (
                THEN (SELECT c.relkind FROM pg_class AS c WHERE c.oid = u.id) NOT IN ('r', 'p', 'f', 'm', 'S') ELSE true END)
 SELECT EXISTS (SELECT FROM using_it AS u
                WHERE u.class = 'pg_class'::regclass
-                 AND u.id IN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table)
+                 AND u.id IN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table
+                              UNION ALL SELECT rel FROM shardman.managed_sequence)
                   OR CASE u.class WHEN 'pg_class'::regclass THEN (SELECT relnamespace FROM pg_class WHERE oid = u.id AND relkind IN ('v', 'c'))
                                   WHEN 'pg_proc'::regclass THEN (SELECT pronamespace FROM pg_proc WHERE oid = u.id)
                                   WHEN 'pg_type'::regclass THEN (SELECT typnamespace FROM pg_type WHERE oid = u.id AND typtype IN ('d', 'r'))

@@ -220,7 +220,9 @@ fn every_row_has_a_statement() {
         if WITHOUT_STATEMENT.iter().any(|(tag, _)| *tag == row.tag) {
             continue;
         }
-        assert!(has(About::Other), "{} has no statement", row.tag);
+        // This one reaches every node in all its forms.
+        let has_other_form = row.tag != "ALTER DEFAULT PRIVILEGES";
+        assert_eq!(has(About::Other), has_other_form, "{} has no statement", row.tag);
         let is_about_sharded = row.on_sharded != OnSharded::NotApplicable;
         assert_eq!(has(About::Sharded), is_about_sharded, "{} on sharded tables", row.tag);
     }

@@ -119,6 +119,7 @@ pub const STATEMENTS: &[(&str, About, &str)] = &[
     ("", Stage, "GRANT SELECT ON cov_home.t TO cov_leaver"),
     ("DROP OWNED", Sharded, "DROP OWNED BY cov_leaver"),
     ("", Stage, "DROP ROLE cov_leaver"),
+    ("", Stage, "REVOKE CREATE ON SCHEMA cov_home FROM cov_group"),
     ("", Stage, "CREATE TABLE cov_owned (); ALTER TABLE cov_owned OWNER TO cov_group"),
     ("DROP OWNED", Other, "DROP OWNED BY cov_group"),
     ("LOCK TABLE", Other, "LOCK TABLE cov_plain"),
