@@ -234,3 +234,35 @@ fn every_form_of_a_managed_roles_membership_reaches_all_nodes() -> anyhow::Resul
         [("CREATE ROLE desk ROLE clerk", groups), ("ALTER GROUP guest ADD USER clerk", groups)];
     reach(&admin, &two, &changes)
 }
+
+#[test]
+fn an_outdated_copy_gets_a_warning_when_it_is_used_again() -> anyhow::Result<()> {
+    let (cluster, one, _two) = set()?;
+    // A server writes a warning to its log before it sends it.
+    let warnings = || -> anyhow::Result<usize> {
+        let log = std::fs::read_to_string(cluster.dir().join("node1.log"))?;
+        Ok(log
+            .lines()
+            .filter(|it| it.contains("WARNING") && it.contains("between the nodes"))
+            .count())
+    };
+    let stamp = |value: i32| {
+        format!(
+            "CREATE OR REPLACE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.n := {value}; RETURN new; END'"
+        )
+    };
+    let create = "CREATE TRIGGER g BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION stamp()";
+    one.run("CREATE TABLE t (id int, n int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    one.run(&format!("{}; {create}; DROP TRIGGER g ON t; {create}", stamp(1)))?;
+    assert_eq!(warnings()?, 0);
+    let revoke = "REVOKE ALL ON FUNCTION stamp FROM PUBLIC".to_owned();
+    for (count, change) in (1..).zip([stamp(2), revoke]) {
+        one.run(&format!("DROP TRIGGER g ON t; {change}; {create}"))?;
+        assert_eq!(warnings()?, count, "{change}");
+        // As the hint says.
+        one.run(&format!("{change}; DROP TRIGGER g ON t; {create}"))?;
+        assert_eq!(warnings()?, count, "{change}");
+    }
+    assert_eq!(one.value("WITH i AS (INSERT INTO t SELECT generate_series(1, 6) RETURNING n) SELECT min(n) FROM i")?, "2");
+    Ok(())
+}

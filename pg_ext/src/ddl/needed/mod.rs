@@ -22,6 +22,7 @@ use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
 
 use super::meaning::{set, with_settings};
+use super::node_local::warn;
 use super::{OwnWork, as_printed, create_index, leaves};
 use crate::catalog::{ActingAs, plans};
 use crate::lists::text;
@@ -227,10 +228,10 @@ fn alike(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
     let mut steps = Vec::new();
     for (catalog, _, object, owner, rights) in read_described(objects)? {
         let name = format!("rights on {}", object.name);
+        steps.push(NeededObject { owner, ..always(&name, rights.clone()) });
         if catalog == pg_sys::ProcedureRelationId.to_u32() && object.catalog.is_none() {
-            steps.push(NeededObject { catalog: Some(catalog), ..object });
+            steps.push(NeededObject { catalog: Some(catalog), attachments: rights, ..object });
         }
-        steps.push(NeededObject { owner, ..always(&name, rights) });
     }
     Ok(steps)
 }
@@ -286,7 +287,10 @@ fn make(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
         found = find(object)?;
     }
     if let Some(found) = found {
-        let Some(catalog) = object.catalog else { return Ok(()) };
+        let is_function =
+            object.definition.iter().any(|it| it.starts_with("CREATE OR REPLACE FUNCTION"));
+        let of_trigger = is_function.then_some(pg_sys::ProcedureRelationId.to_u32());
+        let Some(catalog) = object.catalog.or(of_trigger) else { return Ok(()) };
         match compare(object, catalog, found) {
             Err(_) if is_decided => make_room(object, catalog, found)?,
             same => return same,
@@ -310,11 +314,28 @@ fn find(object: &NeededObject) -> Result<Option<pg_sys::Oid>, Report> {
     Ok(Spi::get_one::<pg_sys::Oid>(&format!("SELECT {id}"))?)
 }
 
-/// Refuses an object under the name that would give other results here.
+/// Refuses an object under the name that would give other results here. Rights and functions of
+/// triggers may be a node's own, but they may also be left from an earlier copy, so they get a warning.
 fn compare(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), Report> {
-    let own: Vec<Described> =
-        read(include_str!("described.sql"), &addresses(&[(catalog, id.to_u32())]))?;
-    if own.first().is_none_or(|(_, _, own, ..)| own.definition == object.definition) {
+    let Some((_, _, own, _, rights)) = read_described(&[(catalog, id.to_u32())])?.pop() else {
+        return Ok(());
+    };
+    if own.definition == object.definition {
+        if !object.attachments.ends_with(&rights) {
+            warn(
+                format!("the owner of or the rights on {} differ between the nodes", object.name),
+                "Each node checks its own, and changes that were made while no table used the object have stayed on one node.",
+                "Repeat GRANT, REVOKE or ALTER ... OWNER TO now: it reaches every node while a table uses the object.",
+            );
+        }
+        return Ok(());
+    }
+    if object.catalog.is_none() {
+        warn(
+            format!("{} differs between the nodes", object.name),
+            "A trigger runs the function of the client's node or of the row's, so rows may be treated differently.",
+            "Repeat CREATE OR REPLACE FUNCTION now: it reaches every node while a table uses the function.",
+        );
         return Ok(());
     }
     Err(Report::new(
