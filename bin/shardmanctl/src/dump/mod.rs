@@ -4,7 +4,7 @@
 //! One transaction takes a snapshot of the cluster and locks the tables (`snapshot`). With that
 //! snapshot pg_dump writes the schema of one node, without what is the cluster's own, and the rows
 //! of ordinary and replicated tables. Of sharded tables it writes the parents, which `rewrite` turns
-//! into plain tables or into sharded ones; their rows come from the transaction itself.
+//! into plain tables or into sharded ones; their rows come from the transaction itself, as do those of tables with a log.
 
 mod pg_dump;
 mod plan;
@@ -40,6 +40,10 @@ SET client_min_messages = warning;
 SET lc_monetary = 'C';
 SET array_nulls = on;
 ";
+
+/// The text of one COPY into a table with a log. A log takes 16 MB a transaction, and a narrow row with its keys is
+/// many times as large there as its text.
+const LOGGED_BYTES: usize = 256 * 1024;
 
 /// Writes the dump.
 pub fn dump(arguments: &DumpArguments, output: Output) -> anyhow::Result<()> {
@@ -136,11 +140,15 @@ impl<'a> Dump<'a> {
 
         write_texts(&mut out, &[PREAMBLE, &before, &self.schema.before_rows])?;
         let mut rows = Counting { out: &mut out, lines: 0, progress };
-        PgDump { binaries: self.binaries, snapshot: &self.snapshot, excluded: &[] }
+        let logged: Vec<_> = self.plan.logged_tables().map(|(name, _)| name.to_owned()).collect();
+        PgDump { binaries: self.binaries, snapshot: &self.snapshot, excluded: &logged }
             .write("data", &mut rows)?;
         write_texts(&mut rows, &[opening, "\n"])?;
         for table in &self.plan.tables {
-            self.snapshot.copy(table, &mut rows).await?;
+            self.snapshot.copy(&table.name, &table.stored_columns, usize::MAX, &mut rows).await?;
+        }
+        for (name, columns) in self.plan.logged_tables() {
+            self.snapshot.copy(name, columns, LOGGED_BYTES, &mut rows).await?;
         }
         drop(rows);
         self.snapshot.release().await?;

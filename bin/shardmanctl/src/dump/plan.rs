@@ -33,6 +33,8 @@ pub struct ReplicatedTable {
     pub name: String,
     /// The log that carries its changes.
     pub log: Option<String>,
+    /// Columns that can be given values, as a list.
+    pub stored_columns: Option<String>,
 }
 
 /// The managed objects of a dump, in the order of their creation.
@@ -61,7 +63,9 @@ SELECT t.rel, shardman.partition_options(t.rel)
 FROM shardman.second_level l JOIN shardman.sharded_table t ON t.table_id = l.table_id";
 
 const REPLICATED: &str = "\
-SELECT n.nspname, c.relname, l.name
+SELECT n.nspname, c.relname, l.name,
+       (SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) FROM pg_attribute a
+        WHERE a.attrelid = t.rel AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '')
 FROM shardman.replicated_table t JOIN pg_class c ON c.oid = t.rel JOIN pg_namespace n ON n.oid = c.relnamespace
      LEFT JOIN shardman.logs l ON l.log_id = t.log_id
 ORDER BY t.table_id";
@@ -86,7 +90,11 @@ impl Plan {
         let mut plan = Plan { tables: Self::read_sharded(member, scope).await?, ..Plan::default() };
         for row in member.rows(REPLICATED).await? {
             if let Some(name) = scope.covered(row.try_get(0)?, row.try_get(1)?) {
-                plan.replicated.push(ReplicatedTable { name, log: row.try_get(2)? });
+                plan.replicated.push(ReplicatedTable {
+                    name,
+                    log: row.try_get(2)?,
+                    stored_columns: row.try_get(3)?,
+                });
             }
         }
         for row in member.rows(CATALOG_VIEWS).await? {
@@ -123,6 +131,12 @@ impl Plan {
             });
         }
         Ok(tables)
+    }
+
+    /// The names and stored columns of the tables with a log.
+    pub fn logged_tables(&self) -> impl Iterator<Item = (&str, &str)> {
+        let logged = self.replicated.iter().filter(|it| it.log.is_some());
+        logged.filter_map(|it| Some((it.name.as_str(), it.stored_columns.as_deref()?)))
     }
 
     /// Statements that make the logs of replicated tables where they are missing.

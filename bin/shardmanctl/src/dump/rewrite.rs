@@ -325,6 +325,7 @@ ALTER TABLE ONLY public.packed
         let table = |name: &str, log: Option<&str>| ReplicatedTable {
             name: qualified("public", name),
             log: log.map(str::to_owned),
+            stored_columns: None,
         };
         let replicated =
             vec![table("country", None), table("packed", Some("it's")), table("heard", None)];

@@ -12,7 +12,6 @@ use cluster::sql_text::literal;
 use futures_util::StreamExt;
 use tokio_postgres::error::SqlState;
 
-use super::plan::ShardedTable;
 use super::scope::Scope;
 use crate::connect::describe;
 use crate::inspect::Member;
@@ -139,16 +138,29 @@ impl<'a> Snapshot<'a> {
         Ok(Snapshot { session, id, scope })
     }
 
-    /// Writes the rows of a sharded table as a statement that loads them.
-    pub async fn copy(&self, table: &ShardedTable, out: &mut dyn Write) -> anyhow::Result<()> {
-        let ShardedTable { name, stored_columns, .. } = table;
+    /// Writes the rows of a table as statements that load them. A statement with several rows has at most `most_bytes`.
+    pub async fn copy(
+        &self,
+        name: &str,
+        stored_columns: &str,
+        most_bytes: usize,
+        out: &mut dyn Write,
+    ) -> anyhow::Result<()> {
         let unreadable = |error| anyhow!("could not read table {name}: {}", describe(&error));
         let query = format!("COPY (SELECT {stored_columns} FROM {name}) TO STDOUT");
         let mut rows = pin!(self.session.client().copy_out(&query).await.map_err(unreadable)?);
         let mut write = |bytes: &[u8]| out.write_all(bytes).context("could not write the dump");
-        write(format!("\nCOPY {name} ({stored_columns}) FROM stdin;\n").as_bytes())?;
+        let (statement, mut bytes) = (format!("\nCOPY {name} ({stored_columns}) FROM stdin;\n"), 0);
+        write(statement.as_bytes())?;
+        // The server sends each row in a message of its own.
         while let Some(row) = rows.next().await {
-            write(&row.map_err(unreadable)?)?;
+            let row = row.map_err(unreadable)?;
+            if bytes > 0 && bytes + row.len() > most_bytes {
+                write(format!("\\.\n{statement}").as_bytes())?;
+                bytes = 0;
+            }
+            bytes += row.len();
+            write(&row)?;
         }
         write(b"\\.\n")
     }

@@ -261,3 +261,20 @@ fn a_dump_is_of_one_instant() -> anyhow::Result<()> {
         ("truncation", a_table_that_is_refilled_is_not_empty),
     ])
 }
+
+#[test]
+fn a_table_that_is_larger_than_an_entry_of_its_log_is_loaded_again() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let one = cluster.session(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
+    one.run("CREATE TABLE t (id serial PRIMARY KEY, v text) WITH (replicated, log = 'events')")?;
+    for _ in 0..2 {
+        one.run("INSERT INTO t (v) SELECT repeat('x', 100000) FROM generate_series(1, 90)")?;
+    }
+    let file = dump(&cluster, "large", &[])?;
+    one.run("DROP TABLE t")?;
+    load(&file, &cluster.superuser_connstr(1))?;
+    one.run("INSERT INTO t (v) VALUES ('')")?;
+    assert_eq!(one.value("SELECT (count(*), sum(length(v))) FROM t")?, "(181,18000000)");
+    Ok(())
+}
