@@ -9,6 +9,7 @@
 use std::time::Instant;
 
 use cluster::TableId;
+use cluster::environment::SEARCH_PATH;
 use cluster::jobs::{Job, JobId, Present, Redistribution};
 use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
@@ -18,12 +19,12 @@ use super::anew::{Anew, definition, drop_schema, run};
 use super::columns::equality_of;
 use super::foreign_keys::{self, ForeignKey};
 use super::pacing::Pacing;
-use super::wanted::{layout, sharded};
+use super::wanted::{concerned, layout, sharded};
 use super::watching::{Ours, changes_in, key_of, watch_ordinary};
 use crate::catalog::{ActingAs, ShardedTable, plans, registry};
 use crate::ddl::create_index::find;
 use crate::ddl::keyless::is_whole;
-use crate::ddl::{OwnWork, lock_ddl};
+use crate::ddl::{OwnWork, lock_ddl, with_settings};
 use crate::lists::text;
 use crate::membership::my_identity;
 use crate::report::Report;
@@ -229,9 +230,20 @@ impl<'a> Online<'a> {
         Anew::of(self.wanted, self.schema.clone())
     }
 
-    /// What has to stay as it is for all changes to be written down and to fit the new table: where partitions
-    /// are, or the versions of an ordinary table's rows in the catalogues.
+    /// What has to stay as it is for all changes to be written down and to fit the new table: the `layout`
+    /// in the first line, and the `options` after it.
     fn shape(&self) -> Result<String, Report> {
+        Ok(format!("{}\n{}", self.layout()?, self.options()?))
+    }
+
+    fn options(&self) -> Result<String, Report> {
+        let tables = [concerned(self.wanted)?.into()];
+        let read = || plans::look_up::<String>(include_str!("options.sql"), &tables);
+        Ok(with_settings(&[SEARCH_PATH], read)?.into_iter().collect())
+    }
+
+    /// Where partitions are, or the versions of an ordinary table's rows in the catalogues.
+    fn layout(&self) -> Result<String, Report> {
         let Present::Ordinary(_, rel) = self.wanted.table else {
             let registry = registry()?;
             // Also of the new ones: a node fills those that it has at the time.
@@ -254,15 +266,18 @@ impl<'a> Online<'a> {
 
     /// Fails if it is not what it was.
     pub fn check_shape(&self, shape: &str) -> Result<(), Report> {
-        if self.shape()? == shape {
+        // A job that release 0.2.0 has begun has only the first line.
+        let (mut parts, options) = (shape.splitn(2, '\n'), self.options()?);
+        let has_layout = parts.next() == Some(&self.layout()?);
+        if has_layout && parts.all(|former| former == options) {
             return Ok(());
         }
         let table = &self.wanted.relation;
         let message = match self.wanted.table {
-            Present::Sharded(_) => {
+            Present::Sharded(_) if !has_layout => {
                 format!("partitions of {table} have gone to other nodes meanwhile")
             }
-            Present::Ordinary(..) => format!("table {table} was altered meanwhile"),
+            _ => format!("table {table} was altered meanwhile"),
         };
         Err(Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message))
     }

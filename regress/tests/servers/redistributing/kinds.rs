@@ -106,6 +106,31 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
 }
 
 #[test]
+fn a_switch_undoes_no_change_of_an_index_or_a_sequence() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (session, holder) = (account(&cluster)?, cluster.session(1)?);
+    let fails_beside = |number, conversion: &'static str, change| {
+        holder.run("BEGIN; COMMENT ON VIEW rich IS 'holds the switch up'")?;
+        let asking = cluster.session(1)?;
+        let asked = thread::spawn(move || asking.failure(conversion));
+        is_at(&cluster, job_of(&cluster, number)?, "switching")?;
+        session.run(change)?;
+        holder.run("ROLLBACK")?;
+        let refused = asked.join().expect("no panic")?;
+        assert!(refused.message().contains("altered meanwhile"), "{refused:?}");
+        anyhow::Ok(())
+    };
+    fails_beside(0, DISTRIBUTE, "ALTER SEQUENCE account_i_seq INCREMENT 10")?;
+    session.run(DISTRIBUTE)?;
+    fails_beside(
+        2,
+        "ALTER TABLE account SET (num_parts = 2)",
+        "ALTER INDEX account_pkey RENAME TO by_id",
+    )?;
+    nothing_is_left(&cluster)
+}
+
+#[test]
 fn a_unique_key_is_made_while_the_table_is_written() -> anyhow::Result<()> {
     let cluster = TestCluster::with_unusual_defaults(3)?;
     let session = account(&cluster)?;
