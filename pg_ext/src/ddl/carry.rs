@@ -108,6 +108,11 @@ pub unsafe fn before(
             (Some(_), OnSharded::EveryNode, _) if !settings::sync_schema() => Ok(Step::Pass),
             (Some(_), OnSharded::EveryNode, _) => carry(pstmt, query, table, coverage),
             (Some(_), OnSharded::Refused, _) => Err(not_on_sharded(&tag, coverage.note)),
+            // PostgreSQL lets ALTER VIEW and ALTER TYPE rename a table's column.
+            (Some(_), _, _) if (*statement).type_ == pg_sys::NodeTag::T_RenameStmt => {
+                Err(not_on_sharded(&tag, "it is for another kind of object")
+                    .hint("Use ALTER TABLE."))
+            }
             (Some(_), _, _) => Ok(Step::Pass),
             (None, OnSharded::EveryNode, _)
                 if settings::sync_schema() && sequences::named_sequences(statement)? =>

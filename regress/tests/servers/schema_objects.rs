@@ -266,3 +266,19 @@ fn an_outdated_copy_gets_a_warning_when_it_is_used_again() -> anyhow::Result<()>
     assert_eq!(one.value("WITH i AS (INSERT INTO t SELECT generate_series(1, 6) RETURNING n) SELECT min(n) FROM i")?, "2");
     Ok(())
 }
+
+#[test]
+fn no_statement_renames_a_column_on_one_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    for statement in [
+        "ALTER VIEW t RENAME v TO w",
+        "ALTER MATERIALIZED VIEW t RENAME v TO w",
+        "ALTER FOREIGN TABLE t RENAME v TO w",
+        "ALTER TYPE t RENAME ATTRIBUTE v TO w",
+    ] {
+        assert_eq!(one.failure(statement)?.code().code(), "0A000", "{statement}");
+    }
+    Ok(())
+}
