@@ -11,14 +11,15 @@ use super::input::{Input, domains_of};
 use super::leaves::{Leaf, find};
 use crate::catalog::ActingAs;
 use crate::report::Report;
+use crate::worker::process::default_search_path;
 
 /// Literals mean what the source has printed, and operators of the types of the columns of copies
-/// in this schema are found, in this transaction or in the session.
+/// in this schema are found, in this transaction or in the session. Users' functions keep the default search path.
 pub fn set_up(schema: &str, leaves: &[Leaf], is_local: bool) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let tables: Vec<_> = leaves.iter().filter_map(|leaf| find(schema, &leaf.name)).collect();
     Spi::run_with_args(
-        "SELECT pg_catalog.set_config('search_path', (
+        "SELECT pg_catalog.set_config('search_path', pg_catalog.array_to_string(ARRAY[$3, (
                     SELECT pg_catalog.string_agg(DISTINCT pg_catalog.quote_ident(n.nspname), ', ')
                     FROM (SELECT t.typnamespace FROM pg_catalog.pg_attribute AS a
                                JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid
@@ -28,13 +29,13 @@ pub fn set_up(schema: &str, leaves: &[Leaf], is_local: bool) -> Result<(), Repor
                           SELECT o.opcnamespace FROM pg_catalog.pg_index AS i
                                JOIN pg_catalog.pg_opclass AS o ON o.oid OPERATOR(pg_catalog.=) ANY (i.indclass)
                           WHERE i.indrelid OPERATOR(pg_catalog.=) ANY ($1) AND i.indisprimary) AS used(id)
-                         JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) used.id), $2),
+                         JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) used.id)], ', '), $2),
                 pg_catalog.set_config('datestyle', 'ISO', $2),
                 pg_catalog.set_config('intervalstyle', 'postgres', $2),
                 pg_catalog.set_config('extra_float_digits', '3', $2),
                 pg_catalog.set_config('bytea_output', 'hex', $2),
                 pg_catalog.set_config('standard_conforming_strings', 'on', $2)",
-        &[tables.into(), is_local.into()],
+        &[tables.into(), is_local.into(), default_search_path().into()],
     )?;
     Ok(())
 }

@@ -13,6 +13,7 @@ use crate::catalog::ActingAs;
 use crate::copies::{
     Leaf, find, has_key, index_name, leaves, leaves_of, make_finder, make_like_parent,
 };
+use crate::ddl::as_printed;
 use crate::replicas::is_held;
 use crate::report::Report;
 
@@ -109,7 +110,7 @@ pub fn make_indexes(
     for leaf in leaves(relocation)? {
         let indexes = &described(description, &leaf)?.indexes;
         for index in indexes {
-            in_tablespace(index.tablespace.as_deref(), || make_index(&leaf, index))?;
+            in_tablespace(index.tablespace.as_deref(), || as_printed(|| make_index(&leaf, index)))?;
         }
         if find(MOVING_SCHEMA, &leaf.name).map(has_key).transpose()? == Some(false) {
             make_finder(&leaf, MOVING_SCHEMA)?;

@@ -2,6 +2,7 @@
 //! the changes, and what the leaves look like.
 #![allow(unsafe_code)]
 
+use cluster::environment::SEARCH_PATH;
 use cluster::rebalance::{
     Index, LeafDescription, Lsn, ObservedSource, Relocation, SourceDescription,
 };
@@ -16,6 +17,7 @@ use crate::copies::{
     Leaf, create_slot, drop_slot, find, has_generated, identify, leaves, leaves_of, lock_leftovers,
     tell_rows_apart, wait_for_running_transactions,
 };
+use crate::ddl::with_settings;
 use crate::replicas::holders_of;
 use crate::report::{OrRaise, Report};
 use crate::settings;
@@ -94,7 +96,10 @@ pub fn make_slot(relocation: &Relocation) -> Result<(), Report> {
 pub fn describe(relocation: &Relocation) -> Result<SourceDescription, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let leaves = leaves(relocation)?.into_iter().map(describe_leaf);
-    Ok(SourceDescription { leaves: leaves.collect::<Result<_, _>>()? })
+    // The destination may have another search path.
+    with_settings(&[SEARCH_PATH], || {
+        Ok(SourceDescription { leaves: leaves.collect::<Result<_, _>>()? })
+    })
 }
 
 fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {

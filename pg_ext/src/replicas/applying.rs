@@ -13,7 +13,7 @@ use cluster::txn::Gid;
 use pgrx::prelude::*;
 
 use super::following::wait_for_shape;
-use super::held;
+use super::held::{self, Held};
 use super::journal::{self, Journal};
 use super::rows::Rows;
 use crate::catalog::{ActingAs, plans};
@@ -30,6 +30,8 @@ struct Target {
     owner: pg_sys::Oid,
     /// Earlier ones are in the copy already.
     since: Lsn,
+    /// The replica that the relation belongs to; none for decisions.
+    replica: Option<Held>,
 }
 
 /// How far the replicas of a node's partitions are.
@@ -51,6 +53,8 @@ pub struct Applier {
     steady: HashSet<u32>,
     /// For tables without a primary key.
     converter: ChangesAsSql,
+    /// The replica to which a row is being written.
+    writing: Option<Held>,
 }
 
 impl Applier {
@@ -74,6 +78,7 @@ impl Applier {
             rows: HashMap::new(),
             steady: HashSet::new(),
             converter: ChangesAsSql::within(REPLICA_SCHEMA),
+            writing: None,
         };
         applier.next = journal.first();
         // Of what is in the replicas, the transactions are of interest that are still prepared.
@@ -138,6 +143,11 @@ impl Applier {
              ON CONFLICT (node_id) DO UPDATE SET applied = excluded.applied",
             &[(self.source.0 as i32).into(), (self.next as i64 - 1).into()],
         )
+    }
+
+    /// After an error: the replica that has refused a row, if that was the cause.
+    pub fn failed_replica(&self) -> Option<Held> {
+        self.writing
     }
 
     /// Transactions that were prepared over there and have not ended.
@@ -307,7 +317,9 @@ impl Applier {
         if is_decision && matches!(change, Change::Insert { new, .. } if rows.has(new)) {
             return Ok(());
         }
+        self.writing = self.targets.get(&relation.name).and_then(|target| target.replica);
         if rows.write(change) || is_decision {
+            self.writing = None;
             return Ok(());
         }
         Err(Report::new(
@@ -319,7 +331,10 @@ impl Applier {
     fn execute(&mut self, statement: &Statement) -> Result<(), Report> {
         let Some(target) = self.targets.get(&statement.relation) else { return Ok(()) };
         let _restricted = ActingAs::restricted(target.owner);
-        execute(statement, target.owner)
+        self.writing = target.replica;
+        execute(statement, target.owner)?;
+        self.writing = None;
+        Ok(())
     }
 
     /// Where rows go is looked up when that has changed.
@@ -340,12 +355,13 @@ impl Applier {
         for held in held::all()?.iter().filter(|held| held.source == self.source) {
             for leaf in held::tables_of(held)? {
                 let (owner, since) = (owner_of(leaf.parent)?, held.since);
-                self.targets.insert(leaf.name.clone(), Target { owner, since });
+                self.targets
+                    .insert(leaf.name.clone(), Target { owner, since, replica: Some(*held) });
                 leaves.push(leaf);
             }
         }
         let owner = pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID);
-        self.targets.insert(DECISIONS.into(), Target { owner, since: Lsn(0) });
+        self.targets.insert(DECISIONS.into(), Target { owner, since: Lsn(0), replica: None });
         set_up(REPLICA_SCHEMA, &leaves, false)
     }
 }

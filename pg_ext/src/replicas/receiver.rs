@@ -5,12 +5,13 @@ use std::ffi::CString;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
+use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Cutter, Malformed, messages};
 use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::prelude::*;
 
 use super::applying::Applier;
-use super::held;
+use super::held::{self, Held};
 use super::journal::{self, Journal};
 use super::progress::{self, Progress};
 use super::publishing::{name_of, sent_by};
@@ -229,6 +230,17 @@ fn apply(
         // The main function gives the replicas up for those.
         && !journal::is_loss(report)
     {
+        if let Some(Held { group, partition, .. }) = applier.failed_replica() {
+            // One table's function or constraint must not cost the other tables their replicas.
+            warning!(
+                "shardman: the replica of partition {partition} of colocation group {group} is rebuilt: {}",
+                report.message
+            );
+            let dropped = DroppedReplicas { group, partition: Some(partition), node: None };
+            in_transaction(|| held::let_go(&dropped))?;
+            *applier = in_transaction(|| Applier::begin(source, journal))?;
+            return Ok(());
+        }
         give_up(source, report)?;
     }
     done

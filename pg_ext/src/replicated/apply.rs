@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::ffi::CStr;
 
 use cluster::replication::Change;
+use cluster::sharding::quote_identifier;
 use cluster::{NodeId, TableId};
 use fdw::{ImageReader, RowDigest};
 use pgrx::prelude::*;
@@ -24,11 +25,13 @@ use super::referrers::refuse_truncate_for_own_table;
 use super::{epoch, standing};
 use crate::catalog::{ActingAs, no_such_table, plans, printed_name, registry};
 use crate::compat;
-use crate::lists::list_of;
+use crate::ddl::with_settings;
+use crate::lists::{list_of, text};
 use crate::membership;
 use crate::node_session::is_called_by_node;
 use crate::report::Report;
 use crate::triggers::reporting;
+use crate::worker::process::default_search_path;
 
 thread_local! {
     static APPLYING: Cell<bool> = const { Cell::new(false) };
@@ -111,7 +114,12 @@ pub unsafe extern "C-unwind" fn apply_changes_wrapper(
 pub fn apply_own(table: TableId, changes: &[u8]) -> Result<(), Report> {
     APPLYING.set(true);
     let _applying = Applying(());
-    apply(table, changes, Checks::Unique)
+    let rel = registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))?;
+    // SAFETY: guarded syscache look-ups, which give a palloc'd name or null.
+    let schema = unsafe { text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) };
+    // The writer's search path is not known. An error of a function would stop the log, or keep this node down.
+    let path = format!("{}, {}", quote_identifier(&schema), default_search_path());
+    with_settings(&[("search_path", &path)], || apply(table, changes, Checks::Unique))
 }
 
 /// Which of PostgreSQL's own triggers fire.

@@ -1,5 +1,6 @@
 //! What all background workers of the extension have in common.
 
+use std::cell::RefCell;
 use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use pgrx::bgworkers::{
 use pgrx::prelude::*;
 
 use crate::compat;
+use crate::lists::text;
 use crate::report::Report;
 use crate::settings;
 
@@ -59,14 +61,30 @@ pub fn start(name: &str, kind: &str, main: &str, part: &str) -> Option<DynamicBa
 }
 
 /// The beginning of each main function: signals, the cluster's database and the settings. Such a
-/// worker evaluates no expression of a user.
+/// worker evaluates a user's expression only under a search path that it sets for that.
 pub fn begin() {
     BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP | SignalWakeFlags::SIGTERM);
     connect();
+    REPLACED_PATH.set(Some(default_search_path()));
     fix_setting(environment::SEARCH_PATH);
     // What such a worker notes can be found again. It must not wait for a standby that is
     // lost: PostgreSQL's wait heeds none of these signals.
     fix_setting(("synchronous_commit", "local"));
+}
+
+thread_local! {
+    /// The database's search path, in a worker that has replaced it for its own statements.
+    static REPLACED_PATH: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// The search path with which this process began, for users' functions. It is never empty, so it can be part of another.
+#[allow(unsafe_code)]
+pub fn default_search_path() -> String {
+    REPLACED_PATH.with_borrow(Clone::clone).unwrap_or_else(|| {
+        // SAFETY: guarded; the setting exists, and its value is copied at once.
+        let path = unsafe { text(pg_sys::GetConfigOptionResetString(c"search_path".as_ptr())) };
+        if path.trim().is_empty() { "pg_catalog".into() } else { path }
+    })
 }
 
 /// Connects to the cluster's database and replaces the defaults of server and database.

@@ -210,3 +210,17 @@ fn definitions_keep_their_operators_and_constants_when_they_are_copied() -> anyh
     }
     Ok(())
 }
+
+#[test]
+fn indexes_move_to_a_node_with_another_search_path() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.superuser(2)?.run("ALTER SYSTEM SET search_path = ''")?;
+    cluster.superuser(2)?.run("SELECT pg_reload_conf()")?;
+    cluster.session(1)?.run(
+        "CREATE FUNCTION half(int) RETURNS int IMMUTABLE RETURN $1 / 2;
+         CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE INDEX ON t (half(id))",
+    )?;
+    let moving = "SELECT shardman.move_part(part_name, 2) FROM shardman.parts WHERE node_id = 1";
+    regress::jobs::succeeded(&cluster, cluster.superuser(1)?.integer(moving)?)
+}

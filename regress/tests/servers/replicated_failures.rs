@@ -250,3 +250,30 @@ fn keys_of_a_nodes_own_tables_are_not_valid_after_it_has_missed_changes() -> any
     assert_eq!(cluster.session(3)?.value(valid)?, "kept");
     Ok(())
 }
+
+#[test]
+fn a_node_returns_although_an_index_names_helpers_without_their_schemas() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "SET shardman.broadcast_ddl = on; CREATE SCHEMA shop; SET search_path = shop, public;
+         CREATE FUNCTION shop.own(int) RETURNS int IMMUTABLE RETURN -$1;
+         CREATE FUNCTION public.common(int) RETURNS int IMMUTABLE RETURN -$1;
+         CREATE FUNCTION norm(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT own(common($1))';
+         CREATE TABLE t (id int PRIMARY KEY) WITH (replicated); CREATE INDEX ON t (norm(id))",
+    )?;
+    let third_becomes = |wanted: &str| {
+        eventually(&format!("node 3 is {wanted}"), Duration::from_secs(60), || {
+            let state = "SELECT state FROM shardman.node WHERE id = 3";
+            Ok((one.value(state)? == wanted && cluster.session(2)?.value(state)? == wanted)
+                .then_some(()))
+        })
+    };
+    cluster.on_node("kill", 3)?;
+    third_becomes("down")?;
+    one.run("INSERT INTO t VALUES (1)")?;
+    cluster.on_node("start", 3)?;
+    third_becomes("active")?;
+    assert_eq!(one.integer("SELECT count(*) FROM shardman.check_replicated('t')")?, 0);
+    Ok(())
+}

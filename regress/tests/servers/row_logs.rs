@@ -420,3 +420,27 @@ fn a_foreign_key_between_tables_of_a_log_can_be_dropped() -> anyhow::Result<()> 
     }
     Ok(())
 }
+
+#[test]
+fn a_log_that_a_function_has_stopped_goes_on_when_that_is_corrected() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
+    one.run(
+        "SET shardman.broadcast_ddl = on; CREATE SCHEMA shop; SET search_path = shop;
+         CREATE FUNCTION helper(text) RETURNS text IMMUTABLE RETURN lower($1);
+         CREATE FUNCTION norm(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN helper($1); END';
+         CREATE TABLE t (v text PRIMARY KEY, n text GENERATED ALWAYS AS (norm(v)) STORED) WITH (replicated, log = 'events')",
+    )?;
+    one.run("INSERT INTO t VALUES ('A')")?;
+    assert_eq!(two.value("SELECT n FROM shop.t")?, "a");
+    // The helper is found in the table's schema only.
+    one.run("ALTER TABLE t SET SCHEMA public")?;
+    one.run("UPDATE public.t SET v = 'B'")?;
+    eventually("the log says why it stands", BOUND, || {
+        Ok(one.value("SELECT last_error FROM shardman.logs")?.contains("helper").then_some(()))
+    })?;
+    one.run("ALTER FUNCTION norm SET search_path = shop")?;
+    assert_eq!(two.value("SELECT n FROM t")?, "b");
+    Ok(())
+}

@@ -1,7 +1,8 @@
 //! A row that its partition has accepted is not checked again by a copy.
 
-use regress::TestCluster;
+use regress::{TestCluster, eventually};
 
+use super::bank::BOUND;
 use super::lost_disk::{LostDisk, are_equal, have_replicas};
 
 #[test]
@@ -36,5 +37,48 @@ fn checks_that_depend_on_the_session_stop_no_replica_move_or_failover() -> anyho
             one.failure(&format!("UPDATE t SET at = '2020-01-01 12:00' WHERE id = {id}"))?;
         assert_eq!(refused.constraint(), Some("midnight"), "{refused:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_replica_that_refuses_a_row_costs_no_other_table_its_replica() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE FUNCTION scaled(int) RETURNS int IMMUTABLE RETURN $1 * current_setting('app.factor')::int;
+         SET app.factor = 2;
+         CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
+         CREATE INDEX ON t (scaled(id));
+         CREATE TABLE other (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1)",
+    )?;
+    have_replicas(&[&one, &two])?;
+    let replica = "SELECT made::text FROM shardman.held_replica JOIN shardman.sharded_table USING (group_id) WHERE rel = 'other'::regclass";
+    let before = two.rows(replica)?;
+    one.run("INSERT INTO t SELECT generate_series(1, 12); INSERT INTO other TABLE t")?;
+    eventually("the replica of t is dropped", BOUND, || {
+        Ok(two.rows(&replica.replace("'other'", "'t'"))?.is_empty().then_some(()))
+    })?;
+    assert_eq!(two.rows(replica)?, before);
+    are_equal(&[&one, &two])
+}
+
+#[test]
+fn functions_of_copies_find_their_helpers_in_the_default_search_path() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let all = [cluster.session(1)?, cluster.session(2)?, cluster.session(3)?];
+    let (one, nodes) = (&all[0], all.each_ref());
+    one.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE FUNCTION helper(int) RETURNS int IMMUTABLE RETURN -$1;
+         CREATE FUNCTION norm(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT helper($1)';
+         CREATE TABLE t (id int PRIMARY KEY, n int GENERATED ALWAYS AS (norm(id)) STORED)
+             WITH (distributed_by = 'id', num_parts = 3, replicas = 1);
+         CREATE INDEX ON t (norm(id)); INSERT INTO t SELECT generate_series(1, 12)",
+    )?;
+    have_replicas(&nodes)?;
+    one.run("INSERT INTO t SELECT generate_series(13, 24)")?;
+    are_equal(&nodes)?;
+    let _lost = LostDisk::of(&cluster, 3)?;
+    assert_eq!(one.integer("SELECT sum(n) FROM t")?, -300);
     Ok(())
 }
