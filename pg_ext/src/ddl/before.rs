@@ -258,8 +258,7 @@ unsafe fn step_for(
             NodeTag::T_TruncateStmt => {
                 fences::check(statement)?;
                 replicated::before_truncate(statement.cast())?;
-                let step = truncate::before(pstmt)?;
-                sequences::before_truncate(statement.cast(), step)
+                truncate::before(pstmt)
             }
             NodeTag::T_CreateSubscriptionStmt | NodeTag::T_AlterSubscriptionStmt => {
                 subscriptions::before(statement)

@@ -121,3 +121,4 @@ pub use switched::note_switch;
 pub use table_kind::{REPLICATED, is_upgraded, needs_upgrade};
 pub use tablespace::clause_of as tablespace_clause;
 pub use tablespace::{common_tablespace_of, is_on_every_node};
+pub use truncate::before_truncate_trigger;

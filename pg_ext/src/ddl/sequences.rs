@@ -279,44 +279,23 @@ pub unsafe fn before_alter(
     }
 }
 
-/// `TRUNCATE … RESTART IDENTITY`: the sequences of the tables begin anew. `step`
-/// is what else is to be done: the same with more tables, or nothing.
-///
-/// # Safety
-/// `statement` is a valid TruncateStmt.
-pub unsafe fn before_truncate(
-    statement: *mut pg_sys::TruncateStmt,
-    step: Step,
-) -> Result<Step, Report> {
-    // SAFETY: the caller's; a list of RangeVar.
-    unsafe {
-        let known = registry()?;
-        if !(*statement).restart_seqs || known.has_no_sequences() || is_node_session() {
-            return Ok(step);
-        }
-        let copy = match &step {
-            Step::Run { statement, .. } if !statement.is_null() => *statement,
-            _ => std::ptr::null_mut(),
-        };
-        let statement = match copy.is_null() {
-            true => statement,
-            false => (*copy).utilityStmt.cast(),
-        };
-        let mut anew = Vec::new();
-        for range in elements::<pg_sys::RangeVar>((*statement).relations) {
-            let Some(table) = relation_of(range) else { continue };
-            let owned = owned_sequences(table)?.into_iter();
-            anew.extend(
-                owned.filter(|s| known.sequence(*s).is_some()).map(|s| (s, Some(i64::MIN))),
-            );
-        }
-        if anew.is_empty() {
-            return Ok(step);
-        }
-        lock_ddl()?;
-        let finish = Some(Finish::Sequence(SequenceChange::Anew(anew)));
-        Ok(Step::Run { statement: copy, finish })
+/// What `TRUNCATE … RESTART IDENTITY` does to the managed sequences of these tables, if they have any.
+pub fn restart_of(tables: &[pg_sys::Oid]) -> Result<Option<SequenceChange>, Report> {
+    let known = registry()?;
+    if known.has_no_sequences() {
+        return Ok(None);
     }
+    let mut restarted = Vec::new();
+    for table in tables {
+        let owned = owned_sequences(*table)?.into_iter();
+        restarted
+            .extend(owned.filter(|s| known.sequence(*s).is_some()).map(|s| (s, Some(i64::MIN))));
+    }
+    if restarted.is_empty() {
+        return Ok(None);
+    }
+    lock_ddl()?;
+    Ok(Some(SequenceChange::Anew(restarted)))
 }
 
 fn changing(change: SequenceChange) -> Step {

@@ -1,5 +1,7 @@
 //! What `before` decides about a statement.
 
+use std::rc::Rc;
+
 use pgrx::pg_sys;
 
 use super::carry::CarriedHere;
@@ -15,6 +17,7 @@ use super::major_upgrade::Restored;
 use super::reach::Reach;
 use super::sequences::SequenceChange;
 use super::subscriptions::Subscription;
+use super::truncate::Truncation;
 use crate::replicated::CreatedReplicated;
 use crate::report::Report;
 use crate::schemas;
@@ -72,6 +75,8 @@ pub enum Finish {
     Sequence(SequenceChange),
     /// A check of the tables that a subscription has got.
     Subscription(Subscription),
+    /// Sequences restart.
+    Truncate(Rc<Truncation>),
     /// A COPY has drawn its identity values.
     Copy(IdentityDefaults),
     /// Other nodes, outside of the transaction.
@@ -115,6 +120,7 @@ impl Finish {
             | Finish::Maintain(_)
             | Finish::EndMaintenance
             | Finish::Subscription(_)
+            | Finish::Truncate(_)
             | Finish::Restored(_)
             | Finish::Isolation { .. } => Reach::ThisNode,
             _ => Reach::EveryNode,
@@ -134,6 +140,7 @@ impl Finish {
             Finish::Drop(dropped) => dropped.finish(),
             Finish::Sequence(change) => change.finish(),
             Finish::Subscription(subscription) => subscription.finish(),
+            Finish::Truncate(truncation) => truncation.finish(),
             Finish::Copy(defaults) => {
                 defaults.take_back();
                 Ok(())

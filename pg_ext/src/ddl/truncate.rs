@@ -1,37 +1,103 @@
-//! `TRUNCATE … CASCADE` of sharded tables.
+//! TRUNCATE of sharded and replicated tables: what CASCADE reaches, and what goes with the rows.
 #![allow(unsafe_code)]
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
 
 use pgrx::prelude::*;
 
 use super::fences::relation_of;
 use super::foreign_keys::referencing_tables;
-use super::step::Step;
+use super::sequences::{SequenceChange, restart_of};
+use super::step::{Finish, Step};
 use crate::catalog::registry;
 use crate::lists::{elements, text};
+use crate::node_session::is_node_session;
 use crate::report::Report;
+use crate::{triggers, unique};
 
-/// Adds the referencing sharded tables to the list. PostgreSQL would find their
-/// constraints by itself, but then empty the leaves of this node only.
+/// The work of a running TRUNCATE that is due before a user's AFTER trigger can insert rows.
+pub struct Truncation {
+    /// The depth of triggers at which the statement runs.
+    depth: i32,
+    /// The sharded tables whose unique keys may still hold the values of the old rows.
+    tables: Cell<Vec<pg_sys::Oid>>,
+    restart: Cell<Option<SequenceChange>>,
+}
+
+thread_local! {
+    /// Each lives in its statement's memory, and so ends with an error, too.
+    static RUNNING: RefCell<Vec<Weak<Truncation>>> = const { RefCell::new(Vec::new()) };
+}
+
+impl Truncation {
+    /// Does what is left when the statement ends. The triggers of unique keys have fired by then.
+    pub fn finish(&self) -> Result<(), Report> {
+        self.tables.take();
+        self.restart.take().map_or(Ok(()), |restart| restart.finish())
+    }
+}
+
+/// A user's AFTER TRUNCATE trigger is about to be called.
+pub fn before_truncate_trigger() -> Result<(), Report> {
+    let is_its = |it: &Rc<Truncation>| it.depth + 1 == triggers::depth();
+    let running = RUNNING.with_borrow(|all| all.iter().filter_map(Weak::upgrade).rfind(is_its));
+    let Some(truncation) = running else { return Ok(()) };
+    truncation.tables.take().into_iter().try_for_each(unique::rebuild_after_truncate)?;
+    truncation.finish()
+}
+
+/// Decides how a TRUNCATE goes on.
 ///
 /// # Safety
 /// `pstmt` is a valid TRUNCATE.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
+    // SAFETY: the statement and its copy have a list of RangeVar.
+    let (copy, mut tables, restarts) = unsafe {
+        let copy = with_referencing(pstmt)?;
+        let statement = &*(*copy.unwrap_or(pstmt)).utilityStmt.cast::<pg_sys::TruncateStmt>();
+        let tables = elements(statement.relations).filter_map(|range| relation_of(range));
+        (copy, Vec::from_iter(tables), statement.restart_seqs)
+    };
+    let (registry, mut finish) = (registry()?, None);
+    if !is_node_session() {
+        let restart = if restarts { restart_of(&tables)? } else { None };
+        tables.retain(|table| registry.table_of(*table).is_some());
+        let truncation =
+            Truncation { depth: triggers::depth(), tables: tables.into(), restart: restart.into() };
+        let truncation = Rc::new(truncation);
+        RUNNING.with_borrow_mut(|all| {
+            all.retain(|it| it.strong_count() > 0);
+            all.push(Rc::downgrade(&truncation));
+        });
+        finish = Some(Finish::Truncate(truncation));
+    }
+    Ok(Step::Run { statement: copy.unwrap_or(std::ptr::null_mut()), finish })
+}
+
+/// Adds the referencing sharded tables to the list. PostgreSQL would find their
+/// constraints by itself, but then empty the leaves of this node only.
+///
+/// SAFETY: `pstmt` is a valid TRUNCATE.
+unsafe fn with_referencing(
+    pstmt: *mut pg_sys::PlannedStmt,
+) -> Result<Option<*mut pg_sys::PlannedStmt>, Report> {
     // SAFETY: the caller's; a list of RangeVar.
     unsafe {
         let statement: *mut pg_sys::TruncateStmt = (*pstmt).utilityStmt.cast();
         if (*statement).behavior != pg_sys::DropBehavior::DROP_CASCADE {
-            return Ok(Step::Pass);
+            return Ok(None);
         }
         let registry = registry()?;
         let named: Vec<_> = elements::<pg_sys::RangeVar>((*statement).relations)
             .filter_map(|range| relation_of(range))
             .collect();
         if !named.iter().any(|rel| registry.managed_id(*rel).is_some()) {
-            return Ok(Step::Pass);
+            return Ok(None);
         }
         let more = referencing_tables(&named)?;
         if more.is_empty() {
-            return Ok(Step::Pass);
+            return Ok(None);
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let statement: *mut pg_sys::TruncateStmt = (*copy).utilityStmt.cast();
@@ -42,6 +108,6 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
             let range = pg_sys::makeRangeVar(schema, name, -1);
             (*statement).relations = pg_sys::lappend((*statement).relations, range.cast());
         }
-        Ok(Step::Run { statement: copy, finish: None })
+        Ok(Some(copy))
     }
 }

@@ -18,6 +18,7 @@ use pgrx::pg_sys::{Datum, FmgrHookEventType, FmgrInfo, FunctionCallInfo, Oid, Tr
 
 use super::deferred::{self, Change};
 use super::{ranges, reporting};
+use crate::ddl;
 
 type Function = unsafe extern "C-unwind" fn(FunctionCallInfo) -> Datum;
 
@@ -97,6 +98,12 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
         }
         let data: *mut TriggerData = context.cast();
         let partition = (*data).tg_relation;
+        if (*data).tg_event == pg_sys::TRIGGER_EVENT_TRUNCATE | pg_sys::TRIGGER_EVENT_AFTER {
+            fdw::callback(|| match fdw::own_function(c"keep_unique", &[]) == Some(function) {
+                true => Ok(()),
+                false => Ok(ddl::before_truncate_trigger()?),
+            });
+        }
         if deferred::is_due(&*data) {
             return call_deferred(info, data, handler);
         }

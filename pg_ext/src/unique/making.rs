@@ -310,6 +310,15 @@ pub fn after_truncate(rel: Oid, kept_in: &str) -> Result<(), Report> {
     keys_of(rel)?.iter().filter(|key| Some(key.entries) == entries).try_for_each(|key| fill(key))
 }
 
+/// The same for all keys of the table, ahead of their own triggers.
+pub fn rebuild_after_truncate(rel: Oid) -> Result<(), Report> {
+    writing::write_down_table(rel)?;
+    if !has_keys(rel)? {
+        return Ok(());
+    }
+    keepers(Some(rel))?.iter().try_for_each(|keeper| after_truncate(rel, &keeper.kept_in))
+}
+
 /// The tables that hold the values of a table's keys.
 pub fn tables_of_keys(rel: Oid) -> Result<Vec<Oid>, Report> {
     Ok(keys_of(rel)?.iter().map(|key| key.entries).collect())
