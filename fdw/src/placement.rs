@@ -4,7 +4,7 @@
 use cluster::NodeId;
 use pgrx::pg_sys;
 
-use crate::backend::{Attribute, bytes_of, quote_identifier};
+use crate::backend::{Attribute, HEADER_COLUMNS, bytes_of, quote_identifier, system_column};
 use crate::cluster_map;
 use crate::error::{Error, Refusal, SqlState};
 use crate::options;
@@ -28,6 +28,13 @@ impl Placement {
             return Ok(Placement::Node(node));
         }
         Ok(Placement::Server(options::table_options(relid).0))
+    }
+
+    /// The numbers of the system columns that can be read there. A foreign server's table may be a view, so
+    /// its transaction and command ids are 0, as with postgres_fdw.
+    pub fn system_columns(self) -> impl Iterator<Item = i32> {
+        let header = HEADER_COLUMNS.filter(move |_| matches!(self, Placement::Node(_)));
+        header.chain([pg_sys::SelfItemPointerAttributeNumber])
     }
 
     /// Of tables that a plan reads in one remote statement: the one place of all,
@@ -101,9 +108,9 @@ impl RemoteRelation {
         own.unwrap_or_else(|| attribute.name.clone())
     }
 
-    /// The name there, as SQL, of the column with this number; -1 is ctid.
+    /// The name there, as SQL, of the column with this number; negative for a system column.
     pub fn column_by_number(&self, attributes: &[Attribute], number: i32) -> Vec<u8> {
         let found = attributes.iter().find(|a| i32::from(a.number) == number);
-        found.map_or_else(|| b"ctid".to_vec(), |a| self.column(a))
+        found.map_or_else(|| system_column(number).0.into(), |a| self.column(a))
     }
 }

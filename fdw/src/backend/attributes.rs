@@ -4,6 +4,7 @@
 use pgrx::pg_sys;
 
 use super::strings::name_of;
+use super::tuples::system_column;
 
 use crate::compat;
 
@@ -41,4 +42,10 @@ pub unsafe fn attributes(descriptor: pg_sys::TupleDesc) -> Vec<Attribute> {
             })
             .collect()
     }
+}
+
+/// The type and type modifier of the column with this number, which may be a system column.
+pub fn column_type(attributes: &[Attribute], number: i32) -> (pg_sys::Oid, i32) {
+    let found = attributes.iter().find(|a| i32::from(a.number) == number);
+    found.map_or((system_column(number).1, -1), |a| (a.type_oid, a.typmod))
 }

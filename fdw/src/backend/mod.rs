@@ -12,7 +12,7 @@ mod rights;
 mod strings;
 mod tuples;
 
-pub use attributes::{Attribute, attributes};
+pub use attributes::{Attribute, attributes, column_type};
 pub use functions::{calls_any, own_function};
 pub use interrupts::{check_for_interrupts, interrupts_would_be_processed};
 pub use lists::{cells, int_list, ints, list_of, oids};
@@ -23,4 +23,4 @@ pub use strings::{
     bytes_of, c_string_node, name_of, quote_identifier, quote_literal, quote_literal_bytes,
     string_node, text_of,
 };
-pub use tuples::form_tuple;
+pub use tuples::{HEADER_COLUMNS, SystemColumns, form_tuple, system_column};

@@ -1,10 +1,56 @@
-//! Heap tuples made of remote values.
+//! Heap tuples made of remote values, and their system columns.
 #![allow(unsafe_code)]
+
+use std::ops::RangeInclusive;
 
 use pgrx::pg_sys;
 
-/// A tuple of these values in the current context, with the remote ctid, and
-/// with system columns that say nothing rather than something wrong.
+/// The numbers of cmax, xmax, cmin and xmin, which only the header of a heap tuple has room for.
+pub const HEADER_COLUMNS: RangeInclusive<i32> =
+    pg_sys::MaxCommandIdAttributeNumber..=pg_sys::MinTransactionIdAttributeNumber;
+
+/// The name and type of ctid or of one of the [`HEADER_COLUMNS`].
+pub fn system_column(number: i32) -> (&'static str, pg_sys::Oid) {
+    match number {
+        pg_sys::MinTransactionIdAttributeNumber => ("xmin", pg_sys::XIDOID),
+        pg_sys::MaxTransactionIdAttributeNumber => ("xmax", pg_sys::XIDOID),
+        pg_sys::MinCommandIdAttributeNumber => ("cmin", pg_sys::CIDOID),
+        pg_sys::MaxCommandIdAttributeNumber => ("cmax", pg_sys::CIDOID),
+        _ => ("ctid", pg_sys::TIDOID),
+    }
+}
+
+/// The system columns that came with a remote row. Numbers that did not come are 0.
+#[derive(Clone, Copy, Default)]
+pub struct SystemColumns {
+    /// Where the row is in its partition.
+    pub ctid: Option<pg_sys::ItemPointerData>,
+    xmin: u32,
+    xmax: u32,
+    /// cmin and cmax are one field.
+    command: u32,
+}
+
+impl SystemColumns {
+    /// Takes the value of the system column with this number.
+    ///
+    /// # Safety
+    /// `value` has the type that [`system_column`] gives.
+    pub unsafe fn set(&mut self, number: i32, value: pg_sys::Datum) {
+        let id = value.value() as u32;
+        match number {
+            pg_sys::MinTransactionIdAttributeNumber => self.xmin = id,
+            pg_sys::MaxTransactionIdAttributeNumber => self.xmax = id,
+            pg_sys::MinCommandIdAttributeNumber | pg_sys::MaxCommandIdAttributeNumber => {
+                self.command = id
+            }
+            // SAFETY: a tid is passed by reference.
+            _ => self.ctid = Some(unsafe { *value.cast_mut_ptr() }),
+        }
+    }
+}
+
+/// A tuple of these values in the current context.
 ///
 /// # Safety
 /// Both arrays have an entry for each attribute of `descriptor`.
@@ -12,20 +58,21 @@ pub unsafe fn form_tuple(
     descriptor: pg_sys::TupleDesc,
     values: *mut pg_sys::Datum,
     nulls: *mut bool,
-    ctid: Option<pg_sys::ItemPointerData>,
+    system: SystemColumns,
 ) -> pg_sys::HeapTuple {
     // SAFETY: guarded; the header belongs to the fresh tuple. Forming leaves
     // the fields of a row value where xmin, xmax and cid are looked for.
     unsafe {
         let tuple = pg_sys::heap_form_tuple(descriptor, values, nulls);
         let heap = &raw mut (*(*tuple).t_data).t_choice.t_heap;
-        (*heap).t_xmin = pg_sys::InvalidTransactionId;
-        (*heap).t_xmax = pg_sys::InvalidTransactionId;
-        (*heap).t_field3.t_cid = 0;
-        if let Some(ctid) = ctid {
-            (*tuple).t_self = ctid;
-            (*(*tuple).t_data).t_ctid = ctid;
-        }
+        (*heap).t_xmin = system.xmin.into();
+        (*heap).t_xmax = system.xmax.into();
+        (*heap).t_field3.t_cid = system.command;
+        // Recent minor releases mark a row value by these two bits, and keep its type's version in `t_ctid`.
+        (*(*tuple).t_data).t_infomask &=
+            !(pg_sys::HEAP_XMAX_COMMITTED | pg_sys::HEAP_XMAX_INVALID) as u16;
+        (*tuple).t_self = system.ctid.unwrap_or((*tuple).t_self);
+        (*(*tuple).t_data).t_ctid = (*tuple).t_self;
         tuple
     }
 }

@@ -9,7 +9,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag};
 
 use super::leaf_schema::at_owner;
-use crate::backend::{Attribute, bytes_of, cells, quote_identifier};
+use crate::backend::{Attribute, bytes_of, cells, column_type, quote_identifier};
 use crate::placement::{Placement, RemoteRelation};
 use crate::types::TransmissionModes;
 
@@ -29,7 +29,7 @@ pub struct Direct<'a> {
     pub assignments: &'a [(i16, *mut Node)],
     /// Conditions, AND between them.
     pub conditions: *mut pg_sys::List,
-    /// Attribute numbers to return, in order; -1 is ctid.
+    /// Attribute numbers to return, in order; negative for system columns.
     pub returning: &'a [i32],
     /// The relation's range table entry.
     pub rte: *const pg_sys::RangeTblEntry,
@@ -103,8 +103,7 @@ unsafe fn query(direct: &Direct<'_>) -> *mut pg_sys::Query {
             (*query).targetList = pg_sys::lappend((*query).targetList, entry.cast());
         }
         for (i, column) in direct.returning.iter().enumerate() {
-            let found = direct.attributes.iter().find(|a| i32::from(a.number) == *column);
-            let (type_oid, typmod) = found.map_or((pg_sys::TIDOID, -1), |a| (a.type_oid, a.typmod));
+            let (type_oid, typmod) = column_type(direct.attributes, *column);
             let variable =
                 pg_sys::makeVar(1, *column as i16, type_oid, typmod, pg_sys::InvalidOid, 0);
             let entry = pg_sys::makeTargetEntry(variable.cast(), i as i16 + 1, null_mut(), false);

@@ -14,7 +14,7 @@ use pgrx::pg_sys::{Node, NodeTag};
 use super::Parameters;
 use super::from::{Condition, From};
 use super::select::make;
-use crate::backend::{Attribute, attributes, bytes_of, cells, string_node};
+use crate::backend::{Attribute, attributes, bytes_of, cells, string_node, system_column};
 use crate::placement::{Placement, RemoteRelation};
 
 /// A relation of the remote query.
@@ -34,6 +34,7 @@ struct Named {
 /// Prints over a fixed set of relations.
 pub struct Printer<'a> {
     relations: Vec<Named>,
+    placement: Placement,
     /// Of PostgreSQL's printer.
     context: *mut pg_sys::List,
     /// Several relations need aliases: r1, r2, …
@@ -70,7 +71,7 @@ impl<'a> Printer<'a> {
             (*statement).rtable = table;
             let context = pg_sys::deparse_context_for_plan_tree(statement, names);
             let has_aliases = relations.len() > 1;
-            Printer { relations, context, has_aliases, filters: 0, parameters }
+            Printer { relations, placement, context, has_aliases, filters: 0, parameters }
         }
     }
 
@@ -120,7 +121,9 @@ impl<'a> Printer<'a> {
             pg_sys::TableOidAttributeNumber => {
                 format!("'{}'::oid", relation.relid.to_u32()).into_bytes()
             }
-            // Transaction and command numbers of there mean nothing here.
+            number if self.placement.system_columns().any(|it| it == number) => {
+                return format!("{alias}.{}", system_column(number).0).into_bytes();
+            }
             pg_sys::MinTransactionIdAttributeNumber | pg_sys::MaxTransactionIdAttributeNumber => {
                 b"'0'::xid".to_vec()
             }

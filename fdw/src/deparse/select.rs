@@ -14,7 +14,7 @@ use pgrx::pg_sys::{Node, NodeTag};
 use super::leaf_schema::at_owner;
 use super::order::{add_order, order_clause};
 use super::{Parameters, SortKey};
-use crate::backend::{Attribute, bytes_of, cells, quote_identifier};
+use crate::backend::{Attribute, bytes_of, cells, column_type, quote_identifier};
 use crate::placement::{Placement, RemoteRelation};
 use crate::types::TransmissionModes;
 
@@ -37,7 +37,7 @@ pub struct Select<'a> {
     pub index: u32,
     /// All its columns.
     pub attributes: &'a [Attribute],
-    /// Attribute numbers to return, in order; -1 is ctid.
+    /// Attribute numbers to return, in order; negative for system columns.
     pub columns: &'a [i32],
     /// Conditions, all of them shippable, AND between them.
     pub conditions: *mut pg_sys::List,
@@ -149,8 +149,7 @@ unsafe fn query(select: &Select<'_>, quals: *mut pg_sys::List) -> *mut pg_sys::Q
 }
 
 unsafe fn variable(select: &Select<'_>, column: i32) -> *mut pg_sys::Var {
-    let found = select.attributes.iter().find(|a| i32::from(a.number) == column);
-    let (type_oid, typmod) = found.map_or((pg_sys::TIDOID, -1), |a| (a.type_oid, a.typmod));
+    let (type_oid, typmod) = column_type(select.attributes, column);
     // SAFETY: guarded; the collation does not show in print.
     unsafe { pg_sys::makeVar(1, column as i16, type_oid, typmod, pg_sys::InvalidOid, 0) }
 }

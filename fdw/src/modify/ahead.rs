@@ -36,7 +36,7 @@ pub unsafe fn is_possible(
         let is_row_known = match operation {
             CmdType::CMD_DELETE => returning.is_empty(),
             CmdType::CMD_UPDATE => {
-                !returning.contains(&pg_sys::SelfItemPointerAttributeNumber)
+                returning.iter().all(|column| *column > 0)
                     && !attributes((*relation).rd_att).iter().any(|column| column.is_generated)
             }
             _ => false,

@@ -6,14 +6,16 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 
 use crate::backend::Attribute;
+use crate::placement::Placement;
 
-/// The columns that expressions look at, as `RETURNING` must bring them; ctid
-/// is -1. `whole` asks for all.
+/// The columns that expressions look at, as `RETURNING` must bring them; system
+/// columns are negative. `whole` asks for all.
 ///
 /// # Safety
 /// `expressions` are valid expression lists; `varnos` the range table indexes
 /// that may stand for the relation in them.
 pub unsafe fn looked_at(
+    placement: Placement,
     expressions: &[*mut pg_sys::List],
     varnos: &[u32],
     attributes: &[Attribute],
@@ -33,8 +35,6 @@ pub unsafe fn looked_at(
     let whole = whole || is_used(0);
     let mut columns: Vec<i32> =
         attributes.iter().map(|a| i32::from(a.number)).filter(|n| whole || is_used(*n)).collect();
-    if is_used(pg_sys::SelfItemPointerAttributeNumber) {
-        columns.push(pg_sys::SelfItemPointerAttributeNumber);
-    }
+    columns.extend(placement.system_columns().filter(|n| is_used(*n)));
     columns
 }

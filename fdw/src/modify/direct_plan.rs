@@ -13,14 +13,14 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag};
 
 use super::columns::looked_at;
-use crate::backend::{attributes, cells, ints};
+use crate::backend::{HEADER_COLUMNS, attributes, calls_any, cells, ints};
 use crate::compat::{self, Clause, Clauses};
 use crate::deparse::{Direct, Parameters, direct_statement};
 use crate::error::{Error, callback};
 use crate::placement::Placement;
 use crate::row_triggers;
 use crate::scan::{ScanPrivate, is_written_elsewhere};
-use crate::shippable::{NotShippable, is_shippable, may_run_sub_select};
+use crate::shippable::{NotShippable, is_shippable, is_users_volatile, may_run_sub_select};
 use crate::types::is_builtin;
 
 /// The clauses that a direct modification may have. WITH queries and sub-selects are computed here.
@@ -80,6 +80,9 @@ unsafe fn consider(
         if is_written_elsewhere(root) {
             return Ok(no("another part of the statement writes to the same table"));
         }
+        if calls_any((*(*root).parse).returningList.cast(), is_users_volatile) {
+            return Ok(no("a function in RETURNING would see rows that are changed after its own"));
+        }
         let scan = scan_of(plan, index, subplan);
         if scan.is_null() {
             return Ok(no("the rows come from a join or another node of the plan"));
@@ -119,7 +122,7 @@ unsafe fn consider(
         let returning_list = cells::<pg_sys::List>((*plan).returningLists)
             .nth(subplan as usize)
             .unwrap_or(null_mut());
-        let mut returning = looked_at(&[returning_list], &[index], &all, false);
+        let mut returning = looked_at(placement, &[returning_list], &[index], &all, false);
         if !returning_list.is_null() && returning.is_empty() {
             // One row there for one row here, whatever is in it.
             returning.push(pg_sys::SelfItemPointerAttributeNumber);
@@ -272,13 +275,14 @@ unsafe extern "C-unwind" fn has_more_to_run(node: *mut Node, context: *mut c_voi
     }
 }
 
-/// xmin, cmin, xmax, cmax: -2 to -5.
+/// Whether the list reads one of the [`HEADER_COLUMNS`].
 unsafe fn mentions_system_columns(list: *mut pg_sys::List, index: u32) -> bool {
     let mut used: *mut pg_sys::Bitmapset = null_mut();
     // SAFETY: guarded; the members are attribute numbers plus 7.
     unsafe {
         pg_sys::pull_varattnos(list.cast(), index, &raw mut used);
-        (-5..=-2)
+        HEADER_COLUMNS
+            .into_iter()
             .any(|n| pg_sys::bms_is_member(n - pg_sys::FirstLowInvalidHeapAttributeNumber, used))
     }
 }

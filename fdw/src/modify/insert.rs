@@ -86,7 +86,8 @@ pub unsafe fn begin(
             varnos.push((*(*node).resultRelInfo).ri_RangeTableIndex);
         }
         varnos.retain(|v| *v != 0);
-        let returning = looked_at(&looks, &varnos, &all, after_row);
+        let returning =
+            looked_at(Placement::of((*relation).rd_id)?, &looks, &varnos, &all, after_row);
         let user = compat::user_of_target(estate, info);
         // A trigger for the statement runs before EndForeignInsert. One BEFORE each row runs with
         // the leaf, and may leave rows out.

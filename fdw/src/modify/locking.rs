@@ -54,11 +54,8 @@ impl RowLocker {
             let placement = Placement::of(relid)?;
             let all = attributes((*relation).rd_att);
             let there = RemoteRelation::of(relid, placement);
-            let columns: Vec<i32> = all
-                .iter()
-                .map(|a| i32::from(a.number))
-                .chain([pg_sys::SelfItemPointerAttributeNumber])
-                .collect();
+            let columns: Vec<i32> =
+                all.iter().map(|a| i32::from(a.number)).chain(placement.system_columns()).collect();
             let names: Vec<_> = columns.iter().map(|n| there.column_by_number(&all, *n)).collect();
             let rows = Returning::new(&all, &columns, (*relation).rd_att, context);
             let ctid = ParameterWriter::new(pg_sys::TIDOID, context);

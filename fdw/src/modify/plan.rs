@@ -10,6 +10,7 @@ use crate::backend::{Attribute, attributes, cells};
 use crate::compat;
 use crate::error::{Error, Refusal, callback};
 use crate::options;
+use crate::placement::Placement;
 use crate::row_triggers;
 
 /// A row is found again by its ctid over there; triggers want what it was. A plain-old
@@ -111,7 +112,13 @@ unsafe fn private(
                 attributes.iter().any(|a| a.name == column.as_bytes() && is_assigned(a))
                     || row_triggers::owner_changes_rows(relation, operation)
             });
-        let mut returning = looked_at(&looks, &[index], &attributes, after_row || may_change_range);
+        let mut returning = looked_at(
+            Placement::of((*relation).rd_id)?,
+            &looks,
+            &[index],
+            &attributes,
+            after_row || may_change_range,
+        );
         // The ctid of the new row tells its range.
         if may_change_range && !returning.contains(&pg_sys::SelfItemPointerAttributeNumber) {
             returning.push(pg_sys::SelfItemPointerAttributeNumber);

@@ -11,7 +11,7 @@ use crate::backend::{cells, int_list, ints};
 pub struct ModifyPrivate {
     /// Columns that are assigned.
     pub targets: Vec<i32>,
-    /// Columns to bring back; -1 is ctid.
+    /// Columns to bring back; negative for a system column.
     pub returning: Vec<i32>,
     /// ON CONFLICT DO NOTHING.
     pub does_nothing_on_conflict: bool,

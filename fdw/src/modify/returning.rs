@@ -108,12 +108,12 @@ impl Returning {
         // SAFETY: arrays of natts entries; the formed tuple is in the rows'
         // context and the slot does not free it.
         unsafe {
-            let ctid = self.rows.read(body, self.values.as_mut_ptr(), self.nulls.as_mut_ptr())?;
+            let system = self.rows.read(body, self.values.as_mut_ptr(), self.nulls.as_mut_ptr())?;
             let _context = ContextGuard::enter(self.rows.context());
             let (values, nulls) = (self.values.as_mut_ptr(), self.nulls.as_mut_ptr());
-            let tuple = form_tuple(self.descriptor, values, nulls, ctid);
+            let tuple = form_tuple(self.descriptor, values, nulls, system);
             pg_sys::ExecForceStoreHeapTuple(tuple, slot, false);
-            if let Some(ctid) = ctid {
+            if let Some(ctid) = system.ctid {
                 (*slot).tts_tid = ctid;
             }
         }

@@ -14,7 +14,7 @@ use super::path::relation_order;
 use super::relation::RelationPlan;
 use super::rescans::waits_in_vain;
 use super::upper::plan_upper;
-use crate::backend::{Attribute, attributes, cells, ints};
+use crate::backend::{Attribute, HEADER_COLUMNS, attributes, cells, ints};
 use crate::compat;
 use crate::deparse::{Bound, Parameters, RowLock, Select, limit_clause, select_statement};
 use crate::error::{Error, Refusal, callback};
@@ -78,7 +78,7 @@ unsafe fn plan(
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
         let attributes = attributes((*relation).rd_att);
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
-        let wanted = wanted_columns(rel, local, &attributes);
+        let wanted = wanted_columns(rel, local, &attributes, info.placement);
         let rte = rte_of(root, (*rel).relid);
         let pathkeys = (*best_path).path.pathkeys;
         let order = match pathkeys.is_null() {
@@ -188,6 +188,7 @@ unsafe fn wanted_columns(
     rel: *mut pg_sys::RelOptInfo,
     local: *mut pg_sys::List,
     attributes: &[Attribute],
+    placement: Placement,
 ) -> Wanted {
     let mut used: *mut pg_sys::Bitmapset = null_mut();
     // SAFETY: guarded; the members are attribute numbers plus 7.
@@ -204,11 +205,8 @@ unsafe fn wanted_columns(
         .map(|a| i32::from(a.number))
         .filter(|n| whole_row || is_used(*n))
         .collect();
-    if is_used(pg_sys::SelfItemPointerAttributeNumber) {
-        columns.push(pg_sys::SelfItemPointerAttributeNumber);
-    }
-    // xmin, cmin, xmax, cmax: -2 to -5.
-    let needs_heap_tuples = (-5..=-2).any(is_used);
+    columns.extend(placement.system_columns().filter(|n| is_used(*n)));
+    let needs_heap_tuples = HEADER_COLUMNS.into_iter().any(is_used);
     Wanted { columns, needs_heap_tuples }
 }
 

@@ -11,7 +11,7 @@ use crate::backend::{c_string_node, cells, int_list, ints, oids, string_node};
 pub struct ScanPrivate {
     /// Remote SQL.
     pub sql: Vec<u8>,
-    /// Attribute number, in the scan's tuple, of each result column; -1 is ctid.
+    /// Attribute number, in the scan's tuple, of each result column; negative for a system column.
     pub columns: Vec<i32>,
     /// Rows fetched at once, at most; 0 for no bound.
     pub fetch_size: i32,

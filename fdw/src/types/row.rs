@@ -4,7 +4,7 @@
 use pgrx::pg_sys;
 
 use super::{ColumnReader, EncodingGuard};
-use crate::backend::{Attribute, ContextGuard, tuple_context};
+use crate::backend::{Attribute, ContextGuard, SystemColumns, column_type, tuple_context};
 use crate::error::{Error, Refusal, SqlState};
 use crate::placement::Placement;
 use crate::transport::fields;
@@ -24,7 +24,7 @@ pub struct RowReader {
 }
 
 impl RowReader {
-    /// For rows that carry `columns` (attribute numbers, -1 for ctid) in order. A foreign server's
+    /// For rows that carry `columns` (attribute numbers, negative for system columns) in order. A foreign server's
     /// columns may have other types than those declared here, so its values come as text.
     ///
     /// # Safety
@@ -38,8 +38,7 @@ impl RowReader {
     ) -> RowReader {
         // SAFETY: per the contract.
         let reader = |number: i32| unsafe {
-            let found = attributes.iter().find(|a| i32::from(a.number) == number);
-            let (type_oid, typmod) = found.map_or((pg_sys::TIDOID, -1), |a| (a.type_oid, a.typmod));
+            let (type_oid, typmod) = column_type(attributes, number);
             match from {
                 Placement::Node(_) => ColumnReader::new(type_oid, typmod, parent),
                 Placement::Server(_) => ColumnReader::text(type_oid, typmod, parent),
@@ -75,7 +74,7 @@ impl RowReader {
     }
 
     /// Fills `values` and `nulls` (of natts entries; columns that the row does
-    /// not carry become NULL) and returns the ctid, if the row carries it.
+    /// not carry become NULL) and returns the system columns that it carries.
     /// Values live until the next call.
     ///
     /// # Safety
@@ -86,7 +85,7 @@ impl RowReader {
         body: &[u8],
         values: *mut pg_sys::Datum,
         nulls: *mut bool,
-    ) -> Result<Option<pg_sys::ItemPointerData>, Error> {
+    ) -> Result<SystemColumns, Error> {
         if self.rows == ROWS_PER_RESET {
             // SAFETY: guarded; per the contract nobody looks at older rows.
             unsafe { pg_sys::MemoryContextReset(self.context) };
@@ -104,7 +103,7 @@ impl RowReader {
             )
         };
         nulls.fill(true);
-        let mut ctid = None;
+        let mut system = SystemColumns::default();
         let mut wire = fields(body);
         for (number, reader) in &mut self.columns {
             let field = wire.next().ok_or_else(short)?;
@@ -112,14 +111,14 @@ impl RowReader {
             // SAFETY: context and encoding as `ColumnReader::read` asks.
             let datum = unsafe { reader.read(bytes)? };
             if *number < 0 {
-                // SAFETY: tidrecv returns a pointer to an ItemPointerData.
-                ctid = Some(unsafe { *datum.cast_mut_ptr::<pg_sys::ItemPointerData>() });
+                // SAFETY: the reader was made for the type of this column.
+                unsafe { system.set(*number, datum) };
             } else if let Some(at) = usize::try_from(*number - 1).ok().filter(|i| *i < self.natts) {
                 values[at] = datum;
                 nulls[at] = false;
             }
         }
-        Ok(ctid)
+        Ok(system)
     }
 
     /// The context of the rows' values.

@@ -16,7 +16,7 @@ use super::rescans::may_be_rescanned;
 use super::run::{Run, not_running};
 use super::timing::{Timing, snapshot_timing};
 use super::together::Together;
-use crate::backend::{Attribute, attributes, cells, form_tuple};
+use crate::backend::{Attribute, SystemColumns, attributes, cells, form_tuple};
 use crate::error::Error;
 use crate::nested::Evaluation;
 use crate::placement::Placement;
@@ -366,8 +366,8 @@ impl ScanState {
                 // the use of the former row.
                 unsafe {
                     pg_sys::ExecClearTuple(slot);
-                    let ctid = self.rows.read(body, (*slot).tts_values, (*slot).tts_isnull)?;
-                    store(slot, ctid, self.needs_heap_tuples, &self.rows);
+                    let system = self.rows.read(body, (*slot).tts_values, (*slot).tts_isnull)?;
+                    store(slot, system, self.needs_heap_tuples, &self.rows);
                 }
                 return Ok(());
             }
@@ -542,7 +542,7 @@ pub unsafe fn statement_writes(estate: *mut pg_sys::EState) -> bool {
 /// Marks the slot filled. A virtual row serves all but system columns.
 unsafe fn store(
     slot: *mut pg_sys::TupleTableSlot,
-    ctid: Option<pg_sys::ItemPointerData>,
+    system: SystemColumns,
     as_heap_tuple: bool,
     rows: &RowReader,
 ) {
@@ -555,13 +555,13 @@ unsafe fn store(
                 (*slot).tts_tupleDescriptor,
                 (*slot).tts_values,
                 (*slot).tts_isnull,
-                ctid,
+                system,
             );
             pg_sys::ExecForceStoreHeapTuple(tuple, slot, false);
         } else {
             pg_sys::ExecStoreVirtualTuple(slot);
         }
-        if let Some(ctid) = ctid {
+        if let Some(ctid) = system.ctid {
             (*slot).tts_tid = ctid;
         }
     }
