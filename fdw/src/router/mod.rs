@@ -53,6 +53,8 @@ mod unique;
 pub(crate) mod writes;
 
 pub use callbacks::init;
+pub use column_ref::ColumnRef;
+pub use equalities::{same_for_all_rows, under_relabelling};
 pub use levels::Levels;
-pub use partition_key::TextHash;
+pub use partition_key::{TextHash, hash_key};
 pub use plan::{Planned, plan};

@@ -12,6 +12,7 @@
 mod analyze;
 mod builtin_names;
 mod copy;
+mod ctid;
 mod drop_guard;
 mod exact_results;
 mod executor_finish;

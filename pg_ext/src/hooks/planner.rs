@@ -17,13 +17,13 @@ use fdw::router::{self, Planned};
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{explain, merge, only, partial_state, partitionwise, steady};
+use super::{ctid, explain, merge, only, partial_state, partitionwise, steady};
 use crate::catalog::registry;
 use crate::compat;
 use crate::lists::elements;
 use crate::node_session::{is_node_session, wait_in_recv};
 use crate::report::Report;
-use crate::{lasting_user, membership, schema_change, sequence, settings, unique};
+use crate::{lasting_user, membership, replicated, schema_change, sequence, settings, unique};
 
 static mut PREVIOUS: pg_sys::planner_hook_type = None;
 
@@ -197,6 +197,7 @@ unsafe fn before(
             }
             return Ok(planning);
         }
+        replicated::note_planning(source.is_null() || source != pg_sys::debug_query_string);
         planning.merges = merge::is_into_sharded(query)?;
         let mut by_partition = std::ptr::null_mut();
         if settings::enable_router() {
@@ -224,6 +225,7 @@ unsafe fn before(
             }
         }
         if reads_sharded(query)? {
+            ctid::check_comparisons(query)?;
             // Nodes of release 0.1.0 cannot take them.
             let can_be_sent =
                 settings::enable_node_statements() && schema_change::all_have(LogVersion(2));

@@ -29,6 +29,7 @@ mod standing;
 mod starting;
 mod triggers;
 mod turning;
+mod unsent;
 
 pub use alter::{check_alter, check_key_values, check_referenced, check_result};
 pub use apply::{apply_own, is_applying};
@@ -50,3 +51,4 @@ pub use starting::{
     pass_over_locked,
 };
 pub use turning::{replicate, replicate_under};
+pub use unsent::{may_read_elsewhere, note_planning};

@@ -73,6 +73,12 @@ pub fn begin(rel: Oid) {
     });
 }
 
+/// Whether a write of a table that is no partition has begun and not ended.
+pub fn is_being_written(root: Oid) -> bool {
+    let transaction = compat::local_transaction_id();
+    RUNNING.with_borrow(|it| it.transaction == transaction && it.tables.contains_key(&root))
+}
+
 /// The write that began last has ended.
 pub fn end(rel: Oid) -> Overlap {
     let rel = root_of(rel).unwrap_or(rel);

@@ -3,7 +3,7 @@
 
 use pgrx::prelude::*;
 
-use super::{apply, overlap, ship, starting};
+use super::{apply, overlap, ship, starting, unsent};
 use crate::node_session::is_node_session;
 use crate::report::Report;
 
@@ -82,6 +82,7 @@ unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
     unsafe {
         let relation = (*data).tg_relation;
         overlap::begin((*relation).rd_id);
+        unsent::invalidate_plans((*relation).rd_id);
         starting::before_writing(relation)
     }
 }

@@ -105,6 +105,7 @@ mod shared_sessions;
 mod snapshots;
 mod statistics;
 mod subparts;
+mod system_columns;
 mod transaction_limits;
 mod transaction_views;
 mod transfers;

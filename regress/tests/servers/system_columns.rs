@@ -1,0 +1,68 @@
+//! System columns of rows on other nodes.
+
+use regress::{Session, TestCluster};
+
+use crate::twins::{Twins, are_refused};
+
+#[test]
+fn a_ctid_identifies_a_row_only_together_with_its_partition() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE t (k varchar, v int)", "distributed_by = 'k', num_parts = 4")?;
+    let look = "SELECT * FROM t ORDER BY v";
+    twins.compare(&["INSERT INTO t SELECT i % 20, i FROM generate_series(1, 60) AS i"], look)?;
+    let ambiguous = [
+        "DELETE FROM t WHERE ctid IN (SELECT ctid FROM t WHERE v < 3 LIMIT 2)",
+        "DELETE FROM t WHERE k IN ('1', '2') AND ctid = ANY (ARRAY(SELECT ctid FROM t LIMIT 2))",
+        "DELETE FROM t WHERE ctid NOT IN (SELECT min(ctid) FROM t GROUP BY k)",
+        "DELETE FROM t USING t AS u WHERE t.ctid < u.ctid AND t.v = u.v",
+        "WITH b AS (SELECT ctid FROM t LIMIT 2) UPDATE t SET v = 0 FROM b WHERE t.ctid = b.ctid",
+        "WITH d AS (DELETE FROM t WHERE ctid = '(0,1)' RETURNING v) SELECT * FROM d",
+        "SELECT * FROM t WHERE EXISTS (SELECT WHERE t.ctid = '(0,1)')",
+    ];
+    are_refused(&twins.nodes[0], &ambiguous.map(|statement| (statement, "0A000")))?;
+    twins.compare(
+        &[
+            "DELETE FROM t WHERE (tableoid, ctid) IN (SELECT tableoid, ctid FROM t ORDER BY v LIMIT 5)",
+            "DELETE FROM t WHERE (k, ctid) IN (SELECT k, ctid FROM t ORDER BY v LIMIT 5)",
+            "DELETE FROM t WHERE k = '12' AND ctid IN (SELECT ctid FROM t WHERE k = '12' ORDER BY v LIMIT 1)",
+            "DELETE FROM t USING t AS u WHERE t.ctid < u.ctid AND t.k = u.k",
+            "UPDATE t SET v = -v WHERE ctid BETWEEN '(0,0)' AND '(100,0)'",
+        ],
+        look,
+    )
+}
+
+/// The id and xmin of each row, from statements that run whole on the row's node.
+fn versions(session: &Session) -> anyhow::Result<Vec<Vec<Option<String>>>> {
+    let each: String =
+        (1..=9).map(|id| format!("SELECT id, xmin FROM t WHERE id = {id};")).collect();
+    session.rows(&each)
+}
+
+#[test]
+fn a_row_has_the_same_xmin_in_every_plan() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v float) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT generate_series(1, 9)",
+    )?;
+    for node_statements in ["on", "off"] {
+        session.run(&format!("SET shardman.enable_node_statements = {node_statements}"))?;
+        for statement in [
+            "SELECT id, xmin FROM t",
+            "SELECT id, xmin FROM t WHERE xmin::text <> '0' ORDER BY id LIMIT 20 FOR UPDATE",
+            "SELECT id, u.xmin FROM t LEFT JOIN t AS u USING (id)",
+            "UPDATE t SET v = 1 RETURNING id, xmin",
+            "UPDATE t SET v = pg_backend_pid() + random() RETURNING id, xmin",
+            "UPDATE t SET v = 2 FROM (SELECT id, xmin FROM t OFFSET 0) AS s
+             WHERE t.id = s.id AND t.xmin = s.xmin RETURNING t.id, t.xmin",
+        ] {
+            let mut rows = session.rows(statement)?;
+            rows.sort();
+            assert_eq!(rows, versions(&session)?, "{statement}");
+        }
+    }
+    Ok(())
+}
