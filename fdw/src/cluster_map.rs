@@ -131,7 +131,7 @@ pub trait ClusterMap: Sync {
         true
     }
 
-    /// Whether a table has the same rows on every node.
+    /// Whether a table has the same rows on every node, for the statement that is being planned.
     fn is_replicated(&self, _relid: pg_sys::Oid) -> Result<bool, Refusal> {
         Ok(false)
     }
@@ -156,6 +156,17 @@ pub trait ClusterMap: Sync {
     /// but its arguments. May ask the other nodes.
     fn is_agreed_on(&self, _class: pg_sys::Oid, _object: pg_sys::Oid) -> bool {
         false
+    }
+
+    /// Whether even the triggers that only look at their row fire on the client's node.
+    fn coordinator_fires_all_triggers(&self) -> bool {
+        false
+    }
+
+    /// The number of the running statement, if a node that gets a request now is to postpone the triggers of foreign keys
+    /// until that statement ends.
+    fn postponing_statement(&self, _node: NodeId) -> Option<u32> {
+        None
     }
 
     /// How to reach a node.

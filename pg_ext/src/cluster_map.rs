@@ -24,7 +24,9 @@ use crate::node_session::{NODE_ROLE, SERVE, is_maintaining, is_node_session};
 use crate::peers;
 use crate::recovery;
 use crate::replicated;
-use crate::{gate, replicas, row_log, schema_change, settings, snapshot, standby, unique};
+use crate::{
+    gate, replicas, row_log, schema_change, settings, snapshot, standby, triggers, unique,
+};
 
 /// The cluster as this node knows it.
 pub struct Catalogs;
@@ -125,7 +127,7 @@ impl ClusterMap for Catalogs {
     fn is_replicated(&self, relid: pg_sys::Oid) -> Result<bool, Refusal> {
         let registry = registry().map_err(Refusal::from)?;
         // A statement that reads one with a log is to roll it forward first, here.
-        Ok(registry.triggered_of(relid).is_some())
+        Ok(registry.triggered_of(relid).is_some() && replicated::may_read_elsewhere(relid))
     }
 
     fn reads_replicas(&self) -> bool {
@@ -143,6 +145,14 @@ impl ClusterMap for Catalogs {
 
     fn is_agreed_on(&self, class: pg_sys::Oid, object: pg_sys::Oid) -> bool {
         !is_node_session() && agreement::is_agreed_on(class, object)
+    }
+
+    fn coordinator_fires_all_triggers(&self) -> bool {
+        triggers::coordinator_fires_all()
+    }
+
+    fn postponing_statement(&self, node: NodeId) -> Option<u32> {
+        triggers::postponed::coordinator::number_for(node)
     }
 
     fn generation(&self, node: NodeId) -> Result<u64, Refusal> {

@@ -23,11 +23,12 @@ type PartStep = unsafe extern "C-unwind" fn(
     *mut c_void,
 );
 
-const AT_TRANSACTION: [Step; 21] = [
+const AT_TRANSACTION: [Step; 22] = [
     // Writes what deferred triggers have left to be written, before anything else looks.
     unique::at_transaction,
     // Likewise; then it looks at other nodes for what deferred foreign keys need.
     references::at_transaction,
+    triggers::postponed::participant::at_transaction,
     hooks::at_transaction,
     sequence::at_transaction,
     statement_snapshot::at_transaction,
@@ -59,7 +60,7 @@ const AT_TRANSACTION: [Step; 21] = [
     standby::before_record,
 ];
 
-const AT_PART: [PartStep; 12] = [
+const AT_PART: [PartStep; 13] = [
     advisory::at_subtransaction,
     hooks::at_subtransaction,
     replicated::at_subtransaction,
@@ -69,6 +70,7 @@ const AT_PART: [PartStep; 12] = [
     schema_change::at_subtransaction,
     row_log::at_subtransaction,
     triggers::at_subtransaction,
+    triggers::postponed::participant::at_subtransaction,
     unique::at_subtransaction,
     references::at_subtransaction,
     passing_errors::at_subtransaction,

@@ -21,7 +21,7 @@ use crate::compat::raw;
 use crate::error::{Error, Refusal, SqlState, callback};
 use crate::images::ImageReader;
 use crate::row_triggers;
-use crate::row_triggers::{install, of_description, parent_of};
+use crate::row_triggers::{fire_after, fire_before, install, of_description, parent_of};
 use crate::transport::Changes;
 
 thread_local! {
@@ -274,6 +274,12 @@ impl Queue {
                 pg_sys::TRIGGER_EVENT_DELETE => CmdType::CMD_DELETE,
                 _ => CmdType::CMD_UPDATE,
             };
+            // The owner has left triggers out, which would otherwise fire nowhere.
+            let leaf = &self.leaves[at];
+            let fire_here = if is_left { fire_before } else { fire_after };
+            if !fire_here((*leaf.info).ri_TrigDesc, change.command) {
+                return Err(unknown(&leaf.name));
+            }
             Ok(change)
         }
     }
@@ -413,6 +419,6 @@ fn unknown(leaf: &[u8]) -> Error {
         SqlState::SERIALIZATION_FAILURE,
         format!("triggers of partition \"{leaf}\" on another node are not known here"),
     )
-    .with_hint("They may have just been changed: try the transaction again.")
+    .with_hint("They may have just been changed: try the transaction again. If the error stays, make their functions, and those that they call, the same on all nodes.")
     .into()
 }

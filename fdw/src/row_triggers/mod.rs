@@ -60,7 +60,7 @@ impl FiredBySender {
         // SAFETY: per the contract.
         let triggers = unsafe { of_description(triggers) };
         let at = |when| triggers.iter().filter(move |it| is_users(it, when) && !is_disabled(it));
-        let reach = |when| at(when).any(|it| reach::reach_of(it.tgfoid).is_beyond_row);
+        let reach = |when| at(when).any(|it| reach::reach_of(it).is_beyond_row);
         // Policies are checked here, and have to see what the triggers have made of a row.
         let is_secured =
             || at(BEFORE).next().is_some_and(|it| secured::is_on_secured_table(it.tgoid));
@@ -202,7 +202,7 @@ pub unsafe fn take_inserts_as_they_come(triggers: *const TriggerDesc) -> bool {
                     .iter()
                     .filter(|it| it.tgtype & event != 0 && it.tgtype & ROW != 0)
                     .all(|it| {
-                        let reach = reach::reach_of(it.tgfoid);
+                        let reach = reach::reach_of(it);
                         !reach.is_beyond_row
                             && (is_users(it, AFTER) || is_users(it, BEFORE) && !reach.may_hold_back)
                     })

@@ -3,46 +3,44 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::ffi::{CString, c_void};
-use std::ptr::null_mut;
+use std::ffi::{CStr, CString, c_void};
 
 use pgrx::pg_sys;
-use pgrx::pg_sys::SysCacheIdentifier::{
-    CASTSOURCETARGET, OPEROID, PROCNAMEARGSNSP, PROCOID, TSCONFIGOID,
-};
+use pgrx::pg_sys::SysCacheIdentifier::{PROCNAMEARGSNSP, PROCOID};
 use pgrx::pg_sys::{Datum, Oid};
 
 use crate::backend::bytes_of;
-use crate::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS};
+use crate::cluster_map;
 use crate::types::is_builtin;
 
 /// Built-in functions that give another value each time, and do nothing else.
 const ONLY_VOLATILE: [&str; 4] = ["clock_timestamp", "gen_random_uuid", "random", "timeofday"];
 
-/// Built-in functions that tell something of the connection, the transaction or the server they
-/// run in, which is another on the row's node.
-const OF_THE_NODE: [&str; 16] = [
-    "inet_client_addr",
-    "inet_client_port",
-    "inet_server_addr",
-    "inet_server_port",
-    "pg_backend_pid",
-    "pg_client_encoding",
-    "pg_conf_load_time",
-    "pg_current_snapshot",
-    "pg_current_xact_id",
-    "pg_current_xact_id_if_assigned",
-    "pg_my_temp_schema",
-    "pg_postmaster_start_time",
+/// How the names of built-in functions begin that tell something of the session, the transaction, the catalogues or the
+/// server they run in, which is another on the row's node.
+const OF_THE_NODE: [&str; 15] = [
+    "col_description",
+    "current_schema",
+    "database_to_xml",
+    "has_",
+    "inet_client_",
+    "inet_server_",
+    "obj_description",
+    "pg_",
+    "row_security_active",
+    "schema_to_xml",
+    "shobj_description",
     "statement_timestamp",
-    "txid_current",
-    "txid_current_if_assigned",
-    "txid_current_snapshot",
+    "table_to_xml",
+    "to_reg",
+    "txid_",
 ];
 
 thread_local! {
     /// What is known of functions; empty after any has changed.
     static KNOWN: RefCell<HashMap<Oid, Reach>> = RefCell::default();
+    /// The same of conditions.
+    static CONDITIONS: RefCell<HashMap<CString, bool>> = RefCell::default();
 }
 
 /// What a trigger function may do.
@@ -54,17 +52,16 @@ pub struct Reach {
     pub may_hold_back: bool,
 }
 
-/// Has changes of functions, and of what they may use, noticed; once, at load.
+/// Has changes of functions noticed; once, at load.
 pub fn init() {
-    for cache in [PROCOID, OPEROID, CASTSOURCETARGET, TSCONFIGOID] {
-        // SAFETY: guarded; a plain function that only forgets what is known and planned.
-        unsafe {
-            pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(forget), Datum::from(0usize))
-        };
-    }
+    // SAFETY: guarded; a plain function that only forgets what is known and planned.
+    unsafe {
+        pg_sys::CacheRegisterSyscacheCallback(PROCOID as i32, Some(forget), Datum::from(0usize))
+    };
 }
 
 unsafe extern "C-unwind" fn forget(_arg: Datum, _cache: i32, _hash: u32) {
+    CONDITIONS.take();
     let was_any_known = KNOWN.with(|known| {
         known.try_borrow_mut().is_ok_and(|mut known| !std::mem::take(&mut *known).is_empty())
     });
@@ -75,16 +72,40 @@ unsafe extern "C-unwind" fn forget(_arg: Datum, _cache: i32, _hash: u32) {
     }
 }
 
-/// What a trigger function may do.
-pub fn reach_of(function: Oid) -> Reach {
-    if let Some(known) = KNOWN.with_borrow(|known| known.get(&function).copied()) {
-        return known;
+/// What a trigger may do, by its function and its WHEN condition.
+pub fn reach_of(trigger: &pg_sys::Trigger) -> Reach {
+    let mut reach = reach_of_function(trigger.tgfoid);
+    // A node cannot report rows in place of a built-in function, whose calls no hook sees.
+    if !reach.is_beyond_row && !is_builtin(trigger.tgfoid) && !trigger.tgqual.is_null() {
+        // SAFETY: the condition in a description of triggers is a C string.
+        reach.is_beyond_row = condition_reaches_out(unsafe { CStr::from_ptr(trigger.tgqual) });
     }
-    let reach = match is_builtin(function) {
-        true => Reach { is_beyond_row: false, may_hold_back: false },
-        false => look_into(function),
-    };
-    KNOWN.with_borrow_mut(|known| known.insert(function, reach));
+    reach
+}
+
+/// Whether a condition, as the text of its tree, depends on more than the row.
+fn condition_reaches_out(condition: &CStr) -> bool {
+    CONDITIONS.with_borrow(|known| known.get(condition).copied()).unwrap_or_else(|| {
+        // SAFETY: guarded; PostgreSQL has stored the text as that of an expression.
+        let is_mutable = unsafe {
+            pg_sys::contain_mutable_functions(pg_sys::stringToNode(condition.as_ptr()).cast())
+        };
+        CONDITIONS.with_borrow_mut(|known| known.insert(condition.into(), is_mutable));
+        is_mutable
+    })
+}
+
+fn reach_of_function(function: Oid) -> Reach {
+    if is_builtin(function) {
+        return Reach { is_beyond_row: false, may_hold_back: false };
+    }
+    let known = KNOWN.with_borrow(|known| known.get(&function).copied());
+    let mut reach = known.unwrap_or_else(|| {
+        let reach = look_into(function);
+        KNOWN.with_borrow_mut(|known| known.insert(function, reach));
+        reach
+    });
+    reach.is_beyond_row |= cluster_map::map().is_some_and(|it| it.coordinator_fires_all_triggers());
     reach
 }
 
@@ -108,38 +129,9 @@ fn look_into(function: Oid) -> Reach {
         let Some(source) = source.filter(|_| language == plpgsql) else { return UNKNOWN };
         let source = String::from_utf8_lossy(&source);
         Reach {
-            is_beyond_row: !cluster::minds_its_row_only(&source, is_harmless)
-                || may_use_objects_of_this_node(),
+            is_beyond_row: !cluster::minds_its_row_only(&source, is_harmless),
             may_hold_back: !cluster::lets_rows_pass(&source),
         }
-    }
-}
-
-/// The text of a function does not show which operators, casts and text search configurations it
-/// uses, and other nodes may lack those that users have made.
-fn may_use_objects_of_this_node() -> bool {
-    [pg_sys::OperatorRelationId, CASTS, TEXT_SEARCH_CONFIGURATIONS]
-        .into_iter()
-        .any(has_users_objects)
-}
-
-/// Whether a catalogue has an object that belongs neither to PostgreSQL nor to an extension.
-fn has_users_objects(catalog: Oid) -> bool {
-    let lock = pg_sys::AccessShareLock as i32;
-    // SAFETY: guarded calls in a transaction; the rows of these catalogues begin with their OID.
-    unsafe {
-        let table = pg_sys::table_open(catalog, lock);
-        let scan =
-            pg_sys::systable_beginscan(table, pg_sys::InvalidOid, false, null_mut(), 0, null_mut());
-        let rows = std::iter::repeat_with(|| pg_sys::systable_getnext(scan))
-            .take_while(|row| !row.is_null());
-        let is_any = rows.map(|row| *pg_sys::GETSTRUCT(row).cast::<Oid>()).any(|object| {
-            object.to_u32() >= pg_sys::FirstNormalObjectId
-                && pg_sys::getExtensionOfObject(catalog, object) == pg_sys::InvalidOid
-        });
-        pg_sys::systable_endscan(scan);
-        pg_sys::table_close(table, lock);
-        is_any
     }
 }
 
@@ -151,7 +143,9 @@ fn is_harmless(name: &str, argument: Option<&str>) -> bool {
     }
     // Of PostgreSQL's own settings not all are told to nodes.
     let is_told = |setting: &str| setting.contains('.') && !setting.starts_with("shardman.");
-    if OF_THE_NODE.contains(&name) || name == "current_setting" && !argument.is_some_and(is_told) {
+    if OF_THE_NODE.iter().any(|it| name.starts_with(it))
+        || name == "current_setting" && !argument.is_some_and(is_told)
+    {
         return false;
     }
     let Ok(name) = CString::new(name) else { return false };

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use pgrx::pg_sys;
 
-use super::properties::opening_statement;
+use super::properties::{TriggerOrders, opening_statement};
 use super::registry;
 use super::slot::Lease;
 use super::{Look, Request, Session, Slot, Target};
@@ -43,7 +43,11 @@ impl Slot {
         match (self.target, cluster_map::map()) {
             (Target::Node(node), Some(map)) => {
                 map.note_use(node);
-                Ok(opening_statement(look)?)
+                let triggers = TriggerOrders {
+                    are_fired_here: map.coordinator_fires_all_triggers(),
+                    postponed_for: map.postponing_statement(node),
+                };
+                Ok(opening_statement(look, triggers)?)
             }
             _ => Ok("".into()),
         }

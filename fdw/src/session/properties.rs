@@ -12,6 +12,28 @@ use super::variables::{self, Value, Variable};
 use crate::backend::{bytes_of, quote_literal};
 use crate::error::Refusal;
 
+/// The setting by which a node session learns that it is to fire no row triggers of users.
+pub const COORDINATOR_FIRES_TRIGGERS: &CStr = c"shardman.coordinator_fires_triggers";
+
+/// The setting that names the statement until whose end a node session postpones the triggers of foreign keys.
+pub const POSTPONING_STATEMENT: &CStr = c"shardman.postponing_statement";
+
+/// The values of these two settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct TriggerOrders {
+    pub are_fired_here: bool,
+    pub postponed_for: Option<u32>,
+}
+
+impl TriggerOrders {
+    /// The settings that differ from their defaults.
+    fn settings(self) -> impl Iterator<Item = (&'static CStr, Vec<u8>)> {
+        let fired = self.are_fired_here.then(|| (COORDINATOR_FIRES_TRIGGERS, "on".into()));
+        let postponed = self.postponed_for.map(|it| (POSTPONING_STATEMENT, it.to_string().into()));
+        fired.into_iter().chain(postponed)
+    }
+}
+
 /// How values of types that travel as text look in what is returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Look {
@@ -80,6 +102,7 @@ struct Told {
     user: pg_sys::Oid,
     path: Box<CStr>,
     settings: Vec<(Variable, Value)>,
+    triggers: TriggerOrders,
     command: Rc<str>,
     /// The same for [`Look::Exact`].
     exact: Rc<str>,
@@ -118,7 +141,7 @@ unsafe extern "C-unwind" fn at_change_of_roles(_arg: pg_sys::Datum, _cache: i32,
 /// path, so that functions find there what they find here; then the names and values
 /// of all that this session has set. Values are texts, to be set as they are. All of it
 /// stays in force there for transactions to come, until one fails.
-pub fn opening_statement(look: Look) -> Result<Rc<str>, Refusal> {
+pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>, Refusal> {
     // SAFETY: guarded; the setting's variable is a valid C string, which lives on
     // while it is compared and copied here.
     let (user, path) =
@@ -128,7 +151,10 @@ pub fn opening_statement(look: Look) -> Result<Rc<str>, Refusal> {
     }
     let known = LAST.with_borrow(|last| {
         let last = last.as_ref()?;
-        let is_same = last.user == user && *last.path == *path && are_in_force(&last.settings);
+        let is_same = last.user == user
+            && last.triggers == triggers
+            && *last.path == *path
+            && are_in_force(&last.settings);
         is_same.then(|| last.told(look))
     });
     if let Some(command) = known {
@@ -143,8 +169,9 @@ pub fn opening_statement(look: Look) -> Result<Rc<str>, Refusal> {
             quote(&name),
             quote(path.to_bytes())
         );
-        for (variable, value) in &settings {
-            for text in [variable.name().to_bytes(), &print(*variable, value, look)] {
+        let own = settings.iter().map(|(it, value)| (it.name(), print(*it, value, look)));
+        for (name, value) in own.chain(triggers.settings()) {
+            for text in [name.to_bytes(), &value] {
                 command.push_str(", ");
                 command.push_str(&quote(text));
             }
@@ -153,7 +180,7 @@ pub fn opening_statement(look: Look) -> Result<Rc<str>, Refusal> {
     };
     let (command, exact) = (compose(Look::TheSessions), compose(Look::Exact));
     let exact = if exact == command { command.clone() } else { exact };
-    let told = Told { user, path: path.into(), settings, command, exact };
+    let told = Told { user, path: path.into(), settings, triggers, command, exact };
     let command = told.told(look);
     LAST.set(Some(told));
     Ok(command)

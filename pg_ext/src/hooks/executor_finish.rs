@@ -5,7 +5,7 @@
 use fdw::compat::raw;
 use pgrx::prelude::*;
 
-use crate::triggers::actions;
+use crate::triggers::{actions, postponed};
 use crate::{references, unique};
 
 static mut PREVIOUS: pg_sys::ExecutorFinish_hook_type = None;
@@ -24,6 +24,7 @@ unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
         if actions::concerns(statement) {
             fdw::callback(|| Ok(actions::check_statement(statement)?));
         }
+        postponed::participant::postpone(statement);
         match PREVIOUS {
             Some(previous) => previous(statement),
             None => raw::standard_ExecutorFinish(statement),

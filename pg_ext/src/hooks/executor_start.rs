@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 
 use super::{fired_elsewhere, leaving_delete, partition_check};
 use crate::moving::{check_snapshot, may_be_old};
-use crate::triggers::row_moves;
+use crate::triggers::{postponed, row_moves};
 use crate::{
     advisory, in_doubt, lasting_user, replicated, row_log, schema_change, snapshot,
     statement_snapshot, told_time,
@@ -123,9 +123,13 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         replicated::pass_over_locked(statement);
         fired_elsewhere::leave_out(statement);
+        postponed::participant::fire_if_asked(statement);
         leaving_delete::mark_as_moved(statement);
         if row_moves::concerns(statement) {
             fdw::callback(|| Ok(row_moves::watch(statement)?));
+        }
+        if is_run && postponed::coordinator::concerns(statement) {
+            fdw::callback(|| Ok(postponed::coordinator::begin(statement)?));
         }
         if partition_check::concerns(statement) {
             fdw::callback(|| Ok(partition_check::leave_out(statement)?));

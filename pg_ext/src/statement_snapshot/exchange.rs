@@ -66,12 +66,20 @@ unsafe fn has_own_snapshot(statement: *mut pg_sys::QueryDesc) -> bool {
             return false;
         }
         let portal = pg_sys::ActivePortal.as_ref();
-        let is_the_portals = portal.is_some_and(|portal| {
-            elements::<pg_sys::PlannedStmt>(portal.stmts)
-                .any(|plan| plan == (*statement).plannedstmt)
-        });
         // A procedure's portal keeps a pointer to the one it evaluates expressions with.
         let is_kept = portal.is_some_and(|portal| portal.portalSnapshot == snapshot);
-        is_the_portals || ((*snapshot).active_count == 1 && (*snapshot).regd_count == 1 && !is_kept)
+        is_the_portals(&*statement)
+            || ((*snapshot).active_count == 1 && (*snapshot).regd_count == 1 && !is_kept)
+    }
+}
+
+/// Whether the active portal runs this statement itself, rather than through a function. Raises nothing.
+pub fn is_the_portals(statement: &pg_sys::QueryDesc) -> bool {
+    // SAFETY: a portal and its list of plans are valid while it is active.
+    unsafe {
+        let portal = pg_sys::ActivePortal.as_ref();
+        portal.is_some_and(|it| {
+            elements::<pg_sys::PlannedStmt>(it.stmts).any(|plan| plan == statement.plannedstmt)
+        })
     }
 }

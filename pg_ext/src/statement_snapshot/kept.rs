@@ -13,7 +13,7 @@ use cluster::txn::SnapshotName;
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::exchange::exchange_snapshot;
+use super::exchange::{exchange_snapshot, is_the_portals};
 use crate::lists::elements;
 use crate::node_session::is_node_session;
 use crate::report::Report;
@@ -45,9 +45,7 @@ unsafe fn name_for(statement: *mut pg_sys::QueryDesc) -> Option<SnapshotName> {
     unsafe {
         let portal = pg_sys::ActivePortal.as_ref()?;
         let name = SnapshotName::of_portal(CStr::from_ptr(portal.name).to_str().ok()?)?;
-        elements::<pg_sys::PlannedStmt>(portal.stmts)
-            .any(|plan| plan == (*statement).plannedstmt)
-            .then_some(name)
+        is_the_portals(&*statement).then_some(name)
     }
 }
 

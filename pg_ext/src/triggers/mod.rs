@@ -4,20 +4,25 @@
 //! trigger for a row of another node is `deferred` here, like one for a row of this node. What this
 //! node changes by itself for another is told there by `reporting`. A row that changes its partition is deleted
 //! and inserted for them; `row_moves` refuses that where it would do harm, and `actions` a foreign key's
-//! action that a trigger for statements would miss.
+//! action that a trigger for statements would miss. Those of foreign keys are `postponed` to the end of the client's statement.
 
 pub mod actions;
 mod calls;
 mod deferred;
+mod local_objects;
+pub mod postponed;
 pub mod ranges;
 pub mod reporting;
 pub mod row_moves;
 
 pub use deferred::{at_subtransaction, at_transaction};
+pub use local_objects::coordinator_fires_all;
 
 /// Sets the hooks; once, at load.
 pub fn init() {
     calls::init();
+    postponed::participant::init();
+    local_objects::init();
 }
 
 /// Triggers that run each other's statements.

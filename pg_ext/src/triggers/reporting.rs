@@ -17,6 +17,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Oid, TriggerData};
 
 use crate::compat;
+use crate::statement_snapshot::is_the_portals;
 
 thread_local! {
     /// The partitions of which changes are reported, and to which triggers; `None` while none are.
@@ -28,15 +29,11 @@ thread_local! {
 /// # Safety
 /// It is valid.
 pub unsafe fn begin(statement: *const pg_sys::QueryDesc) {
-    // SAFETY: the caller's; the active portal is valid.
-    unsafe {
-        let Some(portal) = pg_sys::ActivePortal.as_ref() else { return };
-        let plan = (*statement).plannedstmt;
-        if fdw::cells::<pg_sys::PlannedStmt>(portal.stmts).any(|own| own == plan) {
-            let writes = (*plan).commandType != pg_sys::CmdType::CMD_SELECT;
-            super::ranges::forget();
-            REPORTED.set(writes.then(Vec::new));
-        }
+    // SAFETY: the caller's.
+    let statement = unsafe { &*statement };
+    if is_the_portals(statement) {
+        super::ranges::forget();
+        REPORTED.set((statement.operation != pg_sys::CmdType::CMD_SELECT).then(Vec::new));
     }
 }
 

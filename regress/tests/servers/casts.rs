@@ -95,3 +95,45 @@ fn a_trigger_uses_the_casts_and_operators_of_the_clients_node() -> anyhow::Resul
     assert_eq!(notes_after(operator)?, "lo!");
     Ok(())
 }
+
+/// A table whose BEFORE trigger only looks at its row, beside an AFTER trigger that fires on the client's node.
+fn table_with_triggers(session: &Session) -> anyhow::Result<()> {
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, note text) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT generate_series(1, 12);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN NEW.note := upper(NEW.note) || 0; RETURN NEW; END';
+         CREATE TRIGGER note BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION note();
+         CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY t; RETURN NULL; END';
+         CREATE TRIGGER audit AFTER UPDATE ON t FOR EACH ROW EXECUTE FUNCTION audit()",
+    )
+}
+
+#[test]
+fn an_operator_of_one_node_decides_triggers_for_its_clients_alone() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    table_with_triggers(&one)?;
+    let notes = || one.value("SELECT string_agg(DISTINCT note, ' ') FROM t");
+    two.run("CREATE TEXT SEARCH CONFIGURATION mine (COPY = english)")?;
+    assert_eq!(one.rows("UPDATE t SET note = 'a' RETURNING id")?.len(), 12);
+    assert_eq!(notes()?, "A0");
+    two.run(
+        "CREATE FUNCTION join_up(text, int) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT $1 || '!'$$;
+         CREATE OPERATOR || (LEFTARG = text, RIGHTARG = int, FUNCTION = join_up)",
+    )?;
+    two.run("MERGE INTO t USING t AS s ON t.id = s.id WHEN MATCHED THEN UPDATE SET note = 'b'")?;
+    assert_eq!(notes()?, "B!");
+    Ok(())
+}
+
+#[test]
+fn a_trigger_that_each_node_leaves_to_the_other_fails_the_statement() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    table_with_triggers(&one)?;
+    cluster.session(2)?.run("CREATE FUNCTION upper(int) RETURNS int RETURN 1")?;
+    assert_eq!(one.failure("UPDATE t SET note = 'a'")?.code().code(), "40001");
+    assert_eq!(one.integer("SELECT count(note) FROM t")?, 0);
+    Ok(())
+}

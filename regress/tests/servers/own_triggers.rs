@@ -8,17 +8,18 @@ use crate::twins::are_refused;
 type Outcome = Result<Vec<Vec<Option<String>>>, String>;
 
 /// Runs each statement, followed by `look`, on tables that `schema` makes: once on sharded ones and once on
-/// plain ones. In `schema`, SHARDED and COLOCATED stand for the options of `t` and of further tables.
+/// plain ones. In `schema`, SHARDED, COLOCATED and REPLICATED stand for the options of `t` and of further tables.
 fn are_as_on_one_server(schema: &str, statements: &[String], look: &str) -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let (sharded, plain) = (cluster.session(2)?, cluster.session(2)?);
     sharded.run(
         &schema
             .replace("SHARDED", "WITH (distributed_by = 'id', num_parts = 6)")
+            .replace("REPLICATED", "WITH (replicated)")
             .replace("COLOCATED", "WITH (distributed_by = 'id', colocate_with = 't')"),
     )?;
     plain.run("CREATE SCHEMA plain; SET search_path = plain")?;
-    plain.run(&schema.replace("SHARDED", "").replace("COLOCATED", ""))?;
+    plain.run(&schema.replace("SHARDED", "").replace("COLOCATED", "").replace("REPLICATED", ""))?;
     let mut differences = Vec::new();
     for statement in statements {
         let mut outcomes: Vec<Outcome> = Vec::new();
@@ -322,4 +323,105 @@ fn an_action_that_would_pass_by_a_statement_trigger_is_refused() -> anyhow::Resu
     session.run("DELETE FROM kind; DELETE FROM parent WHERE id > 2")?;
     assert_eq!(session.integer("SELECT count(*) FROM child WHERE kind IS NULL")?, 2);
     Ok(())
+}
+
+#[test]
+fn triggers_and_functions_see_their_statements_changes_of_a_replicated_table() -> anyhow::Result<()>
+{
+    let schema = format!(
+        "{TABLES}; CREATE TABLE r (id int PRIMARY KEY, v int) REPLICATED; INSERT INTO r VALUES (1, 10);
+         CREATE FUNCTION to_all() RETURNS void LANGUAGE plpgsql AS 'BEGIN UPDATE t SET v = r.v FROM r; END';
+         CREATE FUNCTION to_each() RETURNS void LANGUAGE plpgsql
+             AS 'BEGIN FOR i IN 1..12 LOOP UPDATE t SET v = r.v FROM r WHERE t.id = i; END LOOP; END'"
+    );
+    let mut statements = Vec::new();
+    for call in ["to_all()", "to_each()"] {
+        // The first call leaves a kept plan.
+        statements.push(format!("SELECT {call}; UPDATE r SET v = 20 RETURNING {call}"));
+        statements.extend(["ROW", "STATEMENT"].map(|level| format!(
+            "CREATE TRIGGER late AFTER UPDATE ON r FOR EACH {level} EXECUTE FUNCTION run('SELECT {call}');
+             SELECT {call}; UPDATE r SET v = 20"
+        )));
+    }
+    are_as_on_one_server(&schema, &statements, ROWS)
+}
+
+#[test]
+fn a_function_in_returning_sees_no_change_of_a_later_row() -> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; CREATE TABLE seen (n bigint);
+         CREATE FUNCTION look() RETURNS void LANGUAGE sql AS 'INSERT INTO seen SELECT count(*) FROM t WHERE v = 0'"
+    );
+    let statements =
+        ["DELETE FROM t", "UPDATE t SET v = 1"].map(|it| format!("{it} RETURNING look()"));
+    are_as_on_one_server(&schema, &statements, "SELECT n FROM seen ORDER BY n")
+}
+
+#[test]
+fn a_trigger_and_its_condition_find_the_clients_session() -> anyhow::Result<()> {
+    let nested = "CREATE TRIGGER pass AFTER UPDATE ON s EXECUTE FUNCTION run('UPDATE t SET v = 5'); UPDATE s SET v = 2";
+    let statements = [
+        ("pg_trigger_depth() = 0", "-1"),
+        ("session_user = 'app'", "-1"),
+        ("new.id > 3", "pg_trigger_depth()"),
+        ("new.id > 3", "length(to_regclass('mine')::text)"),
+    ];
+    let statements = statements.map(|(condition, value)| format!(
+        "CREATE TABLE mine (); CREATE FUNCTION mark() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN new.v := {value}; RETURN new; END$$;
+         CREATE TRIGGER mark BEFORE UPDATE ON t FOR EACH ROW WHEN ({condition}) EXECUTE FUNCTION mark(); {nested}"
+    ));
+    are_as_on_one_server(TABLES, &statements, ROWS)
+}
+
+#[test]
+fn foreign_keys_act_when_the_whole_statement_has_run() -> anyhow::Result<()> {
+    let schema = "CREATE TABLE t (id int, k int, up int, PRIMARY KEY (id, k)) SHARDED;
+        ALTER TABLE t ADD FOREIGN KEY (id, up) REFERENCES t ON DELETE CASCADE ON UPDATE CASCADE;
+        CREATE TABLE s (id int, k int, FOREIGN KEY (id, k) REFERENCES t ON DELETE CASCADE ON UPDATE CASCADE) COLOCATED;
+        CREATE TABLE kept (id int, k int);
+        INSERT INTO t SELECT id, k, nullif(k - 1, 0) FROM generate_series(1, 9) AS id, generate_series(1, 3) AS k ORDER BY k;
+        INSERT INTO s SELECT id, k FROM t WHERE id < 9;
+        CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO kept VALUES (-old.id, old.k); RETURN old; END';
+        CREATE FUNCTION prune(i int) RETURNS bigint LANGUAGE plpgsql AS $$
+            BEGIN
+                BEGIN
+                    WITH gone AS (DELETE FROM t WHERE id = i RETURNING 1) SELECT 1 / (count(*) - 2) INTO i FROM gone;
+                EXCEPTION WHEN division_by_zero THEN DELETE FROM t WHERE id = i AND k = 2;
+                END;
+                RETURN (SELECT count(*) FROM s WHERE id = i);
+            END $$";
+    let changes = [
+        "WITH moved AS (UPDATE s SET id = 9 WHERE k < 3) DELETE FROM t WHERE id < 9",
+        "WITH moved AS (UPDATE s SET k = 1 WHERE k = 2) UPDATE t SET k = k + 10 WHERE k > 1",
+        "WITH a AS (DELETE FROM t WHERE k = 2 RETURNING *),
+              b AS (DELETE FROM s USING a WHERE (s.id, s.k) = (a.id, a.k) RETURNING s.*) INSERT INTO kept TABLE b",
+        "WITH gone AS (DELETE FROM t WHERE random() < 2 RETURNING id, k) INSERT INTO kept TABLE gone",
+        "UPDATE t SET k = k + 10 WHERE pg_backend_pid() > random()",
+        "WITH gone AS (DELETE FROM t WHERE k = 3 RETURNING id) INSERT INTO kept SELECT id, prune(id) FROM gone",
+    ];
+    let mut statements = changes.map(str::to_owned).to_vec();
+    for when in ["BEFORE", "AFTER"] {
+        let trigger =
+            format!("CREATE TRIGGER keep {when} DELETE ON s FOR EACH ROW EXECUTE FUNCTION keep()");
+        statements.extend(changes[2..4].iter().map(|change| format!("{trigger}; {change}")));
+    }
+    let look = "SELECT ARRAY(SELECT t FROM t ORDER BY 1), ARRAY(SELECT s FROM s ORDER BY 1), ARRAY(SELECT kept FROM kept ORDER BY 1)";
+    are_as_on_one_server(schema, &statements, look)
+}
+
+#[test]
+fn a_truncate_trigger_finds_sequences_restarted_and_unique_values_free() -> anyhow::Result<()> {
+    let schema = "CREATE TABLE t (id serial, v text UNIQUE) SHARDED; CREATE TABLE other ();
+        INSERT INTO t (v) VALUES ('first'), ('admin');
+        CREATE FUNCTION seed() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO t (v) VALUES (TG_ARGV[0]); RETURN NULL; END'";
+    let statements = [("t", "new"), ("t", "admin"), ("other", "admin")].map(|(table, value)| {
+        format!(
+            "CREATE TRIGGER seed AFTER TRUNCATE ON {table} EXECUTE FUNCTION seed('{value}');
+         TRUNCATE other, t RESTART IDENTITY;
+         INSERT INTO t (v) VALUES ('first'), ('{value}') ON CONFLICT (v) DO NOTHING"
+        )
+    });
+    are_as_on_one_server(schema, &statements, ROWS)
 }

@@ -1,0 +1,12 @@
+//! Foreign keys that PostgreSQL enforces on another node act when the client's statement ends.
+//!
+//! A statement that has several writing parts, or changes rows one by one, sends a node several requests. PostgreSQL
+//! would run the actions of foreign keys after each of them, and so delete rows that the statement is yet to change or
+//! return. Therefore the `coordinator` gives such requests the number of their statement, and the `participant` keeps
+//! the events of the keys' triggers until it is asked to fire them.
+
+pub mod coordinator;
+pub mod participant;
+
+/// Followed by a statement's number, this asks a node to fire the triggers that it has postponed for it.
+const FIRE: &str = "/* shardman: fire postponed triggers */ SELECT ";
