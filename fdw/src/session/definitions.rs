@@ -35,10 +35,11 @@ pub fn last_change() -> u64 {
 /// part of, such as replicated tables.
 ///
 /// # Safety
-/// `estate` is that of a running plan.
+/// `estate` is that of a running plan, or one without a plan for rows that a foreign key's action has reported.
 pub unsafe fn note(estate: *mut pg_sys::EState, relations: &[pg_sys::Oid]) {
     // SAFETY: the caller's; the planner makes a list of OIDs.
-    let of_plan = unsafe { oids((*(*estate).es_plannedstmt).relationOids) };
+    let of_plan = unsafe { (*estate).es_plannedstmt.as_ref().map(|plan| oids(plan.relationOids)) };
+    let of_plan = of_plan.into_iter().flatten();
     KNOWN.with_borrow_mut(|known| known.extend(relations.iter().copied().chain(of_plan)));
 }
 
