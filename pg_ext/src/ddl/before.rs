@@ -128,7 +128,12 @@ unsafe fn decide(
             schemas::after(statement, step)?
         },
     };
-    if matches!(step, Step::Pass | Step::Receive(_)) {
+    // SAFETY: the caller's.
+    let kind = unsafe { (*(*pstmt).utilityStmt).type_ };
+    // The metadata log cannot repeat a change of rows, whatever else the extension does for it.
+    let changes_rows =
+        matches!(kind, pg_sys::NodeTag::T_TruncateStmt | pg_sys::NodeTag::T_CopyStmt);
+    if changes_rows || matches!(step, Step::Pass | Step::Receive(_)) {
         // SAFETY: the caller's.
         unsafe { schema_change::note_utility((*pstmt).utilityStmt, context) };
     }
