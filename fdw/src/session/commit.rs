@@ -17,6 +17,7 @@ use cluster::txn::SECOND_PHASE_TIMEOUT;
 use pgrx::pg_sys;
 
 use super::exchange::{collect, collect_until};
+use super::properties::Look;
 use super::registry::participants;
 use super::session::Ending;
 use super::slot::Slot;
@@ -42,6 +43,7 @@ pub fn before_commit() -> Result<(), Error> {
         session.check_usable()?;
         if session.wrote {
             drop(session);
+            update_durability(&slot)?;
             writers.push(slot);
             continue;
         }
@@ -91,6 +93,17 @@ pub fn before_commit() -> Result<(), Error> {
         let ended = end_of_writers(&writers, wrote_here);
         ended.and(finish_readers(reader_commits))
     }
+}
+
+/// PostgreSQL goes by the `synchronous_commit` that is in force at the commit, which may have changed since a node's
+/// last request. Its settings are sent again only if this one is, or was, among them.
+fn update_durability(slot: &Rc<Slot>) -> Result<(), Error> {
+    let names_it = |properties: &Rc<str>| properties.contains("'synchronous_commit'");
+    let was_set = slot.lease()?.told.as_ref().is_none_or(names_it);
+    if was_set || names_it(&slot.properties(Look::TheSessions)?) {
+        slot.enter()?;
+    }
+    Ok(())
 }
 
 fn end_of_writers(writers: &[Rc<Slot>], wrote_here: bool) -> Result<(), Error> {

@@ -232,3 +232,25 @@ fn a_commit_that_has_logged_nothing_does_not_wait_for_the_wal_writer() -> anyhow
     assert_eq!(session.integer("SELECT count(*) FROM scratch")?, 50);
     Ok(())
 }
+
+#[test]
+fn another_node_commits_as_durably_as_the_session_says_at_commit() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let (writer, source) =
+        (stage.cluster.session(stage.replica)?, stage.cluster.superuser(stage.source)?);
+    writer.run(&format!(
+        "BEGIN; SET synchronous_commit = off; INSERT INTO {TABLE} VALUES (1); SET synchronous_commit = on"
+    ))?;
+    let pid = source.integer(
+        "SELECT pid FROM pg_locks JOIN shardman.parts ON relation = format('shardman_data.%I', part_name)::regclass
+         WHERE mode = 'RowExclusiveLock'",
+    )?;
+    std::thread::scope(|scope| {
+        let paused =
+            (stage.pause(stage.source, "keeper")?, stage.pause(stage.replica, "replica worker")?);
+        let client = scope.spawn(move || writer.run("COMMIT"));
+        eventually("the commit waits", BOUND, || Ok(waits(&source, pid)?.then_some(())))?;
+        drop(paused);
+        client.join().expect("no panic")
+    })
+}
