@@ -172,6 +172,7 @@ as_in_the_bindings! {
     ) -> bool;
     fn ExecBSDeleteTriggers(estate: *mut EState, info: *mut ResultRelInfo);
     fn ExecBSInsertTriggers(estate: *mut EState, info: *mut ResultRelInfo);
+    fn ExecBSTruncateTriggers(estate: *mut EState, info: *mut ResultRelInfo);
     fn ExecBSUpdateTriggers(estate: *mut EState, info: *mut ResultRelInfo);
     fn ExecCloseResultRelations(estate: *mut EState);
     fn ExecEndNode(node: *mut PlanState);

@@ -13,6 +13,7 @@ use pgrx::pg_sys::{CmdType, EState, ItemPointerData, LockClauseStrength, Oid};
 
 use super::ahead::modified_by_trigger;
 use super::conflict::Conflict;
+use super::deeper::within_trigger;
 use super::locking::RowLocker;
 use super::private::ModifyPrivate;
 use super::reported::{Change, Leaf, Queue};
@@ -56,9 +57,15 @@ pub unsafe fn make(estate: *mut EState, queue: *mut Queue, change: *mut Change) 
         if !callback(|| (*queue).find_now(&mut *change)) {
             return false;
         }
-        let is_made =
-            fire_before(estate, &raw const *change) && callback(|| (*queue).write(&*change));
         let statement = (*estate).es_plannedstmt;
+        let mut goes_on = false;
+        let mut fire = || goes_on = fire_before(estate, change);
+        // Without a plan, the trigger of a replicated table is running already.
+        match (*change).is_action && !statement.is_null() {
+            true => within_trigger(estate, &mut fire),
+            false => fire(),
+        }
+        let is_made = goes_on && callback(|| (*queue).write(&*change));
         if is_made && !(*change).is_action && !statement.is_null() && (*statement).canSetTag {
             (*estate).es_processed += 1;
         }

@@ -6,6 +6,7 @@ mod callbacks;
 mod columns;
 mod conflict;
 mod copy;
+mod deeper;
 mod direct;
 mod direct_plan;
 mod explain;

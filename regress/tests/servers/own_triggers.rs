@@ -425,3 +425,24 @@ fn a_truncate_trigger_finds_sequences_restarted_and_unique_values_free() -> anyh
     });
     are_as_on_one_server(schema, &statements, ROWS)
 }
+
+#[test]
+fn a_before_trigger_tells_a_colocated_cascade_by_its_depth() -> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES s ON DELETE CASCADE;
+         CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE TRIGGER keep BEFORE DELETE ON t FOR EACH ROW WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION keep()"
+    );
+    are_as_on_one_server(&schema, &["DELETE FROM s", "DELETE FROM t"].map(str::to_owned), ROWS)
+}
+
+#[test]
+fn two_keys_to_a_replicated_table_act_on_one_row() -> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; CREATE TABLE r (id int PRIMARY KEY) REPLICATED; INSERT INTO r VALUES (1);
+         ALTER TABLE t ADD a int DEFAULT 1, ADD b int DEFAULT 1;
+         ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES r ON DELETE SET NULL, ADD FOREIGN KEY (b) REFERENCES r ON DELETE SET NULL"
+    );
+    let statement = with_trigger("ROW", "SELECT", "DELETE FROM r");
+    are_as_on_one_server(&schema, &[statement], "SELECT count(*), count(a), count(b) FROM t")
+}
