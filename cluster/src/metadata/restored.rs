@@ -249,16 +249,22 @@ mod tests {
 
     #[test]
     fn a_node_that_was_down_begins_as_down_unless_all_were() {
-        let states = |down_for_one: &[NodeId], down_for_two: &[NodeId]| {
+        let states = |second: NodeState, down_for_one: &[NodeId], down_for_two: &[NodeId]| {
             let mut servers = [server(1, 0, 11), server(2, 0, 11)];
             servers[0].0.down = down_for_one.to_vec();
             servers[1].0.down = down_for_two.to_vec();
+            for (_, log) in servers.iter_mut().filter_map(|(server, _)| server.log.as_mut()) {
+                let nodes = &mut std::sync::Arc::make_mut(&mut log.metadata).nodes;
+                nodes.insert(NodeId(2), NodeRecord { state: second, ..record(2) });
+            }
             let restored = restore(new(), &servers, &[]).expect("all are there");
             restored.metadata.nodes().map(|it| it.state).collect::<Vec<_>>()
         };
-        assert_eq!(states(&[NodeId(2)], &[]), [NodeState::Active, NodeState::Down]);
-        // The log of the second goes further.
-        assert_eq!(states(&[NodeId(2)], &[NodeId(1)]), [NodeState::Down, NodeState::Active]);
+        use NodeState::{Active, Down, Joining};
+        assert_eq!(states(Active, &[NodeId(2)], &[]), [Active, Down]);
+        // The log of the second goes further, which counts only if it has joined.
+        assert_eq!(states(Active, &[NodeId(2)], &[NodeId(1)]), [Down, Active]);
+        assert_eq!(states(Joining, &[NodeId(2)], &[NodeId(1)]), [Active, Down]);
     }
 
     #[test]
