@@ -74,14 +74,17 @@ impl RelieveNode {
         lock_ddl()?;
         // What is found now stays so: nothing else changes the schema.
         let chosen = choose(self.node, &finish(self.node, holders)?)?;
-        for relocation in &chosen {
-            keep_users_off(*relocation, settings::move_lock_timeout())?;
-        }
         let member = registry()?.member(self.node).cloned();
         if let Some(member) = member.filter(|_| !chosen.is_empty()) {
             let taking_over = chosen.iter().map(|it| it.destination).collect();
             let work = MoveWork::WaitForHolders { holders: taking_over };
-            have_done(&mut Dialog::open_member_session(&member)?, &work)?;
+            let mut source = Dialog::open_member_session(&member)?;
+            // `finish` has stopped the receivers. Commits keep their locks until those run again.
+            have_done(&mut source, &work)?;
+            for relocation in &chosen {
+                keep_users_off(*relocation, settings::move_lock_timeout())?;
+            }
+            have_done(&mut source, &work)?;
             finish(self.node, holders)?;
         }
         promote(&chosen)
