@@ -12,8 +12,9 @@ mod table_definition;
 pub use acting_as::ActingAs;
 pub use latest::read_latest;
 pub use registry::{
-    ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry, init,
-    is_installed, last_move_if_known, loaded_registry, note_written, registry,
+    ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,
+    forget_shard_map, init, is_installed, last_move_if_known, loaded_registry, note_written,
+    registry,
 };
 pub use relation::{
     catalog, check_owner, find_catalog, no_such_table, owner_name, owner_of, printed_name,

@@ -317,14 +317,21 @@ pub fn forget_registry() {
     LOADED.with(|loaded| loaded.try_borrow_mut().ok().and_then(|mut slot| slot.take()));
 }
 
+/// The same with the shard map, which is otherwise kept until a move is announced.
+pub fn forget_shard_map() {
+    MOVES.set(MOVES.get().wrapping_add(1));
+    forget_registry();
+}
+
 unsafe extern "C-unwind" fn on_invalidation(_argument: pg_sys::Datum, rel: pg_sys::Oid) {
     if rel == pg_sys::InvalidOid || SOURCES.get().contains(&rel) {
         CHANGES.set(CHANGES.get().wrapping_add(1));
         let [_, _, placement, _] = SOURCES.get();
         if rel == pg_sys::InvalidOid || rel == placement {
-            MOVES.set(MOVES.get().wrapping_add(1));
+            forget_shard_map();
+        } else {
+            forget_registry();
         }
-        forget_registry();
     }
 }
 

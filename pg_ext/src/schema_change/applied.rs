@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use cluster::metadata::{DdlPosition, DdlTail, TokenId};
 use pgrx::prelude::*;
 
-use crate::catalog::{catalog, plans};
+use crate::catalog::{catalog, forget_shard_map, plans};
 use crate::membership::my_identity;
 use crate::report::Report;
 use crate::{compat, worker};
@@ -56,10 +56,16 @@ const FAILURE_TOLD_AFTER: Duration = Duration::from_secs(3);
 /// soon: others wait for the right to change the schema meanwhile. `is_alone`: this
 /// transaction has locked no table of a user yet.
 pub fn wait_for(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
-    // Mostly it is done; each look of a wait has the shard map read anew.
-    if has_applied(tail)? {
-        return Ok(());
+    // Mostly it is done; each look of a wait has the registry read again.
+    if !has_applied(tail)? {
+        wait_until_applied(tail, is_alone)?;
     }
+    // A commit is visible before its invalidations are sent, on its coordinator for the whole second phase.
+    forget_shard_map();
+    Ok(())
+}
+
+fn wait_until_applied(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
     let begun = Instant::now();
     worker::wait_until(
         || {

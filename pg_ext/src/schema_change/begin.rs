@@ -5,7 +5,6 @@ use cluster::ddl::NodeCommand;
 use pgrx::prelude::*;
 
 use super::{applied, tell, token, transaction};
-use crate::catalog::forget_registry;
 use crate::report::Report;
 
 /// Takes the right to change the schema until the transaction ends, and brings
@@ -25,7 +24,6 @@ pub fn lock_ddl() -> Result<(), Report> {
     let (token, after) = token::take()?;
     transaction::begin(token, after);
     applied::wait_for(after, is_alone)?;
-    forget_registry();
     tell::tell_present(&NodeCommand::ReachDdl { after, is_alone })?;
     if has_let_go {
         // SAFETY: the statement's portal is the active one, and has none.
