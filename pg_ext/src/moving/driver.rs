@@ -253,7 +253,7 @@ impl<'a> Driver<'a> {
                     sleep(PAUSE_MS);
                 }
             }
-            if in_transaction(|| node_of(&self.relocation))? != self.relocation.source {
+            if in_transaction(|| has_left_source(&self.relocation))? {
                 return (self.tell)("");
             }
             // While the switch waits for a lock, everybody waits behind it: so it is
@@ -328,7 +328,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Everybody waits from the first lock to the end of this transaction: whatever can be
-    /// done before is done before.
+    /// done before is done before. Does nothing if a promotion has taken the partition from the source.
     fn switch(&mut self, timeout_ms: u32) -> Result<(), Report> {
         let relocation = self.relocation;
         let destination = &mut self.destination;
@@ -337,6 +337,10 @@ impl<'a> Driver<'a> {
         };
         let pause = in_transaction(|| {
             lock_ddl()?;
+            // A promotion may have had the token until now.
+            if has_left_source(&relocation)? {
+                return Ok(None);
+            }
             let others = all_others()?;
             let everywhere = |command: MoveCommand| {
                 let for_others = NodeCommand::Move(command.clone());
@@ -360,8 +364,9 @@ impl<'a> Driver<'a> {
             pause.note("last changes");
             everywhere(MoveCommand::Switch(relocation))?;
             pause.note("tables");
-            Ok(pause)
+            Ok(Some(pause))
         })?;
+        let Some(pause) = pause else { return Ok(()) };
         let Relocation { group, partition, destination, .. } = relocation;
         log!(
             "shardman: partition {partition} of group {group} has moved to node {destination}; {}",
@@ -378,6 +383,10 @@ fn node_of(relocation: &Relocation) -> Result<NodeId, Report> {
     let placement = registry.placement(relocation.group).unwrap_or_default();
     let at = placement.get(usize::from(relocation.partition.0)).copied();
     at.ok_or_else(|| group_is_gone(relocation.group))
+}
+
+fn has_left_source(relocation: &Relocation) -> Result<bool, Report> {
+    Ok(node_of(relocation)? != relocation.source)
 }
 
 /// Locks a partition on its two nodes until the transaction ends. The destination first: a statement

@@ -1,7 +1,9 @@
 //! A partition goes on from its replica while it is being moved, and its source is up afterwards.
 
-use anyhow::ensure;
-use regress::{PausedProcess, Session, TestCluster, eventually, jobs};
+use std::thread;
+
+use anyhow::{anyhow, ensure};
+use regress::{PausedProcess, Session, Shape, TestCluster, eventually, jobs};
 
 use super::MOVE_BOUND;
 
@@ -17,7 +19,16 @@ struct Stage {
 
 impl Stage {
     fn set() -> anyhow::Result<Self> {
-        let cluster = TestCluster::up(3)?;
+        Self::on(TestCluster::up(3)?)
+    }
+
+    /// A promotion waits for a lock instead of trying again.
+    fn with_long_lock_timeout() -> anyhow::Result<Self> {
+        let config = &["shardman.move_lock_timeout=60s"];
+        Self::on(TestCluster::start(&Shape { nodes: 3, is_plain: false, config })?)
+    }
+
+    fn on(cluster: TestCluster) -> anyhow::Result<Self> {
         let one = cluster.superuser(1)?;
         one.run(
             "CREATE TABLE m (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 1, replicas = 1);
@@ -50,9 +61,43 @@ impl Stage {
         Ok((job, obstacle))
     }
 
+    /// A move to the third node that waits for a lock there, and the transaction that has the lock.
+    fn move_held_at_the_switch(&self) -> anyhow::Result<(i64, Session)> {
+        let reader = self.reader_on(self.third)?;
+        let job = self.move_to(self.third)?;
+        jobs::says(&self.cluster, job, "the switch waits for locks")?;
+        Ok((job, reader))
+    }
+
+    /// A transaction with a lock on the table on this node alone.
+    fn reader_on(&self, node: u16) -> anyhow::Result<Session> {
+        let reader = self.cluster.superuser(node)?;
+        reader.run("BEGIN; PREPARE locking AS SELECT FROM m")?;
+        Ok(reader)
+    }
+
+    fn begin_promotion(&self) -> anyhow::Result<i64> {
+        self.admin.integer(&format!("SELECT shardman.drain_node({}, promote => true)", self.source))
+    }
+
+    /// A promotion that has the token and waits for a lock, and the transaction that has the lock.
+    fn held_promotion(&self) -> anyhow::Result<(i64, Session)> {
+        let obstacle = self.reader_on(self.replica)?;
+        let job = self.begin_promotion()?;
+        until(
+            &obstacle,
+            "count(*) > 0 FROM pg_locks WHERE relation = 'm'::regclass AND NOT granted",
+        )?;
+        Ok((job, obstacle))
+    }
+
+    fn until_the_token_is_waited_for(&self) -> anyhow::Result<()> {
+        let waits = "FROM shardman.lock_graph WHERE object = 'the schema of the cluster'";
+        until(&self.admin, &format!("count(*) > 0 {waits}"))
+    }
+
     fn promote(&self) -> anyhow::Result<()> {
-        let drain = format!("SELECT shardman.drain_node({}, promote => true)", self.source);
-        jobs::succeeded(&self.cluster, self.admin.integer(&drain)?)
+        jobs::succeeded(&self.cluster, self.begin_promotion()?)
     }
 
     fn has_failed(&self, job: i64) -> anyhow::Result<()> {
@@ -99,15 +144,48 @@ fn a_move_fails_if_its_source_has_failed_over_and_is_back() -> anyhow::Result<()
 #[test]
 fn a_move_fails_if_the_replica_is_promoted_before_the_switch() -> anyhow::Result<()> {
     let stage = Stage::set()?;
-    let reader = stage.cluster.superuser(stage.third)?;
-    // A lock on that node alone, which the promotion does not need.
-    reader.run("BEGIN; PREPARE locking AS SELECT FROM m")?;
-    let job = stage.move_to(stage.third)?;
-    jobs::says(&stage.cluster, job, "the switch waits for locks")?;
+    let (job, reader) = stage.move_held_at_the_switch()?;
     stage.promote()?;
     reader.run("COMMIT")?;
     stage.has_failed(job)?;
     stage.has_recovered(job)
+}
+
+#[test]
+fn a_move_fails_if_the_replica_is_promoted_while_the_switch_waits_for_the_token()
+-> anyhow::Result<()> {
+    let stage = Stage::with_long_lock_timeout()?;
+    let (job, reader) = stage.move_held_at_the_switch()?;
+    let (promotion, obstacle) = stage.held_promotion()?;
+    stage.until_the_token_is_waited_for()?;
+    reader.run("COMMIT")?;
+    obstacle.run("COMMIT")?;
+    jobs::succeeded(&stage.cluster, promotion)?;
+    stage.has_failed(job)?;
+    stage.has_recovered(job)
+}
+
+#[test]
+fn a_table_that_waits_for_a_promotion_is_colocated_with_the_promoted_partition()
+-> anyhow::Result<()> {
+    let stage = Stage::with_long_lock_timeout()?;
+    let client = stage.cluster.superuser(stage.third)?;
+    // The session knows where the partition was.
+    assert_eq!(client.integer("SELECT count(*) FROM m")?, 30);
+    let (promotion, obstacle) = stage.held_promotion()?;
+    let creation = thread::spawn(move || {
+        client.run("CREATE TABLE c (id int) WITH (distributed_by = 'id', colocate_with = 'm')")
+    });
+    stage.until_the_token_is_waited_for()?;
+    obstacle.run("COMMIT")?;
+    jobs::succeeded(&stage.cluster, promotion)?;
+    creation.join().map_err(|_| anyhow!("the client panicked"))??;
+    for node in 1..=3 {
+        let session = stage.cluster.superuser(node)?;
+        session.run(&format!("INSERT INTO c VALUES ({node})"))?;
+        assert_eq!(session.integer("SELECT count(*) FROM m JOIN c USING (id)")?, i64::from(node));
+    }
+    Ok(())
 }
 
 #[test]
