@@ -8,7 +8,7 @@ use std::ffi::c_int;
 use fdw::compat::raw;
 use pgrx::prelude::*;
 
-use super::{fired_elsewhere, leaving_delete, partition_check};
+use super::{action_depth, fired_elsewhere, leaving_delete, partition_check};
 use crate::moving::{check_snapshot, may_be_old};
 use crate::triggers::{postponed, row_moves};
 use crate::{
@@ -125,6 +125,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         fired_elsewhere::leave_out(statement);
         postponed::participant::fire_if_asked(statement);
         leaving_delete::mark_as_moved(statement);
+        action_depth::run_within_trigger(statement);
         if row_moves::concerns(statement) {
             fdw::callback(|| Ok(row_moves::watch(statement)?));
         }

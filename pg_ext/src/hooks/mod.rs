@@ -9,6 +9,7 @@
 //! Rule two: nothing raises where it must not: not in Drop, not in COMMIT
 //! callbacks, not across a live RefCell borrow.
 
+mod action_depth;
 mod analyze;
 mod builtin_names;
 mod copy;

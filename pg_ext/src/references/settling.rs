@@ -37,16 +37,20 @@ impl Drop for Acting {
     }
 }
 
+/// Whether a statement that begins or ends now is that of an action. Raises nothing.
+pub fn is_acting() -> bool {
+    ACTING.get().is_some_and(|it| it == depth())
+}
+
 /// Settles what the statement that ends has noted. What actions bring about is settled with it: as in PostgreSQL,
 /// all of them have run before anything is checked.
 pub fn settle() -> Result<(), Report> {
-    let depth = depth();
-    if ACTING.get() == Some(depth) {
+    if is_acting() {
         return Ok(());
     }
     let (mut checked, mut referencing) = (Vec::new(), Vec::new());
     {
-        let _acting = Acting::at(depth);
+        let _acting = Acting::at(depth());
         loop {
             let noted = take();
             if noted.is_empty() {

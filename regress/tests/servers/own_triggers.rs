@@ -437,6 +437,35 @@ fn a_before_trigger_tells_a_colocated_cascade_by_its_depth() -> anyhow::Result<(
 }
 
 #[test]
+fn triggers_tell_an_action_between_nodes_by_its_depth() -> anyhow::Result<()> {
+    let schema = format!(
+        "{TABLES}; UPDATE t SET v = id + 1; CREATE TABLE seen (line text);
+         ALTER TABLE t ADD FOREIGN KEY (v) REFERENCES s ON DELETE CASCADE;
+         CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE TRIGGER keep BEFORE DELETE ON t FOR EACH ROW WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION keep();
+         CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS $$
+             BEGIN
+                 INSERT INTO seen VALUES (concat_ws(' ', TG_WHEN, TG_OP, old.id, pg_trigger_depth()));
+                 RETURN coalesce(new, old);
+             END $$;
+         CREATE TRIGGER see_before BEFORE UPDATE OR DELETE ON t FOR EACH ROW EXECUTE FUNCTION see();
+         CREATE TRIGGER see_after AFTER UPDATE OR DELETE ON t FOR EACH ROW WHEN (pg_trigger_depth() = 1) EXECUTE FUNCTION see();
+         CREATE TABLE referenced_by_value (id int PRIMARY KEY, u int UNIQUE) COLOCATED;
+         INSERT INTO referenced_by_value SELECT id, id FROM s;
+         ALTER TABLE t ADD u int; UPDATE t SET u = v; DELETE FROM seen;
+         ALTER TABLE t ADD FOREIGN KEY (u) REFERENCES referenced_by_value (u) ON UPDATE SET NULL"
+    );
+    let statements = [
+        "DELETE FROM s",
+        "DELETE FROM s WHERE id = 5",
+        "DELETE FROM t",
+        "UPDATE referenced_by_value SET u = -u",
+    ];
+    let look = format!("SELECT ({ROWS}), (SELECT string_agg(line, ',' ORDER BY line) FROM seen)");
+    are_as_on_one_server(&schema, &statements.map(str::to_owned), &look)
+}
+
+#[test]
 fn two_keys_to_a_replicated_table_act_on_one_row() -> anyhow::Result<()> {
     let schema = format!(
         "{TABLES}; CREATE TABLE r (id int PRIMARY KEY) REPLICATED; INSERT INTO r VALUES (1);
