@@ -13,8 +13,8 @@ use crate::jobs::{end_orphans, in_transaction, outside};
 use crate::membership::my_identity_if_any;
 use crate::recovery::Unblocker;
 use crate::report::Report;
-use crate::settings;
 use crate::worker::process::{LastTrouble, has_ended};
+use crate::{schema_change, settings};
 
 /// Between two looks at what replicas there are.
 const LOOK: Duration = Duration::from_millis(500);
@@ -69,7 +69,8 @@ impl Launcher {
                 journal::remove(other)?;
             }
         }
-        for source in sources {
+        // A copy of this server would take changes out of the original's slots.
+        for source in sources.into_iter().filter(|_| schema_change::is_confirmed()) {
             if self.workers.contains_key(&source) {
                 continue;
             }
