@@ -327,7 +327,7 @@ impl Sent {
         let registry = registry()?;
         let open = |(node, statement): &(NodeId, String)| {
             let member = registry.member(*node).ok_or_else(|| peers::no_such_node(*node))?;
-            let mut dialog = Dialog::open_lasting_member_session(member)?;
+            let mut dialog = Dialog::open_member_session(member)?;
             let path = quote_literal(&path);
             dialog.rows(&format!("SELECT pg_catalog.set_config('search_path', {path}, false)"))?;
             let statement = statement.clone();

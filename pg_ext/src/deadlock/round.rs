@@ -15,6 +15,8 @@ use crate::report::Report;
 
 /// For one answer.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// For opening a session, which takes longer than an answer on a busy node.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that did not answer is left out for this time: its transactions wait
 /// for it anyway, and the others' deadlocks are not to.
 const ABSENCE: Duration = Duration::from_secs(5);
@@ -129,7 +131,8 @@ impl Observers {
     }
 
     fn session(&mut self, member: &Member) -> Result<&mut Dialog, Report> {
-        self.sessions.get(member, Dialog::open_member_session)
+        self.sessions
+            .get(member, |member| Dialog::open_bounded_member_session(member, LOGIN_TIMEOUT))
     }
 
     fn answer(

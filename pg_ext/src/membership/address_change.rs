@@ -11,7 +11,6 @@ use super::address::Address;
 use super::credential::bring_up_to_date;
 use super::dialog::Dialog;
 use super::join::propose;
-use super::my_identity;
 use crate::catalog::{Member, registry};
 use crate::report::Report;
 use crate::worker;
@@ -47,8 +46,7 @@ pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
 pub fn accept_copy(node: NodeId) -> Result<(), Report> {
     if let Some(member) = registry()?.member(node) {
         // What was restored from a backup may not know how to log in to the others.
-        let session = Dialog::open_bounded_session(&member.connstr, &member.name, BOUND);
-        session.and_then(|mut session| bring_up_to_date(&mut session))?;
+        meet(member, &member.connstr)?;
     }
     worker::ask(&Request::AcceptCopy { node })?;
     let (begun, mut seen) = (Instant::now(), LogIndex(0));
@@ -69,21 +67,20 @@ pub fn accept_copy(node: NodeId) -> Result<(), Report> {
 
 /// Refuses an address where something else answers than a server of that node.
 fn check_who_answers(member: &Member, connstr: &str) -> Result<(), Report> {
-    let identity = my_identity()?;
-    let checked = Dialog::open_bounded_session(connstr, &member.name, BOUND).and_then(|mut it| {
-        it.rows(&format!(
-            "SELECT shardman.check_member('{}', {}, {})",
-            identity.cluster_id, member.id, member.system_identifier.0 as i64
-        ))?;
-        bring_up_to_date(&mut it)
-    });
-    match checked {
+    match meet(member, connstr) {
         Err(report) if is_silence(&report) => {
             notice!("nobody answers at {connstr} yet");
             Ok(())
         }
         checked => checked,
     }
+}
+
+/// Gives the member's server at this address the cluster's present credential.
+fn meet(member: &Member, connstr: &str) -> Result<(), Report> {
+    let mut session = Dialog::open_bounded_session(connstr, &member.name, BOUND)?;
+    session.check_member(member)?;
+    bring_up_to_date(&mut session)
 }
 
 fn is_silence(report: &Report) -> bool {

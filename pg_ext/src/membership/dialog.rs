@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use cluster::NodeId;
 use cluster::ddl::NodeCommand;
 use cluster::metadata::NodeRecord;
 use fdw::session::{Dialog as Connection, Login};
@@ -37,33 +38,58 @@ impl Dialog {
         Self::login(address, address.without_user(), user, passwords, false, timeout)
     }
 
-    /// Logs in to a member as the node role.
+    /// Logs in to a member as the node role, and makes sure that it is that member: a restored cluster
+    /// has the credential and the addresses of its original.
     pub fn open_member_session(member: &Member) -> Result<Self, Report> {
-        Self::as_node_role(&member.connstr, &member.name, None)
+        Self::checked(member, None)
     }
 
-    /// The same, making sure that it is that member. `bound` is for logging in
-    /// and for each query.
+    /// The same; `bound` is for logging in and for each query.
     pub fn open_bounded_member_session(member: &Member, bound: Duration) -> Result<Self, Report> {
         Self::checked(member, Some(bound))
     }
 
-    /// The same for what may take as long as it takes.
-    pub fn open_lasting_member_session(member: &Member) -> Result<Self, Report> {
-        Self::checked(member, None)
-    }
-
     fn checked(member: &Member, bound: Option<Duration>) -> Result<Self, Report> {
         let mut session = Self::as_node_role(&member.connstr, &member.name, bound)?;
-        let identity = my_identity()?;
-        session.rows(&format!(
-            "SELECT shardman.check_member('{}', {}, {})",
-            identity.cluster_id, member.id, member.system_identifier.0 as i64
-        ))?;
-        if member.id == identity.node_id {
+        session.check_member(member)?;
+        if member.id == my_identity()?.node_id {
             session.check_is_here()?;
         }
         Ok(session)
+    }
+
+    /// Fails, with an error that passes, unless the other end takes part in the metadata log. Until then
+    /// it may be an old backup at the member's address, whose rows, slots and replicas mean nothing.
+    pub fn if_recognised(mut self, member: &Member) -> Result<Self, Report> {
+        let state = self.value("SELECT state FROM shardman.local_raft_status()")?;
+        if ["leader", "follower", "candidate", "learner"].contains(&state.as_str()) {
+            return Ok(self);
+        }
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+            format!("the server of node \"{}\" does not take part in the cluster", member.name),
+        )
+        .detail(format!("Its state in the metadata log is \"{state}\"."))
+        .hint("Look at shardman.raft_status on that server."))
+    }
+
+    /// Fails unless the other end is this member's server, or a copy or standby of it.
+    pub fn check_member(&mut self, member: &Member) -> Result<(), Report> {
+        self.check_identity(member.id, &(member.system_identifier.0 as i64).to_string())
+    }
+
+    /// The same for a node that has been removed, of which only the id is left.
+    pub fn check_former_member(&mut self, node: NodeId) -> Result<(), Report> {
+        self.check_identity(node, "(pg_catalog.pg_control_system()).system_identifier")
+    }
+
+    /// `system_identifier` is an expression.
+    fn check_identity(&mut self, node: NodeId, system_identifier: &str) -> Result<(), Report> {
+        let cluster = &my_identity()?.cluster_id;
+        self.rows(&format!(
+            "SELECT shardman.check_member('{cluster}', {node}, {system_identifier})"
+        ))
+        .map(drop)
     }
 
     /// Whether the other end is this very server. A copy of it has the same system identifier, but
@@ -89,7 +115,7 @@ impl Dialog {
         ))
     }
 
-    /// Logs in, as the node role, to a server that is no member any more.
+    /// Logs in as the node role to whatever server runs at an address.
     pub fn open_bounded_session(
         connstr: &str,
         name: &str,

@@ -416,7 +416,7 @@ fn too_late() -> Report {
 }
 
 fn open(member: &Member) -> Result<Dialog, Report> {
-    let mut dialog = in_transaction(|| Dialog::open_member_session(member))?;
+    let mut dialog = in_transaction(|| Dialog::open_member_session(member)?.if_recognised(member))?;
     // Ends what a driver that is gone has begun.
     dialog
         .rows("SET client_connection_check_interval = '1s'; SET shardman.global_snapshot = off")?;

@@ -47,7 +47,8 @@ pub struct Sent {
 
 /// What a node sends by the stream of this name; none if it does not keep changes for it any more.
 pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
-    let mut session = Dialog::open_bounded_member_session(member, Duration::from_secs(3))?;
+    let mut session = Dialog::open_bounded_member_session(member, Duration::from_secs(3))?
+        .if_recognised(member)?;
     let sent = session.value(&format!(
         "SELECT pg_catalog.json_build_object('plugin', plugin, 'leaves',
                     (SELECT coalesce(pg_catalog.json_agg(tablename), '[]')

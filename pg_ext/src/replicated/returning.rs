@@ -36,7 +36,7 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
     // Not this node itself, whatever it knows of its own state.
     let other = active.iter().find(|member| member.id != own.id);
     let Some(home) = other.filter(|_| !copies.is_empty()) else { return admit() };
-    let mut session = Dialog::open_bounded_member_session(home, BOUND)?;
+    let mut session = Dialog::open_bounded_member_session(home, BOUND)?.if_recognised(home)?;
     let locks: Vec<_> = copies.iter().map(|copy| WriterLock::Table(copy.table.table_id)).collect();
     session.rows("BEGIN ISOLATION LEVEL READ COMMITTED")?;
     session.rows(&format!(

@@ -11,7 +11,7 @@ use raft::{Request, Response};
 
 use super::{receiver, switch};
 use crate::catalog::{Member, registry};
-use crate::membership::{Address, Dialog, my_identity, not_in_a_block, propose};
+use crate::membership::{Address, Dialog, not_in_a_block, propose};
 use crate::report::{OrRaise, Report};
 use crate::schema_change::is_standby;
 use crate::{recovery, worker};
@@ -128,12 +128,7 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
     let member = registry.member(node).ok_or_else(|| unknown(node))?;
     let connstr = Address::parse(connstr)?.encrypted_like(&member.connstr)?.for_the_log()?;
     let mut standby = Dialog::open_bounded_session(&connstr, "the standby", BOUND)?;
-    standby.rows(&format!(
-        "SELECT shardman.check_member('{}', {}, {})",
-        my_identity()?.cluster_id,
-        member.id,
-        member.system_identifier.0 as i64
-    ))?;
+    standby.check_member(member)?;
     let name = standby.value("SELECT shardman.receiver_name()")?;
     if name.contains([',', '"']) {
         return Err(Report::new(

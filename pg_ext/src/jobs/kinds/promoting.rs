@@ -32,7 +32,7 @@ pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>,
          FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) {source}"
     );
     let session = Dialog::open_bounded_member_session(&member, ANSWERS_WITHIN);
-    match session.and_then(|mut session| session.value(&query)) {
+    match session.and_then(|session| session.if_recognised(&member)?.value(&query)) {
         Ok(answer) => read_replicas(&answer, node).map(Some),
         Err(report) if is_passing(&report) => Ok(None),
         Err(report) => Err(report),
@@ -44,7 +44,7 @@ pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>,
 pub fn finish_on(node: NodeId, source: NodeId, lost: Option<Life>) -> Result<Vec<Replica>, Report> {
     let member = registry()?.member(node).cloned().ok_or_else(|| peers::no_such_node(node))?;
     let life = lost.map_or(0, |life| life.0);
-    let mut session = Dialog::open_lasting_member_session(&member)?;
+    let mut session = Dialog::open_member_session(&member)?;
     let answer = session.value(&format!("SELECT shardman.finish_replicas({source}, {life})"))?;
     read_replicas(&answer, node)
 }

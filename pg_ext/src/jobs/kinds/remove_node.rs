@@ -70,7 +70,7 @@ impl Kind for RemoveNode {
             }
             State::Telling { connstr, name } => {
                 work::in_transaction(|| forget_pins_to(self.node))?;
-                let told = work::in_transaction(|| tell(&connstr, &name));
+                let told = work::in_transaction(|| tell(self.node, &connstr, &name));
                 Ok(Next::Finished(match told {
                     Ok(()) => String::new(),
                     Err(report) => format!(
@@ -223,8 +223,9 @@ pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
     .hint(format!("Move them to the other nodes first, with shardman.drain_node({node}).")))
 }
 
-/// Has the node forget the cluster.
-fn tell(connstr: &str, name: &str) -> Result<(), Report> {
+/// Has the node forget the cluster. Another server may have its address by now.
+fn tell(node: NodeId, connstr: &str, name: &str) -> Result<(), Report> {
     let mut session = Dialog::open_bounded_session(connstr, name, BOUND)?;
+    session.check_former_member(node)?;
     session.rows("SELECT shardman.leave_cluster()").map(drop)
 }

@@ -26,7 +26,9 @@ pub fn compare(own: &Member) -> Result<(), Report> {
         Ok((others.next().cloned(), here))
     })?;
     let Some(other) = other else { return Ok(()) };
-    let there = Dialog::open_bounded_member_session(&other, BOUND)?.rows(PLACEMENTS)?;
+    let there = Dialog::open_bounded_member_session(&other, BOUND)?
+        .if_recognised(&other)?
+        .rows(PLACEMENTS)?;
     let set = |rows: Vec<Vec<Option<String>>>| -> BTreeSet<String> {
         rows.into_iter().flatten().flatten().collect()
     };

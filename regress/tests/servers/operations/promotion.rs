@@ -6,6 +6,7 @@ use anyhow::{Context, ensure};
 use regress::{PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node};
 
 use super::bank::BOUND;
+use super::server::Server;
 
 const T: &str = "\"Überweisung t\"";
 
@@ -318,6 +319,21 @@ fn a_failover_waits_for_a_replica_node_that_is_down() -> anyhow::Result<()> {
     restart(&cluster, 1, &two)?;
     until_failed_over(&two, 4)?;
     ensure!(two.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    Ok(())
+}
+
+/// The backup has no replication slots, which must not be taken for lost changes.
+#[test]
+fn an_old_backup_at_the_address_of_a_dead_node_leaves_its_replicas_to_be_promoted()
+-> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let backup = Server::backup_of(&cluster, 3, 3)?;
+    one.run(&format!("UPDATE {T} SET v = 1"))?;
+    until(&one, "bool_and(in_sync) FROM shardman.replicas")?;
+    cluster.on_node("kill", 3)?;
+    backup.start()?;
+    until_failed_over(&one, 3)?;
+    assert_eq!(cluster.session(1)?.integer(&format!("SELECT sum(v) FROM {T}"))?, 100);
     Ok(())
 }
 

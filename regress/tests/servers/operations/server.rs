@@ -117,6 +117,15 @@ impl Server {
         Ok(server)
     }
 
+    /// A copy of the files of a stopped server, as a snapshot of its disk would be.
+    pub fn snapshot_of(cluster: &TestCluster, source: &Path, place: u16) -> anyhow::Result<Self> {
+        let directory = source.with_file_name(format!("copy-on-{}", cluster.port(place)));
+        let mut copy = Command::new("cp");
+        copy.arg("--archive").arg(source).arg(&directory);
+        run(copy)?;
+        Self::moved(cluster, directory, place)
+    }
+
     /// The data directory of a node whose server is stopped, to be started on the port that the
     /// cluster's node `place` would have.
     pub fn moved(cluster: &TestCluster, directory: PathBuf, place: u16) -> anyhow::Result<Self> {
