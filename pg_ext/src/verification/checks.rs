@@ -38,6 +38,7 @@ type Check = fn(&Table<'_>) -> Result<Vec<Found>, Report>;
 
 const OF_SHARDED_TABLES: &[(&str, Check)] = &[
     ("enforced keys", enforced_keys),
+    ("lost partitions", lost_partitions),
     ("partition bounds", bounds),
     ("replicas", replicas),
     ("unique keys", unique_keys),
@@ -166,6 +167,28 @@ fn enforced_keys(table: &Table<'_>) -> Result<Vec<Found>, Report> {
         }
     }
     Ok(found)
+}
+
+/// The other checks read only the partitions that nodes have, and would find such a table in order.
+fn lost_partitions(table: &Table<'_>) -> Result<Vec<Found>, Report> {
+    table.with_hidden_tables(|table| {
+        let registry = registry()?;
+        let placement = registry.table(table.id).and_then(|it| registry.placement(it.group_id));
+        let nodes = placement.into_iter().flatten().enumerate();
+        let lost = nodes.filter(|(_, node)| registry.member(**node).is_none());
+        let found = |(number, node): (usize, &NodeId)| Found {
+            node: Some(*node),
+            differences: vec![format!(
+                "Partition {number} of {} was on node {node}, which has been removed.",
+                table.name
+            )],
+            repair: format!(
+                "Call shardman.recreate_lost_partitions({}), which makes it empty, and restore its rows from a backup.",
+                literal(&table.name)
+            ),
+        };
+        Ok(lost.map(found).collect())
+    })
 }
 
 fn bounds(table: &Table<'_>) -> Result<Vec<Found>, Report> {

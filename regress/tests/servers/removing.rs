@@ -156,7 +156,15 @@ fn unique_keys_hold_for_the_rows_that_a_lost_node_has_left() -> anyhow::Result<(
     let state = format!("SELECT state FROM shardman.nodes WHERE id = {lost}");
     eventually("it is marked down", BOUND, || Ok((admin.value(&state)? == "down").then_some(())))?;
     admin.run(&format!("SELECT shardman.wait_cmd(shardman.rm_node({lost}, force => true))"))?;
+    let found = |table| {
+        admin.integer(&format!(
+            "SELECT count(*) FROM shardman.verify('{table}') WHERE \"check\" = 'lost partitions'"
+        ))
+    };
+    // One of the table, and one of the table of its key.
+    assert_eq!(found("first")?, 2);
     admin.run("SELECT shardman.recreate_lost_partitions('first')")?;
+    assert_eq!((found("first")?, found("second")?), (0, 2));
     // The table of the key comes before its own table.
     admin.run(
         "SELECT shardman.recreate_lost_partitions(rel) FROM (SELECT rel FROM shardman.lost_parts ORDER BY rel::oid DESC) AS lost",
