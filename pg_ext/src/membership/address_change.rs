@@ -44,11 +44,14 @@ pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
 /// Gives a node's place to the server with a copy of its data directory that answers at its
 /// address, whatever the copy lacks, and waits until it serves.
 pub fn accept_copy(node: NodeId) -> Result<(), Report> {
-    if let Some(member) = registry()?.member(node) {
-        // What was restored from a backup may not know how to log in to the others.
-        meet(member, &member.connstr)?;
+    // What was restored from a backup may not know how to log in to the others.
+    let has_its_place = match registry()?.member(node) {
+        Some(member) => meet(member, &member.connstr)?.is_recognised()?,
+        None => false,
+    };
+    if !has_its_place {
+        worker::ask(&Request::AcceptCopy { node })?;
     }
-    worker::ask(&Request::AcceptCopy { node })?;
     let (begun, mut seen) = (Instant::now(), LogIndex(0));
     while begun.elapsed() < RETURNS_WITHIN {
         let (index, metadata) = worker::ask_log(seen, LOOK)?;
@@ -72,15 +75,16 @@ fn check_who_answers(member: &Member, connstr: &str) -> Result<(), Report> {
             notice!("nobody answers at {connstr} yet");
             Ok(())
         }
-        checked => checked,
+        checked => checked.map(drop),
     }
 }
 
 /// Gives the member's server at this address the cluster's present credential.
-fn meet(member: &Member, connstr: &str) -> Result<(), Report> {
+fn meet(member: &Member, connstr: &str) -> Result<Dialog, Report> {
     let mut session = Dialog::open_bounded_session(connstr, &member.name, BOUND)?;
     session.check_member(member)?;
-    bring_up_to_date(&mut session)
+    bring_up_to_date(&mut session)?;
+    Ok(session)
 }
 
 fn is_silence(report: &Report) -> bool {

@@ -58,18 +58,22 @@ impl Dialog {
         Ok(session)
     }
 
-    /// Fails, with an error that passes, unless the other end takes part in the metadata log. Until then
-    /// it may be an old backup at the member's address, whose rows, slots and replicas mean nothing.
-    pub fn if_recognised(mut self, member: &Member) -> Result<Self, Report> {
+    /// Whether the other end takes part in the metadata log. Until it does it may be an old backup at
+    /// a member's address, whose rows, slots and replicas mean nothing.
+    pub fn is_recognised(&mut self) -> Result<bool, Report> {
         let state = self.value("SELECT state FROM shardman.local_raft_status()")?;
-        if ["leader", "follower", "candidate", "learner"].contains(&state.as_str()) {
+        Ok(["leader", "follower", "candidate", "learner"].contains(&state.as_str()))
+    }
+
+    /// This session if it is, and otherwise an error that passes.
+    pub fn if_recognised(mut self, member: &Member) -> Result<Self, Report> {
+        if self.is_recognised()? {
             return Ok(self);
         }
         Err(Report::new(
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
             format!("the server of node \"{}\" does not take part in the cluster", member.name),
         )
-        .detail(format!("Its state in the metadata log is \"{state}\"."))
         .hint("Look at shardman.raft_status on that server."))
     }
 

@@ -105,7 +105,10 @@ fn promoted_standbys_take_the_places_of_lost_nodes() -> anyhow::Result<()> {
     })?;
     ensure!(error.detail().is_some_and(|it| it.contains("of timeline 1")), "{error:?}");
     ensure!(error.hint().is_some_and(|hint| hint.contains("accept_node")), "{error:?}");
-    admin.run(&format!("SELECT shardman.accept_node({second})"))?;
+    // The second call finds nothing to do.
+    for _ in 0..2 {
+        admin.run(&format!("SELECT shardman.accept_node({second})"))?;
+    }
     works(&one, 700)?;
     works(&two, 700)?;
     // No value is drawn twice.
