@@ -127,6 +127,7 @@ impl Applier {
         between: &mut dyn FnMut(&mut Journal) -> Result<(), Report>,
     ) -> Result<(), Report> {
         self.begin_transaction()?;
+        self.lock_position()?;
         while self.has_work(journal) && !is_enough() {
             let Some(unit) = self.unit(journal)? else { break };
             match self.note_prepared(&unit) {
@@ -143,6 +144,26 @@ impl Applier {
              ON CONFLICT (node_id) DO UPDATE SET applied = excluded.applied",
             &[(self.source.0 as i32).into(), (self.next as i64 - 1).into()],
         )
+    }
+
+    /// Locks the record of what is applied, and fails if that has passed this applier. A promotion
+    /// closes the journal before its commit is visible, and a worker may read the record in between.
+    fn lock_position(&self) -> Result<(), Report> {
+        // ON CONFLICT locks the row also where its condition does not hold.
+        let is_passed = plans::look_up::<bool>(
+            "INSERT INTO shardman.replica_source AS s (node_id, applied) VALUES ($1, 0)
+             ON CONFLICT (node_id) DO UPDATE SET applied = s.applied
+                 WHERE s.applied OPERATOR(pg_catalog.>=) $2
+             RETURNING applied OPERATOR(pg_catalog.>=) $2",
+            &[(self.source.0 as i32).into(), (self.next as i64).into()],
+        )?;
+        match is_passed {
+            Some(true) => Err(Report::new(
+                PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+                format!("another process has applied changes of node {}", self.source),
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// After an error: the replica that has refused a row, if that was the cause.

@@ -159,6 +159,7 @@ fn receive(source: NodeId) -> Result<(), Report> {
             match apply(source, &mut applier, &mut journal, &mut receiver) {
                 Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => {
                     applier = in_transaction(|| Applier::begin(source, &journal))?;
+                    receiver.note_applied(&applier);
                     idle = None;
                 }
                 applied => {

@@ -53,6 +53,42 @@ fn a_replica_with_a_damaged_journal_is_rebuilt() -> anyhow::Result<()> {
     stage.is_rebuilt(&made)
 }
 
+/// A table without a key has nothing that would refuse the second row.
+#[test]
+fn changes_that_a_promotion_commits_late_are_applied_once() -> anyhow::Result<()> {
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let Replicated { cluster, source, replica } = &stage;
+    let (writer, reader) = (cluster.session(*source)?, cluster.superuser(*replica)?);
+    writer.run(&format!(
+        "CREATE TABLE keyless (id int) WITH (distributed_by = 'id', colocate_with = $${TABLE}$$)"
+    ))?;
+    stage.in_sync()?;
+    let part = reader.value(
+        "SELECT 'shardman_replica.' || part_name FROM shardman.replicas WHERE part_name ~ 'keyless'",
+    )?;
+    let worker_waits = || {
+        let waiting = "SELECT pid FROM pg_stat_activity
+                       WHERE backend_type = 'shardman replica worker' AND wait_event_type = 'Lock'";
+        eventually("the worker waits", BOUND, || Ok(reader.rows(waiting)?.pop()))
+    };
+    let promotion = cluster.superuser(*replica)?;
+    promotion.run(&format!("BEGIN; LOCK {part}"))?;
+    writer.run("INSERT INTO keyless VALUES (1)")?;
+    worker_waits()?;
+    // This ends the worker, and the next one starts before the commit.
+    promotion
+        .run(&format!("SELECT shardman.finish_replicas({}, 0)", cluster.member_id(*source)?))?;
+    worker_waits()?;
+    promotion.run("COMMIT")?;
+    writer.run("INSERT INTO keyless VALUES (2)")?;
+    let rows = eventually("the replica has the last row", BOUND, || {
+        let rows = reader.value(&format!("SELECT array_agg(id ORDER BY id) FROM {part}"))?;
+        Ok(rows.contains('2').then_some(rows))
+    })?;
+    assert_eq!(rows, "{1,2}");
+    Ok(())
+}
+
 #[test]
 fn a_replica_whose_slot_was_invalidated_is_rebuilt() -> anyhow::Result<()> {
     let stage = Replicated::set_up(TestCluster::up(3)?)?;
