@@ -61,19 +61,24 @@ impl Dialog {
     /// Whether the other end takes part in the metadata log. Until it does it may be an old backup at
     /// a member's address, whose rows, slots and replicas mean nothing.
     pub fn is_recognised(&mut self) -> Result<bool, Report> {
-        let state = self.value("SELECT state FROM shardman.local_raft_status()")?;
-        Ok(["leader", "follower", "candidate", "learner"].contains(&state.as_str()))
+        Ok(self.state_outside_the_log()?.is_none())
     }
 
-    /// This session if it is, and otherwise an error that passes.
+    /// The other end's state in `shardman.raft_status`, unless it takes part in the metadata log.
+    fn state_outside_the_log(&mut self) -> Result<Option<String>, Report> {
+        let state = self.value("SELECT state FROM shardman.local_raft_status()")?;
+        let takes_part = ["leader", "follower", "candidate", "learner"].contains(&state.as_str());
+        Ok((!takes_part).then_some(state))
+    }
+
+    /// Fails, with an error that passes, unless the other end [is recognised](Self::is_recognised).
     pub fn if_recognised(mut self, member: &Member) -> Result<Self, Report> {
-        if self.is_recognised()? {
-            return Ok(self);
-        }
+        let Some(state) = self.state_outside_the_log()? else { return Ok(self) };
         Err(Report::new(
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
             format!("the server of node \"{}\" does not take part in the cluster", member.name),
         )
+        .detail(format!("Its state in the metadata log is \"{state}\"."))
         .hint("Look at shardman.raft_status on that server."))
     }
 
