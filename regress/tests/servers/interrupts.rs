@@ -21,10 +21,10 @@ fn cluster_with_rows() -> anyhow::Result<(TestCluster, i64)> {
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE t (id int PRIMARY KEY, v text) WITH (distributed_by = 'id', num_parts = 6);
-         INSERT INTO t SELECT g, 'row ' || g FROM generate_series(1, 300000) g
-         WHERE NOT EXISTS (SELECT FROM shardman.parts p
-                           WHERE p.rel = 't'::regclass AND p.node_id = shardman.my_id()
-                             AND satisfies_hash_partition('t'::regclass, 6, p.pnum, g))",
+         WITH elsewhere AS MATERIALIZED (
+             SELECT pnum FROM shardman.parts WHERE rel = 't'::regclass AND node_id <> shardman.my_id())
+         INSERT INTO t SELECT g, 'row ' || g FROM elsewhere, generate_series(1, 100000) g
+         WHERE satisfies_hash_partition('t'::regclass, 6, pnum, g)",
     )?;
     let rows = session.integer("SELECT count(*) FROM t")?;
     Ok((cluster, rows))
