@@ -303,6 +303,7 @@ REVOKE ALL ON FUNCTION shardman.describe_table(oid) FROM PUBLIC;
 CREATE FUNCTION shardman.schema_objects() RETURNS TABLE (object text, definition text)
     LANGUAGE sql STABLE PARALLEL SAFE
     SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3 SET jit = off
+    SET timezone = 'UTC' SET bytea_output = 'hex' SET standard_conforming_strings = on SET quote_all_identifiers = off
     AS $$
         WITH managed AS MATERIALIZED (
             SELECT c.oid AS rel, format('%I.%I', n.nspname, c.relname) AS name, c.relowner, c.relacl, c.relkind, m.definition, c.reltype

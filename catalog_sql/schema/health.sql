@@ -54,7 +54,7 @@ CREATE FUNCTION shardman.local_health() RETURNS jsonb
 COMMENT ON FUNCTION shardman.local_health() IS 'internal: what this node tells shardman.health() of itself';
 
 CREATE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boolean, detail text)
-    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off
     AS $$
         WITH answer AS MATERIALIZED (SELECT node_id AS id, answer AS a FROM shardman.on_all_nodes('health')),
         job AS MATERIALIZED (SELECT * FROM shardman.cmd_log WHERE status IN ('waiting', 'in progress')),

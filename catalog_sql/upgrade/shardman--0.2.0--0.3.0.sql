@@ -6,6 +6,10 @@ ALTER FUNCTION shardman.schema_views(oid[]) SET datestyle = 'ISO' SET intervalst
 ALTER FUNCTION shardman.restored_ranges(oid[]) SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 ALTER FUNCTION shardman.index_differences(oid, oid, name) SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 
+-- Every node prints a definition alike, whatever its session has set.
+ALTER FUNCTION shardman.schema_objects()
+    SET timezone = 'UTC' SET bytea_output = 'hex' SET standard_conforming_strings = on SET quote_all_identifiers = off;
+
 -- Leaves lose the rights that default privileges gave them.
 WITH cleared AS (
     UPDATE pg_catalog.pg_class SET relacl = NULL
@@ -507,7 +511,7 @@ CREATE OR REPLACE FUNCTION shardman.local_health() RETURNS jsonb
     $$;
 
 CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boolean, detail text)
-    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off
     AS $$
         WITH answer AS MATERIALIZED (SELECT node_id AS id, answer AS a FROM shardman.on_all_nodes('health')),
         job AS MATERIALIZED (SELECT * FROM shardman.cmd_log WHERE status IN ('waiting', 'in progress')),

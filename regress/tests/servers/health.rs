@@ -53,13 +53,15 @@ fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
     two.run("COMMENT ON TABLE t IS NULL")?;
     two.run("RESET shardman.sync_schema")?;
 
-    // The node clears it away by itself now and then.
-    eventually("the publication is found", BOUND, || {
-        two.run("CREATE PUBLICATION shardman_move_1_1")?;
-        let found = fails(&one, "nothing is left over", "shardman_move_1_1");
-        two.run("DROP PUBLICATION IF EXISTS shardman_move_1_1")?;
-        found.map(Some)
-    })?;
+    // The node clears away only what belongs to a job that has ended, and there is no job 0.
+    let name = two.value(
+        "INSERT INTO shardman.move (group_id, pnum, job_id, source, destination)
+         SELECT group_id, 0, 0, 1, 3 FROM shardman.sharded_table
+         RETURNING format('shardman_move_%s_0', group_id)",
+    )?;
+    two.run(&format!("CREATE PUBLICATION {name}"))?;
+    fails(&one, "nothing is left over", &format!("node 2: publication {name}"))?;
+    two.run(&format!("DROP PUBLICATION {name}; DELETE FROM shardman.move"))?;
 
     two.run("INSERT INTO shardman.ddl_failure VALUES (7, now(), 'no room')")?;
     fails(&one, "schema changes are applied", "node 2 stands at entry 7: no room")?;
@@ -119,5 +121,18 @@ fn a_table_may_be_dropped_while_health_looks_at_it() -> anyhow::Result<()> {
          CREATE TRIGGER same BEFORE UPDATE ON t FOR EACH ROW WHEN (old.s = new.s) EXECUTE FUNCTION suppress_redundant_updates_trigger()",
     )?;
     let asking = beside_in(&cluster, "DROP TABLE t", asking, "SELECT * FROM shardman.health()")?;
+    is_well(&asking)
+}
+
+#[test]
+fn definitions_are_compared_whatever_the_session_has_set() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_unusual_defaults(3)?;
+    cluster.session(1)?.run(
+        r"CREATE TABLE t (id integer, b bytea DEFAULT '\x00ff', at timestamptz DEFAULT '2020-02-03 04:05+06')
+          WITH (distributed_by = 'id', num_parts = 3)",
+    )?;
+    let asking = cluster.superuser(2)?;
+    is_well(&asking)?;
+    asking.run("SET quote_all_identifiers = on; SET standard_conforming_strings = off")?;
     is_well(&asking)
 }
