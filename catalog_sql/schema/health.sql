@@ -49,6 +49,7 @@ CREATE FUNCTION shardman.local_health() RETURNS jsonb
                 'library', (SELECT library FROM shardman.version_info()),
                 'extension', (SELECT extversion FROM pg_extension WHERE extname = 'shardman'),
                 'PostgreSQL', current_setting('server_version_num')::integer / 10000),
+            'asked', extract(epoch FROM statement_timestamp()),
             'clock', extract(epoch FROM clock_timestamp()))
     $$;
 COMMENT ON FUNCTION shardman.local_health() IS 'internal: what this node tells shardman.health() of itself';
@@ -159,8 +160,9 @@ CREATE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boolean, detai
             SELECT 'versions are the same', format('%s: %s', v.key, string_agg(format('%s on node %s', v.value, id), ', ' ORDER BY id))
             FROM answer, jsonb_each_text(a->'versions') AS v GROUP BY v.key HAVING count(DISTINCT v.value) > 1
             UNION ALL
-            SELECT 'clocks agree', format('they are %s s apart', round(max((a->>'clock')::numeric) - min((a->>'clock')::numeric)))
-            FROM answer HAVING max((a->>'clock')::numeric) - min((a->>'clock')::numeric) > 5
+            -- All nodes are asked at once, but one may take longer than another to answer.
+            SELECT 'clocks agree', format('they are %s s apart', round(max((a->>'asked')::numeric) - min((a->>'clock')::numeric)))
+            FROM answer HAVING max((a->>'asked')::numeric) - min((a->>'clock')::numeric) > 5
             UNION ALL
             SELECT 'jobs go on', format('job %s: %s', id, message) FROM job WHERE message <> ''),
         checks AS (

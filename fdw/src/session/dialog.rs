@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::exchange::{collect_until, collect_within};
+use super::exchange::collect_within;
 use super::opening::{self, Login};
 use super::{Slot, Target};
 use crate::backend::check_for_interrupts;
@@ -58,7 +58,7 @@ impl Dialog {
         self.slot.lease()?.simple(sql)
     }
 
-    /// The answer to what was sent, as [`Dialog::query`] returns it. Deaf to
+    /// The answer to what was sent, as [`Dialog::query`] returns it. Answers to
     /// cancel; past the deadline the connection is of no more use.
     pub fn receive(
         &self,
@@ -66,7 +66,7 @@ impl Dialog {
         sql: &str,
         deadline: Instant,
     ) -> Result<Vec<Vec<Option<String>>>, Error> {
-        Ok(collect_until(&self.slot, ticket, sql, deadline)?.rows.to_text())
+        Ok(collect_within(&self.slot, ticket, sql, Some(deadline))?.rows.to_text())
     }
 }
 

@@ -141,7 +141,8 @@ fn on_all_nodes(
             .raise()
     }
     // With thousands of tables and a busy server it takes seconds to look at all of them.
-    let patience = Duration::from_secs(if is_for_all { 2 } else { 8 });
+    let takes_long = !is_for_all || question == "leftovers";
+    let patience = Duration::from_secs(if takes_long { 8 } else { 2 });
     let all = Observers::default().ask_all_within(&query, patience).or_raise();
     all.troubles.iter().for_each(|trouble| warning!("{trouble}"));
     let answers = all.answers.into_iter().map(|(node, text)| {

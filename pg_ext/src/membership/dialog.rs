@@ -172,7 +172,7 @@ impl Dialog {
         Ok(self.connection.send(sql)?)
     }
 
-    /// The rows of a query that was sent. Deaf to cancel; past the deadline the
+    /// The rows of a query that was sent. Answers to cancel; past the deadline the
     /// connection is of no more use.
     pub fn receive(
         &self,

@@ -1,12 +1,17 @@
 //! Every fault turns a row of `shardman.health()` false, and nothing else does.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regress::{Session, TestCluster, eventually};
 
 use crate::waiting::beside_in;
 
 const BOUND: Duration = Duration::from_secs(60);
+/// Registers a move that nobody works at, and returns the name that its publication would have. A
+/// node clears away only what belongs to a job that has ended, and there is no job 0.
+const LEAVE_A_MOVE: &str = "INSERT INTO shardman.move (group_id, pnum, job_id, source, destination)
+     SELECT group_id, 0, 0, 1, 2 FROM shardman.sharded_table
+     RETURNING format('shardman_move_%s_0', group_id)";
 
 /// The checks that are not all right, with their details.
 fn troubles(session: &Session) -> anyhow::Result<Vec<(String, String)>> {
@@ -53,12 +58,7 @@ fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
     two.run("COMMENT ON TABLE t IS NULL")?;
     two.run("RESET shardman.sync_schema")?;
 
-    // The node clears away only what belongs to a job that has ended, and there is no job 0.
-    let name = two.value(
-        "INSERT INTO shardman.move (group_id, pnum, job_id, source, destination)
-         SELECT group_id, 0, 0, 1, 3 FROM shardman.sharded_table
-         RETURNING format('shardman_move_%s_0', group_id)",
-    )?;
+    let name = two.value(LEAVE_A_MOVE)?;
     two.run(&format!("CREATE PUBLICATION {name}"))?;
     fails(&one, "nothing is left over", &format!("node 2: publication {name}"))?;
     two.run(&format!("DROP PUBLICATION {name}; DELETE FROM shardman.move"))?;
@@ -134,5 +134,65 @@ fn definitions_are_compared_whatever_the_session_has_set() -> anyhow::Result<()>
     let asking = cluster.superuser(2)?;
     is_well(&asking)?;
     asking.run("SET quote_all_identifiers = on; SET standard_conforming_strings = off")?;
+    is_well(&asking)
+}
+
+/// Runs `ask` while `locking` holds a lock on `table`, until a client of its node has waited for
+/// that lock for so many seconds.
+fn with_a_wait<T: Send>(
+    locking: &Session,
+    table: &str,
+    seconds: u32,
+    ask: impl FnOnce() -> anyhow::Result<T> + Send,
+) -> anyhow::Result<T> {
+    let has_waited = format!(
+        "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid)
+         WHERE relation = '{table}'::regclass AND backend_type = 'client backend'
+           AND waitstart < clock_timestamp() - interval '{seconds} s'"
+    );
+    locking.run(&format!("BEGIN; LOCK {table}"))?;
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(ask);
+        let waited = eventually("the question waits", BOUND, || {
+            locking.run("SELECT pg_stat_clear_snapshot()")?;
+            Ok((thread.is_finished() || locking.integer(&has_waited)? > 0).then_some(()))
+        });
+        locking.run("COMMIT")?;
+        waited?;
+        thread.join().expect("the thread does not panic")
+    })
+}
+
+#[test]
+fn a_node_that_is_slow_to_answer_changes_no_result() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (asking, one, two) = (cluster.superuser(1)?, cluster.superuser(1)?, cluster.superuser(2)?);
+    asking.run("CREATE TABLE t (id integer) WITH (distributed_by = 'id', num_parts = 2)")?;
+
+    let clocks = "SELECT detail FROM shardman.health() WHERE \"check\" = 'clocks agree'";
+    let apart = with_a_wait(&one, "shardman.ddl_failure", 6, || asking.value(clocks))?;
+    assert_eq!(apart, "");
+
+    two.run(LEAVE_A_MOVE)?;
+    let leftovers = "SELECT count(*) FROM shardman.leftovers() WHERE node_id = 2";
+    assert_eq!(with_a_wait(&two, "shardman.move", 3, || asking.integer(leftovers))?, 1);
+    Ok(())
+}
+
+#[test]
+fn the_wait_for_a_slow_node_can_be_cancelled() -> anyhow::Result<()> {
+    /// How long health() waits for a node.
+    const PATIENCE: Duration = Duration::from_secs(8);
+    let cluster = TestCluster::up(2)?;
+    let (asking, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
+    is_well(&asking)?;
+    two.run("BEGIN; LOCK shardman.ddl_failure")?;
+    asking.run("SET statement_timeout = '1s'")?;
+    let start = Instant::now();
+    let error = asking.failure("SELECT * FROM shardman.health()")?;
+    assert_eq!(error.code().code(), "57014", "{error}");
+    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+    two.run("COMMIT")?;
+    asking.run("RESET statement_timeout")?;
     is_well(&asking)
 }
