@@ -28,7 +28,7 @@ pub fn anomalies(history: &[Transaction], last: &HashMap<u32, Vec<u64>>) -> Vec<
     let mut found = lists.anomalies.clone();
     found.extend(lost_appends(&history, last));
     found.extend(lost_updates(&lists));
-    found.extend(cycles::find(&Dependencies::of(&lists, history.len())));
+    found.extend(cycles::find(&Dependencies::of(&lists, history.len()).on_cycles()));
     found.extend(stale);
     found
 }
@@ -88,22 +88,27 @@ fn lost_updates(lists: &Lists) -> Vec<Anomaly> {
 }
 
 fn stale_reads(history: &[Transaction]) -> Vec<Anomaly> {
-    let mut stale = Vec::new();
-    for (reader, transaction) in history.iter().enumerate() {
-        if transaction.outcome != Outcome::Committed {
-            continue;
-        }
-        for op in &transaction.ops {
-            let Op::Read { key, list } = op else { continue };
-            for (writer, other) in history.iter().enumerate() {
-                let is_before =
-                    other.outcome == Outcome::Committed && other.time.1 < transaction.time.0;
-                let is_missed = |(its_key, value)| its_key == *key && !list.contains(&value);
-                if is_before && appends(other).any(is_missed) {
-                    stale.push(Anomaly::Stale { writer, reader });
-                }
-            }
+    let committed =
+        || history.iter().enumerate().filter(|(_, it)| it.outcome == Outcome::Committed);
+    let mut appended: HashMap<u32, Vec<(usize, u64)>> = HashMap::new();
+    for (writer, transaction) in committed() {
+        for (key, value) in appends(transaction) {
+            appended.entry(key).or_default().push((writer, value));
         }
     }
+    let mut stale = Vec::new();
+    for (reader, transaction) in committed() {
+        for op in &transaction.ops {
+            let Op::Read { key, list } = op else { continue };
+            let mut seen = list.clone();
+            seen.sort_unstable();
+            let is_missed = |(writer, value): &&(usize, u64)| {
+                history[*writer].time.1 < transaction.time.0 && seen.binary_search(value).is_err()
+            };
+            let missed = appended.get(key).into_iter().flatten().filter(is_missed);
+            stale.extend(missed.map(|(writer, _)| Anomaly::Stale { writer: *writer, reader }));
+        }
+    }
+    stale.dedup();
     stale
 }

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use petgraph::algo::kosaraju_scc;
+use petgraph::graph::DiGraph;
+
 use super::lists::Lists;
 
 /// Why one came before the other.
@@ -46,6 +49,23 @@ impl Dependencies {
             }
         }
         dependencies
+    }
+
+    /// Without the edges that are on no cycle. Those are nearly all, and a search that followed them
+    /// would go through the rest of the history from each transaction.
+    pub fn on_cycles(mut self) -> Self {
+        let edges =
+            (0..self.count()).flat_map(|from| self.after(from).map(move |(to, _)| (from, to)));
+        let mut component_of = vec![None; self.count()];
+        for (number, component) in
+            kosaraju_scc(&DiGraph::<(), (), usize>::from_edges(edges)).iter().enumerate()
+        {
+            component.iter().for_each(|node| component_of[node.index()] = Some(number));
+        }
+        for (from, edges) in self.edges.iter_mut().enumerate() {
+            edges.retain(|(to, _)| component_of[*to] == component_of[from]);
+        }
+        self
     }
 
     /// What came after a transaction.
