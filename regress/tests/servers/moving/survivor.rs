@@ -17,7 +17,11 @@ type State = Option<String>;
 /// A client with its own ids.
 struct Survivor<'a> {
     cluster: &'a TestCluster,
+    /// The nodes that stay in the cluster.
+    staying: &'a [u16],
     number: i64,
+    /// That of the session.
+    node: u16,
     session: Option<Session>,
     /// What each id may be. More than one: an answer was lost, and the id is left
     /// alone from then on.
@@ -81,10 +85,13 @@ impl<'a> Survivor<'a> {
     }
 
     fn attempt(&mut self, sql: &str) -> anyhow::Result<Ending> {
+        if self.session.is_none() {
+            self.node = u16::try_from(fastrand(self.number) % 2 + 1)?;
+        }
         let session = match self.session.take() {
             Some(session) => session,
             // Any node that is there.
-            None => match self.cluster.session(u16::try_from(fastrand(self.number) % 2 + 1)?) {
+            None => match self.cluster.session(self.node) {
                 Ok(session) => session,
                 Err(_) => {
                     std::thread::sleep(Duration::from_millis(50));
@@ -101,6 +108,10 @@ impl<'a> Survivor<'a> {
         };
         if RETRYABLE.contains(&code.as_str()) && session.run("ROLLBACK").is_ok() {
             self.session = Some(session);
+            return Ok(Ending::RolledBack);
+        }
+        let is_removed = format!("{error:#}").contains("this server is not a member of a cluster");
+        if is_removed && !self.staying.contains(&self.node) {
             return Ok(Ending::RolledBack);
         }
         // A server went, or another node did: connection, shutdown, start.
@@ -156,7 +167,7 @@ fn fastrand(seed: i64) -> i64 {
 }
 
 /// Runs clients while `work` moves and kills, then checks what each has written as
-/// `nodes` see it.
+/// `nodes` see it. Any other node may have been removed by then.
 pub fn beside_survivors(
     cluster: &TestCluster,
     nodes: &[u16],
@@ -169,7 +180,8 @@ pub fn beside_survivors(
             .map(|number| {
                 scope.spawn(move || -> anyhow::Result<Survivor<'_>> {
                     let ids = BTreeMap::new();
-                    let mut client = Survivor { cluster, number, session: None, ids };
+                    let mut client =
+                        Survivor { cluster, staying: nodes, number, node: 1, session: None, ids };
                     for step in 0.. {
                         if is_over.load(Ordering::Relaxed) {
                             break;
