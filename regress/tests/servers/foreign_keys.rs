@@ -240,8 +240,12 @@ fn a_foreign_key_that_is_not_valid_is_checked_of_new_rows_and_then_of_all() -> a
     for name in ["to_order", "to_kind"] {
         stage.fails(2, &format!("ALTER TABLE notes VALIDATE CONSTRAINT {name}"), "23503")?;
     }
+    let at_once = "ALTER TABLE notes VALIDATE CONSTRAINT again, ALTER n SET DEFAULT 1,
+                   ADD CONSTRAINT again FOREIGN KEY (order_id) REFERENCES orders NOT VALID";
+    stage.fails(1, at_once, "23503")?;
     assert_eq!(nodes[0].integer(of_leaves)?, 12);
     nodes[0].run("DELETE FROM notes WHERE order_id > 30; UPDATE notes SET kind = 1")?;
+    nodes[1].run(at_once)?;
     nodes[1].run("ALTER TABLE notes VALIDATE CONSTRAINT to_order")?;
     nodes[2].run("ALTER TABLE notes VALIDATE CONSTRAINT to_kind")?;
     assert_eq!(nodes[0].integer(of_leaves)?, 0);

@@ -15,7 +15,7 @@ use crate::report::Report;
 #[derive(Default)]
 pub struct Taken {
     pub(super) constraints: Vec<*mut pg_sys::Constraint>,
-    /// What VALIDATE CONSTRAINT names, which stays in the statement.
+    /// The earlier constraints that VALIDATE CONSTRAINT names, which stays in the statement.
     pub(super) validated: Vec<String>,
 }
 
@@ -75,11 +75,25 @@ pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<
                     taken.constraints.push((*command).def.cast());
                     continue;
                 }
-                Alter::AT_ValidateConstraint => taken.validated.push(text((*command).name)),
                 _ => {}
             }
             kept.push(command);
         }
+        // PostgreSQL validates constraints after it has added all, wherever that stands.
+        kept.retain(|command| {
+            if (**command).subtype != Alter::AT_ValidateConstraint {
+                return true;
+            }
+            let name = text((**command).name);
+            let mut added = taken.constraints.iter().copied();
+            let added =
+                added.find(|key| text((**key).conname) == name && compat::is_enforced(*key));
+            match added {
+                Some(key) => ((*key).initially_valid, (*key).skip_validation) = (true, false),
+                None => taken.validated.push(name),
+            }
+            added.is_none()
+        });
         if !taken.is_empty() {
             (*statement).cmds = list_of(kept);
         }
