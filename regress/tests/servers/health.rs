@@ -155,10 +155,11 @@ fn with_a_wait<T: Send>(
         let thread = scope.spawn(ask);
         let waited = eventually("the question waits", BOUND, || {
             locking.run("SELECT pg_stat_clear_snapshot()")?;
-            Ok((thread.is_finished() || locking.integer(&has_waited)? > 0).then_some(()))
+            let has_waited = locking.integer(&has_waited)? > 0;
+            Ok((has_waited || thread.is_finished()).then_some(has_waited))
         });
         locking.run("COMMIT")?;
-        waited?;
+        anyhow::ensure!(waited?, "the question has ended without waiting {seconds} s for {table}");
         thread.join().expect("the thread does not panic")
     })
 }
