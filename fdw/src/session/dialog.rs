@@ -46,13 +46,10 @@ impl Dialog {
 
     /// Runs one or more statements; the rows of all of them as text.
     pub fn query(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Error> {
-        let ticket = self.slot.lease()?.simple(sql)?;
-        let deadline = self.bound.map(|bound| Instant::now() + bound);
-        Ok(collect_within(&self.slot, ticket, sql, deadline)?.rows.to_text())
+        let ticket = self.send(sql)?;
+        self.receive(ticket, sql, self.bound.map(|bound| Instant::now() + bound))
     }
-}
 
-impl Dialog {
     /// Sends one or more statements without waiting for the answer.
     pub fn send(&self, sql: &str) -> Result<u64, Error> {
         self.slot.lease()?.simple(sql)
@@ -64,16 +61,9 @@ impl Dialog {
         &self,
         ticket: u64,
         sql: &str,
-        deadline: Instant,
+        deadline: Option<Instant>,
     ) -> Result<Vec<Vec<Option<String>>>, Error> {
-        Ok(collect_within(&self.slot, ticket, sql, Some(deadline))?.rows.to_text())
-    }
-}
-
-impl Dialog {
-    /// The same however long it takes. Answers to cancel.
-    pub fn collect(&self, ticket: u64, sql: &str) -> Result<Vec<Vec<Option<String>>>, Error> {
-        Ok(collect_within(&self.slot, ticket, sql, None)?.rows.to_text())
+        Ok(collect_within(&self.slot, ticket, sql, deadline)?.rows.to_text())
     }
 }
 

@@ -349,7 +349,7 @@ impl Sent {
     fn collect(self) -> Result<(), Report> {
         let mut first = Ok(());
         for (dialog, ticket, sql) in &self.0 {
-            let done = dialog.collect(*ticket, sql).map(drop);
+            let done = dialog.receive(*ticket, sql, None).map(drop);
             first = first.and(done);
         }
         first

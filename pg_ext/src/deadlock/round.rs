@@ -10,6 +10,7 @@ use pgrx::spi::quote_literal;
 
 use super::victim;
 use crate::catalog::{Member, registry};
+use crate::json::read_answer;
 use crate::membership::{Dialog, Dialogs, my_identity_if_any};
 use crate::report::Report;
 
@@ -68,7 +69,8 @@ impl Observers {
     /// one for each round.
     pub fn look(&mut self) -> Result<Round, Report> {
         let Answers { answers, troubles } = self.ask_all(LOCKS)?;
-        let reports = answers.iter().map(|(_, text)| read(text)).collect::<Result<_, _>>()?;
+        let reports =
+            answers.iter().map(|(_, text)| read_answer(text)).collect::<Result<_, _>>()?;
         Ok(Round { reports, troubles })
     }
 
@@ -122,7 +124,7 @@ impl Observers {
         let detail = quote_literal(&detail);
         let sql = format!("SELECT shardman.end_wait({pid}, {since}, {detail})");
         let ticket = session.send(&sql)?;
-        let rows = session.receive(ticket, &sql, Instant::now() + PATIENCE)?;
+        let rows = session.receive(ticket, &sql, Some(Instant::now() + PATIENCE))?;
         Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
     }
 
@@ -142,7 +144,7 @@ impl Observers {
         question: &str,
         deadline: Instant,
     ) -> Result<String, Report> {
-        let rows = self.session(member)?.receive(ticket, question, deadline)?;
+        let rows = self.session(member)?.receive(ticket, question, Some(deadline))?;
         Ok(rows.into_iter().flatten().flatten().next().unwrap_or_default())
     }
 
@@ -151,11 +153,4 @@ impl Observers {
         self.absent.insert(member.id, Instant::now());
         format!("could not look at node {}: {}", member.id, report.message)
     }
-}
-
-fn read(text: &str) -> Result<NodeReport, Report> {
-    serde_json::from_str(text).map_err(|error| {
-        let code = PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION;
-        Report::new(code, "could not read a node's lock waits").detail(error.to_string())
-    })
 }

@@ -6,11 +6,13 @@ use std::time::Duration;
 use cluster::NodeId;
 use cluster::deadlock::{Coordinator, Holder, WaitGraph};
 use pgrx::prelude::*;
+use serde_json::Value;
 
 use super::round::Observers;
 use super::{place, victim};
 use crate::catalog::registry;
 use crate::compat;
+use crate::json::read_answer;
 use crate::node_session::wait_in_recv;
 use crate::report::{OrRaise, Report};
 use crate::shared_memory::places;
@@ -125,7 +127,7 @@ fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
 fn on_all_nodes(
     question: &str,
 ) -> TableIterator<'static, (name!(node_id, i32), name!(answer, pgrx::JsonB))> {
-    let Some((query, is_for_all)) = query_for(question) else {
+    let Some(Question { query, is_public, timeout }) = Question::named(question) else {
         let code = PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE;
         Report::new(code, format!("unrecognized question \"{question}\"")).raise()
     };
@@ -134,19 +136,17 @@ fn on_all_nodes(
     let is_monitor = unsafe {
         pg_sys::has_privs_of_role(pg_sys::GetOuterUserId(), pg_sys::ROLE_PG_MONITOR.into())
     };
-    if !is_for_all && !is_monitor {
+    if !is_public && !is_monitor {
         let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
         Report::new(code, "permission denied to ask all nodes for their health and statistics")
             .detail("Only members of the role pg_monitor may.")
             .raise()
     }
-    // With thousands of tables and a busy server it takes seconds to look at all of them.
-    let takes_long = !is_for_all || question == "leftovers";
-    let patience = Duration::from_secs(if takes_long { 8 } else { 2 });
-    let all = Observers::default().ask_all_within(&query, patience).or_raise();
+    let all = Observers::default().ask_all_within(&query, timeout).or_raise();
     all.troubles.iter().for_each(|trouble| warning!("{trouble}"));
     let answers = all.answers.into_iter().map(|(node, text)| {
-        let answer = serde_json::from_str(&text).unwrap_or_default();
+        // An answer that is NULL comes as an empty text.
+        let answer = if text.is_empty() { Value::Null } else { read_answer(&text).or_raise() };
         (node.0 as i32, pgrx::JsonB(answer))
     });
     TableIterator::new(answers)
@@ -172,26 +172,37 @@ const VIEWS: [&str; 16] = [
     "pg_stat_user_tables",
 ];
 
-/// What a node is asked, and whether every user may ask that.
-fn query_for(question: &str) -> Option<(String, bool)> {
-    let (function, is_for_all) = match question {
-        "counters" => ("local_transaction_counters()", true),
-        "transactions" => ("local_transactions()", true),
-        "moves" => ("local_moves()", true),
-        "leftovers" => ("local_leftovers()", true),
-        "health" => ("local_health()", false),
-        "links" => ("local_links()", false),
-        "schema" => ("local_schema()", false),
-        "server" => ("local_server()", false),
-        "parts" => ("local_parts()", false),
-        "replicas" => ("local_replicas()", true),
-        view if VIEWS.contains(&view) => {
-            let query = format!("SELECT shardman.local_rows('{view}')::pg_catalog.text");
-            return Some((query, false));
-        }
-        _ => return None,
-    };
-    Some((format!("SELECT shardman.{function}::pg_catalog.text"), is_for_all))
+/// What [`on_all_nodes`] asks each node.
+struct Question {
+    query: String,
+    /// Whether every user may ask it, or members of `pg_monitor` only.
+    is_public: bool,
+    timeout: Duration,
+}
+
+impl Question {
+    fn named(name: &str) -> Option<Question> {
+        const SHORT: Duration = Duration::from_secs(2);
+        /// With thousands of tables and a busy server it takes seconds to look at all of them.
+        const LONG: Duration = Duration::from_secs(8);
+        let view = format!("local_rows('{name}')");
+        let (call, is_public, timeout) = match name {
+            "counters" => ("local_transaction_counters()", true, SHORT),
+            "transactions" => ("local_transactions()", true, SHORT),
+            "moves" => ("local_moves()", true, SHORT),
+            "replicas" => ("local_replicas()", true, SHORT),
+            "leftovers" => ("local_leftovers()", true, LONG),
+            "health" => ("local_health()", false, LONG),
+            "links" => ("local_links()", false, LONG),
+            "schema" => ("local_schema()", false, LONG),
+            "server" => ("local_server()", false, LONG),
+            "parts" => ("local_parts()", false, LONG),
+            _ if VIEWS.contains(&name) => (view.as_str(), false, LONG),
+            _ => return None,
+        };
+        let query = format!("SELECT shardman.{call}::pg_catalog.text");
+        Some(Question { query, is_public, timeout })
+    }
 }
 
 type Edge = (

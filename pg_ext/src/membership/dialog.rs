@@ -178,14 +178,9 @@ impl Dialog {
         &self,
         ticket: u64,
         sql: &str,
-        deadline: Instant,
+        deadline: Option<Instant>,
     ) -> Result<Vec<Vec<Option<String>>>, Report> {
         Ok(self.connection.receive(ticket, sql, deadline)?)
-    }
-
-    /// The same however long it takes. Answers to cancel.
-    pub fn collect(&self, ticket: u64, sql: &str) -> Result<Vec<Vec<Option<String>>>, Report> {
-        Ok(self.connection.collect(ticket, sql)?)
     }
 
     /// The first column of a query's rows; NULL is left out.

@@ -23,7 +23,7 @@ use crate::catalog::{Member, forget_registry, registry};
 use crate::copies::sleep;
 use crate::ddl::lock_ddl;
 use crate::jobs::in_transaction;
-use crate::json::to_json;
+use crate::json::{read_answer, to_json};
 use crate::membership::{Dialog, my_identity};
 use crate::peers;
 use crate::report::Report;
@@ -491,13 +491,5 @@ pub fn have_done(session: &mut Dialog, work: &MoveWork) -> Result<(), Report> {
 }
 
 fn answer<T: DeserializeOwned>(session: &mut Dialog, work: &MoveWork) -> Result<T, Report> {
-    read(&session.value(&statement(work)?)?)
-}
-
-fn read<T: DeserializeOwned>(text: &str) -> Result<T, Report> {
-    serde_json::from_str(text).map_err(|error| {
-        Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, "could not read a node's answer")
-            .detail(error.to_string())
-            .hint("All nodes must run the same version of shardman.")
-    })
+    read_answer(&session.value(&statement(work)?)?)
 }

@@ -13,6 +13,7 @@ use super::pins::{check_nothing_is_pinned, pins};
 use crate::catalog::{Registry, plans, registry};
 use crate::copies::sleep;
 use crate::deadlock::Observers;
+use crate::json::read_answer;
 use crate::report::Report;
 
 /// Moves that are ending are heard of by all nodes within this.
@@ -111,15 +112,8 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
         let registry = registry()?;
         let is_active = |node: NodeId| registry.member(node).is_some_and(|member| member.is_active);
         let answers = all.answers.iter().filter(|(node, _)| is_active(*node));
-        let answers = answers.map(|(_, answer)| serde_json::from_str(answer));
-        let answers = answers.collect::<Result<Vec<LocalParts>, _>>().map_err(|error| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-                "could not read a node's answer",
-            )
-            .detail(error.to_string())
-            .hint("All nodes must run the same version of shardman.")
-        })?;
+        let answers = answers.map(|(_, answer)| read_answer(answer));
+        let answers = answers.collect::<Result<Vec<LocalParts>, _>>()?;
         let sizes = answers.iter().flat_map(|answer| &answer.sizes);
         let sizes = sizes.map(|&(group, partition, bytes)| {
             Some(((TableId(group), PartitionNumber(partition)), bytes?))

@@ -17,6 +17,7 @@ use crate::copies::part_name;
 use crate::ddl::lock_ddl;
 use crate::deadlock::Observers;
 use crate::jobs::{in_transaction, now, outside, submit_as};
+use crate::json::read_answer;
 use crate::membership::{current_user, random_hex};
 use crate::report::Report;
 use crate::settings;
@@ -118,7 +119,7 @@ impl Keeper {
         }
         let answers = self.nodes.ask_all("SELECT shardman.local_replicas()::pg_catalog.text")?;
         for (node, answer) in answers.answers {
-            let held = serde_json::from_str(&answer).map_err(unreadable)?;
+            let held = read_answer(&answer)?;
             self.known.insert(node, (Instant::now(), held));
         }
         let patience = settings::replica_timeout().max(2 * LOOK);
@@ -156,12 +157,6 @@ impl Keeper {
             }),
         })
     }
-}
-
-fn unreadable(error: serde_json::Error) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, "could not read a node's answer")
-        .detail(error.to_string())
-        .hint("All nodes must run the same version of shardman.")
 }
 
 /// Nodes that are down are replaced at once. All nodes submit it, under a key that makes it one job.
