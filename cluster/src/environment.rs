@@ -23,6 +23,9 @@ pub const SEARCH_PATH: Setting = ("search_path", "pg_catalog, pg_temp");
 /// Without it, a null element of an array is read as the string `NULL`.
 pub const ARRAY_NULLS: Setting = ("array_nulls", "on");
 
+/// Internal statements choose their nodes themselves.
+pub const NO_BROADCAST: Setting = ("shardman.broadcast_ddl", "off");
+
 /// A query for the schemas in which extensions have equality operators, as a part of a search path. Printed
 /// definitions need them there: the operator of IS DISTINCT FROM has no name in the text.
 pub const OPERATOR_SCHEMAS: &str = "
@@ -76,6 +79,7 @@ pub const STATEMENTS: &[Setting] = &[
     ("transform_null_equals", "off"),
     ("backslash_quote", "safe_encoding"),
     ("gin_fuzzy_search_limit", "0"),
+    NO_BROADCAST,
 ];
 
 /// PostgreSQL's default plans, without compilation: internal queries are short, and a disabled

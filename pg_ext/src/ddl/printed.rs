@@ -4,7 +4,7 @@
 //! text. Without its schema in the search path, that of `text` would be taken for that of `citext`.
 #![allow(unsafe_code)]
 
-use cluster::environment::{ARRAY_NULLS, OPERATOR_SCHEMAS};
+use cluster::environment::{ARRAY_NULLS, NO_BROADCAST, OPERATOR_SCHEMAS};
 use pgrx::prelude::*;
 
 use super::EventTriggers;
@@ -20,7 +20,7 @@ pub fn as_printed<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Repo
         let own = unsafe { text(pg_sys::namespace_search_path) };
         format!("{}, {schemas}", if own.trim().is_empty() { "pg_catalog" } else { &own })
     });
-    let mut settings = vec![ARRAY_NULLS, ("xmloption", "content")];
+    let mut settings = vec![ARRAY_NULLS, NO_BROADCAST, ("xmloption", "content")];
     settings.extend(path.as_deref().map(|path| ("search_path", path)));
     let _event_triggers = EventTriggers::pass_over();
     with_settings(&settings, work)

@@ -1,7 +1,7 @@
 //! What a table keeps when it gets other partitions or becomes an ordinary one.
 
 use anyhow::Context;
-use regress::{ODD_COLUMN, ODD_TABLE, Session, TestCluster, schemas_are_equal};
+use regress::{ODD_COLUMN, ODD_TABLE, Session, Shape, TestCluster, schemas_are_equal};
 
 use super::RETRYABLE;
 use crate::operations::lost_disk::have_replicas;
@@ -88,6 +88,27 @@ fn a_serial_column_keeps_its_sequence_in_an_ordinary_table() -> anyhow::Result<(
             "SELECT string_agg(sequencename, ' ') FROM pg_sequences WHERE schemaname = 'public'";
         assert_eq!(session.value(left)?, "t_shared_seq");
         session.run("INSERT INTO other DEFAULT VALUES")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_table_becomes_an_ordinary_one_where_ddl_is_broadcast_by_default() -> anyhow::Result<()> {
+    let cluster = TestCluster::start(&Shape {
+        nodes: 2,
+        is_plain: false,
+        config: &["shardman.broadcast_ddl=on"],
+    })?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    // The first is a job, the second runs in the client's transaction.
+    for (table, begin, commit) in [("a", "", ""), ("b", "BEGIN;", "; COMMIT")] {
+        one.run(&format!(
+            "CREATE TABLE {table} (id serial PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+             INSERT INTO {table} SELECT FROM generate_series(1, 20)"
+        ))?;
+        one.run(&format!("{begin} SELECT shardman.undistribute_table('{table}') {commit}"))?;
+        assert_eq!(one.integer(&format!("SELECT count(*) FROM {table}"))?, 20);
+        assert_eq!(two.value(&format!("SELECT to_regclass('{table}') IS NULL"))?, "t");
     }
     Ok(())
 }
