@@ -51,10 +51,13 @@ fn statements_are_those_of_users(cluster: &TestCluster) -> anyhow::Result<()> {
     for _ in 0..5 {
         one.run("UPDATE t SET v = v + 1")?;
     }
-    let counted = |what: &str| {
-        two.integer(&format!("SELECT count(*) FROM pg_stat_statements WHERE query ~ '{what}'"))
+    let matching = |what: &str| {
+        two.value(&format!(
+            "SELECT coalesce(string_agg(query, '; '), '') FROM pg_stat_statements WHERE query ~ '{what}'"
+        ))
     };
-    ensure!(counted("PREPARE|COMMIT|SET shardman")? == 0);
-    ensure!(counted("UPDATE.*t")? > 0);
+    // The session of shardmanctl, which is a client like any other, sets shardman.broadcast_ddl.
+    assert_eq!(matching("PREPARE|COMMIT|SET shardman(?!.broadcast_ddl)")?, "");
+    assert_ne!(matching("UPDATE.*t")?, "");
     Ok(())
 }
