@@ -12,6 +12,7 @@
 mod action_depth;
 mod analyze;
 mod builtin_names;
+mod changed_names;
 mod copy;
 mod ctid;
 mod drop_guard;

@@ -7,7 +7,7 @@ use std::ptr;
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{copy, truncate};
+use super::{changed_names, copy, truncate};
 use crate::ddl::{self, EventTriggers, Finish, Reach, Received, Step};
 use crate::unique::{self, Later};
 use crate::{advisory, references, standby};
@@ -95,6 +95,8 @@ unsafe extern "C-unwind" fn process_utility(
                 Some(previous) => previous,
                 None => fdw::compat::raw::standard_ProcessUtility,
             };
+            // A ROLLBACK may free its own statement.
+            let outdates_plans = changed_names::outdates_plans((*decision.statement).utilityStmt);
             // An error leaves this as it is: the next statement sets it anew.
             let outer = ddl::enter(decision.reach);
             let copied = fdw::begin_counting();
@@ -108,6 +110,12 @@ unsafe extern "C-unwind" fn process_utility(
                 dest,
                 completion,
             );
+            if outdates_plans {
+                fdw::callback(|| {
+                    changed_names::invalidate_plans();
+                    Ok(())
+                });
+            }
             // COPY fires triggers by itself.
             if unique::are_noted() {
                 fdw::callback(|| Ok(unique::write_down()?));

@@ -5,6 +5,7 @@ mod applications;
 mod asynchronous;
 mod casts;
 mod certificates;
+mod changed_names;
 mod changing_rows;
 mod cluster_suite;
 mod coming_from;
