@@ -24,6 +24,7 @@ mod fired_elsewhere;
 mod leaving_delete;
 mod merge;
 mod only;
+mod parallel;
 mod partial_state;
 mod partition_check;
 mod partitionwise;

@@ -17,7 +17,7 @@ use fdw::router::{self, Planned};
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{ctid, explain, merge, only, partial_state, partitionwise, steady};
+use super::{ctid, explain, merge, only, parallel, partial_state, partitionwise, steady};
 use crate::catalog::registry;
 use crate::compat;
 use crate::lists::elements;
@@ -132,6 +132,9 @@ unsafe extern "C-unwind" fn plan(
                 node_statement::combine(planned);
                 Ok(())
             });
+        }
+        if parallel::concerns(planned) {
+            fdw::callback(|| Ok(parallel::keep_in_leader(planned)?));
         }
         planned
     }

@@ -65,6 +65,7 @@ mod only_keyword;
 mod operations;
 mod other_nodes_rows;
 mod own_triggers;
+mod parallel_workers;
 mod portable;
 mod privileges;
 mod progress;

@@ -1,0 +1,60 @@
+//! A plan that calls a function which may read tables runs without parallel workers.
+//!
+//! A worker does not share its leader's sessions with other nodes. There it would have other snapshots, miss what
+//! the transaction has written, and wait for the transaction's own locks.
+#![allow(unsafe_code)]
+
+use pgrx::prelude::*;
+
+use crate::catalog::{is_installed, plans};
+use crate::lists::elements;
+use crate::report::Report;
+
+/// Users' functions that workers may call and that can run queries, and aggregates that have one. An immutable function
+/// declares that no table matters to it.
+const READERS: &str = "
+    WITH reader AS (
+        SELECT oid FROM pg_catalog.pg_proc
+        WHERE oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid
+          AND proparallel OPERATOR(pg_catalog.=) 's' AND provolatile OPERATOR(pg_catalog.<>) 'i'
+          AND prolang OPERATOR(pg_catalog.<>) ALL (
+              SELECT oid FROM pg_catalog.pg_language WHERE lanname OPERATOR(pg_catalog.=) ANY ('{c,internal}')))
+    SELECT ARRAY(
+        SELECT oid FROM reader
+        UNION ALL
+        SELECT aggfnoid::pg_catalog.oid FROM pg_catalog.pg_aggregate, reader
+        WHERE reader.oid OPERATOR(pg_catalog.=) ANY (ARRAY[aggtransfn, aggcombinefn, aggfinalfn]::pg_catalog.oid[]))";
+
+/// Whether [`keep_in_leader`] has to look at a plan. Raises nothing.
+///
+/// # Safety
+/// `planned` is a valid plan.
+pub unsafe fn concerns(planned: *const pg_sys::PlannedStmt) -> bool {
+    // SAFETY: the plan is valid.
+    unsafe { (*planned).parallelModeNeeded && fdw::session::calls_functions(planned) }
+}
+
+/// Has the leader run the whole plan if it calls such a function, as it does when no worker is free.
+///
+/// # Safety
+/// `planned` has just been made by the planner.
+pub unsafe fn keep_in_leader(planned: *mut pg_sys::PlannedStmt) -> Result<(), Report> {
+    if !crate::in_cluster_database() || !is_installed() {
+        return Ok(());
+    }
+    let readers = plans::look_up::<Vec<pg_sys::Oid>>(READERS, &[])?.unwrap_or_default();
+    let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
+    // SAFETY: guarded; the cache has one key, and `invalItems` is a list of PlanInvalItems.
+    unsafe {
+        let is_called = |function: pg_sys::Oid| {
+            let hash =
+                pg_sys::GetSysCacheHashValue(cache, function.into(), 0.into(), 0.into(), 0.into());
+            elements::<pg_sys::PlanInvalItem>((*planned).invalItems)
+                .any(|item| ((*item).cacheId, (*item).hashValue) == (cache, hash))
+        };
+        if readers.into_iter().any(is_called) {
+            (*planned).parallelModeNeeded = false;
+        }
+    }
+    Ok(())
+}
