@@ -6,13 +6,15 @@ use std::ffi::CStr;
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA};
 use pgrx::prelude::*;
 
+use super::needed::check_key_fields;
 use super::tablespace::managed_tablespace;
 use super::target::relations_of;
 use crate::catalog::{printed_name, registry};
 use crate::lists::{elements, text};
 use crate::membership::let_nodes_in;
-use crate::node_session::NODE_ROLE;
+use crate::node_session::{NODE_ROLE, is_node_session};
 use crate::report::Report;
+use crate::schema_change::is_replaying;
 
 /// The extension's schema, server and wrapper.
 const OWN: &str = "shardman";
@@ -86,6 +88,10 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                     _ => name == OWN,
                 };
                 if is_own { Err(needed("rename", kind, &name)) } else { Ok(()) }
+            }
+            // What another node has accepted is not refused here.
+            T_AlterTableStmt if !is_node_session() && !is_replaying() => {
+                check_relations(statement).and_then(|()| check_key_fields(statement.cast()))
             }
             T_GrantStmt => before_revoke(statement.cast()),
             _ => check_relations(statement),

@@ -60,3 +60,30 @@ fn rows_are_where_their_expression_says() -> anyhow::Result<()> {
         ],
     )
 }
+
+#[test]
+fn a_row_type_keeps_its_fields_while_a_table_is_distributed_by_it() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run("CREATE TYPE sku AS (n int, spare int); CREATE TYPE label AS (n int)")?;
+    one.run("CREATE TABLE place (n int PRIMARY KEY) WITH (replicated)")?;
+    for (table, key) in [("by_type", "sku"), ("by_row", "place[]")] {
+        one.run(&format!(
+            "CREATE TABLE {table} (k {key} PRIMARY KEY, v label) WITH (distributed_by = 'k', num_parts = 4)"
+        ))?;
+    }
+    one.run("INSERT INTO by_type SELECT (i, 0)::sku FROM generate_series(1, 20) AS i")?;
+    are_refused(
+        &two,
+        &[
+            ("ALTER TYPE sku ADD ATTRIBUTE variant int", "0A000"),
+            ("ALTER TYPE sku DROP ATTRIBUTE spare", "0A000"),
+            ("ALTER TABLE place ADD COLUMN floor int", "0A000"),
+        ],
+    )?;
+    two.run("ALTER TYPE label ADD ATTRIBUTE color text; ALTER TYPE sku RENAME ATTRIBUTE spare TO variant")?;
+    let again = "INSERT INTO by_type SELECT (i, 0)::sku FROM generate_series(1, 20) AS i ON CONFLICT DO NOTHING";
+    two.run(again)?;
+    assert_eq!(one.integer("SELECT count(*) FROM by_type")?, 20);
+    Ok(())
+}

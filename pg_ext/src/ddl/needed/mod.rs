@@ -33,7 +33,7 @@ pub use changed::{changes_needed, is_needed_view, redefined};
 pub use grantors::{check_grantor, grantors_of_relations, run_attachment, sets_grantors};
 pub use joining::{ForNewcomer, read_objects};
 pub use schemas::is_about_one_of;
-pub use stored::TypeChange;
+pub use stored::{TypeChange, check_key_fields};
 
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
 type Need = (u32, u32, u32, u32, Option<char>);

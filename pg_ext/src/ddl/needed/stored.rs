@@ -14,7 +14,8 @@ use super::changed::changed_object;
 use super::note_everywhere;
 use crate::catalog::{ActingAs, catalog, owner_of, plans, printed_name, registry};
 use crate::ddl::keep_off;
-use crate::lists::text;
+use crate::ddl::target::relations_of;
+use crate::lists::{elements, text};
 use crate::moving::not_while_moving;
 use crate::report::Report;
 use crate::{replicas, replicated, row_log, subparts};
@@ -170,6 +171,52 @@ impl TypeChange {
             work(*rel)
         })
     }
+}
+
+/// Refuses to add or drop a field of a row type by whose values a table is distributed: each value would
+/// get another hash, and its row would stay in the partition of the old one.
+///
+/// # Safety
+/// `alter` is a valid statement about a table or a composite type.
+#[allow(unsafe_code)]
+pub unsafe fn check_key_fields(alter: *mut pg_sys::AlterTableStmt) -> Result<(), Report> {
+    use pg_sys::AlterTableType::{AT_AddColumn, AT_DropColumn};
+    // SAFETY: the statement's `cmds` are AlterTableCmds; the look-up is guarded.
+    let row_type = unsafe {
+        let mut commands = elements::<pg_sys::AlterTableCmd>((*alter).cmds);
+        if !commands.any(|command| matches!((*command).subtype, AT_AddColumn | AT_DropColumn)) {
+            return Ok(());
+        }
+        let Some(&rel) = relations_of(alter.cast())?.first() else { return Ok(()) };
+        pg_sys::get_rel_type_id(rel)
+    };
+    let (containing, tables) = types_with(row_type)?;
+    for (rel, _) in tables {
+        if registry()?.table_of(rel).is_none() {
+            continue;
+        }
+        // Each column that a partition key uses depends internally on its table.
+        let column = plans::look_up::<String>(
+            "SELECT a.attname::pg_catalog.text
+             FROM pg_catalog.pg_depend AS d
+                  JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) d.objid
+                       AND a.attnum OPERATOR(pg_catalog.=) d.objsubid
+             WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+               AND d.objid OPERATOR(pg_catalog.=) $1 AND d.refobjid OPERATOR(pg_catalog.=) $1
+               AND d.deptype OPERATOR(pg_catalog.=) 'i' AND a.atttypid OPERATOR(pg_catalog.=) ANY ($2)",
+            &[rel.into(), containing.clone().into()],
+        )?;
+        if let Some(column) = column {
+            let table = printed_name(rel);
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!("cannot change the fields of a type by which table {table} is distributed"),
+            )
+            .detail(format!("The values of column \"{column}\" would belong to other partitions."))
+            .hint("Distribute the table by another column first."));
+        }
+    }
+    Ok(())
 }
 
 /// The types that contain one, and the managed tables among them. Follows arrays, domains, ranges and
