@@ -20,7 +20,10 @@ pub fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_keeper_main(_argument: pg_sys::Datum) {
-    process::begin();
+    process::run(keep);
+}
+
+fn keep() {
     // A standby that is promoted goes on as the node's server.
     if !standby::until_promoted() {
         return;

@@ -57,7 +57,10 @@ pub fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_deadlock_main(_argument: pg_sys::Datum) {
-    process::begin();
+    process::run(detect_deadlocks);
+}
+
+fn detect_deadlocks() {
     let mut observers = Observers::default();
     let mut known = HashMap::new();
     let mut told = Vec::new();

@@ -50,7 +50,10 @@ pub fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_job_launcher_main(_argument: pg_sys::Datum) {
-    process::begin();
+    process::run(launch_jobs);
+}
+
+fn launch_jobs() {
     let mut launcher = Launcher::default();
     let mut trouble = LastTrouble::default();
     work::end_orphans(worker::TYPE);

@@ -50,7 +50,10 @@ pub fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_recovery_main(_argument: pg_sys::Datum) {
-    process::begin();
+    process::run(recover);
+}
+
+fn recover() {
     let mut sessions = Sessions::default();
     let mut told = Vec::new();
     let mut passes = Passes::default();

@@ -23,7 +23,10 @@ pub fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_worker_main(_argument: pg_sys::Datum) {
-    process::begin();
+    process::run(serve_log);
+}
+
+fn serve_log() {
     let (mut wake_up, ring) = match WakeUp::new() {
         Ok(pair) => pair,
         Err(error) => error!("could not create a socket pair: {error}"),

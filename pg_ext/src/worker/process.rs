@@ -60,9 +60,20 @@ pub fn start(name: &str, kind: &str, main: &str, part: &str) -> Option<DynamicBa
     }
 }
 
-/// The beginning of each main function: signals, the cluster's database and the settings. Such a
-/// worker evaluates a user's expression only under a search path that it sets for that.
-pub fn begin() {
+/// The main function of a worker that is always there. `work` returns when the worker is told to end.
+#[allow(unsafe_code)]
+pub fn run(work: fn()) {
+    begin();
+    work();
+    // The postmaster never starts a worker again that has ended with 0, and `pg_terminate_backend()`
+    // sends the same signal as a shutdown.
+    // SAFETY: `work` has dropped what it had, and no transaction is open.
+    unsafe { pg_sys::proc_exit(1) };
+}
+
+/// Sets up signals, the cluster's database and the settings. Such a worker evaluates a user's
+/// expression only under a search path that it sets for that.
+fn begin() {
     BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP | SignalWakeFlags::SIGTERM);
     connect();
     REPLACED_PATH.set(Some(default_search_path()));

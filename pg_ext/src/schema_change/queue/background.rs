@@ -23,7 +23,10 @@ pub fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_schema_main(_argument: pg_sys::Datum) {
-    process::begin();
+    process::run(apply_changes);
+}
+
+fn apply_changes() {
     // A snapshot of the cluster is not about schema changes.
     gate::pass_freely();
     let mut queue = Queue::default();
