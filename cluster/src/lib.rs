@@ -39,5 +39,5 @@ pub use ids::{
 };
 pub use secrets::without_passwords;
 pub use server_description::{Mismatch, ServerDescription};
-pub use trigger_body::{lets_rows_pass, minds_its_row_only};
+pub use trigger_body::{lets_rows_pass, minds_its_row_only, names_used};
 pub use voters::{LogMember, VoterChange, next_leader, next_voter_change};

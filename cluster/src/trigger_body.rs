@@ -1,5 +1,5 @@
-//! What the text of a trigger function in PL/pgSQL tells: whether it looks at nothing but its
-//! row, and whether it lets all rows pass.
+//! What the text of a function in PL/pgSQL tells: which names it uses, and of a trigger function whether
+//! it looks at nothing but its row, and whether it lets all rows pass.
 
 use crate::sql_text::{is_of_word, length_of_comment, length_of_dollars, length_of_string};
 
@@ -96,6 +96,26 @@ pub fn lets_rows_pass(source: &str) -> bool {
     })
 }
 
+/// Every word that could be the name of a table or function, also in a body in SQL. `None` if the function
+/// may run a statement that its text does not spell out, or has a name that cannot be told here.
+pub fn names_used(source: &str) -> Option<Vec<String>> {
+    if ["\"\"", "&\""].iter().any(|escape| source.contains(escape)) {
+        return None;
+    }
+    let mut names = Vec::new();
+    for token in Tokens(source) {
+        let Token::Word(word) = token else { continue };
+        let folded = word.to_ascii_lowercase();
+        let runs_text =
+            ["do", "execute", "fetch", "ts_rewrite", "ts_stat"].contains(&folded.as_str());
+        if runs_text || folded.contains("_to_xml") {
+            return None;
+        }
+        names.extend([word.to_owned(), folded]);
+    }
+    Some(names)
+}
+
 /// The text that is left.
 struct Tokens<'a>(&'a str);
 
@@ -146,6 +166,24 @@ impl<'a> Iterator for Tokens<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_are_known_unless_a_statement_is_composed() {
+        let names =
+            names_used("SELECT count(*) FROM App.\"Order Lines\" -- not_this").expect("known");
+        assert!(
+            ["app", "Order Lines", "count"].iter().all(|name| names.contains(&name.to_string()))
+        );
+        assert!(!names.contains(&"not_this".to_owned()));
+        for source in [
+            "EXECUTE 'TABLE t'",
+            "SELECT query_to_xml($1)",
+            "TABLE \"a\"\"b\"",
+            "TABLE U&\"\\0074\"",
+        ] {
+            assert_eq!(names_used(source), None, "{source}");
+        }
+    }
 
     fn check(source: &str) -> bool {
         minds_its_row_only(source, |function, argument| match function {

@@ -152,6 +152,11 @@ pub trait ClusterMap: Sync {
         None
     }
 
+    /// Whether a user's function may read tables, as far as its definition tells.
+    fn may_read_tables(&self, _function: pg_sys::Oid) -> bool {
+        true
+    }
+
     /// Whether a user-made function, operator or type is the same on every node, and reads nothing
     /// but its arguments. May ask the other nodes.
     fn is_agreed_on(&self, _class: pg_sys::Oid, _object: pg_sys::Oid) -> bool {

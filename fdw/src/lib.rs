@@ -46,8 +46,8 @@ pub use error::{
 pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};
 pub use modify::{
-    are_rows_held, begin_counting, end_counting, may_have_readers, modified_by_trigger,
-    note_readers, send_held_rows, take_up_alone, take_up_reports, within_trigger,
+    Readers, begin_counting, end_counting, modified_by_trigger, note_readers_of_copy,
+    take_up_alone, take_up_reports, within_trigger,
 };
 pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;

@@ -58,6 +58,7 @@ mod snapshot;
 mod standby;
 mod statement_snapshot;
 mod subparts;
+mod table_readers;
 mod told_settings;
 mod told_time;
 mod transaction_end;

@@ -13,7 +13,6 @@ use pgrx::pg_sys;
 
 use super::copy::CopyIn;
 use super::state::ModifyState;
-use crate::backend::cells;
 use crate::error::Error;
 use crate::session::{self, Statement};
 use crate::transport::Ticket;
@@ -99,29 +98,6 @@ pub unsafe fn send_all(estate: *mut pg_sys::EState) -> Result<(), Error> {
         unsafe { (*holder.state).send_buffer()? };
     }
     Ok(())
-}
-
-/// Whether a running statement may hold rows that are not sent. Raises nothing.
-pub fn are_held() -> bool {
-    HOLDERS.with_borrow(|holders| !holders.is_empty())
-}
-
-/// Sends them before a statement of a function starts that may read them: a volatile function sees the rows that
-/// the statement around it has inserted so far.
-///
-/// # Safety
-/// `statement` is about to be started.
-pub unsafe fn send_before(statement: *const pg_sys::PlannedStmt) -> Result<(), Error> {
-    let kinds = [pg_sys::RELKIND_PARTITIONED_TABLE, pg_sys::RELKIND_FOREIGN_TABLE];
-    // SAFETY: a state removes itself when it goes. While one is borrowed, only queries on the extension's
-    // catalogues run, which are plain tables.
-    unsafe {
-        let mut entries = cells::<pg_sys::RangeTblEntry>((*statement).rtable);
-        if !entries.any(|entry| kinds.contains(&((*entry).relkind as u8))) {
-            return Ok(());
-        }
-        HOLDERS.with_borrow(Vec::clone).into_iter().try_for_each(|it| (*it.state).flush_buffer())
-    }
 }
 
 impl ModifyState {

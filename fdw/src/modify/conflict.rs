@@ -22,7 +22,7 @@ use std::cell::RefCell;
 
 use pgrx::pg_sys;
 
-use super::readers::has_readers;
+use super::readers::has_effects;
 use crate::backend::cells;
 use crate::deparse::{OnConflict, Parameters, conflict_clause, noting_clause};
 use crate::error::{Error, Refusal};
@@ -89,7 +89,7 @@ pub unsafe fn begin(
             || !(*node).mt_transition_capture.is_null()
             || !(*node).mt_oc_transition_capture.is_null();
         // A value that is sent is computed first, whereas a sub-select is to run only if there is a conflict.
-        let runs_sub_select = has_readers((*node).ps.state)
+        let runs_sub_select = has_effects((*node).ps.state)
             && [(*plan).onConflictSet.cast(), (*plan).onConflictWhere.cast()]
                 .into_iter()
                 .any(|it| !pg_sys::pull_paramids(it).is_null());

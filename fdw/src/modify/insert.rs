@@ -41,11 +41,7 @@ pub unsafe fn begin(
             .with_hint("Delete the row with RETURNING and insert it: WITH moved AS (DELETE … RETURNING …) INSERT INTO … SELECT … FROM moved.")
             .into());
         }
-        let root = if (*info).ri_RootResultRelInfo.is_null() {
-            info
-        } else {
-            (*info).ri_RootResultRelInfo
-        };
+        let root = root_of(info);
         let on_conflict = match plan.as_ref() {
             Some(plan) => (plan.onConflictAction, plan.arbiterIndexes.is_null()),
             None => (ONCONFLICT_NONE, true),
@@ -113,7 +109,8 @@ pub unsafe fn begin(
             && !(*statement).hasReturning
             && !(*statement).hasModifyingCTE;
         let table = || name_of(&(*(*(*root).ri_RelationDesc).rd_rel).relname);
-        let buffered_for = (is_plain_copy || is_plain_insert)
+        let is_read = has_readers(estate, (*(*root).ri_RelationDesc).rd_id);
+        let buffered_for = ((is_plain_copy || is_plain_insert) && !is_read)
             .then(|| Collector { estate, copied_table: is_plain_copy.then(table) });
         let conflict = match on_conflict {
             (ONCONFLICT_NONE, _) => Conflict::nothing(false),
@@ -162,6 +159,13 @@ pub unsafe fn begin(
         }
     }
     Ok(())
+}
+
+/// The table that the statement names, which `info` is or is a partition of.
+unsafe fn root_of(info: *mut pg_sys::ResultRelInfo) -> *mut pg_sys::ResultRelInfo {
+    // SAFETY: the executor's pointer.
+    let root = unsafe { (*info).ri_RootResultRelInfo };
+    if root.is_null() { info } else { root }
 }
 
 /// Whether the plan is `INSERT … VALUES` of one row without anything volatile:
@@ -275,9 +279,11 @@ pub unsafe fn batch_size(info: *mut pg_sys::ResultRelInfo) -> usize {
         // Those AFTER each row that are fired here for a leaf get the rows of a batch.
         let sees_batches = ModifyState::of(info).is_some_and(|state| state.fires_triggers);
         let triggers = (*info).ri_TrigDesc.as_ref();
+        let root = root_of(info);
         let per_row = !(*info).ri_projectReturning.is_null()
             || !(*info).ri_WithCheckOptions.is_null()
-            || ModifyState::of(info).is_some_and(|state| has_readers(state.estate))
+            || ModifyState::of(info)
+                .is_some_and(|state| has_readers(state.estate, (*(*root).ri_RelationDesc).rd_id))
             || crate::cluster_map::map().is_some_and(|map| map.looks_at_inserted_rows())
             || triggers.is_some_and(|t| {
                 t.trig_insert_before_row || t.trig_insert_after_row && !sees_batches

@@ -29,7 +29,6 @@ mod truncate;
 mod update;
 
 pub use ahead::modified_by_trigger;
-pub use buffer::{are_held as are_rows_held, send_before as send_held_rows};
 pub use callbacks::{
     batch_insert, batch_size, begin_insert, begin_modify, delete, end_insert, end_modify, insert,
     update,
@@ -40,7 +39,7 @@ pub use direct_plan::plan_direct;
 pub use explain::explain_modify;
 pub use locking::refetch;
 pub use plan::{add_update_targets, is_updatable, plan_modify};
-pub use readers::{may_have_readers, note_readers};
+pub use readers::{Readers, note_readers_of_copy};
 pub use reported::{take_up as take_up_reports, take_up_alone};
 pub use transition::{begin_counting, end_counting};
 pub use truncate::truncate;

@@ -1,58 +1,202 @@
-//! Statements whose volatile functions may read the rows that the statement has inserted so far.
+//! Statements whose functions may read tables while the statement runs.
+//!
+//! A volatile function sees the rows that its statement has inserted so far, so such a statement sends each row at
+//! once. Rows cannot be held back until the function asks: it may run as another user, or in a subtransaction whose
+//! rollback would take them away.
 #![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::collections::HashSet;
+use std::ffi::c_void;
+use std::ptr::null_mut;
 
 use pgrx::pg_sys;
 use pgrx::pg_sys::CmdType;
 
-use crate::backend::{calls_any, cells};
+use crate::backend::{attributes, calls_any, cells, text_of};
+use crate::cluster_map;
 use crate::shippable::is_users_volatile;
 
 /// Stands among a plan's dependencies, where PostgreSQL takes it for the id of a cache that never changes, if the
 /// statement calls a function that may read the rows which it has inserted so far.
 const HAS_READERS: i32 = -1;
+/// Likewise if a statement that inserts rows calls any volatile function of a user's.
+const HAS_EFFECTS: i32 = -2;
 
-/// Whether a statement that may insert rows calls a volatile function of a user's. Ask before the query is planned,
-/// which changes it.
-///
-/// # Safety
-/// `query` is valid.
-pub unsafe fn may_have_readers(query: *mut pg_sys::Query) -> bool {
-    // SAFETY: a valid query is a node.
-    unsafe {
-        ((*query).commandType == CmdType::CMD_INSERT || (*query).hasModifyingCTE)
-            && calls_any(query.cast(), is_users_volatile)
+/// PostgreSQL's functions that run a query under the snapshot of their statement.
+const RUN_QUERIES: [u32; 11] = [
+    pg_sys::F_QUERY_TO_XML,
+    pg_sys::F_QUERY_TO_XML_AND_XMLSCHEMA,
+    pg_sys::F_TABLE_TO_XML,
+    pg_sys::F_TABLE_TO_XML_AND_XMLSCHEMA,
+    pg_sys::F_SCHEMA_TO_XML,
+    pg_sys::F_SCHEMA_TO_XML_AND_XMLSCHEMA,
+    pg_sys::F_DATABASE_TO_XML,
+    pg_sys::F_DATABASE_TO_XML_AND_XMLSCHEMA,
+    pg_sys::F_TS_STAT_TEXT,
+    pg_sys::F_TS_STAT_TEXT_TEXT,
+    pg_sys::F_TS_REWRITE_TSQUERY_TEXT,
+];
+
+thread_local! {
+    /// The tables whose last COPY FROM calls such a function. A COPY has no plan that could say so.
+    static COPIED_WITH_READERS: RefCell<HashSet<pg_sys::Oid>> = RefCell::default();
+}
+
+/// What a query calls that its plan would not show.
+#[derive(Clone, Copy)]
+pub struct Readers {
+    /// A function that may read the rows which the statement has inserted.
+    of_inserted_rows: bool,
+    /// Any volatile function of a user's, in a statement that inserts rows.
+    with_effects: bool,
+    /// One of [`RUN_QUERIES`].
+    built_in: bool,
+}
+
+impl Readers {
+    /// Ask before the query is planned, which changes it.
+    ///
+    /// # Safety
+    /// `query` is valid.
+    pub unsafe fn of(query: *mut pg_sys::Query) -> Readers {
+        let runs_queries = |function: pg_sys::Oid| RUN_QUERIES.contains(&function.to_u32());
+        // SAFETY: a valid query is a node.
+        unsafe {
+            let inserts = (*query).commandType == CmdType::CMD_INSERT || (*query).hasModifyingCTE;
+            let with_effects = inserts && calls_any(query.cast(), is_users_volatile);
+            Readers {
+                with_effects,
+                of_inserted_rows: with_effects && calls_any(query.cast(), sees_inserted_rows),
+                built_in: calls_any(query.cast(), runs_queries),
+            }
+        }
+    }
+
+    /// Whether [`Readers::note`] has anything to do. Raises nothing.
+    pub fn are_any(self) -> bool {
+        self.with_effects || self.built_in
+    }
+
+    /// Enters them among the dependencies of the query's plan. A built-in function is entered like
+    /// a user's, with which the statement shares its snapshots of other nodes.
+    ///
+    /// # Safety
+    /// `planned` has just been made, in the current memory context.
+    pub unsafe fn note(self, planned: *mut pg_sys::PlannedStmt) {
+        let functions = pg_sys::SysCacheIdentifier::PROCOID as i32;
+        let caches = [
+            self.of_inserted_rows.then_some(HAS_READERS),
+            self.with_effects.then_some(HAS_EFFECTS),
+            self.built_in.then_some(functions),
+        ];
+        for cache in caches.into_iter().flatten() {
+            // SAFETY: a node of this size is written before the plan's list takes it.
+            unsafe {
+                let item: *mut pg_sys::PlanInvalItem =
+                    pg_sys::palloc(size_of::<pg_sys::PlanInvalItem>()).cast();
+                item.write(pg_sys::PlanInvalItem {
+                    type_: pg_sys::NodeTag::T_PlanInvalItem,
+                    cacheId: cache,
+                    hashValue: 0,
+                });
+                (*planned).invalItems = pg_sys::lappend((*planned).invalItems, item.cast());
+            }
+        }
     }
 }
 
-/// Keeps the rows of a statement of which [`may_have_readers`] is true out of the executor's batches, which nothing
-/// could send before the function reads.
+fn sees_inserted_rows(function: pg_sys::Oid) -> bool {
+    is_users_volatile(function)
+        && cluster_map::map().is_none_or(|map| map.may_read_tables(function))
+}
+
+/// Looks at the defaults and the condition of a COPY that PostgreSQL is about to run.
 ///
 /// # Safety
-/// `planned` has just been made, in the current memory context.
-pub unsafe fn note_readers(planned: *mut pg_sys::PlannedStmt) {
-    // SAFETY: a node of this size is written before the plan's list takes it.
+/// `copy` is a valid statement.
+pub unsafe fn note_readers_of_copy(copy: *mut pg_sys::CopyStmt) {
+    // SAFETY: guarded calls; the table is locked as COPY will lock it, and is read while it is open.
+    let (table, has_readers) = unsafe {
+        if !(*copy).is_from || (*copy).relation.is_null() {
+            return;
+        }
+        let lock = pg_sys::RowExclusiveLock as i32;
+        let relation = pg_sys::table_openrv_extended((*copy).relation, lock, true);
+        if relation.is_null() {
+            return;
+        }
+        let table = (*relation).rd_id;
+        let given: Vec<_> =
+            cells::<pg_sys::String>((*copy).attlist).map(|it| text_of((*it).sval)).collect();
+        let is_left_out = |column| {
+            !given.is_empty()
+                && !given.contains(&text_of(pg_sys::get_attname(table, column, false)))
+        };
+        // From PostgreSQL 16 on the data may ask for any default.
+        let asks_for_defaults = cells::<pg_sys::DefElem>((*copy).options)
+            .any(|option| text_of((*option).defname) == "default");
+        let has_readers = names_a_reader((*copy).whereClause, null_mut())
+            || attributes((*relation).rd_att).iter().any(|column| {
+                (asks_for_defaults || is_left_out(column.number))
+                    && calls_any(
+                        pg_sys::build_column_default(relation, column.number.into()),
+                        sees_inserted_rows,
+                    )
+            });
+        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
+        (table, has_readers)
+    };
+    COPIED_WITH_READERS.with_borrow_mut(|tables| match has_readers {
+        true => tables.insert(table),
+        false => tables.remove(&table),
+    });
+}
+
+/// Whether an expression that has not been analysed, or null, names a function that [`sees_inserted_rows`].
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn names_a_reader(node: *mut pg_sys::Node, nothing: *mut c_void) -> bool {
+    // SAFETY: the walker passes null or valid nodes; the cast follows the tag; the candidates are a linked list.
     unsafe {
-        let item: *mut pg_sys::PlanInvalItem =
-            pg_sys::palloc(size_of::<pg_sys::PlanInvalItem>()).cast();
-        item.write(pg_sys::PlanInvalItem {
-            type_: pg_sys::NodeTag::T_PlanInvalItem,
-            cacheId: HAS_READERS,
-            hashValue: 0,
-        });
-        (*planned).invalItems = pg_sys::lappend((*planned).invalItems, item.cast());
+        if node.as_ref().is_some_and(|it| it.type_ == pg_sys::NodeTag::T_FuncCall) {
+            let name = (*node.cast::<pg_sys::FuncCall>()).funcname;
+            let first =
+                pg_sys::FuncnameGetCandidates(name, -1, null_mut(), false, false, false, true);
+            let mut candidates = std::iter::successors(first.as_ref(), |it| it.next.as_ref());
+            if candidates.any(|it| sees_inserted_rows(it.oid)) {
+                return true;
+            }
+        }
+        pg_sys::raw_expression_tree_walker(node, Some(names_a_reader), nothing)
     }
 }
 
-/// Whether a statement's plan has that note.
+/// Whether a statement that inserts into `table` has to send each row at once.
 ///
 /// # Safety
 /// `estate` is null or a running statement's.
-pub unsafe fn has_readers(estate: *mut pg_sys::EState) -> bool {
-    // SAFETY: COPY has no plan; that of another statement has a list of PlanInvalItems.
+pub unsafe fn has_readers(estate: *mut pg_sys::EState, table: pg_sys::Oid) -> bool {
+    // SAFETY: per the contract.
+    let noted = unsafe { is_noted(estate, HAS_READERS) };
+    noted.unwrap_or_else(|| COPIED_WITH_READERS.with_borrow(|tables| tables.contains(&table)))
+}
+
+/// Whether an INSERT calls a volatile function of a user's.
+///
+/// # Safety
+/// As for [`has_readers`].
+pub unsafe fn has_effects(estate: *mut pg_sys::EState) -> bool {
+    // SAFETY: per the contract.
+    unsafe { is_noted(estate, HAS_EFFECTS) == Some(true) }
+}
+
+/// `None` for COPY, which has no plan.
+///
+/// SAFETY: as for `has_readers`.
+unsafe fn is_noted(estate: *mut pg_sys::EState, note: i32) -> Option<bool> {
+    // SAFETY: a plan has a list of PlanInvalItems.
     unsafe {
-        let planned = estate.as_ref().and_then(|estate| estate.es_plannedstmt.as_ref());
-        planned.is_some_and(|it| {
-            cells::<pg_sys::PlanInvalItem>(it.invalItems).any(|item| (*item).cacheId == HAS_READERS)
-        })
+        let planned = estate.as_ref()?.es_plannedstmt.as_ref()?;
+        Some(cells::<pg_sys::PlanInvalItem>(planned.invalItems).any(|item| (*item).cacheId == note))
     }
 }

@@ -9,6 +9,7 @@ use pgrx::prelude::*;
 use crate::catalog::{is_installed, plans};
 use crate::lists::elements;
 use crate::report::Report;
+use crate::table_readers::may_read_tables;
 
 /// Users' functions that workers may call and that can run queries, and aggregates that have one. An immutable function
 /// declares that no table matters to it.
@@ -46,14 +47,15 @@ pub unsafe fn keep_in_leader(planned: *mut pg_sys::PlannedStmt) -> Result<(), Re
     let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
     // SAFETY: guarded; the cache has one key, and `invalItems` is a list of PlanInvalItems.
     unsafe {
+        let dependencies = (*planned).invalItems;
         let is_called = |function: pg_sys::Oid| {
             let hash =
                 pg_sys::GetSysCacheHashValue(cache, function.into(), 0.into(), 0.into(), 0.into());
-            elements::<pg_sys::PlanInvalItem>((*planned).invalItems)
+            elements::<pg_sys::PlanInvalItem>(dependencies)
                 .any(|item| ((*item).cacheId, (*item).hashValue) == (cache, hash))
         };
-        if readers.into_iter().any(is_called) {
-            (*planned).parallelModeNeeded = false;
+        for function in readers.into_iter().filter(|function| is_called(*function)) {
+            (*planned).parallelModeNeeded &= !may_read_tables(function)?;
         }
     }
     Ok(())

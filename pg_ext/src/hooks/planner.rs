@@ -89,7 +89,7 @@ unsafe extern "C-unwind" fn plan(
             Some(previous) => previous,
             None => raw::standard_planner,
         };
-        let has_readers = fdw::callback(|| Ok(fdw::may_have_readers(planning.query)));
+        let readers = fdw::callback(|| Ok(fdw::Readers::of(planning.query)));
         let row_locks = fdw::callback(|| Ok(fdw::choose_row_locks(query, cursor_options)));
         let mut context = merge::context(planning.reason);
         if planning.merges {
@@ -115,9 +115,9 @@ unsafe extern "C-unwind" fn plan(
                 Ok(())
             });
         }
-        if has_readers {
+        if readers.are_any() {
             fdw::callback(|| {
-                fdw::note_readers(planned);
+                readers.note(planned);
                 Ok(())
             });
         }

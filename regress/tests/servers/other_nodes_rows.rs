@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use regress::{TestCluster, db_error, eventually};
 
+use crate::privileges::allow_programs;
+use crate::twins::Twins;
+
 #[test]
 fn after_triggers_fire_for_all_rows_once_all_are_changed() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
@@ -184,6 +187,76 @@ fn a_volatile_function_sees_the_rows_that_its_statement_has_inserted() -> anyhow
     )?;
     session.run("INSERT INTO t SELECT id, next() FROM generate_series(1, 12) AS id")?;
     assert_eq!(session.integer("SELECT count(*) FROM t WHERE n = id")?, 12);
+
+    // A function that runs a query under the statement's snapshot sees none of them.
+    session.run(
+        "TRUNCATE t;
+         INSERT INTO t SELECT id, length(query_to_xml('TABLE t', true, true, '')::text) FROM generate_series(1, 12) AS id
+         ON CONFLICT DO NOTHING",
+    )?;
+    assert_eq!(session.integer("SELECT count(*) FROM t WHERE n = 0")?, 12);
+    Ok(())
+}
+
+#[test]
+fn an_exception_that_a_function_catches_takes_no_rows_of_its_statement() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    allow_programs(&cluster)?;
+    let twins = Twins::on(&cluster)?;
+    let sharded = "distributed_by = 'id', num_parts = 4";
+    twins.create("CREATE TABLE kind (id int PRIMARY KEY)", sharded)?;
+    twins.create("CREATE TABLE t (id int PRIMARY KEY, n int)", sharded)?;
+    twins.create("CREATE TABLE linked (id int PRIMARY KEY, n int, code int UNIQUE, kind int REFERENCES kind)", sharded)?;
+    twins.create("CREATE TABLE r (id int PRIMARY KEY, n int)", "replicated")?;
+    twins.compare(&["INSERT INTO kind VALUES (1)"], "TABLE kind")?;
+    for table in ["t", "linked", "r"] {
+        let rows = format!("SELECT * FROM {table} ORDER BY id");
+        for (volatility, write) in [("STABLE", ""), ("VOLATILE", "INSERT INTO kind VALUES (2);")] {
+            let function = format!("{table}_{volatility}");
+            let (columns, values) =
+                if table == "linked" { (", code, kind", ", i, 1") } else { ("", "") };
+            let insert = |rows| {
+                format!(
+                    "INSERT INTO {table} (id, n{columns}) SELECT i, {function}(){values} FROM generate_series({rows}) AS i"
+                )
+            };
+            let create = format!(
+                "CREATE FUNCTION {function}() RETURNS int LANGUAGE plpgsql {volatility} AS $$
+                 DECLARE seen int;
+                 BEGIN
+                     SELECT count(*) INTO seen FROM {table}; {write} RAISE no_data_found;
+                 EXCEPTION WHEN no_data_found OR unique_violation THEN RETURN seen;
+                 END $$"
+            );
+            for setting in ["search_path = plain", "shardman.broadcast_ddl = on"] {
+                let session = cluster.session(1)?;
+                session.run(&format!("SET {setting}"))?;
+                session.run(&create)?;
+            }
+            twins.compare(
+                &[
+                    &format!("DELETE FROM {table}"),
+                    &insert("1, 12"),
+                    // The statement's own error is not the function's to catch.
+                    &insert("12, 24"),
+                ],
+                &rows,
+            )?;
+            // Under COPY a STABLE function sees the statement's rows on other nodes.
+            if volatility == "VOLATILE" {
+                twins.compare(
+                    &[
+                        &format!(
+                            "COPY {table} (id) FROM PROGRAM 'seq 31 42' WHERE {function}() < 18"
+                        ),
+                        &format!("ALTER TABLE {table} ALTER n SET DEFAULT {function}()"),
+                        &format!("COPY {table} (id) FROM PROGRAM 'seq 51 62'"),
+                    ],
+                    &rows,
+                )?;
+            }
+        }
+    }
     Ok(())
 }
 
