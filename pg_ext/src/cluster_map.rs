@@ -24,8 +24,10 @@ use crate::node_session::{NODE_ROLE, SERVE, is_maintaining, is_node_session};
 use crate::peers;
 use crate::recovery;
 use crate::replicated;
+use crate::report::OrRaise;
 use crate::{
-    gate, replicas, row_log, schema_change, settings, snapshot, standby, triggers, unique,
+    gate, replicas, row_log, schema_change, settings, snapshot, standby, table_readers, triggers,
+    unique,
 };
 
 /// The cluster as this node knows it.
@@ -143,6 +145,10 @@ impl ClusterMap for Catalogs {
         replicas::replicas(leaves, sees).ok().flatten()
     }
 
+    fn may_read_tables(&self, function: pg_sys::Oid) -> bool {
+        table_readers::may_read_tables(function).or_raise()
+    }
+
     fn is_agreed_on(&self, class: pg_sys::Oid, object: pg_sys::Oid) -> bool {
         !is_node_session() && agreement::is_agreed_on(class, object)
     }
@@ -169,6 +175,7 @@ impl ClusterMap for Catalogs {
         if is_node_session() && !moving::is_mover() && !is_maintaining() {
             return Err(reach_from_a_participant(node));
         }
+        schema_change::wait_until_confirmed().map_err(Refusal::from)?;
         self.supplier(node)
     }
 

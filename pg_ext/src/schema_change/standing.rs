@@ -54,6 +54,8 @@ pub struct Standing {
     is_joining: AtomicU32,
     /// Whether a standby takes the node's place when it is cut off.
     has_standby: AtomicU32,
+    /// Whether the log may call a standby, or a node with replicas of this one's partitions, in sync.
+    has_follower_in_sync: AtomicU32,
     /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`gate::now`].
     returns_until: AtomicU64,
     /// Until when clients are shut out, in milliseconds of [`gate::now`].
@@ -112,10 +114,15 @@ pub fn may_lack_names() -> bool {
     is_known_user_session() && !is_ours() && (serving() != Serving::Yes || is_cut_off())
 }
 
+/// Whether what runs is a client's own statement, and no work of the extension for it.
 fn is_of_a_client() -> bool {
+    !is_ours() && has_client()
+}
+
+fn has_client() -> bool {
     // SAFETY: reads a variable of the backend.
     let is_backend = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
-    is_backend && !is_ours() && crate::in_cluster_database() && !is_node_session()
+    is_backend && crate::in_cluster_database() && !is_node_session()
 }
 
 /// A number for a request, from 1 on and unique in this life of the server.
@@ -158,11 +165,23 @@ pub fn note_joining(is_joining: bool) {
     }
 }
 
-/// Whether this node has a standby.
+/// Notes whether this node has a standby.
 pub fn note_standby(is_there: bool) {
     if let Some(standing) = standing() {
         standing.has_standby.store(is_there.into(), Ordering::Release);
     }
+}
+
+/// Notes whether the log may call a follower of this node in sync.
+pub fn note_follower_in_sync(is_there: bool) {
+    if let Some(standing) = standing() {
+        standing.has_follower_in_sync.store(is_there.into(), Ordering::Release);
+    }
+}
+
+/// What [`note_follower_in_sync`] has noted.
+pub fn has_follower_in_sync() -> bool {
+    standing().is_some_and(|standing| standing.has_follower_in_sync.load(Ordering::Acquire) != 0)
 }
 
 /// Notes what the libraries of all members can do.
@@ -178,7 +197,7 @@ pub fn all_have(version: LogVersion) -> bool {
     standing().is_some_and(|it| it.version.load(Ordering::Acquire) >= version.0)
 }
 
-/// Whether it has.
+/// Whether this node has a standby.
 pub fn has_standby() -> bool {
     standing().is_some_and(|standing| standing.has_standby.load(Ordering::Acquire) != 0)
 }
@@ -448,6 +467,15 @@ fn wait_a_moment() {
         pg_sys::ResetLatch(pg_sys::MyLatch);
     }
     pgrx::check_for_interrupts!();
+}
+
+/// Has a client wait, bounded, until the other nodes have recognised this server; an error if they do not.
+/// Before that it may be a copy, which has the addresses and the credential of the original's cluster.
+pub fn wait_until_confirmed() -> Result<(), Report> {
+    if is_confirmed() || !has_client() {
+        return Ok(());
+    }
+    wait_until_served().or_else(|refusal| if is_confirmed() { Ok(()) } else { Err(refusal) })
 }
 
 /// Waits, bounded, until this node may do everything; an error if it may not.

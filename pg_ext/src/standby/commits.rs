@@ -170,6 +170,15 @@ pub fn is_unsure() -> bool {
     IS_UNSURE.get()
 }
 
+/// Whether no follower that could be promoted lacks the WAL up to here. If somebody has emptied
+/// `synchronous_standby_names`, that is known only once the log calls none in sync.
+fn is_safe(written: pg_sys::XLogRecPtr) -> bool {
+    match compat::do_commits_wait() {
+        true => compat::has_standby_flushed(written),
+        false => !schema_change::has_follower_in_sync(),
+    }
+}
+
 /// Until the standby has it, or the node goes on without one; false if the session is ended.
 fn wait_for(written: pg_sys::XLogRecPtr) -> bool {
     const PAUSE_MICROS: i64 = 1000;
@@ -177,7 +186,7 @@ fn wait_for(written: pg_sys::XLogRecPtr) -> bool {
     // round, and followers are sent only what is flushed.
     // SAFETY: `written` is the end of a record that has been inserted.
     unsafe { pg_sys::XLogFlush(written) };
-    while !compat::has_standby_flushed(written) {
+    while !is_safe(written) {
         // SAFETY: a flag that a signal handler sets; interrupts are held, as the wait asks for,
         // and the setting is still in force. The pause is for a wait that ends at once.
         unsafe {
@@ -197,7 +206,7 @@ pub fn has_standby_all(within: Duration) -> bool {
     // SAFETY: reads shared memory.
     let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
     let begun = Instant::now();
-    while !compat::has_standby_flushed(written) {
+    while !is_safe(written) {
         if begun.elapsed() > within {
             return false;
         }

@@ -122,7 +122,10 @@ impl Watch {
 
     /// Whether the node has followers.
     fn look(&mut self) -> Result<bool, Report> {
-        let Some(identity) = my_identity_if_any()? else { return Ok(false) };
+        let Some(identity) = my_identity_if_any()? else {
+            schema_change::note_follower_in_sync(false);
+            return Ok(false);
+        };
         let was_cut_off = std::mem::replace(&mut self.is_cut_off, schema_change::is_cut_off());
         if self.is_cut_off && !was_cut_off {
             // What clients read here could be outdated.
@@ -158,7 +161,11 @@ impl Watch {
             seen[0].has_news = self.reads > standby.reads;
         }
         let is_note_open = self.is_note_open;
-        match next_step(&Seen { names: &names, written, is_note_open, followers: &seen }) {
+        let step = next_step(&Seen { names: &names, written, is_note_open, followers: &seen });
+        schema_change::note_follower_in_sync(
+            seen.iter().any(|it| it.is_in_sync) || matches!(step, Step::Note(_, true)),
+        );
+        match step {
             Step::Wait => {}
             Step::SetNames(names) => set_names(names.as_deref())?,
             Step::Note(name, is_in_sync) => self.note(&known, &name, is_in_sync)?,

@@ -29,6 +29,8 @@ fn a_restore_drill_beside_the_cluster_leaves_it_alone() -> anyhow::Result<()> {
         "CREATE TABLE t (id integer PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 6);
          INSERT INTO t SELECT i, 0 FROM generate_series(1, 3000) AS i",
     )?;
+    cluster.session(1)?.run("SELECT shardman.broadcast_all_sql('CREATE TABLE own (id int)')")?;
+    cluster.session(1)?.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
     let copies = (1..=3)
         .map(|node| Server::backup_of(&cluster, node, node + 3))
         .collect::<Result<Vec<_>, _>>()?;
@@ -43,6 +45,13 @@ fn a_restore_drill_beside_the_cluster_leaves_it_alone() -> anyhow::Result<()> {
         ensure!(error.detail().is_some_and(|it| it.contains("is a copy of node")), "{error:?}");
         ensure!(error.hint().is_some_and(|hint| !hint.contains("drop")), "{error:?}");
         ensure!(copy.session()?.failure("SELECT count(*) FROM t")?.code().code() == "57P03");
+        // It has the addresses of the nodes that run, and must not act on them.
+        for call in
+            ["broadcast_all_sql('DELETE FROM own')", "repair_replicated('r')", "advisory_lock(1)"]
+        {
+            let error = session.failure(&format!("SELECT shardman.{call}"))?;
+            ensure!(error.code().code() == "55000", "{call}: {error:?}");
+        }
         works(&cluster, 3000)?;
         // Its rows can be looked at once it has forgotten the cluster.
         session.run("SELECT shardman.leave_cluster()")?;

@@ -254,3 +254,48 @@ fn another_node_commits_as_durably_as_the_session_says_at_commit() -> anyhow::Re
         client.join().expect("no panic")
     })
 }
+
+#[test]
+fn a_commit_waits_for_a_replica_in_sync_when_the_setting_is_reset() -> anyhow::Result<()> {
+    // Nothing announces that a commit has not returned.
+    const TAKES_EFFECT: Duration = Duration::from_secs(1);
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let admin = stage.cluster.superuser(stage.source)?;
+    let insert = format!("INSERT INTO {TABLE} VALUES (1)");
+    stage.while_commit_waits(("SELECT 1", &insert), |other, pid| {
+        admin.run("ALTER SYSTEM RESET synchronous_standby_names")?;
+        admin.run("SELECT pg_reload_conf()")?;
+        eventually("PostgreSQL's wait ends", BOUND, || Ok((!waits(other, pid)?).then_some(())))?;
+        std::thread::sleep(TAKES_EFFECT);
+        let state =
+            other.value(&format!("SELECT state FROM pg_stat_activity WHERE pid = {pid}"))?;
+        ensure!(state == "active", "a commit that the replica in sync lacks was acknowledged");
+        Ok(())
+    })??;
+    stage.in_sync()
+}
+
+#[test]
+fn background_workers_that_are_terminated_start_again() -> anyhow::Result<()> {
+    const WORKERS: &str = "FROM pg_stat_activity
+        WHERE backend_type ~ '^shardman (keeper|job launcher|deadlock detector|(metadata|recovery|schema) worker)$'";
+    let stage = Replicated::set_up(TestCluster::up(3)?)?;
+    let admin = stage.cluster.superuser(stage.source)?;
+    assert_eq!(admin.integer(&format!("SELECT count(*) {WORKERS}"))?, 6);
+    let before = admin.value(&format!("SELECT array_agg(pid) {WORKERS}"))?;
+    admin.run(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+         WHERE datname = current_database() AND pid <> pg_backend_pid()",
+    )?;
+    eventually("all workers run again", BOUND, || {
+        let new =
+            admin.integer(&format!("SELECT count(*) {WORKERS} AND pid <> ALL ('{before}')"))?;
+        Ok((new == 6).then_some(()))
+    })?;
+    stage.in_sync()?;
+    // Only the keeper lets a commit go on without a replica that is lost.
+    stage.cluster.on_node("kill", stage.replica)?;
+    admin.run(&format!("INSERT INTO {TABLE} VALUES (1)"))?;
+    assert_eq!(admin.integer(&format!("SELECT count(*) FROM {TABLE}"))?, 1);
+    Ok(())
+}
