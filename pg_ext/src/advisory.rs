@@ -142,7 +142,14 @@ fn in_rolled_back_subtransaction<R>(work: impl FnOnce() -> Result<R, Report>) ->
 
 /// `None` if a lock is to be taken here alone: for another node, or outside of a cluster.
 fn nodes_for(function: &str) -> Result<Option<Nodes>, Report> {
-    if is_called_by_node(function) { Ok(None) } else { Nodes::now() }
+    if is_called_by_node(function) {
+        return Ok(None);
+    }
+    // A server that was removed still has its cluster's tables. Its clients would lock nobody out.
+    if !registry()?.relations().is_empty() {
+        membership::my_identity()?;
+    }
+    Nodes::now()
 }
 
 impl Nodes {

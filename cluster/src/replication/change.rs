@@ -20,6 +20,8 @@ pub enum Change {
     Replaced,
     /// All rows are gone.
     Truncate,
+    /// A key follows whose row is locked FOR UPDATE and stays as it is. No log has it.
+    Lock,
 }
 
 impl Change {
@@ -34,6 +36,7 @@ impl Change {
             Change::Absent => b'A',
             Change::Replaced => b'R',
             Change::Truncate => b'T',
+            Change::Lock => b'L',
         }
     }
 
@@ -58,6 +61,7 @@ impl Change {
             Change::Absent,
             Change::Replaced,
             Change::Truncate,
+            Change::Lock,
         ];
         all.into_iter().find(|change| change.code() == code)
     }
@@ -74,6 +78,6 @@ mod tests {
                 assert_eq!(change.code(), code);
             }
         }
-        assert_eq!((0..=u8::MAX).filter_map(Change::of_code).count(), 8);
+        assert_eq!((0..=u8::MAX).filter_map(Change::of_code).count(), 9);
     }
 }

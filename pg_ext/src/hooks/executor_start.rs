@@ -41,9 +41,6 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if advisory::are_to_be_looked_after() {
             fdw::callback(|| Ok(advisory::look_after()?));
         }
-        if fdw::are_rows_held() {
-            fdw::callback(|| fdw::send_held_rows((*statement).plannedstmt));
-        }
         let is_run = flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0;
         // Before anything waits: the statement has its snapshot.
         let was_serving = schema_change::serves_clients();
@@ -122,6 +119,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             fdw::callback(|| fdw::session::take_snapshots_first((*statement).estate));
         }
         replicated::pass_over_locked(statement);
+        if is_run && replicated::locks_for_update(statement) {
+            fdw::callback(|| Ok(replicated::lock_in_all_copies(statement)?));
+        }
         fired_elsewhere::leave_out(statement);
         postponed::participant::fire_if_asked(statement);
         leaving_delete::mark_as_moved(statement);

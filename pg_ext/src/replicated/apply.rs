@@ -320,6 +320,8 @@ impl Target {
             match change {
                 Change::Truncate => {}
                 Change::Insert => self.insert(),
+                // The row may be one that the same statement has yet to send.
+                Change::Lock => _ = self.find(pg_sys::LockTupleMode::LockTupleExclusive),
                 // Rows like it have made room before.
                 Change::Present if self.by_content.is_some() => self.insert(),
                 Change::Update | Change::Present => {

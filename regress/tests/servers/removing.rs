@@ -56,6 +56,8 @@ fn a_node_leaves_and_is_no_member_any_more() -> anyhow::Result<()> {
     }
     let four = cluster.superuser(4)?;
     assert_eq!(four.value("SELECT coalesce(shardman.my_id()::text, 'none')")?, "none");
+    // It would keep nobody of the cluster out.
+    assert_eq!(four.failure("SELECT shardman.try_advisory_lock(1)")?.code().code(), "55000");
     owner.run("CREATE TABLE u (id integer) WITH (distributed_by = 'id', num_parts = 6)")?;
 
     // It may come back, as another node.

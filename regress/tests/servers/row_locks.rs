@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use regress::{Session, TestCluster, eventually};
+use anyhow::Context;
+use regress::{Session, TestCluster, db_error, eventually};
 
 const BOUND: Duration = Duration::from_secs(30);
 
@@ -160,5 +161,62 @@ fn the_first_free_rows_of_all_nodes_are_locked_in_order() -> anyhow::Result<()> 
     assert_eq!(first.integer("SELECT max(due) FROM job")?, 97);
     first.run("COMMIT")?;
     assert_eq!(second.integer("SELECT count(*) FROM job")?, 97);
+    Ok(())
+}
+
+/// The SQLSTATE with which a statement fails, under a short lock timeout; `None` if it succeeds.
+fn kept_out(session: &Session, sql: &str) -> anyhow::Result<Option<String>> {
+    session.run("BEGIN; SET LOCAL lock_timeout = '100ms'")?;
+    let outcome = session.run(sql);
+    session.run("ROLLBACK")?;
+    match outcome {
+        Ok(()) => Ok(None),
+        Err(error) => {
+            db_error(&error).map(|it| Some(it.code().code().to_owned())).context(sql.to_owned())
+        }
+    }
+}
+
+#[test]
+fn locks_on_replicated_rows_and_on_views_hold_on_other_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    let waits = Some("55P03".to_owned());
+    one.run(
+        "CREATE TABLE product (id int PRIMARY KEY) WITH (replicated); INSERT INTO product VALUES (1), (2);
+         CREATE TABLE sale (id int, product int REFERENCES product) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    // Rows 1 and 3 are on different nodes.
+    let sell = |product| [1, 3].map(|id| format!("INSERT INTO sale VALUES ({id}, {product})"));
+    for (locking, expected) in [
+        ("SELECT FROM product WHERE id = 1 FOR UPDATE", &waits),
+        (
+            "SELECT count(*) FROM (SELECT FROM product WHERE id < 2 FOR UPDATE SKIP LOCKED) AS s",
+            &waits,
+        ),
+        (
+            "WITH s AS (SELECT id FROM product WHERE id < 2 FOR UPDATE) SELECT (SELECT id FROM s)",
+            &waits,
+        ),
+        ("SELECT FROM product WHERE id = 1 FOR NO KEY UPDATE", &None),
+    ] {
+        one.run(&format!("BEGIN; {locking}"))?;
+        for (locked, free) in sell(1).iter().zip(sell(2)) {
+            assert_eq!(&kept_out(&two, locked)?, expected, "{locking}: {locked}");
+            assert_eq!(kept_out(&two, &free)?, None, "{locking}: {free}");
+        }
+        one.run("COMMIT")?;
+    }
+
+    one.run("CREATE VIEW inner_view AS SELECT sale.id FROM sale, product; CREATE VIEW outer_view AS TABLE inner_view")?;
+    // The view's owner has the rights on the tables.
+    cluster.superuser(1)?.run("SET shardman.broadcast_ddl = on; CREATE ROLE clerk LOGIN")?;
+    let clerk = cluster.session_as("clerk", 1)?;
+    assert_eq!(kept_out(&clerk, "LOCK outer_view")?.as_deref(), Some("42501"));
+    one.run("GRANT UPDATE ON outer_view TO clerk")?;
+    clerk.run("BEGIN; LOCK outer_view")?;
+    for statement in sell(1).iter().map(String::as_str).chain(["TABLE product"]) {
+        assert_eq!(kept_out(&two, statement)?, waits, "{statement}");
+    }
     Ok(())
 }
