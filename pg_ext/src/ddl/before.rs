@@ -14,9 +14,9 @@ use super::only::WholeTable;
 use super::step::{Finish, Received, Step};
 use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
-    distribute, drop, fences, guards, keyless, maintenance, major_upgrade, named_together,
-    node_role, own_extension, reach, receive, restoring, sequence_options, sequences, storage,
-    subscriptions, tablespace, truncate,
+    distribute, drop, fences, guards, keyless, locked_views, maintenance, major_upgrade,
+    named_together, node_role, own_extension, reach, receive, restoring, sequence_options,
+    sequences, storage, subscriptions, tablespace, truncate,
 };
 use crate::coming_from::polarx_server;
 use crate::deadlock;
@@ -27,7 +27,7 @@ use crate::recovery;
 use crate::replicated;
 use crate::report::Report;
 use crate::{
-    gate, row_log, schema_change, schemas, sequence, settings, snapshot, standby, subparts,
+    gate, moving, row_log, schema_change, schemas, sequence, settings, snapshot, standby, subparts,
     told_time,
 };
 
@@ -243,6 +243,8 @@ unsafe fn step_for(
             NodeTag::T_CopyStmt => {
                 fences::check(statement)?;
                 row_log::before_copy(statement.cast())?;
+                moving::check_snapshot_of_copy(statement.cast())?;
+                fdw::note_readers_of_copy(statement.cast());
                 match sequence::before_copy(statement.cast())? {
                     Some(defaults) => Ok(after(Finish::Copy(defaults))),
                     None => copy_out::before(pstmt),
@@ -267,6 +269,11 @@ unsafe fn step_for(
             }
             NodeTag::T_CreateSubscriptionStmt | NodeTag::T_AlterSubscriptionStmt => {
                 subscriptions::before(statement)
+            }
+            NodeTag::T_LockStmt => {
+                fences::check(statement)?;
+                locked_views::before(statement.cast())?;
+                carry::before(pstmt, query, context)
             }
             NodeTag::T_VacuumStmt | NodeTag::T_ClusterStmt => maintenance::before(pstmt, at_top),
             NodeTag::T_ConstraintsSetStmt if !is_node_session() => deferral::before(pstmt),

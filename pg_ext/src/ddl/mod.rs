@@ -35,6 +35,7 @@ mod key_types;
 mod keyless;
 mod large_objects;
 mod leaves;
+mod locked_views;
 mod maintenance;
 mod major_upgrade;
 mod managed_role;
@@ -117,7 +118,7 @@ pub use sequences::{
 };
 pub use step::{Finish, Received, Step};
 pub use subscriptions::refuse_subscribed;
-pub use switched::note_switch;
+pub use switched::{note_switch, note_switch_here};
 pub use table_kind::{REPLICATED, is_upgraded, needs_upgrade};
 pub use tablespace::clause_of as tablespace_clause;
 pub use tablespace::{common_tablespace_of, is_on_every_node};

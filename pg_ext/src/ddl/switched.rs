@@ -13,10 +13,19 @@ use crate::report::Report;
 
 /// Has snapshots from before the transaction be refused for a table, which has a qualified name.
 pub fn note_switch(table: &str) -> Result<(), Report> {
+    note_by(run_everywhere, table)
+}
+
+/// The same on this node alone.
+pub fn note_switch_here(table: &str) -> Result<(), Report> {
+    note_by(run_here, table)
+}
+
+fn note_by(run: fn(&str) -> Result<(), Report>, table: &str) -> Result<(), Report> {
     if !is_upgraded() {
         return Ok(());
     }
-    run_everywhere(&format!(
+    run(&format!(
         "DELETE FROM shardman.switched_table AS s
          WHERE s.rel OPERATOR(pg_catalog.=) pg_catalog.to_regclass({0})::pg_catalog.oid
             OR NOT EXISTS (SELECT FROM pg_catalog.pg_class AS c WHERE c.oid OPERATOR(pg_catalog.=) s.rel);
@@ -25,6 +34,11 @@ pub fn note_switch(table: &str) -> Result<(), Report> {
         quote_literal(table)
     ))?;
     note_changed_placement()
+}
+
+fn run_here(statement: &str) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    Ok(Spi::run(statement)?)
 }
 
 /// Runs a statement of the extension's own on each node.

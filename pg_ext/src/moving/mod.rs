@@ -23,7 +23,7 @@ mod work;
 
 pub use driver::{Driver, abandon, have_done, keep_users_off};
 pub use lost::apply as recreate_partition;
-pub use old_snapshots::{check_snapshot, may_be_old};
+pub use old_snapshots::{check_snapshot, check_snapshot_of_copy, may_be_old};
 pub use pins::{
     NewPartitionsHere, check_place, forget_pins_to, nodes_for_new_partitions, note as note_pin,
     pins, pins_for_newcomer, take_back as take_pin_back,

@@ -6,7 +6,7 @@
 //! (EXECUTE, statements of stable functions). So a statement that uses a table of
 //! the group with a snapshot that does not see the move gets a new one, if it may,
 //! or is told to run the transaction again. The same holds for tables that were filled
-//! with the rows of others (`ddl::note_switch`).
+//! with the rows of others, and for copies of replicated tables that have caught up (`ddl::note_switch`).
 #![allow(unsafe_code)]
 
 use cluster::TableId;
@@ -14,7 +14,7 @@ use cluster::sharding::LeafName;
 use pgrx::prelude::*;
 
 use crate::catalog::{Registry, last_move_if_known, registry};
-use crate::ddl::is_leaf_schema;
+use crate::ddl::{is_leaf_schema, relation_of};
 use crate::lists::{elements, text};
 use crate::report::Report;
 use crate::snapshot;
@@ -56,19 +56,49 @@ pub unsafe fn check_snapshot(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
         }
         let registry = registry()?;
         for entry in tables {
-            let group = group_of(&registry, (*entry).relid);
-            let moves = registry.moved().iter().filter(|(moved, _)| Some(*moved) == group);
-            let mut moves = moves.map(|(_, by)| *by).chain(registry.switched_by((*entry).relid));
-            if moves.any(|by| !sees(snapshot, by)) {
+            if is_too_old(snapshot, &registry, (*entry).relid) {
                 let is_fixed = snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ;
                 if is_fixed || !renew_snapshot(statement) {
-                    return Err(too_old((*entry).relid));
+                    return Err(too_old(&registry, (*entry).relid));
                 }
                 return Ok(());
             }
         }
     }
     Ok(())
+}
+
+/// The same for COPY of a table to somewhere, which reads it without the executor. Its snapshot is its portal's.
+///
+/// # Safety
+/// `copy` is a valid statement that is about to run.
+pub unsafe fn check_snapshot_of_copy(copy: *mut pg_sys::CopyStmt) -> Result<(), Report> {
+    // SAFETY: the statement is valid, and so is the active snapshot.
+    unsafe {
+        let is_read = !(*copy).is_from && pg_sys::ActiveSnapshotSet();
+        let Some(rel) = relation_of((*copy).relation).filter(|_| is_read) else { return Ok(()) };
+        // COPY takes the same lock, and hears of the table's last changes with it.
+        pg_sys::LockRelationOid(rel, pg_sys::AccessShareLock as i32);
+        let registry = registry()?;
+        // A sharded table is read by a query.
+        if registry.table_of(rel).is_none()
+            && is_too_old(pg_sys::GetActiveSnapshot(), &registry, rel)
+        {
+            return Err(too_old(&registry, rel));
+        }
+    }
+    Ok(())
+}
+
+/// SAFETY: `snapshot` is valid.
+unsafe fn is_too_old(snapshot: pg_sys::Snapshot, registry: &Registry, rel: pg_sys::Oid) -> bool {
+    let group = group_of(registry, rel);
+    let moves = registry.moved().iter().filter(|(moved, _)| Some(*moved) == group);
+    // SAFETY: the snapshot is valid.
+    moves
+        .map(|(_, by)| *by)
+        .chain(registry.switched_by(rel))
+        .any(|by| unsafe { !sees(snapshot, by) })
 }
 
 /// Whether it is a table and no catalogue.
@@ -111,9 +141,17 @@ unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
     }
 }
 
-fn too_old(rel: pg_sys::Oid) -> Report {
+fn too_old(registry: &Registry, rel: pg_sys::Oid) -> Report {
     // SAFETY: a syscache look-up; a palloc'd name or null.
     let name = unsafe { text(pg_sys::get_rel_name(rel)) };
+    if registry.replicated_of(rel).is_some() {
+        return Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            format!("could not read replicated table \"{name}\" as of the transaction's snapshot"),
+        )
+        .detail("This node's copy was filled, or has caught up with the others, since the snapshot was taken.")
+        .hint("Run the transaction again.");
+    }
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("could not read \"{name}\" with a snapshot from before a move"),

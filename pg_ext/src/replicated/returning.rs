@@ -9,8 +9,10 @@ use pgrx::spi::quote_literal;
 
 use super::apply::apply_own;
 use super::compare::{Rows, bytes_of, read_rows, rows_here};
-use crate::catalog::{ActingAs, Member, ReplicatedTable, owner_name, owner_of, registry};
-use crate::ddl::with_settings;
+use crate::catalog::{
+    ActingAs, Member, ReplicatedTable, owner_name, owner_of, qualified_name, registry,
+};
+use crate::ddl::{note_switch_here, with_settings};
 use crate::membership::Dialog;
 use crate::node_session::EFFECTIVE_USER;
 use crate::report::Report;
@@ -50,7 +52,11 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
         let bound = BOUND.as_millis().to_string();
         in_transaction(|| {
             with_settings(&[("lock_timeout", &bound)], || {
-                bring_up_to_date(&mut session, copy.table)
+                // A snapshot from before would show the old copy beside the other nodes' new rows.
+                match bring_up_to_date(&mut session, copy.table)? {
+                    true => note_switch_here(&qualified_name(copy.table.rel)),
+                    false => Ok(()),
+                }
             })
         })?;
     }
@@ -69,8 +75,8 @@ fn look_around() -> Result<(Vec<Copy>, Vec<Member>), Report> {
     Ok((copies.map(|table| Copy { table, owner: owner_name(table.rel) }).collect(), active))
 }
 
-/// Makes a copy of this node equal to the one that the session sees.
-pub fn bring_up_to_date(session: &mut Dialog, table: ReplicatedTable) -> Result<(), Report> {
+/// Makes a copy of this node equal to the one that the session sees. Whether they differed.
+pub fn bring_up_to_date(session: &mut Dialog, table: ReplicatedTable) -> Result<bool, Report> {
     // Checks and index expressions are the owner's code, and this worker may do anything.
     let _acting = ActingAs::user(owner_of(table.rel));
     let id = table.table_id;
@@ -92,7 +98,7 @@ pub fn bring_up_to_date(session: &mut Dialog, table: ReplicatedTable) -> Result<
     }
     let due: Vec<_> = there.keys().map(String::as_str).filter(|image| is_other(image)).collect();
     if due.is_empty() {
-        return Ok(());
+        return Ok(!gone.is_empty());
     }
     // Images are hexadecimal digits: nothing to quote.
     let sql = format!("SELECT shardman.row_images({id}, '{{{}}}')", due.join(","));
@@ -100,7 +106,7 @@ pub fn bring_up_to_date(session: &mut Dialog, table: ReplicatedTable) -> Result<
         let bytes: Vec<u8> = bytes_of(batch.strip_prefix("\\x").unwrap_or(&batch)).collect();
         apply_own(id, &bytes)?;
     }
-    Ok(())
+    Ok(true)
 }
 
 fn wait_until_noticed(own: &Member, member: &Member) -> Result<(), Report> {

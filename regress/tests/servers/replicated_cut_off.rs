@@ -26,6 +26,13 @@ fn a_node_that_stood_still_neither_reads_nor_writes_by_what_it_knew() -> anyhow:
     let own = cluster.session(1)?;
     own.run("BEGIN; UPDATE t SET n = -1 WHERE id = 2")?;
 
+    let readers = [cluster.session(1)?, cluster.session(1)?];
+    for reader in &readers {
+        reader.run(
+            "SET shardman.global_snapshot = off; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1",
+        )?;
+    }
+
     cluster.on_node("pause", 1)?;
     for node in &nodes[1..] {
         eventually("the home has moved", BOUND, || Ok((node.integer(home)? == 2).then_some(())))?;
@@ -52,6 +59,10 @@ fn a_node_that_stood_still_neither_reads_nor_writes_by_what_it_knew() -> anyhow:
         assert!(["40001", "55000"].contains(&error.code().code()), "{error:?}");
     }
     copies_are_equal_again(&nodes, "(1,0) (2,0) (3,3) (4,4)")?;
+    // A snapshot from before the copy has caught up may be younger than what the copy had missed.
+    for (reader, statement) in readers.iter().zip(["TABLE t", "COPY t TO STDOUT"]) {
+        assert_eq!(reader.failure(statement)?.code().code(), "40001", "{statement}");
+    }
     nodes[0].run("UPDATE t SET n = 5 WHERE id = 1")?;
 
     // Alone, it cannot know what the other two do.
