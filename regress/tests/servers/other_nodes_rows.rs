@@ -192,7 +192,7 @@ fn a_volatile_function_sees_the_rows_that_its_statement_has_inserted() -> anyhow
     session.run(
         "TRUNCATE t;
          INSERT INTO t SELECT id, length(query_to_xml('TABLE t', true, true, '')::text) FROM generate_series(1, 12) AS id
-         ON CONFLICT DO NOTHING",
+         RETURNING id",
     )?;
     assert_eq!(session.integer("SELECT count(*) FROM t WHERE n = 0")?, 12);
     Ok(())

@@ -184,7 +184,7 @@ pub unsafe fn check_key_fields(alter: *mut pg_sys::AlterTableStmt) -> Result<(),
     // SAFETY: the statement's `cmds` are AlterTableCmds; the look-up is guarded.
     let row_type = unsafe {
         let mut commands = elements::<pg_sys::AlterTableCmd>((*alter).cmds);
-        if !commands.any(|command| matches!((*command).subtype, AT_AddColumn | AT_DropColumn)) {
+        if !commands.any(|command| [AT_AddColumn, AT_DropColumn].contains(&(*command).subtype)) {
             return Ok(());
         }
         let Some(&rel) = relations_of(alter.cast())?.first() else { return Ok(()) };
