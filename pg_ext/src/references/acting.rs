@@ -5,7 +5,7 @@ use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::key::{Action, End, ForeignKey};
-use super::looking::Values;
+use super::looking::{Values, reading_values};
 use crate::catalog::{ActingAs, owner_of, qualified_name};
 use crate::report::Report;
 
@@ -35,7 +35,7 @@ pub fn run(
     let many = if is_at_once { changes.len().max(1) } else { MANY };
     changes.chunks(many).try_for_each(|changes| {
         let statement = statement(key, event, action, changes, &table);
-        Ok(Spi::run(&statement)?)
+        Ok(reading_values(|| Spi::run(&statement))?)
     })
 }
 

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 
+use cluster::environment::ARRAY_NULLS;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, quote_identifier};
 use cluster::{NodeId, TableId};
 use fdw::session::{Call, Calling, Everywhere};
@@ -269,7 +270,16 @@ fn look_into(
     // As PostgreSQL does it: types and casts may have code of a user's.
     let acting = ActingAs::restricted(owner_of(part.rel));
     // SAFETY: an array of texts for each column; SPI has the rows while they are read.
-    unsafe { run_kept_as(acting, statement, types, &mut values, &nulls, sees, || places()) }
+    reading_values(|| unsafe {
+        run_kept_as(acting, statement, types, &mut values, &nulls, sees, || places())
+    })
+}
+
+/// Runs a statement that reads [`Values`] back. Under `array_nulls = off` it would take a null element for a string.
+pub fn reading_values<R>(work: impl FnOnce() -> R) -> R {
+    // SAFETY: reads a variable of the backend.
+    let settings: &[_] = if unsafe { pg_sys::Array_nulls } { &[] } else { &[ARRAY_NULLS] };
+    fdw::TransmissionModes::within(settings, work)
 }
 
 /// The ordinal numbers that a statement has found, from 0.

@@ -574,3 +574,30 @@ fn a_check_that_meets_a_move_waits_or_is_to_be_repeated() -> anyhow::Result<()> 
     assert_eq!(admin.integer("SELECT count(*) FROM child")?, written);
     Ok(())
 }
+
+#[test]
+fn a_null_element_of_a_key_is_no_string_whatever_array_nulls_says() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = crate::twins::Twins::on(&cluster)?;
+    let sharded = "distributed_by = 'id', num_parts = 2";
+    twins.create("CREATE TABLE p (id int PRIMARY KEY, k text[] UNIQUE)", sharded)?;
+    twins.create(
+        "CREATE TABLE c (id int PRIMARY KEY, k text[] REFERENCES p (k) ON DELETE CASCADE)",
+        sharded,
+    )?;
+    let statements = [
+        "INSERT INTO p VALUES (1, ARRAY['NULL'])",
+        "INSERT INTO c VALUES (1, ARRAY[NULL])",
+        "INSERT INTO c VALUES (1, ARRAY[NULL])",
+        "INSERT INTO p VALUES (3, ARRAY[NULL])",
+        "INSERT INTO p VALUES (4, ARRAY[NULL])",
+        "INSERT INTO c SELECT * FROM p",
+        "DELETE FROM p WHERE id = 3",
+        "INSERT INTO p VALUES (4, ARRAY[NULL]) ON CONFLICT (k) DO NOTHING",
+    ]
+    .map(|statement| format!("SET array_nulls = off; {statement}"));
+    twins.compare(
+        &statements.each_ref().map(String::as_str),
+        "TABLE p UNION ALL SELECT -id, k FROM c ORDER BY 1",
+    )
+}
