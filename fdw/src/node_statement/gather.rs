@@ -107,6 +107,16 @@ pub unsafe fn bring_to(query: *mut Query, anchor: u32) -> Result<Option<Gathered
     }
 }
 
+/// Whether a query has a locking clause at any level. Nothing of it may be read first then: the statement's plan
+/// would not show the locks of that part, so rows of a replicated table would be locked on this node only.
+///
+/// # Safety
+/// `query` is valid.
+pub unsafe fn locks_rows(query: *mut Query) -> bool {
+    // SAFETY: the levels of a valid query are valid.
+    unsafe { Levels::of(query).iter().any(|(_, level)| !(*level.query).rowMarks.is_null()) }
+}
+
 /// By which columns the tables of a query meet, and where.
 pub struct Meeting {
     /// A table that is in each row, as far as there is one: an entry of the query's range table.
@@ -130,6 +140,9 @@ pub unsafe fn bring_by(query: *mut Query, meeting: &Meeting) -> Result<Option<Ga
     let exchange = exchanges.then_some(Exchanging { group, name: FIRST });
     // SAFETY: the callers'; what is changed is a copy.
     unsafe {
+        if locks_rows(query) {
+            return Ok(None);
+        }
         let mut copy: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         read_nothing_for_exists(copy);
         order_conditions(copy);

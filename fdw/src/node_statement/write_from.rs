@@ -6,7 +6,7 @@
 use pgrx::pg_sys::{CmdType, PlannedStmt, Query, TargetEntry};
 
 use super::callbacks::SCAN_METHODS;
-use super::gather::{Gathered, MOST_ROWS, bring_to};
+use super::gather::{Gathered, MOST_ROWS, bring_to, locks_rows};
 use super::path::expressions_of;
 use super::private::{Cut, CutColumn, Fragment, Writing};
 use super::tables::estimate;
@@ -58,6 +58,9 @@ unsafe fn source_of_merge(query: *mut Query) -> Result<Option<Gathered>, Error> 
     unsafe {
         if compat::acts_without_source(query) {
             // Nodes that rows of the source go to are not all that have some to change.
+            return Ok(None);
+        }
+        if locks_rows(query) {
             return Ok(None);
         }
         let levels = Levels::of(query);

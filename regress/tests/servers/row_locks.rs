@@ -208,6 +208,25 @@ fn locks_on_replicated_rows_and_on_views_hold_on_other_nodes() -> anyhow::Result
         one.run("COMMIT")?;
     }
 
+    // Parts that could be read first and sent to the nodes.
+    let locked = "(SELECT id FROM product ORDER BY id LIMIT 1 FOR UPDATE)";
+    for locking in [
+        format!(
+            "MERGE INTO sale USING {locked} AS s ON sale.id = s.id WHEN NOT MATCHED THEN INSERT VALUES (s.id, NULL)"
+        ),
+        format!(
+            "SELECT FROM sale JOIN (SELECT * FROM {locked} AS p WHERE NOT EXISTS (SELECT FROM sale WHERE id = p.id + 50)) AS s USING (id)"
+        ),
+    ] {
+        one.run(&format!("BEGIN; {locking}"))?;
+        assert_eq!(
+            kept_out(&two, "SELECT FROM product WHERE id = 1 FOR SHARE")?,
+            waits,
+            "{locking}"
+        );
+        one.run("ROLLBACK")?;
+    }
+
     one.run("CREATE VIEW inner_view AS SELECT sale.id FROM sale, product; CREATE VIEW outer_view AS TABLE inner_view")?;
     // The view's owner has the rights on the tables.
     cluster.superuser(1)?.run("SET shardman.broadcast_ddl = on; CREATE ROLE clerk LOGIN")?;
