@@ -78,6 +78,17 @@ pub enum Ended {
     Aborted,
 }
 
+/// What a user's function may read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reading {
+    /// No table.
+    Nothing,
+    /// Tables, by queries of its own.
+    Tables,
+    /// Anything: it may call other functions, also volatile ones.
+    Unknown,
+}
+
 /// Implemented by the cdylib. Every method runs inside a transaction unless it
 /// says otherwise, and returns a refusal instead of raising.
 pub trait ClusterMap: Sync {
@@ -153,8 +164,8 @@ pub trait ClusterMap: Sync {
     }
 
     /// Whether a user's function may read tables, as far as its definition tells.
-    fn may_read_tables(&self, _function: pg_sys::Oid) -> bool {
-        true
+    fn reading_of(&self, _function: pg_sys::Oid) -> Reading {
+        Reading::Unknown
     }
 
     /// Whether a user-made function, operator or type is the same on every node, and reads nothing

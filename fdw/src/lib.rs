@@ -38,7 +38,7 @@ mod types;
 
 pub use backend::{cells, may_see_values, oids, own_function, text_of};
 pub use cluster_map::{
-    ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey, register,
+    ClusterMap, Ended, Endpoint, Family, PreparedParticipant, Reading, UniqueKey, register,
 };
 pub use error::{
     Error, Refusal, RemoteError, Report, SqlState, callback, emit, note_names, quietly, raise,

@@ -145,8 +145,8 @@ impl ClusterMap for Catalogs {
         replicas::replicas(leaves, sees).ok().flatten()
     }
 
-    fn may_read_tables(&self, function: pg_sys::Oid) -> bool {
-        table_readers::may_read_tables(function).or_raise()
+    fn reading_of(&self, function: pg_sys::Oid) -> fdw::Reading {
+        table_readers::reading_of(function).or_raise()
     }
 
     fn is_agreed_on(&self, class: pg_sys::Oid, object: pg_sys::Oid) -> bool {

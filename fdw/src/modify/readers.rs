@@ -14,8 +14,8 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::CmdType;
 
 use crate::backend::{attributes, calls_any, cells, text_of};
-use crate::cluster_map;
-use crate::shippable::is_users_volatile;
+use crate::cluster_map::{self, Reading};
+use crate::shippable::{is_users, is_users_volatile};
 
 /// Stands among a plan's dependencies, where PostgreSQL takes it for the id of a cache that never changes, if the
 /// statement calls a function that may read the rows which it has inserted so far.
@@ -64,10 +64,9 @@ impl Readers {
         // SAFETY: a valid query is a node.
         unsafe {
             let inserts = (*query).commandType == CmdType::CMD_INSERT || (*query).hasModifyingCTE;
-            let with_effects = inserts && calls_any(query.cast(), is_users_volatile);
             Readers {
-                with_effects,
-                of_inserted_rows: with_effects && calls_any(query.cast(), sees_inserted_rows),
+                with_effects: inserts && calls_any(query.cast(), is_users_volatile),
+                of_inserted_rows: inserts && calls_any(query.cast(), sees_inserted_rows),
                 built_in: calls_any(query.cast(), runs_queries),
             }
         }
@@ -75,7 +74,7 @@ impl Readers {
 
     /// Whether [`Readers::note`] has anything to do. Raises nothing.
     pub fn are_any(self) -> bool {
-        self.with_effects || self.built_in
+        self.of_inserted_rows || self.with_effects || self.built_in
     }
 
     /// Enters them among the dependencies of the query's plan. A built-in function is entered like
@@ -106,9 +105,20 @@ impl Readers {
     }
 }
 
+/// A function that is not volatile reads under its statement's snapshot, but may call one that is.
 fn sees_inserted_rows(function: pg_sys::Oid) -> bool {
-    is_users_volatile(function)
-        && cluster_map::map().is_none_or(|map| map.may_read_tables(function))
+    // SAFETY: guarded look-ups in the catalogues. Every aggregate is listed as immutable.
+    let is_immutable = || unsafe {
+        pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
+            && pg_sys::get_func_prokind(function) as u8 != pg_sys::PROKIND_AGGREGATE
+    };
+    is_users(function)
+        && !is_immutable()
+        && match cluster_map::map().map_or(Reading::Unknown, |map| map.reading_of(function)) {
+            Reading::Nothing => false,
+            Reading::Tables => is_users_volatile(function),
+            Reading::Unknown => true,
+        }
 }
 
 /// Looks at the defaults and the condition of a COPY that PostgreSQL is about to run.

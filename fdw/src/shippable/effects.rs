@@ -6,15 +6,21 @@ use pgrx::pg_sys;
 use crate::backend::{calls_any, cells};
 use crate::types::is_builtin;
 
-/// Whether a function is volatile, and neither PostgreSQL's nor the extension's.
-pub fn is_users_volatile(function: pg_sys::Oid) -> bool {
+/// Whether a function is neither PostgreSQL's nor the extension's.
+pub fn is_users(function: pg_sys::Oid) -> bool {
     // SAFETY: guarded look-ups in the catalogues.
     !is_builtin(function)
         && unsafe {
-            pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_VOLATILE
-                && pg_sys::get_func_namespace(function)
-                    != pg_sys::get_namespace_oid(c"shardman".as_ptr(), true)
+            pg_sys::get_func_namespace(function)
+                != pg_sys::get_namespace_oid(c"shardman".as_ptr(), true)
         }
+}
+
+/// Whether it is such a function, and volatile.
+pub fn is_users_volatile(function: pg_sys::Oid) -> bool {
+    // SAFETY: a guarded look-up in the catalogues.
+    is_users(function)
+        && unsafe { pg_sys::func_volatile(function) } as u8 == pg_sys::PROVOLATILE_VOLATILE
 }
 
 /// Whether an expression may hold the result of a sub-select that calls such a function. A value that is sent is

@@ -9,22 +9,16 @@ use pgrx::prelude::*;
 use crate::catalog::{is_installed, plans};
 use crate::lists::elements;
 use crate::report::Report;
-use crate::table_readers::may_read_tables;
+use crate::table_readers::reading_of;
 
-/// Users' functions that workers may call and that can run queries, and aggregates that have one. An immutable function
-/// declares that no table matters to it.
-const READERS: &str = "
-    WITH reader AS (
-        SELECT oid FROM pg_catalog.pg_proc
-        WHERE oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid
-          AND proparallel OPERATOR(pg_catalog.=) 's' AND provolatile OPERATOR(pg_catalog.<>) 'i'
-          AND prolang OPERATOR(pg_catalog.<>) ALL (
-              SELECT oid FROM pg_catalog.pg_language WHERE lanname OPERATOR(pg_catalog.=) ANY ('{c,internal}')))
+/// The users' functions that workers may call, unless they are in C. An aggregate is always listed as internal.
+const CANDIDATES: &str = "
     SELECT ARRAY(
-        SELECT oid FROM reader
-        UNION ALL
-        SELECT aggfnoid::pg_catalog.oid FROM pg_catalog.pg_aggregate, reader
-        WHERE reader.oid OPERATOR(pg_catalog.=) ANY (ARRAY[aggtransfn, aggcombinefn, aggfinalfn]::pg_catalog.oid[]))";
+        SELECT oid FROM pg_catalog.pg_proc
+        WHERE oid OPERATOR(pg_catalog.>=) 16384::pg_catalog.oid AND proparallel OPERATOR(pg_catalog.=) 's'
+          AND pronamespace OPERATOR(pg_catalog.<>) 'shardman'::pg_catalog.regnamespace::pg_catalog.oid
+          AND (prokind OPERATOR(pg_catalog.=) 'a' OR prolang OPERATOR(pg_catalog.<>) ALL (
+              SELECT oid FROM pg_catalog.pg_language WHERE lanname OPERATOR(pg_catalog.=) ANY ('{c,internal}'))))";
 
 /// Whether [`keep_in_leader`] has to look at a plan. Raises nothing.
 ///
@@ -43,7 +37,7 @@ pub unsafe fn keep_in_leader(planned: *mut pg_sys::PlannedStmt) -> Result<(), Re
     if !crate::in_cluster_database() || !is_installed() {
         return Ok(());
     }
-    let readers = plans::look_up::<Vec<pg_sys::Oid>>(READERS, &[])?.unwrap_or_default();
+    let candidates = plans::look_up::<Vec<pg_sys::Oid>>(CANDIDATES, &[])?.unwrap_or_default();
     let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
     // SAFETY: guarded; the cache has one key, and `invalItems` is a list of PlanInvalItems.
     unsafe {
@@ -54,8 +48,8 @@ pub unsafe fn keep_in_leader(planned: *mut pg_sys::PlannedStmt) -> Result<(), Re
             elements::<pg_sys::PlanInvalItem>(dependencies)
                 .any(|item| ((*item).cacheId, (*item).hashValue) == (cache, hash))
         };
-        for function in readers.into_iter().filter(|function| is_called(*function)) {
-            (*planned).parallelModeNeeded &= !may_read_tables(function)?;
+        for function in candidates.into_iter().filter(|function| is_called(*function)) {
+            (*planned).parallelModeNeeded &= reading_of(function)? == fdw::Reading::Nothing;
         }
     }
     Ok(())

@@ -188,6 +188,22 @@ fn a_volatile_function_sees_the_rows_that_its_statement_has_inserted() -> anyhow
     session.run("INSERT INTO t SELECT id, next() FROM generate_series(1, 12) AS id")?;
     assert_eq!(session.integer("SELECT count(*) FROM t WHERE n = id")?, 12);
 
+    // The same if the statement does not name the function.
+    session.run(
+        "CREATE FUNCTION outer_one() RETURNS int LANGUAGE plpgsql STABLE AS 'BEGIN RETURN (next()); END';
+         CREATE FUNCTION by_default(n int DEFAULT next()) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n; END';
+         CREATE FUNCTION step(int, int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (next()); END';
+         CREATE AGGREGATE folded(int) (sfunc = step, stype = int)",
+    )?;
+    for call in
+        ["outer_one()", "by_default()", "(SELECT folded(i) FROM generate_series(id, id) AS i)"]
+    {
+        session.run(&format!(
+            "TRUNCATE t; INSERT INTO t SELECT id, {call} FROM generate_series(1, 12) AS id"
+        ))?;
+        assert_eq!(session.integer("SELECT count(*) FROM t WHERE n = id")?, 12, "{call}");
+    }
+
     // A function that runs a query under the statement's snapshot sees none of them.
     session.run(
         "TRUNCATE t;

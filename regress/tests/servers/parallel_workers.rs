@@ -38,5 +38,12 @@ fn a_function_in_a_parallel_plan_sees_what_its_transaction_has_written() -> anyh
     let plan = session.value("EXPLAIN (ANALYZE, FORMAT JSON) SELECT sum(twice(item)) FROM sale")?;
     let has_workers = (1..=2).any(|count| plan.contains(&format!("\"Workers Launched\": {count}")));
     assert!(has_workers, "an immutable function keeps its workers: {plan}");
+
+    // The text of this function names neither the table nor its reader.
+    session.run(
+        "CREATE OPERATOR !! (rightarg = int, function = price_of);
+         CREATE FUNCTION hidden(int) RETURNS int LANGUAGE plpgsql STABLE PARALLEL SAFE AS 'BEGIN RETURN !! $1; END'",
+    )?;
+    assert_eq!(session.integer("SELECT sum(hidden(item)) FROM sale")?, 36);
     Ok(())
 }
