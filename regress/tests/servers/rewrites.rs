@@ -85,6 +85,11 @@ const LEVELS: &[&str] = &[
     "MERGE INTO line l USING wish w ON l.k = w.id WHEN MATCHED THEN UPDATE SET pos = (SELECT grp FROM tag WHERE id = w.x);
      SELECT * FROM line ORDER BY 1, 2",
     "SELECT * FROM (SELECT g, k FROM {o}) s ORDER BY k LIMIT 7 FOR UPDATE",
+    // A column that USING merges is printed without its table.
+    "SELECT k, (SELECT count(*) FROM (VALUES (1), (2), (3)) b (k) WHERE b.k = c.k)
+     FROM (SELECT k FROM line LEFT JOIN (SELECT k::bigint FROM word) w USING (k)) c ORDER BY 1",
+    "SELECT k FROM (SELECT k FROM line LEFT JOIN (SELECT k::bigint FROM word) w USING (k)) c
+     WHERE EXISTS (SELECT FROM tag, (VALUES (1), (2)) b (k) WHERE b.k = c.k OFFSET 0) ORDER BY 1",
     // Sub-selects need no privilege on the partition, whichever node has the key.
     "SELECT (SELECT (SELECT count(*) FROM line WHERE k = o.k) FROM {o} o WHERE k = 1)",
     "SELECT k FROM {o} o WHERE k = {key} AND EXISTS (SELECT FROM line WHERE k = o.k)",
