@@ -2,6 +2,7 @@
 //! under way at a time; whoever comes meanwhile travels with the next. Proposals
 //! and questions go apart: a question is answered sooner.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -32,7 +33,9 @@ pub(super) struct Forwarding {
     identity: Arc<Identity>,
     peers: Arc<Peers>,
     waiting: Mutex<Vec<Waiting>>,
-    calls: Semaphore,
+    most_calls: usize,
+    /// Counted for each leader, since calls to a frozen one last until their deadline.
+    calls: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
 }
 
 struct Waiting {
@@ -45,25 +48,30 @@ struct Waiting {
 
 impl Forwarding {
     /// With so many calls at a time.
-    pub(super) fn new(identity: &Arc<Identity>, peers: &Arc<Peers>, calls: usize) -> Arc<Self> {
+    pub(super) fn new(
+        identity: &Arc<Identity>,
+        peers: &Arc<Peers>,
+        most_calls: usize,
+    ) -> Arc<Self> {
         let (identity, peers) = (identity.clone(), peers.clone());
-        let (waiting, calls) = (Mutex::default(), Semaphore::new(calls));
-        Arc::new(Forwarding { identity, peers, waiting, calls })
+        let (waiting, calls) = (Mutex::default(), Mutex::default());
+        Arc::new(Forwarding { identity, peers, waiting, most_calls, calls })
     }
 
-    /// Takes what one call can carry to the leader of whoever has waited longest;
-    /// nothing if all are gone already.
-    fn take(&self) -> Vec<Waiting> {
+    fn calls_to(&self, leader: NodeId) -> Arc<Semaphore> {
+        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        calls.entry(leader).or_insert_with(|| Arc::new(Semaphore::new(self.most_calls))).clone()
+    }
+
+    /// Takes what one call can carry to `leader`; nothing if all requests are gone already.
+    fn take(&self, leader: &Leader) -> Vec<Waiting> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         // Nobody waits for those any more, and they are not in the log.
         waiting.retain(|it| !it.answer.is_closed());
-        let Some(leader) = waiting.first().map(|first| first.leader.clone()) else {
-            return Vec::new();
-        };
         let (mut taken, mut bytes) = (Vec::new(), 0);
         let mut at = 0;
         while let Some(next) = waiting.get(at) {
-            if next.leader != leader {
+            if next.leader != *leader {
                 at += 1;
                 continue;
             }
@@ -93,7 +101,7 @@ impl Forwarding {
         let (answer, answered) = oneshot::channel();
         let is_sent = Arc::new(AtomicBool::new(false));
         let waiting = Waiting {
-            leader,
+            leader: leader.clone(),
             request: request.clone(),
             deadline,
             answer,
@@ -102,7 +110,7 @@ impl Forwarding {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(waiting);
         // In a task of its own: whoever gives up must not take the others along.
         let forwarding = self.clone();
-        tokio::spawn(async move { forwarding.carry().await });
+        tokio::spawn(async move { forwarding.carry(leader).await });
         match timeout_at(deadline, answered).await {
             Ok(Ok(answer)) => answer,
             _ if is_sent.load(Ordering::Relaxed) => Err(Attempt::Final(unanswered(request))),
@@ -155,11 +163,10 @@ impl Forwarding {
     }
 
     /// Makes one call, if there is anything to carry.
-    async fn carry(&self) {
-        let Ok(_call) = self.calls.acquire().await else { return };
-        let taken = self.take();
-        let Some(leader) = taken.first().map(|first| first.leader.clone()) else { return };
-        let deadline = taken.iter().map(|it| it.deadline).max().unwrap_or_else(Instant::now);
+    async fn carry(&self, leader: Leader) {
+        let Ok(_call) = self.calls_to(leader.0).acquire_owned().await else { return };
+        let taken = self.take(&leader);
+        let Some(deadline) = taken.iter().map(|it| it.deadline).max() else { return };
         let requests = taken.iter().map(|it| it.request.clone()).collect();
         let answers = self.call_leader(&leader, requests, deadline).await;
         for (waiting, answer) in taken.into_iter().zip(answers) {
@@ -172,4 +179,54 @@ impl Forwarding {
 /// Whether doing it twice is doing it once.
 fn is_repeatable(request: &Request) -> bool {
     !matches!(request, Request::Propose(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use cluster::txn::Life;
+    use cluster::{ClusterId, Credential, SystemIdentifier};
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::event::Announcer;
+    use crate::network::{BoxFuture, PeerAddress, PeerConnection, PeerConnector};
+
+    /// Reports which node is called, and never answers.
+    struct Frozen(mpsc::UnboundedSender<NodeId>);
+
+    impl PeerConnector for Frozen {
+        fn connect(
+            &self,
+            address: PeerAddress,
+        ) -> BoxFuture<'static, io::Result<Box<dyn PeerConnection>>> {
+            self.0.send(address.node).expect("the test listens");
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_to_a_frozen_leader_do_not_hold_up_those_to_the_next() {
+        let identity = Arc::new(Identity {
+            cluster_id: ClusterId("c0ffee".into()),
+            node_id: NodeId(3),
+            system_identifier: SystemIdentifier(3),
+            credential: Credential("secret".into()),
+        });
+        let (calls, mut called) = mpsc::unbounded_channel();
+        let announcer = Arc::new(Announcer::new(crossbeam_channel::unbounded().0, Box::new(|| ())));
+        let (connector, timeout) = (Arc::new(Frozen(calls)), Duration::from_secs(10));
+        let peers = Peers::new(connector, &identity, Arc::default(), timeout, Life(1), announcer);
+        let forwarding = Forwarding::new(&identity, &Arc::new(peers), 1);
+        let begun = Instant::now();
+        for leader in [NodeId(1), NodeId(2)] {
+            let forwarding = forwarding.clone();
+            tokio::spawn(async move {
+                let leader = (leader, String::new());
+                forwarding.forward(leader, &Request::Confirm, begun + timeout).await
+            });
+            assert_eq!(timeout_at(begun + timeout / 2, called.recv()).await, Ok(Some(leader)));
+        }
+    }
 }
