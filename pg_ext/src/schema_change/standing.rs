@@ -79,6 +79,8 @@ pub enum Serving {
     Behind = 1,
     /// Everything.
     Yes = 2,
+    /// It has applied the changes that it knows, and asks a majority whether there are more.
+    CaughtUp = 3,
 }
 
 /// Before names are looked up: a server that has just been started may not know them yet. Waits,
@@ -135,6 +137,7 @@ pub fn serving() -> Serving {
     match standing().map_or(2, |standing| standing.serving.load(Ordering::Acquire)) {
         0 => Serving::Unconfirmed,
         1 => Serving::Behind,
+        3 => Serving::CaughtUp,
         _ => Serving::Yes,
     }
 }
@@ -263,12 +266,12 @@ fn has_lease() -> bool {
     standing().is_none_or(|standing| gate::now() < standing.lease_until.load(Ordering::Acquire))
 }
 
-/// Whether it has just been started and not heard of a majority yet.
+/// Whether it has just been started or has returned, and has not heard of a majority yet.
 fn is_new() -> bool {
     let has_never_had_a_lease =
         || standing().is_some_and(|standing| standing.lease_until.load(Ordering::Acquire) == 0);
     match serving() {
-        Serving::Unconfirmed => true,
+        Serving::Unconfirmed | Serving::CaughtUp => true,
         Serving::Behind => false,
         Serving::Yes => !has_lease() && has_never_had_a_lease(),
     }
@@ -511,6 +514,7 @@ pub fn wait_until_served() -> Result<(), Report> {
         Serving::Unconfirmed => {
             "It was started, and no majority of the nodes has confirmed that its schema is current."
         }
+        Serving::CaughtUp => "No majority of the nodes has confirmed that its schema is current.",
         Serving::Behind => "It applies changes of the schema that were made while it was away.",
     };
     Err(Report::new(

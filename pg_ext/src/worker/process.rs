@@ -73,8 +73,11 @@ pub fn run(work: fn()) {
 
 /// Sets up signals, the cluster's database and the settings. Such a worker evaluates a user's
 /// expression only under a search path that it sets for that.
+#[allow(unsafe_code)]
 fn begin() {
-    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP | SignalWakeFlags::SIGTERM);
+    // SAFETY: the handler only sets flags and the latch.
+    unsafe { compat::handle_signal(pg_sys::SIGTERM as i32, on_sigterm) };
+    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP);
     connect();
     REPLACED_PATH.set(Some(default_search_path()));
     fix_setting(environment::SEARCH_PATH);
@@ -126,15 +129,24 @@ pub fn begin_as_backend() {
     connect();
 }
 
-/// Set once, for good: pgrx's own functions forget that they were told with their
-/// first answer.
+/// Set by SIGTERM or the postmaster's death, and never reset.
 static IS_TOLD_TO_END: AtomicBool = AtomicBool::new(false);
+
+/// Lets the worker finish its step, unless it waits for a lock: a prepared transaction keeps its locks during a shutdown.
+#[allow(unsafe_code)]
+unsafe extern "C-unwind" fn on_sigterm(signal: i32) {
+    IS_TOLD_TO_END.store(true, Ordering::Relaxed);
+    // SAFETY: `MyProc` is null or points into shared memory; both functions are meant for signal handlers.
+    unsafe {
+        if !pg_sys::MyProc.is_null() && !(*pg_sys::MyProc).waitLock.is_null() {
+            fdw::compat::raw::die(signal);
+        }
+        pg_sys::SetLatch(pg_sys::MyLatch);
+    }
+}
 
 /// Whether this worker has been told to end.
 pub fn is_told_to_end() -> bool {
-    if BackgroundWorker::sigterm_received() {
-        IS_TOLD_TO_END.store(true, Ordering::Relaxed);
-    }
     IS_TOLD_TO_END.load(Ordering::Relaxed)
 }
 

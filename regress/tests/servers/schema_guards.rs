@@ -182,3 +182,51 @@ fn ask_until_answered(cluster: &TestCluster, sql: String) -> anyhow::Result<()> 
     }
     anyhow::bail!("no answer to: {sql}")
 }
+
+/// A cluster whose node 2 cannot apply a schema change until the prepared transaction `obstacle` ends there.
+fn with_a_blocked_schema_change() -> anyhow::Result<TestCluster> {
+    let config = &["shardman.node_timeout=60s"];
+    let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config })?;
+    let (first, admin) = (cluster.session(1)?, cluster.superuser(2)?);
+    first.run(
+        "CREATE TABLE t (id integer PRIMARY KEY) WITH (replicated); INSERT INTO t VALUES (7)",
+    )?;
+    admin.run(
+        "BEGIN; LOCK shardman.log_position IN EXCLUSIVE MODE; PREPARE TRANSACTION 'obstacle'",
+    )?;
+    first.run("ALTER TABLE t ADD COLUMN v text")?;
+    wait_until_blocked(&admin)?;
+    Ok(cluster)
+}
+
+fn wait_until_blocked(admin: &Session) -> anyhow::Result<()> {
+    eventually("the schema worker waits for a lock", BOUND, || {
+        let waiting = "SELECT count(*) FROM pg_stat_activity
+                       WHERE backend_type = 'shardman schema worker' AND wait_event_type = 'Lock'";
+        Ok((admin.integer(waiting)? == 1).then_some(()))
+    })
+}
+
+#[test]
+fn a_server_shuts_down_while_a_worker_waits_for_a_prepared_transaction() -> anyhow::Result<()> {
+    let cluster = with_a_blocked_schema_change()?;
+    cluster.on_node("stop", 2)?;
+    assert_eq!(cluster.server_state(2)?, "stopped");
+    Ok(())
+}
+
+#[test]
+fn a_node_that_has_caught_up_after_its_start_waits_for_the_next_leader() -> anyhow::Result<()> {
+    let cluster = with_a_blocked_schema_change()?;
+    cluster.superuser(1)?.run("SELECT shardman.transfer_leadership(3)")?;
+    cluster.on_node("kill", 2)?;
+    cluster.on_node("start", 2)?;
+    let (admin, second) = (cluster.superuser(2)?, cluster.session(2)?);
+    wait_until_blocked(&admin)?;
+    cluster.on_node("pause", 3)?;
+    admin.run("ROLLBACK PREPARED 'obstacle'")?;
+    let found = second.integer("SELECT id FROM t");
+    cluster.on_node("resume", 3)?;
+    assert_eq!(found?, 7);
+    Ok(())
+}

@@ -99,6 +99,10 @@ impl Queue {
         let needed = match self.needed {
             Some(needed) => needed,
             None => {
+                if standing::serving() == Serving::Behind {
+                    // The answer may take an election, and statements that wait for it are in no change's way.
+                    standing::set(Serving::CaughtUp);
+                }
                 // What a majority confirms is applied here, so it is in this view.
                 worker::ask(&Request::Confirm)?;
                 watch(LogIndex(0))?.tail.position
@@ -125,7 +129,7 @@ impl Queue {
             self.swept_at = Some(Instant::now());
         }
         let mut position = in_transaction(applied::position)?;
-        if standing::serving() == Serving::Unconfirmed && position < view.tail.position {
+        if standing::serving() != Serving::Yes && position < view.tail.position {
             // Statements that wait have locked what is to be changed here.
             standing::set(Serving::Behind);
         }
