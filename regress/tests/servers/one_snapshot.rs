@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
+use crate::waiting::beside;
+
 const BOUND: Duration = Duration::from_secs(30);
 
 fn cluster_with_table() -> anyhow::Result<TestCluster> {
@@ -197,4 +199,29 @@ fn a_statement_can_see_all_nodes_at_one_instant() -> anyhow::Result<()> {
         writers.into_iter().try_for_each(|writer| writer.join().expect("no panic"))?;
         outcome
     })
+}
+
+#[test]
+fn scans_that_wait_for_values_see_nothing_that_was_committed_meanwhile() -> anyhow::Result<()> {
+    let cluster = cluster_with_table()?;
+    let session = cluster.session(1)?;
+    session.run(
+        "INSERT INTO t SELECT i, 1 FROM generate_series(1, 30) AS i;
+         CREATE TABLE counts (v int PRIMARY KEY, n bigint); INSERT INTO counts VALUES (0, 0), (1, 0)",
+    )?;
+    // The sub-select first runs for the second row, after the wait for the first.
+    let count = "CASE WHEN v > 0 THEN (SELECT count(*) FROM t WHERE t.v = counts.v) END";
+    beside(
+        &cluster,
+        "SELECT FROM counts WHERE v = 0 FOR UPDATE; INSERT INTO t SELECT i, 1 FROM generate_series(31, 60) AS i",
+        &format!("UPDATE counts SET n = {count}"),
+    )?;
+    assert_eq!(session.integer("SELECT n FROM counts WHERE v = 1")?, 30);
+
+    session.run(&format!(
+        "SET shardman.enable_node_statements = off; BEGIN; DECLARE c CURSOR FOR SELECT {count} FROM counts WHERE v = 1"
+    ))?;
+    cluster.session(2)?.run("DELETE FROM t")?;
+    assert_eq!(session.integer("FETCH c")?, 60);
+    Ok(())
 }

@@ -135,10 +135,9 @@ impl ScanState {
             }
             state.time_snapshot(snapshot_timing(node))?;
             if !state.writes && (statement_writes(estate) || session::is_a_cursors(estate)) {
-                if let Some(snapshot) = &state.snapshot
-                    && !state.parameters.writers.is_empty()
-                {
-                    snapshot.use_later();
+                if !state.parameters.writers.is_empty() {
+                    // It cannot be bound ahead, and may get its values only after a wait for a lock or for the client.
+                    state.time_snapshot(Timing::First)?;
                 }
                 state.keeps_rows = may_be_rescanned(statement_here, (*plan).scan.plan.plan_node_id);
                 state.bind_ahead()?;
