@@ -7,12 +7,27 @@ use super::format::{base_type, is_builtin, names_an_object};
 
 /// The first scalar type for which `is_wanted` holds, among the type itself and all that its
 /// domains, arrays, ranges and composites contain.
-#[allow(unsafe_code)]
 pub fn find_within(
     type_oid: pg_sys::Oid,
     is_wanted: &dyn Fn(pg_sys::Oid) -> bool,
 ) -> Option<pg_sys::Oid> {
     let (base, _) = base_type(type_oid, -1);
+    match parts_of(base) {
+        None => is_wanted(base).then_some(base),
+        Some(parts) => parts.into_iter().find_map(|part| find_within(part, is_wanted)),
+    }
+}
+
+/// Whether a type is a domain or contains one, at any depth.
+pub(super) fn has_domain(type_oid: pg_sys::Oid) -> bool {
+    !is_builtin(type_oid)
+        && (base_type(type_oid, -1).0 != type_oid
+            || parts_of(type_oid).into_iter().flatten().any(has_domain))
+}
+
+/// The types of the elements, bounds or fields of a type that is no domain; `None` for a scalar one.
+#[allow(unsafe_code)]
+fn parts_of(base: pg_sys::Oid) -> Option<Vec<pg_sys::Oid>> {
     // SAFETY: guarded catalogue look-ups of a type that exists.
     let inner = unsafe {
         match pg_sys::get_typtype(base) as u8 {
@@ -20,16 +35,13 @@ pub fn find_within(
             pg_sys::TYPTYPE_MULTIRANGE => pg_sys::get_multirange_range(base),
             pg_sys::TYPTYPE_COMPOSITE => {
                 let descriptor = PgTupleDesc::for_composite_type_by_oid(base)?;
-                let mut fields = descriptor.iter().filter(|field| !field.is_dropped());
-                return fields.find_map(|field| find_within(field.atttypid, is_wanted));
+                let fields = descriptor.iter().filter(|field| !field.is_dropped());
+                return Some(fields.map(|field| field.atttypid).collect());
             }
             _ => pg_sys::get_element_type(base),
         }
     };
-    match inner {
-        pg_sys::InvalidOid => is_wanted(base).then_some(base),
-        inner => find_within(inner, is_wanted),
-    }
+    (inner != pg_sys::InvalidOid).then(|| vec![inner])
 }
 
 /// Whether values of a scalar type are OIDs, which differ between nodes for the same value.

@@ -5,6 +5,7 @@ mod encoding;
 mod format;
 mod reader;
 mod row;
+mod stored;
 mod transmission;
 mod writer;
 

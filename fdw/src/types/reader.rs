@@ -8,8 +8,9 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::Datum;
 
 use super::TransmissionModes;
-use super::contents::{Audience, settings_to_read};
+use super::contents::{Audience, has_domain, settings_to_read};
 use super::format::{Format, base_type, has_inexact_binary_form, wire_format};
+use super::stored;
 use crate::error::{Error, Refusal, SqlState};
 
 /// Reads the values of one column.
@@ -35,6 +36,11 @@ enum How {
     Input {
         function: pg_sys::FmgrInfo,
         io_parameter: pg_sys::Oid,
+        settings: Vec<Setting>,
+    },
+    /// Text with values of domains in it, which are not checked again.
+    Stored {
+        base: pg_sys::Oid,
         settings: Vec<Setting>,
     },
 }
@@ -92,7 +98,10 @@ impl ColumnReader {
         unsafe {
             let how = match wire_format(base) {
                 Format::Binary => fast(base).unwrap_or_else(|| receive(base, context)),
-                Format::Text => input(type_oid, context, audience),
+                Format::Text if has_domain(base) => {
+                    How::Stored { base, settings: settings_to_read(base, audience) }
+                }
+                Format::Text => input(base, context, audience),
             };
             let was_binary = audience == Audience::Anyone && has_inexact_binary_form(base);
             let binary_of_old_images = was_binary.then(|| Box::new(receive(base, context)));
@@ -103,7 +112,7 @@ impl ColumnReader {
     /// The format to ask for.
     pub fn format(&self) -> Format {
         match self.how {
-            How::Input { .. } => Format::Text,
+            How::Input { .. } | How::Stored { .. } => Format::Text,
             _ => Format::Binary,
         }
     }
@@ -160,19 +169,22 @@ impl ColumnReader {
                 }
             }
             // SAFETY: as above, for a C string.
-            How::Input { function, io_parameter, settings } => unsafe {
-                let read = || {
-                    let text = terminated(bytes);
-                    pg_sys::InputFunctionCall(function, text, *io_parameter, self.typmod)
-                };
-                match pg_sys::Array_nulls {
-                    true => TransmissionModes::within(settings, read),
-                    false => {
-                        TransmissionModes::within(&[settings, &[ARRAY_NULLS][..]].concat(), read)
-                    }
-                }
-            },
+            How::Input { function, io_parameter, settings } => under(settings, || unsafe {
+                pg_sys::InputFunctionCall(function, terminated(bytes), *io_parameter, self.typmod)
+            }),
+            How::Stored { base, settings } => {
+                under(settings, || stored::read(*base, self.typmod, bytes))?
+            }
         })
+    }
+}
+
+/// Reads text under these settings, and with NULL as a null element of arrays.
+fn under<R>(settings: &[Setting], read: impl FnOnce() -> R) -> R {
+    // SAFETY: reads a variable of the backend.
+    match unsafe { pg_sys::Array_nulls } {
+        true => TransmissionModes::within(settings, read),
+        false => TransmissionModes::within(&[settings, &[ARRAY_NULLS]].concat(), read),
     }
 }
 

@@ -185,3 +185,35 @@ fn a_log_carries_the_same_rows_whatever_the_writer_has_set() -> anyhow::Result<(
     assert_eq!(superuser.value(worker)?, pid);
     Ok(())
 }
+
+#[test]
+fn stored_values_are_read_without_the_checks_of_the_domains_within_them() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_unusual_defaults(3)?;
+    let nodes = nodes(&cluster)?;
+    nodes[0].run(
+        r#"CREATE DOMAIN word AS varchar(20); CREATE DOMAIN frame AS box;
+           CREATE TYPE pair AS (one word, gone int, many word[], frames frame[]); ALTER TYPE pair DROP ATTRIBUTE gone;
+           CREATE DOMAIN checked_pair AS pair;
+           CREATE TYPE span AS RANGE (subtype = word, multirange_type_name = spans);
+           CREATE TABLE t (id int, words word[], pair checked_pair, pairs pair[], span span, spans spans)
+               WITH (distributed_by = 'id', num_parts = 3);
+           INSERT INTO t
+           SELECT id, ARRAY[[w, NULL], ['x', w]], p, ARRAY[p, NULL], span(w, NULL, '()'), spans(span(NULL, w), span(w, 'zz', '(]'))
+           FROM unnest(ARRAY['', 'NULL', 'a"b\c', '(,)', ' {ä} ', '","']::word[]) WITH ORDINALITY AS v (w, id),
+                LATERAL (SELECT ROW(w, ARRAY[w], '{(1,1),(0,0);(3,3),(2,2)}')::pair AS p) AS made;
+           INSERT INTO t VALUES (7, '[0:1]={a,b}', '(,,)', '{}', 'empty', '{}'), (8, '{}', NULL, NULL, '[a,b]', '{(,)}')"#,
+    )?;
+    let mut stored = Vec::new();
+    for node in &nodes {
+        let leaf =
+            node.value("SELECT part_name FROM shardman.parts WHERE node_id = shardman.my_id()")?;
+        stored.extend(node.rows(&format!("TABLE shardman_data.{leaf}"))?);
+    }
+    stored.sort();
+    assert_eq!(stored.len(), 8);
+    nodes[0].run("ALTER DOMAIN word ADD CHECK (false) NOT VALID; ALTER DOMAIN checked_pair ADD CHECK (false) NOT VALID")?;
+    for node in &nodes {
+        assert_eq!(node.rows("TABLE t ORDER BY id")?, stored);
+    }
+    Ok(())
+}
