@@ -66,6 +66,19 @@ impl SequenceBounds {
         (self.min..=self.max).contains(&value)
     }
 
+    /// The bound that the sequence counts towards.
+    pub fn end(&self) -> i64 {
+        if self.increment > 0 { self.max } else { self.min }
+    }
+
+    /// The first value that counting from `first` would give beyond the end, if that is a `bigint`.
+    pub fn first_beyond(&self) -> Option<i64> {
+        let (first, increment) = (i128::from(self.first), i128::from(self.increment));
+        let ahead = (i128::from(self.end()) - first) * increment.signum();
+        let steps = ahead.div_euclid(increment.abs()) + 1;
+        i64::try_from(first + steps * increment).ok()
+    }
+
     /// Where a cycle begins.
     fn beginning(&self) -> i64 {
         if self.increment > 0 { self.min } else { self.max }
@@ -73,8 +86,7 @@ impl SequenceBounds {
 
     /// How many values there are from `first` on, up to `wanted`.
     fn count_from(&self, first: i64, wanted: u32) -> u32 {
-        let end = if self.increment > 0 { self.max } else { self.min };
-        let span = (i128::from(end) - i128::from(first)).unsigned_abs();
+        let span = (i128::from(self.end()) - i128::from(first)).unsigned_abs();
         let left = span / i128::from(self.increment).unsigned_abs().max(1) + 1;
         u32::try_from(left).unwrap_or(u32::MAX).min(wanted.max(1))
     }
@@ -106,7 +118,7 @@ impl SequencePosition {
     pub fn last_given(&self, bounds: &SequenceBounds) -> Option<i64> {
         match self.0 {
             Some(next) => next.checked_sub(bounds.increment).filter(|last| bounds.contains(*last)),
-            None => Some(if bounds.increment > 0 { bounds.max } else { bounds.min }),
+            None => Some(bounds.end()),
         }
     }
 

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::quote_identifier;
 use crate::SequenceId;
+use crate::sql_text::literal;
 
 /// What is read of it on the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +55,17 @@ impl SequenceDefinition {
             self.type_name,
             self.parameters()
         )
+    }
+
+    /// Whether an answer of `shardman.unused_value()` is the end, as it is for an exhausted sequence.
+    pub fn ends_at(&self, value: i64) -> bool {
+        !self.cycle && value == if self.increment > 0 { self.max } else { self.min }
+    }
+
+    /// Has it go on with such an answer.
+    pub fn position_statement(&self, unused: i64) -> String {
+        let (name, is_called) = (literal(&self.qualified_name()), self.ends_at(unused));
+        format!("SELECT pg_catalog.setval({name}, {unused}, {is_called})")
     }
 
     /// Gives it to its column, if it has one.

@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use cluster::ddl::NodeCommand;
+use cluster::metadata::SequenceBounds;
 use cluster::sharding::{SequenceDefinition, quote_identifier};
 use cluster::{SequenceId, TableId};
 use pgrx::prelude::*;
@@ -35,7 +36,7 @@ pub enum SequenceChange {
     },
     /// They begin anew, each at the value given, or go on with other
     /// parameters.
-    Anew(Vec<(pg_sys::Oid, Option<i64>)>),
+    Anew(Vec<(pg_sys::Oid, NextValue)>),
 }
 
 /// Registers the sequences of a table's columns that are new here. Returns
@@ -248,12 +249,13 @@ pub unsafe fn before_alter(
     // SAFETY: the caller's; a list of DefElem.
     unsafe {
         let Some(rel) = relation_of((*statement).sequence) else { return Ok(None) };
-        if registry()?.sequence(rel).is_none() {
+        let known = registry()?;
+        let Some(sequence) = known.sequence(rel) else {
             if !is_part && gives_to_sharded((*statement).options)? {
                 return Err(not_managed(rel));
             }
             return Ok(None);
-        }
+        };
         let mut restart = None;
         let mut changes = false;
         for option in elements::<pg_sys::DefElem>((*statement).options) {
@@ -262,8 +264,8 @@ pub unsafe fn before_alter(
                 "restart" => {
                     changes = true;
                     restart = Some(match (*option).arg.is_null() {
-                        true => None,
-                        false => Some(pg_sys::defGetInt64(option)),
+                        true => NextValue::Start,
+                        false => NextValue::Given(pg_sys::defGetInt64(option)),
                     });
                 }
                 _ => changes = true,
@@ -272,9 +274,7 @@ pub unsafe fn before_alter(
         if !changes {
             return Ok(None);
         }
-        // RESTART alone means START, which the same statement may change: it is
-        // read when PostgreSQL has changed it.
-        let first = restart.map(|value| value.unwrap_or(i64::MIN));
+        let first = restart.unwrap_or(NextValue::Unused(bounds_of(sequence)?));
         Ok(Some(SequenceChange::Anew(vec![(rel, first)])))
     }
 }
@@ -289,7 +289,7 @@ pub fn restart_of(tables: &[pg_sys::Oid]) -> Result<Option<SequenceChange>, Repo
     for table in tables {
         let owned = owned_sequences(*table)?.into_iter();
         restarted
-            .extend(owned.filter(|s| known.sequence(*s).is_some()).map(|s| (s, Some(i64::MIN))));
+            .extend(owned.filter(|s| known.sequence(*s).is_some()).map(|s| (s, NextValue::Start)));
     }
     if restarted.is_empty() {
         return Ok(None);
@@ -339,12 +339,24 @@ impl SequenceChange {
 
 /// Has a managed sequence go on with blocks of another size. The DDL lock is held.
 pub fn change_block_size(rel: pg_sys::Oid, size: u32) -> Result<(), Report> {
-    begin_anew(rel, None, Some(size))
+    let known = registry()?;
+    let Some(sequence) = known.sequence(rel) else { return Ok(()) };
+    begin_anew(rel, NextValue::Unused(bounds_of(sequence)?), Some(size))
 }
 
-/// A new life for a sequence, on all nodes. `first` is `None` for one that goes
-/// on, and the smallest bigint for one that begins at its START.
-fn begin_anew(rel: pg_sys::Oid, first: Option<i64>, block_size: Option<u32>) -> Result<(), Report> {
+/// The value with which a sequence goes on after a change.
+#[derive(Clone, Copy)]
+pub enum NextValue {
+    /// Its START, which the same statement may change.
+    Start,
+    /// That of RESTART WITH.
+    Given(i64),
+    /// The one after all that were given under these bounds, which it had before the change.
+    Unused(SequenceBounds),
+}
+
+/// A new life for a sequence, on all nodes.
+fn begin_anew(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Result<(), Report> {
     let known = registry()?;
     let Some(sequence) = known.sequence(rel) else { return Ok(()) };
     lock(sequence.id)?;
@@ -353,9 +365,9 @@ fn begin_anew(rel: pg_sys::Oid, first: Option<i64>, block_size: Option<u32>) -> 
     let definition = definition_of_sequence(rel)?;
     let bounds = bounds_of(sequence)?;
     let first = match first {
-        Some(i64::MIN) => definition.start,
-        Some(first) => first,
-        None => take_value(sequence, &bounds)?,
+        NextValue::Start => definition.start,
+        NextValue::Given(first) => first,
+        NextValue::Unused(before) => take_value(sequence, &before)?,
     };
     let new = new_sequence_id()?;
     schema_change::begin_sequence(new);

@@ -5,7 +5,6 @@ use cluster::ddl::{NodeCommand, TableLock};
 use cluster::sharding::TableDefinition;
 use cluster::sql_text::literal;
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::convert::views_over;
 use super::home::{find, forget, not_distributed};
@@ -26,8 +25,8 @@ use crate::schema_change;
 struct Table {
     owner: pg_sys::Oid,
     definition: TableDefinition,
-    /// Its sequences, by name, and where they go on.
-    positions: Vec<(String, i64)>,
+    /// Statements that set its sequences to where they go on.
+    positions: Vec<String>,
     /// What the sharded one is called meanwhile.
     old: String,
 }
@@ -104,7 +103,7 @@ impl Table {
                 "SELECT shardman.unused_value($1::pg_catalog.regclass)",
                 &[(*sequence).into()],
             )?;
-            positions.extend(next.map(|next| (defined.qualified_name(), next)));
+            positions.extend(next.map(|next| defined.position_statement(next)));
         }
         let old = put_aside(rel, &sequences)?;
         // Without distribution columns it is an ordinary table.
@@ -132,10 +131,7 @@ impl Table {
         }
         // SAFETY: the level of above.
         unsafe { pg_sys::AtEOXact_GUC(true, level) };
-        self.positions.iter().try_for_each(|(sequence, next)| {
-            let sequence = quote_literal(sequence);
-            Ok(Spi::run(&format!("SELECT pg_catalog.setval({sequence}, {next}, false)"))?)
-        })
+        self.positions.iter().try_for_each(|sql| Ok(Spi::run(sql)?))
     }
 
     /// Triggers, policies, rights and comments.

@@ -53,14 +53,17 @@ fn next_value(rel: pg_sys::Oid, checks_permissions: bool) -> Result<i64, Report>
     }
 }
 
-/// `shardman.unused_value(regclass)`: for dumps.
+/// `shardman.unused_value(regclass)`: for dumps. Of a sequence that is exhausted it is the end.
 #[pg_extern(sql = false)]
 fn unused_value(rel: pg_sys::Oid) -> i64 {
     let taken = || {
         may_draw(rel)?;
         let known = registry()?;
         match known.sequence(rel) {
-            Some(sequence) => take_value(sequence, &bounds_of(sequence)?),
+            Some(sequence) => {
+                let bounds = bounds_of(sequence)?;
+                Ok(take_block(sequence, &bounds, 1)?.map_or(bounds.end(), |block| block.first))
+            }
             None => Ok(native(rel, true)),
         }
     };
@@ -110,10 +113,11 @@ fn read_given_values() -> Result<Vec<(pg_sys::Oid, i64)>, Report> {
     Ok(given)
 }
 
-/// A value that is given to nobody else, for a sequence whose parameters change.
+/// The value after all that a sequence has given under `bounds`, which are being changed. It may lie beyond them.
 pub fn take_value(sequence: &ManagedSequence, bounds: &SequenceBounds) -> Result<i64, Report> {
-    let block = take_block(sequence, bounds, 1)?;
-    Ok(block.map_or(bounds.max, |block| block.first))
+    let unbounded = SequenceBounds { min: i64::MIN, max: i64::MAX, cycle: false, ..*bounds };
+    let next = take_block(sequence, &unbounded, 1)?.map(|block| block.first);
+    next.or_else(|| bounds.first_beyond()).ok_or_else(|| exhausted(sequence.rel, bounds))
 }
 
 /// PostgreSQL's own counting.

@@ -77,8 +77,9 @@ WHERE n.nspname = 'pgzlog_metadata' AND c.relkind = 'v' AND c.relname IN ('log',
 
 /// Each managed sequence, with the table that owns it or else with itself.
 const SEQUENCES: &str = "\
-SELECT s.seqns, s.seqname, s.rel::oid, n.nspname, c.relname
-FROM shardman.sequence s
+SELECT s.seqns, s.seqname, s.rel::oid, n.nspname, c.relname,
+       CASE WHEN q.seqincrement > 0 THEN q.seqmax ELSE q.seqmin END
+FROM shardman.sequence s JOIN pg_sequence q ON q.seqrelid = s.rel
      LEFT JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = s.rel
                           AND d.refclassid = 'pg_class'::regclass AND d.deptype IN ('a', 'i')
      JOIN pg_class c ON c.oid = coalesce(d.refobjid, s.rel::oid) JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -174,7 +175,9 @@ pub async fn sequence_positions(member: &Member, scope: &Scope) -> anyhow::Resul
         let unused = format!("SELECT shardman.unused_value({})", row.try_get::<_, u32>(2)?);
         let value: i64 = member.one(&unused).await?.try_get(0)?;
         let sequence = literal(&qualified(schema, name));
-        statements += &format!("SELECT pg_catalog.setval({sequence}, {value}, false);\n");
+        // An exhausted sequence answers with its end, which has been given.
+        let is_called = value == row.try_get::<_, i64>(5)?;
+        statements += &format!("SELECT pg_catalog.setval({sequence}, {value}, {is_called});\n");
     }
     Ok(statements)
 }

@@ -120,7 +120,16 @@ impl<'a> Anew<'a> {
                 }
                 let name = quote_literal(sequence.qualified_name());
                 let unused = format!("SELECT shardman.unused_value({name}::pg_catalog.regclass)");
-                Ok::<_, Report>(Spi::get_one::<i64>(&unused)?.unwrap_or(sequence.first))
+                let next = Spi::get_one::<i64>(&unused)?.unwrap_or(sequence.first);
+                if sequence.ends_at(next) {
+                    return Err(Report::new(
+                        PgSqlErrorCode::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
+                        format!("sequence {} has no values left", sequence.qualified_name()),
+                    )
+                    .detail("Its table cannot be rebuilt without a value to go on with.")
+                    .hint("Widen its range with ALTER SEQUENCE."));
+                }
+                Ok(next)
             })?;
             made.indexes.extend(self.index_settings(*rel, &definition)?);
             Ok(made)
