@@ -52,6 +52,15 @@ unsafe fn order(targets: &mut *mut List) {
     }
 }
 
+/// Whether an entry is one of the columns of `SET (a, b) = (SELECT …)`. Its expression has a value only within that list.
+///
+/// # Safety
+/// `entry` is of an analysed query.
+pub unsafe fn is_assigned_by_sub_select(entry: *const TargetEntry) -> bool {
+    // SAFETY: the entry is valid.
+    unsafe { output_of(entry).is_some() }
+}
+
 /// The sub-select's output that an entry assigns, if any: the number of the sub-select in the upper
 /// half, and that of the output in the lower one.
 unsafe fn output_of(entry: *const TargetEntry) -> Option<i32> {

@@ -14,6 +14,7 @@ mod query;
 mod select;
 mod statement;
 
+pub use assignments::is_assigned_by_sub_select;
 pub use conflict::{ALIAS, OnConflict, conflict_clause, noting_clause};
 pub use direct::{Direct, direct_statement};
 pub use from::{Condition, From, JoinKind};

@@ -14,7 +14,7 @@ use std::ffi::c_void;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
 
-use super::column_ref::{ColumnRef, OwnColumn};
+use super::column_ref::{ColumnRef, OwnColumn, repointed};
 use super::decision::refuse;
 use super::expressions::conditions;
 use super::levels::{Level, Levels, Role};
@@ -22,6 +22,7 @@ use super::merge::{actions, conjuncts};
 use super::routed::Violation;
 use crate::backend::{cells, depends_on_rows, string_node, text_of, type_of};
 use crate::compat;
+use crate::deparse::is_assigned_by_sub_select;
 use crate::error::Error;
 use crate::types::is_builtin;
 
@@ -93,7 +94,8 @@ unsafe fn may_leak(levels: &Levels, at: usize, expression: *mut Node) -> bool {
         if expression.is_null() {
             return false;
         }
-        if pg_sys::contain_leaked_vars(expression) {
+        // PostgreSQL counts only columns of the expression's own query, which those of LATERAL become later.
+        if pg_sys::contain_leaked_vars(without_levels(expression, std::ptr::null_mut())) {
             return true;
         }
         let mut around = (0..).zip(std::iter::successors(Some(at), |at| levels.level(*at).outer));
@@ -101,6 +103,18 @@ unsafe fn may_leak(levels: &Levels, at: usize, expression: *mut Node) -> bool {
             let columns = ColumnRef::all_in(expression, levels_up);
             columns.into_iter().any(|column| column_may_leak(levels, level, column))
         })
+    }
+}
+
+/// A copy of an expression in which all columns outside of sub-selects look like those of its own query: a mutator.
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn without_levels(node: *mut Node, context: *mut c_void) -> *mut Node {
+    // SAFETY: the mutator passes null or valid nodes, and leaves queries as they are.
+    unsafe {
+        match ColumnRef::of(node) {
+            Some(_) => repointed(node, 0, 1),
+            None => compat::mutate_expression(node, without_levels, context),
+        }
     }
 }
 
@@ -121,8 +135,14 @@ unsafe fn column_may_leak(levels: &Levels, at: usize, column: OwnColumn) -> bool
                 .flat_map(|(_, source)| OwnColumn::all_in(source));
             return read.any(|column| column_may_leak(levels, at, column));
         }
+        if (*entry).rtekind == RTEKind::RTE_VALUES {
+            return may_leak(levels, at, (*entry).values_lists.cast());
+        }
         let Some(inner) = levels.behind(at, entry) else { return false };
-        if !(*entry).lateral && !has_hidden_rows(levels, at, entry) {
+        let mut levels_up = (1..).take_while(|up| levels.around(inner, *up).is_some());
+        let is_correlated =
+            levels_up.any(|up| !ColumnRef::all_in(levels.level(inner).query.cast(), up).is_empty());
+        if !is_correlated && !has_hidden_rows(levels, at, entry) {
             return false;
         }
         let query = &*levels.level(inner).query;
@@ -351,6 +371,12 @@ unsafe fn guard(
             || !is_old && has_generated_or_triggers((*entry).relid, &reads, command)
         {
             return refuse("a check of new rows cannot be made on another node");
+        }
+        let mut assigned = cells::<pg_sys::TargetEntry>((*action).targetList);
+        if !is_old && assigned.any(|it| reads((*it).resno) && is_assigned_by_sub_select(it)) {
+            return refuse(
+                "row security checks a column that it assigns by SET (...) = (SELECT ...)",
+            );
         }
         let condition: *mut Node = if is_old {
             pg_sys::copyObjectImpl((*option).qual.cast()).cast()

@@ -328,3 +328,24 @@ fn rows_that_merge_inserts_get_values_of_their_own() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_policy_is_not_checked_before_a_sub_select_has_assigned_its_column() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE t (id int PRIMARY KEY, level int, a int, b int) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t VALUES (1, 1, 0, 0);
+         ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY low ON t USING (level < 10)",
+    )?;
+    let merge = "MERGE INTO t USING (SELECT 1 AS id) s ON t.id = s.id AND t.id = 1 WHEN MATCHED THEN UPDATE SET";
+    // Node 2 has the row, so PostgreSQL runs the statement there.
+    for (node, code) in [(1, "0A000"), (2, "42501")] {
+        let session = cluster.session(node)?;
+        let error = session.failure(&format!("{merge} (level, a) = (SELECT t.level + 100, 5)"))?;
+        assert_eq!(error.code().code(), code, "{error:?}");
+        session.run(&format!("{merge} level = level + 1, (b, a) = (SELECT t.b + 2, t.a + 1)"))?;
+    }
+    assert_eq!(cluster.session(1)?.value("SELECT t::text FROM t")?, "(1,3,2,4)");
+    Ok(())
+}
