@@ -7,6 +7,7 @@ use pgrx::pg_sys;
 
 thread_local! {
     static DEPTH: Cell<u32> = const { Cell::new(0) };
+    static IS_FOR_EXTENSION: Cell<bool> = const { Cell::new(false) };
 }
 
 /// While alive, the current user is another one, as in a SECURITY DEFINER
@@ -16,19 +17,21 @@ pub struct ActingAs {
     user: pg_sys::Oid,
     security_context: i32,
     is_own_work: bool,
+    was_for_extension: bool,
     /// The session's `jit` and `quote_all_identifiers`, while both are switched off.
     settings: Option<(bool, bool)>,
 }
 
 impl ActingAs {
-    /// The bootstrap superuser, for statements on our own catalogues only: no
-    /// expression of a user may be evaluated meanwhile.
+    /// The bootstrap superuser, for statements on our own catalogues and tables: no expression of a user is to be
+    /// evaluated meanwhile. Where PostgreSQL does so in passing, `hooks::users_functions` steps in.
     ///
     /// Two of the session's settings do not apply to these statements. With `jit`, a disabled plan
     /// type would have each of them compiled. With `quote_all_identifiers`, definitions would be
     /// printed differently from those that they are compared with.
     pub fn owner_of_the_catalogs() -> Self {
         let mut acting = Self::user(pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID));
+        IS_FOR_EXTENSION.set(true);
         // SAFETY: plain variables of this backend, without assign hooks.
         unsafe {
             acting.settings = Some((pg_sys::jit_enabled, pg_sys::quote_all_identifiers));
@@ -40,6 +43,18 @@ impl ActingAs {
     /// Whether one is alive: what runs is the extension's own work.
     pub fn is_anyone() -> bool {
         DEPTH.get() > 0
+    }
+
+    /// Notes that this process is a worker of the extension, which logs in as the bootstrap superuser.
+    pub fn note_worker() {
+        IS_FOR_EXTENSION.set(true);
+    }
+
+    /// Whether the current user is a superuser only because the extension has made it one. Raises nothing.
+    pub fn has_rights_of_extension() -> bool {
+        // SAFETY: reads a variable of the backend, which is set by the time that the flag is.
+        IS_FOR_EXTENSION.get()
+            && unsafe { pg_sys::GetUserId() }.to_u32() == pg_sys::BOOTSTRAP_SUPERUSERID
     }
 
     /// Any role.
@@ -75,6 +90,7 @@ impl ActingAs {
             user: pg_sys::InvalidOid,
             security_context: 0,
             is_own_work: true,
+            was_for_extension: IS_FOR_EXTENSION.replace(false),
             settings: None,
         };
         DEPTH.set(DEPTH.get() + 1);
@@ -91,6 +107,7 @@ impl ActingAs {
 impl Drop for ActingAs {
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get() - u32::from(self.is_own_work));
+        IS_FOR_EXTENSION.set(self.was_for_extension);
         if let Some(settings) = self.settings {
             // SAFETY: as in `owner_of_the_catalogs`.
             unsafe { (pg_sys::jit_enabled, pg_sys::quote_all_identifiers) = settings };

@@ -6,9 +6,9 @@ use pgrx::prelude::*;
 use super::attaching::rename_array_type;
 use super::checks;
 use super::leaves::{Leaf, find, owner_of, role_name};
-use crate::ddl::tablespace_clause;
+use crate::catalog::ActingAs;
+use crate::ddl::{SchemaRights, tablespace_clause};
 use crate::report::Report;
-use crate::subparts;
 
 /// Makes it in this schema. It has no indexes, unless `more` options of LIKE say so.
 pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Report> {
@@ -26,11 +26,17 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
     ))?;
     rename_array_type(leaf, schema)?;
     find(schema, &leaf.name).map_or(Ok(()), |copy| checks::drop_refusing(leaf.parent, copy))?;
+    let owner = owner_of(leaf.parent)?;
+    Spi::run(&format!("ALTER TABLE {name} OWNER TO {}", role_name(owner)))?;
     if let (Some(level), Some(own)) = (&level, LeafName::parse(&leaf.name)) {
+        // Reading a bound runs the checks of the column's domain, which are the owner's code.
+        let _acting = ActingAs::restricted(owner);
+        let rights = SchemaRights::borrow()?;
         // Nobody gets to them but by way of the leaf: they are where they will stay.
         for subpart in &level.subparts {
             Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
         }
+        rights.give_back()?;
     }
     let settings = Spi::get_one_with_args::<Vec<String>>(
         "SELECT pg_catalog.array_agg(pg_catalog.format('ALTER COLUMN %I SET STATISTICS %s', attname, attstattarget))
@@ -42,7 +48,5 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
     if let Some(settings) = settings {
         Spi::run(&format!("ALTER TABLE {name} {}", settings.join(", ")))?;
     }
-    let owner = role_name(owner_of(leaf.parent)?);
-    Spi::run(&format!("ALTER TABLE {name} OWNER TO {owner}"))?;
-    if level.is_some() { subparts::align_owners() } else { Ok(()) }
+    Ok(())
 }

@@ -1,11 +1,14 @@
 //! object_access_hook: managed tables, and what belongs to them, disappear on every
-//! node; never through a cascade from something local. The hook also tells of new large objects.
+//! node; never through a cascade from something local. The hook also tells of new large objects, and of functions
+//! that are about to be called.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
 
 use pgrx::prelude::*;
 
+use super::users_functions;
+use crate::catalog::ActingAs;
 use crate::{ddl, schema_change, sequence};
 
 /// The OID of `pg_largeobject`, which the bindings lack.
@@ -35,6 +38,11 @@ unsafe extern "C-unwind" fn object_access(
         }
         if access == pg_sys::ObjectAccessType::OAT_NAMESPACE_SEARCH {
             before_names();
+        }
+        if access == pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE
+            && ActingAs::has_rights_of_extension()
+        {
+            fdw::callback(|| Ok(users_functions::before_lookup(object)?));
         }
         if access == pg_sys::ObjectAccessType::OAT_POST_CREATE && class == LARGE_OBJECTS {
             fdw::callback(|| {

@@ -31,6 +31,7 @@ mod partitionwise;
 mod planner;
 mod steady;
 mod truncate;
+mod users_functions;
 mod utility;
 
 pub use partitionwise::{at_subtransaction, at_transaction};
@@ -44,6 +45,7 @@ pub fn install() {
     explain::install();
     only::install();
     planner::install();
+    users_functions::install();
     utility::install();
 }
 

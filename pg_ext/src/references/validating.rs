@@ -43,15 +43,10 @@ pub fn check_new(rel: Oid, names: &[String]) -> Result<(), Report> {
 /// only because the query has read its node later than the node of the row that it references.
 fn check_rows(key: &Rc<ForeignKey>) -> Result<(), Report> {
     let owner = owner_of(key.rel(End::Referencing));
-    // Casts between users' types run their functions, which a superuser must not.
-    let is_built_in = |end| key.columns(end).all(|column| column.kind.starts_with("pg_catalog."));
-    let is_harmless = is_built_in(End::Referencing) && is_built_in(End::Referenced);
-    let reader = || match is_harmless {
-        true => ActingAs::owner_of_the_catalogs(),
-        false => ActingAs::keeping_keys(owner),
-    };
+    // Casts, and the planning of the query on each node, run the owner's functions, which a superuser must not.
+    let reader = || ActingAs::keeping_keys(owner);
     // Privileges or policies may keep rows of another owner's table from the reader.
-    let query = suspects(key, is_harmless || owner == owner_of(key.rel(End::Referenced)));
+    let query = suspects(key, owner == owner_of(key.rel(End::Referenced)));
     let mut cursor = Some(Spi::connect_mut(|client| {
         let _acting = reader();
         client.try_open_cursor_mut(&query, &[]).map(|it| it.detach_into_name())

@@ -12,6 +12,7 @@ use pgrx::bgworkers::{
 };
 use pgrx::prelude::*;
 
+use crate::catalog::ActingAs;
 use crate::compat;
 use crate::lists::text;
 use crate::report::Report;
@@ -104,6 +105,7 @@ pub fn default_search_path() -> String {
 /// Connects to the cluster's database and replaces the defaults of server and database.
 fn connect() {
     BackgroundWorker::connect_worker_to_spi(Some(&settings::database()), None);
+    ActingAs::note_worker();
     environment::settings_for_users_code(pg_sys::PG_VERSION_NUM / 10000).for_each(fix_setting);
 }
 

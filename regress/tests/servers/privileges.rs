@@ -173,3 +173,69 @@ fn a_view_needs_no_right_on_the_schema_of_its_tables() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn conditions_come_after_row_security_through_lateral_too() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE t (id int PRIMARY KEY, owner text, v text) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT i, 'other', 'secret' FROM generate_series(2, 9) AS i; INSERT INTO t VALUES (1, 'app', '1');
+         ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY own ON t USING (lower(owner) = 'app' OR lower(owner) = 'public')",
+    )?;
+    for node in 1..=2 {
+        let session = cluster.session(node)?;
+        for subquery in [
+            "SELECT v::int",
+            "SELECT 1 WHERE v::int = 1",
+            "VALUES (v::int)",
+            "SELECT y FROM (SELECT v::int AS y) AS nested",
+        ] {
+            let query =
+                format!("SELECT count(*) FROM t, LATERAL ({subquery}) AS x (z) WHERE z = 1");
+            assert_eq!(session.integer(&query)?, 1, "{query}");
+            assert_eq!(session.integer(&format!("{query} AND id = 7"))?, 0, "{query}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn jobs_and_schema_changes_run_an_owners_code_as_the_owner() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    session.run(
+        "CREATE FUNCTION f(place text) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$
+         BEGIN
+             IF current_user <> 'app' THEN RAISE LOG 'escalated: % in %', place, current_query(); END IF;
+             RETURN 0;
+         END $$;
+         CREATE DOMAIN d AS int CHECK (f('domain') = 0 * VALUE);
+         CREATE DOMAIN owned AS int CHECK (current_user = 'app');
+         CREATE DOMAIN querying AS int CHECK (query_to_xml('SELECT 1', true, true, '') IS NOT NULL);
+         CREATE TABLE p (id int PRIMARY KEY CHECK (id > f('check')), ds d[], qs querying[]) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE INDEX ON p (id) WHERE id > f('predicate');
+         CREATE TABLE ranged (id int, at owned)
+             WITH (distributed_by = 'id', num_parts = 2, partition_by = 'at', partition_bounds = '{{1,10}}');
+         INSERT INTO p SELECT i, '{2}' FROM generate_series(1, 9) AS i",
+    )?;
+    session.run(
+        "CREATE TABLE c (id int, p int REFERENCES p) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    session.run("CREATE INDEX CONCURRENTLY ON p (id) WHERE ds <> '{1}'")?;
+    for table in ["p", "ranged"] {
+        let job = admin.integer(&format!(
+            "SELECT shardman.move_part(part_name, 3 - node_id) FROM shardman.parts WHERE rel = '{table}'::regclass AND pnum = 0"
+        ))?;
+        regress::jobs::succeeded(&cluster, job)?;
+        for node in 1..=2 {
+            let log = std::fs::read_to_string(cluster.dir().join(format!("node{node}.log")))?;
+            let found: Vec<_> =
+                log.lines().filter(|line| line.contains("LOG:  escalated")).collect();
+            assert!(found.is_empty(), "{found:#?}");
+        }
+    }
+    let error = session.failure("CREATE INDEX CONCURRENTLY ON p (id) WHERE qs <> '{1}'")?;
+    assert!(format!("{error:?}").contains("cannot call function query_to_xml"), "{error:?}");
+    Ok(())
+}
