@@ -359,6 +359,8 @@ impl Leaf {
             *copy = *self.info;
             (*copy).ri_TrigDesc = triggers;
             compat::forget_generated(copy);
+            let numbers = all.iter().map(|it| it.number).filter(|it| assigned(*it));
+            row_triggers::pass_assigned_columns(copy, numbers);
             pg_sys::MemoryContextSwitchTo(home);
             self.of_columns = copy;
             self.columns = Some(columns);

@@ -19,11 +19,13 @@ use std::ffi::{CStr, c_char};
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Trigger, TriggerDesc};
 
+mod assigned;
 mod reach;
 mod report;
 mod reported;
 mod secured;
 
+pub use assigned::pass_assigned_columns;
 pub use reach::init;
 pub use report::{IS_ACTION, report, report_rows};
 pub use reported::{are_any, check_all_fired, forget, note, take};
@@ -64,7 +66,10 @@ impl FiredBySender {
         // Policies are checked here, and have to see what the triggers have made of a row.
         let is_secured =
             || at(BEFORE).next().is_some_and(|it| secured::is_on_secured_table(it.tgoid));
-        FiredBySender { before: reach(BEFORE) || is_secured(), after: reach(AFTER) }
+        let before = reach(BEFORE) || is_secured();
+        // What these have made of a row is sent with all columns assigned, which would fire every `UPDATE OF`.
+        let minds_columns = before && at(AFTER).any(|it| !columns_of(it).is_empty());
+        FiredBySender { before, after: minds_columns || reach(AFTER) }
     }
 
     /// Whether the triggers BEFORE UPDATE of each row are among them.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use regress::{Session, TestCluster};
 
 use crate::privileges::allow_programs;
-use crate::twins::{ODD_COLUMN, ODD_TABLE};
+use crate::twins::{ODD_COLUMN, ODD_TABLE, Twins};
 
 /// Each change is written down in a table of its own, which is not colocated, and in a
 /// temporary one, and told to sessions that listen.
@@ -549,4 +549,48 @@ fn a_trigger_changes_rows_that_lack_a_column_which_was_added_later() -> anyhow::
     let changed = "SELECT count(*) FROM doc WHERE t = 'old+doc+doc' AND added = 5 AND gone = 1";
     assert_eq!(session.integer(changed)?, 12);
     Ok(())
+}
+
+/// Runs each statement on a table whose `words` a built-in trigger keeps: as it is, and with a trigger that has all
+/// BEFORE triggers fire on the client's node.
+fn compare_beside_before_triggers(more: &[&str], statements: &[&str]) -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE title (v text PRIMARY KEY)", "replicated")?;
+    twins.create(
+        "CREATE TABLE t (id int PRIMARY KEY, v text REFERENCES title ON UPDATE CASCADE, words tsvector)",
+        "distributed_by = 'id', num_parts = 4",
+    )?;
+    let look = "TABLE t ORDER BY id";
+    let setup = "INSERT INTO title VALUES ('old'), ('new');
+        CREATE TRIGGER words BEFORE INSERT OR UPDATE ON t FOR EACH ROW
+            EXECUTE FUNCTION tsvector_update_trigger(words, 'pg_catalog.simple', v);
+        INSERT INTO t SELECT i, 'old' FROM generate_series(1, 12) AS i";
+    let reading = "CREATE FUNCTION reads() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM pg_am; RETURN NEW; END';
+        CREATE TRIGGER reads BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION reads()";
+    twins.compare(&[&[setup], more, statements, &[reading], statements].concat(), look)
+}
+
+#[test]
+fn built_in_triggers_know_which_columns_were_assigned() -> anyhow::Result<()> {
+    compare_beside_before_triggers(
+        &[],
+        &[
+            "MERGE INTO t USING generate_series(1, 999) AS i ON id = i WHEN MATCHED THEN UPDATE SET v = 'new'",
+            "UPDATE title SET v = 'newer' WHERE v = 'new'",
+            "INSERT INTO t SELECT id, 'old' FROM t ON CONFLICT (id) DO UPDATE SET v = excluded.v",
+            "UPDATE t SET id = id + 100, v = 'newer'",
+            "MERGE INTO t USING generate_series(1, 999) AS i ON id = i WHEN MATCHED THEN UPDATE SET words = 'own'",
+            "UPDATE t SET v = 'old'; UPDATE title SET v = 'new' WHERE v = 'newer'",
+        ],
+    )
+}
+
+#[test]
+fn a_trigger_after_update_of_a_column_fires_only_if_that_is_assigned() -> anyhow::Result<()> {
+    compare_beside_before_triggers(
+        &["CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE check_violation; END';
+           CREATE TRIGGER fixed AFTER UPDATE OF id ON t FOR EACH ROW EXECUTE FUNCTION refuse()"],
+        &["UPDATE t SET v = 'new'", "UPDATE t SET id = id WHERE id = 1", "UPDATE t SET id = id WHERE id = 1"],
+    )
 }
