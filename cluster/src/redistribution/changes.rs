@@ -80,7 +80,8 @@ impl<'a> Changes<'a> {
     pub fn read(&self) -> String {
         let names = self.names("");
         let arrays = self.identity.iter().map(|column| {
-            format!("pg_catalog.array_agg({})::pg_catalog.text", quote_identifier(&column.name))
+            // Unlike a cast to text, concat() cannot be a user's function.
+            format!("pg_catalog.concat(pg_catalog.array_agg({}))", quote_identifier(&column.name))
         });
         format!(
             "SELECT pg_catalog.count(*), ARRAY[{}] FROM (

@@ -21,6 +21,7 @@ use super::rows::{node, select_from};
 use crate::backend::{cells, list_of, own_function, parameter, string_node};
 use crate::compat;
 use crate::error::Error;
+use crate::shippable::has_cast_function;
 use crate::types::{find_within, is_builtin};
 
 /// Parameters of a client have smaller numbers: 65535 is the protocol's last.
@@ -195,7 +196,9 @@ impl Column {
             }
             // This node would read a null element back as a string.
             let loses_nulls = own == pg_sys::InvalidOid && !pg_sys::Array_nulls;
-            if loses_nulls || !is_same_text_everywhere(kind) {
+            let is_cast = has_cast_function(kind, pg_sys::TEXTOID)
+                || has_cast_function(pg_sys::TEXTOID, kind);
+            if loses_nulls || is_cast || !is_same_text_everywhere(kind) {
                 return None;
             }
             let is_float = |it| matches!(it, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID);

@@ -16,6 +16,6 @@ pub use stable::mixes_forms;
 
 pub use effects::{is_users, is_users_volatile, may_run_sub_select};
 pub use walker::{
-    NotShippable, implied_operators, is_comparable, is_shippable, is_shippable_grouped,
-    is_shippable_query, is_shippable_with_outer,
+    NotShippable, has_cast_function, implied_operators, is_comparable, is_shippable,
+    is_shippable_grouped, is_shippable_query, is_shippable_with_outer,
 };

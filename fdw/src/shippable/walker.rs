@@ -11,7 +11,7 @@ use super::collation::{Collation, is_lost};
 use super::extensions::{comes_with_columns, is_known_there, may_name};
 use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
-use crate::backend::{cells, oids, read_as_base_type};
+use crate::backend::{cells, dependencies, oids, read_as_base_type};
 use crate::cluster_map;
 use crate::compat::{self, TEXT_SEARCH_CONFIGURATIONS};
 use crate::placement::Placement;
@@ -211,6 +211,11 @@ impl Walker {
                 }
                 NodeTag::T_CoerceViaIO => {
                     let c = node.cast::<pg_sys::CoerceViaIO>();
+                    if has_cast_function(pg_sys::exprType((*c).arg.cast()), (*c).resulttype) {
+                        return no(
+                            "its conversion by way of text would be taken for a user's cast",
+                        );
+                    }
                     self.walk((*c).arg.cast(), case_argument)?.of_result((*c).resultcollid)
                 }
                 NodeTag::T_BoolExpr => {
@@ -500,6 +505,20 @@ impl Walker {
             Err(NotShippable { reason: "its collation does not come from a foreign column" })
         }
     }
+}
+
+/// Whether `source::target` calls a function, where one of the types is not built in.
+pub fn has_cast_function(source: pg_sys::Oid, target: pg_sys::Oid) -> bool {
+    let [source, target] = [source, target].map(|it| base_type(it, -1).0);
+    if is_builtin(source) && is_builtin(target) {
+        return false;
+    }
+    dependencies::watch_cast(source, target);
+    let (explicit, mut function) = (pg_sys::CoercionContext::COERCION_EXPLICIT, pg_sys::InvalidOid);
+    // SAFETY: a guarded catalogue look-up that writes to a local variable.
+    let path =
+        unsafe { pg_sys::find_coercion_pathway(target, source, explicit, &raw mut function) };
+    path == pg_sys::CoercionPathType::COERCION_PATH_FUNC
 }
 
 /// An operator that the text cannot name with its schema, as that of IS DISTINCT FROM, NULLIF, a simple CASE, a comparison

@@ -132,6 +132,19 @@ impl ForeignKey {
     }
 }
 
+impl Column {
+    /// SQL that gives [`ForeignKey::equal`] the value which an expression of type `text` spells. A cast from `text` to a
+    /// user's type may be a user's function, whereas `json_to_record` calls the type's input function.
+    pub fn read_from(&self, text: &str) -> String {
+        match &self.kind {
+            kind if kind.starts_with("pg_catalog.") => text.to_owned(),
+            kind => format!(
+                "SELECT r.v FROM pg_catalog.json_to_record(pg_catalog.json_build_object('v', {text})) AS r(v {kind})"
+            ),
+        }
+    }
+}
+
 impl Pair {
     /// Whether values may be equal for the foreign key that differ for the referencing column.
     pub fn needs_referenced_collation(&self) -> bool {

@@ -248,7 +248,9 @@ fn look_into(
         list(&|at| format!("pg_catalog.unnest(${at})")),
         list(&|at| format!("v{at}"))
     );
-    let equal = foreign_key.equal(question.at, question.of, |at| format!("w.v{}", at + 1));
+    let equal = foreign_key.equal(question.at, question.of, |at| {
+        foreign_key.columns[at].column(question.of).read_from(&format!("w.v{}", at + 1))
+    });
     let name = &part.name;
     let (statement, sees) = match question.at {
         End::Referenced => (

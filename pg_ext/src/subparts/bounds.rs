@@ -113,12 +113,22 @@ pub unsafe fn evaluated(
         if value.constisnull {
             return Ok(None);
         }
-        let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+        Ok(Some(print(kind, value.constvalue)))
+    }
+}
+
+/// The text of a value by its output function, as every session reads it.
+///
+/// SAFETY: `value` is of type `kind`.
+unsafe fn print(kind: pg_sys::Oid, value: pg_sys::Datum) -> String {
+    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+    // SAFETY: guarded calls of the type's own function.
+    unsafe {
         pg_sys::getTypeOutputInfo(kind, &mut output, &mut is_varlena);
         let modes = TransmissionModes::enter(None);
-        let printed = text(pg_sys::OidOutputFunctionCall(output, value.constvalue));
+        let printed = text(pg_sys::OidOutputFunctionCall(output, value));
         modes.leave();
-        Ok(Some(printed))
+        printed
     }
 }
 
@@ -167,6 +177,11 @@ impl Column {
 
     /// As every session reads it.
     fn printed(&self, value: &str) -> Result<String, Report> {
+        // Casts between text and a user's type may be a user's functions.
+        if fdw::base_type(self.type_oid, -1).0.to_u32() >= pg_sys::FirstNormalObjectId {
+            // SAFETY: the value has just been read as that type.
+            return Ok(unsafe { print(self.type_oid, self.read(value)) });
+        }
         // SAFETY: a palloc'd, qualified name of a type that exists.
         let type_name = unsafe {
             let flags = pg_sys::FORMAT_TYPE_TYPEMOD_GIVEN | pg_sys::FORMAT_TYPE_FORCE_QUALIFY;
@@ -180,20 +195,28 @@ impl Column {
         Ok(printed.unwrap_or_default())
     }
 
+    /// The value of a text, by the type's input function.
+    fn read(&self, value: &str) -> pg_sys::Datum {
+        let (mut input, mut parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
+        let value = CString::new(value).unwrap_or_default();
+        // SAFETY: guarded calls on a copy of the C string.
+        unsafe {
+            pg_sys::getTypeInputInfo(self.type_oid, &mut input, &mut parameter);
+            pg_sys::OidInputFunctionCall(
+                input,
+                pg_sys::pstrdup(value.as_ptr()),
+                parameter,
+                self.typmod,
+            )
+        }
+    }
+
     /// Compares printed values as an index does.
     fn compare(&self, one: &str, other: &str) -> Ordering {
-        // SAFETY: guarded calls of the type's own input and of its btree support function.
-        let order = unsafe {
-            let (mut input, mut parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-            pg_sys::getTypeInputInfo(self.type_oid, &mut input, &mut parameter);
-            let read = |value: &str| {
-                let value = CString::new(value).unwrap_or_default();
-                let value = pg_sys::pstrdup(value.as_ptr());
-                pg_sys::OidInputFunctionCall(input, value, parameter, self.typmod)
-            };
-            let (one, other) = (read(one), read(other));
-            pg_sys::OidFunctionCall2Coll(self.compare, self.collation, one, other).value() as i32
-        };
-        order.cmp(&0)
+        let (one, other) = (self.read(one), self.read(other));
+        // SAFETY: a guarded call of the type's btree support function, with two of its values.
+        let order =
+            unsafe { pg_sys::OidFunctionCall2Coll(self.compare, self.collation, one, other) };
+        (order.value() as i32).cmp(&0)
     }
 }

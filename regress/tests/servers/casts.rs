@@ -2,6 +2,8 @@
 
 use regress::{Session, TestCluster};
 
+use crate::twins::are_refused;
+
 /// A table with 12 rows of an enum that has a cast to `target`, which gives `Low` and `High`.
 fn table_with_cast(cluster: &TestCluster, target: &str) -> anyhow::Result<Session> {
     let session = cluster.session(1)?;
@@ -136,4 +138,48 @@ fn a_trigger_that_each_node_leaves_to_the_other_fails_the_statement() -> anyhow:
     assert_eq!(one.failure("UPDATE t SET note = 'a'")?.code().code(), "40001");
     assert_eq!(one.integer("SELECT count(note) FROM t")?, 0);
     Ok(())
+}
+
+/// A session of a cluster whose enum `level` has casts from and to text that lose the value.
+fn with_lossy_casts(cluster: &TestCluster) -> anyhow::Result<Session> {
+    let session = cluster.session(1)?;
+    session.run(
+        "SET shardman.broadcast_ddl = on; CREATE TYPE level AS ENUM ('a', 'b', 'c', 'd');
+         CREATE FUNCTION lowest(text) RETURNS level IMMUTABLE LANGUAGE sql AS $$SELECT 'a'::public.level$$;
+         CREATE FUNCTION lowest(level) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT 'a'$$;
+         CREATE CAST (text AS level) WITH FUNCTION lowest(text); CREATE CAST (level AS text) WITH FUNCTION lowest(level);
+         CREATE TABLE p (e level PRIMARY KEY, id int) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE c (id int, e level) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO p VALUES ('a', 1), ('b', 2); INSERT INTO c SELECT i, 'b' FROM generate_series(1, 12) AS i",
+    )?;
+    Ok(session)
+}
+
+#[test]
+fn values_of_joins_pass_through_no_cast() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = with_lossy_casts(&cluster)?;
+    for exchange in ["auto", "force"] {
+        session.run(&format!("SET shardman.exchange = {exchange}"))?;
+        assert_eq!(session.integer("SELECT sum(p.id) FROM c JOIN p USING (e)")?, 24);
+    }
+    Ok(())
+}
+
+#[test]
+fn values_of_foreign_keys_and_bounds_pass_through_no_cast() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = with_lossy_casts(&cluster)?;
+    session
+        .run("ALTER TABLE c ADD FOREIGN KEY (e) REFERENCES p; INSERT INTO c VALUES (13, 'b')")?;
+    are_refused(
+        &session,
+        &[("INSERT INTO c VALUES (14, 'c')", "23503"), ("DELETE FROM p WHERE id = 2", "23503")],
+    )?;
+    session.run(
+        "CREATE TABLE ranged (id int, e level)
+             WITH (distributed_by = 'id', num_parts = 2, partition_by = 'e', partition_bounds = '{{b,c}}');
+         INSERT INTO ranged VALUES (1, 'b')",
+    )?;
+    are_refused(&session, &[("INSERT INTO ranged VALUES (1, 'a')", "23514")])
 }
