@@ -117,6 +117,18 @@ pub unsafe fn locks_rows(query: *mut Query) -> bool {
     unsafe { Levels::of(query).iter().any(|(_, level)| !(*level.query).rowMarks.is_null()) }
 }
 
+/// Such a policy goes along with its table into the query that sends the rows, which would be planned as an exchange again.
+///
+/// SAFETY: `query` is valid.
+unsafe fn has_policy_with_sub_select(query: *mut Query) -> bool {
+    // SAFETY: the levels of a valid query have valid range tables; guarded.
+    unsafe {
+        let has_one =
+            |entry: *mut RangeTblEntry| pg_sys::checkExprHasSubLink((*entry).securityQuals.cast());
+        Levels::of(query).iter().any(|(_, level)| cells((*level.query).rtable).any(has_one))
+    }
+}
+
 /// By which columns the tables of a query meet, and where.
 pub struct Meeting {
     /// A table that is in each row, as far as there is one: an entry of the query's range table.
@@ -140,7 +152,7 @@ pub unsafe fn bring_by(query: *mut Query, meeting: &Meeting) -> Result<Option<Ga
     let exchange = exchanges.then_some(Exchanging { group, name: FIRST });
     // SAFETY: the callers'; what is changed is a copy.
     unsafe {
-        if locks_rows(query) {
+        if locks_rows(query) || exchanges && has_policy_with_sub_select(query) {
             return Ok(None);
         }
         let mut copy: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();

@@ -228,3 +228,26 @@ fn rows_of_lost_nodes_are_missed() -> anyhow::Result<()> {
     assert_eq!(kept(&cluster)?, 0);
     Ok(())
 }
+
+#[test]
+fn a_table_whose_policy_reads_another_one_is_planned_without_an_exchange() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE a (id int PRIMARY KEY, g int) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE c (id bigint, g int) WITH (distributed_by = 'g', num_parts = 4);
+         INSERT INTO a SELECT i, i FROM generate_series(1, 5) AS i; INSERT INTO c SELECT i, -i FROM generate_series(1, 9) AS i;
+         ALTER TABLE c ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY known ON c USING (EXISTS (SELECT FROM a WHERE a.id = c.id));
+         SET shardman.exchange = force; SET statement_timeout = '20s'",
+    )?;
+    for query in [
+        "TABLE c",
+        "SELECT * FROM a JOIN c ON a.g = c.id",
+        "SELECT id, count(DISTINCT id) FROM c GROUP BY id",
+        "SELECT * FROM a LEFT JOIN c USING (id)",
+    ] {
+        assert_eq!(session.rows(query)?.len(), 5, "{query}");
+    }
+    Ok(())
+}
