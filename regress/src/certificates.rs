@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 /// Signs certificates.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
@@ -14,6 +14,8 @@ impl Authority {
     pub fn new() -> anyhow::Result<Authority> {
         let mut own = CertificateParams::new([])?;
         own.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        // OpenSSL takes a certificate that has the name of its issuer for a self-signed one.
+        own.distinguished_name.push(DnType::CommonName, "authority");
         Ok(Authority(CertifiedIssuer::self_signed(own, KeyPair::generate()?)?))
     }
 

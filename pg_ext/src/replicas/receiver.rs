@@ -176,9 +176,14 @@ fn receive(source: NodeId) -> Result<(), Report> {
         }
         if looked.elapsed() >= LOOK {
             looked = Instant::now();
-            match in_transaction(|| Ok((look(source)?.is_some(), is_active(source)?)))? {
-                (true, _) => wanted = Instant::now(),
-                (false, true) if wanted.elapsed() < LINGERS => {}
+            match in_transaction(|| Ok((look(source)?, is_active(source)?)))? {
+                // The new address may ask for encryption.
+                (Some((now, _)), _) if now.connstr != member.connstr => {
+                    let code = PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE;
+                    return Err(Report::new(code, "the address of the node has changed"));
+                }
+                (Some(_), _) => wanted = Instant::now(),
+                (None, true) if wanted.elapsed() < LINGERS => {}
                 _ => return Ok(()),
             }
         }

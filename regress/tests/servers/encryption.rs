@@ -8,6 +8,8 @@ use anyhow::ensure;
 use regress::certificates::{Authority, write};
 use regress::{Moment, Session, TestCluster, eventually, key_on_node};
 
+use crate::operations::lost_disk::have_replicas;
+
 const BOUND: Duration = Duration::from_secs(30);
 /// Where the nodes reach each other.
 const HOST: &str = "127.0.0.2";
@@ -28,6 +30,46 @@ fn reach(cluster: &TestCluster, node: u16, sslmode: &str) -> anyhow::Result<()> 
 fn refusal(cluster: &TestCluster, sql: &str) -> anyhow::Result<String> {
     let error = cluster.session(1)?.value(sql).err();
     error.map(|error| format!("{error:#}")).ok_or_else(|| anyhow::anyhow!("it was answered"))
+}
+
+/// Gives the two nodes of a running cluster certificates, and has them verify each other.
+fn encrypt(cluster: &TestCluster, admins: &[Session; 2]) -> anyhow::Result<Authority> {
+    let authority = Authority::new()?;
+    for session in admins {
+        let directory = data_directory(session)?;
+        authority.certify(&directory, HOST)?;
+        write(&directory.join("shardman"), "root.crt", &authority.certificate())?;
+        session.run("ALTER SYSTEM SET ssl = on")?;
+        session.run("SELECT pg_reload_conf()")?;
+        eventually("the server encrypts", BOUND, || {
+            Ok((session.value("SHOW ssl")? == "on").then_some(()))
+        })?;
+    }
+    for node in [1, 2] {
+        reach(cluster, node, "verify-full")?;
+    }
+    Ok(authority)
+}
+
+fn wait_until_all_is_encrypted(session: &Session) -> anyhow::Result<()> {
+    let plain = "SELECT application_name, query FROM pg_stat_ssl JOIN pg_stat_activity USING (pid)
+                 WHERE usename = 'shardman_node' AND NOT ssl";
+    eventually("connections from before are gone", BOUND, || {
+        let left = session.rows(plain)?;
+        ensure!(left.is_empty(), "left: {left:?}");
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn streams_to_replicas_are_encrypted_with_the_rest() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(2)?;
+    let admins = [cluster.superuser(1)?, cluster.superuser(2)?];
+    cluster.session(1)?.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1)")?;
+    have_replicas(&[&cluster.superuser(1)?, &cluster.superuser(2)?])?;
+    encrypt(&cluster, &admins)?;
+    admins.iter().try_for_each(wait_until_all_is_encrypted)?;
+    have_replicas(&admins.each_ref())
 }
 
 #[test]
@@ -57,30 +99,11 @@ fn nothing_that_nodes_say_can_be_read() -> anyhow::Result<()> {
     let has = |bytes: &[u8], text: &str| bytes.windows(text.len()).any(|it| it == text.as_bytes());
     assert!(has(&cluster.proxy(2).recorded(), "in_clear_text"));
 
-    let authority = Authority::new()?;
-    for session in &admins {
-        let directory = data_directory(session)?;
-        authority.certify(&directory, HOST)?;
-        write(&directory.join("shardman"), "root.crt", &authority.certificate())?;
-        session.run("ALTER SYSTEM SET ssl = on")?;
-        session.run("SELECT pg_reload_conf()")?;
-        eventually("the server encrypts", BOUND, || {
-            Ok((session.value("SHOW ssl")? == "on").then_some(()))
-        })?;
-    }
-    for node in [1, 2] {
-        reach(&cluster, node, "verify-full")?;
-    }
-    let plain = "SELECT application_name, query FROM pg_stat_ssl JOIN pg_stat_activity USING (pid)
-                 WHERE usename = 'shardman_node' AND NOT ssl";
+    let authority = encrypt(&cluster, &admins)?;
     // A client's own connections are renewed when they are used next.
     assert_eq!(one.value(&read)?, "in_clear_text");
     for (node, session) in (1..).zip(&admins) {
-        eventually("connections from before are gone", BOUND, || {
-            let left = session.rows(plain)?;
-            ensure!(left.is_empty(), "node {node} has {left:?}");
-            Ok(Some(()))
-        })?;
+        wait_until_all_is_encrypted(session)?;
         cluster.proxy(node).record();
     }
     // Longer than any record, in both directions, by every way that rows take.
