@@ -69,7 +69,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
         OBJECT_INDEX => "INDEX",
         // Without CASCADE PostgreSQL refuses a schema that is not empty.
         // SAFETY: the caller's.
-        OBJECT_SCHEMA if is_cascade => return unsafe { before_schemas((*statement).objects) },
+        OBJECT_SCHEMA if is_cascade => return unsafe { before_schemas(&*statement) },
         _ => return Ok(Step::Pass),
     };
     // SAFETY: for relations the objects are lists of name strings.
@@ -149,11 +149,12 @@ fn is_broadcast() -> bool {
 
 /// Schemas that hold managed tables are on every node, and go on every node.
 ///
-/// SAFETY: `names` is a list of strings.
-unsafe fn before_schemas(names: *mut pg_sys::List) -> Result<Step, Report> {
+/// SAFETY: the objects of the statement are strings.
+unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
     // SAFETY: the caller's.
-    let names: Vec<_> =
-        unsafe { elements::<pg_sys::String>(names).map(|name| text((*name).sval)).collect() };
+    let names: Vec<_> = unsafe {
+        elements::<pg_sys::String>(statement.objects).map(|name| text((*name).sval)).collect()
+    };
     let tables = || names.iter().map(|name| in_schema(name)).collect::<Result<Vec<_>, _>>();
     if tables()?.iter().all(Vec::is_empty) {
         return Ok(Step::Pass);
@@ -166,7 +167,12 @@ unsafe fn before_schemas(names: *mut pg_sys::List) -> Result<Step, Report> {
         false => everywhere.map(|(name, _)| quote_identifier(name)).collect(),
     };
     let is_whole = everywhere.len() == names.len();
-    together(tables.concat(), format!("DROP SCHEMA {} CASCADE", everywhere.join(", ")), is_whole)
+    let if_exists = if statement.missing_ok { "IF EXISTS " } else { "" };
+    together(
+        tables.concat(),
+        format!("DROP SCHEMA {if_exists}{} CASCADE", everywhere.join(", ")),
+        is_whole,
+    )
 }
 
 /// Looks at `DROP OWNED`, which also takes back rights. What the roles have is the same on every

@@ -282,3 +282,13 @@ fn no_statement_renames_a_column_on_one_node() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn drop_schema_if_exists_skips_a_missing_one_on_every_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("SET shardman.broadcast_ddl = on; CREATE SCHEMA s; CREATE TABLE s.t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    session.run("DROP SCHEMA IF EXISTS s, missing CASCADE")?;
+    assert_eq!(cluster.session(2)?.value("SELECT to_regnamespace('s') IS NULL")?, "t");
+    Ok(())
+}
