@@ -39,7 +39,7 @@ unsafe extern "C-unwind" fn post_parse_analyze(
         if let Some(previous) = PREVIOUS {
             previous(pstate, query, jumble);
         }
-        if standby::is_watched() {
+        if standby::is_watched() && !is_rollback((*query).utilityStmt) {
             fdw::callback(|| Ok(standby::refuse_clients()?));
         }
         if (*query).commandType == pg_sys::CmdType::CMD_UTILITY
@@ -48,6 +48,16 @@ unsafe extern "C-unwind" fn post_parse_analyze(
             fdw::callback(|| Ok(polarx_direct::resolve((*query).utilityStmt.cast())?));
         }
         look_at_leaves(pstate, query);
+    }
+}
+
+/// SAFETY: null or a valid statement.
+unsafe fn is_rollback(statement: *mut pg_sys::Node) -> bool {
+    // SAFETY: the cast follows the tag.
+    unsafe {
+        pgrx::is_a(statement, pg_sys::NodeTag::T_TransactionStmt)
+            && (*statement.cast::<pg_sys::TransactionStmt>()).kind
+                == pg_sys::TransactionStmtKind::TRANS_STMT_ROLLBACK
     }
 }
 

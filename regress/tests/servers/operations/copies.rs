@@ -45,6 +45,7 @@ fn a_restore_drill_beside_the_cluster_leaves_it_alone() -> anyhow::Result<()> {
         ensure!(error.detail().is_some_and(|it| it.contains("is a copy of node")), "{error:?}");
         ensure!(error.hint().is_some_and(|hint| !hint.contains("drop")), "{error:?}");
         ensure!(copy.session()?.failure("SELECT count(*) FROM t")?.code().code() == "57P03");
+        copy.session()?.run("ROLLBACK")?;
         // It has the addresses of the nodes that run, and must not act on them.
         for call in
             ["broadcast_all_sql('DELETE FROM own')", "repair_replicated('r')", "advisory_lock(1)"]
