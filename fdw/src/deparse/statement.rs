@@ -11,7 +11,7 @@ use pgrx::pg_sys::{
 
 use super::assignments::order_assignments;
 use super::at_owner;
-use crate::backend::{bytes_of, cells};
+use crate::backend::{bytes_of, cells, has_length_check};
 use crate::types::TransmissionModes;
 
 /// The statement, with all names of PostgreSQL's own as they are known there.
@@ -57,6 +57,9 @@ unsafe extern "C-unwind" fn adapt_outputs(node: *mut Node, context: *mut c_void)
                 (*entry).expr = (*relabelled).arg;
             }
         }
+        if (*query).commandType == pg_sys::CmdType::CMD_INSERT {
+            leave_lengths_to_assignment(query);
+        }
         let keys = cells::<TargetEntry>((*query).targetList);
         for entry in keys.filter(|entry| (**entry).ressortgroupref != 0) {
             let expression: *mut Node = (*entry).expr.cast();
@@ -68,6 +71,23 @@ unsafe extern "C-unwind" fn adapt_outputs(node: *mut Node, context: *mut c_void)
             }
         }
         pg_sys::query_tree_walker(query, Some(adapt_outputs), context, 0)
+    }
+}
+
+/// The SELECT of an INSERT has been given the conversions to the columns' types. Those that check a length would be
+/// printed as casts that cut, so they are taken off; the other node's INSERT applies them.
+///
+/// SAFETY: `insert` is the caller's own copy.
+unsafe fn leave_lengths_to_assignment(insert: *mut Query) {
+    // SAFETY: an entry's subquery is null or valid, and has target entries; guarded.
+    unsafe {
+        let sources =
+            cells::<RangeTblEntry>((*insert).rtable).filter_map(|it| (*it).subquery.as_ref());
+        for entry in sources.flat_map(|select| cells::<TargetEntry>(select.targetList)) {
+            if has_length_check((*entry).expr.cast()) {
+                (*entry).expr = pg_sys::strip_implicit_coercions((*entry).expr.cast()).cast();
+            }
+        }
     }
 }
 

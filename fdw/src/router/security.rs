@@ -20,7 +20,9 @@ use super::expressions::conditions;
 use super::levels::{Level, Levels, Role};
 use super::merge::{actions, conjuncts};
 use super::routed::Violation;
-use crate::backend::{cells, depends_on_rows, string_node, text_of, type_of};
+use crate::backend::{
+    cells, depends_on_rows, spell_out_length_checks, string_node, text_of, type_of,
+};
 use crate::compat;
 use crate::deparse::is_assigned_by_sub_select;
 use crate::error::Error;
@@ -385,6 +387,7 @@ unsafe fn guard(
             let mut values = Values { target, list: (*action).targetList, keeps_others };
             substitute((*option).qual.cast(), (&raw mut values).cast())
         };
+        spell_out_length_checks(condition);
         let name = |name: *const std::ffi::c_char| {
             if name.is_null() {
                 return pg_sys::makeNullConst(pg_sys::TEXTOID, -1, pg_sys::DEFAULT_COLLATION_OID);

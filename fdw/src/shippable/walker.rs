@@ -11,7 +11,7 @@ use super::collation::{Collation, is_lost};
 use super::extensions::{comes_with_columns, is_known_there, may_name};
 use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
-use crate::backend::{cells, dependencies, oids, read_as_base_type};
+use crate::backend::{cells, dependencies, has_length_check, oids, read_as_base_type};
 use crate::cluster_map;
 use crate::compat::{self, TEXT_SEARCH_CONFIGURATIONS};
 use crate::placement::Placement;
@@ -152,6 +152,11 @@ impl Walker {
         // SAFETY: per the contract; guarded.
         let is_mutable = unsafe {
             self.walk(expression, None)?;
+            if has_length_check(pg_sys::strip_implicit_coercions(expression)) {
+                return Err(NotShippable {
+                    reason: "a value that is too long for its type would be cut there",
+                });
+            }
             match self.there {
                 Placement::Server(_) => pg_sys::contain_mutable_functions(expression),
                 // How a part of a statement is to print depends on the rest of it.

@@ -369,6 +369,8 @@ unsafe fn print(expression: *mut Node, rel: Oid) -> String {
     let modes = TransmissionModes::enter(None);
     // SAFETY: the caller's; guarded calls.
     let printed = unsafe {
+        let expression = pg_sys::copyObjectImpl(expression.cast()).cast();
+        fdw::spell_out_length_checks(pg_sys::strip_implicit_coercions(expression));
         let context = pg_sys::deparse_context_for(pg_sys::get_rel_name(rel), rel);
         text(pg_sys::deparse_expression(expression, context, false, false))
     };

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
+use crate::twins::are_refused;
+
 const BOUND: Duration = Duration::from_secs(60);
 
 /// Sessions of three nodes whose next OIDs differ.
@@ -216,4 +218,57 @@ fn stored_values_are_read_without_the_checks_of_the_domains_within_them() -> any
         assert_eq!(node.rows("TABLE t ORDER BY id")?, stored);
     }
     Ok(())
+}
+
+#[test]
+fn a_value_that_is_too_long_for_its_column_is_never_cut() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    nodes[0].run(
+        "CREATE DOMAIN short AS varchar(4); CREATE TYPE boxed AS (v varchar(4));
+         CREATE TABLE t (id int, n int, source text, v varchar(4), c char(4), vs varchar(4)[], d short, r boxed, b bit(4), PRIMARY KEY (id, n))
+             WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t VALUES (1, 0, '10101')",
+    )?;
+    let assignments = [
+        ("v", "t.source", "22001"),
+        ("c", "t.source", "22001"),
+        ("vs", "ARRAY[t.source]", "22001"),
+        ("d", "t.source", "22001"),
+        ("r", "ROW(t.source)", "22001"),
+        ("b", "t.source::varbit", "22026"),
+    ];
+    let statements = |column: &str, value: &str| {
+        let mut all = vec![
+            format!("UPDATE t SET {column} = {value}"),
+            format!("UPDATE t SET {column} = {value} WHERE id = 1"),
+            format!(
+                "INSERT INTO t VALUES (1, 0), (2, 0) ON CONFLICT (id, n) DO UPDATE SET {column} = {value}"
+            ),
+        ];
+        // PostgreSQL does not convert the record of a SELECT.
+        if column != "r" {
+            let insert = format!("INSERT INTO t (id, n, {column}) SELECT id, 1, {value} FROM t");
+            all.extend([format!("{insert} WHERE id = 1"), insert]);
+        }
+        all
+    };
+    for node in &nodes {
+        for (column, value, code) in assignments {
+            for statement in statements(column, value) {
+                are_refused(node, &[(&statement, code)])?;
+                node.run(&format!("BEGIN; UPDATE t SET source = '1010'; {statement}"))?;
+                let stored = format!(
+                    "SELECT count(*) FROM t WHERE btrim({column}::text, '(){{}}') = '1010'"
+                );
+                assert_eq!(node.integer(&stored)?, 1, "{statement}");
+                node.run("ROLLBACK")?;
+            }
+        }
+    }
+    let alter =
+        |value| format!("ALTER TABLE t ALTER r TYPE boxed USING ROW({value} || current_user)");
+    are_refused(&nodes[0], &[(&alter("source"), "22001")])?;
+    nodes[0].run(&alter("id"))?;
+    all_see(&nodes, "SELECT r FROM t", "(1app)")
 }
