@@ -3,6 +3,7 @@
 mod acting_as;
 mod latest;
 pub mod plans;
+mod printable;
 mod registry;
 mod relation;
 mod sequences;
@@ -11,6 +12,7 @@ mod table_definition;
 
 pub use acting_as::ActingAs;
 pub use latest::read_latest;
+pub use printable::{check_printable, check_printable_table};
 pub use registry::{
     ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,
     forget_shard_map, init, is_installed, last_move_if_known, loaded_registry, note_written,

@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 use serde::Deserialize;
 
 use super::plans;
+use super::printable::check_printable_table;
 use super::registry::{ReplicatedTable, ShardedTable, registry};
 use super::sequences::owned_sequences;
 use crate::ddl::grantors_of_relations;
@@ -52,6 +53,7 @@ pub fn read_definition(
 ) -> Result<TableDefinition, Report> {
     let described = describe(rel)?;
     refuse_sequences(&described)?;
+    check_printable_table(rel)?;
     let Some(columns) = described.columns else {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,

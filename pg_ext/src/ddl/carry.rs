@@ -34,8 +34,8 @@ use super::sequences::SequenceChange;
 use super::step::{Finish, Step};
 use super::target::sharded_target;
 use super::{
-    EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, reach, sequences, shadowed,
-    share_used_sequences, tablespace,
+    EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, reach, schema_elements,
+    sequences, shadowed, share_used_sequences, tablespace,
 };
 use crate::catalog::{
     ActingAs, definition_of, no_such_table, printed_name, qualified_name, registry,
@@ -93,6 +93,7 @@ pub unsafe fn before(
     unsafe {
         let statement = (*pstmt).utilityStmt;
         let is_part = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
+        schema_elements::check(statement, is_part)?;
         if is_part || pg_sys::creating_extension {
             return Ok(Step::Pass);
         }
@@ -291,7 +292,7 @@ unsafe fn carry(
                             row_log::before_drop(rel)?;
                         }
                     }
-                    let values = one_value::compute(node.cast(), query, rel);
+                    let values = one_value::compute(node.cast(), query, rel)?;
                     here.sends_rows = replicated::check_alter(node.cast(), &values)?;
                     here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
                     if one_value::is_to_change(node.cast(), &values.computed) {
@@ -303,7 +304,7 @@ unsafe fn carry(
                 }
                 pg_sys::NodeTag::T_AlterTableStmt => {
                     here.carried.foreign_leaves = alter_table::check(node.cast(), rel)?;
-                    let values = one_value::compute(node.cast(), query, rel);
+                    let values = one_value::compute(node.cast(), query, rel)?;
                     values.of_each_node.first().map_or(Ok(()), |it| Err(it.refusal()))?;
                     here.carried.computed = values.computed;
                     here.values.used = values.used;

@@ -287,6 +287,8 @@ unsafe fn describe(
         }
         // SAFETY: the caller's.
         unsafe { create_on(statement, &name) };
+        crate::copies::find(LEAF_SCHEMA, &name)
+            .map_or(Ok(()), crate::catalog::check_printable_table)?;
         let described = {
             let _acting = ActingAs::owner_of_the_catalogs();
             Spi::get_one_with_args::<String>(

@@ -169,6 +169,8 @@ fn indexes_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
 }
 
 fn describe_index(index: pg_sys::Oid) -> Result<String, Report> {
+    // SAFETY: a guarded syscache look-up.
+    crate::catalog::check_printable_table(unsafe { pg_sys::IndexGetRelation(index, false) })?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let described =
         Spi::get_one_with_args::<String>("SELECT shardman.describe_index($1)", &[index.into()])?;

@@ -62,6 +62,7 @@ mod role_password;
 mod row_dependence;
 mod row_triggers;
 mod same_value;
+mod schema_elements;
 mod schema_rights;
 mod sequence_options;
 mod sequences;

@@ -20,7 +20,7 @@ use pgrx::prelude::*;
 use super::fences::relation_of;
 use super::used_objects::add_used;
 use super::{OwnWork, same_value};
-use crate::catalog::qualified_name;
+use crate::catalog::{check_printable, qualified_name};
 use crate::compat::owns_relation;
 use crate::lists::{elements, list_of, text};
 use crate::report::Report;
@@ -78,11 +78,11 @@ pub unsafe fn compute(
     statement: *mut AlterTableStmt,
     query: *const std::ffi::c_char,
     rel: Oid,
-) -> Values {
+) -> Result<Values, Report> {
     use pg_sys::AlterTableType::{AT_AddColumn, AT_AlterColumnType, AT_ColumnDefault};
     let mut values = Values::default();
     if !owns_relation(rel) {
-        return values;
+        return Ok(values);
     }
     // SAFETY: the caller's; both kinds of commands have a ColumnDef; guarded calls.
     unsafe {
@@ -112,7 +112,7 @@ pub unsafe fn compute(
                     && !names(&commands, AT_ColumnDefault, &name);
                 values.computed.push(ComputedValue {
                     command: at,
-                    expression: print(folded, rel),
+                    expression: print(folded, rel)?,
                     without_default: has_no_default.then_some(name),
                 });
             }
@@ -126,7 +126,7 @@ pub unsafe fn compute(
             values.drawn.extend(generated.map(|it| text((*it).colname)));
         }
     }
-    values
+    Ok(values)
 }
 
 /// Whether a command of this kind is about the column.
@@ -365,17 +365,18 @@ unsafe extern "C-unwind" fn with_all_arguments(node: *mut Node, context: *mut c_
 }
 
 /// SAFETY: `expression` is analysed, and its columns are those of `rel`.
-unsafe fn print(expression: *mut Node, rel: Oid) -> String {
-    let modes = TransmissionModes::enter(None);
-    // SAFETY: the caller's; guarded calls.
-    let printed = unsafe {
+unsafe fn print(expression: *mut Node, rel: Oid) -> Result<String, Report> {
+    // SAFETY: the caller's; guarded calls on a copy.
+    unsafe {
         let expression = pg_sys::copyObjectImpl(expression.cast()).cast();
         fdw::spell_out_length_checks(pg_sys::strip_implicit_coercions(expression));
+        check_printable(expression)?;
+        let modes = TransmissionModes::enter(None);
         let context = pg_sys::deparse_context_for(pg_sys::get_rel_name(rel), rel);
-        text(pg_sys::deparse_expression(expression, context, false, false))
-    };
-    modes.leave();
-    printed
+        let printed = text(pg_sys::deparse_expression(expression, context, false, false));
+        modes.leave();
+        Ok(printed)
+    }
 }
 
 /// What the grammar makes of the result of `print`.

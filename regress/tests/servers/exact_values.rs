@@ -272,3 +272,35 @@ fn a_value_that_is_too_long_for_its_column_is_never_cut() -> anyhow::Result<()> 
     nodes[0].run(&alter("id"))?;
     all_see(&nodes, "SELECT r FROM t", "(1app)")
 }
+
+#[test]
+fn row_constructors_that_would_be_printed_with_another_meaning_are_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TYPE boxed AS (v varchar(4))")?;
+    let create = |rest: &str| {
+        format!(
+            "CREATE TABLE t (id int, a text, b text, {rest}) WITH (distributed_by = 'id', num_parts = 2)"
+        )
+    };
+    let differ = "ROW(a)::record <> ROW(b)::record";
+    are_refused(
+        &session,
+        &[
+            (&create(&format!("CHECK ({differ})")), "0A000"),
+            (&create("g boxed GENERATED ALWAYS AS (ROW(a)) STORED"), "0A000"),
+        ],
+    )?;
+    session.run(&create("r boxed DEFAULT ROW('x'), CHECK (ROW(a)::boxed <> ROW(b)::boxed AND (a, id) <> (b, 0) AND (a, id) < (b, 0))"))?;
+    are_refused(
+        &session,
+        &[
+            (&format!("CREATE UNIQUE INDEX ON t (id) WHERE {differ}"), "0A000"),
+            (&format!("CREATE UNIQUE INDEX CONCURRENTLY ON t (id) WHERE {differ}"), "0A000"),
+            (&format!("ALTER TABLE t ALTER a TYPE text USING current_user || ({differ})"), "0A000"),
+        ],
+    )?;
+    (1..=4).try_for_each(|id| {
+        are_refused(&session, &[(&format!("INSERT INTO t VALUES ({id})"), "23514")])
+    })
+}

@@ -292,3 +292,25 @@ fn drop_schema_if_exists_skips_a_missing_one_on_every_node() -> anyhow::Result<(
     assert_eq!(cluster.session(2)?.value("SELECT to_regnamespace('s') IS NULL")?, "t");
     Ok(())
 }
+
+#[test]
+fn elements_of_create_schema_that_would_stay_on_one_node_are_refused() -> anyhow::Result<()> {
+    let (_cluster, one, two) = set()?;
+    let table = "CREATE SCHEMA s CREATE TABLE t (id int)";
+    let sharded = format!("{table} WITH (distributed_by = 'id', num_parts = 2)");
+    let trigger = "CREATE TRIGGER same BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()";
+    are_refused(
+        &one,
+        &[
+            (&format!("{sharded} GRANT SELECT ON t TO guest"), "0A000"),
+            (&format!("{sharded} {trigger}"), "0A000"),
+            ("SET shardman.broadcast_ddl = on; CREATE SCHEMA s CREATE SEQUENCE ticket", "0A000"),
+        ],
+    )?;
+    // A distributed schema goes to the other nodes when it is complete.
+    one.run(&format!(
+        "SET shardman.schema_based_sharding = on; {table} {trigger} GRANT SELECT ON t TO guest"
+    ))?;
+    assert_eq!(two.value("SELECT has_table_privilege('guest', 's.t', 'SELECT')")?, "t");
+    Ok(())
+}

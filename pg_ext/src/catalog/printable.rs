@@ -1,0 +1,76 @@
+//! Expressions that PostgreSQL prints with another meaning, so that no definition can take them to another node.
+
+use std::ffi::c_void;
+
+use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
+use pgrx::prelude::*;
+
+use super::plans;
+use crate::lists::elements;
+use crate::report::Report;
+
+/// Refuses a table that has one in a constraint, default, index, policy or trigger.
+#[allow(unsafe_code)]
+pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
+    let trees = plans::read_latest(
+        pg_sys::RelationRelationId,
+        "SELECT tree FROM (
+             SELECT conbin FROM pg_catalog.pg_constraint WHERE conrelid OPERATOR(pg_catalog.=) $1
+             UNION ALL SELECT adbin FROM pg_catalog.pg_attrdef WHERE adrelid OPERATOR(pg_catalog.=) $1
+             UNION ALL SELECT tgqual FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) $1
+             UNION ALL SELECT v FROM pg_catalog.pg_index, LATERAL (VALUES (indexprs), (indpred)) AS e(v)
+                       WHERE indrelid OPERATOR(pg_catalog.=) $1
+             UNION ALL SELECT v FROM pg_catalog.pg_policy, LATERAL (VALUES (polqual), (polwithcheck)) AS e(v)
+                       WHERE polrelid OPERATOR(pg_catalog.=) $1) AS stored(tree)
+         WHERE tree IS NOT NULL",
+        &[rel.into()],
+    )?;
+    // SAFETY: each text is a stored expression, or a list of them.
+    let check =
+        |tree: String| unsafe { check_printable(pg_sys::stringToNode(tree.as_pg_cstr()).cast()) };
+    trees.into_iter().flatten().flatten().try_for_each(check)
+}
+
+/// Refuses an expression that contains one.
+///
+/// # Safety
+/// `expression` is valid and analysed.
+#[allow(unsafe_code)]
+pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
+    // SAFETY: the expression is valid, and the walker needs no context.
+    if unsafe { !is_misprinted(expression, std::ptr::null_mut()) } {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot send a definition with this row constructor to other nodes",
+    )
+    .detail("PostgreSQL prints it so that null fields would be compared differently, or a value that is too long would be cut.")
+    .hint("Cast each ROW(...) to a composite type, or compare the fields one by one."))
+}
+
+#[allow(unsafe_code)]
+#[pg_guard]
+unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void) -> bool {
+    // SAFETY: the walker passes null or valid nodes; casts follow the tags.
+    unsafe {
+        let is_bare_row = |it: *mut Node| {
+            pgrx::is_a(it, NodeTag::T_RowExpr)
+                && (*it.cast::<pg_sys::RowExpr>()).row_format
+                    != pg_sys::CoercionForm::COERCE_EXPLICIT_CAST
+        };
+        let is_one = match node.as_ref().map(|it| it.type_) {
+            // Records with nulls can be equal, which two row constructors beside an operator are not.
+            Some(NodeTag::T_OpExpr) => {
+                elements((*node.cast::<pg_sys::OpExpr>()).args)
+                    .filter(|it| is_bare_row(*it))
+                    .count()
+                    == 2
+            }
+            Some(NodeTag::T_RowExpr) => elements::<Node>((*node.cast::<pg_sys::RowExpr>()).args)
+                .any(|field| fdw::has_length_check(field) && pg_sys::contain_var_clause(field)),
+            _ => false,
+        };
+        is_one || pg_sys::expression_tree_walker(node, Some(is_misprinted), context)
+    }
+}
