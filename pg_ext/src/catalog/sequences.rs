@@ -55,19 +55,22 @@ pub fn future_definition_of_sequence(rel: pg_sys::Oid) -> Result<SequenceDefinit
     let mut json: serde_json::Value = serde_json::from_str(&describe(rel)?).map_err(unreadable)?;
     let Described { start, increment, min, max, cycle, .. } =
         serde_json::from_value(json.clone()).map_err(unreadable)?;
-    let next = {
-        let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::get_one::<i64>(&format!(
-            "SELECT CASE WHEN is_called THEN last_value OPERATOR(pg_catalog.+) {increment}
-                         ELSE last_value END FROM {}",
-            super::qualified_name(rel)
-        ))?
-    };
+    let next = next_value(rel, increment)?;
     let bounds = SequenceBounds { first: start, increment, min, max, cycle };
     json["sequence_id"] = new_sequence_id()?.0.into();
     json["first"] = next.unwrap_or(start).into();
     json["block_size"] = bounds.default_block_size().into();
     with_grantors(rel, serde_json::from_value(json).map_err(unreadable)?)
+}
+
+/// The value that a sequence of one node gives next, whatever its bounds are.
+fn next_value(rel: pg_sys::Oid, increment: i64) -> Result<Option<i64>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::get_one(&format!(
+        "SELECT CASE WHEN is_called THEN last_value OPERATOR(pg_catalog.+) {increment}
+                     ELSE last_value END FROM {}",
+        super::qualified_name(rel)
+    ))?)
 }
 
 /// The sequences that belong to a table's columns.
@@ -118,7 +121,9 @@ pub fn register_new(rel: pg_sys::Oid) -> Result<Option<SequenceDefinition>, Repo
     }
     let Described { start, increment, min, max, cycle, .. } = described;
     let bounds = SequenceBounds { first: start, increment, min, max, cycle };
-    register_sequence(rel, new_sequence_id()?, start, bounds.default_block_size())?;
+    // The statement may have restarted it, or numbered rows with it.
+    let first = next_value(rel, increment)?.unwrap_or(start);
+    register_sequence(rel, new_sequence_id()?, first, bounds.default_block_size())?;
     definition_of_sequence(rel).map(Some)
 }
 

@@ -96,6 +96,10 @@ pub unsafe fn compute(
                 AT_AlterColumnType => (text((*command).name), analyse_using(rel, command, query)),
                 _ => continue,
             };
+            if constraint_of(column, pg_sys::ConstrType::CONSTR_IDENTITY).is_some() {
+                let reason = "Each node would number its rows by itself.".to_owned();
+                values.of_each_node.push(OfEachNode { column: name.clone(), reason });
+            }
             let Some(expression) = expression else { continue };
             let expression = with_all_arguments(expression, null_mut());
             let folded = fold(expression, null_mut());

@@ -384,3 +384,29 @@ fn an_exhausted_sequence_gives_no_value_again_and_goes_on_when_it_is_widened() -
     assert_eq!([session.integer(draws[0])?, session.integer(draws[1])?], [32768, -5]);
     Ok(())
 }
+
+#[test]
+fn a_new_identity_column_has_unique_values_that_are_equal_in_all_copies() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = [cluster.session(1)?, cluster.session(2)?];
+    nodes[0].run(
+        "CREATE TABLE r (name text PRIMARY KEY) WITH (replicated); INSERT INTO r VALUES ('a'), ('b');
+         CREATE TABLE s (id int) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    nodes[0].run("ALTER TABLE r ADD n int GENERATED ALWAYS AS IDENTITY")?;
+    nodes[0].run("INSERT INTO r VALUES ('c')")?;
+    nodes[1].run("INSERT INTO r VALUES ('d')")?;
+    assert_eq!(nodes[0].integer("SELECT count(DISTINCT n) FROM r")?, 4);
+
+    nodes[0].run("CREATE INDEX backwards ON r (name DESC)")?;
+    nodes[0].run("SELECT shardman.broadcast_sql('CLUSTER r USING backwards')")?;
+    assert_ne!(nodes[0].rows("TABLE r")?, nodes[1].rows("TABLE r")?);
+    nodes[0].run("ALTER TABLE r ADD m int GENERATED ALWAYS AS IDENTITY")?;
+    assert_eq!(nodes[0].rows("TABLE r ORDER BY name")?, nodes[1].rows("TABLE r ORDER BY name")?);
+    are_refused(&nodes[0], &[("ALTER TABLE s ADD n int GENERATED ALWAYS AS IDENTITY", "0A000")])?;
+    nodes[0].run("ALTER TABLE s ADD n int NOT NULL")?;
+    nodes[0]
+        .run("ALTER TABLE s ALTER n ADD GENERATED ALWAYS AS IDENTITY, ALTER n RESTART WITH 40")?;
+    assert_eq!(nodes[1].integer("INSERT INTO s VALUES (1) RETURNING n")?, 40);
+    Ok(())
+}
