@@ -27,11 +27,9 @@ pub unsafe fn replace_identity_values(
 ) -> Result<*mut pg_sys::Query, Report> {
     // SAFETY: the caller's; the walker and the mutator need no context.
     unsafe {
-        let inserts = matches!(
-            (*query).commandType,
-            pg_sys::CmdType::CMD_INSERT | pg_sys::CmdType::CMD_MERGE
-        ) || (*query).hasModifyingCTE;
-        if !inserts || registry()?.has_no_sequences() || !find(query.cast(), std::ptr::null_mut()) {
+        let writes =
+            (*query).commandType != pg_sys::CmdType::CMD_SELECT || (*query).hasModifyingCTE;
+        if !writes || !find(query.cast(), std::ptr::null_mut()) || registry()?.has_no_sequences() {
             return Ok(query);
         }
         Ok(compat::mutate_query(query, mutate, std::ptr::null_mut(), 0))

@@ -410,3 +410,18 @@ fn a_new_identity_column_has_unique_values_that_are_equal_in_all_copies() -> any
     assert_eq!(nodes[1].integer("INSERT INTO s VALUES (1) RETURNING n")?, 40);
     Ok(())
 }
+
+#[test]
+fn an_update_to_default_draws_an_identity_value_of_its_own() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    for (table, options) in [("s", "distributed_by = 'id', num_parts = 2"), ("r", "replicated")] {
+        one.run(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY) WITH ({options});
+             INSERT INTO {table} SELECT generate_series(1, 12)"
+        ))?;
+        two.run(&format!("UPDATE {table} SET n = DEFAULT WHERE id = 6; UPDATE {table} SET n = DEFAULT WHERE id > 6"))?;
+        assert_eq!(one.integer(&format!("SELECT count(DISTINCT n) FROM {table} WHERE n > 12"))?, 7);
+    }
+    Ok(())
+}
