@@ -35,7 +35,7 @@ use super::step::{Finish, Step};
 use super::target::sharded_target;
 use super::{
     EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, reach, schema_elements,
-    sequences, shadowed, share_used_sequences, tablespace,
+    sequences, session_user, shadowed, share_used_sequences, tablespace,
 };
 use crate::catalog::{
     ActingAs, definition_of, no_such_table, printed_name, qualified_name, registry,
@@ -204,6 +204,8 @@ unsafe fn carry(
     let (statement, node) = unsafe { (statement_text(pstmt, query), (*pstmt).utilityStmt) };
     if coverage.is_schema_change() {
         shadowed::check(&statement)?;
+        // SAFETY: `node` is the utility statement of `pstmt`.
+        unsafe { session_user::check(node) }?;
         lock_ddl()?;
         type_change()?.as_ref().map_or(Ok(()), TypeChange::prepare)?;
         check_grantor()?;

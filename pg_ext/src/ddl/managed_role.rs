@@ -66,10 +66,10 @@ pub unsafe fn concerns_managed_role(statement: *mut pg_sys::Node) -> bool {
     }
 }
 
-/// The roles that some options of CREATE ROLE or ALTER GROUP name.
+/// The roles that some options of a statement name.
 ///
 /// SAFETY: `options` is the statement's list, and these options have lists of RoleSpec.
-unsafe fn roles_of(
+pub(super) unsafe fn roles_of(
     options: *mut pg_sys::List,
     names: &'static [&str],
 ) -> impl Iterator<Item = *mut pg_sys::RoleSpec> {

@@ -66,6 +66,7 @@ mod schema_elements;
 mod schema_rights;
 mod sequence_options;
 mod sequences;
+mod session_user;
 mod shadowed;
 mod step;
 mod storage;

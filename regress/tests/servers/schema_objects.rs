@@ -314,3 +314,22 @@ fn elements_of_create_schema_that_would_stay_on_one_node_are_refused() -> anyhow
     assert_eq!(two.value("SELECT has_table_privilege('guest', 's.t', 'SELECT')")?, "t");
     Ok(())
 }
+
+#[test]
+fn session_user_is_refused_as_a_role_for_all_nodes() -> anyhow::Result<()> {
+    let (_cluster, one, two) = set()?;
+    one.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    let statements = [
+        "REVOKE DELETE ON t FROM SESSION_USER",
+        "CREATE POLICY p ON t TO guest, SESSION_USER USING (true)",
+        "ALTER TABLE t OWNER TO SESSION_USER",
+        "ALTER ROLE SESSION_USER SET work_mem = '5MB'",
+        "ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO SESSION_USER",
+    ];
+    are_refused(&one, &statements.map(|statement| (statement, "0A000")))?;
+    one.run(
+        "REVOKE DELETE ON t FROM CURRENT_USER; CREATE POLICY p ON t USING (SESSION_USER = 'app')",
+    )?;
+    assert_eq!(two.value("SELECT has_table_privilege('t', 'DELETE')")?, "f");
+    Ok(())
+}
