@@ -239,10 +239,11 @@ fn a_node_that_has_failed_to_join_neither_answers_nor_joins_with_an_old_schema()
     cluster.session(1)?.run(
         "CREATE DOMAIN amount AS int;
          CREATE TABLE r (id int PRIMARY KEY, amounts amount[]) WITH (replicated);
+         CREATE INDEX ON r ((amounts[1]::int::amount > 0));
          INSERT INTO r VALUES (1, '{-1}');
          ALTER DOMAIN amount ADD CHECK (VALUE > 0) NOT VALID",
     )?;
-    let failure = cluster.dev(&["add"]).expect_err("the new node cannot read the array");
+    let failure = cluster.dev(&["add"]).expect_err("the new node cannot index the row");
     assert!(format!("{failure:#}").contains("23514"), "{failure:#}");
     let error = cluster.session(3)?.failure("SELECT count(*) FROM r")?;
     assert_eq!(error.code().code(), "57P03", "{error:?}");
