@@ -58,7 +58,7 @@ fn server_exists(server: pgrx::pg_sys::Oid) -> bool {
 }
 
 /// Closes the sessions with one node or server, or with all. Those that are part
-/// of the present transaction stay, with a warning. Returns whether one was closed.
+/// of the present transaction or hold advisory locks stay, with a warning. Returns whether one was closed.
 pub fn disconnect(name: Option<&str>) -> Result<bool, Error> {
     idle::begin_use();
     let mut closed = false;
@@ -67,7 +67,7 @@ pub fn disconnect(name: Option<&str>) -> Result<bool, Error> {
         if name.is_some_and(|name| *name != *session.name) {
             continue;
         }
-        if session.depth > 0 {
+        if session.depth > 0 || session.has_to_stay {
             let message = format!("the session with \"{}\" stays open: it is in use", session.name);
             drop(session);
             emit(&Report::warning(SqlState::WRONG_STATE, message));

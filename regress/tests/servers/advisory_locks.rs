@@ -169,5 +169,12 @@ fn a_transaction_that_has_lost_its_lock_fails() -> anyhow::Result<()> {
     // A lock that has ended with its savepoint is not missed.
     holder.run("BEGIN; SAVEPOINT s; SELECT shardman.advisory_xact_lock(7); ROLLBACK TO s")?;
     assert!(is_free(&cluster.session(1)?)?);
-    holder.run("INSERT INTO local VALUES (4); COMMIT")
+    holder.run("INSERT INTO local VALUES (4); COMMIT")?;
+
+    // The sessions that hold a lock are in use.
+    holder.run("SELECT shardman.advisory_lock(7)")?;
+    holder.run("SELECT shardman.disconnect_all()")?;
+    holder.run("INSERT INTO local VALUES (5)")?;
+    assert!(!is_free(&cluster.session(1)?)?);
+    Ok(())
 }
