@@ -21,7 +21,7 @@ pub unsafe fn has_length_check(expression: *mut Node) -> bool {
     unsafe { !all_in(expression).is_empty() }
 }
 
-/// Has them printed as calls of their functions. That has no effect on those for the elements of an array.
+/// Has them printed as calls of their functions. Those for the elements of an array have no such form, and stay.
 ///
 /// # Safety
 /// `expression` is null or the caller's own copy.
@@ -29,7 +29,10 @@ pub unsafe fn spell_out_length_checks(expression: *mut Node) {
     // SAFETY: the calls are parts of that copy.
     unsafe {
         for call in all_in(expression) {
-            (*call).funcformat = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
+            let value = pg_sys::strip_implicit_coercions(call.cast());
+            if !pgrx::is_a(value, NodeTag::T_CaseTestExpr) {
+                (*call).funcformat = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
+            }
         }
     }
 }

@@ -277,10 +277,10 @@ fn a_value_that_is_too_long_for_its_column_is_never_cut() -> anyhow::Result<()> 
 fn row_constructors_that_would_be_printed_with_another_meaning_are_refused() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
-    session.run("CREATE TYPE boxed AS (v varchar(4))")?;
+    session.run("CREATE TYPE boxed AS (v varchar(4)); CREATE TYPE listed AS (v varchar(4)[])")?;
     let create = |rest: &str| {
         format!(
-            "CREATE TABLE t (id int, a text, b text, {rest}) WITH (distributed_by = 'id', num_parts = 2)"
+            "CREATE TABLE t (id int, a text, b text, c text, {rest}) WITH (distributed_by = 'id', num_parts = 2)"
         )
     };
     let differ = "ROW(a)::record <> ROW(b)::record";
@@ -298,6 +298,7 @@ fn row_constructors_that_would_be_printed_with_another_meaning_are_refused() -> 
             (&format!("CREATE UNIQUE INDEX ON t (id) WHERE {differ}"), "0A000"),
             (&format!("CREATE UNIQUE INDEX CONCURRENTLY ON t (id) WHERE {differ}"), "0A000"),
             (&format!("ALTER TABLE t ALTER a TYPE text USING current_user || ({differ})"), "0A000"),
+            ("ALTER TABLE t ALTER c TYPE listed USING ROW(ARRAY[c || current_user])", "0A000"),
         ],
     )?;
     (1..=4).try_for_each(|id| {
