@@ -417,7 +417,7 @@ CREATE FUNCTION shardman.schema_objects() RETURNS TABLE (object text, definition
                        (SELECT concat_ws(' ', p.prosrc, p.probin, p.provolatile, p.proisstrict, p.prosecdef, p.proconfig, pg_get_function_result(p.oid),
                                          pg_get_function_sqlbody(p.oid)) FROM pg_proc AS p WHERE p.oid = u.refobjid)
                    WHEN 'pg_class'::regclass THEN pg_get_viewdef(u.refobjid)
-                   ELSE (SELECT concat_ws(' ', t.typtype, t.typnotnull, t.typdefault, nullif(t.typbasetype, 0)::regtype,
+                   ELSE (SELECT concat_ws(' ', t.typtype, t.typnotnull, pg_get_expr(t.typdefaultbin, 0), nullif(t.typbasetype, 0)::regtype,
                                           (SELECT string_agg(quote_literal(e.enumlabel), ',' ORDER BY e.enumsortorder) FROM pg_enum AS e WHERE e.enumtypid = t.oid),
                                           (SELECT string_agg(pg_get_constraintdef(k.oid), ',' ORDER BY k.conname) FROM pg_constraint AS k WHERE k.contypid = t.oid))
                          FROM pg_type AS t WHERE t.oid = u.refobjid) END

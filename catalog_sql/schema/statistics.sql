@@ -101,10 +101,12 @@ CREATE VIEW shardman.servers AS
 COMMENT ON VIEW shardman.servers IS 'what an operator watches on each server: connections, the oldest transaction and prepared transaction, the age of the oldest transaction id, WAL that slots hold back, whether archiving fails, sizes, when its certificate ends';
 
 CREATE VIEW shardman.stat_parts AS
-    SELECT p.rel::pg_catalog.regclass AS rel, p.pnum, n.node_id, p.part_name, p.bytes, p.rows, p.rows_read, p.rows_written
+    SELECT r.rel, p.pnum, n.node_id, p.part_name, p.bytes, p.rows, p.rows_read, p.rows_written
     FROM shardman.on_all_nodes('parts') AS n
          CROSS JOIN LATERAL pg_catalog.jsonb_to_recordset(n.answer) AS p(
-             rel text, pnum integer, part_name name, bytes bigint, rows bigint, rows_read bigint, rows_written bigint);
+             rel text, pnum integer, part_name name, bytes bigint, rows bigint, rows_read bigint, rows_written bigint)
+         -- A table may have been dropped or renamed since the node answered.
+         JOIN LATERAL pg_catalog.to_regclass(p.rel) AS r(rel) ON r.rel IS NOT NULL;
 COMMENT ON VIEW shardman.stat_parts IS 'the partitions of sharded tables where they are: bytes with indexes, rows by estimate, and rows that were read and written there since its statistics were reset';
 
 -- PostgreSQL's own views. Columns are taken by name: pg_upgrade brings these definitions to versions

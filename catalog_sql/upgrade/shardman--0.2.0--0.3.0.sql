@@ -7,8 +7,130 @@ ALTER FUNCTION shardman.restored_ranges(oid[]) SET intervalstyle = 'postgres' SE
 ALTER FUNCTION shardman.index_differences(oid, oid, name) SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 
 -- Every node prints a definition alike, whatever its session has set.
-ALTER FUNCTION shardman.schema_objects()
-    SET timezone = 'UTC' SET bytea_output = 'hex' SET standard_conforming_strings = on SET quote_all_identifiers = off;
+CREATE OR REPLACE FUNCTION shardman.schema_objects() RETURNS TABLE (object text, definition text)
+    LANGUAGE sql STABLE PARALLEL SAFE
+    SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3 SET jit = off
+    SET timezone = 'UTC' SET bytea_output = 'hex' SET standard_conforming_strings = on SET quote_all_identifiers = off
+    AS $$
+        WITH managed AS MATERIALIZED (
+            SELECT c.oid AS rel, format('%I.%I', n.nspname, c.relname) AS name, c.relowner, c.relacl, c.relkind, m.definition, c.reltype
+            FROM (SELECT rel, concat_ws(' ', table_id, group_id, distribution_columns, leaf_options) FROM shardman.sharded_table
+                  UNION ALL
+                  SELECT rel, table_id::text FROM shardman.replicated_table
+                  UNION ALL
+                  -- Not those that went with a table which is this node's alone now.
+                  SELECT q.rel, concat_ws(' ', q.sequence_id, q.first_value, q.block_size)
+                  FROM shardman.managed_sequence AS q
+                  WHERE NOT EXISTS (
+                      SELECT FROM pg_depend AS d
+                      WHERE d.classid = 'pg_class'::regclass AND d.objid = q.rel AND d.refclassid = 'pg_class'::regclass AND d.refobjsubid > 0
+                            AND d.refobjid NOT IN (SELECT t.rel FROM shardman.sharded_table AS t)
+                            AND d.refobjid NOT IN (SELECT t.rel FROM shardman.replicated_table AS t))) AS m(rel, definition)
+                 JOIN pg_class AS c ON c.oid = m.rel
+                 JOIN pg_namespace AS n ON n.oid = c.relnamespace),
+        -- What hangs on tables: catalogue, OID, and what it is called.
+        part AS MATERIALIZED (
+            SELECT 'pg_constraint'::regclass AS class, k.oid, format('constraint %I of table %s', k.conname, m.name) AS name,
+                   pg_get_constraintdef(k.oid) AS definition
+            FROM pg_constraint AS k JOIN managed AS m ON m.rel = k.conrelid
+            WHERE k.contype <> 't'
+            UNION ALL
+            SELECT 'pg_class', i.indexrelid, format('index %I of table %s', c.relname, m.name), pg_get_indexdef(i.indexrelid)
+            FROM pg_index AS i JOIN managed AS m ON m.rel = i.indrelid JOIN pg_class AS c ON c.oid = i.indexrelid
+            UNION ALL
+            SELECT 'pg_trigger', t.oid, format('trigger %I of table %s', t.tgname, m.name), concat(t.tgenabled, pg_get_triggerdef(t.oid))
+            FROM pg_trigger AS t JOIN managed AS m ON m.rel = t.tgrelid
+            WHERE NOT t.tgisinternal
+            UNION ALL
+            SELECT 'pg_policy', p.oid, format('policy %I of table %s', p.polname, m.name),
+                   concat_ws(' ', p.polpermissive, p.polcmd, pg_get_expr(p.polqual, p.polrelid), pg_get_expr(p.polwithcheck, p.polrelid),
+                             (SELECT string_agg(CASE r WHEN 0 THEN '' ELSE pg_get_userbyid(r) END, ' ' ORDER BY pg_get_userbyid(r)) FROM unnest(p.polroles) AS r))
+            FROM pg_policy AS p JOIN managed AS m ON m.rel = p.polrelid
+            UNION ALL
+            SELECT 'pg_statistic_ext', s.oid, format('statistics object %I of table %s', s.stxname, m.name), pg_get_statisticsobjdef(s.oid)
+            FROM pg_statistic_ext AS s JOIN managed AS m ON m.rel = s.stxrelid
+            UNION ALL
+            SELECT 'pg_attrdef', d.oid, format('default of column %I of table %s', a.attname, m.name), pg_get_expr(d.adbin, d.adrelid)
+            FROM pg_attrdef AS d JOIN managed AS m ON m.rel = d.adrelid JOIN pg_attribute AS a ON a.attrelid = d.adrelid AND a.attnum = d.adnum),
+        attribute AS MATERIALIZED (
+            SELECT m.name AS table_name, a.*, row_number() OVER (PARTITION BY a.attrelid ORDER BY a.attnum) AS position
+            FROM managed AS m JOIN pg_attribute AS a ON a.attrelid = m.rel AND a.attnum > 0 AND NOT a.attisdropped
+            WHERE m.relkind <> 'S'),
+        used AS MATERIALIZED (
+            SELECT DISTINCT d.refclassid, d.refobjid
+            FROM part AS p JOIN pg_depend AS d ON d.classid = p.class AND d.objid = p.oid
+            WHERE d.refobjid >= 16384
+              AND (d.refclassid IN ('pg_proc'::regclass, 'pg_type'::regclass)
+                   OR d.refclassid = 'pg_class'::regclass AND (SELECT c.relkind FROM pg_class AS c WHERE c.oid = d.refobjid) = 'v')
+            UNION
+            SELECT 'pg_type'::regclass, coalesce(nullif(t.typelem, 0), t.oid)
+            FROM (SELECT DISTINCT atttypid FROM attribute WHERE atttypid >= 16384) AS a JOIN pg_type AS t ON t.oid = a.atttypid)
+        SELECT CASE m.relkind WHEN 'S' THEN 'sequence ' ELSE 'table ' END || m.name,
+               concat_ws(' ', m.definition, pg_get_userbyid(m.relowner), c.relrowsecurity, c.relforcerowsecurity,
+                         nullif(c.reloftype, 0)::regtype, c.reloptions, s.spcname,
+                         -- Not the type: PostgreSQL gives an identity column that comes from LIKE a sequence of bigint.
+                         (SELECT concat_ws(' ', q.seqstart, q.seqincrement, q.seqmin, q.seqmax, q.seqcycle)
+                          FROM pg_sequence AS q WHERE q.seqrelid = m.rel))
+        FROM managed AS m JOIN pg_class AS c ON c.oid = m.rel LEFT JOIN pg_tablespace AS s ON s.oid = c.reltablespace
+        UNION ALL
+        SELECT name, definition FROM part
+        UNION ALL
+        SELECT format('column %I of table %s', a.attname, a.table_name),
+               concat_ws(' ', a.position, format_type(a.atttypid, a.atttypmod), nullif(a.attcollation, 0)::regcollation, a.attnotnull, a.attidentity,
+                         a.attgenerated, a.attstattarget, a.attstorage, a.attcompression,
+                         -- Newer minor releases keep a version of their own among the options.
+                         (SELECT string_agg(o, ' ') FROM unnest(a.attoptions) AS o WHERE o NOT LIKE 'pg\_attver=%'))
+        FROM attribute AS a
+        UNION ALL
+        SELECT 'rights on ' || g.name, string_agg(concat_ws(' ', x.privilege_type, x.is_grantable, CASE x.grantee WHEN 0 THEN 'PUBLIC' ELSE pg_get_userbyid(x.grantee) END),
+                                                  ',' ORDER BY x.privilege_type, pg_get_userbyid(x.grantee))
+        FROM (SELECT m.name, m.relacl FROM managed AS m
+              UNION ALL
+              SELECT format('column %I of table %s', a.attname, a.table_name), a.attacl FROM attribute AS a) AS g(name, acl),
+             aclexplode(g.acl) AS x
+        GROUP BY g.name
+        UNION ALL
+        SELECT 'comment on ' || o.name, d.description
+        FROM (SELECT 'pg_class'::regclass, m.rel, 0, m.name FROM managed AS m
+              UNION ALL
+              SELECT 'pg_class', a.attrelid, a.attnum, format('column %I of table %s', a.attname, a.table_name) FROM attribute AS a
+              UNION ALL
+              SELECT p.class, p.oid, 0, p.name FROM part AS p) AS o(class, id, column_number, name)
+             JOIN pg_description AS d ON d.classoid = o.class AND d.objoid = o.id AND d.objsubid = o.column_number
+        UNION ALL
+        SELECT 'placement of table ' || m.name, p.nodes
+        FROM managed AS m
+             JOIN shardman.sharded_table AS t ON t.rel = m.rel
+             JOIN (SELECT group_id, string_agg(node_id::text, ',' ORDER BY pnum) AS nodes FROM shardman.placement GROUP BY group_id) AS p USING (group_id)
+        UNION ALL
+        -- Partitions are the same relations everywhere, each a table on one node.
+        SELECT 'partitions of table ' || m.name,
+               -- Modulus and remainder; a regular expression takes longer than all the rest.
+               string_agg(concat_ws(' ', c.relname, pg_get_userbyid(c.relowner),
+                                    ':modulus ' || split_part(split_part(c.relpartbound::text, ':modulus ', 2), ' :listdatums', 1)),
+                          ';' ORDER BY c.relname)
+        FROM managed AS m JOIN pg_inherits AS i ON i.inhparent = m.rel JOIN pg_class AS c ON c.oid = i.inhrelid
+        GROUP BY m.name
+        UNION ALL
+        SELECT 'ranges of table ' || m.name,
+               string_agg(concat_ws(' ', s.snum, coalesce(s.lower, 'minvalue'), coalesce(s.upper, 'maxvalue'), s.is_detached), ';' ORDER BY s.snum)
+        FROM managed AS m JOIN shardman.sharded_table AS t ON t.rel = m.rel JOIN shardman.subpart AS s ON s.table_id = t.table_id
+        GROUP BY m.name
+        UNION ALL
+        -- What their expressions and columns use, if it belongs to no extension.
+        SELECT i.type || ' ' || i.identity,
+               CASE u.refclassid
+                   WHEN 'pg_proc'::regclass THEN
+                       (SELECT concat_ws(' ', p.prosrc, p.probin, p.provolatile, p.proisstrict, p.prosecdef, p.proconfig, pg_get_function_result(p.oid),
+                                         pg_get_function_sqlbody(p.oid)) FROM pg_proc AS p WHERE p.oid = u.refobjid)
+                   WHEN 'pg_class'::regclass THEN pg_get_viewdef(u.refobjid)
+                   ELSE (SELECT concat_ws(' ', t.typtype, t.typnotnull, pg_get_expr(t.typdefaultbin, 0), nullif(t.typbasetype, 0)::regtype,
+                                          (SELECT string_agg(quote_literal(e.enumlabel), ',' ORDER BY e.enumsortorder) FROM pg_enum AS e WHERE e.enumtypid = t.oid),
+                                          (SELECT string_agg(pg_get_constraintdef(k.oid), ',' ORDER BY k.conname) FROM pg_constraint AS k WHERE k.contypid = t.oid))
+                         FROM pg_type AS t WHERE t.oid = u.refobjid) END
+        FROM used AS u CROSS JOIN LATERAL pg_identify_object(u.refclassid, u.refobjid, 0) AS i
+        WHERE NOT EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = u.refclassid AND d.objid = u.refobjid AND d.deptype = 'e')
+    $$;
 
 -- Leaves lose the rights that default privileges gave them.
 WITH cleared AS (
@@ -633,3 +755,11 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
         FROM checks AS c LEFT JOIN trouble AS t ON t.name = c.name
         GROUP BY c.position, c.name ORDER BY c.position
     $$;
+
+CREATE OR REPLACE VIEW shardman.stat_parts AS
+    SELECT r.rel, p.pnum, n.node_id, p.part_name, p.bytes, p.rows, p.rows_read, p.rows_written
+    FROM shardman.on_all_nodes('parts') AS n
+         CROSS JOIN LATERAL pg_catalog.jsonb_to_recordset(n.answer) AS p(
+             rel text, pnum integer, part_name name, bytes bigint, rows bigint, rows_read bigint, rows_written bigint)
+         -- A table may have been dropped or renamed since the node answered.
+         JOIN LATERAL pg_catalog.to_regclass(p.rel) AS r(rel) ON r.rel IS NOT NULL;

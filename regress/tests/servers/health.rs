@@ -197,3 +197,13 @@ fn the_wait_for_a_slow_node_can_be_cancelled() -> anyhow::Result<()> {
     asking.run("RESET statement_timeout")?;
     is_well(&asking)
 }
+
+#[test]
+fn a_domains_default_is_compared_by_its_value() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "SET datestyle = 'SQL, DMY'; CREATE DOMAIN day AS date DEFAULT '2020-03-04';
+         CREATE TABLE t (id int, d day) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    regress::schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
+}
