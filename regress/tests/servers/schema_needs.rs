@@ -201,3 +201,22 @@ fn changes_at_the_same_time(cluster: &TestCluster, nodes: &[Session; 2]) -> anyh
         schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
     })
 }
+
+#[test]
+fn a_schema_comes_along_with_its_default_privileges() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (first, second, admin) = (cluster.session(1)?, cluster.session(2)?, cluster.superuser(1)?);
+    first.run("CREATE SCHEMA s; ALTER DEFAULT PRIVILEGES IN SCHEMA s GRANT SELECT ON TABLES TO pg_monitor")?;
+    // A role that the other node lacks is no obstacle.
+    admin.run(
+        "CREATE ROLE only_here;
+         ALTER DEFAULT PRIVILEGES IN SCHEMA s GRANT SELECT ON TABLES TO only_here;
+         ALTER DEFAULT PRIVILEGES FOR ROLE only_here IN SCHEMA s GRANT SELECT ON TABLES TO PUBLIC",
+    )?;
+    first.run("CREATE TABLE s.a (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    second.run("CREATE TABLE s.b (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    for node in [first, second] {
+        assert_eq!(node.value("SELECT has_table_privilege('pg_monitor', 's.b', 'SELECT')")?, "t");
+    }
+    schemas_are_equal(&[admin, cluster.superuser(2)?])
+}

@@ -224,14 +224,17 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
          CROSS JOIN LATERAL (SELECT CASE v.relkind WHEN 'm' THEN 'MATERIALIZED VIEW' ELSE 'VIEW' END) AS k(kind)
     UNION ALL
     SELECT w.class, w.id, 'DEFAULT PRIVILEGES', w.identity,
-           format('(SELECT oid FROM pg_default_acl WHERE defaclrole = to_regrole(%L) AND defaclobjtype = %L AND defaclnamespace = %s)',
+           -- A node that lacks the role has nothing to make.
+           format('CASE WHEN to_regrole(%1$L) IS NULL THEN 1::oid
+                        ELSE (SELECT oid FROM pg_default_acl WHERE defaclrole = to_regrole(%1$L) AND defaclobjtype = %2$L AND defaclnamespace = %3$s) END',
                   quote_ident(pg_get_userbyid(a.defaclrole)), a.defaclobjtype,
                   CASE a.defaclnamespace WHEN 0 THEN '0' ELSE format('to_regnamespace(%L)', s.name) END),
            a.defaclrole, NULL,
            CASE a.defaclnamespace WHEN 0 THEN ARRAY[format('%s REVOKE ALL ON %s FROM PUBLIC, %I', s.alter, s.kind, pg_get_userbyid(a.defaclrole))] ELSE '{}' END
-           || ARRAY(SELECT format('%s GRANT %s ON %s TO %s%s', s.alter, g.privilege_type, s.kind,
-                                  CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(g.grantee)) END,
-                                  CASE WHEN g.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END)
+           || ARRAY(SELECT format('DO %L', format('BEGIN IF %s THEN %s GRANT %s ON %s TO %s%s; END IF; END',
+                                  CASE g.grantee WHEN 0 THEN 'true' ELSE format('pg_catalog.to_regrole(%L) IS NOT NULL', g.grantee::regrole) END,
+                                  s.alter, g.privilege_type, s.kind, CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END,
+                                  CASE WHEN g.is_grantable THEN ' WITH GRANT OPTION' END))
                     FROM aclexplode(a.defaclacl) AS g ORDER BY 1)
     FROM wanted AS w
          JOIN pg_default_acl AS a ON w.class = 'pg_default_acl'::regclass AND a.oid = w.id

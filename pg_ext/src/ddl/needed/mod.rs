@@ -158,7 +158,22 @@ fn needed_besides(
     let mut needed = with_definitions(&needs);
     needed.retain(|object| Some(*object) != left_out);
     needed.iter().copied().for_each(keep_as_it_is);
-    describe(&needed, &needs)
+    // Default privileges come last: what is made before has its own rights.
+    Ok([describe(&needed, &needs)?, describe(&default_privileges_in(&needed)?, &[])?].concat())
+}
+
+/// The default privileges of the schemas among `objects`. Those that were set while a schema was on one node have stayed there.
+fn default_privileges_in(
+    objects: &BTreeSet<ObjectAddress>,
+) -> Result<BTreeSet<ObjectAddress>, Report> {
+    let schemas = objects.iter().filter(|it| it.0 == pg_sys::NamespaceRelationId.to_u32());
+    let schemas: Vec<_> = schemas.map(|it| pg_sys::Oid::from(it.1)).collect();
+    if schemas.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let query =
+        "SELECT json_agg(oid::bigint)::text FROM pg_default_acl WHERE defaclnamespace = ANY ($1)";
+    Ok(read(query, &[schemas.into()])?.into_iter().map(|id| (DEFAULT_PRIVILEGES, id)).collect())
 }
 
 /// The needed objects that can be made whatever tables there are.
