@@ -42,6 +42,8 @@ pub struct ReplicatedTable {
 pub struct Plan {
     pub tables: Vec<ShardedTable>,
     pub replicated: Vec<ReplicatedTable>,
+    /// Qualified names of the managed sequences.
+    pub sequences: Vec<String>,
     /// The names of the distributed schemas.
     pub schemas: Vec<String>,
     /// Qualified names of views that shardman made over its own catalogues.
@@ -97,6 +99,9 @@ impl Plan {
                     stored_columns: row.try_get(3)?,
                 });
             }
+        }
+        for row in member.rows(SEQUENCES).await? {
+            plan.sequences.push(qualified(row.try_get(0)?, row.try_get(1)?));
         }
         for row in member.rows(CATALOG_VIEWS).await? {
             plan.catalog_views.push(qualified(row.try_get(0)?, row.try_get(1)?));

@@ -54,6 +54,10 @@ pub fn rewrite(schema: &Schema, plan: &Plan, target: Target) -> anyhow::Result<S
         } else if let Some((name, open)) = created_table(statement) {
             let edits = rewriter.create_table(statement, &name, open);
             earlier.extend(edits.with_context(|| format!("unexpected definition of {name}"))?);
+        } else if target == Target::Cluster
+            && let Some(edits) = logged_at_first(statement, plan)
+        {
+            earlier.extend(edits);
         } else {
             earlier.extend(rewriter.without_only(statement));
         }
@@ -75,6 +79,14 @@ fn is_own_right(statement: &Statement<'_>) -> bool {
     // One word for the kind of the object stands between ON and the name.
     matches!(statement.token(0), "GRANT" | "REVOKE")
         && statement.find(1, "ON").is_some_and(|on| statement.token(on + 2) == "shardman")
+}
+
+/// Has a managed sequence become unlogged after its creation: one that is created so belongs to one node.
+fn logged_at_first(statement: &Statement<'_>, plan: &Plan) -> Option<[Edit; 2]> {
+    let (name, _) = statement.table(statement.after(0, "CREATE UNLOGGED SEQUENCE")?)?;
+    let alter =
+        statement.append(statement.last(), format!("\nALTER SEQUENCE {name} SET UNLOGGED;"));
+    plan.sequences.contains(&name).then(|| [statement.remove_token(1), alter])
 }
 
 /// The table that a statement creates, and the index after its name.

@@ -278,3 +278,17 @@ fn a_table_that_is_larger_than_an_entry_of_its_log_is_loaded_again() -> anyhow::
     assert_eq!(one.value("SELECT (count(*), sum(length(v))) FROM t")?, "(181,18000000)");
     Ok(())
 }
+
+#[test]
+fn an_unlogged_managed_sequence_is_loaded_again() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE t (id serial, n int GENERATED ALWAYS AS IDENTITY) WITH (distributed_by = 'id', num_parts = 2);
+         ALTER SEQUENCE t_id_seq SET UNLOGGED; ALTER SEQUENCE t_n_seq SET UNLOGGED",
+    )?;
+    crate::twins::dump_and_restore(&cluster, "t")?;
+    let unlogged = "SELECT count(*) FROM shardman.sequence JOIN pg_class AS c ON c.oid = rel WHERE relpersistence = 'u'";
+    assert_eq!(one.integer(unlogged)?, 2);
+    Ok(())
+}
