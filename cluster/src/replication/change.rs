@@ -22,6 +22,10 @@ pub enum Change {
     Truncate,
     /// A key follows whose row is locked FOR UPDATE and stays as it is. No log has it.
     Lock,
+    /// A statement whose changes are yet to come begins to write rows that reference the table. No log has it.
+    Mark,
+    /// The changes that follow must not have foreign keys act on rows written since the mark. No log has it.
+    Guard,
 }
 
 impl Change {
@@ -37,12 +41,14 @@ impl Change {
             Change::Replaced => b'R',
             Change::Truncate => b'T',
             Change::Lock => b'L',
+            Change::Mark => b'K',
+            Change::Guard => b'G',
         }
     }
 
     /// Whether a key follows.
     pub fn has_key(self) -> bool {
-        !matches!(self, Change::Insert | Change::Truncate)
+        !matches!(self, Change::Insert | Change::Truncate | Change::Mark | Change::Guard)
     }
 
     /// Whether a row follows, behind the key if there is one.
@@ -62,6 +68,8 @@ impl Change {
             Change::Replaced,
             Change::Truncate,
             Change::Lock,
+            Change::Mark,
+            Change::Guard,
         ];
         all.into_iter().find(|change| change.code() == code)
     }
@@ -78,6 +86,6 @@ mod tests {
                 assert_eq!(change.code(), code);
             }
         }
-        assert_eq!((0..=u8::MAX).filter_map(Change::of_code).count(), 9);
+        assert_eq!((0..=u8::MAX).filter_map(Change::of_code).count(), 11);
     }
 }

@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 
 use super::{action_depth, fired_elsewhere, leaving_delete, partition_check};
 use crate::moving::{check_snapshot, may_be_old};
+use crate::replicated::late_actions;
 use crate::triggers::{postponed, row_moves};
 use crate::{
     advisory, in_doubt, lasting_user, replicated, row_log, schema_change, snapshot,
@@ -121,6 +122,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         replicated::pass_over_locked(statement);
         if is_run && replicated::locks_for_update(statement) {
             fdw::callback(|| Ok(replicated::lock_in_all_copies(statement)?));
+        }
+        if is_run && late_actions::are_possible() {
+            fdw::callback(|| Ok(late_actions::after_start(statement)?));
         }
         fired_elsewhere::leave_out(statement);
         postponed::participant::fire_if_asked(statement);

@@ -22,7 +22,7 @@ use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
 use super::partitions::is_partitioned;
 use super::referrers::refuse_truncate_for_own_table;
-use super::{epoch, standing};
+use super::{epoch, late_actions, standing};
 use crate::catalog::{ActingAs, no_such_table, plans, printed_name, registry};
 use crate::compat;
 use crate::ddl::with_settings;
@@ -68,6 +68,7 @@ impl Applying {
 impl Drop for Applying {
     fn drop(&mut self) {
         APPLYING.set(false);
+        late_actions::end_guard();
         IS_TRUNCATING.set(false);
     }
 }
@@ -319,6 +320,12 @@ impl Target {
         unsafe {
             match change {
                 Change::Truncate => {}
+                Change::Mark => {
+                    late_actions::mark((*self.relation).rd_id, (*self.estate).es_output_cid)
+                }
+                Change::Guard => {
+                    late_actions::guard((*self.relation).rd_id, (*self.estate).es_output_cid)
+                }
                 Change::Insert => self.insert(),
                 // The row may be one that the same statement has yet to send.
                 Change::Lock => _ = self.find(pg_sys::LockTupleMode::LockTupleExclusive),

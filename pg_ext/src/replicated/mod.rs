@@ -15,6 +15,7 @@ mod definition;
 mod epoch;
 mod for_update;
 mod key;
+pub mod late_actions;
 mod letting_go;
 mod lock;
 mod missed;

@@ -32,6 +32,8 @@ struct Writes {
     /// The command of the first.
     command: CommandId,
     overlap: Overlap,
+    /// The other nodes have got a mark: see `late_actions`.
+    is_marked: bool,
 }
 
 #[derive(Default)]
@@ -62,6 +64,7 @@ pub fn begin(rel: Oid) {
             running: Vec::new(),
             command: command.unwrap_or(CommandId::MAX),
             overlap: Overlap::None,
+            is_marked: false,
         });
         writes.overlap = match writes.overlap {
             _ if writes.running.is_empty() => Overlap::None,
@@ -77,6 +80,26 @@ pub fn begin(rel: Oid) {
 pub fn is_being_written(root: Oid) -> bool {
     let transaction = compat::local_transaction_id();
     RUNNING.with_borrow(|it| it.transaction == transaction && it.tables.contains_key(&root))
+}
+
+/// The same of any table.
+pub fn is_any_being_written() -> bool {
+    RUNNING
+        .with_borrow(|it| !it.tables.is_empty() && it.transaction == compat::local_transaction_id())
+}
+
+/// Notes that a mark was sent for the writes that are under way.
+pub fn mark(root: Oid) {
+    RUNNING.with_borrow_mut(|running| {
+        if let Some(writes) = running.tables.get_mut(&root) {
+            writes.is_marked = true;
+        }
+    });
+}
+
+/// Whether a mark was sent for the writes that are under way.
+pub fn is_marked(root: Oid) -> bool {
+    RUNNING.with_borrow(|it| it.tables.get(&root).is_some_and(|writes| writes.is_marked))
 }
 
 /// The write that began last has ended.

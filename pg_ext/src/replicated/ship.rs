@@ -43,10 +43,11 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         if let Some(log) = table.log {
             return row_log::after(data, table, log);
         }
+        let is_guarded = overlap::is_marked(rel) && !(*data).tg_oldtable.is_null();
         let overlap = overlap::end(rel);
         let rows = [(*data).tg_oldtable, (*data).tg_newtable];
         if !is_partitioned(rel) {
-            send(relation, rows, overlap, Change::Delete)?;
+            send(relation, rows, overlap, Change::Delete, is_guarded)?;
             // Triggers AFTER TRUNCATE that fire before ours may have written rows, which the others have just lost.
             let is_refilled = rows.iter().all(|it| it.is_null())
                 && pg_sys::RelationGetNumberOfBlocksInFork(
@@ -57,7 +58,7 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         }
         let gone = if (*data).tg_newtable.is_null() { Change::Delete } else { Change::Moved };
         each_partition(relation, rows, overlap == Overlap::None, |partition, rows| {
-            send(partition, rows, overlap, gone)
+            send(partition, rows, overlap, gone, is_guarded)
         })
     }
 }
@@ -70,12 +71,13 @@ unsafe fn send(
     [old, new]: Transition,
     overlap: Overlap,
     gone: Change,
+    is_guarded: bool,
 ) -> Result<(), Report> {
     // SAFETY: the caller's.
     unsafe {
         let rel = (*relation).rd_id;
         let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
-        let mut outgoing = Outgoing::to_others(table.table_id)?;
+        let mut outgoing = Outgoing { is_guarded, ..Outgoing::to_others(table.table_id)? };
         if outgoing.nodes.is_empty() {
             return Ok(());
         }
@@ -421,6 +423,8 @@ pub struct Outgoing {
     nodes: Vec<NodeId>,
     sessions: Option<Everywhere>,
     under_way: Option<Calling>,
+    /// Each batch begins with [`Change::Guard`].
+    is_guarded: bool,
 }
 
 impl Outgoing {
@@ -436,7 +440,7 @@ impl Outgoing {
 
     /// To some nodes.
     pub fn to(table: TableId, nodes: Vec<NodeId>) -> Self {
-        Outgoing { table, nodes, sessions: None, under_way: None }
+        Outgoing { table, nodes, sessions: None, under_way: None, is_guarded: false }
     }
 
     /// Sends what has been put together, if anything has, and leaves it empty.
@@ -449,6 +453,9 @@ impl Outgoing {
             self.sessions = Some(Everywhere::open(&self.nodes).map_err(needs_all_nodes)?);
         }
         self.collect()?;
+        if self.is_guarded {
+            bytes.insert(0, Change::Guard.code());
+        }
         let me = membership::my_identity()?.node_id;
         let call = Call::new("SELECT shardman.apply_changes($1, $2, $3, $4)");
         let call = call.text(&me.to_string()).text(&epoch::to_send()?.to_string());

@@ -266,3 +266,56 @@ fn actions_compare_and_assign_as_the_foreign_key_says() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_late_action_leaves_alone_what_the_statements_triggers_have_written() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = sessions(&cluster)?;
+    nodes[0].run(
+        "CREATE TABLE r (k int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE c (id int, k int REFERENCES r ON UPDATE CASCADE ON DELETE CASCADE, day int DEFAULT 1)
+             WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE ranged (LIKE c INCLUDING DEFAULTS, FOREIGN KEY (k) REFERENCES r ON DELETE SET NULL)
+             WITH (distributed_by = 'id', num_parts = 2, partition_by = 'day', partition_bounds = '{{0,1},{1,2}}');
+         INSERT INTO r VALUES (1), (2), (3);
+         CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE TG_ARGV[0]; RETURN OLD; END'",
+    )?;
+    let fill =
+        |table: &str, k: i32| format!("INSERT INTO {table} SELECT generate_series(1, 9), {k}");
+    let trigger = |when: &str, sql: &str| {
+        nodes[0].run(&format!(
+            "CREATE OR REPLACE TRIGGER t {when} ON r FOR EACH ROW EXECUTE FUNCTION run('{sql}')"
+        ))
+    };
+    let reason = "has written the referencing row";
+    trigger("AFTER UPDATE", &fill("c", 1))?;
+    is_refused(&nodes, "UPDATE r SET k = k - 1", reason)?;
+    let replace = "WITH d AS (DELETE FROM r WHERE k = 1 RETURNING k) INSERT INTO r TABLE d";
+    for table in ["c", "ranged"] {
+        trigger("AFTER INSERT", &fill(table, 1))?;
+        is_refused(&nodes, replace, reason)?;
+    }
+    // One row, which is of another node for one of the sessions.
+    nodes[0].run("INSERT INTO c VALUES (1, 3)")?;
+    for sql in ["INSERT INTO c VALUES (1, 1)", "UPDATE c SET k = 1 WHERE id = 1"] {
+        trigger("AFTER DELETE", sql)?;
+        let code = |node: &Session| {
+            anyhow::Ok(node.failure("DELETE FROM r WHERE k = 1")?.code().code().to_owned())
+        };
+        let mut codes = [code(&nodes[0])?, code(&nodes[1])?];
+        codes.sort();
+        assert_eq!(codes, ["0A000", "23503"], "{sql}");
+    }
+    // The action takes rows of the same transaction, while the trigger's reference another key.
+    trigger("AFTER DELETE", &fill("c", 3))?;
+    nodes[0].run(&format!(
+        "{}; DELETE FROM r WHERE k = 1; {}; DELETE FROM r WHERE k = 2",
+        fill("c", 1),
+        fill("c", 2)
+    ))?;
+    assert_eq!(nodes[1].integer("SELECT count(*) FROM c")?, 19);
+    trigger("BEFORE DELETE", "UPDATE c SET day = 0")?;
+    nodes[0].run("DELETE FROM r")?;
+    assert_eq!(nodes[1].integer("SELECT count(*) FROM c")?, 0);
+    Ok(())
+}
