@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::ffi::c_void;
 
 use fdw::router::{ColumnRef, Levels, hash_key, same_for_all_rows, under_relabelling};
-use pgrx::pg_sys::{Node, NodeTag, Oid};
+use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
 use crate::lists::{elements, text};
 use crate::report::Report;
+use crate::subparts::range_column;
 
 const CTID: i16 = pg_sys::SelfItemPointerAttributeNumber as i16;
 const TABLEOID: i16 = pg_sys::TableOidAttributeNumber as i16;
@@ -28,7 +29,8 @@ struct Comparisons {
     operands: Vec<(Oid, u32, i16)>,
 }
 
-/// Checks all levels of a query. A ctid may be compared beside an equality of `tableoid` or of all distribution columns.
+/// Checks all levels of a query. A ctid may be compared beside an equality of `tableoid` or of all columns that
+/// decide the partition.
 ///
 /// # Safety
 /// `query` is valid and rewritten.
@@ -43,16 +45,27 @@ pub unsafe fn check_comparisons(query: *mut pg_sys::Query) -> Result<(), fdw::Er
                 let entry = pg_sys::list_nth((*level.query).rtable, *index as i32 - 1);
                 let table = (*entry.cast::<pg_sys::RangeTblEntry>()).relid;
                 let is_equated = |column| found.is_equated(*index, column);
-                if has_several_partitions(table)?
-                    && !is_equated(TABLEOID)
-                    && !hash_key(table)?.iter().all(|key| is_equated(key.attribute))
-                {
+                if !is_equated(TABLEOID) && !partition_columns(table)?.into_iter().all(is_equated) {
                     return Err(ambiguous(&text(pg_sys::get_rel_name(table))).into());
                 }
             }
         }
     }
     Ok(())
+}
+
+/// The columns that decide in which partition, and in which range of it, a row of a sharded table is.
+#[allow(unsafe_code)]
+fn partition_columns(table: Oid) -> Result<Vec<i16>, fdw::Error> {
+    // SAFETY: guarded look-ups for a table that the query has locked.
+    unsafe {
+        let range = range_column(table)?.map(|name| pg_sys::get_attnum(table, name.as_pg_cstr()));
+        let mut columns = Vec::from_iter(range);
+        if has_several_partitions(table)? {
+            columns.extend(hash_key(table)?.iter().map(|key| key.attribute));
+        }
+        Ok(columns)
+    }
 }
 
 fn has_several_partitions(table: Oid) -> Result<bool, Report> {

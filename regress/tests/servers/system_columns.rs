@@ -21,6 +21,16 @@ fn a_ctid_identifies_a_row_only_together_with_its_partition() -> anyhow::Result<
         "SELECT * FROM t WHERE EXISTS (SELECT WHERE t.ctid = '(0,1)')",
     ];
     are_refused(&twins.nodes[0], &ambiguous.map(|statement| (statement, "0A000")))?;
+    twins.nodes[0].run(
+        "CREATE TABLE g (k int, y int) WITH (distributed_by = 'k', num_parts = 2, partition_by = 'y', partition_bounds = '{{0,1},{1,2}}');
+         INSERT INTO g VALUES (1, 0), (1, 1)",
+    )?;
+    let by = |columns| {
+        format!("DELETE FROM g WHERE ({columns}) IN (SELECT {columns} FROM g WHERE y = 0 LIMIT 9)")
+    };
+    are_refused(&twins.nodes[0], &[(&by("k, ctid"), "0A000")])?;
+    twins.nodes[0].run(&by("k, y, ctid"))?;
+    assert_eq!(twins.nodes[0].integer("SELECT y FROM g")?, 1);
     twins.compare(
         &[
             "DELETE FROM t WHERE (tableoid, ctid) IN (SELECT tableoid, ctid FROM t ORDER BY v LIMIT 5)",
