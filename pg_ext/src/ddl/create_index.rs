@@ -110,6 +110,8 @@ impl CreatedIndex {
         let Some(index) = new else { return Ok(()) };
         let mut statement = describe_index(index)?;
         if self.is_only {
+            // The name is then quoted as in the statement, whatever `quote_all_identifiers` says.
+            let _acting = ActingAs::owner_of_the_catalogs();
             // SAFETY: a syscache look-up; a palloc'd name.
             let name = pgrx::spi::quote_identifier(unsafe { text(pg_sys::get_rel_name(index)) });
             statement = statement.replacen(

@@ -344,6 +344,8 @@ pub fn drop_lost() -> Result<(), Report> {
 
 /// Takes the triggers of its keys out of a table's definition: another table gets its own.
 pub fn leave_out_triggers(rel: Oid, definition: &mut TableDefinition) -> Result<(), Report> {
+    // Names are then quoted as in the definition, whatever `quote_all_identifiers` says.
+    let _acting = ActingAs::owner_of_the_catalogs();
     for name in keepers(Some(rel))?.iter().flat_map(Keeper::triggers) {
         let trigger = format!(" TRIGGER {}", pgrx::spi::quote_identifier(name));
         let is_its =

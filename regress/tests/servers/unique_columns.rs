@@ -717,3 +717,15 @@ fn keys_follow_what_triggers_do_to_the_rows_of_their_statement() -> anyhow::Resu
     }
     Ok(())
 }
+
+#[test]
+fn a_unique_column_is_redistributed_while_all_identifiers_are_quoted() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v int UNIQUE) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t VALUES (1, 1); SET quote_all_identifiers = on",
+    )?;
+    session.run("BEGIN; SELECT shardman.redistribute_table('t', num_parts => 2); COMMIT")?;
+    are_refused(&session, &[("INSERT INTO t VALUES (3, 1)", "23505")])
+}
