@@ -69,13 +69,18 @@ impl Binaries {
 }
 
 /// Runs a program; what it said is in the error.
-pub fn run(mut command: Command, name: &str) -> anyhow::Result<()> {
+pub fn run(command: Command, name: &str) -> anyhow::Result<()> {
+    output_of(command, name).map(drop)
+}
+
+/// The same; returns what it wrote to standard output.
+pub fn output_of(mut command: Command, name: &str) -> anyhow::Result<String> {
     let output = command.output().with_context(|| format!("could not run {name}"))?;
     if !output.status.success() {
         let text = [output.stdout, output.stderr].concat();
         bail!("{name} failed ({}):\n{}", output.status, indent(&String::from_utf8_lossy(&text)));
     }
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// The same for a program that takes a while: `read` gets each line that it writes to standard

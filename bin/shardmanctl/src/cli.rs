@@ -318,6 +318,9 @@ pub struct RestoreArguments {
     /// Where pg_ctl is [default: what pg_config says]
     #[arg(long, env = "SHARDMAN_PG_BINDIR", value_name = "DIR")]
     pub pg_bindir: Option<PathBuf>,
+    /// Do not verify files and WAL; never use it on the machine of an original that has tablespaces
+    #[arg(long)]
+    pub no_verify: bool,
 }
 
 /// What to do about standbys.

@@ -3,6 +3,7 @@
 //! A backup is a directory with a base backup of each node, its tablespaces, the WAL from there to a restore
 //! point, and `backup.json`, which is written last and says what there is.
 
+mod checks;
 mod isolation;
 mod restore;
 mod save;
@@ -31,7 +32,7 @@ pub struct Backup {
 }
 
 /// One node of it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedNode {
     pub id: i32,
     pub name: String,

@@ -14,6 +14,7 @@ use serde::Serialize;
 use tls::driver::Config;
 use tokio_postgres::Client;
 
+use super::checks::{check_files, check_wal};
 use super::isolation::{self, Subscription};
 use super::{Backup, data_of, make_directories, tablespaces_of, wal_of};
 use crate::binaries::run;
@@ -57,7 +58,7 @@ pub fn restore(arguments: &RestoreArguments, output: Output) -> anyhow::Result<(
     let (from, to) = (absolute(&arguments.from)?, absolute(&arguments.to)?);
     [&from, &to].into_iter().try_for_each(|path| check_for_pg_ctl(path))?;
     let programs = Programs::find(arguments.pg_bindir.as_deref(), &connect::parse("")?)?;
-    let mut started = Vec::new();
+    let mut copied = Vec::new();
     for (at, node) in (0u16..).zip(&backup.nodes).filter(|(_, node)| wanted(node.id)) {
         let port = arguments.base_port.checked_add(at).context("there is no such port")?;
         let mut connstr = format!("host={} port={port}", quoted(&arguments.host));
@@ -79,9 +80,24 @@ pub fn restore(arguments: &RestoreArguments, output: Output) -> anyhow::Result<(
         let progress = Progress::begin(what, 1, Unit::Bytes, output).announced();
         server.copy(&from, &to, &progress)?;
         drop(progress);
-        output.progress(&format!("node {} replays its WAL", node.id));
+        if !arguments.no_verify {
+            output.progress(&format!("verifying node {}", node.id));
+            check_files(&programs, &server.pgdata)
+                .and_then(|()| check_wal(&programs, &from, node.id))
+                .with_context(|| {
+                    format!(
+                        "the backup of node {} fails verification; no server was started",
+                        node.id
+                    )
+                })?;
+        }
         server.configure(&arguments.host, port)?;
-        let lasting = server.begin_recovery(&wal_of(&from, node.id), &backup.name)?;
+        copied.push(server);
+    }
+    let mut started = Vec::new();
+    for server in copied {
+        output.progress(&format!("node {} replays its WAL", server.node));
+        let lasting = server.begin_recovery(&wal_of(&from, server.node), &backup.name)?;
         started.push((server, lasting));
     }
     let restored = connect::runtime()?.block_on(async {

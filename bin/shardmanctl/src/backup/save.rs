@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 use tls::driver::Config;
 use tokio_postgres::Client;
 
+use super::checks::check_wal;
 use super::{Backup, MANIFEST, SavedNode, data_of, make_directories, tablespaces_of, wal_of};
 use crate::binaries::run;
 use crate::cli::BackupArguments;
@@ -29,21 +30,7 @@ pub fn save(arguments: &BackupArguments, output: Output) -> anyhow::Result<()> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let name = format!("shardmanctl_{}", now.as_secs());
         let mut nodes = Vec::new();
-        for row in
-            member.rows("SELECT id, name, connstr, state FROM shardman.nodes ORDER BY id").await?
-        {
-            let node =
-                SavedNode { id: row.try_get(0)?, name: row.try_get(1)?, connstr: row.try_get(2)? };
-            let state: String = row.try_get(3)?;
-            if state == "witness" {
-                continue;
-            }
-            if state != "active" {
-                bail!(Refused(format!(
-                    "node {} is not active: its rows would be missing",
-                    node.id
-                )));
-            }
+        for node in nodes_with_rows(&member).await? {
             let address = connect::as_user_of(&member.config, connect::parse(&node.connstr)?);
             let client = connect::open(&address, target.connect_timeout).await?;
             let tablespaces = tablespaces(&client).await?;
@@ -69,6 +56,26 @@ pub fn save(arguments: &BackupArguments, output: Output) -> anyhow::Result<()> {
             format!("{} nodes saved as of restore point {}", it.nodes.len(), it.name)
         })
     })
+}
+
+/// The members but for witnesses, which have to be active.
+async fn nodes_with_rows(member: &Member) -> anyhow::Result<Vec<SavedNode>> {
+    let mut nodes = Vec::new();
+    for row in
+        member.rows("SELECT id, name, connstr, state FROM shardman.nodes ORDER BY id").await?
+    {
+        let node =
+            SavedNode { id: row.try_get(0)?, name: row.try_get(1)?, connstr: row.try_get(2)? };
+        let state: String = row.try_get(3)?;
+        if state == "witness" {
+            continue;
+        }
+        if state != "active" {
+            bail!(Refused(format!("node {} is not active: its rows would be missing", node.id)));
+        }
+        nodes.push(node);
+    }
+    Ok(nodes)
 }
 
 async fn save_nodes(
@@ -100,8 +107,12 @@ async fn save_nodes(
     })?;
     drop(progress);
     member.call("SELECT shardman.create_restore_point($1)", &[&name]).await?;
+    // A new node may have partitions by now, and a server that has left or was replaced lacks the restore point.
+    if !nodes_with_rows(member).await?.iter().eq(nodes.iter().map(|it| &it.node)) {
+        bail!("the nodes of the cluster changed during the backup; make another");
+    }
     for node in nodes {
-        // Its creation would be replayed at the path that the node itself uses.
+        // Only those that were known before are copied into the backup's directory.
         if tablespaces(&node.client).await? != node.tablespaces {
             bail!(
                 "the tablespaces of node {} changed during the backup; make another",
@@ -113,6 +124,8 @@ async fn save_nodes(
         let row = node.ask("SELECT pg_current_wal_lsn()::text", &[]).await?;
         node.ask("SELECT pg_create_restore_point($1)", &[&format!("{name}_end")]).await?;
         node.receive_wal(programs, row.try_get(0)?)?;
+        check_wal(programs, node.dir, node.node.id)
+            .context("the backup cannot be used; make another")?;
         output.progress(&format!("node {} is saved", node.node.id));
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -214,5 +214,72 @@ fn a_server_whose_transactions_are_read_only_by_default_is_restored() -> anyhow:
         |node| node(1)?.integer("SELECT count(*) FROM t"),
     )?;
     assert_eq!(rows, 10);
+    Ok(())
+}
+
+/// The error of a backup during which node 1 runs a psql script, after the node `copied` has been copied.
+fn backup_fails_beside(cluster: &TestCluster, copied: u16, script: &str) -> anyhow::Result<String> {
+    let real =
+        cluster.superuser(1)?.value("SELECT setting FROM pg_config WHERE name = 'BINDIR'")?;
+    let dir = cluster.dir().join(format!("beside{copied}")).display().to_string();
+    std::fs::create_dir(&dir)?;
+    for program in ["initdb", "pg_ctl", "postgres", "pg_receivewal", "pg_waldump"] {
+        symlink(format!("{real}/{program}"), format!("{dir}/{program}"))?;
+    }
+    let (connstr, wrapper) = (cluster.superuser_connstr(1), format!("{dir}/pg_basebackup"));
+    std::fs::write(format!("{dir}/script"), script)?;
+    let psql = format!("'{real}/psql' -X -v ON_ERROR_STOP=1 -f '{dir}/script' '{connstr}'");
+    let text = format!(
+        "#!/bin/sh -e\n'{real}/pg_basebackup' \"$@\"\ncase \"$*\" in *node{copied}) {psql};; esac\n"
+    );
+    std::fs::write(&wrapper, text)?;
+    std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755))?;
+    let saved = format!("{dir}/saved");
+    let outcome =
+        cluster.ctl(&["backup", "--to", &saved, "--connstr", &connstr, "--pg-bindir", &dir]);
+    ensure!(!Path::new(&saved).join("backup.json").exists(), "the backup passes for complete");
+    Ok(outcome.expect_err("it has no manifest").to_string())
+}
+
+#[test]
+fn a_backup_fails_if_a_tablespace_comes_and_goes_meanwhile() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let owner = std::fs::metadata(cluster.superuser(1)?.value("SHOW data_directory")?)?;
+    let space = cluster.dir().join("space").display().to_string();
+    std::fs::create_dir(&space)?;
+    std::os::unix::fs::chown(&space, Some(owner.uid()), Some(owner.gid()))?;
+    let script = format!("CREATE TABLESPACE space LOCATION '{space}'; DROP TABLESPACE space;");
+    let error = backup_fails_beside(&cluster, 1, &script)?;
+    ensure!(error.contains(&format!("would write to \"{space}\"")), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_backup_fails_if_the_nodes_change_meanwhile() -> anyhow::Result<()> {
+    let script = "SELECT shardman.rm_node(2) AS job \\gset\nSELECT shardman.wait_cmd(:job);";
+    let error = backup_fails_beside(&TestCluster::up(2)?, 2, script)?;
+    ensure!(error.contains("the nodes of the cluster changed"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_backup_with_a_truncated_file_is_not_restored() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE TABLE t AS SELECT generate_series(1, 1000)")?;
+    let file = one.value("SELECT pg_relation_filepath('t')")?;
+    let dir = |name: &str| cluster.dir().join(name).display().to_string();
+    let (saved, restored, port) = (dir("saved"), dir("restored"), cluster.port(2).to_string());
+    cluster.ctl(&["backup", "--to", &saved, "--connstr", &cluster.superuser_connstr(1)])?;
+    let open = |name: &str| OpenOptions::new().append(true).open(format!("{saved}/node1/{name}"));
+    open(&file)?.set_len(8192)?;
+    writeln!(open("postgresql.conf")?, "work_mem = 8MB")?;
+    let outcome =
+        cluster.ctl(&["restore", "--from", &saved, "--to", &restored, "--base-port", &port]);
+    if outcome.is_ok() {
+        super::server::stop(Path::new(&format!("{restored}/node1")))?;
+    }
+    let error = outcome.expect_err("rows are missing").to_string();
+    ensure!(error.contains(&file) && !error.contains("postgresql.conf"), "{error}");
     Ok(())
 }
