@@ -100,3 +100,16 @@ fn only_has_no_effect_in_stored_queries_either() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn an_index_on_only_a_replicated_parent_stays_so_while_all_identifiers_are_quoted()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE r (k int) PARTITION BY LIST (k) WITH (replicated); CREATE TABLE r1 PARTITION OF r DEFAULT;
+         SET quote_all_identifiers = on; CREATE INDEX i ON ONLY r (k)",
+    )?;
+    let indexes = "SELECT count(*) FROM pg_index WHERE indrelid = 'r1'::regclass";
+    assert_eq!(cluster.session(2)?.integer(indexes)?, 0);
+    Ok(())
+}
