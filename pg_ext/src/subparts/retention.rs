@@ -128,6 +128,7 @@ impl Keeper {
 }
 
 /// One range that is to come or to go.
+#[derive(PartialEq)]
 struct Due {
     rel: pg_sys::Oid,
     is_new: bool,
@@ -144,10 +145,21 @@ pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
     if let Err(report) = outcome {
         log!("shardman: could not look for subpartitions that are due: {}", report.message);
     }
-    for Due { rel, is_new, number, bounds } in all {
+    for due in all {
+        let Due { rel, is_new, number, .. } = due;
         let done = in_transaction(|| {
             Spi::run(PATIENCE)?;
-            if is_new { create(rel, number, &bounds) } else { remove(rel, number) }
+            if is_new {
+                return create(rel, number, &due.bounds);
+            }
+            begin(rel)?;
+            // That may have waited for a change of the rule or of the range.
+            // SAFETY: replaces the snapshot that `in_transaction` has pushed and will pop.
+            unsafe {
+                pg_sys::PopActiveSnapshot();
+                pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+            }
+            if due_of(rel)?.contains(&due) { remove(rel, number) } else { Ok(()) }
         });
         if let Err(report) = done {
             let what = if is_new { "create" } else { "drop" };

@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 
 use super::bounds::{evaluated, one_more};
 use super::{catalog, change};
-use crate::catalog::{plans, registry};
+use crate::catalog::{plans, printed_name, registry};
 use crate::ddl::{is_upgraded, relation_of};
 use crate::lists::{elements, text};
 use crate::report::Report;
@@ -42,7 +42,7 @@ pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<boo
         let name = text((*create.relation).relname);
         let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
         let qualified = pg_sys::makeRangeVar(schema, (*create.relation).relname, -1);
-        if relation_of(qualified).is_some() || find(qualified)?.is_some() {
+        if relation_of(qualified).is_some() || !named(qualified)?.is_empty() {
             let exists = format!("relation \"{name}\" already exists");
             if !create.if_not_exists {
                 return Err(Report::new(PgSqlErrorCode::ERRCODE_DUPLICATE_TABLE, exists));
@@ -71,8 +71,7 @@ pub unsafe fn alter_partition(statement: *mut pg_sys::AlterTableStmt) -> Result<
         let Some(partition) = command.map(|it| &*(*it).def.cast::<pg_sys::PartitionCmd>()) else {
             return Ok(false);
         };
-        let found = find(partition.name)?
-            .filter(|(rel, _)| Some(*rel) == relation_of((*statement).relation));
+        let found = find(partition.name, |rel| Some(rel) == relation_of((*statement).relation))?;
         match found {
             None => return Ok(false),
             Some((rel, number)) if partition.bound.is_null() => change::detach(rel, number)?,
@@ -96,7 +95,7 @@ pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, 
         }
         let names =
             elements((*statement).objects).map(|names| pg_sys::makeRangeVarFromNameList(names));
-        names.map(|name| find(name)).collect::<Result<Vec<_>, _>>()?
+        names.map(|name| find(name, |_| true)).collect::<Result<Vec<_>, _>>()?
     };
     if found.iter().all(Option::is_none) {
         return Ok(false);
@@ -115,14 +114,48 @@ pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, 
         .map(|()| true)
 }
 
-/// The table and the number of the range with that name, unless a relation comes first in the search path.
+/// The table and the number of the range with that name, among the tables that `is_wanted`. Begins the change.
 ///
 /// SAFETY: a valid RangeVar.
-unsafe fn find(name: *mut RangeVar) -> Result<Option<(Oid, i32)>, Report> {
+unsafe fn find(
+    name: *mut RangeVar,
+    is_wanted: impl Fn(Oid) -> bool,
+) -> Result<Option<(Oid, i32)>, Report> {
+    let look_up = || {
+        // SAFETY: `name` is valid, and has a relation's name.
+        let (mut found, name) = unsafe { (named(name)?, text((*name).relname)) };
+        found.retain(|(rel, _)| is_wanted(*rel));
+        let [(one, _), (other, _), ..] = found[..] else { return Ok(found.pop()) };
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_AMBIGUOUS_ALIAS,
+            format!("partition name \"{name}\" is ambiguous"),
+        )
+        .detail(format!(
+            "Both {} and {} have a range of that name.",
+            printed_name(one),
+            printed_name(other)
+        ))
+        .hint("Look up its number in shardman.subparts, and use shardman.drop_subpart()."))
+    };
+    let Some((rel, _)) = look_up()? else { return Ok(None) };
+    change::begin(rel)?;
+    // That may have waited for a transaction which has given the number to another range.
+    look_up()
+}
+
+/// The table and the number of each range with that name in the first schema that has one, unless a relation comes first
+/// in the search path. SET SCHEMA can bring several together.
+///
+/// SAFETY: a valid RangeVar.
+unsafe fn named(name: *mut RangeVar) -> Result<Vec<(Oid, i32)>, Report> {
     // SAFETY: the caller's; guarded look-ups, under the user's rights and search path.
     let (schemas, name) = unsafe {
         if !is_upgraded() {
-            return Ok(None);
+            return Ok(Vec::new());
+        }
+        if !(*name).catalogname.is_null() {
+            // Raises PostgreSQL's error for the name of another database.
+            relation_of(name);
         }
         let mut schemas: Vec<Oid> = match (*name).schemaname {
             none if none.is_null() => crate::lists::oids(pg_sys::fetch_search_path(true)),
@@ -134,16 +167,17 @@ unsafe fn find(name: *mut RangeVar) -> Result<Option<(Oid, i32)>, Report> {
         (schemas, text((*name).relname))
     };
     if schemas.is_empty() {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     let found = plans::look_up::<Vec<i64>>(
-        "SELECT ARRAY[c.oid::pg_catalog.int8, s.snum]
+        "SELECT pg_catalog.array_agg(ARRAY[c.oid::pg_catalog.int8, s.snum])
          FROM shardman.subparts AS s JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) s.rel::pg_catalog.oid
          WHERE s.name OPERATOR(pg_catalog.=) $2 AND c.relnamespace OPERATOR(pg_catalog.=) ANY ($1)
-         ORDER BY pg_catalog.array_position($1, c.relnamespace)",
+         GROUP BY c.relnamespace ORDER BY pg_catalog.array_position($1, c.relnamespace)",
         &[schemas.into(), name.into()],
     )?;
-    Ok(found.map(|found| (Oid::from(found[0] as u32), found[1] as i32)))
+    let pairs = found.iter().flat_map(|found| found.as_chunks().0);
+    Ok(pairs.map(|&[rel, number]| (Oid::from(rel as u32), number as i32)).collect())
 }
 
 /// SAFETY: a valid bound, as the grammar makes it, for the table `rel`, which has ranges.

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, db_error, jobs};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, db_error, eventually, jobs};
 
 use crate::privileges::superusers;
 
@@ -617,4 +617,85 @@ fn bounds_follow_an_enums_label_that_is_renamed() -> anyhow::Result<()> {
         "CREATE TABLE u (id int, r urgency[]) PARTITION BY RANGE (r) WITH (distributed_by = 'id', num_parts = 2)",
     )?;
     refused(&session, "ALTER TYPE urgency RENAME VALUE 'low' TO 'least'", "0A000")
+}
+
+/// A table with one row, in a range named `old`.
+fn with_named_range(schema: &str, table: &str) -> String {
+    format!(
+        "CREATE TABLE {schema}.{table} (k int, d int) PARTITION BY RANGE (d) WITH (distributed_by = 'k', num_parts = 2);
+         CREATE TABLE {schema}.old PARTITION OF {schema}.{table} FOR VALUES FROM (0) TO (10);
+         INSERT INTO {schema}.{table} VALUES (1, 1);"
+    )
+}
+
+#[test]
+fn drop_table_refuses_a_name_of_two_ranges() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE SCHEMA live")?;
+    session.run(&(with_named_range("live", "visit") + &with_named_range("public", "click")))?;
+    refused(&session, "DROP TABLE other.public.old", "0A000")?;
+    session.run("ALTER TABLE live.visit SET SCHEMA public")?;
+    refused(&session, "DROP TABLE old", "42P09")?;
+    session.run("ALTER TABLE click DETACH PARTITION old")?;
+    let count = |table| session.integer(&format!("SELECT count(*) FROM {table}"));
+    assert_eq!([count("visit")?, count("click")?], [1, 0]);
+    Ok(())
+}
+
+#[test]
+fn drop_table_that_has_waited_spares_the_successor_of_its_range() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let (first, second) = (cluster.session(1)?, cluster.session(1)?);
+    first.run(&with_named_range("public", "visit"))?;
+    first.run(
+        "BEGIN; DROP TABLE old; CREATE TABLE new PARTITION OF visit FOR VALUES FROM (10) TO (20);
+         INSERT INTO visit VALUES (1, 11)",
+    )?;
+    std::thread::scope(|scope| {
+        let dropping = scope.spawn(|| second.run("DROP TABLE IF EXISTS old"));
+        let waited = until_processes(
+            &cluster,
+            1,
+            "query LIKE 'DROP%' AND wait_event_type IN ('Extension', 'Lock')",
+        );
+        first.run("COMMIT").and(waited).and(dropping.join().expect("no panic"))
+    })?;
+    assert_eq!(first.integer("SELECT count(*) FROM visit")?, 1);
+    Ok(())
+}
+
+#[test]
+fn retention_that_has_waited_goes_by_the_new_rule() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    // The first range is due in five seconds, when the rule is being changed.
+    session.run(
+        "CREATE TABLE t (k int, at timestamptz) PARTITION BY RANGE (at) WITH (distributed_by = 'k', num_parts = 1);
+         CREATE TABLE old PARTITION OF t FOR VALUES FROM (MINVALUE) TO ('2000-01-01');
+         CREATE TABLE new PARTITION OF t FOR VALUES FROM ('2000-01-01') TO ('3000-01-01');
+         INSERT INTO t VALUES (1, '1999-01-01')",
+    )?;
+    session.run(
+        "BEGIN; SELECT shardman.retention('t', '1 year', 0, make_interval(secs => extract(epoch FROM now() - '2000-01-01') + 5)); COMMIT;
+         BEGIN; SELECT shardman.retention('t', '1 year', 0, '500 years')",
+    )?;
+    let worker = "backend_type = 'shardman retention worker'";
+    until_processes(
+        &cluster,
+        1,
+        &format!("{worker} AND wait_event_type IN ('Extension', 'Lock')"),
+    )?;
+    session.run("COMMIT")?;
+    until_processes(&cluster, 0, worker)?;
+    assert_eq!(session.integer("SELECT count(*) FROM t")?, 1);
+    Ok(())
+}
+
+fn until_processes(cluster: &TestCluster, count: i64, condition: &str) -> anyhow::Result<()> {
+    let watcher = cluster.superuser(1)?;
+    let sql = format!("SELECT count(*) FROM pg_stat_activity WHERE {condition}");
+    eventually(condition, Duration::from_secs(60), || {
+        Ok((watcher.integer(&sql)? == count).then_some(()))
+    })
 }
