@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 use super::copying::wait_for_prepared;
 use super::key::Key;
 use super::lock_table;
+use super::overlap;
 use super::partitions::{is_partitioned, with_rows};
 use super::ship::Outgoing;
 use crate::catalog::{ReplicatedTable, check_owner, no_such_table, printed_name, registry};
@@ -126,6 +127,10 @@ fn check(rel: pg_sys::Oid) -> Result<Vec<(NodeId, String, String)>, Report> {
 /// Brings the other copies in line with this node's. Returns how many rows were
 /// changed on all of them.
 fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
+    // Its changes would reach the other nodes a second time.
+    if overlap::is_being_written(super::root_of(rel).unwrap_or(rel)) {
+        return Err(overlap::in_use(rel));
+    }
     let table = replicated(rel)?;
     hold(table)?;
     let here = rows_here(table)?;

@@ -6,10 +6,13 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{CommandId, LocalTransactionId, Oid, SubTransactionId};
 
 use super::partitions::root_of;
+use crate::catalog::printed_name;
 use crate::compat;
+use crate::report::Report;
 
 /// How a write that has ended stands to others of the same table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,4 +135,14 @@ pub fn forget_since(failed: SubTransactionId) {
             !writes.running.is_empty()
         });
     });
+}
+
+/// The error of a function that would copy a table in the middle of a statement that uses it.
+pub fn in_use(rel: Oid) -> Report {
+    let table = printed_name(rel);
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+        format!("cannot copy table {table} to other nodes because it is being used by active queries in this session"),
+    )
+    .hint("Call the function in a statement of its own, and close cursors on the table first.")
 }

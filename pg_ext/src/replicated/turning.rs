@@ -13,6 +13,7 @@ use super::definition::{
 };
 use super::key::Key;
 use super::lock_table;
+use super::overlap;
 use super::partitions::{ancestors, is_partitioned, with_partitions};
 use super::ship::{Outgoing, all_rows};
 use crate::catalog::{
@@ -78,6 +79,10 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
     unsafe {
         let relation = pg_sys::table_open(rel, pg_sys::AccessExclusiveLock as i32);
         check_kind(relation)?;
+        // A statement that has the table open would not fire the new triggers.
+        if (*relation).rd_refcnt > 1 {
+            return Err(overlap::in_use(rel));
+        }
         crate::ddl::refuse_subscribed(rel)?;
         // The other copies are to have the same owner.
         let _acting = ActingAs::user((*(*relation).rd_rel).relowner);

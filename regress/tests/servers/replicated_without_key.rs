@@ -115,3 +115,19 @@ fn rows_that_are_alike_are_as_many_on_every_node() -> anyhow::Result<()> {
     stage.nodes[1].run("DROP TABLE refers; ALTER TABLE heard DROP CONSTRAINT heard_pkey")?;
     stage.writes(2, "heard", "UPDATE heard SET n = 81")
 }
+
+#[test]
+fn a_table_is_not_copied_by_a_statement_that_writes_it() -> anyhow::Result<()> {
+    let cluster = regress::TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE TABLE t AS SELECT 1 AS id")?;
+    for function in ["replicate_table", "repair_replicated"] {
+        let call = format!("SELECT shardman.{function}('t')");
+        let error = one
+            .failure(&format!("WITH i AS (INSERT INTO t VALUES (2) RETURNING 1) {call} FROM i"))?;
+        assert_eq!(error.code().code(), "55006", "{error:?}");
+        one.run(&call)?;
+    }
+    assert_eq!(cluster.session(2)?.integer("SELECT sum(id) FROM t")?, 1);
+    Ok(())
+}
