@@ -307,6 +307,11 @@ unsafe fn replace(request: *mut pg_sys::Node) -> *mut pg_sys::Node {
         if ours == pg_sys::InvalidOid {
             return nothing;
         }
+        // The planner has decided on workers by PostgreSQL's function, and ours is PARALLEL UNSAFE.
+        let root = (*request.cast::<pg_sys::SupportRequestSimplify>()).root;
+        if let Some(global) = root.as_ref().and_then(|root| root.glob.as_mut()) {
+            (global.parallelModeOK, global.parallelModeNeeded) = (false, false);
+        }
         let copy: *mut pg_sys::FuncExpr = pg_sys::copyObjectImpl(call.cast()).cast();
         (*copy).funcid = ours;
         copy.cast()

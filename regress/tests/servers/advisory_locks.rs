@@ -178,3 +178,16 @@ fn a_transaction_that_has_lost_its_lock_fails() -> anyhow::Result<()> {
     assert!(!is_free(&cluster.session(1)?)?);
     Ok(())
 }
+
+#[test]
+fn a_lock_is_taken_where_postgresql_would_plan_parallel_workers() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE t AS SELECT generate_series(1, 1000) AS id; SET shardman.global_advisory_locks = on;
+         SET parallel_setup_cost = 0; SET parallel_tuple_cost = 0; SET min_parallel_table_scan_size = 0",
+    )?;
+    one.run("SELECT pg_advisory_lock(1) FROM t WHERE id = 5")?;
+    assert_eq!(two.value("SELECT shardman.try_advisory_lock(1)")?, "f");
+    Ok(())
+}
