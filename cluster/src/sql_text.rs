@@ -139,6 +139,15 @@ pub fn without_only(text: &str, start: usize, name_at: usize) -> Option<String> 
 /// What a text may have looked up in the search path: its words and quoted names that follow no dot,
 /// and strings that are one name, as those of `regclass` are.
 pub fn unqualified_names(text: &str) -> Vec<String> {
+    names_in(text, false)
+}
+
+/// The same with the names that follow a dot.
+pub fn names(text: &str) -> Vec<String> {
+    names_in(text, true)
+}
+
+fn names_in(text: &str, also_after_dots: bool) -> Vec<String> {
     // A quote that is written twice ends one piece and begins the next.
     let mut spans: Vec<Range<usize>> = Vec::new();
     let mut is_after_dot = false;
@@ -147,7 +156,7 @@ pub fn unqualified_names(text: &str) -> Vec<String> {
             let goes_on = it.starts_with(['"', '\'']) && text[..at].ends_with(&it[..1]);
             match spans.last_mut() {
                 Some(last) if goes_on && last.end == at => last.end += it.len(),
-                _ if is_after_dot || goes_on => {}
+                _ if is_after_dot && !also_after_dots || goes_on => {}
                 _ => spans.push(at..at + it.len()),
             }
         }

@@ -1,5 +1,7 @@
 //! A user's statement on its way to another node.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::Subject;
@@ -51,6 +53,35 @@ pub struct CarriedStatement {
     /// What the client's session has computed for the rows that are there, in the order of the commands.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub computed: Vec<ComputedValue>,
+    /// What its names without a schema meant on the coordinator before it ran.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names_before: Vec<ResolvedName>,
+    /// The same afterwards, which includes what it has created.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names_after: Vec<ResolvedName>,
+    /// `None` if they are not to be compared, or the coordinator is of a release that did not tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overloads: Option<Overloads>,
+}
+
+/// The functions and operators of users among which the coordinator could choose for a statement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overloads {
+    /// As `pg_identify_object()` prints them.
+    pub known: BTreeSet<String>,
+    /// Whether the statement computes values for rows with an object that a user has made.
+    pub fills_rows: bool,
+}
+
+/// The first schema of the search path that has an object of some kind and name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResolvedName {
+    /// As messages call it: "relation", "type" and so on.
+    pub kind: String,
+    /// Without quotes.
+    pub name: String,
+    /// Without quotes.
+    pub schema: String,
 }
 
 /// What takes the place of a new column's default, or of USING, while ALTER TABLE fills the rows.

@@ -9,7 +9,7 @@ mod node_command;
 mod password;
 mod subject;
 
-pub use carried::{CarriedStatement, ComputedValue, ForeignLeaves};
+pub use carried::{CarriedStatement, ComputedValue, ForeignLeaves, Overloads, ResolvedName};
 pub use coverage::{
     COVERAGE, Coverage, Elsewhere, Locks, OnSharded, Rows, coverage_of, print_coverage,
 };

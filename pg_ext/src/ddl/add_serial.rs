@@ -110,6 +110,9 @@ impl AddedSerials {
                 needs_every_node: false,
                 moved: None,
                 computed: Vec::new(),
+                names_before: Vec::new(),
+                names_after: Vec::new(),
+                overloads: None,
                 subject: Subject::default(),
                 new_constraints: Vec::new(),
             }))?;

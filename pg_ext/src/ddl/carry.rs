@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use cluster::TableId;
 use cluster::ddl::{
     CarriedStatement, Coverage, Elsewhere, ForeignLeaves, NodeCommand, ObjectAddress, OnSharded,
-    coverage_of,
+    ResolvedName, coverage_of,
 };
 use cluster::sharding::{ForeignKeyDefinition, quote_identifier};
 use pgrx::prelude::*;
@@ -34,8 +34,8 @@ use super::sequences::SequenceChange;
 use super::step::{Finish, Step};
 use super::target::sharded_target;
 use super::{
-    EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, reach, schema_elements,
-    sequences, session_user, shadowed, share_used_sequences, tablespace,
+    EventTriggers, OwnWork, alter_table, is_broadcasting, lock_ddl, overloads, reach,
+    schema_elements, sequences, session_user, shadowed, share_used_sequences, tablespace,
 };
 use crate::catalog::{
     ActingAs, definition_of, no_such_table, printed_name, qualified_name, registry,
@@ -225,6 +225,9 @@ unsafe fn carry(
             new_constraints: Vec::new(),
             moved: None,
             computed: Vec::new(),
+            names_before: Vec::new(),
+            names_after: Vec::new(),
+            overloads: None,
             // SAFETY: the caller's.
             subject: unsafe { subject_of(node) }?,
         },
@@ -260,6 +263,7 @@ unsafe fn carry(
         values: Values::default(),
         replicas_follow: false,
     };
+    here.carried.names_before = here.resolve_names();
     let mut rest = std::ptr::null_mut();
     if let Some(rel) = table {
         // SAFETY: the caller's.
@@ -362,6 +366,15 @@ fn before_alter_table(rel: pg_sys::Oid, for_copies: ForCopies) -> Result<bool, R
 }
 
 impl CarriedHere {
+    fn resolve_names(&self) -> Vec<ResolvedName> {
+        // A password could pass for a name, and must not reach the metadata log.
+        if self.password.is_some() {
+            Vec::new()
+        } else {
+            shadowed::resolve(&self.carried.statement)
+        }
+    }
+
     /// Brings the leaves in line and runs the same on the other nodes.
     pub fn finish(&self) -> Result<(), Report> {
         // SAFETY: makes visible what the statement did.
@@ -373,6 +386,7 @@ impl CarriedHere {
         self.aside.as_ref().map_or(Ok(()), Aside::put_back)?;
         self.carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
         let mut carried = self.carried.clone();
+        carried.names_after = self.resolve_names();
         // SAFETY: null or the statement's own; it lives as long as the statement runs.
         if let Some(view) = unsafe { relation_of(self.view) } {
             match read_by_view(view)? {
@@ -396,6 +410,9 @@ impl CarriedHere {
         reach::check_reached(self.table.as_slice())?;
         if let Some(password) = &self.password {
             carried.statement = password.hide(carried.statement)?;
+        } else if carried.is_schema_change {
+            carried.overloads =
+                Some(overloads::known(&carried.statement, !self.values.used.is_empty())?);
         }
         if !self.is_foreign_keys_only {
             peers::tell_all(&NodeCommand::Carry(carried))?;
@@ -431,6 +448,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     // SAFETY: a nest level that is left below; an abort leaves it too.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     carried.settings.iter().try_for_each(|(name, value)| set(name, value))?;
+    shadowed::check_resolved(&carried.names_before)?;
     let rel = match carried.table {
         Some(table) => Some(registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))?),
         None => None,
@@ -448,11 +466,13 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
         let _received = Received::begin(&carried.computed);
         // Each node has such an object for itself.
         let _event_triggers = carried.table.is_none().then(EventTriggers::fire);
-        Spi::run(&carried.statement)?;
+        let run = || Ok(Spi::run(&carried.statement)?);
+        overloads::keep_to(carried.overloads.as_ref(), &carried.statement, run)?;
     }
     rel.map_or(Ok(()), |rel| one_value::take_defaults_back(rel, &carried.computed))?;
     // SAFETY: makes visible what the statement did.
     unsafe { pg_sys::CommandCounterIncrement() };
+    shadowed::check_resolved(&carried.names_after)?;
     // While replicas are attached.
     rel.map_or(Ok(()), |rel| name_alike(rel, &before, &carried.new_constraints))?;
     aside.as_ref().map_or(Ok(()), Aside::put_back)?;

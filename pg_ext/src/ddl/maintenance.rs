@@ -15,6 +15,7 @@ use pgrx::spi::quote_literal;
 
 use super::OwnWork;
 use super::fences::{relation_of, table_of_index};
+use super::meaning::effective_search_path;
 use super::one_node::is_here;
 use super::step::{Finish, Step};
 use crate::catalog::{Registry, ReplicatedTable, ShardedTable, qualified_name, registry};
@@ -319,11 +320,9 @@ impl Sent {
         is_whole: bool,
         subject: &Subject,
     ) -> Result<Sent, Report> {
-        // SAFETY: a palloc'd name; the setting's value is copied at once.
-        let (user, path) = unsafe {
-            let user = text(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false));
-            (user, text(pg_sys::namespace_search_path))
-        };
+        // SAFETY: a palloc'd name.
+        let user = unsafe { text(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false)) };
+        let path = effective_search_path();
         let registry = registry()?;
         let open = |(node, statement): &(NodeId, String)| {
             let member = registry.member(*node).ok_or_else(|| peers::no_such_node(*node))?;

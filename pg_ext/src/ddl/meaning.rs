@@ -3,9 +3,10 @@
 
 use std::ffi::{CStr, CString};
 
+use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 
-use crate::lists::{elements, text};
+use crate::lists::{elements, oids, text};
 use crate::report::Report;
 
 /// What the text of a statement depends on besides the catalogues.
@@ -35,7 +36,19 @@ pub fn current_settings() -> Vec<(String, String)> {
     SETTINGS.into_iter().filter_map(read).collect()
 }
 
-/// The same with those that a statement takes by SET … FROM CURRENT.
+/// The search path without the schemas that this node lacks or that the user may not use. On another node they could
+/// hide what a statement names, or receive what it creates.
+pub fn effective_search_path() -> String {
+    // SAFETY: guarded calls, which return a new list of OIDs, and palloc'd names or null.
+    let names = unsafe {
+        oids(pg_sys::fetch_search_path(false))
+            .into_iter()
+            .map(|it| text(pg_sys::get_namespace_name_or_temp(it)))
+    };
+    names.map(|name| quote_identifier(&name)).collect::<Vec<_>>().join(", ")
+}
+
+/// The current settings with the effective search path, and those that a statement takes by SET … FROM CURRENT.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
@@ -64,7 +77,9 @@ pub unsafe fn settings_for(statement: *mut pg_sys::Node) -> Vec<(String, String)
         let taken =
             sets.into_iter().filter(|it| (**it).kind == pg_sys::VariableSetKind::VAR_SET_CURRENT);
         let taken = taken.filter_map(|it| read(CStr::from_ptr((*it).name)));
-        current_settings().into_iter().chain(taken).collect()
+        let path = ("search_path".to_owned(), effective_search_path());
+        // The last value of a setting counts.
+        current_settings().into_iter().chain([path]).chain(taken).collect()
     }
 }
 

@@ -49,6 +49,7 @@ mod node_role;
 mod one_node;
 mod one_value;
 mod only;
+mod overloads;
 mod own_extension;
 mod own_work;
 mod printed;

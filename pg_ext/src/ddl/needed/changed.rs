@@ -10,7 +10,7 @@ use super::{addresses, read, relation, rights_tag, with_names_of_the_system};
 use crate::catalog::{find_catalog, plans};
 use crate::ddl::fences::relation_of;
 use crate::ddl::target::{oids_of, relations_of};
-use crate::lists::elements;
+use crate::lists::{elements, list_of};
 use crate::report::Report;
 use crate::schemas;
 
@@ -273,7 +273,11 @@ pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<Obje
             }
             T_ViewStmt => {
                 let create: *mut pg_sys::ViewStmt = statement.cast();
-                if !(*create).replace {
+                let found = relation_of((*create).view).filter(|_| (*create).replace)?;
+                // A view further down the search path is not replaced.
+                if pg_sys::get_rel_namespace(found)
+                    != pg_sys::RangeVarGetCreationNamespace((*create).view)
+                {
                     return None;
                 }
                 view_or_type((*create).view)?
@@ -412,7 +416,8 @@ unsafe fn replaced_aggregate(define: &pg_sys::DefineStmt) -> Option<(pg_sys::Oid
     define.replace.then(|| unsafe {
         match define.oldstyle {
             true => {
-                let id = pg_sys::LookupFuncName(define.defnames, -1, std::ptr::null(), true);
+                let id =
+                    pg_sys::LookupFuncName(as_created(define.defnames), -1, std::ptr::null(), true);
                 (pg_sys::ProcedureRelationId, id)
             }
             false => function_taking(define.defnames, pg_sys::list_nth(define.args, 0).cast()),
@@ -420,7 +425,17 @@ unsafe fn replaced_aggregate(define: &pg_sys::DefineStmt) -> Option<(pg_sys::Oid
     })
 }
 
-/// The function with a name and a list of FunctionParameter.
+/// A name with the schema in which CREATE puts its object. Objects further down the search path are not replaced.
+unsafe fn as_created(names: *mut pg_sys::List) -> *mut pg_sys::List {
+    let mut name = null_mut();
+    // SAFETY: the caller's list of name strings, of which the guarded call points `name` to the last.
+    unsafe {
+        let schema = pg_sys::QualifiedNameGetCreationNamespace(names, &mut name);
+        list_of([pg_sys::get_namespace_name_or_temp(schema), name].map(|it| pg_sys::makeString(it)))
+    }
+}
+
+/// The function that CREATE OR REPLACE with a name and a list of FunctionParameter would replace.
 unsafe fn function_taking(
     name: *mut pg_sys::List,
     parameters: *mut pg_sys::List,
@@ -435,7 +450,7 @@ unsafe fn function_taking(
         let types: Vec<_> = taken
             .map(|parameter| pg_sys::LookupTypeNameOid(null_mut(), (*parameter).argType, true))
             .collect();
-        let id = pg_sys::LookupFuncName(name, types.len() as i32, types.as_ptr(), true);
+        let id = pg_sys::LookupFuncName(as_created(name), types.len() as i32, types.as_ptr(), true);
         (pg_sys::ProcedureRelationId, id)
     }
 }
