@@ -127,7 +127,7 @@ unsafe fn find(
         found.retain(|(rel, _)| is_wanted(*rel));
         let [(one, _), (other, _), ..] = found[..] else { return Ok(found.pop()) };
         Err(Report::new(
-            PgSqlErrorCode::ERRCODE_AMBIGUOUS_ALIAS,
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("partition name \"{name}\" is ambiguous"),
         )
         .detail(format!(

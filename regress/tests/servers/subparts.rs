@@ -636,7 +636,7 @@ fn drop_table_refuses_a_name_of_two_ranges() -> anyhow::Result<()> {
     session.run(&(with_named_range("live", "visit") + &with_named_range("public", "click")))?;
     refused(&session, "DROP TABLE other.public.old", "0A000")?;
     session.run("ALTER TABLE live.visit SET SCHEMA public")?;
-    refused(&session, "DROP TABLE old", "42P09")?;
+    refused(&session, "DROP TABLE old", "55000")?;
     session.run("ALTER TABLE click DETACH PARTITION old")?;
     let count = |table| session.integer(&format!("SELECT count(*) FROM {table}"));
     assert_eq!([count("visit")?, count("click")?], [1, 0]);
