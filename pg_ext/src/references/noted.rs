@@ -2,13 +2,13 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::c_void;
 use std::rc::Rc;
 
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
-use super::key::ForeignKey;
+use super::key::{Action, ForeignKey};
 use super::looking::Values;
 use super::settling::settle;
 use crate::triggers::depth;
@@ -35,6 +35,8 @@ pub struct Batch {
     /// Each once, with its place in the order.
     changes: HashMap<Change, usize>,
     next_place: usize,
+    /// The old keys among them whose referencing rows an action is going to change.
+    acted_on: HashSet<Values>,
     /// With so many, referenced rows are looked for before the statement ends.
     most: usize,
     /// Of the triggers that have noted it.
@@ -65,7 +67,15 @@ fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
             |it: &Batch| Rc::ptr_eq(&it.key, key) && it.depth == depth && it.noted_in == noted_in;
         let at = noted.iter().position(is_one).unwrap_or_else(|| {
             let (changes, key) = (HashMap::new(), key.clone());
-            noted.push(Batch { key, changes, next_place: 0, most: MANY, depth, noted_in });
+            noted.push(Batch {
+                key,
+                changes,
+                next_place: 0,
+                acted_on: HashSet::new(),
+                most: MANY,
+                depth,
+                noted_in,
+            });
             noted.len() - 1
         });
         act(&mut noted[at])
@@ -75,10 +85,24 @@ fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
 /// Notes a change, in a trigger. Returns whether there are many.
 pub fn note(key: &Rc<ForeignKey>, change: Change) -> bool {
     with_batch(key, |batch| {
+        let acts = |action| !matches!(action, Action::Nothing | Action::Restrict);
+        batch.acted_on.extend(match &change {
+            Change::Gone(old) if acts(key.on_delete) => Some(old.clone()),
+            Change::Became(old, _) if acts(key.on_update) => Some(old.clone()),
+            _ => None,
+        });
         batch.changes.entry(change).or_insert(batch.next_place);
         batch.next_place += 1;
         batch.changes.len() >= batch.most
     })
+}
+
+/// Whether a statement further out has given up a key, and its action is yet to run.
+pub fn awaits_action(key: &Rc<ForeignKey>, values: &Values) -> bool {
+    let depth = depth();
+    let has_it =
+        |it: &Batch| it.depth < depth && Rc::ptr_eq(&it.key, key) && it.acted_on.contains(values);
+    NOTED.with_borrow(|noted| noted.iter().any(has_it))
 }
 
 /// The keys that rows reference, as the trigger that runs and those before it have noted them.

@@ -9,9 +9,9 @@ use pgrx::prelude::*;
 
 use super::key::{Column, End, ForeignKey, key_of};
 use super::looking::Values;
-use super::noted::{Change, note};
+use super::noted::{Change, awaits_action, note};
 use super::settling::look_early;
-use super::violation::mixed_nulls;
+use super::violation::{mixed_nulls, referenced_before_action};
 use crate::lists::text;
 use crate::report::Report;
 
@@ -88,6 +88,7 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
 
 fn note_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), Report> {
     let are_many = match whole(&row) {
+        Some(values) if awaits_action(key, &values) => return Err(referenced_before_action(key)),
         Some(values) => note(key, Change::References(values)),
         None if key.is_full && row.iter().any(Option::is_some) => return Err(mixed_nulls(key)),
         None => false,

@@ -86,3 +86,13 @@ pub unsafe fn name_the_violated() {
         unsafe { raw::err_generic_string(c_int::from(field), name.as_ptr()) };
     }
 }
+
+/// A trigger writes a reference to a key that its statement has given up.
+pub fn referenced_before_action(key: &ForeignKey) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "a trigger cannot write a reference to a key that its statement has deleted or changed",
+    )
+    .detail(format!("The action of foreign key constraint \"{}\" runs after the trigger, and would change or delete that row, too.", key.name))
+    .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
+}

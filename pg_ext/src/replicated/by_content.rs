@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 
 use super::compare::BATCH_BYTES;
 use super::copying::wait_for_prepared;
-use super::ship::Rows;
+use super::transition::Rows;
 use crate::report::Report;
 
 /// The rows that changes are about, and where they are.

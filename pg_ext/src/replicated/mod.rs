@@ -15,6 +15,7 @@ mod definition;
 mod epoch;
 mod for_update;
 mod key;
+mod key_changes;
 pub mod late_actions;
 mod letting_go;
 mod lock;
@@ -29,6 +30,7 @@ mod skipping;
 mod sorting;
 mod standing;
 mod starting;
+mod transition;
 mod triggers;
 mod turning;
 mod unsent;
@@ -48,10 +50,11 @@ pub use partitions::{
     is_partitioned, parent_in, parents_first, root_of, with_partitions, with_rows,
 };
 pub use returning::{bring_up_to_date, catch_up};
-pub use ship::{Rows, changes, present_rows};
+pub use ship::{changes, present_rows};
 pub use starting::{
     before_statement, before_truncate, concerns, is_referential_check, needs_writer_lock,
     pass_over_locked,
 };
+pub use transition::Rows;
 pub use turning::{replicate, replicate_under};
 pub use unsent::{may_read_elsewhere, note_planning};

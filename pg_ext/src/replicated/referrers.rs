@@ -14,14 +14,15 @@ use crate::ddl::set_validated;
 use crate::lists::text;
 use crate::report::Report;
 
-/// The foreign keys with actions to table `$2` of schema `$1`. Other nodes run it as the user, so it reads
-/// PostgreSQL's catalogues only, and knows a replicated table by its trigger.
+/// The foreign keys with actions to table `$2` of schema `$1`; those to its primary key only if `$3`. Other nodes run
+/// it as the user, so it reads PostgreSQL's catalogues only, and knows a replicated table by its trigger.
 const WITH_ACTIONS: &str = "
     SELECT k.conname::pg_catalog.text FROM pg_catalog.pg_constraint AS k
          JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.confrelid
+         JOIN pg_catalog.pg_index AS i ON i.indexrelid OPERATOR(pg_catalog.=) k.conindid
          JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
     WHERE n.nspname::pg_catalog.text OPERATOR(pg_catalog.=) $1::pg_catalog.text
-      AND c.relname::pg_catalog.text OPERATOR(pg_catalog.=) $2::pg_catalog.text
+      AND c.relname::pg_catalog.text OPERATOR(pg_catalog.=) $2::pg_catalog.text AND ($3::pg_catalog.bool OR NOT i.indisprimary)
       AND ARRAY[k.confdeltype, k.confupdtype] OPERATOR(pg_catalog.&&) '{c,n,d}'::pg_catalog.\"char\"[]
       AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS t
                       WHERE t.tgrelid OPERATOR(pg_catalog.=) k.conrelid AND t.tgisinternal
@@ -30,15 +31,19 @@ const WITH_ACTIONS: &str = "
 
 /// Refuses a change of keys that would reach these nodes as a deletion and an insertion, or a deletion that would
 /// not reach them at all, if a foreign key there acts on it. That may be one of an ordinary table, which only its
-/// own node knows.
+/// own node knows. Unless the primary key `is_concerned`, only foreign keys to other unique keys count.
 #[allow(unsafe_code)]
-pub fn refuse_actions(rel: pg_sys::Oid, nodes: &[cluster::NodeId]) -> Result<(), Report> {
+pub fn refuse_actions(
+    rel: pg_sys::Oid,
+    nodes: &[cluster::NodeId],
+    is_concerned: bool,
+) -> Result<(), Report> {
     // SAFETY: syscache look-ups, which return palloc'd names or null.
     let (schema, name) = unsafe {
         let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
         (text(schema), text(pg_sys::get_rel_name(rel)))
     };
-    let call = Call::new(WITH_ACTIONS).text(&schema).text(&name);
+    let call = Call::new(WITH_ACTIONS).text(&schema).text(&name).text(&is_concerned.to_string());
     let found = Everywhere::open(nodes).and_then(|nodes| nodes.call(call, false)?.answers());
     let Some(constraint) = found.map_err(needs_all_nodes)?.into_iter().next() else {
         return Ok(());
@@ -46,7 +51,7 @@ pub fn refuse_actions(rel: pg_sys::Oid, nodes: &[cluster::NodeId]) -> Result<(),
     let table = printed_name(rel);
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot change or reuse a primary key of replicated table {table} while another write of the table is under way"),
+        format!("cannot change or reuse a key of replicated table {table} while another write of the table is under way"),
     )
     .detail(format!("Other nodes could not tell updated rows from deleted ones, and foreign key constraint \"{constraint}\" has an ON DELETE or ON UPDATE action."))
     .hint("Change the key in a statement of its own, whose triggers and functions do not write the table."))

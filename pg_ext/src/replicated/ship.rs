@@ -19,9 +19,11 @@ use pgrx::prelude::*;
 use super::by_content;
 use super::compare::{BATCH_BYTES, send_again};
 use super::key::Key;
+use super::key_changes::{changes_columns, goes_in_order};
 use super::overlap::{self, Overlap};
 use super::partitions::is_partitioned;
 use super::sorting::{Transition, each_partition};
+use super::transition::Rows;
 use super::{epoch, lock_table, referrers, standing};
 use crate::catalog::registry;
 use crate::copy_progress::CopyProgress;
@@ -117,68 +119,6 @@ unsafe fn send(
     }
 }
 
-/// Whether changes are sent as they were made, and not as keys with the rows that have them now.
-///
-/// The second form is right in any order, but shows a changed key as a deletion, and hides the deletion of a row
-/// whose key another one has taken. Foreign keys would then run the wrong action on the other nodes.
-///
-/// SAFETY: as for `send`.
-unsafe fn goes_in_order(
-    relation: pg_sys::Relation,
-    key: &Key,
-    [old, new]: Transition,
-    overlap: Overlap,
-    nodes: &[NodeId],
-) -> Result<bool, Report> {
-    // SAFETY: the caller's.
-    unsafe {
-        // No foreign key references a partition, or a table without a primary key.
-        let index = key.index.filter(|_| !(*(*relation).rd_rel).relispartition);
-        let Some(index) = index.filter(|_| overlap != Overlap::None && !old.is_null()) else {
-            return Ok(overlap == Overlap::None);
-        };
-        let is_update = !new.is_null();
-        if is_update && !changes_columns((*relation).rd_att, &key.columns, old, new)? {
-            return Ok(false);
-        }
-        let is_reused = has_any_key(relation, index, old);
-        if !is_update && !is_reused {
-            return Ok(false);
-        }
-        match overlap {
-            // The parts change different rows, and none that was sent has taken the place of one of these.
-            Overlap::Parts { is_first } if is_first || !is_reused => Ok(true),
-            _ => referrers::refuse_actions((*relation).rd_id, nodes).map(|()| false),
-        }
-    }
-}
-
-/// Whether the table has a row now with the primary key of one of these rows.
-///
-/// SAFETY: an open relation whose writer lock is held, its primary key's index, and a transition table of it.
-unsafe fn has_any_key(
-    relation: pg_sys::Relation,
-    index: pg_sys::Oid,
-    rows: *mut pg_sys::Tuplestorestate,
-) -> bool {
-    const LOCK: pg_sys::LockTupleMode::Type = pg_sys::LockTupleMode::LockTupleNoKeyExclusive;
-    // SAFETY: the caller's; both slots have the relation's descriptor.
-    unsafe {
-        let Some(mut rows) = Rows::of((*relation).rd_att, rows) else { return false };
-        pg_sys::CommandCounterIncrement();
-        let found = pg_sys::table_slot_create(relation, null_mut());
-        let mut is_there = false;
-        while !is_there && let Some(row) = rows.next() {
-            check_for_interrupts!();
-            pg_sys::slot_getallattrs(row);
-            is_there = pg_sys::RelationFindReplTupleByIndex(relation, index, LOCK, row, found);
-        }
-        pg_sys::ExecDropSingleTupleTableSlot(found);
-        rows.end();
-        is_there
-    }
-}
-
 /// Sends every row of a table as new. For a copy that is empty.
 ///
 /// # Safety
@@ -221,32 +161,6 @@ pub unsafe fn all_rows(
         progress.end();
     }
     Ok(())
-}
-
-/// Whether an UPDATE gives a row another value in one of these columns; without any, in whatever column.
-///
-/// SAFETY: transition tables, null or valid.
-unsafe fn changes_columns(
-    descriptor: pg_sys::TupleDesc,
-    columns: &[i16],
-    old: *mut pg_sys::Tuplestorestate,
-    new: *mut pg_sys::Tuplestorestate,
-) -> Result<bool, Report> {
-    // SAFETY: the caller's.
-    unsafe {
-        let mut writer = ImageWriter::new(descriptor, columns);
-        let mut images = [Vec::new(), Vec::new()];
-        for (store, images) in [old, new].into_iter().zip(&mut images) {
-            let Some(mut rows) = Rows::of(descriptor, store) else { continue };
-            while let Some(slot) = rows.next() {
-                writer.key(slot)?;
-            }
-            rows.end();
-            std::mem::swap(images, &mut writer.bytes);
-        }
-        writer.finish();
-        Ok(images[0] != images[1])
-    }
 }
 
 /// As they were made; `gone` is the change for rows without new versions. `send` is called when there is
@@ -344,59 +258,6 @@ pub unsafe fn present_rows(
         pg_sys::ExecDropSingleTupleTableSlot(found);
     }
     Ok(())
-}
-
-/// The rows of a transition table, from the start.
-pub struct Rows {
-    store: *mut pg_sys::Tuplestorestate,
-    slot: *mut pg_sys::TupleTableSlot,
-}
-
-impl Rows {
-    /// None if there is no such table.
-    ///
-    /// # Safety
-    /// `store` is null or valid; so is the descriptor.
-    pub unsafe fn of(
-        descriptor: pg_sys::TupleDesc,
-        store: *mut pg_sys::Tuplestorestate,
-    ) -> Option<Rows> {
-        if store.is_null() {
-            return None;
-        }
-        // SAFETY: the caller's. A read pointer of our own leaves those of other
-        // triggers where they are.
-        unsafe {
-            let slot =
-                pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsMinimalTuple);
-            let pointer =
-                pg_sys::tuplestore_alloc_read_pointer(store, pg_sys::EXEC_FLAG_REWIND as i32);
-            pg_sys::tuplestore_select_read_pointer(store, pointer);
-            pg_sys::tuplestore_rescan(store);
-            Some(Rows { store, slot })
-        }
-    }
-
-    /// The next one, valid until it is asked for another.
-    ///
-    /// # Safety
-    /// The table exists still.
-    #[allow(clippy::should_implement_trait)]
-    pub unsafe fn next(&mut self) -> Option<*mut pg_sys::TupleTableSlot> {
-        // SAFETY: valid since `of`.
-        unsafe {
-            pg_sys::tuplestore_gettupleslot(self.store, true, false, self.slot).then_some(self.slot)
-        }
-    }
-
-    /// To be called when all is read.
-    pub fn end(self) {
-        // SAFETY: the slot is ours; pointer 0 is the one that was selected.
-        unsafe {
-            pg_sys::ExecDropSingleTupleTableSlot(self.slot);
-            pg_sys::tuplestore_select_read_pointer(self.store, 0);
-        }
-    }
 }
 
 /// The report of a failure to write on another node: if it could not be reached,

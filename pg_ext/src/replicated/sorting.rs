@@ -9,7 +9,7 @@ use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, NodeTag, Relation, Tuplestorestate};
 use pgrx::{PgBox, check_for_interrupts};
 
-use super::ship::Rows;
+use super::transition::Rows;
 use crate::compat;
 use crate::report::Report;
 

@@ -319,3 +319,42 @@ fn a_late_action_leaves_alone_what_the_statements_triggers_have_written() -> any
     assert_eq!(nodes[1].integer("SELECT count(*) FROM c")?, 0);
     Ok(())
 }
+
+#[test]
+fn a_trigger_cannot_hide_a_change_of_a_referenced_unique_column() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = sessions(&cluster)?;
+    nodes[0].run(
+        "CREATE TABLE r (k int PRIMARY KEY, u int UNIQUE, sql text) WITH (replicated);
+         CREATE TABLE c (id int, u int REFERENCES r (u) ON UPDATE SET NULL ON DELETE CASCADE) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO r VALUES (1, 1); INSERT INTO c SELECT generate_series(1, 9), 1;
+         CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE NEW.sql; RETURN NULL; END';
+         CREATE TRIGGER t AFTER UPDATE ON r FOR EACH ROW WHEN (OLD.sql IS NULL) EXECUTE FUNCTION run()",
+    )?;
+    let then = |sql| format!("UPDATE r SET u = 50, sql = '{sql}'");
+    for sql in ["UPDATE r SET u = 1", "DELETE FROM r"] {
+        is_refused(&nodes, &then(sql), "c_u_fkey")?;
+    }
+    nodes[0].run(&then("UPDATE r SET sql = NULL"))?;
+    assert_eq!(nodes[1].integer("SELECT count(*) FROM c WHERE u IS NULL")?, 9);
+    Ok(())
+}
+
+#[test]
+fn a_trigger_cannot_hand_rows_to_an_action_between_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = sessions(&cluster)?;
+    nodes[0].run(
+        "CREATE TABLE m (list int, place int, UNIQUE (list, place)) WITH (distributed_by = 'list', num_parts = 2);
+         CREATE TABLE c (id int, list int, place int, FOREIGN KEY (list, place) REFERENCES m (list, place) ON UPDATE CASCADE ON DELETE CASCADE)
+             WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO m VALUES (1, 1), (1, 2), (1, 4); INSERT INTO c SELECT place, * FROM m;
+         CREATE FUNCTION close_gap() RETURNS trigger LANGUAGE plpgsql AS
+             'BEGIN UPDATE m SET place = place - 1 WHERE place > OLD.place; RETURN NULL; END';
+         CREATE TRIGGER t AFTER DELETE ON m FOR EACH ROW EXECUTE FUNCTION close_gap()",
+    )?;
+    is_refused(&nodes, "DELETE FROM m WHERE place = 1", "runs after the trigger")?;
+    nodes[0].run("DELETE FROM m WHERE place = 2")?;
+    assert_eq!(nodes[1].value("SELECT array_agg(place ORDER BY id) FROM c")?, "{1,3}");
+    Ok(())
+}
