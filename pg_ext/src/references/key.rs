@@ -43,6 +43,13 @@ pub enum Action {
     SetDefault,
 }
 
+impl Action {
+    /// Whether it changes or deletes the referencing rows, instead of raising an error.
+    pub fn changes_rows(self) -> bool {
+        !matches!(self, Action::Nothing | Action::Restrict)
+    }
+}
+
 /// A foreign key that triggers of ours keep.
 #[derive(Debug, Deserialize)]
 pub struct ForeignKey {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
-use super::key::{Action, ForeignKey};
+use super::key::ForeignKey;
 use super::looking::Values;
 use super::settling::settle;
 use crate::triggers::depth;
@@ -85,10 +85,9 @@ fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
 /// Notes a change, in a trigger. Returns whether there are many.
 pub fn note(key: &Rc<ForeignKey>, change: Change) -> bool {
     with_batch(key, |batch| {
-        let acts = |action| !matches!(action, Action::Nothing | Action::Restrict);
         batch.acted_on.extend(match &change {
-            Change::Gone(old) if acts(key.on_delete) => Some(old.clone()),
-            Change::Became(old, _) if acts(key.on_update) => Some(old.clone()),
+            Change::Gone(old) if key.on_delete.changes_rows() => Some(old.clone()),
+            Change::Became(old, _) if key.on_update.changes_rows() => Some(old.clone()),
             _ => None,
         });
         batch.changes.entry(change).or_insert(batch.next_place);

@@ -91,13 +91,14 @@ fn act_on(
         for (event, action, changes) in
             [(Event::Delete, key.on_delete, gone), (Event::Update, key.on_update, became)]
         {
-            match action {
-                _ if changes.is_empty() => {}
-                Action::Nothing | Action::Restrict => {
-                    let old = changes.into_iter().map(|(old, _)| old).collect();
-                    checked.push((key.clone(), old));
-                }
-                _ => act(&key, event, action, changes)?,
+            if changes.is_empty() {
+                continue;
+            }
+            if action.changes_rows() {
+                act(&key, event, action, changes)?;
+            } else {
+                let old = changes.into_iter().map(|(old, _)| old).collect();
+                checked.push((key.clone(), old));
             }
         }
         if !references.is_empty() {
