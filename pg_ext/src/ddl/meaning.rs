@@ -36,6 +36,12 @@ pub fn current_settings() -> Vec<(String, String)> {
     SETTINGS.into_iter().filter_map(read).collect()
 }
 
+/// The schemas in which names are looked up, also the implicit ones.
+pub fn search_path() -> Vec<pg_sys::Oid> {
+    // SAFETY: a guarded call, which returns a new list of OIDs.
+    unsafe { oids(pg_sys::fetch_search_path(true)) }
+}
+
 /// The search path without the schemas that this node lacks or that the user may not use. On another node they could
 /// hide what a statement names, or receive what it creates.
 pub fn effective_search_path() -> String {

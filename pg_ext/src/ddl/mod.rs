@@ -102,7 +102,7 @@ pub use keyless::{key_columns, possible_columns};
 pub use large_objects::{after_large_object, explain_missing_large_object};
 pub use leaves::{attach, create_from_definition};
 pub use major_upgrade::is_going_on as is_major_upgrade;
-pub use meaning::{set as set_setting, with_settings};
+pub use meaning::{search_path, set as set_setting, with_settings};
 pub use needed::{
     ForNewcomer, always, grantors_of_relations, is_about_one_of, needed_for, note_everywhere,
     objects_everywhere, provide_elsewhere, read_objects, schema_everywhere,

@@ -8,7 +8,7 @@ use cluster::ddl::Overloads;
 use cluster::sql_text::names;
 use pgrx::prelude::*;
 
-use super::shadowed::search_path;
+use super::meaning::search_path;
 use crate::catalog::plans;
 use crate::report::Report;
 

@@ -12,7 +12,8 @@ use pgrx::pg_sys::SysCacheIdentifier::{
 use pgrx::pg_sys::{Oid, SysCacheIdentifier};
 use pgrx::prelude::*;
 
-use crate::lists::{oids, text};
+use super::meaning::search_path;
+use crate::lists::text;
 use crate::report::Report;
 
 /// A kind of object that is looked up in the search path.
@@ -100,12 +101,6 @@ pub fn check_resolved(names: &[ResolvedName]) -> Result<(), Report> {
         }
     }
     Ok(())
-}
-
-/// The schemas in which names are looked up, also the implicit ones.
-pub fn search_path() -> Vec<Oid> {
-    // SAFETY: a guarded call, which returns a new list of OIDs.
-    unsafe { oids(pg_sys::fetch_search_path(true)) }
 }
 
 fn is_temporary(schema: Oid) -> bool {

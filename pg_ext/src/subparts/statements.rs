@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 use super::bounds::{evaluated, one_more};
 use super::{catalog, change};
 use crate::catalog::{plans, printed_name, registry};
-use crate::ddl::{is_upgraded, relation_of};
+use crate::ddl::{is_upgraded, relation_of, search_path};
 use crate::lists::{elements, text};
 use crate::report::Report;
 
@@ -158,7 +158,7 @@ unsafe fn named(name: *mut RangeVar) -> Result<Vec<(Oid, i32)>, Report> {
             relation_of(name);
         }
         let mut schemas: Vec<Oid> = match (*name).schemaname {
-            none if none.is_null() => crate::lists::oids(pg_sys::fetch_search_path(true)),
+            none if none.is_null() => search_path(),
             schema => vec![pg_sys::LookupExplicitNamespace(schema, true)],
         };
         let has_relation =
