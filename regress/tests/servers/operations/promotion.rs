@@ -239,8 +239,9 @@ fn replicas_of_a_node_stay_together_after_another_has_joined() -> anyhow::Result
     Ok(())
 }
 
-#[test]
-fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
+/// Kills node 3, which has one replica on each other node, and checks that its failover waits. `one_lags` takes
+/// the replica on node 2 out of sync first.
+fn fail_with_scattered_replicas(one_lags: bool) -> anyhow::Result<TestCluster> {
     let cluster = TestCluster::up(3)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     create(&one, T, 6, 0)?;
@@ -255,19 +256,42 @@ fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
     // Node 1 would bring the replicas together.
     let launcher = pause(&cluster.superuser(1)?, "backend_type = 'shardman job launcher'")?;
     cluster.superuser(2)?.run(&format!("SELECT shardman.set_replevel('{T}', 1)"))?;
+    let mut sender = Vec::new();
+    if one_lags {
+        sender = pause(&cluster.superuser(3)?, "application_name LIKE 'shardman_replica_2%'")?;
+        one.run(&format!("UPDATE {T} SET v = 1"))?;
+        until(&one, "in_sync = '{1}' FROM shardman.replica_holders WHERE node_id = 3")?;
+    }
     cluster.on_node("kill", 3)?;
+    drop(sender);
     let job = "FROM shardman.cmd_log WHERE cmd_type = 'replace_node'";
     until(
         &two,
-        &format!("bool_or(status = 'success' OR message LIKE '%promotes them anyway') {job}"),
+        &format!("bool_or(status IN ('success', 'done') OR message LIKE '%promotes them anyway') {job}"),
     )?;
     drop(launcher);
     ensure!(two.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")? == 2);
+    Ok(cluster)
+}
+
+#[test]
+fn scattered_replicas_are_promoted_only_by_force() -> anyhow::Result<()> {
+    let cluster = fail_with_scattered_replicas(false)?;
     let removal = cluster.superuser(2)?.integer("SELECT shardman.rm_node(3, force => true)")?;
     let (status, message) = regress::jobs::ended(&cluster, removal)?;
     ensure!(status == "done", "{status}: {message}");
-    ensure!(two.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    ensure!(cluster.session(2)?.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
     Ok(())
+}
+
+/// A node that returns to a waiting failover passes through this state, too.
+#[test]
+fn scattered_replicas_are_not_promoted_in_part_when_some_are_out_of_sync() -> anyhow::Result<()> {
+    let cluster = fail_with_scattered_replicas(true)?;
+    let two = cluster.session(2)?;
+    restart(&cluster, 3, &two)?;
+    ensure!(two.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")? == 2);
+    ensure_changed(&two, T, &Vec::from_iter(1..=100))
 }
 
 #[test]
