@@ -138,8 +138,13 @@ mod tests {
     use super::*;
     use crate::{PartitionNumber, TableId};
 
-    const SURVEY: Survey<'static> =
-        Survey { partitions: &[], unreachable: &[], out_of_sync: &[], recorded_target: None, is_forced: false };
+    const SURVEY: Survey<'static> = Survey {
+        partitions: &[],
+        unreachable: &[],
+        out_of_sync: &[],
+        recorded_target: None,
+        is_forced: false,
+    };
 
     fn nodes(ids: &[u32]) -> Vec<NodeId> {
         ids.iter().map(|id| NodeId(*id)).collect()
@@ -194,7 +199,10 @@ mod tests {
         assert_eq!(plan_failover(&survey), WaitForOperator(nodes(&[1])));
         assert_eq!(promoted(Survey { is_forced: true, ..survey }), (1, vec![1]));
         assert_eq!(promoted(Survey { recorded_target: Some(NodeId(1)), ..survey }), (1, vec![1]));
-        assert_eq!(plan_failover(&Survey { partitions: &partitions[1..], ..survey }), NothingToPromote);
+        assert_eq!(
+            plan_failover(&Survey { partitions: &partitions[1..], ..survey }),
+            NothingToPromote
+        );
     }
 
     #[test]

@@ -70,7 +70,8 @@ pub fn read_with(
 }
 
 /// Runs a query with qualified names only, since the user's search_path is in force, and has
-/// `take` look at its rows. With a `snapshot` it only reads.
+/// `take` look at its rows. With a `snapshot` it only reads. Without one it sees what is committed now, also under
+/// REPEATABLE READ: results are used together with PostgreSQL's caches, and are cached beyond the transaction.
 fn run<R>(
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
@@ -92,19 +93,23 @@ fn run<R>(
             return Err(failed("SPI_connect"));
         }
         let plan = plan(query, arguments)?;
-        let done = match snapshot {
-            Some(snapshot) => pg_sys::SPI_execute_snapshot(
-                plan,
-                values.as_mut_ptr(),
-                nulls.as_ptr(),
-                snapshot(),
-                std::ptr::null_mut(),
-                true,
-                false,
-                0,
-            ),
-            None => pg_sys::SPI_execute_plan(plan, values.as_mut_ptr(), nulls.as_ptr(), false, 0),
+        let is_read_only = snapshot.is_some();
+        let is_outdated = pg_sys::XactIsoLevel as u32 > pg_sys::XACT_READ_COMMITTED;
+        let snapshot = match snapshot {
+            Some(snapshot) => snapshot(),
+            None if is_outdated && !pg_sys::IsInParallelMode() => pg_sys::GetLatestSnapshot(),
+            None => std::ptr::null_mut(),
         };
+        let done = pg_sys::SPI_execute_snapshot(
+            plan,
+            values.as_mut_ptr(),
+            nulls.as_ptr(),
+            snapshot,
+            std::ptr::null_mut(),
+            is_read_only,
+            !is_read_only,
+            0,
+        );
         if done < 0 {
             return Err(failed("SPI_execute"));
         }

@@ -6,7 +6,7 @@ use cluster::ddl::NodeCommand;
 use pgrx::prelude::*;
 
 use super::step::{Finish, Step};
-use crate::catalog::{ActingAs, is_installed};
+use crate::catalog::{is_installed, plans};
 use crate::lists::elements;
 use crate::peers;
 use crate::report::Report;
@@ -95,20 +95,17 @@ fn set_all(is_deferred: bool) {
 /// real leaves are parts; of real leaves, whose foreign keys stand alone; and of
 /// replicated tables.
 fn set_named(names: &[String], is_deferred: bool) -> Result<(), Report> {
-    let present = {
-        let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::get_one_with_args::<Vec<String>>(
-            "SELECT pg_catalog.array_agg(DISTINCT pg_catalog.format('%I.%I', n.nspname, k.conname))
-             FROM pg_catalog.pg_constraint AS k
-                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) k.connamespace
-             WHERE k.condeferrable AND k.conname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($1)
-               AND (n.nspname OPERATOR(pg_catalog.=) 'shardman_data'
-                    OR k.conrelid OPERATOR(pg_catalog.=) ANY (
-                        SELECT rel FROM shardman.sharded_table
-                        UNION ALL SELECT rel FROM shardman.replicated_table))",
-            &[names.to_vec().into()],
-        )?
-    };
+    let present = plans::look_up::<Vec<String>>(
+        "SELECT pg_catalog.array_agg(DISTINCT pg_catalog.format('%I.%I', n.nspname, k.conname))
+         FROM pg_catalog.pg_constraint AS k
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) k.connamespace
+         WHERE k.condeferrable AND k.conname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($1)
+           AND (n.nspname OPERATOR(pg_catalog.=) 'shardman_data'
+                OR k.conrelid OPERATOR(pg_catalog.=) ANY (
+                    SELECT rel FROM shardman.sharded_table
+                    UNION ALL SELECT rel FROM shardman.replicated_table))",
+        &[names.to_vec().into()],
+    )?;
     let Some(present) = present else { return Ok(()) };
     let mode = if is_deferred { "DEFERRED" } else { "IMMEDIATE" };
     Ok(Spi::run(&format!("SET CONSTRAINTS {} {mode}", present.join(", ")))?)
@@ -116,13 +113,13 @@ fn set_named(names: &[String], is_deferred: bool) -> Result<(), Report> {
 
 /// Whether there is a constraint that can be deferred and that other nodes check, too.
 fn has_deferrable() -> Result<bool, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one::<bool>(
+    let found = plans::look_up::<bool>(
         "SELECT EXISTS (
              SELECT FROM pg_catalog.pg_constraint
              WHERE condeferrable AND conrelid OPERATOR(pg_catalog.=) ANY (
                  SELECT rel FROM shardman.sharded_table
                  UNION ALL SELECT rel FROM shardman.replicated_table WHERE log_id IS NULL))",
+        &[],
     )?;
     Ok(found.unwrap_or_default())
 }

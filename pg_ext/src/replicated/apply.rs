@@ -23,7 +23,7 @@ use super::key::Key;
 use super::partitions::is_partitioned;
 use super::referrers::refuse_truncate_for_own_table;
 use super::{epoch, late_actions, standing};
-use crate::catalog::{ActingAs, no_such_table, plans, printed_name, registry};
+use crate::catalog::{no_such_table, plans, printed_name, registry};
 use crate::compat;
 use crate::ddl::with_settings;
 use crate::lists::{list_of, text};
@@ -527,8 +527,7 @@ fn has_truncate_triggers(rel: pg_sys::Oid) -> Result<bool, Report> {
 /// Whether tables refer to it that are not replicated: PostgreSQL would refuse
 /// TRUNCATE, whether they have rows or not.
 pub fn has_other_referrers(rel: pg_sys::Oid) -> Result<bool, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<bool>(
+    let found = plans::look_up::<bool>(
         "SELECT EXISTS (
              SELECT FROM pg_catalog.pg_constraint AS k
              WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND k.contype OPERATOR(pg_catalog.=) 'f'
@@ -541,8 +540,7 @@ pub fn has_other_referrers(rel: pg_sys::Oid) -> Result<bool, Report> {
 
 /// A replicated table and those that refer to it, directly or not.
 fn with_referrers(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+    let found = plans::look_up::<Vec<pg_sys::Oid>>(
         "WITH RECURSIVE named AS (
              SELECT $1 AS rel
              UNION

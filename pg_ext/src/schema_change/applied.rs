@@ -49,6 +49,20 @@ pub fn has_applied(tail: DdlTail) -> Result<bool, Report> {
     Ok(position()? >= tail.position)
 }
 
+/// Whether the transaction's snapshot shows everything up to `tail` as done.
+pub fn is_in_snapshot(tail: DdlTail) -> Result<bool, Report> {
+    let rows = plans::read_with(
+        // SAFETY: a guarded call, right before the query runs.
+        &|| unsafe { pg_sys::GetTransactionSnapshot() },
+        "SELECT 1 FROM shardman.ddl_done WHERE token OPERATOR(pg_catalog.=) $1
+         UNION ALL
+         SELECT 1 FROM shardman.log_position
+         WHERE queue OPERATOR(pg_catalog.=) 'ddl' AND applied_index OPERATOR(pg_catalog.>=) $2",
+        &[(tail.token.0 as i64).into(), (tail.position.0 as i64).into()],
+    )?;
+    Ok(tail.position == DdlPosition(0) || !rows.is_empty())
+}
+
 /// What fails for so long does not only wait for somebody's lock.
 const FAILURE_TOLD_AFTER: Duration = Duration::from_secs(3);
 

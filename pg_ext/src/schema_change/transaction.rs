@@ -28,6 +28,8 @@ pub struct Change {
     pub token: TokenId,
     /// What was decided before.
     pub after: DdlTail,
+    /// Whether the nodes that take part have applied that, and the transaction sees it.
+    pub is_ready: bool,
     /// Members that do not take part; found out with the first step.
     pub missing: Option<Vec<NodeId>>,
     /// The subtransaction in which the others were told to take part.
@@ -53,6 +55,7 @@ pub fn begin(token: TokenId, after: DdlTail) {
         transaction: compat::local_transaction_id(),
         token,
         after,
+        is_ready: false,
         missing: None,
         begun: None,
         steps: Vec::new(),

@@ -130,7 +130,11 @@ impl ReplaceNode {
     }
 
     /// Finds the nodes for [`Survey::out_of_sync`]. It asks nobody if all `partitions` have their replica in sync.
-    fn out_of_sync(&self, metadata: &Metadata, partitions: &[Replicated]) -> Result<Vec<NodeId>, Report> {
+    fn out_of_sync(
+        &self,
+        metadata: &Metadata,
+        partitions: &[Replicated],
+    ) -> Result<Vec<NodeId>, Report> {
         let lacking = partitions.iter().filter(|it| it.wanted > 0 && it.replicas.is_empty());
         let lacking: Vec<_> = lacking.map(|it| (it.group.0, it.partition.0)).collect();
         let mut nodes = Vec::new();
@@ -143,7 +147,9 @@ impl ReplaceNode {
                 continue;
             }
             let held = replicas_on(node, self.node)?;
-            if held.is_none_or(|held| held.iter().any(|(group, number, _)| lacking.contains(&(*group, *number)))) {
+            if held.is_none_or(|held| {
+                held.iter().any(|(group, number, _)| lacking.contains(&(*group, *number)))
+            }) {
                 nodes.push(node);
             }
         }

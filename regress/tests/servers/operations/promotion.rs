@@ -267,7 +267,9 @@ fn fail_with_scattered_replicas(one_lags: bool) -> anyhow::Result<TestCluster> {
     let job = "FROM shardman.cmd_log WHERE cmd_type = 'replace_node'";
     until(
         &two,
-        &format!("bool_or(status IN ('success', 'done') OR message LIKE '%promotes them anyway') {job}"),
+        &format!(
+            "bool_or(status IN ('success', 'done') OR message LIKE '%promotes them anyway') {job}"
+        ),
     )?;
     drop(launcher);
     ensure!(two.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")? == 2);
