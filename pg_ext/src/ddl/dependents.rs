@@ -4,8 +4,9 @@
 use pgrx::prelude::*;
 
 use super::meaning::with_settings;
+use super::node_local::warn;
 use super::refuse_subscribed;
-use crate::catalog::{ActingAs, plans};
+use crate::catalog::{ActingAs, plans, printed_name};
 use crate::report::Report;
 
 /// A foreign key of a table that stays.
@@ -110,6 +111,33 @@ pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
         .hint("Drop what depends on it, and make it again afterwards.")),
         None => Ok(()),
     }
+}
+
+/// Warns if a column may hold the OID of a table that is about to be rebuilt. No dependency records such values.
+pub fn warn_of_stored_oids(rel: pg_sys::Oid) -> Result<(), Report> {
+    let column = plans::look_up::<String>(
+        "SELECT pg_catalog.min(pg_catalog.format('%I of table %I.%I', a.attname, n.nspname, c.relname))
+         FROM pg_catalog.pg_attribute AS a
+              JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) a.attrelid
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE 'pg_catalog.regclass'::pg_catalog.regtype OPERATOR(pg_catalog.=) ANY (ARRAY[t.oid, t.typbasetype, t.typelem])
+           AND c.relkind OPERATOR(pg_catalog.=) ANY ('{r,p}') AND n.nspname OPERATOR(pg_catalog.!~) '^(pg_|shardman(_|$))'",
+        &[],
+    )?;
+    if let Some(column) = column {
+        warn(
+            format!(
+                "table {} gets a new OID, so stored regclass values will no longer refer to it",
+                printed_name(rel)
+            ),
+            &format!(
+                "Column {column} may hold such values. The same goes for tables that are rebuilt together with this one."
+            ),
+            "Assign these values again afterwards, or store table names as text.",
+        );
+    }
+    Ok(())
 }
 
 /// What ties an ordinary table to others than those that are distributed `together` with it.

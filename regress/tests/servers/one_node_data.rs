@@ -70,15 +70,30 @@ fn no_subscription_writes_a_sharded_or_replicated_table() -> anyhow::Result<()> 
     Ok(())
 }
 
+/// How many warnings of node 1 have this text. A server writes a warning to its log before it sends it.
+fn warnings(cluster: &TestCluster, text: &str) -> anyhow::Result<usize> {
+    let log = std::fs::read_to_string(cluster.dir().join("node1.log"))?;
+    Ok(log.lines().filter(|line| line.contains("WARNING") && line.contains(text)).count())
+}
+
+#[test]
+fn a_rebuilt_table_gets_a_warning_if_its_oid_may_be_stored() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let one = cluster.session(1)?;
+    one.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 1)")?;
+    one.run("SELECT shardman.redistribute_table('t', num_parts => 2)")?;
+    assert_eq!(warnings(&cluster, "gets a new OID")?, 0);
+    one.run("CREATE TABLE audit (source regclass)")?;
+    one.run("SELECT shardman.redistribute_table('t', num_parts => 3)")?;
+    assert_eq!(warnings(&cluster, "gets a new OID")?, 1);
+    Ok(())
+}
+
 #[test]
 fn large_objects_and_separate_tables_get_a_warning() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let one = cluster.session(1)?;
-    // A server writes a warning to its log before it sends it.
-    let warnings = |text: &str| -> anyhow::Result<usize> {
-        let log = std::fs::read_to_string(cluster.dir().join("node1.log"))?;
-        Ok(log.lines().filter(|line| line.contains("WARNING") && line.contains(text)).count())
-    };
+    let warnings = |text: &str| warnings(&cluster, text);
     for transactions in 1..=2 {
         one.run("SELECT lo_from_bytea(0, 'file') FROM generate_series(1, 3)")?;
         assert_eq!(warnings("a large object exists only on the node")?, transactions);

@@ -157,6 +157,7 @@ pub fn try_online(
     if !possible::is_for_a_job(rel)? {
         return Ok(false);
     }
+    dependents::warn_of_stored_oids(rel)?;
     let table = Present::Ordinary(my_identity()?.node_id, rel.to_u32());
     let mut wanted = Redistribution::new(table, qualified_name(rel), goal);
     options(&mut wanted);
@@ -172,6 +173,7 @@ fn of_sharded(rel: pg_sys::Oid, goal: Goal) -> Result<Redistribution, Report> {
         )
         .hint("An ordinary table becomes one with shardman.distribute_table()."));
     };
+    dependents::warn_of_stored_oids(rel)?;
     Ok(Redistribution::new(Present::Sharded(table), qualified_name(rel), goal))
 }
 
