@@ -17,9 +17,9 @@ use super::overlap;
 use super::partitions::{is_partitioned, with_rows};
 use super::ship::Outgoing;
 use crate::catalog::{ReplicatedTable, check_owner, no_such_table, printed_name, registry};
-use crate::compat;
-use crate::membership;
 use crate::report::{OrRaise, Report};
+use crate::statement_snapshot::{LatestHere, is_latest_wanted, with_latest_rows_on};
+use crate::{compat, membership, row_log, schema_change};
 
 /// What is known of a row: its key as text, and a hash of all of it. Without a primary key: all
 /// of it as text, and how many are like it.
@@ -81,13 +81,19 @@ fn images_here(rel: pg_sys::Oid, wanted: &HashSet<String>) -> Result<Vec<Vec<u8>
 fn check_replicated(
     rel: pg_sys::Oid,
 ) -> TableIterator<'static, (name!(node_id, i32), name!(key, String), name!(difference, String))> {
-    let found: Vec<_> = parts(rel).flat_map(|rel| check(rel).or_raise()).collect();
+    let found: Vec<_> =
+        parts(rel).flat_map(|rel| with_latest_copies(|| check(rel)).or_raise()).collect();
     TableIterator::new(found.into_iter().map(|(node, key, what)| (node.0 as i32, key, what)))
 }
 
 #[pg_extern(sql = false)]
 fn repair_replicated(rel: pg_sys::Oid) -> i64 {
-    parts(rel).map(|rel| repair(rel).or_raise()).sum()
+    parts(rel).map(|rel| with_latest_copies(|| repair(rel)).or_raise()).sum()
+}
+
+/// The snapshots of a REPEATABLE READ transaction are older than its writer lock, and may differ between nodes.
+fn with_latest_copies<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    with_latest_rows_on(&others()?, work)
 }
 
 /// The tables with the rows of one that a user names.
@@ -131,8 +137,11 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
     if overlap::is_being_written(super::root_of(rel).unwrap_or(rel)) {
         return Err(overlap::in_use(rel));
     }
+    // SAFETY: a guarded call.
+    unsafe { pg_sys::PreventCommandIfReadOnly(c"repair_replicated()".as_ptr()) };
     let table = replicated(rel)?;
     hold(table)?;
+    schema_change::note_other_work();
     let here = rows_here(table)?;
     let mut changed = 0;
     for node in others()? {
@@ -186,6 +195,7 @@ pub fn send_again(rel: pg_sys::Oid) -> Result<(), Report> {
         return with_rows(rel)?.into_iter().try_for_each(send_again);
     }
     let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
+    let _latest = LatestHere::begin();
     let mut outgoing = Outgoing::to_others(table.table_id)?;
     if Key::of_table(rel).index.is_none() {
         outgoing.send(&mut vec![Change::Truncate.code()])?;
@@ -213,8 +223,12 @@ fn others() -> Result<Vec<NodeId>, Report> {
     Ok(others.map(|member| member.id).collect())
 }
 
-/// Writers wait until the transaction ends.
+/// Keeps writers off until the transaction ends. A read-only transaction cannot do so for a table with a log.
 fn hold(table: ReplicatedTable) -> Result<(), Report> {
+    // SAFETY: reads a variable of the backend.
+    if let Some(log) = table.log.filter(|_| !unsafe { pg_sys::XactReadOnly }) {
+        row_log::hold_still(table, log)?;
+    }
     lock_table(table.table_id)
 }
 
@@ -278,7 +292,8 @@ pub fn rows_here(table: ReplicatedTable) -> Result<Rows, Report> {
 }
 
 /// Shows every row of a table to `look`, which may write images and take them.
-/// Returns what it has not taken. Sees what is committed when it begins.
+/// Returns what it has not taken. Sees what is committed when it begins, or the snapshot of a REPEATABLE READ transaction
+/// that has not asked for the latest rows.
 ///
 /// SAFETY: `rel` is a table, locked.
 unsafe fn each_row(
@@ -287,7 +302,8 @@ unsafe fn each_row(
 ) -> Result<Vec<u8>, Report> {
     // SAFETY: the caller's; the transaction's end lets go of the snapshot as well.
     unsafe {
-        let keeps = pg_sys::XactIsoLevel as u32 >= pg_sys::XACT_REPEATABLE_READ;
+        let keeps =
+            pg_sys::XactIsoLevel as u32 >= pg_sys::XACT_REPEATABLE_READ && !is_latest_wanted();
         let snapshot = pg_sys::RegisterSnapshot(match keeps {
             true => pg_sys::GetTransactionSnapshot(),
             false => pg_sys::GetLatestSnapshot(),

@@ -92,6 +92,20 @@ pub fn before_drop(rel: pg_sys::Oid) -> Result<(), Report> {
     others.unwrap_or_default().into_iter().try_for_each(before_change)
 }
 
+/// Brings all copies of a table to the same entry of its log, and keeps them there until the transaction ends.
+pub fn hold_still(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
+    schema_change::lock_ddl()?;
+    fence(table, log)?;
+    if !super::copy::is_due(log) {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        format!("this node is still copying table {}", printed_name(table.rel)),
+    )
+    .hint("Use another node, or wait until shardman.logs shows that this one has caught up."))
+}
+
 /// Whether the running transaction has fenced a table.
 pub fn is_fenced(table: ReplicatedTable) -> bool {
     schema_change::current().is_some_and(|(token, _)| table.shape == token)

@@ -25,7 +25,9 @@ mod sql;
 
 pub use capture::after;
 pub use commit::{at_subtransaction, at_transaction};
-pub use fencing::{before_change, before_drop, before_reference, fence, is_fenced, reach};
+pub use fencing::{
+    before_change, before_drop, before_reference, fence, hold_still, is_fenced, reach,
+};
 pub use launcher::Launcher;
 pub use memory::Memory;
 pub use other_work::{is_bulk_write, note as note_other_work, writes_nothing_else};

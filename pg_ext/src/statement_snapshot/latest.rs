@@ -7,6 +7,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
+use cluster::NodeId;
 use cluster::metadata::LogVersion;
 use fdw::session::{Call, Everywhere};
 use pgrx::prelude::*;
@@ -64,7 +65,6 @@ impl Drop for LatestHere {
 }
 
 /// Runs `work`, whose queries see all committed rows of these sharded tables.
-#[allow(unsafe_code)]
 pub fn with_latest_rows(
     tables: &[pg_sys::Oid],
     work: impl FnOnce() -> Result<(), Report>,
@@ -76,29 +76,43 @@ pub fn with_latest_rows(
     let groups = tables.iter().filter_map(|rel| registry.table_of(*rel)).map(|it| it.group_id);
     let nodes: BTreeSet<_> = groups.filter_map(|it| registry.placement(it)).flatten().collect();
     let others: Vec<_> = nodes.into_iter().copied().filter(|node| *node != me).collect();
+    with_latest_rows_on(&others, work)
+}
+
+/// Runs `work`, which sees all committed rows on this node and on the `others`.
+#[allow(unsafe_code)]
+pub fn with_latest_rows_on<R>(
+    others: &[NodeId],
+    work: impl FnOnce() -> Result<R, Report>,
+) -> Result<R, Report> {
+    if !has_one_snapshot() {
+        return work();
+    }
     if !others.is_empty() && !schema_change::all_have(LogVersion(3)) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
-            "cannot check existing rows for a constraint under REPEATABLE READ or SERIALIZABLE",
+            "cannot check existing rows under REPEATABLE READ or SERIALIZABLE",
         )
         .detail("Nodes that run a release before 0.3.0 would miss rows that were committed since the transaction began.")
         .hint("Use READ COMMITTED, or upgrade all nodes."));
     }
-    let others = Everywhere::open(&others)?;
+    let others = Everywhere::open(others)?;
     let ask = |value| {
         let call = Call::new("SELECT pg_catalog.set_config('shardman.latest_snapshots', $1, true)");
         others.call(call.text(value), false)?.collect()
     };
     ask("on")?;
-    {
+    let done = {
         let _here = LatestHere::begin();
         // SAFETY: the level ends below, or with the savepoint or transaction that an error ends.
         let level = unsafe { pg_sys::NewGUCNestLevel() };
         // Node statements may exchange rows through further sessions, which have the transaction's snapshot.
         set_setting("shardman.enable_node_statements", "off")?;
-        work()?;
+        let done = work()?;
         // SAFETY: the level from above.
         unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    }
-    Ok(ask("off")?)
+        done
+    };
+    ask("off")?;
+    Ok(done)
 }

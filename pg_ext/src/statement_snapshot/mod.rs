@@ -7,4 +7,4 @@ mod latest;
 
 pub use exchange::{is_the_portals, renew_snapshot, take_latest};
 pub use kept::{after_checks, after_start, at_transaction, before_checks, concerns, is_in_use};
-pub use latest::{LatestHere, init, is_latest_wanted, with_latest_rows};
+pub use latest::{LatestHere, init, is_latest_wanted, with_latest_rows, with_latest_rows_on};

@@ -64,7 +64,7 @@ mod one_snapshot;
 mod only_keyword;
 mod operations;
 mod other_nodes_rows;
-mod outdated_catalogs;
+mod outdated_snapshots;
 mod own_triggers;
 mod parallel_workers;
 mod portable;

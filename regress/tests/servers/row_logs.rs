@@ -444,3 +444,27 @@ fn a_log_that_a_function_has_stopped_goes_on_when_that_is_corrected() -> anyhow:
     assert_eq!(two.value("SELECT n FROM t")?, "b");
     Ok(())
 }
+
+#[test]
+fn a_repair_waits_for_entries_that_its_node_has_not_applied() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (nodes, repairer) = (nodes(&cluster)?, cluster.session(1)?);
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
+    nodes[0].run("CREATE TABLE t (id int PRIMARY KEY, v int) WITH (replicated, log = 'events')")?;
+    nodes[0].run("INSERT INTO t VALUES (1, 0)")?;
+    let admin = cluster.superuser(1)?;
+    let applier = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'";
+    let paused = PausedProcess::stop(&admin.value(applier)?)?;
+    nodes[1].run("INSERT INTO t VALUES (2, 0)")?;
+    repairer.run("SET statement_timeout = '1s'")?;
+    let repair = "SELECT shardman.repair_replicated('t')";
+    are_refused(
+        &repairer,
+        &[(repair, "57014"), ("SELECT shardman.check_replicated('t')", "57014")],
+    )?;
+    drop(paused);
+    assert_eq!(nodes[0].integer(repair)?, 0);
+    nodes[2].run("INSERT INTO t VALUES (3, 0)")?;
+    all_see(&nodes, ROWS, "(1,0) (2,0) (3,0)")?;
+    are_refused(&nodes[0], &[(&format!("BEGIN READ ONLY; {repair}"), "25006")])
+}

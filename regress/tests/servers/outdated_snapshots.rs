@@ -1,4 +1,4 @@
-//! Schema changes under REPEATABLE READ, when the catalogs have changed since the snapshot was taken.
+//! Schema changes and repairs under REPEATABLE READ, when others have committed since the snapshot was taken.
 
 use regress::{TestCluster, eventually};
 
@@ -49,6 +49,24 @@ fn a_single_statement_sees_the_schema_change_that_it_has_waited_for() -> anyhow:
                 .integer("SELECT count(*) FROM pg_class WHERE relname ~ 't_v_key'")?,
             0
         );
+    }
+    Ok(())
+}
+
+#[test]
+fn copies_are_compared_and_repaired_as_they_are_now() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (repairer, other) = (cluster.session(1)?, cluster.session(2)?);
+    other.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    for (id, is_global) in [(1, false), (2, true)] {
+        repairer.run(&format!("SET shardman.global_snapshot = {is_global}"))?;
+        repairer.run(BEGIN)?;
+        other.run(&format!("INSERT INTO r VALUES ({id})"))?;
+        assert_eq!(repairer.integer("SELECT shardman.repair_replicated('r')")?, 0);
+        assert_eq!(repairer.integer("SELECT count(*) FROM shardman.check_replicated('r')")?, 0);
+        assert_eq!(repairer.integer("SELECT count(*) FROM r")?, id - 1);
+        repairer.run("COMMIT")?;
+        assert_eq!(other.integer("SELECT count(*) FROM r")?, id);
     }
     Ok(())
 }
