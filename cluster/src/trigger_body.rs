@@ -1,6 +1,7 @@
 //! What the text of a function in PL/pgSQL tells: which names it uses, and of a trigger function whether
 //! it looks at nothing but its row, and whether it lets all rows pass.
 
+use crate::sharding::LONGEST_NAME;
 use crate::sql_text::{is_of_word, length_of_comment, length_of_dollars, length_of_string};
 
 /// Words that begin a statement of SQL, or a query within an expression.
@@ -49,8 +50,21 @@ const STATEMENTS: [&str; 42] = [
     "with",
 ];
 
-/// Words that mean something else on the row's node: the role that has connected there, and the table's OID.
-const OF_THE_NODE: [&str; 2] = ["session_user", "tg_relid"];
+/// Words that mean something else on the row's node: the role that has connected there, OIDs, and what names a
+/// collation or a table (`%TYPE`) that the node may lack.
+const OF_THE_NODE: [&str; 11] = [
+    "collate",
+    "regclass",
+    "regnamespace",
+    "regproc",
+    "regprocedure",
+    "regrole",
+    "regtype",
+    "rowtype",
+    "session_user",
+    "tg_relid",
+    "type",
+];
 
 /// A piece of the function's text.
 #[derive(Debug, PartialEq)]
@@ -71,19 +85,35 @@ enum Token<'a> {
 /// is one. It may be mistaken about a text that does neither, not about one that does.
 pub fn minds_its_row_only(source: &str, is_harmless: impl Fn(&str, Option<&str>) -> bool) -> bool {
     let tokens: Vec<_> = Tokens(source).collect();
-    tokens.iter().enumerate().all(|(at, token)| {
-        let Token::Word(word) = token else { return true };
-        let word = word.to_lowercase();
-        let is_field = at > 0 && tokens[at - 1] == Token::Dot;
-        let is_call = tokens.get(at + 1) == Some(&Token::Open);
-        let reaches_out =
-            STATEMENTS.contains(&word.as_str()) || OF_THE_NODE.contains(&word.as_str());
-        let argument = match tokens.get(at + 2) {
-            Some(Token::Text(text)) => Some(*text),
-            _ => None,
-        };
-        (is_field || !reaches_out) && (!is_call || is_harmless(&word, argument))
-    })
+    !has_escaped_name(source)
+        && tokens.iter().enumerate().all(|(at, token)| {
+            let Token::Word(written) = token else { return true };
+            let word = written.to_ascii_lowercase();
+            let is_field = at > 0 && tokens[at - 1] == Token::Dot;
+            // `(value).name` calls a function of that name if the value has no such field.
+            let owner =
+                tokens[..at].rchunks(2).find(|it| !matches!(it, [Token::Word(_), Token::Dot]));
+            let is_call =
+                tokens.get(at + 1) == Some(&Token::Open) || matches!(owner, Some([_, Token::Dot]));
+            let reaches_out =
+                STATEMENTS.contains(&word.as_str()) || OF_THE_NODE.contains(&word.as_str());
+            let argument = match tokens.get(at + 2) {
+                Some(Token::Text(text)) => Some(*text),
+                _ => None,
+            };
+            // A quoted name keeps its case, and a long one is cut.
+            let calls_nothing_harmful = || {
+                word.len() <= LONGEST_NAME
+                    && is_harmless(&word, argument)
+                    && is_harmless(written, argument)
+            };
+            (is_field || !reaches_out) && (!is_call || calls_nothing_harmful())
+        })
+}
+
+/// Whether the text may have a quoted name with escapes, which [`Tokens`] does not decode.
+fn has_escaped_name(source: &str) -> bool {
+    ["\"\"", "&\""].iter().any(|escape| source.contains(escape))
 }
 
 /// Whether a function for INSERT returns the new row wherever it returns.
@@ -99,7 +129,7 @@ pub fn lets_rows_pass(source: &str) -> bool {
 /// Every word that could be the name of a table or function, also in a body in SQL. `None` if the function
 /// may run a statement that its text does not spell out, or has a name that cannot be told here.
 pub fn names_used(source: &str) -> Option<Vec<String>> {
-    if ["\"\"", "&\""].iter().any(|escape| source.contains(escape)) {
+    if has_escaped_name(source) {
         return None;
     }
     let mut names = Vec::new();
@@ -128,7 +158,7 @@ impl<'a> Iterator for Tokens<'a> {
             let first = text.chars().next()?;
             let (length, token) = match first {
                 '-' if text.starts_with("--") => {
-                    self.0 = text.split_once('\n').map_or("", |(_, rest)| rest);
+                    self.0 = text.split_once(['\n', '\r']).map_or("", |(_, rest)| rest);
                     continue;
                 }
                 '/' if text.starts_with("/*") => {
@@ -187,7 +217,7 @@ mod tests {
 
     fn check(source: &str) -> bool {
         minds_its_row_only(source, |function, argument| match function {
-            "audit" | "nextval" => false,
+            "audit" | "nextval" | "Log" | "Ändern" => false,
             "current_setting" => argument == Some("app.user"),
             _ => true,
         })
@@ -204,6 +234,7 @@ mod tests {
             "BEGIN FOR i IN 1..3 LOOP NEW.n := NEW.n + i; END LOOP; RETURN NEW; END",
             "BEGIN NEW.by := current_setting('app.user', true); RETURN NEW; END",
             "BEGIN NEW.session_user := CURRENT_USER; RETURN NEW; END",
+            "BEGIN NEW.audit := (NEW.place).street; RETURN NEW; END",
             "",
         ] {
             assert!(check(source), "{source}");
@@ -221,6 +252,15 @@ mod tests {
             "BEGIN NEW.id := public . Audit (NEW); RETURN NEW; END",
             "BEGIN NEW.by := SESSION_USER; RETURN NEW; END",
             "BEGIN NEW.of := TG_RELID; RETURN NEW; END",
+            "BEGIN NEW.of := 't'::regclass; RETURN NEW; END",
+            "DECLARE a own.a%TYPE; BEGIN RETURN NEW; END",
+            "BEGIN NEW.id := (NEW).audit; RETURN NEW; END",
+            "BEGIN NEW.id := NEW.all[1].id.audit; RETURN NEW; END",
+            "BEGIN NEW.id := \"Log\"(NEW); RETURN NEW; END",
+            "BEGIN NEW.id := ÄNDERN(NEW); RETURN NEW; END",
+            "BEGIN NEW.id := U&\"\\0061udit\"(NEW); RETURN NEW; END",
+            &format!("BEGIN NEW.id := {}(NEW); RETURN NEW; END", "f".repeat(64)),
+            "BEGIN -- \r UPDATE t SET a = 1;\n RETURN NEW; END",
             "BEGIN NEW.by := current_setting('is_superuser'); RETURN NEW; END",
             "BEGIN NEW.by := current_setting(TG_ARGV[0]); RETURN NEW; END",
             "BEGIN NEW.id := \"audit\"(NEW); RETURN NEW; END",

@@ -20,7 +20,7 @@ pub const REPLICA_SCHEMA: &str = "shardman_replica";
 
 const PREFIX: &str = "shard_";
 /// NAMEDATALEN - 1 of stock PostgreSQL.
-const MAX_BYTES: usize = 63;
+pub const LONGEST_NAME: usize = 63;
 
 /// `shard_<table id>_<table name, shortened if it must be>_<partition number>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl LeafName {
     pub fn new(table: TableId, table_name: &str, partition: PartitionNumber) -> Self {
         let front = format!("{PREFIX}{table}_");
         let back = format!("_{partition}");
-        let room = MAX_BYTES - front.len() - back.len();
+        let room = LONGEST_NAME - front.len() - back.len();
         let mut cut = table_name.len().min(room);
         while !table_name.is_char_boundary(cut) {
             cut -= 1;
@@ -101,7 +101,7 @@ mod tests {
         #[test]
         fn any_table_name_fits_and_reads_back(table: u64, name in "[^\0]{1,63}", number in 0u16..1024) {
             let leaf = LeafName::new(TableId(table), &name, PartitionNumber(number));
-            prop_assert!(leaf.as_str().len() <= MAX_BYTES);
+            prop_assert!(leaf.as_str().len() <= LONGEST_NAME);
             let first = LeafName::new(TableId(table), &name, PartitionNumber(0));
             let again = LeafName::new(TableId(table), first.table_name(), PartitionNumber(number));
             prop_assert_eq!(&again, &leaf);

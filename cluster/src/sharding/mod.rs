@@ -24,7 +24,9 @@ pub use failover::{
     AwaitedLock, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey, eviction, plan_failover,
 };
 pub use identifier::{IdentifierError, parse_identifiers, parse_qualified_name, quote_identifier};
-pub use leaf_name::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
+pub use leaf_name::{
+    LEAF_SCHEMA, LONGEST_NAME, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,
+};
 pub use options::{
     MAX_PARTITIONS, MAX_REPLICAS, OptionError, Requested, RequestedDistribution, RequestedRanges,
     StorageParameter, separate_options,
