@@ -26,6 +26,10 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Commits on all nodes wait while a snapshot is taken, so they get time between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// This node's state, unless it is active. One that joins may not have heard of itself yet.
+const OTHER_STATE: &str = "\
+SELECT nullif(coalesce((SELECT state FROM shardman.nodes WHERE id = shardman.my_id()), 'joining'), 'active')";
+
 const LOGGED_TABLES: &str = "\
 SELECT n.nspname, c.relname
 FROM shardman.replicated_table AS t JOIN pg_class AS c ON c.oid = t.rel JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -89,6 +93,11 @@ impl<'a> Snapshot<'a> {
             LOCK_TIMEOUT.as_millis()
         );
         run(session, &settings).await?;
+        if let Some(state) = session.one(OTHER_STATE).await?.try_get::<_, Option<String>>(0)? {
+            bail!(
+                "this node may lack tables of the cluster, because its state is \"{state}\"; connect to an active node"
+            );
+        }
         let begun = Instant::now();
         loop {
             match Self::attempt(session, observer, named).await {

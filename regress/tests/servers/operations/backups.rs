@@ -281,5 +281,20 @@ fn a_backup_with_a_truncated_file_is_not_restored() -> anyhow::Result<()> {
     }
     let error = outcome.expect_err("rows are missing").to_string();
     ensure!(error.contains(&file) && !error.contains("postgresql.conf"), "{error}");
+    let salvaged = dir("salvaged");
+    cluster.ctl(&[
+        "restore",
+        "--no-verify",
+        "--from",
+        &saved,
+        "--to",
+        &salvaged,
+        "--base-port",
+        &port,
+    ])?;
+    let rows =
+        Session::open(&cluster.connstr(2)).and_then(|it| it.integer("SELECT count(*) FROM t"));
+    super::server::stop(Path::new(&format!("{salvaged}/node1")))?;
+    ensure!((1..1000).contains(&rows?), "the first page is all that is left");
     Ok(())
 }

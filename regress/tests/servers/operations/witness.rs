@@ -38,6 +38,11 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
          CREATE TABLE copied (id integer PRIMARY KEY) WITH (replicated);
          INSERT INTO late SELECT generate_series(1, 100); INSERT INTO copied VALUES (1)",
     )?;
+    let dump = cluster.ctl(&["dump", &witness.superuser_connstr(1)]);
+    ensure!(
+        dump.is_err_and(|it| it.to_string().contains("connect to an active node")),
+        "a witness was dumped"
+    );
     let there = witness.session(1)?;
     ensure!(
         there.value("SELECT to_regclass('late') IS NULL AND to_regclass('copied') IS NULL")? == "t"
