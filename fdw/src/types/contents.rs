@@ -18,6 +18,12 @@ pub fn find_within(
     }
 }
 
+/// The type and all that it contains at any depth, with base types in the place of domains.
+pub fn all_within(type_oid: pg_sys::Oid) -> Vec<pg_sys::Oid> {
+    let (base, _) = base_type(type_oid, -1);
+    parts_of(base).into_iter().flatten().flat_map(all_within).chain([base]).collect()
+}
+
 /// Whether a type is a domain or contains one, at any depth.
 pub(super) fn has_domain(type_oid: pg_sys::Oid) -> bool {
     !is_builtin(type_oid)

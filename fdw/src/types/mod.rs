@@ -9,7 +9,7 @@ mod stored;
 mod transmission;
 mod writer;
 
-pub use contents::{find_within, is_stored_as_oid};
+pub use contents::{all_within, find_within, is_stored_as_oid};
 pub use encoding::EncodingGuard;
 pub use format::{Format, base_type, is_builtin, names_an_object, wire_format};
 pub use reader::ColumnReader;

@@ -12,6 +12,13 @@ use crate::report::Report;
 /// Refuses a table that has one in a constraint, default, index, policy or trigger.
 #[allow(unsafe_code)]
 pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
+    // SAFETY: stored expressions are analysed.
+    stored_expressions(rel)?.into_iter().try_for_each(|it| unsafe { check_printable(it) })
+}
+
+/// The expressions of a table's constraints, defaults, indexes, policies and triggers, in the current memory context.
+#[allow(unsafe_code)]
+pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut Node>, Report> {
     let trees = plans::read_latest(
         pg_sys::RelationRelationId,
         "SELECT tree FROM (
@@ -26,9 +33,8 @@ pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
         &[rel.into()],
     )?;
     // SAFETY: each text is a stored expression, or a list of them.
-    let check =
-        |tree: String| unsafe { check_printable(pg_sys::stringToNode(tree.as_pg_cstr()).cast()) };
-    trees.into_iter().flatten().flatten().try_for_each(check)
+    let read = |tree: String| unsafe { pg_sys::stringToNode(tree.as_pg_cstr()).cast() };
+    Ok(trees.into_iter().flatten().flatten().map(read).collect())
 }
 
 /// Refuses an expression that contains one.

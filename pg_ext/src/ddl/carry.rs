@@ -22,8 +22,8 @@ use super::managed_role::concerns_managed_role;
 use super::meaning::{set, settings_for};
 use super::named_together::KeptTo;
 use super::needed::{
-    TypeChange, bring_along, bring_needs_of, bring_objects, changes_needed, check_grantor,
-    redefined,
+    TypeChange, before_name_ends, bring_along, bring_needs_of, bring_objects, changes_needed,
+    check_grantor, ends_a_name, redefined,
 };
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
@@ -208,6 +208,10 @@ unsafe fn carry(
         unsafe { session_user::check(node) }?;
         lock_ddl()?;
         type_change()?.as_ref().map_or(Ok(()), TypeChange::prepare)?;
+        // SAFETY: as above.
+        if unsafe { ends_a_name(node) } {
+            before_name_ends(&[])?;
+        }
         check_grantor()?;
     }
     let mut here = CarriedHere {

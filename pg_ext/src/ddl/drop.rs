@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 use super::fences::{relation_of, table_of_index};
 use super::keep_off::keep_off;
 use super::meaning::set;
+use super::needed::before_name_ends;
 use super::one_node::is_temporary_relation;
 use super::reach::{self, Reach};
 use super::step::{Finish, Step};
@@ -93,6 +94,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     let managed = managed(&with_partitions(&named)?)?;
     let tables: Vec<_> = managed.iter().map(|(rel, _)| table_of_index(*rel)).collect();
     tables.iter().try_for_each(|rel| table_not_on_the_move(*rel))?;
+    before_name_ends(&tables)?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_drop(*rel))?;
     tables.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
@@ -203,6 +205,7 @@ pub unsafe fn before_owned(statement: *mut pg_sys::DropOwnedStmt) -> Result<Step
 fn together(rels: Vec<pg_sys::Oid>, statement: String, is_whole: bool) -> Result<Step, Report> {
     let rels = with_partitions(&rels)?;
     tables_not_while_moving(&rels)?;
+    before_name_ends(&rels)?;
     rels.iter().try_for_each(|rel| row_log::before_change(*rel))?;
     rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
     let registry = registry()?;

@@ -90,8 +90,8 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                 if is_own { Err(needed("rename", kind, &name)) } else { Ok(()) }
             }
             // What another node has accepted is not refused here.
-            T_AlterTableStmt if !is_node_session() && !is_replaying() => {
-                check_relations(statement).and_then(|()| check_key_fields(statement.cast()))
+            T_AlterTableStmt | T_ViewStmt if !is_node_session() && !is_replaying() => {
+                check_relations(statement).and_then(|()| check_key_fields(statement))
             }
             T_GrantStmt => before_revoke(statement.cast()),
             _ => check_relations(statement),

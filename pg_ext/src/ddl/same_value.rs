@@ -12,7 +12,7 @@ use crate::lists::{elements, text};
 
 /// Stable functions that convert or print their arguments, under settings that every node is given.
 /// A star at one end stands for any text.
-const CONVERTING: &str = "*_in *_out *send reg* aclitemin aclitemout age anytextcat array_* concat* \
+const CONVERTING: &str = "*_in *_out reg* aclitemin aclitemout age anytextcat array_* concat* \
     convert* date* enum_* extract format interval_* json* length make_timestamptz money numeric \
     overlaps quote_* row_to_json textanycat time* to_char to_date to_json* to_number to_timestamp \
     to_tsvector *to_tsquery ts_headline ts_match_* xml xml_is_well_formed";
@@ -21,7 +21,8 @@ const CONVERTING: &str = "*_in *_out *send reg* aclitemin aclitemout age anytext
 const DRAWING: &str = "array_sample array_shuffle clock_timestamp gen_random_uuid nextval pg_sleep* \
     random* timeofday uuidv*";
 
-fn is_among(patterns: &str, name: &str) -> bool {
+/// Whether a name fits one of the patterns, which spaces separate.
+pub fn is_among(patterns: &str, name: &str) -> bool {
     patterns.split(' ').any(|it| match (it.strip_prefix('*'), it.strip_suffix('*')) {
         (Some(end), _) => name.ends_with(end),
         (_, Some(beginning)) => name.starts_with(beginning),
@@ -99,6 +100,10 @@ unsafe extern "C-unwind" fn looks_at_session(function: Oid, reason: *mut c_void)
             }
             pg_sys::PROVOLATILE_STABLE => {
                 let converts = match is_builtin {
+                    // These write text in the client's encoding.
+                    true if name.ends_with("send") => {
+                        pg_sys::pg_get_client_encoding() == pg_sys::GetDatabaseEncoding()
+                    }
                     true => is_among(CONVERTING, &name) && function.to_u32() != pg_sys::F_AGE_XID,
                     false => is_written_in_c(function),
                 };

@@ -5,11 +5,33 @@ use std::collections::BTreeSet;
 use std::ffi::c_void;
 
 use cluster::ddl::ObjectAddress;
-use fdw::compat::TEXT_SEARCH_CONFIGURATIONS;
+use fdw::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-/// Adds the functions, operators, types, collations and text search configurations of an expression.
+use super::same_value::is_among;
+use crate::catalog::stored_expressions;
+use crate::lists::{elements, text};
+use crate::report::Report;
+
+/// Built-in functions that look up a cast for the type of an argument when they run, by the cast's target.
+const CASTING: [(Oid, &str); 2] = [
+    (pg_sys::JSONOID, "*to_json to_jsonb json_build_* jsonb_build_*"),
+    (pg_sys::TEXTOID, "quote_literal quote_nullable anytextcat textanycat"),
+];
+
+/// The casts that such functions look up in a table's constraints, defaults and the like.
+pub fn casts_looked_up(rel: Oid) -> Result<BTreeSet<ObjectAddress>, Report> {
+    let mut objects = BTreeSet::new();
+    for expression in stored_expressions(rel)? {
+        // SAFETY: stored expressions are analysed.
+        unsafe { add_used(expression, &mut objects) };
+    }
+    objects.retain(|(catalog, _)| *catalog == CASTS.to_u32());
+    Ok(objects)
+}
+
+/// Adds the functions, operators, casts, types, collations and text search configurations of an expression.
 ///
 /// # Safety
 /// `expression` is analysed.
@@ -29,7 +51,13 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, objects: *mut c_void) -> bool
         let add = |catalog, object| add(objects, catalog, object);
         match (*node).type_ {
             T_OpExpr | T_DistinctExpr | T_NullIfExpr => {
-                add(pg_sys::OperatorRelationId, (*node.cast::<pg_sys::OpExpr>()).opno);
+                let operation = &*node.cast::<pg_sys::OpExpr>();
+                add(pg_sys::OperatorRelationId, operation.opno);
+                add_casts(objects, operation.opfuncid, operation.args);
+            }
+            T_FuncExpr => {
+                let call = &*node.cast::<pg_sys::FuncExpr>();
+                add_casts(objects, call.funcid, call.args);
             }
             T_ScalarArrayOpExpr => {
                 add(pg_sys::OperatorRelationId, (*node.cast::<pg_sys::ScalarArrayOpExpr>()).opno);
@@ -57,6 +85,27 @@ unsafe extern "C-unwind" fn add_function(function: Oid, objects: *mut c_void) ->
     // SAFETY: the context is that of `add_used`.
     unsafe { add(objects, pg_sys::ProcedureRelationId, function) };
     false
+}
+
+/// Adds the casts that a function looks up for its arguments and their parts.
+///
+/// SAFETY: `objects` points to the set of `add_used`, and `arguments` is a list of expressions.
+unsafe fn add_casts(objects: *mut c_void, function: Oid, arguments: *mut pg_sys::List) {
+    // SAFETY: the caller's; the cast follows the tag; guarded look-ups.
+    unsafe {
+        let name = text(pg_sys::get_func_name(function));
+        let Some((target, _)) = CASTING.iter().find(|(_, names)| is_among(names, &name)) else {
+            return;
+        };
+        let add_cast =
+            |source: Oid| add(objects, CASTS, pg_sys::get_cast_oid(source, *target, true));
+        for argument in elements::<Node>(arguments) {
+            if pgrx::is_a(argument, NodeTag::T_RowExpr) {
+                add_casts(objects, function, (*argument.cast::<pg_sys::RowExpr>()).args);
+            }
+            fdw::all_within(pg_sys::exprType(argument)).into_iter().for_each(add_cast);
+        }
+    }
 }
 
 /// SAFETY: `objects` points to the set of `add_used`.

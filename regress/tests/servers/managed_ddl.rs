@@ -582,6 +582,9 @@ fn alter_table_leaves_to_other_nodes_only_what_is_the_same_there() -> anyhow::Re
             wrong.push(using.to_owned());
         }
     }
+    let encoded =
+        "SET client_encoding = latin1; ALTER TABLE t ALTER a TYPE bytea USING textsend(a)";
+    assert_eq!(one.failure(encoded)?.code().code(), "0A000");
     one.run("ALTER TABLE r ALTER n TYPE regclass")?;
     assert_eq!((wrong, cluster.session(2)?.value("SELECT n FROM r")?), (vec![], "r".to_owned()));
     Ok(())
@@ -620,5 +623,25 @@ fn nodes_compute_no_keys_of_their_own_for_a_replicated_table() -> anyhow::Result
     one.run("ALTER TABLE keyless ADD u uuid DEFAULT gen_random_uuid(), ADD PRIMARY KEY (v)")?;
     let rows = "SELECT string_agg(concat(r, keyless), ' ') FROM r, keyless";
     assert_eq!((wrong, cluster.session(2)?.value(rows)?), (vec![], one.value(rows)?));
+    Ok(())
+}
+
+#[test]
+fn a_cast_that_a_function_looks_up_comes_along() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    for (name, target) in [("a", "json"), ("b", "text"), ("c", "json")] {
+        one.run(&format!(
+            "CREATE TYPE {name} AS ENUM ('x'); CREATE FUNCTION seven({name}) RETURNS {target} IMMUTABLE RETURN '7'::{target};
+             CREATE CAST ({name} AS {target}) WITH FUNCTION seven({name})"
+        ))?;
+    }
+    one.run(
+        "CREATE TABLE t (id int, a a CHECK (to_json(a)::text = '7'), b b, c c[]) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 10), 'x', 'x', '{x}'",
+    )?;
+    one.run("ALTER TABLE t ADD CHECK (b || ''::text = '7')")?;
+    one.run("ALTER TABLE t ALTER c TYPE jsonb USING to_jsonb(ROW(c))")?;
+    assert_eq!(two.value("SELECT string_agg(DISTINCT c ->> 'f1', ' ') FROM t")?, "[7]");
     Ok(())
 }

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{ODD_COLUMN, ODD_TABLE, Session, Shape, TestCluster, eventually, jobs};
+use regress::{
+    ODD_COLUMN, ODD_TABLE, PausedProcess, Session, Shape, TestCluster, eventually, jobs,
+};
 
 use crate::operations::lost_disk::{LostDisk, are_equal, have_replicas};
+use crate::twins::are_refused;
 
 const BOUND: Duration = Duration::from_secs(100);
 
@@ -400,5 +403,47 @@ fn rows_that_break_an_unvalidated_check_are_found_wherever_they_go() -> anyhow::
             format!("SELECT min(node_id) FROM shardman.parts WHERE rel = '{table}'::regclass");
         assert_eq!(admin.integer(&moved)?, 2);
     }
+    Ok(())
+}
+
+/// Objects that give stored values their meaning, and a row of such values.
+const MEANINGS: &str = "
+    CREATE TABLE shape (a int, b int) WITH (replicated); CREATE TABLE named (id int) WITH (replicated);
+    CREATE VIEW seen AS SELECT 1 AS a;
+    CREATE TABLE t (k int PRIMARY KEY, s shape, n regclass[], v seen)";
+const MEANT: &str = "INSERT INTO t VALUES (1, '(1,2)', '{named}', '(3)')";
+const NEW_MEANINGS: [&str; 4] = [
+    "DROP TABLE named",
+    "ALTER TABLE shape DROP a, ADD z int",
+    "ALTER TABLE named RENAME TO renamed",
+    "CREATE OR REPLACE VIEW seen AS SELECT 1 AS a, 2 AS b",
+];
+
+#[test]
+fn row_types_and_names_stay_during_a_move() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(&format!("{MEANINGS} WITH (distributed_by = 'k', num_parts = 1)"))?;
+    during_move(&cluster, |session| {
+        session.run(MEANT)?;
+        are_refused(session, &NEW_MEANINGS.map(|change| (change, "55006")))
+    })
+}
+
+#[test]
+fn row_types_and_names_stay_until_a_log_is_applied() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two, admin) = (cluster.session(1)?, cluster.session(2)?, cluster.superuser(2)?);
+    admin.run("SELECT shardman.add_log('events')")?;
+    one.run(&format!("{MEANINGS} WITH (replicated, log = 'events')"))?;
+    two.run("INSERT INTO t VALUES (0)")?;
+    let applier = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'";
+    let paused = PausedProcess::stop(&admin.value(applier)?)?;
+    one.run(MEANT)?;
+    for change in NEW_MEANINGS {
+        are_refused(&one, &[(&format!("SET statement_timeout = '1s'; {change}"), "57014")])?;
+    }
+    drop(paused);
+    NEW_MEANINGS[1..].iter().try_for_each(|change| one.run(change))?;
+    assert_eq!(two.value("SELECT concat(s, n, v) FROM t WHERE k = 1")?, "(2,){renamed}(3,)");
     Ok(())
 }

@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 
 use super::meaning::{set, with_settings};
 use super::node_local::warn;
+use super::used_objects::casts_looked_up;
 use super::{OwnWork, as_printed, create_index, leaves};
 use crate::catalog::{ActingAs, plans};
 use crate::lists::text;
@@ -33,7 +34,7 @@ pub use changed::{changes_needed, is_needed_view, redefined};
 pub use grantors::{check_grantor, grantors_of_relations, run_attachment, sets_grantors};
 pub use joining::{ForNewcomer, read_objects};
 pub use schemas::is_about_one_of;
-pub use stored::{TypeChange, check_key_fields};
+pub use stored::{TypeChange, before_name_ends, check_key_fields, ends_a_name};
 
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
 type Need = (u32, u32, u32, u32, Option<char>);
@@ -153,7 +154,11 @@ fn needed_besides(
     objects: &[ObjectAddress],
     left_out: Option<ObjectAddress>,
 ) -> Result<Vec<NeededObject>, Report> {
-    let needs = read_needs(objects)?;
+    let mut wanted = objects.to_vec();
+    for (_, rel) in objects.iter().filter(|it| it.0 == pg_sys::RelationRelationId.to_u32()) {
+        wanted.extend(casts_looked_up((*rel).into())?);
+    }
+    let needs = read_needs(&wanted)?;
     refuse_temporary(&needs)?;
     let mut needed = with_definitions(&needs);
     needed.retain(|object| Some(*object) != left_out);

@@ -1,4 +1,4 @@
-//! Changes of a type that change what the text of a stored value means.
+//! Changes of a type or a name that change what the text of a stored value means.
 //!
 //! Rows travel between nodes as text. A row that was printed before such a change and is read after
 //! it would get another value, or be refused. So the change treats each table that stores the type as
@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 use super::changed::changed_object;
 use super::note_everywhere;
 use crate::catalog::{ActingAs, catalog, owner_of, plans, printed_name, registry};
+use crate::ddl::fences::relation_of;
 use crate::ddl::keep_off;
 use crate::ddl::target::relations_of;
 use crate::lists::{elements, text};
@@ -53,9 +54,12 @@ impl TypeChange {
     #[allow(unsafe_code)]
     pub unsafe fn of(statement: *mut pg_sys::Node) -> Result<Option<TypeChange>, Report> {
         use pg_sys::NodeTag::{T_AlterDomainStmt, T_AlterEnumStmt, T_AlterTableStmt, T_Constraint};
+        // SAFETY: the caller's.
+        let reshaped = unsafe { reshaped_relation(statement) }?;
         // SAFETY: each arm casts to the struct that the statement's tag names; `def` is null or a node.
-        let (bounds, object, user) = unsafe {
+        let (bounds, id, user) = unsafe {
             let bounds = match (*statement).type_ {
+                _ if reshaped.is_some() => Some(Bounds::Reshaped),
                 T_AlterEnumStmt => {
                     let alter = &*statement.cast::<pg_sys::AlterEnumStmt>();
                     let renamed =
@@ -73,32 +77,28 @@ impl TypeChange {
                 _ => None,
             };
             let Some(bounds) = bounds else { return Ok(None) };
-            (bounds, changed_object(statement), pg_sys::GetUserId())
+            let id = match reshaped {
+                Some(rel) => Some(pg_sys::get_rel_type_id(rel)),
+                None => changed_object(statement).map(|(_, id)| pg_sys::Oid::from(id)),
+            };
+            (bounds, id, pg_sys::GetUserId())
         };
-        let Some(id) = object.map(|(_, id)| pg_sys::Oid::from(id)) else { return Ok(None) };
+        let Some(id) = id else { return Ok(None) };
         let type_name = plans::look_up::<String>(
             "SELECT pg_catalog.format_type(oid, NULL) FROM pg_catalog.pg_type
              WHERE oid OPERATOR(pg_catalog.=) $1 AND pg_catalog.pg_has_role($2, typowner, 'USAGE')",
             &[id.into(), user.into()],
         )?;
         let Some(type_name) = type_name else { return Ok(None) };
-        let (containing, tables) = types_with(id)?;
+        let (containing, mut tables) = types_with(id)?;
+        tables.retain(|(rel, _)| Some(*rel) != reshaped);
         Ok(Some(TypeChange { id, type_name, tables, containing, bounds }))
     }
 
     /// Prepares all tables for the change. The transaction holds the DDL lock.
     pub fn prepare(&self) -> Result<(), Report> {
         self.refuse_while_copied()?;
-        // All locks come first: a writer of one table may wait for another.
-        self.as_owners(|rel| keep_off(rel, TableLock::AccessExclusive))?;
-        self.as_owners(|rel| {
-            row_log::before_change(rel)?;
-            replicated::before_change(rel)?;
-            match replicas::settle(rel)? {
-                true => replicas::align_everywhere(rel),
-                false => Ok(()),
-            }
-        })?;
+        settle(&self.tables.iter().map(|(rel, _)| *rel).collect::<Vec<_>>())?;
         let statements = self.for_bounds()?;
         if statements.is_empty() { Ok(()) } else { note_everywhere("bounds of ranges", statements) }
     }
@@ -128,13 +128,8 @@ impl TypeChange {
     /// by itself, so it cannot wait for them.
     pub fn check_in_broadcast(&self) -> Result<(), Report> {
         self.refuse_while_copied()?;
-        let (registry, levels) = (registry()?, replicas::levels()?);
-        let has_bounds = !self.for_bounds()?.is_empty();
-        let has_replicas = |rel: &pg_sys::Oid| {
-            has_bounds
-                || registry.logged_of(*rel).is_some()
-                || registry.table_of(*rel).is_some_and(|table| levels.contains_key(&table.group_id))
-        };
+        let (lagging, has_bounds) = (with_log_or_replicas()?, !self.for_bounds()?.is_empty());
+        let has_replicas = |rel: &pg_sys::Oid| has_bounds || lagging.contains(rel);
         let Some(rel) = self.tables.iter().map(|(rel, _)| *rel).find(has_replicas) else {
             return Ok(());
         };
@@ -163,12 +158,120 @@ impl TypeChange {
     fn refusal(&self, rel: pg_sys::Oid) -> String {
         format!("cannot alter type {}, which table {} uses", self.type_name, printed_name(rel))
     }
+}
 
-    /// Only a table's owner may lock it, and the type may belong to another role.
-    fn as_owners(&self, work: impl Fn(pg_sys::Oid) -> Result<(), Report>) -> Result<(), Report> {
-        self.tables.iter().try_for_each(|(rel, _)| {
+/// Locks tables, and waits until their replicas and logs have applied the earlier rows.
+fn settle(tables: &[pg_sys::Oid]) -> Result<(), Report> {
+    // Only a table's owner may lock it, and the changed object may belong to another role.
+    let as_owners = |work: fn(pg_sys::Oid) -> Result<(), Report>| {
+        tables.iter().try_for_each(|rel| {
             let _acting = ActingAs::client(owner_of(*rel));
             work(*rel)
+        })
+    };
+    // All locks come first: a writer of one table may wait for another.
+    as_owners(|rel| keep_off(rel, TableLock::AccessExclusive))?;
+    as_owners(|rel| {
+        row_log::before_change(rel)?;
+        replicated::before_change(rel)?;
+        match replicas::settle(rel)? {
+            true => replicas::align_everywhere(rel),
+            false => Ok(()),
+        }
+    })
+}
+
+/// The managed tables whose changes other nodes apply later.
+fn with_log_or_replicas() -> Result<Vec<pg_sys::Oid>, Report> {
+    let (registry, levels) = (registry()?, replicas::levels()?);
+    let mut tables = registry.relations();
+    tables.retain(|rel| {
+        registry.logged_of(*rel).is_some()
+            || registry.table_of(*rel).is_some_and(|table| levels.contains_key(&table.group_id))
+    });
+    Ok(tables)
+}
+
+/// Prepares for a statement that takes a name from an object: `reg*` values that are on their way hold that name.
+/// The transaction holds the DDL lock. `dropped` tables need nothing.
+#[allow(unsafe_code)]
+pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
+    // A job gives the names of the tables that it replaces to the new ones.
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BG_WORKER {
+        return Ok(());
+    }
+    let registry = registry()?;
+    let mut tables = storing_names()?;
+    tables.retain(|rel| !dropped.contains(rel));
+    for table in tables.iter().filter_map(|rel| registry.table_of(*rel)) {
+        let refusal = format!(
+            "cannot rename or drop an object that values in table {} may name",
+            printed_name(table.rel)
+        );
+        not_while_moving(table.group_id, &refusal)?;
+    }
+    let lagging = with_log_or_replicas()?;
+    tables.retain(|rel| lagging.contains(rel));
+    settle(&tables)
+}
+
+/// The managed tables that store `reg*` values. It opens none of them, which could wait for a lock.
+fn storing_names() -> Result<Vec<pg_sys::Oid>, Report> {
+    let columns = plans::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT pg_catalog.array_agg(DISTINCT ARRAY[attrelid, atttypid]) FROM pg_catalog.pg_attribute
+         WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
+        &[registry()?.relations().into()],
+    )?;
+    let columns = columns.iter().flat_map(|pairs| pairs.as_chunks().0);
+    let with_names =
+        columns.filter(|[_, kind]| fdw::find_within(*kind, &fdw::names_an_object).is_some());
+    let mut tables: Vec<_> = with_names.map(|[rel, _]| *rel).collect();
+    tables.dedup();
+    Ok(tables)
+}
+
+/// Whether a statement renames, moves or drops an object that a `reg*` value can name.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
+pub unsafe fn ends_a_name(statement: *mut pg_sys::Node) -> bool {
+    use pg_sys::NodeTag::{T_AlterObjectSchemaStmt, T_DropRoleStmt, T_DropStmt, T_RenameStmt};
+    use pg_sys::ObjectType::{OBJECT_ATTRIBUTE, OBJECT_COLUMN, OBJECT_POLICY, OBJECT_TRIGGER};
+    // SAFETY: each arm casts to the struct that the tag names.
+    let kind = unsafe {
+        match (*statement).type_ {
+            T_RenameStmt => (*statement.cast::<pg_sys::RenameStmt>()).renameType,
+            T_DropStmt => (*statement.cast::<pg_sys::DropStmt>()).removeType,
+            other => return matches!(other, T_AlterObjectSchemaStmt | T_DropRoleStmt),
+        }
+    };
+    ![OBJECT_ATTRIBUTE, OBJECT_COLUMN, OBJECT_POLICY, OBJECT_TRIGGER].contains(&kind)
+}
+
+/// The table, view or composite type whose row type may get or lose a field by a statement.
+///
+/// SAFETY: `statement` is a valid utility statement.
+#[allow(unsafe_code)]
+unsafe fn reshaped_relation(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::Oid>, Report> {
+    use pg_sys::AlterTableType::{AT_AddColumn, AT_DropColumn};
+    // SAFETY: each arm casts to the struct that the tag names, and `cmds` are AlterTableCmds.
+    unsafe {
+        Ok(match (*statement).type_ {
+            pg_sys::NodeTag::T_AlterTableStmt => {
+                let commands = (*statement.cast::<pg_sys::AlterTableStmt>()).cmds;
+                let mut kinds = elements::<pg_sys::AlterTableCmd>(commands).map(|it| (*it).subtype);
+                match kinds.any(|kind| [AT_AddColumn, AT_DropColumn].contains(&kind)) {
+                    true => relations_of(statement)?.first().copied(),
+                    false => None,
+                }
+            }
+            pg_sys::NodeTag::T_ViewStmt => {
+                let view = &*statement.cast::<pg_sys::ViewStmt>();
+                view.replace.then(|| relation_of(view.view)).flatten()
+            }
+            _ => None,
         })
     }
 }
@@ -177,17 +280,12 @@ impl TypeChange {
 /// get another hash, and its row would stay in the partition of the old one.
 ///
 /// # Safety
-/// `alter` is a valid statement about a table or a composite type.
+/// `statement` is a valid utility statement.
 #[allow(unsafe_code)]
-pub unsafe fn check_key_fields(alter: *mut pg_sys::AlterTableStmt) -> Result<(), Report> {
-    use pg_sys::AlterTableType::{AT_AddColumn, AT_DropColumn};
-    // SAFETY: the statement's `cmds` are AlterTableCmds; the look-up is guarded.
+pub unsafe fn check_key_fields(statement: *mut pg_sys::Node) -> Result<(), Report> {
+    // SAFETY: the statement is valid; the look-up is guarded.
     let row_type = unsafe {
-        let mut commands = elements::<pg_sys::AlterTableCmd>((*alter).cmds);
-        if !commands.any(|command| [AT_AddColumn, AT_DropColumn].contains(&(*command).subtype)) {
-            return Ok(());
-        }
-        let Some(&rel) = relations_of(alter.cast())?.first() else { return Ok(()) };
+        let Some(rel) = reshaped_relation(statement)? else { return Ok(()) };
         pg_sys::get_rel_type_id(rel)
     };
     let (containing, tables) = types_with(row_type)?;
