@@ -4,7 +4,7 @@
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, catalog, read_latest};
+use crate::catalog::{ActingAs, catalog, plans, read_latest};
 use crate::report::Report;
 
 /// Notes that the running transaction brings an entry about: straight into the
@@ -41,13 +41,21 @@ pub fn applied(log: RowLogId) -> Result<Option<RowLogPosition>, Report> {
 
 /// The last entry that a statement with the active snapshot sees.
 pub fn seen(log: RowLogId) -> Result<RowLogPosition, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let seen = Spi::get_one_with_args::<i64>(
+    let rows = plans::read_with(
+        // SAFETY: guarded calls, right before the query runs.
+        &|| unsafe {
+            if pg_sys::ActiveSnapshotSet() {
+                pg_sys::GetActiveSnapshot()
+            } else {
+                pg_sys::GetTransactionSnapshot()
+            }
+        },
         "SELECT pg_catalog.max(position) FROM shardman.row_log_applied
          WHERE log_id OPERATOR(pg_catalog.=) $1",
         &[(log.0 as i32).into()],
     )?;
-    Ok(RowLogPosition(seen.unwrap_or_default() as u64))
+    let value = rows.into_iter().flatten().flatten().next();
+    Ok(RowLogPosition(value.and_then(|value| value.parse().ok()).unwrap_or_default()))
 }
 
 /// Clears away what is before the last.

@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 struct Looked {
     transaction: pg_sys::LocalTransactionId,
     logs: Vec<RowLogId>,
+    /// The start of the client's statement that last read each log, and the tail that it found first.
+    first_tails: BTreeMap<RowLogId, (pg_sys::TimestampTz, RowLogPosition)>,
 }
 
 thread_local! {
@@ -89,9 +92,11 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         }
         let tails = roll_forward(&logs_of(&tables))?;
         let is_fixed = snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ;
-        if is_fixed || !renew_snapshot(statement) {
-            for (log, tail) in &tails {
-                check_snapshot(*log, *tail)?;
+        let is_renewed = !is_fixed && renew_snapshot(statement);
+        for (log, tail) in &tails {
+            let first = first_tail_of_statement(*log, *tail);
+            if !is_renewed {
+                check_snapshot(*log, first)?;
             }
         }
         if is_fixed {
@@ -179,7 +184,7 @@ fn roll_forward(logs: &[RowLogId]) -> Result<Vec<(RowLogId, RowLogPosition)>, Re
     let transaction = compat::local_transaction_id();
     let due: Vec<_> = LOOKED.with_borrow_mut(|looked| {
         if looked.transaction != transaction {
-            *looked = Looked { transaction, logs: Vec::new() };
+            *looked = Looked { transaction, ..Looked::default() };
         }
         logs.iter().copied().filter(|log| !looked.logs.contains(log)).collect()
     });
@@ -214,6 +219,17 @@ fn tails() -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
         Response::RowLogTails(tails) => Ok(tails),
         other => Err(unexpected(other)),
     }
+}
+
+/// The first `tail` that the client's statement has found. That covers all that was acknowledged before the statement
+/// began, so later entries need not fail its stable functions.
+fn first_tail_of_statement(log: RowLogId, tail: RowLogPosition) -> RowLogPosition {
+    // SAFETY: reads a variable of the backend.
+    let start = unsafe { pg_sys::GetCurrentStatementStartTimestamp() };
+    LOOKED.with_borrow_mut(|looked| {
+        looked.first_tails.retain(|_, (found_in, _)| *found_in == start);
+        looked.first_tails.entry(log).or_insert((start, tail)).1
+    })
 }
 
 /// A snapshot that cannot be exchanged must see what was to be seen.

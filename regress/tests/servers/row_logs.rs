@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use regress::{ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
 
 use crate::twins::are_refused;
+use crate::waiting::pause_worker;
 
 const BOUND: Duration = Duration::from_secs(30);
 const SERIALIZATION_FAILURE: &str = "40001";
@@ -453,8 +454,7 @@ fn a_repair_waits_for_entries_that_its_node_has_not_applied() -> anyhow::Result<
     nodes[0].run("CREATE TABLE t (id int PRIMARY KEY, v int) WITH (replicated, log = 'events')")?;
     nodes[0].run("INSERT INTO t VALUES (1, 0)")?;
     let admin = cluster.superuser(1)?;
-    let applier = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'";
-    let paused = PausedProcess::stop(&admin.value(applier)?)?;
+    let paused = pause_worker(&admin, "log worker")?;
     nodes[1].run("INSERT INTO t VALUES (2, 0)")?;
     repairer.run("SET statement_timeout = '1s'")?;
     let repair = "SELECT shardman.repair_replicated('t')";
@@ -467,4 +467,37 @@ fn a_repair_waits_for_entries_that_its_node_has_not_applied() -> anyhow::Result<
     nodes[2].run("INSERT INTO t VALUES (3, 0)")?;
     all_see(&nodes, ROWS, "(1,0) (2,0) (3,0)")?;
     are_refused(&nodes[0], &[(&format!("BEGIN READ ONLY; {repair}"), "25006")])
+}
+
+#[test]
+fn a_stable_function_reads_no_rows_that_were_outdated_when_its_statement_began()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (writer, admin) = (cluster.session(1)?, cluster.superuser(2)?);
+    admin.run("SELECT shardman.add_log('events')")?;
+    cluster.session(2)?.run(
+        "CREATE TABLE t (v int PRIMARY KEY) WITH (replicated, log = 'events');
+         CREATE FUNCTION latest() RETURNS int STABLE LANGUAGE sql AS 'SELECT max(v) FROM t'",
+    )?;
+    admin.run("INSERT INTO t VALUES (1)")?;
+    let waiting = |query: &'static str| {
+        admin.run("SELECT pg_advisory_lock(1)")?;
+        let reader = cluster.session(2)?;
+        let read = thread::spawn(move || reader.value(query));
+        eventually("the reader waits", BOUND, || {
+            Ok(admin.rows("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory'")?.pop())
+        })?;
+        anyhow::Ok(|| admin.run("SELECT pg_advisory_unlock(1)").and(read.join().expect("no panic")))
+    };
+    let paused = pause_worker(&admin, "log worker")?;
+    writer.run("INSERT INTO t VALUES (2)")?;
+    let finish = waiting("SELECT concat(pg_advisory_xact_lock(1), latest())")?;
+    drop(paused);
+    let error = finish().expect_err("the snapshot lacks an acknowledged row");
+    assert_eq!(regress::db_error(&error).map(|it| it.code().code()), Some(SERIALIZATION_FAILURE));
+
+    let finish = waiting("SELECT concat(latest(), pg_advisory_xact_lock(1), latest())")?;
+    writer.run("INSERT INTO t VALUES (3)")?;
+    assert_eq!(finish()?, "22");
+    Ok(())
 }

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{
-    ODD_COLUMN, ODD_TABLE, PausedProcess, Session, Shape, TestCluster, eventually, jobs,
-};
+use regress::{ODD_COLUMN, ODD_TABLE, Session, Shape, TestCluster, eventually, jobs};
 
 use crate::operations::lost_disk::{LostDisk, are_equal, have_replicas};
 use crate::twins::are_refused;
+use crate::waiting::pause_worker;
 
 const BOUND: Duration = Duration::from_secs(100);
 
@@ -436,8 +435,7 @@ fn row_types_and_names_stay_until_a_log_is_applied() -> anyhow::Result<()> {
     admin.run("SELECT shardman.add_log('events')")?;
     one.run(&format!("{MEANINGS} WITH (replicated, log = 'events')"))?;
     two.run("INSERT INTO t VALUES (0)")?;
-    let applier = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'";
-    let paused = PausedProcess::stop(&admin.value(applier)?)?;
+    let paused = pause_worker(&admin, "log worker")?;
     one.run(MEANT)?;
     for change in NEW_MEANINGS {
         are_refused(&one, &[(&format!("SET statement_timeout = '1s'; {change}"), "57014")])?;

@@ -1,8 +1,8 @@
-//! A statement that waits for the lock of another transaction.
+//! Making a statement wait: for the lock of another transaction, or for a worker.
 
 use std::time::Duration;
 
-use regress::{Session, TestCluster, eventually};
+use regress::{PausedProcess, Session, TestCluster, eventually};
 
 /// Runs `open` in a transaction that commits when `waiting`, in another session of node 1, waits for it.
 pub fn beside(cluster: &TestCluster, open: &str, waiting: &str) -> anyhow::Result<Session> {
@@ -28,5 +28,17 @@ pub fn beside_in(
         first.run("COMMIT")?;
         waited?;
         thread.join().expect("the statement does not panic")
+    })
+}
+
+/// Stops a background worker between two of its transactions, where it has no locks. `session` is a superuser's.
+pub fn pause_worker(session: &Session, worker: &str) -> anyhow::Result<PausedProcess> {
+    let idle = format!(
+            "SELECT pid FROM pg_stat_activity
+         WHERE backend_type = 'shardman {worker}' AND wait_event = 'Extension' AND xact_start IS NULL"
+        );
+    eventually("the worker is idle", Duration::from_secs(100), || {
+        let paused = PausedProcess::stop(&session.value(&idle)?)?;
+        session.value(&idle).map(|_| Some(paused))
     })
 }

@@ -7,6 +7,7 @@ use regress::{PausedProcess, Session, TestCluster, db_error, eventually};
 
 use super::bank::BOUND;
 use super::lost_disk::{are_equal, have_replicas};
+use crate::waiting::pause_worker;
 
 pub const TABLE: &str = "\"Bestellübersicht 注文\"";
 
@@ -49,17 +50,9 @@ impl Replicated {
         are_equal(&all.each_ref())
     }
 
-    /// Stops a background worker between two of its transactions, where it has no locks.
+    /// Stops a background worker of a node.
     pub fn pause(&self, node: u16, worker: &str) -> anyhow::Result<PausedProcess> {
-        let session = self.cluster.superuser(node)?;
-        let idle = format!(
-            "SELECT pid FROM pg_stat_activity
-             WHERE backend_type = 'shardman {worker}' AND wait_event = 'Extension' AND xact_start IS NULL"
-        );
-        eventually("the worker is idle", BOUND, || {
-            let paused = PausedProcess::stop(&session.value(&idle)?)?;
-            session.value(&idle).map(|_| Some(paused))
-        })
+        pause_worker(&self.cluster.superuser(node)?, worker)
     }
 
     /// Runs `meanwhile` with the process id of a backend whose commit waits, and will for as long as that runs.
