@@ -17,12 +17,13 @@ use openraft::raft::{
     SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, StorageIOError, Vote};
+use tokio::time::Instant;
 
 use super::{Answer, Ask, Envelope, Lane, PeerError, Peers, Reply, SnapshotBody};
 use crate::error::RaftError;
 use crate::store::Journal;
 use crate::timing::Timing;
-use crate::type_config::{RaftNodeId, Snapshot, TypeConfig, node_id};
+use crate::type_config::{LogId, RaftNodeId, Snapshot, TypeConfig, node_id};
 
 type OpenraftError<E> = openraft::error::RaftError<RaftNodeId, E>;
 type CallError<E> = RPCError<RaftNodeId, BasicNode, OpenraftError<E>>;
@@ -100,6 +101,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             journal: self.journal.clone(),
             target: node_id(target),
             connstr: node.addr.clone(),
+            unanswered: None,
         }
     }
 }
@@ -113,6 +115,17 @@ pub(crate) struct PeerNetwork {
     journal: Journal,
     target: NodeId,
     connstr: String,
+    unanswered: Option<Unanswered>,
+}
+
+/// Entries that were sent without an answer. openraft waits for one heartbeat only, and then has them sent again.
+/// Entries that take longer would never be confirmed that way, so the peer is first asked whether it has them.
+#[derive(Clone, Copy)]
+struct Unanswered {
+    last: LogId,
+    sent: Instant,
+    /// They are sent again after this long. It doubles, so that a slow peer is not flooded with copies.
+    timeout: Duration,
 }
 
 /// Why Raft's message has no reply.
@@ -122,6 +135,26 @@ enum Silence {
 }
 
 impl PeerNetwork {
+    async fn append(
+        &self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<RaftNodeId>, CallError<openraft::error::Infallible>> {
+        let entries = rpc.entries.len() as u64;
+        if let Some(committed) = rpc.leader_commit {
+            // A majority has it only if this node does not forget it.
+            let on_disk = self.journal.on_disk(committed.index).await;
+            on_disk.map_err(|e| CallError::from(Unreachable::new(&e)))?;
+        }
+        match self.ask(Ask::Append(rpc), self.timing.call).await {
+            Ok(Reply::Append(response)) => Ok(response),
+            Ok(_) => Err(beside_the_point()),
+            Err(Silence::Refused(RaftError::TooLarge { .. })) if entries > 1 => {
+                Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
+            }
+            Err(e) => Err(e.into_rpc()),
+        }
+    }
+
     async fn ask(&self, body: Ask, limit: Duration) -> Result<Reply, Silence> {
         let peer = (self.target, self.connstr.as_str());
         let asked = ask(&self.peers, &self.identity, peer, Lane::Raft, body, limit).await;
@@ -154,20 +187,39 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftNodeId>, CallError<openraft::error::Infallible>> {
-        let entries = rpc.entries.len() as u64;
-        if let Some(committed) = rpc.leader_commit {
-            // A majority has it only if this node does not forget it.
-            let on_disk = self.journal.on_disk(committed.index).await;
-            on_disk.map_err(|e| CallError::from(Unreachable::new(&e)))?;
-        }
-        match self.ask(Ask::Append(rpc), self.timing.call).await {
-            Ok(Reply::Append(response)) => Ok(response),
-            Ok(_) => Err(beside_the_point()),
-            Err(Silence::Refused(RaftError::TooLarge { .. })) if entries > 1 => {
-                Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return self.append(rpc).await;
+        };
+        let earlier =
+            self.unanswered.filter(|it| rpc.entries.iter().any(|entry| entry.log_id == it.last));
+        if let Some(earlier) = earlier {
+            let prev_log_id = Some(earlier.last);
+            match self
+                .append(AppendEntriesRequest { prev_log_id, entries: Vec::new(), ..rpc })
+                .await?
+            {
+                AppendEntriesResponse::Success => {
+                    self.unanswered = None;
+                    return Ok(AppendEntriesResponse::PartialSuccess(prev_log_id));
+                }
+                AppendEntriesResponse::Conflict if earlier.sent.elapsed() < earlier.timeout => {
+                    return Err(Silence::Peer(PeerError::Busy).into_rpc());
+                }
+                AppendEntriesResponse::Conflict => {}
+                other => return Ok(other),
             }
-            Err(e) => Err(e.into_rpc()),
         }
+        self.unanswered = Some(Unanswered {
+            last: earlier.map_or(last, |it| it.last),
+            sent: Instant::now(),
+            timeout: earlier.map_or(Duration::ZERO, |it| {
+                (2 * it.timeout + self.timing.heartbeat).min(self.timing.call)
+            }),
+        });
+        let answer = self.append(rpc).await;
+        // This is not reached if openraft stops waiting.
+        self.unanswered = earlier.filter(|_| answer.is_err());
+        answer
     }
 
     /// Snapshots are sent whole, by `full_snapshot`.

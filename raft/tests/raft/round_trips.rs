@@ -1,7 +1,10 @@
 //! How often nodes ask each other, one question after the answer to another.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use cluster::SystemIdentifier;
+use cluster::metadata::MetadataCommand;
 use raft::{Request, Response};
 
 use crate::stage::{Call, Stage};
@@ -47,4 +50,16 @@ fn a_strong_read_takes_one_round_trip_on_the_leader_and_two_elsewhere() {
     let leader = stage.leader_among(&[1, 2, 3]);
     assert_eq!(of_a_strong_read(&stage, leader), 1);
     assert_eq!(of_a_strong_read(&stage, leader % 3 + 1), 2);
+}
+
+#[test]
+fn an_entry_whose_round_trip_outlasts_a_heartbeat_is_committed() {
+    let stage = Stage::cluster(3);
+    let leader = stage.node(stage.leader_among(&[1, 2, 3]));
+    stage.net.bytes_per_milli.store(100, Ordering::Relaxed);
+    let (name, connstr) = (String::new(), format!("host={}", "n".repeat(50_000)));
+    let command =
+        MetadataCommand::AddNode { name, connstr, system_identifier: SystemIdentifier(9) };
+    let (index, _) = leader.propose(command).expect("a majority has it after half a second");
+    stage.agreed(&[1, 2, 3], index);
 }

@@ -58,6 +58,8 @@ pub struct Net {
     /// Nodes that can call others but cannot be called.
     deaf: Mutex<HashSet<String>>,
     calls: Mutex<Vec<Call>>,
+    /// The bandwidth of each connection; unlimited if 0.
+    pub bytes_per_milli: AtomicU64,
 }
 
 /// A question that was answered.
@@ -132,6 +134,10 @@ struct Wire {
 impl Wire {
     async fn exchange(&mut self, frame: Vec<u8>) -> io::Result<Vec<u8>> {
         self.net.allows(&self.own, &self.peer)?;
+        let bandwidth = self.net.bytes_per_milli.load(Ordering::Relaxed);
+        if let Some(millis) = (frame.len() as u64).checked_div(bandwidth) {
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+        }
         let bytes = encode_request(&Request::Rpc(frame)).map_err(io::Error::other)?;
         self.stream.write_all(&bytes).await?;
         let (mut reader, mut chunk) = (FrameReader::new(), [0; 4096]);
