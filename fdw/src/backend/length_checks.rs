@@ -45,17 +45,28 @@ unsafe fn all_in(expression: *mut Node) -> Vec<*mut FuncExpr> {
     found
 }
 
+/// Whether the node itself is one.
+///
+/// # Safety
+/// `node` is null or valid.
+pub unsafe fn is_length_check(node: *mut Node) -> bool {
+    // SAFETY: a length coercion is a FuncExpr or an ArrayCoerceExpr, and the third argument of the former, if it has
+    // one, says whether the cast is explicit.
+    unsafe {
+        pgrx::is_a(node, NodeTag::T_FuncExpr)
+            && pg_sys::exprIsLengthCoercion(node, null_mut())
+            && cells::<Node>((*node.cast::<FuncExpr>()).args).nth(2).is_some_and(|is_explicit| {
+                pgrx::is_a(is_explicit, NodeTag::T_Const)
+                    && (*is_explicit.cast::<pg_sys::Const>()).constvalue.value() == 0
+            })
+    }
+}
+
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: a length coercion is a FuncExpr or an ArrayCoerceExpr, and the third argument of the former, if it has
-    // one, says whether the cast is explicit. `context` is the vector of `all_in`.
+    // SAFETY: the walker passes null or a valid node; `context` is the vector of `all_in`.
     unsafe {
-        if pgrx::is_a(node, NodeTag::T_FuncExpr)
-            && pg_sys::exprIsLengthCoercion(node, null_mut())
-            && let Some(is_explicit) = cells::<Node>((*node.cast::<FuncExpr>()).args).nth(2)
-            && pgrx::is_a(is_explicit, NodeTag::T_Const)
-            && (*is_explicit.cast::<pg_sys::Const>()).constvalue.value() == 0
-        {
+        if is_length_check(node) {
             (*context.cast::<Vec<*mut FuncExpr>>()).push(node.cast());
         }
         pg_sys::expression_tree_walker(node, Some(collect), context)

@@ -16,7 +16,7 @@ mod tuples;
 pub use attributes::{Attribute, attributes, column_type};
 pub use functions::{calls_any, own_function};
 pub use interrupts::{check_for_interrupts, interrupts_would_be_processed};
-pub use length_checks::{has_length_check, spell_out_length_checks};
+pub use length_checks::{has_length_check, is_length_check, spell_out_length_checks};
 pub use lists::{cells, int_list, ints, list_of, oids};
 pub use memory::{ContextGuard, tuple_context};
 pub use nodes::{depends_on_rows, mentions_of, parameter, read_as_base_type, type_of};

@@ -14,6 +14,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
 use super::Parameters;
+use super::casts::show_casts;
 use super::select::make;
 use crate::backend::{bytes_of, cells, ints, name_of, oids, quote_identifier, string_node};
 use crate::compat;
@@ -222,6 +223,7 @@ impl Printer<'_> {
                 let both = pg_sys::bms_add_member(pg_sys::bms_make_singleton(1), 2);
                 is_shippable_grouped(copy, both, self.there)?;
             }
+            show_casts(copy);
             Ok(printed(|| pg_sys::deparse_expression(copy, self.context, true, false)))
         }
     }

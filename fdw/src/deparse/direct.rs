@@ -8,6 +8,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag};
 
+use super::casts::show_casts;
 use super::leaf_schema::at_owner;
 use crate::backend::{Attribute, bytes_of, cells, column_type, quote_identifier};
 use crate::placement::{Placement, RemoteRelation};
@@ -45,9 +46,11 @@ pub unsafe fn direct_statement(direct: &Direct<'_>) -> Option<Vec<u8>> {
     unsafe {
         for condition in cells::<Node>(direct.conditions) {
             pg_sys::ChangeVarNodes(condition, direct.index as i32, 1, 0);
+            show_casts(condition);
         }
         for (_, value) in direct.assignments {
             pg_sys::ChangeVarNodes(*value, direct.index as i32, 1, 0);
+            show_casts(*value);
         }
         let modes = TransmissionModes::enter(Some("pg_catalog"));
         let sql = match direct.placement {

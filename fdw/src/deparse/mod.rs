@@ -2,6 +2,7 @@
 //! modifications are written out.
 
 mod assignments;
+mod casts;
 mod conflict;
 mod direct;
 mod from;

@@ -12,6 +12,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
 use super::Parameters;
+use super::casts::show_casts;
 use super::from::{Condition, From};
 use super::select::make;
 use crate::backend::{Attribute, attributes, bytes_of, cells, string_node, system_column};
@@ -89,6 +90,7 @@ impl<'a> Printer<'a> {
         unsafe {
             let copy = self.parameters.number(pg_sys::copyObjectImpl(expression.cast()).cast());
             renumber(copy, (&raw mut self.relations).cast());
+            show_casts(copy);
             let text = pg_sys::deparse_expression(copy, self.context, self.has_aliases, false);
             bytes_of(text)
         }

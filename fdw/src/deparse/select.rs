@@ -11,6 +11,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
+use super::casts::show_casts;
 use super::leaf_schema::at_owner;
 use super::order::{add_order, order_clause};
 use super::{Parameters, SortKey};
@@ -59,6 +60,7 @@ pub unsafe fn select_statement(select: &Select<'_>, parameters: &mut Parameters)
         let mut over_there = |expression: *mut Node| {
             let copy = parameters.number(pg_sys::copyObjectImpl(expression.cast()).cast());
             pg_sys::ChangeVarNodes(copy, select.index as i32, 1, 0);
+            show_casts(copy);
             copy
         };
         let mut quals: *mut pg_sys::List = null_mut();

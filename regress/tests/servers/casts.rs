@@ -1,8 +1,8 @@
-//! A user's cast, made on one node, means the same for the rows of all.
+//! A cast means the same for the rows of all nodes, also an implicit one, and a user's that was made on one node.
 
 use regress::{Session, TestCluster};
 
-use crate::twins::are_refused;
+use crate::twins::{Twins, are_refused};
 
 /// A table with 12 rows of an enum that has a cast to `target`, which gives `Low` and `High`.
 fn table_with_cast(cluster: &TestCluster, target: &str) -> anyhow::Result<Session> {
@@ -182,4 +182,51 @@ fn values_of_foreign_keys_and_bounds_pass_through_no_cast() -> anyhow::Result<()
          INSERT INTO ranged VALUES (1, 'b')",
     )?;
     are_refused(&session, &[("INSERT INTO ranged VALUES (1, 'a')", "23514")])
+}
+
+#[test]
+fn implicit_casts_survive_the_planners_simplifications() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.nodes[0].run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE DOMAIN cents AS numeric(8, 2); CREATE DOMAIN code AS varchar(2); CREATE DOMAIN amounts AS numeric(8, 1)[];
+         CREATE FUNCTION whole(numeric) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+         CREATE FUNCTION padded(text) RETURNS bpchar IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+         CREATE FUNCTION checked(text) RETURNS code IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+         RESET shardman.broadcast_ddl",
+    )?;
+    twins.create(
+        "CREATE TABLE t (id int PRIMARY KEY, n numeric, b bigint, s text, note text)",
+        "distributed_by = 'id', num_parts = 4",
+    )?;
+    let look = "SELECT note FROM t ORDER BY id";
+    twins.compare(&["INSERT INTO t SELECT generate_series(1, 8), 1.678, 5, 'abc '"], look)?;
+    for whole_statements in [true, false] {
+        twins.nodes.iter().try_for_each(|node| {
+            node.run(&format!("SET shardman.enable_node_statements = {whole_statements}"))
+        })?;
+        for value in [
+            "t.n::public.cents",
+            "t.s::public.code",
+            "(ARRAY[t.n] || t.n)::public.amounts",
+            "public.whole(t.n)",
+            "public.whole(t.n) / 4.0",
+            "public.padded(t.s)",
+            "public.checked(t.s)",
+            "CASE WHEN true THEN t.b ELSE 0::float8 END",
+            "CASE t.b WHEN 5.0 THEN t.id END",
+        ] {
+            let statements = [
+                format!(
+                    "INSERT INTO t SELECT generate_series(1, 8) ON CONFLICT (id) DO UPDATE SET note = {value}"
+                ),
+                format!("SELECT {value}, count(*) FROM t GROUP BY 1 ORDER BY 1"),
+                format!("SELECT id FROM t WHERE ({value})::text = note ORDER BY id FOR UPDATE"),
+                format!("WITH u AS (UPDATE t SET note = {value}) SELECT 1"),
+            ];
+            twins.compare(&statements.each_ref().map(String::as_str), look)?;
+        }
+    }
+    Ok(())
 }

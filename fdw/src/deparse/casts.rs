@@ -1,0 +1,80 @@
+//! Implicit casts in expressions that the planner has simplified.
+//!
+//! PostgreSQL's printer leaves an implicit cast out where the parser would put it in again: at the top, and below
+//! another cast. That no longer holds once a function is inlined, a CASE folded or a domain removed.
+
+use std::ffi::c_void;
+
+use pgrx::pg_sys;
+use pgrx::pg_sys::CoercionForm::{
+    COERCE_EXPLICIT_CALL, COERCE_EXPLICIT_CAST, COERCE_IMPLICIT_CAST,
+};
+use pgrx::pg_sys::{Node, NodeTag};
+
+use crate::backend::{has_length_check, is_length_check};
+use crate::types::base_type;
+
+/// Has every cast printed that may change a value or its comparisons.
+///
+/// # Safety
+/// `expression` is the caller's own copy.
+#[allow(unsafe_code)]
+pub unsafe fn show_casts(expression: *mut Node) {
+    // SAFETY: the walker gets the top of the expression as its context.
+    unsafe { show(expression, expression.cast()) };
+}
+
+#[allow(unsafe_code)]
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn show(node: *mut Node, top: *mut c_void) -> bool {
+    // SAFETY: the walker passes null or a node of that copy; casts follow the tags; guarded.
+    unsafe {
+        // The operand of a simple CASE and the element of an array are not printed at all.
+        if node.is_null()
+            || pgrx::is_a(pg_sys::strip_implicit_coercions(node), NodeTag::T_CaseTestExpr)
+        {
+            return false;
+        }
+        let show_as = |form: &mut pg_sys::CoercionForm::Type, shown| {
+            if *form == COERCE_IMPLICIT_CAST {
+                *form = shown;
+            }
+        };
+        match (*node).type_ {
+            // A length check at the top is that of an assignment, which the other node repeats.
+            NodeTag::T_FuncExpr if is_length_check(node) && node == top.cast() => {}
+            NodeTag::T_FuncExpr => {
+                let shown =
+                    if is_length_check(node) { COERCE_EXPLICIT_CALL } else { COERCE_EXPLICIT_CAST };
+                show_as(&mut (*node.cast::<pg_sys::FuncExpr>()).funcformat, shown);
+            }
+            NodeTag::T_CoerceViaIO => {
+                show_as(
+                    &mut (*node.cast::<pg_sys::CoerceViaIO>()).coerceformat,
+                    COERCE_EXPLICIT_CAST,
+                );
+            }
+            NodeTag::T_ArrayCoerceExpr => {
+                let cast = &mut *node.cast::<pg_sys::ArrayCoerceExpr>();
+                let element = cast.elemexpr.cast();
+                // An explicit cast would cut the elements instead.
+                if !has_length_check(element) {
+                    show_as(&mut cast.coerceformat, COERCE_EXPLICIT_CAST);
+                }
+            }
+            NodeTag::T_RelabelType => {
+                let cast = &mut *node.cast::<pg_sys::RelabelType>();
+                let types = [pg_sys::exprType(cast.arg.cast()), cast.resulttype];
+                let [from, to] = types.map(|it| base_type(it, -1).0);
+                let is_text = |it| [pg_sys::TEXTOID, pg_sys::VARCHAROID].contains(&it);
+                let is_alike = from == to || is_text(from) && is_text(to);
+                if !is_alike && pg_sys::get_typtype(to) as u8 != pg_sys::TYPTYPE_PSEUDO {
+                    cast.resulttype = to;
+                    show_as(&mut cast.relabelformat, COERCE_EXPLICIT_CAST);
+                }
+            }
+            _ => {}
+        }
+        pg_sys::expression_tree_walker(node, Some(show), top)
+    }
+}
