@@ -37,7 +37,8 @@ mod transport;
 mod types;
 
 pub use backend::{
-    cells, has_length_check, may_see_values, oids, own_function, spell_out_length_checks, text_of,
+    cells, has_length_check, has_placeholder, may_see_values, oids, own_function,
+    spell_out_length_checks, text_of,
 };
 pub use cluster_map::{
     ClusterMap, Ended, Endpoint, Family, PreparedParticipant, Reading, UniqueKey, register,

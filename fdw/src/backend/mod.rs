@@ -19,7 +19,9 @@ pub use interrupts::{check_for_interrupts, interrupts_would_be_processed};
 pub use length_checks::{has_length_check, is_length_check, spell_out_length_checks};
 pub use lists::{cells, int_list, ints, list_of, oids};
 pub use memory::{ContextGuard, tuple_context};
-pub use nodes::{depends_on_rows, mentions_of, parameter, read_as_base_type, type_of};
+pub use nodes::{
+    depends_on_rows, has_placeholder, mentions_of, parameter, read_as_base_type, type_of,
+};
 pub use rights::{are_rows_hidden, may_see_values};
 pub use strings::{
     bytes_of, c_string_node, name_of, quote_identifier, quote_literal, quote_literal_bytes,

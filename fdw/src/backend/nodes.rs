@@ -143,3 +143,27 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
         }
     }
 }
+
+/// Whether an expression takes a value from a CASE or a cast of an array around it.
+///
+/// # Safety
+/// `node` is a valid part of an expression.
+pub unsafe fn has_placeholder(node: *mut Node) -> bool {
+    // SAFETY: the node is valid, and the walker needs no context.
+    unsafe { find_placeholder(node, std::ptr::null_mut()) }
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn find_placeholder(node: *mut Node, context: *mut c_void) -> bool {
+    // SAFETY: PostgreSQL passes null or a valid node; casts follow the tags.
+    unsafe {
+        match node.as_ref().map(|node| node.type_) {
+            None | Some(NodeTag::T_CaseExpr) => false,
+            Some(NodeTag::T_ArrayCoerceExpr) => {
+                has_placeholder((*node.cast::<pg_sys::ArrayCoerceExpr>()).arg.cast())
+            }
+            Some(NodeTag::T_CaseTestExpr) => true,
+            _ => pg_sys::expression_tree_walker(node, Some(find_placeholder), context),
+        }
+    }
+}

@@ -16,7 +16,9 @@ use pgrx::pg_sys::{Node, NodeTag};
 use super::Parameters;
 use super::casts::show_casts;
 use super::select::make;
-use crate::backend::{bytes_of, cells, ints, name_of, oids, quote_identifier, string_node};
+use crate::backend::{
+    bytes_of, cells, has_placeholder, ints, name_of, oids, quote_identifier, string_node,
+};
 use crate::compat;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, is_shippable_grouped};
@@ -274,6 +276,7 @@ unsafe extern "C-unwind" fn fixed_to_parameters(
             && !pg_sys::contain_var_clause(node)
             && !pg_sys::contain_volatile_functions(node)
             && !pg_sys::contain_subplans(node)
+            && !has_placeholder(node)
         {
             return (*context.cast::<Parameters>()).value(node);
         }

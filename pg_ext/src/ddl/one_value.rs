@@ -308,20 +308,7 @@ unsafe fn may_become_constant(node: *mut Node) -> bool {
         ) && pg_sys::get_typtype(pg_sys::exprType(node)) as u8 != pg_sys::TYPTYPE_PSEUDO
             && !pg_sys::contain_var_clause(node)
             && !pg_sys::contain_volatile_functions(node)
-            && !has_placeholder(node, null_mut())
-    }
-}
-
-/// Whether an expression takes a value from a CASE or a cast of an array around it.
-#[pg_guard]
-unsafe extern "C-unwind" fn has_placeholder(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: PostgreSQL passes null or a valid node; guarded.
-    unsafe {
-        match node.as_ref().map(|node| node.type_) {
-            None | Some(NodeTag::T_CaseExpr | NodeTag::T_ArrayCoerceExpr) => false,
-            Some(NodeTag::T_CaseTestExpr) => true,
-            _ => pg_sys::expression_tree_walker(node, Some(has_placeholder), context),
-        }
+            && !fdw::has_placeholder(node)
     }
 }
 
