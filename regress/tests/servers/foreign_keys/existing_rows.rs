@@ -30,8 +30,14 @@ fn rows_count_that_are_newer_than_the_snapshot() -> anyhow::Result<()> {
 
         first.run(SNAPSHOT)?;
         second.run(&format!("{add} NOT VALID"))?;
-        fails(&first, "ALTER TABLE c VALIDATE CONSTRAINT to_p", "23503")?;
-        second.run("ALTER TABLE c DROP CONSTRAINT to_p; DELETE FROM c")?;
+        let validate = "ALTER TABLE c VALIDATE CONSTRAINT to_p";
+        fails(&first, validate, "40001")?;
+        first.run(SNAPSHOT)?;
+        fails(&first, validate, "23503")?;
+        first.run(SNAPSHOT)?;
+        second.run("DELETE FROM c")?;
+        first.run(&format!("{validate}; COMMIT"))?;
+        second.run("ALTER TABLE c DROP CONSTRAINT to_p")?;
     }
 
     // Referenced rows count, too, and afterwards the transaction has its snapshot again.
@@ -55,12 +61,15 @@ fn rows_count_that_are_newer_than_the_snapshot() -> anyhow::Result<()> {
         assert_eq!(second.integer(&format!("SELECT id FROM c WHERE p = {p}"))?, p);
     }
 
-    // The referenced table itself may be newer than the snapshot.
+    // A referenced table that is newer than the snapshot is a schema change that the transaction has missed.
     first.run(SNAPSHOT)?;
     second.run(
         "CREATE TABLE late (id int PRIMARY KEY) WITH (distributed_by = 'id', colocate_with = 'c')",
     )?;
-    fails(&first, "ALTER TABLE c ADD FOREIGN KEY (id) REFERENCES late", "23503")
+    let to_late = "ALTER TABLE c ADD FOREIGN KEY (id) REFERENCES late";
+    fails(&first, to_late, "40001")?;
+    first.run(SNAPSHOT)?;
+    fails(&first, to_late, "23503")
 }
 
 #[test]
