@@ -6,6 +6,9 @@ use super::{RowLogId, RowLogPosition};
 use crate::TableId;
 use crate::metadata::TokenId;
 
+/// The most keys of one table that an entry lists. They travel in one piece, and heartbeats wait behind it.
+const MOST_KEYS: usize = 100_000;
+
 /// What a transaction has changed in the tables of one log, and what must not
 /// have changed since it looked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,8 +66,33 @@ impl TableFootprint {
         self.keys.iter().flat_map(|(base, keys)| keys.iter().map(|key| (*base, *key)))
     }
 
+    /// Turns too many keys into a write of all rows, which conflicts with everything that they would.
+    pub fn bounded(mut self) -> Self {
+        if self.keys().nth(MOST_KEYS).is_some() {
+            let bases = self.keys.drain(..).map(|(base, _)| base);
+            self.all_written = bases.chain(self.all_written).min();
+        }
+        self
+    }
+
     /// Whether it changes the table.
     pub fn writes(&self) -> bool {
         self.all_written.is_some() || !self.keys.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_keys_become_a_write_of_all_rows_as_of_the_earliest() {
+        let mut table = TableFootprint::new(TableId(1), TokenId(0));
+        table.keys.push((RowLogPosition(3), (0..MOST_KEYS as u64).collect()));
+        table.all_written = Some(RowLogPosition(4));
+        assert_eq!(table.clone().bounded(), table);
+        table.keys.push((RowLogPosition(5), vec![0]));
+        let bounded = table.bounded();
+        assert_eq!((bounded.keys, bounded.all_written), (vec![], Some(RowLogPosition(3))));
     }
 }

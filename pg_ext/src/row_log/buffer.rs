@@ -167,7 +167,8 @@ pub fn parts() -> Vec<Arc<RowPart>> {
             table.all_read.get_or_insert(read.base);
         }
         let parts = parts.into_iter().map(|(log, (tables, changes))| {
-            let footprint = Footprint { tables: tables.into_values().collect() };
+            let footprint =
+                Footprint { tables: tables.into_values().map(TableFootprint::bounded).collect() };
             Arc::new(RowPart { log, footprint, changes: Bytes(changes), pieces: 0 })
         });
         parts.collect()
