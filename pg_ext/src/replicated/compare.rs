@@ -15,6 +15,7 @@ use super::key::Key;
 use super::lock_table;
 use super::overlap;
 use super::partitions::{is_partitioned, with_rows};
+use super::referrers::refuse_actions_of_repair;
 use super::ship::Outgoing;
 use crate::catalog::{ReplicatedTable, check_owner, no_such_table, printed_name, registry};
 use crate::report::{OrRaise, Report};
@@ -147,6 +148,9 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
     for node in others()? {
         let there = rows_there(node, table)?;
         let gone: Vec<_> = there.keys().filter(|image| !here.contains_key(*image)).collect();
+        if !gone.is_empty() {
+            refuse_actions_of_repair(rel, node)?;
+        }
         let is_due = |image: &str| {
             let hash = here.get(image).map(|(_, hash)| *hash);
             hash.is_some() && there.get(image).map(|(_, hash)| *hash) != hash

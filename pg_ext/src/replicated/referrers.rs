@@ -32,22 +32,12 @@ const WITH_ACTIONS: &str = "
 /// Refuses a change of keys that would reach these nodes as a deletion and an insertion, or a deletion that would
 /// not reach them at all, if a foreign key there acts on it. That may be one of an ordinary table, which only its
 /// own node knows. Unless the primary key `is_concerned`, only foreign keys to other unique keys count.
-#[allow(unsafe_code)]
 pub fn refuse_actions(
     rel: pg_sys::Oid,
     nodes: &[cluster::NodeId],
     is_concerned: bool,
 ) -> Result<(), Report> {
-    // SAFETY: syscache look-ups, which return palloc'd names or null.
-    let (schema, name) = unsafe {
-        let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
-        (text(schema), text(pg_sys::get_rel_name(rel)))
-    };
-    let call = Call::new(WITH_ACTIONS).text(&schema).text(&name).text(&is_concerned.to_string());
-    let found = Everywhere::open(nodes).and_then(|nodes| nodes.call(call, false)?.answers());
-    let Some(constraint) = found.map_err(needs_all_nodes)?.into_iter().next() else {
-        return Ok(());
-    };
+    let Some(constraint) = key_with_action(rel, nodes, is_concerned)? else { return Ok(()) };
     let table = printed_name(rel);
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
@@ -55,6 +45,34 @@ pub fn refuse_actions(
     )
     .detail(format!("Other nodes could not tell updated rows from deleted ones, and foreign key constraint \"{constraint}\" has an ON DELETE or ON UPDATE action."))
     .hint("Change the key in a statement of its own, whose triggers and functions do not write the table."))
+}
+
+/// Refuses to remove surplus rows from a node's copy if a foreign key there would act on that.
+pub fn refuse_actions_of_repair(rel: pg_sys::Oid, node: cluster::NodeId) -> Result<(), Report> {
+    let Some(constraint) = key_with_action(rel, &[node], true)? else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+        format!("cannot remove rows from the copy of {} on node {node}", printed_name(rel)),
+    )
+    .detail(format!("The action of foreign key constraint \"{constraint}\" could delete or change rows that are right."))
+    .hint("Drop the constraint, repair the table, and add the constraint again."))
+}
+
+/// The name of a foreign key with an action that one of the nodes has; see [`refuse_actions`].
+#[allow(unsafe_code)]
+fn key_with_action(
+    rel: pg_sys::Oid,
+    nodes: &[cluster::NodeId],
+    is_concerned: bool,
+) -> Result<Option<String>, Report> {
+    // SAFETY: syscache look-ups, which return palloc'd names or null.
+    let (schema, name) = unsafe {
+        let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
+        (text(schema), text(pg_sys::get_rel_name(rel)))
+    };
+    let call = Call::new(WITH_ACTIONS).text(&schema).text(&name).text(&is_concerned.to_string());
+    let found = Everywhere::open(nodes).and_then(|nodes| nodes.call(call, false)?.answers());
+    Ok(found.map_err(needs_all_nodes)?.into_iter().next())
 }
 
 /// A foreign key of a table that this node alone has.

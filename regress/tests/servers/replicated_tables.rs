@@ -307,7 +307,13 @@ fn copies_are_compared_and_repaired(stage: &Stage) -> anyhow::Result<()> {
     assert_eq!(first.integer("SELECT shardman.repair_replicated('checked')")?, 2);
     assert_eq!(first.value(check)?, "");
     assert_eq!(first.integer("SELECT count(*) FROM refers")?, 20);
+    by_hand(2, "UPDATE checked SET b = 'surplus' WHERE a = 9")?;
+    assert_eq!(
+        first.failure("SELECT shardman.repair_replicated('checked')")?.code().code(),
+        "2BP01"
+    );
     first.run("DROP TABLE refers")?;
+    assert_eq!(first.integer("SELECT shardman.repair_replicated('checked')")?, 2);
     administer(&stage.cluster, "CREATE ROLE stranger ROLE app")?;
     first.run("SET ROLE stranger")?;
     assert_eq!(first.failure(check)?.code().code(), "42501");
