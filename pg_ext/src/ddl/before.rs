@@ -162,6 +162,7 @@ unsafe fn step_for(
         }
         let statement = (*pstmt).utilityStmt;
         let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
+        subparts::refuse_range_as_table(statement)?;
         match (*statement).type_ {
             NodeTag::T_VariableSetStmt => set(statement.cast(), at_top),
             NodeTag::T_PrepareStmt => prepare(statement.cast()).map(|()| Step::Pass),

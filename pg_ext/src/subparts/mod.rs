@@ -25,4 +25,4 @@ pub use refuse::{
 };
 pub use restored::restored;
 pub use retention::Keeper;
-pub use statements::{alter_partition, create_partition, drop_partitions};
+pub use statements::{alter_partition, create_partition, drop_partitions, refuse_range_as_table};

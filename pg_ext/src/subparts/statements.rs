@@ -114,6 +114,42 @@ pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, 
         .map(|()| true)
 }
 
+/// Refuses ALTER TABLE IF EXISTS of a range, which PostgreSQL would skip as missing.
+///
+/// # Safety
+/// A valid utility statement.
+pub unsafe fn refuse_range_as_table(statement: *mut Node) -> Result<(), Report> {
+    // SAFETY: each arm casts to the struct that the tag names; a name is null or a RangeVar.
+    let (found, name) = unsafe {
+        let (is_conditional, name) = match (*statement).type_ {
+            NodeTag::T_AlterTableStmt => {
+                let alter = &*statement.cast::<pg_sys::AlterTableStmt>();
+                (alter.missing_ok, alter.relation)
+            }
+            NodeTag::T_RenameStmt => {
+                let rename = &*statement.cast::<pg_sys::RenameStmt>();
+                (rename.missing_ok, rename.relation)
+            }
+            NodeTag::T_AlterObjectSchemaStmt => {
+                let alter = &*statement.cast::<pg_sys::AlterObjectSchemaStmt>();
+                (alter.missing_ok, alter.relation)
+            }
+            _ => return Ok(()),
+        };
+        if !is_conditional || name.is_null() {
+            return Ok(());
+        }
+        (named(name)?, text((*name).relname))
+    };
+    let Some((rel, _)) = found.first() else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot alter range \"{name}\" of table {}", printed_name(*rel)),
+    )
+    .detail("A range of a sharded table has its bounds and its name, and all else from the table.")
+    .hint("Alter the table. A range can be detached, attached and dropped."))
+}
+
 /// The table and the number of the range with that name, among the tables that `is_wanted`. Begins the change.
 ///
 /// SAFETY: a valid RangeVar.

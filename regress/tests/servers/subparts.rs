@@ -644,6 +644,18 @@ fn drop_table_refuses_a_name_of_two_ranges() -> anyhow::Result<()> {
 }
 
 #[test]
+fn alter_table_does_not_skip_a_range_as_missing() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(&with_named_range("public", "visit"))?;
+    for change in ["ADD CHECK (k > 0)", "RENAME TO kept", "SET SCHEMA public"] {
+        refused(&session, &format!("ALTER TABLE IF EXISTS old {change}"), "0A000")?;
+        session.run(&format!("ALTER TABLE IF EXISTS missing {change}"))?;
+    }
+    Ok(())
+}
+
+#[test]
 fn drop_table_that_has_waited_spares_the_successor_of_its_range() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
     let (first, second) = (cluster.session(1)?, cluster.session(1)?);
