@@ -164,6 +164,9 @@ unsafe fn before(
         unsafe { standby::before_utility((*pstmt).utilityStmt) };
         // SAFETY: as below.
         if unsafe { discards_all((*pstmt).utilityStmt) } {
+            let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
+            // SAFETY: a guarded call. It raises what the statement would, which must leave the locks held.
+            unsafe { pg_sys::PreventInTransactionBlock(at_top, c"DISCARD ALL".as_ptr()) };
             advisory::release_all()?;
         }
         // SAFETY: as below.

@@ -191,3 +191,19 @@ fn a_lock_is_taken_where_postgresql_would_plan_parallel_workers() -> anyhow::Res
     assert_eq!(two.value("SELECT shardman.try_advisory_lock(1)")?, "f");
     Ok(())
 }
+
+#[test]
+fn a_refused_discard_all_leaves_locks_held() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (holder, other) = (cluster.session(1)?, cluster.session(2)?);
+    let taken = "SELECT shardman.try_advisory_lock(88)::int";
+    assert_eq!(holder.integer(taken)?, 1);
+    for refused in ["BEGIN; DISCARD ALL", "DO 'BEGIN DISCARD ALL; END'"] {
+        assert_eq!(holder.failure(refused)?.code().code(), "25001");
+        holder.run("ROLLBACK")?;
+        assert_eq!(other.integer(taken)?, 0, "{refused}");
+    }
+    holder.run("DISCARD ALL")?;
+    assert_eq!(other.integer(taken)?, 1);
+    Ok(())
+}
