@@ -15,8 +15,8 @@ use super::step::{Finish, Received, Step};
 use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
     distribute, drop, fences, guards, keyless, locked_views, maintenance, major_upgrade,
-    named_together, node_role, own_extension, reach, receive, restoring, sequence_options,
-    sequences, storage, subscriptions, tablespace, truncate,
+    named_together, node_role, own_extension, publications, reach, receive, restoring,
+    sequence_options, sequences, storage, subscriptions, tablespace, truncate,
 };
 use crate::coming_from::polarx_server;
 use crate::deadlock;
@@ -163,6 +163,7 @@ unsafe fn step_for(
         let statement = (*pstmt).utilityStmt;
         let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
         subparts::refuse_range_as_table(statement)?;
+        publications::warn_of_sharded_table(statement)?;
         match (*statement).type_ {
             NodeTag::T_VariableSetStmt => set(statement.cast(), at_top),
             NodeTag::T_PrepareStmt => prepare(statement.cast()).map(|()| Step::Pass),

@@ -53,6 +53,7 @@ mod overloads;
 mod own_extension;
 mod own_work;
 mod printed;
+mod publications;
 mod reach;
 mod receive;
 mod redistribute;

@@ -117,3 +117,21 @@ fn large_objects_and_separate_tables_get_a_warning() -> anyhow::Result<()> {
     assert_eq!(cluster.session(2)?.integer("SELECT count(*) FROM on_purpose")?, 0);
     Ok(())
 }
+
+#[test]
+fn a_publication_of_a_sharded_table_gets_a_warning() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let superuser = cluster.superuser(1)?;
+    superuser.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 1); CREATE TABLE here (id int)")?;
+    for (statement, so_far) in [
+        ("CREATE PUBLICATION p FOR TABLE here", 0),
+        ("ALTER PUBLICATION p ADD TABLE t", 1),
+        ("ALTER PUBLICATION p DROP TABLE t", 1),
+        ("ALTER PUBLICATION p SET TABLES IN SCHEMA public", 2),
+        ("CREATE PUBLICATION q FOR ALL TABLES", 3),
+    ] {
+        superuser.run(statement)?;
+        assert_eq!(warnings(&cluster, "has only a part of sharded table")?, so_far, "{statement}");
+    }
+    Ok(())
+}
