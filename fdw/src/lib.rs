@@ -38,7 +38,7 @@ mod types;
 
 pub use backend::{
     cells, has_length_check, has_placeholder, may_see_values, oids, own_function,
-    spell_out_length_checks, text_of,
+    spell_out_defaults, spell_out_length_checks, text_of,
 };
 pub use cluster_map::{
     ClusterMap, Ended, Endpoint, Family, PreparedParticipant, Reading, UniqueKey, register,

@@ -20,7 +20,8 @@ const SOURCE: &str = "
     WHERE p.oid OPERATOR(pg_catalog.=) $1";
 
 /// Whether a text with the names `$1` may call a user's function that is neither immutable nor in C: by its name, through
-/// an aggregate or an argument's default, or as any operator or cast. `$2` is the first OID of users' objects.
+/// an aggregate or an argument's default, as any operator or cast, or as that of any view or policy if it names a view or a
+/// table with row security. `$2` is the first OID of users' objects.
 const MAY_CALL: &str = "
     SELECT EXISTS (
         SELECT FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_language AS l ON l.oid OPERATOR(pg_catalog.=) p.prolang
@@ -32,6 +33,10 @@ const MAY_CALL: &str = "
               WHERE d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_proc'::pg_catalog.regclass
                 AND d.refobjid OPERATOR(pg_catalog.=) p.oid
                 AND (d.classid OPERATOR(pg_catalog.=) ANY ('{pg_catalog.pg_operator, pg_catalog.pg_cast}'::pg_catalog.regclass[])
+                     OR d.classid OPERATOR(pg_catalog.=) ANY ('{pg_catalog.pg_rewrite, pg_catalog.pg_policy}'::pg_catalog.regclass[]) AND EXISTS (
+                         SELECT FROM pg_catalog.pg_class AS named
+                         WHERE named.relname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[]) AND named.oid OPERATOR(pg_catalog.>=) $2
+                           AND (named.relhasrules OR named.relrowsecurity))
                      OR d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_proc'::pg_catalog.regclass AND EXISTS (
                          SELECT FROM pg_catalog.pg_proc AS caller
                          WHERE caller.oid OPERATOR(pg_catalog.=) d.objid

@@ -14,7 +14,7 @@ mod strings;
 mod tuples;
 
 pub use attributes::{Attribute, attributes, column_type};
-pub use functions::{calls_any, own_function};
+pub use functions::{calls_any, own_function, spell_out_defaults};
 pub use interrupts::{check_for_interrupts, interrupts_would_be_processed};
 pub use length_checks::{has_length_check, is_length_check, spell_out_length_checks};
 pub use lists::{cells, int_list, ints, list_of, oids};

@@ -13,7 +13,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::CmdType;
 
-use crate::backend::{attributes, calls_any, cells, text_of};
+use crate::backend::{attributes, calls_any, cells, spell_out_defaults, text_of};
 use crate::cluster_map::{self, Reading};
 use crate::shippable::{is_users, is_users_volatile};
 
@@ -150,7 +150,10 @@ pub unsafe fn note_readers_of_copy(copy: *mut pg_sys::CopyStmt) {
             || attributes((*relation).rd_att).iter().any(|column| {
                 (asks_for_defaults || is_left_out(column.number))
                     && calls_any(
-                        pg_sys::build_column_default(relation, column.number.into()),
+                        spell_out_defaults(pg_sys::build_column_default(
+                            relation,
+                            column.number.into(),
+                        )),
                         sees_inserted_rows,
                     )
             });

@@ -9,7 +9,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::SysCacheIdentifier::{PROCNAMEARGSNSP, PROCOID};
 use pgrx::pg_sys::{Datum, Oid};
 
-use crate::backend::bytes_of;
+use crate::backend::{bytes_of, spell_out_defaults};
 use crate::cluster_map;
 use crate::types::is_builtin;
 
@@ -88,7 +88,8 @@ fn condition_reaches_out(condition: &CStr) -> bool {
     CONDITIONS.with_borrow(|known| known.get(condition).copied()).unwrap_or_else(|| {
         // SAFETY: guarded; PostgreSQL has stored the text as that of an expression.
         let is_mutable = unsafe {
-            pg_sys::contain_mutable_functions(pg_sys::stringToNode(condition.as_ptr()).cast())
+            let tree = pg_sys::stringToNode(condition.as_ptr()).cast();
+            pg_sys::contain_mutable_functions(spell_out_defaults(tree))
         };
         CONDITIONS.with_borrow_mut(|known| known.insert(condition.into(), is_mutable));
         is_mutable

@@ -25,7 +25,7 @@ pub fn drop_refusing(parent: Oid, copy: Oid) -> Result<(), Report> {
     ))?;
     for (name, condition) in current_checks(copy) {
         // SAFETY: a stored expression; guarded.
-        if unsafe { pg_sys::contain_mutable_functions(condition) } {
+        if unsafe { pg_sys::contain_mutable_functions(fdw::spell_out_defaults(condition)) } {
             let (copy, name) = (qualified_name(copy), quote_identifier(&name));
             Spi::run(&format!("ALTER TABLE {copy} DROP CONSTRAINT {name}"))?;
         }

@@ -101,7 +101,8 @@ pub unsafe fn compute(
                 values.of_each_node.push(OfEachNode { column: name.clone(), reason });
             }
             let Some(expression) = expression else { continue };
-            let expression = with_all_arguments(expression, null_mut());
+            let expression =
+                fdw::spell_out_defaults(pg_sys::copyObjectImpl(expression.cast()).cast());
             let folded = fold(expression, null_mut());
             add_used(folded, &mut values.used);
             let reason = same_value::why_not(folded);
@@ -322,36 +323,6 @@ unsafe extern "C-unwind" fn has_oid(node: *mut Node, context: *mut c_void) -> bo
         matches!(tag, T_Const | T_FuncExpr | T_RelabelType)
             && fdw::find_within(pg_sys::exprType(node), &is_stored_as_oid).is_some()
             || pg_sys::expression_tree_walker(node, Some(has_oid), context)
-    }
-}
-
-/// A copy in which calls have all their arguments: a default may depend on the session, too.
-#[pg_guard]
-unsafe extern "C-unwind" fn with_all_arguments(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: PostgreSQL passes valid nodes; the cast follows the tag; an analysed call is
-    // of a function that exists; the copy is ours.
-    unsafe {
-        if (*node).type_ != NodeTag::T_FuncExpr {
-            return mutate_expression(node, with_all_arguments, context);
-        }
-        let call: *mut pg_sys::FuncExpr = pg_sys::copyObjectImpl(node.cast()).cast();
-        let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
-        let function = pg_sys::SearchSysCache1(cache, (*call).funcid.into());
-        let declared = &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(function);
-        // The default of a variadic argument is the whole array.
-        (*call).funcvariadic |= declared.provariadic != Oid::INVALID
-            && elements::<Node>((*call).args).count() < declared.pronargs as usize;
-        (*call).args = pg_sys::expand_function_arguments(
-            (*call).args,
-            false,
-            (*call).funcresulttype,
-            function,
-        );
-        pg_sys::ReleaseSysCache(function);
-        mutate_expression(call.cast(), with_all_arguments, context)
     }
 }
 

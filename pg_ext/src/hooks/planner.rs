@@ -151,8 +151,11 @@ unsafe fn prepare(
     // SAFETY: the caller's; the planner may change what it is given.
     unsafe {
         only::include_partitions(query)?;
-        if compat::GROUPS_ARE_ENTRIES && reads_sharded(query)? {
-            compat::spell_groups_out(query);
+        if reads_sharded(query)? {
+            fdw::spell_out_defaults(query.cast());
+            if compat::GROUPS_ARE_ENTRIES {
+                compat::spell_groups_out(query);
+            }
         }
         let query = sequence::replace_identity_values(query)?;
         if !is_node_session() {

@@ -138,7 +138,9 @@ unsafe fn takes_computed_default_of_type(column: *mut pg_sys::ColumnDef) -> bool
         let kind = pg_sys::LookupTypeNameOid(null_mut(), (*column).typeName, true);
         !has_own
             && kind != pg_sys::InvalidOid
-            && pg_sys::contain_mutable_functions(pg_sys::get_typdefault(kind))
+            && pg_sys::contain_mutable_functions(fdw::spell_out_defaults(pg_sys::get_typdefault(
+                kind,
+            )))
     }
 }
 

@@ -16,6 +16,7 @@ mod console;
 mod crash_matrix;
 mod ddl_coverage;
 mod deadlocks;
+mod default_arguments;
 mod dev_servers;
 mod differential;
 mod distributed_schemas;
