@@ -81,12 +81,18 @@ CREATE FUNCTION shardman.schema_obstacle(rels oid[]) RETURNS text
     $$;
 COMMENT ON FUNCTION shardman.schema_obstacle(oid[]) IS 'internal: why tables cannot be made a distributed schema''s; null if they can';
 
+CREATE FUNCTION shardman.view_definition(view oid) RETURNS text
+    LANGUAGE c STRICT STABLE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'view_definition_wrapper';
+COMMENT ON FUNCTION shardman.view_definition(oid) IS 'internal: pg_get_viewdef(), which fails if the text may have another meaning than the view';
+REVOKE ALL ON FUNCTION shardman.view_definition(oid) FROM PUBLIC;
+
 CREATE FUNCTION shardman.schema_views(rels oid[]) RETURNS text[]
-    LANGUAGE sql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    LANGUAGE sql STABLE PARALLEL UNSAFE SET search_path = pg_catalog, pg_temp
     SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
     AS $$
         SELECT ARRAY(
-            SELECT format('CREATE OR REPLACE VIEW %s%s AS %s', v.oid::regclass, ' WITH (' || array_to_string(v.reloptions, ', ') || ')', pg_get_viewdef(v.oid))
+            SELECT format('CREATE OR REPLACE VIEW %s%s AS %s', v.oid::regclass, ' WITH (' || array_to_string(v.reloptions, ', ') || ')',
+                          shardman.view_definition(v.oid))
             FROM pg_class AS v
             WHERE v.relkind = 'v'
               AND EXISTS (SELECT FROM pg_rewrite AS r JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid

@@ -763,3 +763,22 @@ CREATE OR REPLACE VIEW shardman.stat_parts AS
              rel text, pnum integer, part_name name, bytes bigint, rows bigint, rows_read bigint, rows_written bigint)
          -- A table may have been dropped or renamed since the node answered.
          JOIN LATERAL pg_catalog.to_regclass(p.rel) AS r(rel) ON r.rel IS NOT NULL;
+
+CREATE FUNCTION shardman.view_definition(view oid) RETURNS text
+    LANGUAGE c STRICT STABLE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'view_definition_wrapper';
+COMMENT ON FUNCTION shardman.view_definition(oid) IS 'internal: pg_get_viewdef(), which fails if the text may have another meaning than the view';
+REVOKE ALL ON FUNCTION shardman.view_definition(oid) FROM PUBLIC;
+
+CREATE OR REPLACE FUNCTION shardman.schema_views(rels oid[]) RETURNS text[]
+    LANGUAGE sql STABLE PARALLEL UNSAFE SET search_path = pg_catalog, pg_temp
+    SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
+    AS $$
+        SELECT ARRAY(
+            SELECT format('CREATE OR REPLACE VIEW %s%s AS %s', v.oid::regclass, ' WITH (' || array_to_string(v.reloptions, ', ') || ')',
+                          shardman.view_definition(v.oid))
+            FROM pg_class AS v
+            WHERE v.relkind = 'v'
+              AND EXISTS (SELECT FROM pg_rewrite AS r JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
+                          WHERE r.ev_class = v.oid AND d.refclassid = 'pg_class'::regclass AND d.refobjid = ANY (rels))
+            ORDER BY v.oid)
+    $$;

@@ -106,7 +106,7 @@ unsafe fn sorts_by_hidden_column(query: *const Query) -> bool {
         let columns = sorted.filter(|value| (**value).type_ == NodeTag::T_Var);
         columns.map(|column| column.cast::<Var>()).any(|column| {
             let entry: *mut RangeTblEntry = pg_sys::list_nth(q.rtable, 0).cast();
-            if (*column).varattno <= 0 || (*column).varlevelsup != 0 {
+            if (*column).varattno == 0 || (*column).varlevelsup != 0 {
                 return false;
             }
             let name = bytes_of(pg_sys::get_rte_attribute_name(entry, (*column).varattno));

@@ -24,6 +24,7 @@
 //! statement here, `memo` keeps what the next execution can use, `statement_triggers` are fired around it.
 
 mod callbacks;
+mod column_names;
 pub(crate) mod column_pins;
 pub(crate) mod column_ref;
 pub(crate) mod columns;
@@ -53,6 +54,7 @@ mod unique;
 pub(crate) mod writes;
 
 pub use callbacks::init;
+pub use column_names::misprinted_name;
 pub use column_ref::ColumnRef;
 pub use equalities::{same_for_all_rows, under_relabelling};
 pub use levels::Levels;

@@ -8,7 +8,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
 
-use super::column_ref::ColumnRef;
+use super::column_names::misprinted_name;
 use super::columns::takes_whole_rows;
 use super::decision::refuse;
 use super::levels::{Level, Levels};
@@ -176,8 +176,8 @@ unsafe fn joins_are_sent(item: *mut Node) -> bool {
 pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) -> Result<(), Error> {
     // SAFETY: a valid query, its relations locked; guarded calls.
     unsafe {
-        if hides_merged_column(levels, at) {
-            return refuse("a subquery has a column with the name of one that USING merges");
+        if let Some(reason) = misprinted_name(levels, at) {
+            return refuse(reason);
         }
         let query = levels.level(at).query;
         let command = (*query).commandType;
@@ -241,35 +241,6 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
             }
         }
         Ok(())
-    }
-}
-
-/// Whether a level refers to a column of a join around it that has no alias, and has a column of that name itself. Such
-/// a column is printed without a table, so the other node would take it for the level's own. No user can write that,
-/// but a rewrite may bring the reference there.
-///
-/// SAFETY: as for `check_range_table`.
-unsafe fn hides_merged_column(levels: &Levels, at: usize) -> bool {
-    // SAFETY: valid queries; the columns of an entry are listed as Strings, and a join has no system columns.
-    unsafe {
-        let query = levels.level(at).query;
-        let names = |entry: *mut pg_sys::RangeTblEntry| cells::<Node>((*(*entry).eref).colnames);
-        let is_own = |name: *mut Node| {
-            cells((*query).rtable).flat_map(names).any(|own| pg_sys::equal(own.cast(), name.cast()))
-        };
-        (1..).map_while(|up| Some((up, levels.around(at, up)?))).any(|(up, outer)| {
-            ColumnRef::all_in(query.cast(), up).into_iter().filter(|it| it.is_ordinary()).any(
-                |column| {
-                    let mut entries =
-                        cells::<pg_sys::RangeTblEntry>((*levels.level(outer).query).rtable);
-                    let join = entries
-                        .nth(column.entry as usize - 1)
-                        .filter(|it| (**it).rtekind == RTEKind::RTE_JOIN && (**it).alias.is_null());
-                    join.and_then(|join| names(join).nth(column.number as usize - 1))
-                        .is_some_and(is_own)
-                },
-            )
-        })
     }
 }
 

@@ -160,6 +160,7 @@ unsafe fn arguments(node: *mut Node) -> *mut pg_sys::List {
         match (*node).type_ {
             NodeTag::T_FuncExpr => (*node.cast::<pg_sys::FuncExpr>()).args,
             NodeTag::T_OpExpr => (*node.cast::<pg_sys::OpExpr>()).args,
+            NodeTag::T_WindowFunc => (*node.cast::<pg_sys::WindowFunc>()).args,
             NodeTag::T_CoerceViaIO => {
                 pg_sys::lappend(null_mut(), (*node.cast::<pg_sys::CoerceViaIO>()).arg.cast())
             }

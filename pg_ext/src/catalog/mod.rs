@@ -12,7 +12,9 @@ mod table_definition;
 
 pub use acting_as::ActingAs;
 pub use latest::read_latest;
-pub use printable::{check_printable, check_printable_table, stored_expressions};
+pub use printable::{
+    check_printable, check_printable_table, check_printable_views, stored_expressions,
+};
 pub use registry::{
     ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,
     forget_shard_map, init, is_installed, last_move_if_known, loaded_registry, note_written,

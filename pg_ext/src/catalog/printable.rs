@@ -2,18 +2,45 @@
 
 use std::ffi::c_void;
 
+use fdw::router::{Levels, misprinted_name};
 use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-use super::plans;
+use super::{plans, printed_name};
 use crate::lists::elements;
-use crate::report::Report;
+use crate::report::{OrRaise, Report};
 
 /// Refuses a table that has one in a constraint, default, index, policy or trigger.
 #[allow(unsafe_code)]
 pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
     // SAFETY: stored expressions are analysed.
     stored_expressions(rel)?.into_iter().try_for_each(|it| unsafe { check_printable(it) })
+}
+
+#[pg_extern(sql = false)]
+fn view_definition(view: Oid) -> Option<String> {
+    check_printable_views(vec![view]).or_raise();
+    plans::select_one("SELECT pg_catalog.pg_get_viewdef($1)", &[view.into()]).or_raise()
+}
+
+/// Refuses views whose queries or rules have one.
+#[allow(unsafe_code)]
+pub fn check_printable_views(views: Vec<Oid>) -> Result<(), Report> {
+    views.into_iter().try_for_each(|view| {
+        let trees = plans::look_up::<Vec<String>>(
+            "SELECT pg_catalog.array_agg(ev_action::pg_catalog.text) FROM pg_catalog.pg_rewrite
+             WHERE ev_class OPERATOR(pg_catalog.=) $1",
+            &[view.into()],
+        )?;
+        // SAFETY: each text is a stored list of analysed queries.
+        let check = |tree: String| unsafe {
+            check_printable(pg_sys::stringToNode(tree.as_pg_cstr()).cast())
+        };
+        trees.into_iter().flatten().try_for_each(check).map_err(|mut report| {
+            report.message = format!("cannot copy the definition of view {}", printed_name(view));
+            report
+        })
+    })
 }
 
 /// The expressions of a table's constraints, defaults, indexes, policies and triggers, in the current memory context.
@@ -43,9 +70,18 @@ pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut Node>, Report> {
 /// `expression` is valid and analysed.
 #[allow(unsafe_code)]
 pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
-    // SAFETY: the expression is valid, and the walker needs no context.
-    if unsafe { !is_misprinted(expression, std::ptr::null_mut()) } {
+    let mut of_names: Option<&'static str> = None;
+    // SAFETY: the expression is valid, and the walker gets `of_names` back as its context.
+    if unsafe { !is_misprinted(expression, (&raw mut of_names).cast()) } {
         return Ok(());
+    }
+    if let Some(reason) = of_names {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot send a definition with this query to other nodes",
+        )
+        .detail(format!("PostgreSQL may print it with another meaning, because {reason}."))
+        .hint("Give the columns different names, or join with ON instead of USING."));
     }
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
@@ -58,7 +94,7 @@ pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
 #[allow(unsafe_code)]
 #[pg_guard]
 unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: the walker passes null or valid nodes; casts follow the tags.
+    // SAFETY: the walker passes null or valid nodes; casts follow the tags; `context` is that of `check_printable`.
     unsafe {
         let is_bare_row = |it: *mut Node| {
             pgrx::is_a(it, NodeTag::T_RowExpr)
@@ -66,6 +102,13 @@ unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void)
                     != pg_sys::CoercionForm::COERCE_EXPLICIT_CAST
         };
         let is_one = match node.as_ref().map(|it| it.type_) {
+            Some(NodeTag::T_Query) => {
+                let levels = Levels::of(node.cast());
+                let reason = levels.iter().find_map(|(at, _)| misprinted_name(&levels, at));
+                *context.cast::<Option<&'static str>>() = reason;
+                reason.is_some()
+                    || pg_sys::query_tree_walker(node.cast(), Some(is_misprinted), context, 0)
+            }
             // Records with nulls can be equal, which two row constructors beside an operator are not.
             Some(NodeTag::T_OpExpr) => {
                 elements((*node.cast::<pg_sys::OpExpr>()).args)

@@ -6,7 +6,7 @@ use pgrx::prelude::*;
 use super::meaning::with_settings;
 use super::node_local::warn;
 use super::refuse_subscribed;
-use crate::catalog::{ActingAs, plans, printed_name};
+use crate::catalog::{ActingAs, check_printable_views, plans, printed_name};
 use crate::report::Report;
 
 /// A foreign key of a table that stays.
@@ -100,7 +100,7 @@ pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
              FROM pg_catalog.pg_trigger AS g
              WHERE g.tgconstrrelid OPERATOR(pg_catalog.=) ANY ($1) AND g.tgrelid OPERATOR(pg_catalog.<>) ALL ($1)
                AND NOT g.tgisinternal AND g.tgparentid OPERATOR(pg_catalog.=) 0::pg_catalog.oid) AS o",
-        &[rels.into(), takes_views.into()],
+        &[rels.clone().into(), takes_views.into()],
     )?;
     match obstacle {
         Some(what) => Err(Report::new(
@@ -109,8 +109,20 @@ pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
         )
         .detail(what)
         .hint("Drop what depends on it, and make it again afterwards.")),
-        None => Ok(()),
+        None => check_printable_views(views_that_read(rels)?),
     }
+}
+
+fn views_that_read(rels: Vec<pg_sys::Oid>) -> Result<Vec<pg_sys::Oid>, Report> {
+    let views = plans::look_up(
+        "SELECT pg_catalog.array_agg(DISTINCT r.ev_class)
+         FROM pg_catalog.pg_depend AS d JOIN pg_catalog.pg_rewrite AS r ON r.oid OPERATOR(pg_catalog.=) d.objid
+         WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
+           AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+           AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1)",
+        &[rels.into()],
+    )?;
+    Ok(views.unwrap_or_default())
 }
 
 /// Warns if a column may hold the OID of a table that is about to be rebuilt. No dependency records such values.

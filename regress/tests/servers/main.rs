@@ -8,6 +8,7 @@ mod certificates;
 mod changed_names;
 mod changing_rows;
 mod cluster_suite;
+mod column_names;
 mod coming_from;
 mod commit_rules;
 mod concurrent_updates;

@@ -11,6 +11,7 @@ mod grantors;
 mod joining;
 mod schemas;
 mod stored;
+mod stored_names;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -25,7 +26,7 @@ use super::meaning::{set, with_settings};
 use super::node_local::warn;
 use super::used_objects::casts_looked_up;
 use super::{OwnWork, as_printed, create_index, leaves};
-use crate::catalog::{ActingAs, plans};
+use crate::catalog::{ActingAs, check_printable_views, plans};
 use crate::lists::text;
 use crate::peers;
 use crate::report::Report;
@@ -34,7 +35,8 @@ pub use changed::{changes_needed, is_needed_view, redefined};
 pub use grantors::{check_grantor, grantors_of_relations, run_attachment, sets_grantors};
 pub use joining::{ForNewcomer, read_objects};
 pub use schemas::is_about_one_of;
-pub use stored::{TypeChange, before_name_ends, check_key_fields, ends_a_name};
+pub use stored::{TypeChange, check_key_fields};
+pub use stored_names::{before_name_ends, ends_a_name};
 
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
 type Need = (u32, u32, u32, u32, Option<char>);
@@ -215,6 +217,8 @@ fn describe(
     if objects.is_empty() {
         return Ok(Vec::new());
     }
+    let relations = objects.iter().filter(|it| it.0 == pg_sys::RelationRelationId.to_u32());
+    check_printable_views(relations.map(|it| it.1.into()).collect())?;
     let wanted: Vec<_> = objects.iter().copied().collect();
     let described =
         read_described(&wanted)?.into_iter().map(|(catalog, id, mut object, _, rights)| {

@@ -1,4 +1,4 @@
-//! Changes of a type or a name that change what the text of a stored value means.
+//! Changes of a type that change what the text of a stored value means.
 //!
 //! Rows travel between nodes as text. A row that was printed before such a change and is read after
 //! it would get another value, or be refused. So the change treats each table that stores the type as
@@ -161,7 +161,7 @@ impl TypeChange {
 }
 
 /// Locks tables, and waits until their replicas and logs have applied the earlier rows.
-fn settle(tables: &[pg_sys::Oid]) -> Result<(), Report> {
+pub(super) fn settle(tables: &[pg_sys::Oid]) -> Result<(), Report> {
     // Only a table's owner may lock it, and the changed object may belong to another role.
     let as_owners = |work: fn(pg_sys::Oid) -> Result<(), Report>| {
         tables.iter().try_for_each(|rel| {
@@ -182,7 +182,7 @@ fn settle(tables: &[pg_sys::Oid]) -> Result<(), Report> {
 }
 
 /// The managed tables whose changes other nodes apply later.
-fn with_log_or_replicas() -> Result<Vec<pg_sys::Oid>, Report> {
+pub(super) fn with_log_or_replicas() -> Result<Vec<pg_sys::Oid>, Report> {
     let (registry, levels) = (registry()?, replicas::levels()?);
     let mut tables = registry.relations();
     tables.retain(|rel| {
@@ -190,64 +190,6 @@ fn with_log_or_replicas() -> Result<Vec<pg_sys::Oid>, Report> {
             || registry.table_of(*rel).is_some_and(|table| levels.contains_key(&table.group_id))
     });
     Ok(tables)
-}
-
-/// Prepares for a statement that takes a name from an object: `reg*` values that are on their way hold that name.
-/// The transaction holds the DDL lock. `dropped` tables need nothing.
-#[allow(unsafe_code)]
-pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
-    // A job gives the names of the tables that it replaces to the new ones.
-    // SAFETY: reads a variable of the backend.
-    if unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BG_WORKER {
-        return Ok(());
-    }
-    let registry = registry()?;
-    let mut tables = storing_names()?;
-    tables.retain(|rel| !dropped.contains(rel));
-    for table in tables.iter().filter_map(|rel| registry.table_of(*rel)) {
-        let refusal = format!(
-            "cannot rename or drop an object that values in table {} may name",
-            printed_name(table.rel)
-        );
-        not_while_moving(table.group_id, &refusal)?;
-    }
-    let lagging = with_log_or_replicas()?;
-    tables.retain(|rel| lagging.contains(rel));
-    settle(&tables)
-}
-
-/// The managed tables that store `reg*` values. It opens none of them, which could wait for a lock.
-fn storing_names() -> Result<Vec<pg_sys::Oid>, Report> {
-    let columns = plans::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(DISTINCT ARRAY[attrelid, atttypid]) FROM pg_catalog.pg_attribute
-         WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
-        &[registry()?.relations().into()],
-    )?;
-    let columns = columns.iter().flat_map(|pairs| pairs.as_chunks().0);
-    let with_names =
-        columns.filter(|[_, kind]| fdw::find_within(*kind, &fdw::names_an_object).is_some());
-    let mut tables: Vec<_> = with_names.map(|[rel, _]| *rel).collect();
-    tables.dedup();
-    Ok(tables)
-}
-
-/// Whether a statement renames, moves or drops an object that a `reg*` value can name.
-///
-/// # Safety
-/// `statement` is a valid utility statement.
-#[allow(unsafe_code)]
-pub unsafe fn ends_a_name(statement: *mut pg_sys::Node) -> bool {
-    use pg_sys::NodeTag::{T_AlterObjectSchemaStmt, T_DropRoleStmt, T_DropStmt, T_RenameStmt};
-    use pg_sys::ObjectType::{OBJECT_ATTRIBUTE, OBJECT_COLUMN, OBJECT_POLICY, OBJECT_TRIGGER};
-    // SAFETY: each arm casts to the struct that the tag names.
-    let kind = unsafe {
-        match (*statement).type_ {
-            T_RenameStmt => (*statement.cast::<pg_sys::RenameStmt>()).renameType,
-            T_DropStmt => (*statement.cast::<pg_sys::DropStmt>()).removeType,
-            other => return matches!(other, T_AlterObjectSchemaStmt | T_DropRoleStmt),
-        }
-    };
-    ![OBJECT_ATTRIBUTE, OBJECT_COLUMN, OBJECT_POLICY, OBJECT_TRIGGER].contains(&kind)
 }
 
 /// The table, view or composite type whose row type may get or lose a field by a statement.
