@@ -136,10 +136,15 @@ fn take_those(is_meant: impl Fn(&Files) -> bool) -> Vec<Files> {
     })
 }
 
+/// Holds interrupts off: the files are in no list any more, so a cancel would leave them until a restart.
 fn delete(files: Vec<Files>) {
     for mut files in files {
-        // SAFETY: guarded; what cannot be deleted is logged.
-        unsafe { pg_sys::FileSetDeleteAll(&raw mut *files.set) };
+        // SAFETY: guarded; what cannot be deleted is logged. An error resets the counter.
+        unsafe {
+            pg_sys::InterruptHoldoffCount += 1;
+            pg_sys::FileSetDeleteAll(&raw mut *files.set);
+            pg_sys::InterruptHoldoffCount -= 1;
+        }
     }
 }
 
