@@ -36,7 +36,7 @@ use crate::backend::{cells, check_for_interrupts};
 use crate::cluster_map::{self, Ended};
 use crate::compat;
 use crate::error::{Error, Report, SqlState, emit};
-use crate::transport::{Interrupts, Reply, Stop, Ticket, request_cancel};
+use crate::transport::{Interrupts, Reply, Stop, Ticket, cancel_until};
 
 /// A cancelled statement's answer; past this the outcome is unknown.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -289,13 +289,19 @@ impl Slot {
     /// because only that tells whether the transaction was committed.
     fn await_end(self: &Rc<Slot>, ticket: Ticket) -> Result<(), String> {
         let gone = |e: Error| Report::from(e).message();
-        let mut deadline = None;
+        let mut is_cancelled = false;
         loop {
             let stop = {
                 let mut session = self.lease().map_err(gone)?;
-                let interrupts =
-                    if deadline.is_some() { Interrupts::Ignore } else { Interrupts::Heed };
-                match session.connection.wait_for(ticket, deadline, interrupts) {
+                let connection = &mut session.connection;
+                let outcome = if is_cancelled {
+                    let key = connection.cancel_key();
+                    let wait = |until| connection.wait_for(ticket, Some(until), Interrupts::Ignore);
+                    cancel_until(&key, Instant::now() + CANCEL_TIMEOUT, wait)
+                } else {
+                    connection.wait_for(ticket, None, Interrupts::Heed)
+                };
+                match outcome {
                     Ok(()) => return Ok(()),
                     Err(stop) => stop,
                 }
@@ -311,10 +317,7 @@ impl Slot {
                 Stop::Interrupted
                     if unsafe { pg_sys::QueryCancelPending | pg_sys::ProcDiePending } != 0 =>
                 {
-                    let until = Instant::now() + CANCEL_TIMEOUT;
-                    deadline = Some(until);
-                    let key = self.lease().map_err(gone)?.connection.cancel_key();
-                    request_cancel(&key, until);
+                    is_cancelled = true;
                 }
                 Stop::Interrupted => check_for_interrupts(),
             }

@@ -10,12 +10,10 @@ use super::exchange::collect_until;
 use super::registry::participants;
 use super::slot::Slot;
 use crate::error::Error;
-use crate::transport::{Interrupts, Ticket, request_cancel};
+use crate::transport::{Interrupts, Ticket, cancel_until};
 
 /// How long a session that may only be sending rows gets to finish.
 const GRACE: Duration = Duration::from_millis(200);
-/// How long the cancel request itself may take.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a cancelled or rolled-back session may take to answer.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -102,9 +100,9 @@ pub fn quiesce(slot: &Rc<Slot>, patience: Instant, outer: Option<Ticket>) -> Res
     if connection.wait_idle(Some(patience), Interrupts::Ignore).is_ok() {
         return Ok(());
     }
-    request_cancel(&connection.cancel_key(), Instant::now() + CANCEL_TIMEOUT);
-    let deadline = Instant::now() + ROLLBACK_TIMEOUT;
-    if connection.wait_idle(Some(deadline), Interrupts::Ignore).is_err() {
+    let key = connection.cancel_key();
+    let wait = |until| connection.wait_idle(Some(until), Interrupts::Ignore);
+    if cancel_until(&key, Instant::now() + ROLLBACK_TIMEOUT, wait).is_err() {
         connection.give_up("it did not answer a cancel request in time");
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! The cancel request: a connection of its own that says one thing.
 
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
@@ -11,6 +11,11 @@ use super::encryption::Agreement;
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Interrupts, Stop};
+
+/// How long a server may need to take a cancel request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a session has to act on a cancel request before it gets another one.
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
 
 /// What a server wants to know before it cancels what a session runs.
 pub struct CancelKey {
@@ -29,6 +34,29 @@ pub struct CancelKey {
 /// since the caller has to look at the session itself anyway.
 pub fn request_cancel(key: &CancelKey, deadline: Instant) {
     let _ = try_cancel(key, deadline);
+}
+
+/// Cancels what a session runs until `wait`, which is given a time to wait up to, ends in another
+/// way than by a timeout, or until the deadline.
+///
+/// One request is not enough: a backend drops a cancel that arrives while it reads a message, such
+/// as between Bind and Execute, and then runs the statement.
+pub fn cancel_until(
+    key: &CancelKey,
+    deadline: Instant,
+    mut wait: impl FnMut(Instant) -> Result<(), Stop>,
+) -> Result<(), Stop> {
+    loop {
+        // A request that the server has not taken yet may still arrive, and more would pile up.
+        let repeat_at = match try_cancel(key, deadline.min(Instant::now() + REQUEST_TIMEOUT)) {
+            Err(Stop::TimedOut) => deadline,
+            _ => deadline.min(Instant::now() + REPEAT_AFTER),
+        };
+        match wait(repeat_at) {
+            Err(Stop::TimedOut) if repeat_at < deadline => {}
+            outcome => return outcome,
+        }
+    }
 }
 
 fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {

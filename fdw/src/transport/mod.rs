@@ -21,7 +21,7 @@ mod stream;
 mod wait;
 
 pub use address::Address;
-pub use cancel::{CancelKey, request_cancel};
+pub use cancel::{CancelKey, cancel_until, request_cancel};
 pub use changes::Changes;
 pub use connection::{CHANGED_ROW, CROWDED, Connection, ConnectionsLeft, Ticket};
 pub use opening::{Opening, OpeningError, Parameters};

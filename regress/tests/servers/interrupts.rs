@@ -105,6 +105,48 @@ fn statement_timeout_stops_the_statement_everywhere() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A server drops a cancel request that arrives between two messages. The function stands in for that.
+#[test]
+fn a_cancel_request_without_effect_is_repeated() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE FUNCTION misses_a_cancel() RETURNS boolean LANGUAGE plpgsql AS $$
+         BEGIN
+             PERFORM pg_sleep(100);
+         EXCEPTION WHEN query_canceled THEN
+             PERFORM pg_sleep(100);
+         END $$;
+         CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v = 0 OR misses_a_cancel()))
+             WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    let id = session.integer(
+        "SELECT min(g) FROM shardman.parts, generate_series(1, 20) g
+         WHERE node_id = 2 AND satisfies_hash_partition('t'::regclass, 2, pnum, g)",
+    )?;
+    session.run(&format!("INSERT INTO t VALUES ({id}, 0)"))?;
+    let pid = session.integer("SELECT pg_backend_pid()")?;
+    let (other, watcher) = (cluster.session(1)?, cluster.superuser(2)?);
+    let sleepers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    let blocks = [("BEGIN", "ROLLBACK"), ("BEGIN; SAVEPOINT s", "ROLLBACK TO s; COMMIT"), ("", "")];
+    for (begin, end) in blocks {
+        session.run(begin)?;
+        let error = std::thread::scope(|scope| {
+            let update =
+                scope.spawn(|| session.failure(&format!("UPDATE t SET v = 1 WHERE id = {id}")));
+            eventually("node 2 works", BOUND, || {
+                Ok((watcher.integer(sleepers)? == 1).then_some(()))
+            })?;
+            other.run(&format!("SELECT pg_cancel_backend({pid})"))?;
+            update.join().expect("the thread does not panic")
+        })?;
+        assert_eq!(error.code().code(), "57014", "{begin}: {error}");
+        session.run(end)?;
+        assert_eq!(watcher.integer(sleepers)?, 0, "{begin}");
+    }
+    Ok(())
+}
+
 #[test]
 fn a_killed_remote_backend_is_named_and_replaced() -> anyhow::Result<()> {
     let (cluster, rows) = cluster_with_rows()?;
