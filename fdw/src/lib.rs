@@ -37,8 +37,8 @@ mod transport;
 mod types;
 
 pub use backend::{
-    cells, has_length_check, has_placeholder, may_see_values, oids, own_function,
-    spell_out_defaults, spell_out_length_checks, text_of,
+    cells, has_length_check, has_placeholder, inherit_init_plan_parameters, may_see_values, oids,
+    own_function, spell_out_defaults, spell_out_length_checks, text_of,
 };
 pub use cluster_map::{
     ClusterMap, Ended, Endpoint, Family, PreparedParticipant, Reading, UniqueKey, register,

@@ -14,7 +14,9 @@ use pgrx::pg_sys::{
     TupleTableSlot,
 };
 
+use crate::backend::inherit_init_plan_parameters;
 use crate::compat::raw;
+use crate::error::callback;
 
 /// What the executor takes for the end: no row.
 pub const NO_ROW: *mut TupleTableSlot = null_mut();
@@ -29,7 +31,16 @@ pub unsafe fn plan(
     parameters: ParamListInfo,
 ) -> *mut PlannedStmt {
     // SAFETY: per the contract.
-    unsafe { raw::standard_planner(query, source, 0, parameters) }
+    unsafe {
+        let planned = raw::standard_planner(query, source, 0, parameters);
+        if !(*planned).subplans.is_null() {
+            callback(|| {
+                inherit_init_plan_parameters(planned);
+                Ok(())
+            });
+        }
+        planned
+    }
 }
 
 /// Plans a query over any tables, as one that a client sends.

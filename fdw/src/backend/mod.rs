@@ -9,6 +9,7 @@ mod length_checks;
 mod lists;
 mod memory;
 mod nodes;
+mod plans;
 mod rights;
 mod strings;
 mod tuples;
@@ -22,6 +23,7 @@ pub use memory::{ContextGuard, tuple_context};
 pub use nodes::{
     depends_on_rows, has_placeholder, mentions_of, parameter, read_as_base_type, type_of,
 };
+pub use plans::{for_each_plan_node, inherit_init_plan_parameters};
 pub use rights::{are_rows_hidden, may_see_values};
 pub use strings::{
     bytes_of, c_string_node, name_of, quote_identifier, quote_literal, quote_literal_bytes,

@@ -10,7 +10,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{AggSplit, Node, NodeTag, Plan};
 
-use crate::backend::cells;
+use crate::backend::{cells, for_each_plan_node};
 
 /// The "place in the text" of a call whose argument is a state.
 pub const COMBINED: i32 = -2;
@@ -121,31 +121,14 @@ unsafe extern "C-unwind" fn begin_calls(node: *mut Node, context: *mut c_void) -
     }
 }
 
-/// The topmost aggregates of each branch of a plan, and those below subqueries.
+/// Visits the aggregates of a plan, also those below subqueries.
 unsafe fn for_each_aggregate(plan: *mut Plan, tell: &mut dyn FnMut(*mut pg_sys::Agg)) {
-    if plan.is_null() {
-        return;
-    }
-    // SAFETY: a valid plan tree; casts follow the tags.
+    // SAFETY: a valid plan tree; the cast follows the tag.
     unsafe {
-        let others = match (*plan).type_ {
-            NodeTag::T_Agg => {
-                tell(plan.cast());
-                null_mut()
+        for_each_plan_node(plan, &mut |node| {
+            if (*node).type_ == NodeTag::T_Agg {
+                tell(node.cast());
             }
-            NodeTag::T_Append => (*plan.cast::<pg_sys::Append>()).appendplans,
-            NodeTag::T_MergeAppend => (*plan.cast::<pg_sys::MergeAppend>()).mergeplans,
-            NodeTag::T_CustomScan => (*plan.cast::<pg_sys::CustomScan>()).custom_plans,
-            NodeTag::T_SubqueryScan => {
-                for_each_aggregate((*plan.cast::<pg_sys::SubqueryScan>()).subplan, tell);
-                null_mut()
-            }
-            _ => null_mut(),
-        };
-        for other in cells::<Plan>(others) {
-            for_each_aggregate(other, tell);
-        }
-        for_each_aggregate((*plan).lefttree, tell);
-        for_each_aggregate((*plan).righttree, tell);
+        });
     }
 }

@@ -18,7 +18,9 @@ use super::drawn::draw_with_source;
 use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
 use super::rows::{node, select_from};
-use crate::backend::{cells, list_of, own_function, parameter, string_node};
+use crate::backend::{
+    cells, inherit_init_plan_parameters, list_of, own_function, parameter, string_node,
+};
 use crate::compat;
 use crate::error::Error;
 use crate::shippable::has_cast_function;
@@ -428,6 +430,7 @@ impl Gathered {
             let columns = cells::<pg_sys::TargetEntry>((*self.source).targetList).count() as i32;
             compat::name_groups(self.source);
             let source = pg_sys::standard_planner(self.source, source_text, 0, parameters);
+            inherit_init_plan_parameters(source);
             let scan: *mut pg_sys::CustomScan = (*plan).planTree.cast();
             let offset = compat::put_range_table_first(plan, source);
             super::private::move_range_table(scan, offset);

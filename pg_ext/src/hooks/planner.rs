@@ -104,6 +104,12 @@ unsafe extern "C-unwind" fn plan(
             partitionwise::switch_back();
         }
         (*(*planned).planTree).total_cost /= planning.excess;
+        if !(*planned).subplans.is_null() {
+            fdw::callback(|| {
+                fdw::inherit_init_plan_parameters(planned);
+                Ok(())
+            });
+        }
         if planning.returns_states {
             fdw::callback(|| Ok(partial_state::stop_before_final_functions(planned)?));
         }

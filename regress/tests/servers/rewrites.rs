@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually, has_icu, key_on_node};
 
+use crate::twins::Twins;
+
 /// `{by k}` and `{copied}` stand for the options of a sharded and of a replicated table.
 const TABLES: &str = r#"
 CREATE TABLE "Bestellung für" (k int PRIMARY KEY, g int, n numeric, t text, doc json) {by k};
@@ -360,4 +362,20 @@ fn joins_of_very_wide_tables_and_of_renumbered_columns_work() -> anyhow::Result<
     let rows = "SELECT a, b FROM wide a JOIN wide b USING (id) WHERE random() >= 0 OFFSET 0";
     assert_eq!(session.integer(&format!("SELECT count(*) FROM ({rows}) s"))?, 20);
     Ok(())
+}
+
+#[test]
+fn a_sub_select_over_one_partition_follows_its_outer_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE t (k int, a int)", "distributed_by = 'k', num_parts = 4")?;
+    twins.create("CREATE TABLE u (k int, a int)", "distributed_by = 'k', num_parts = 4")?;
+    let query = "SELECT v, s.a FROM generate_series(0, 3) AS v,
+        LATERAL (SELECT a FROM t WHERE k = 1
+                   AND a = ANY (SELECT i.a FROM t AS i WHERE i.k = 1 AND i.a >= t.a AND i.a > (SELECT v)) OFFSET 0) AS s";
+    let insert = format!("INSERT INTO u {query}");
+    twins.compare(
+        &["INSERT INTO t SELECT n / 4, n % 4 FROM generate_series(0, 15) AS n", &insert, &insert],
+        &format!("{query} UNION ALL TABLE u ORDER BY 1, 2"),
+    )
 }
