@@ -111,6 +111,10 @@ unsafe fn key_column(statement: *mut pg_sys::CreateStmt) -> Result<Option<String
                     if constraints.any(|it| (*it).contype == CONSTR_PRIMARY) {
                         primary = Some(name.clone());
                     }
+                    // A typed table lists only options for the columns of its type.
+                    if (*column).typeName.is_null() {
+                        continue;
+                    }
                     let is_generated = elements::<pg_sys::Constraint>((*column).constraints)
                         .any(|it| (*it).contype == pg_sys::ConstrType::CONSTR_GENERATED);
                     let can_be = is_serial(column)

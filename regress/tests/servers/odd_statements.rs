@@ -53,3 +53,16 @@ fn functions_whose_query_takes_their_place_are_no_part_of_a_statement_over_nodes
     assert_eq!(session.integer(joined)?, 3);
     Ok(())
 }
+
+#[test]
+fn a_typed_table_of_a_distributed_schema_takes_column_options() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE SCHEMA s; SELECT shardman.distribute_schema('s')")?;
+    session.run("CREATE TYPE s.pair AS (a int, b int)")?;
+    session.run("CREATE TABLE s.t OF s.pair (a DEFAULT 7, b WITH OPTIONS PRIMARY KEY)")?;
+    let insert = "INSERT INTO s.t (b) VALUES (1) RETURNING a";
+    assert_eq!(session.integer(insert)?, 7);
+    assert_eq!(cluster.session(2)?.failure(insert)?.code().code(), "23505");
+    Ok(())
+}
