@@ -43,6 +43,14 @@ pub unsafe fn check(
                         .detail("The foreign key cannot be switched off.")
                         .hint("Use DISABLE TRIGGER USER, or drop the foreign key and add it again afterwards."));
                 }
+                // The triggers of a colocated key are the partitions' own, and would stay enabled.
+                Alter::AT_DisableTrigAll => {
+                    if let Some(key) = references::key_with_action_on(rel)? {
+                        return Err(refused("disable all triggers of a sharded table that a foreign key with an action references")
+                            .detail(format!("Foreign key \"{key}\" would go on changing the referencing rows."))
+                            .hint("Use DISABLE TRIGGER USER, or drop the foreign key and add it again afterwards."));
+                    }
+                }
                 Alter::AT_SetUnLogged => {
                     return Err(refused("make a sharded table unlogged")
                         .detail("Partitions move between nodes by way of the WAL."));
