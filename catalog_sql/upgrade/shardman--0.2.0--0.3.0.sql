@@ -782,3 +782,27 @@ CREATE OR REPLACE FUNCTION shardman.schema_views(rels oid[]) RETURNS text[]
                           WHERE r.ev_class = v.oid AND d.refclassid = 'pg_class'::regclass AND d.refobjid = ANY (rels))
             ORDER BY v.oid)
     $$;
+
+CREATE FUNCTION shardman.equality_operator(type oid) RETURNS oid
+    LANGUAGE c STRICT STABLE PARALLEL SAFE AS 'MODULE_PATHNAME', 'equality_operator_wrapper';
+COMMENT ON FUNCTION shardman.equality_operator(oid) IS 'internal: the equality operator of a type''s default operator class; 0 if there is none';
+REVOKE ALL ON FUNCTION shardman.equality_operator(oid) FROM PUBLIC;
+
+CREATE OR REPLACE VIEW shardman.spanning_index AS
+    SELECT i.indrelid AS rel, i.indexrelid AS index,
+           CASE WHEN EXISTS (SELECT FROM unnest(i.indclass::oid[]) WITH ORDINALITY AS u(class, place)
+                                  JOIN pg_opclass AS c ON c.oid = u.class
+                                  JOIN pg_attribute AS a ON a.attrelid = i.indexrelid AND a.attnum = u.place
+                             WHERE NOT EXISTS (SELECT FROM pg_amop AS o
+                                               WHERE o.amopfamily = c.opcfamily AND o.amopstrategy = 3
+                                                 -- An index stores a name as a cstring.
+                                                 AND o.amopopr = shardman.equality_operator(CASE c.opckeytype WHEN 0 THEN a.atttypid ELSE c.opcintype END)))
+                THEN 'It compares values by another equality than that of their type.' END AS obstacle
+    FROM pg_index AS i
+         JOIN shardman.sharded_table AS t ON t.rel = i.indrelid AND t.num_parts > 1
+         JOIN pg_partitioned_table AS p ON p.partrelid = i.indrelid
+    WHERE i.indisunique
+      AND EXISTS (SELECT FROM unnest(p.partattrs::int2[], p.partcollation::oid[]) AS d(number, collated)
+                  WHERE NOT EXISTS (SELECT FROM unnest(i.indkey::int2[], i.indcollation::oid[]) AS k(number, collated)
+                                    WHERE k.number = d.number AND k.number > 0
+                                      AND (k.collated = d.collated OR (SELECT collisdeterministic FROM pg_collation WHERE oid = k.collated))));

@@ -154,6 +154,10 @@ pub fn unenforced_keys(table: &str) -> String {
            AND (NOT i.indisvalid
                 OR i.indexrelid IN (SELECT index FROM shardman.spanning_index EXCEPT SELECT index FROM shardman.unique_keys))
          UNION ALL
+         SELECT k.name, 'rows of different partitions are compared by another equality than that of its index'
+         FROM shardman.spanning_index AS s JOIN shardman.unique_keys AS k ON k.index = s.index
+         WHERE s.rel = {table} AND s.obstacle IS NOT NULL
+         UNION ALL
          SELECT k.conname, format('partition %s does not check it', min(c.relname::text))
          FROM pg_constraint AS k JOIN shardman.sharded_table AS s ON s.rel = k.conrelid,
               pg_partition_tree(k.conrelid) AS t JOIN pg_class AS c ON c.oid = t.relid

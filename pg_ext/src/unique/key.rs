@@ -219,14 +219,19 @@ pub fn function(name: &str) -> Result<Oid, Report> {
     found.ok_or_else(|| damaged(&format!("The function shardman.{name}() is gone.")))
 }
 
+#[pg_extern(sql = false)]
+fn equality_operator(type_oid: Oid) -> Oid {
+    let wanted = pg_sys::TYPECACHE_EQ_OPR as i32;
+    // SAFETY: guarded; the cache's entry lives on.
+    unsafe { (*pg_sys::lookup_type_cache(type_oid, wanted)).eq_opr }
+}
+
 /// The operator that compares values of a type for equality, as SQL.
 pub fn equality_of(type_oid: Oid) -> Result<String, Report> {
     if let Some(known) = EQUALITIES.with_borrow(|known| known.get(&type_oid).cloned()) {
         return Ok(known);
     }
-    let wanted = pg_sys::TYPECACHE_EQ_OPR as i32;
-    // SAFETY: guarded; the cache's entry lives on.
-    let operator = unsafe { (*pg_sys::lookup_type_cache(type_oid, wanted)).eq_opr };
+    let operator = equality_operator(type_oid);
     let printed = plans::look_up::<String>(
         "SELECT pg_catalog.format('OPERATOR(%I.%s)', n.nspname, o.oprname)
          FROM pg_catalog.pg_operator AS o

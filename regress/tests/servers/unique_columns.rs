@@ -729,3 +729,43 @@ fn a_unique_column_is_redistributed_while_all_identifiers_are_quoted() -> anyhow
     session.run("BEGIN; SELECT shardman.redistribute_table('t', num_parts => 2); COMMIT")?;
     are_refused(&session, &[("INSERT INTO t VALUES (3, 1)", "23505")])
 }
+
+#[test]
+fn the_equality_of_another_type_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    administer(&cluster, "CREATE EXTENSION citext")?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE DOMAIN word AS citext;
+         CREATE TABLE t (id int, v varchar, w word, n name, a int[], c cidr) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE TABLE plain (id int, v varchar);
+         CREATE UNIQUE INDEX ON plain (v bpchar_ops)",
+    )?;
+    are_refused(
+        &session,
+        &[
+            ("CREATE UNIQUE INDEX ON t (v bpchar_ops)", "0A000"),
+            ("CREATE UNIQUE INDEX ON t (n, w text_ops)", "0A000"),
+            ("CREATE UNIQUE INDEX ON t (lower(v) bpchar_ops)", "0A000"),
+            ("SELECT shardman.distribute_table('plain', 'id', 4)", "0A000"),
+            ("SELECT shardman.distribute_table('plain', 'v', 4)", "0A000"),
+        ],
+    )?;
+    session.run(
+        "CREATE UNIQUE INDEX ON t (v text_pattern_ops, w, n, (v::name), a, c) INCLUDE (id);
+         CREATE UNIQUE INDEX ON t (id, v bpchar_ops)",
+    )?;
+    let admin = cluster.superuser(1)?;
+    assert_eq!(admin.integer("SELECT count(*) FROM shardman.verify('t')")?, 0);
+
+    // Release 0.2.0 accepted such a key.
+    session.run("CREATE UNIQUE INDEX old ON t (v)")?;
+    admin.run(
+        "UPDATE pg_index SET indclass = (SELECT indclass FROM pg_index WHERE indrelid = 'plain'::regclass)
+         WHERE indexrelid = 'old'::regclass",
+    )?;
+    let found =
+        "SELECT count(*) FROM shardman.verify('t') AS v WHERE v::text LIKE '%another equality%'";
+    assert_eq!(admin.integer(found)?, 1);
+    Ok(())
+}
