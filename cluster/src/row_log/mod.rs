@@ -9,6 +9,7 @@
 //! committed; otherwise the entry is an intent, and the coordinator's node says
 //! how the transaction ended.
 
+mod batches;
 mod bytes;
 mod command;
 mod entry;
@@ -22,6 +23,7 @@ mod pieces;
 #[cfg(test)]
 mod properties;
 
+pub use batches::{are_unordered, batches};
 pub use bytes::Bytes;
 pub use command::{RowLogAnswer, RowLogCommand, RowLogRefusal};
 pub use entry::{MAX_ENTRY_BYTES, PIECE_BYTES, RowEntry, RowEntryKind, RowPart, Settled};

@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::ffi::CStr;
 
 use cluster::replication::Change;
+use cluster::row_log::are_unordered;
 use cluster::sharding::quote_identifier;
 use cluster::{NodeId, TableId};
 use fdw::{ImageReader, RowDigest};
@@ -20,6 +21,7 @@ use pgrx::prelude::*;
 use super::by_content::Found;
 use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
+use super::late_keys::LateKeys;
 use super::partitions::is_partitioned;
 use super::referrers::refuse_truncate_for_own_table;
 use super::{epoch, late_actions, standing};
@@ -162,7 +164,10 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
                 let found = Found::of(relation, &target.reader, changes, has_log)?;
                 target.by_content = Some((found, RowDigest::default()));
             }
+            let late_keys = (table.log.is_some() && are_unordered(changes))
+                .then(|| LateKeys::begin(target.result, target.key.index));
             let done = target.make(changes);
+            drop(late_keys);
             if done.is_ok() {
                 target.end();
             }

@@ -17,6 +17,7 @@ mod for_update;
 mod key;
 mod key_changes;
 pub mod late_actions;
+mod late_keys;
 mod letting_go;
 mod lock;
 mod missed;
@@ -50,7 +51,7 @@ pub use partitions::{
     is_partitioned, parent_in, parents_first, root_of, with_partitions, with_rows,
 };
 pub use returning::{bring_up_to_date, catch_up};
-pub use ship::{changes, present_rows};
+pub use ship::{all_rows, changes, present_rows};
 pub use starting::{
     before_statement, before_truncate, concerns, is_referential_check, needs_writer_lock,
     pass_over_locked,

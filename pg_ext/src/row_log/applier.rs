@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use cluster::metadata::MetadataCommand;
-use cluster::row_log::{Accepted, RowLogCommand, RowLogId, RowLogPosition, Settled};
+use cluster::row_log::{Accepted, RowLogCommand, RowLogId, RowLogPosition, Settled, batches};
 use cluster::txn::TransactionName;
 use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::prelude::*;
@@ -355,13 +355,13 @@ fn missing_schema(accepted: &Accepted) -> Result<Option<&'static str>, Report> {
 fn make(accepted: &Accepted) -> Result<(), Report> {
     defer_constraints();
     let mut last_owner = None;
-    for (table, bytes) in buffer::pieces(&accepted.part.changes.0)? {
+    for (table, bytes) in batches(&buffer::pieces(&accepted.part.changes.0)?) {
         // A table that is not here was dropped since.
         let Some(known) = registry()?.replicated(table) else { continue };
         let owner = owner_of(known.rel);
         last_owner = Some(owner);
         let _acting = ActingAs::user(owner);
-        apply_own(table, bytes)?;
+        apply_own(table, &bytes)?;
         // SAFETY: what comes next sees it.
         unsafe { pg_sys::CommandCounterIncrement() };
     }

@@ -13,7 +13,7 @@ use super::references::{Change, References, Referred};
 use crate::catalog::ReplicatedTable;
 use crate::membership::my_identity;
 use crate::passing_errors;
-use crate::replicated::{Key, Rows, changes, end_statement, hexadecimal, present_rows};
+use crate::replicated::{Key, Rows, all_rows, changes, end_statement, hexadecimal, present_rows};
 use crate::report::Report;
 
 /// In the trigger of a statement that has written it.
@@ -87,7 +87,20 @@ pub unsafe fn after(
         let (table, shape) = (table.table_id, table.shape);
         // Without a primary key it says how often rows are there.
         let is_all = is_truncate || (overlaps && key.index.is_none());
-        buffer::push(Written { table, log, shape, base, keys, references, is_all, bytes })
+        buffer::push(Written { table, log, shape, base, keys, references, is_all, bytes })?;
+        if !is_truncate {
+            return Ok(());
+        }
+        // Triggers AFTER TRUNCATE that fire before this one may have written rows.
+        pg_sys::CommandCounterIncrement();
+        pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+        all_rows(relation, &key, &mut |rows| {
+            let (keys, bytes) = (Vec::new(), std::mem::take(rows));
+            let references = Change::between(&before, &after);
+            buffer::push(Written { table, log, shape, base, keys, references, is_all, bytes })
+        })?;
+        pg_sys::PopActiveSnapshot();
+        Ok(())
     }
 }
 

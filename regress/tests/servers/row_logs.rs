@@ -501,3 +501,58 @@ fn a_stable_function_reads_no_rows_that_were_outdated_when_its_statement_began()
     assert_eq!(finish()?, "22");
     Ok(())
 }
+
+#[test]
+fn a_unique_value_passes_between_rows_of_overlapping_writes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
+    nodes[0].run(
+        "CREATE TABLE history (u int) WITH (replicated, log = 'events');
+         CREATE FUNCTION pass_on() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN
+             IF tg_op = 'DELETE' THEN
+                 INSERT INTO t VALUES (9, old.u);
+             ELSE
+                 UPDATE t SET u = old.u WHERE id = 1;
+                 UPDATE t SET u = 1 WHERE id = 2;
+             END IF;
+             INSERT INTO history VALUES (old.u);
+             RETURN NULL;
+         END $$",
+    )?;
+    for keys in [
+        "ALTER TABLE t ADD PRIMARY KEY (id), ADD UNIQUE (u)",
+        "ALTER TABLE t ADD PRIMARY KEY (id), ADD EXCLUDE (u WITH =)",
+        "CREATE UNIQUE INDEX ON t (abs(u)) WHERE u > 1",
+    ] {
+        nodes[0].run(&format!(
+            "CREATE TABLE t (id int, u int) WITH (replicated, log = 'events'); {keys};
+             CREATE TRIGGER pass_on AFTER UPDATE OR DELETE ON t FOR EACH ROW
+                 WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION pass_on()"
+        ))?;
+        nodes[0].run("INSERT INTO t VALUES (1, 1), (2, 2)")?;
+        nodes[1].run("UPDATE t SET u = 5 WHERE id = 2")?;
+        all_see(&nodes, ROWS, "(1,2) (2,1)")?;
+        nodes[2].run("DELETE FROM t WHERE id = 1")?;
+        all_see(&nodes, ROWS, "(2,1) (9,2)")?;
+        nodes[0].run("DROP TABLE t")?;
+    }
+    all_see(&nodes, "SELECT count(*) FROM history", "6")
+}
+
+#[test]
+fn rows_that_a_trigger_writes_after_truncate_reach_all_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
+    nodes[0].run(
+        "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE) WITH (replicated, log = 'events');
+         CREATE FUNCTION refill() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN INSERT INTO t VALUES (0, 1); RETURN NULL; END';
+         CREATE TRIGGER \" refill\" AFTER TRUNCATE ON t EXECUTE FUNCTION refill()",
+    )?;
+    nodes[0].run("INSERT INTO t VALUES (1, 1)")?;
+    nodes[0].run("TRUNCATE t")?;
+    all_see(&nodes, ROWS, "(0,1)")
+}
