@@ -9,6 +9,7 @@ use crate::catalog::{ActingAs, note_changed_placement};
 use crate::ddl::{OwnWork, run_generated};
 use crate::replicas;
 use crate::report::Report;
+use crate::schema_change::note_outside;
 use crate::worker::{self, ask_log};
 
 /// Drops this server's identity and its copy of the metadata log. Refused as
@@ -37,7 +38,9 @@ pub fn leave_cluster() -> Result<(), Report> {
     }
     let cluster_id = identity.cluster_id.clone();
     credential::forget()?;
-    worker::ask(&Request::Leave { cluster_id }).map(drop)
+    worker::ask(&Request::Leave { cluster_id })?;
+    note_outside(true);
+    Ok(())
 }
 
 /// Drops the copies that a server without a cluster has of managed tables and sequences, with its

@@ -9,6 +9,7 @@ use pgrx::prelude::*;
 use crate::catalog::registry;
 use crate::ddl::relation_of;
 use crate::lists::elements;
+use crate::membership::my_identity_if_any;
 use crate::report::Report;
 use crate::schema_change::is_own_work;
 use crate::snapshot;
@@ -66,7 +67,8 @@ unsafe fn check(own: pg_sys::Snapshot) -> Result<(), Report> {
         let latest = pg_sys::GetLatestSnapshot();
         own.is_null() || ((*own).xmax == (*latest).xmax && (*own).xcnt == (*latest).xcnt)
     };
-    if is_current {
+    // A server without a cluster catches up with nobody.
+    if is_current || my_identity_if_any()?.is_none() {
         return Ok(());
     }
     Err(Report::new(

@@ -29,8 +29,8 @@ pub use standing::{
     Standing, all_have, begin_to_serve, check_membership, check_query, check_utility, end_to_serve,
     has_follower_in_sync, has_standby, identities_had, is_confirmed, is_cut_off, is_serving,
     is_shut, is_standby, lease_term, let_in, may_lack_names, note_follower_in_sync,
-    note_new_identity, note_standby, note_version, renew_lease, serves_clients, shut_out,
-    wait_for_names, wait_for_return, wait_until_confirmed, wait_until_served,
+    note_new_identity, note_outside, note_standby, note_version, renew_lease, serves_clients,
+    shut_out, wait_for_names, wait_for_return, wait_until_confirmed, wait_until_served,
 };
 pub use tell::{missing_members, need_every_member, present, tell_all_beside, tell_present};
 pub use token::is_wanted;

@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 use raft::{RaftError, Request};
 
 use super::other_work::is_ours;
-use crate::catalog::registry;
+use crate::catalog::{printed_name, registry};
 use crate::ddl::{is_leaf_schema, relation_of};
 use crate::lists::elements;
 use crate::membership::my_identity_if_any;
@@ -52,6 +52,8 @@ pub struct Standing {
     lease_term: AtomicU64,
     /// Whether the node is joining, or has failed to: its copies are not whole, and nobody keeps them.
     is_joining: AtomicU32,
+    /// Whether the server is in no cluster. It may still have the tables of one that it has left.
+    is_outside: AtomicU32,
     /// Whether a standby takes the node's place when it is cut off.
     has_standby: AtomicU32,
     /// Whether the log may call a standby, or a node with replicas of this one's partitions, in sync.
@@ -154,7 +156,18 @@ pub fn is_serving() -> bool {
 
 /// The same for clients: a node that joins serves only the member that brings it in.
 pub fn serves_clients() -> bool {
-    is_serving() && !is_joining()
+    is_serving() && !is_joining() && !is_outside()
+}
+
+fn is_outside() -> bool {
+    standing().is_some_and(|standing| standing.is_outside.load(Ordering::Acquire) != 0)
+}
+
+/// Notes whether this server is in no cluster.
+pub fn note_outside(is_outside: bool) {
+    if let Some(standing) = standing() {
+        standing.is_outside.store(is_outside.into(), Ordering::Release);
+    }
 }
 
 fn is_joining() -> bool {
@@ -335,6 +348,7 @@ pub fn end_to_serve() {
 /// This server has just become a member: what is decided from now on reaches
 /// it, and the schema of before comes from a member before it is active.
 pub fn begin_to_serve() {
+    note_outside(false);
     set(Serving::Yes);
 }
 
@@ -388,10 +402,7 @@ pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> 
 }
 
 fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
-    let Some(identity) = my_identity_if_any()? else {
-        // What a server has of a cluster that it has left is its own.
-        return Ok(());
-    };
+    let Some(identity) = my_identity_if_any()? else { return refuse_former_tables(&relations) };
     let registry = registry()?;
     // A table with a log asks the majority itself, and may be read without one; it
     // needs no lease, but the schema.
@@ -411,6 +422,25 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
         .hint("Connect to a node. With several hosts in the connection string, target_session_attrs=read-write finds one."));
     }
     if is_managed { wait_until_joined().and_then(|()| wait_until_served()) } else { Ok(()) }
+}
+
+/// Refuses the tables of a cluster that this server has left: clients that still connect here would
+/// read old rows, and write rows that the cluster never gets. What the server holds can still be saved.
+fn refuse_former_tables(relations: &[pg_sys::Oid]) -> Result<(), Report> {
+    let registry = registry()?;
+    // SAFETY: a guarded look-up of the current user.
+    let is_superuser = || unsafe { pg_sys::superuser() };
+    let is_refused = |rel: &pg_sys::Oid| {
+        registry.table_of(*rel).is_some()
+            || registry.replicated_of(*rel).is_some() && !is_superuser()
+    };
+    let Some(rel) = relations.iter().copied().find(is_refused) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "this server is not a member of a cluster",
+    )
+    .detail(format!("Table {} belongs to a cluster that this server has left.", printed_name(rel)))
+    .hint("Connect to a node of the cluster. A superuser can read this server's partitions in schema shardman_data, and its copies of replicated tables."))
 }
 
 /// Waits, bounded, for the end of a join: the node hears of it a moment after the member that has made it.

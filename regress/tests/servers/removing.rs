@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
+use crate::twins::are_refused;
+
 const BOUND: Duration = Duration::from_secs(60);
 
 fn remove(session: &Session, arguments: &str) -> anyhow::Result<(String, String)> {
@@ -180,4 +182,36 @@ fn unique_keys_hold_for_the_rows_that_a_lost_node_has_left() -> anyhow::Result<(
         assert_eq!(cluster.session(2)?.value(&values)?, "(30,30)", "{table}");
     }
     Ok(())
+}
+
+#[test]
+fn a_server_that_was_removed_while_it_ran_serves_no_clients() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let client = cluster.session(2)?;
+    client.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE r (id int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE own (id int)",
+    )?;
+    let id = client.integer(
+        "SELECT min(i) FROM generate_series(1, 20) AS i WHERE (shardman.get_partition_for_value('t', i)).rgid = 2",
+    )?;
+    let insert = format!("INSERT INTO t VALUES ({id})");
+    client.run(&format!("{insert}; INSERT INTO r VALUES (1)"))?;
+    let leaf = client.value("SELECT tableoid::regclass FROM t")?;
+    assert_eq!(remove(&cluster.superuser(1)?, "2, force => true")?.1, "");
+    let check = |client: &Session| {
+        let select = format!("SELECT * FROM t WHERE id = {id}");
+        let refused = [&insert, &select, "TABLE r", "COPY r TO STDOUT"];
+        are_refused(client, &refused.map(|statement| (statement, "55000")))?;
+        client.run("INSERT INTO own VALUES (1)")?;
+        let admin = cluster.superuser(2)?;
+        are_refused(&admin, &[(&insert, "55000")])?;
+        assert_eq!(admin.integer(&format!("SELECT count(*) FROM r, {leaf}"))?, 1);
+        anyhow::Ok(())
+    };
+    check(&client)?;
+    cluster.on_node("stop", 2)?;
+    cluster.on_node("start", 2)?;
+    check(&cluster.session(2)?)
 }

@@ -44,7 +44,9 @@ impl Queue {
     /// Waits for something new and does what there is to do. False if there is
     /// no log.
     pub fn pass(&mut self) -> Result<bool, Report> {
-        let Some(identity) = my_identity_if_any()? else {
+        let identity = my_identity_if_any()?;
+        standing::note_outside(identity.is_none());
+        let Some(identity) = identity else {
             // There is no cluster whose schema it could lack.
             standing::note_joining(false);
             standing::set(Serving::Yes);
