@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use regress::{Moment, ODD_COLUMN, ODD_TABLE, Session, TestCluster};
+use regress::{Moment, ODD_COLUMN, ODD_TABLE, Session, TestCluster, eventually};
 
 use crate::operations::lost_disk::have_replicas;
 use crate::twins::are_refused;
@@ -266,4 +266,20 @@ fn a_commit_that_takes_long_does_not_end_the_verification() -> anyhow::Result<()
         assert_eq!(verifying.join().expect("no panic")?, Vec::<String>::new());
         Ok(())
     })
+}
+
+#[test]
+fn a_log_puts_no_duplicate_into_a_damaged_copy() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.superuser(2)?);
+    two.run("SELECT shardman.add_log('events')")?;
+    one.run("CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE) WITH (replicated, log = 'events')")?;
+    damage(&two, "t", "INSERT INTO t VALUES (9, 1)")?;
+    // The parts of an upsert overlap, so their keys are checked late.
+    one.run("INSERT INTO t VALUES (1, 1) ON CONFLICT (id) DO UPDATE SET u = 2")?;
+    let reason = eventually("the log stops", Duration::from_secs(30), || {
+        Ok(two.rows("SELECT last_error FROM shardman.logs")?.into_iter().flatten().flatten().next())
+    })?;
+    assert!(reason.contains("t_u_key"), "{reason}");
+    Ok(())
 }
