@@ -27,6 +27,11 @@ use crate::unique::{Sees, run_kept_as};
 /// The values of a key as text, none of them NULL.
 pub type Values = Vec<String>;
 
+/// The values, if none is NULL.
+pub fn whole(row: &[Option<String>]) -> Option<Values> {
+    row.iter().cloned().collect()
+}
+
 /// So many keys are asked for at once.
 const MANY: usize = 10_000;
 

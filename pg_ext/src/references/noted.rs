@@ -8,8 +8,8 @@ use std::rc::Rc;
 
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
-use super::key::ForeignKey;
-use super::looking::Values;
+use super::key::{Action, ForeignKey};
+use super::looking::{Values, whole};
 use super::settling::settle;
 use crate::triggers::depth;
 use crate::unique;
@@ -37,6 +37,8 @@ pub struct Batch {
     next_place: usize,
     /// The old keys among them whose referencing rows an action is going to change.
     acted_on: HashSet<Values>,
+    /// The new keys that a cascade is going to give to referencing rows.
+    cascaded_to: HashSet<Values>,
     /// With so many, referenced rows are looked for before the statement ends.
     most: usize,
     /// Of the triggers that have noted it.
@@ -50,6 +52,11 @@ impl Batch {
         let mut changes: Vec<_> = self.changes.into_iter().collect();
         changes.sort_by_key(|(_, place)| *place);
         changes.into_iter().map(|(change, _)| change).collect()
+    }
+
+    fn add(&mut self, change: Change) {
+        self.changes.entry(change).or_insert(self.next_place);
+        self.next_place += 1;
     }
 }
 
@@ -72,6 +79,7 @@ fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
                 changes,
                 next_place: 0,
                 acted_on: HashSet::new(),
+                cascaded_to: HashSet::new(),
                 most: MANY,
                 depth,
                 noted_in,
@@ -82,26 +90,49 @@ fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
     })
 }
 
-/// Notes a change, in a trigger. Returns whether there are many.
-pub fn note(key: &Rc<ForeignKey>, change: Change) -> bool {
+/// Notes, in a trigger, that a row references a key. Returns whether there are many changes.
+pub fn note_referencing(key: &Rc<ForeignKey>, values: Values) -> bool {
     with_batch(key, |batch| {
-        batch.acted_on.extend(match &change {
-            Change::Gone(old) if key.on_delete.changes_rows() => Some(old.clone()),
-            Change::Became(old, _) if key.on_update.changes_rows() => Some(old.clone()),
-            _ => None,
-        });
-        batch.changes.entry(change).or_insert(batch.next_place);
-        batch.next_place += 1;
+        batch.add(Change::References(values));
         batch.changes.len() >= batch.most
     })
 }
 
+/// Notes, in a trigger, that a referenced row has given up its key: for a new one, or by being deleted.
+pub fn note_referenced(key: &Rc<ForeignKey>, old: Values, new: Option<Vec<Option<String>>>) {
+    let action = if new.is_some() { key.on_update } else { key.on_delete };
+    with_batch(key, |batch| {
+        if action.changes_rows() {
+            batch.acted_on.insert(old.clone());
+        }
+        if action == Action::Cascade {
+            batch.cascaded_to.extend(new.as_deref().and_then(whole));
+        }
+        batch.add(match new {
+            Some(new) => Change::Became(old, new),
+            None => Change::Gone(old),
+        });
+    });
+}
+
 /// Whether a statement further out has given up a key, and its action is yet to run.
 pub fn awaits_action(key: &Rc<ForeignKey>, values: &Values) -> bool {
-    let depth = depth();
-    let has_it =
-        |it: &Batch| it.depth < depth && Rc::ptr_eq(&it.key, key) && it.acted_on.contains(values);
-    NOTED.with_borrow(|noted| noted.iter().any(has_it))
+    is_noted_above(depth(), key, |batch| batch.acted_on.contains(values))
+}
+
+/// The same at the end of a statement, which is one level above its triggers.
+pub fn has_action_to_come(key: &Rc<ForeignKey>, values: &Values) -> bool {
+    is_noted_above(depth() + 1, key, |batch| batch.acted_on.contains(values))
+}
+
+/// Whether a statement further out has given a row this key, and its referencing rows are yet to follow.
+pub fn awaits_cascade(key: &Rc<ForeignKey>, values: &Values) -> bool {
+    is_noted_above(depth(), key, |batch| batch.cascaded_to.contains(values))
+}
+
+fn is_noted_above(depth: i32, key: &Rc<ForeignKey>, has_it: impl Fn(&Batch) -> bool) -> bool {
+    let is_meant = |it: &Batch| it.depth < depth && Rc::ptr_eq(&it.key, key) && has_it(it);
+    NOTED.with_borrow(|noted| noted.iter().any(is_meant))
 }
 
 /// The keys that rows reference, as the trigger that runs and those before it have noted them.

@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use super::acting::{self, Event};
 use super::key::{Action, End, ForeignKey};
-use super::looking::{Values, look, look_for_referenced};
-use super::noted::{Batch, Change, forget, references, take};
-use super::violation::{not_present, still_referenced};
+use super::looking::{Values, look, look_for_referenced, whole};
+use super::noted::{Batch, Change, forget, has_action_to_come, references, take};
+use super::violation::{not_present, referenced_before_action, still_referenced};
 use crate::report::Report;
 use crate::snapshot;
 use crate::triggers::depth;
@@ -144,7 +144,7 @@ fn check_gone(key: &ForeignKey, values: &[Values]) -> Result<(), Report> {
 }
 
 fn act(
-    key: &ForeignKey,
+    key: &Rc<ForeignKey>,
     event: Event,
     action: Action,
     changes: Vec<(Values, Vec<Option<String>>)>,
@@ -157,6 +157,11 @@ fn act(
     }
     let concerned: Vec<_> =
         (0..changes.len()).filter(|at| referenced.contains(at)).map(|at| &changes[at]).collect();
+    // The check of the referencing rows would tell, unless it is deferred.
+    let mut new = concerned.iter().filter_map(|(_, new)| whole(new));
+    if action == Action::Cascade && new.any(|new| has_action_to_come(key, &new)) {
+        return Err(referenced_before_action(key));
+    }
     acting::run(key, event, action, &concerned)?;
     let is_fixed = snapshot::isolation() >= pgrx::pg_sys::XACT_REPEATABLE_READ;
     if is_fixed || action == Action::SetDefault {

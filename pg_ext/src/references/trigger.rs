@@ -8,10 +8,10 @@ use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
 use pgrx::prelude::*;
 
 use super::key::{Column, End, ForeignKey, key_of};
-use super::looking::Values;
-use super::noted::{Change, awaits_action, note};
+use super::looking::whole;
+use super::noted::{awaits_action, awaits_cascade, note_referenced, note_referencing};
 use super::settling::look_early;
-use super::violation::{mixed_nulls, referenced_before_action};
+use super::violation::{changed_before_action, mixed_nulls, referenced_before_action};
 use crate::lists::text;
 use crate::report::Report;
 
@@ -74,12 +74,11 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
         match end {
             End::Referencing => note_reference(&key, after.unwrap_or(before)),
             End::Referenced => {
-                if let Some(old) = whole(&before) {
-                    note(
-                        &key,
-                        after.map_or(Change::Gone(old.clone()), |new| Change::Became(old, new)),
-                    );
+                let Some(old) = whole(&before) else { return Ok(()) };
+                if awaits_action(&key, &old) || awaits_cascade(&key, &old) {
+                    return Err(changed_before_action(&key));
                 }
+                note_referenced(&key, old, after);
                 Ok(())
             }
         }
@@ -89,16 +88,11 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
 fn note_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), Report> {
     let are_many = match whole(&row) {
         Some(values) if awaits_action(key, &values) => return Err(referenced_before_action(key)),
-        Some(values) => note(key, Change::References(values)),
+        Some(values) => note_referencing(key, values),
         None if key.is_full && row.iter().any(Option::is_some) => return Err(mixed_nulls(key)),
         None => false,
     };
     if are_many { look_early(key) } else { Ok(()) }
-}
-
-/// The values, if none is NULL.
-pub fn whole(row: &[Option<String>]) -> Option<Values> {
-    row.iter().cloned().collect()
 }
 
 /// The key's columns of a row, as text that means the same on every node.

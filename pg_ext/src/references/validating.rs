@@ -8,9 +8,9 @@ use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 use super::key::{End, ForeignKey, key_of};
-use super::looking::Values;
+use super::looking::{Values, whole};
 use super::settling::check_references;
-use super::trigger::{print, whole};
+use super::trigger::print;
 use super::violation::mixed_nulls;
 use crate::catalog::{ActingAs, owner_of, plans, qualified_name};
 use crate::report::Report;

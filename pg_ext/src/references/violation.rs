@@ -96,3 +96,13 @@ pub fn referenced_before_action(key: &ForeignKey) -> Report {
     .detail(format!("The action of foreign key constraint \"{}\" runs after the trigger, and would change or delete that row, too.", key.name))
     .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
 }
+
+/// A trigger gives up a key that the action of its statement has yet to take rows from, or to.
+pub fn changed_before_action(key: &ForeignKey) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "a trigger cannot delete or change a referenced key that its statement has deleted or changed",
+    )
+    .detail(format!("The action of foreign key constraint \"{}\" would run for the trigger's change before that of the statement.", key.name))
+    .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use regress::{PausedProcess, Session, TestCluster, db_error, eventually, key_on_node};
 
 use crate::privileges::{administer, allow_programs};
-use crate::twins::{ODD_COLUMN, ODD_TABLE, Twins};
+use crate::twins::{ODD_COLUMN, ODD_TABLE, Twins, are_refused};
 
 const BOUND: Duration = Duration::from_secs(30);
 const OPTIONS: &str = "WITH (distributed_by = 'id', num_parts = 6)";
@@ -600,4 +600,31 @@ fn a_null_element_of_a_key_is_no_string_whatever_array_nulls_says() -> anyhow::R
         &statements.each_ref().map(String::as_str),
         "TABLE p UNION ALL SELECT -id, k FROM c ORDER BY 1",
     )
+}
+
+#[test]
+fn the_action_for_a_trigger_does_not_overtake_that_of_its_statement() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(&format!(
+        "CREATE TABLE p (id int PRIMARY KEY, k int UNIQUE) {OPTIONS};
+         CREATE TABLE c (id int, k int REFERENCES p (k) ON UPDATE CASCADE ON DELETE CASCADE INITIALLY DEFERRED) {OPTIONS};
+         CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN EXECUTE current_setting('app.work'); RETURN NULL; END $$;
+         CREATE TRIGGER run AFTER UPDATE ON p FOR EACH ROW WHEN (old.k = 1) EXECUTE FUNCTION run();
+         INSERT INTO p VALUES (1, 1), (2, 2); INSERT INTO c VALUES (1, 1), (2, 2)"
+    ))?;
+    let beside = |work: &str| format!("SET app.work = '{work}'; UPDATE p SET k = 9 WHERE id = 1");
+    for node in 1..=2 {
+        for work in [
+            "UPDATE p SET k = 8 WHERE id = 1; INSERT INTO p VALUES (8, 9)",
+            "INSERT INTO p VALUES (8, 1); DELETE FROM p WHERE id = 8",
+            "UPDATE p SET k = 1 WHERE id = 2",
+        ] {
+            are_refused(&cluster.session(node)?, &[(&beside(work), "0A000")])?;
+        }
+    }
+    session.run(&beside("UPDATE p SET k = 3 WHERE id = 2"))?;
+    assert_eq!(session.value("SELECT array_agg(k ORDER BY id) FROM c")?, "{9,3}");
+    Ok(())
 }
