@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, TestCluster, eventually, key_on_node};
 
 /// Generous: what is measured is printed.
 const PROMPT: Duration = Duration::from_secs(5);
@@ -120,10 +120,7 @@ fn a_cancel_request_without_effect_is_repeated() -> anyhow::Result<()> {
          CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v = 0 OR misses_a_cancel()))
              WITH (distributed_by = 'id', num_parts = 2)",
     )?;
-    let id = session.integer(
-        "SELECT min(g) FROM shardman.parts, generate_series(1, 20) g
-         WHERE node_id = 2 AND satisfies_hash_partition('t'::regclass, 2, pnum, g)",
-    )?;
+    let id = key_on_node(&cluster, "t", 2)?;
     session.run(&format!("INSERT INTO t VALUES ({id}, 0)"))?;
     let pid = session.integer("SELECT pg_backend_pid()")?;
     let (other, watcher) = (cluster.session(1)?, cluster.superuser(2)?);

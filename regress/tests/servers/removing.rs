@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, TestCluster, eventually, key_on_node};
 
 use crate::twins::are_refused;
 
@@ -193,9 +193,7 @@ fn a_server_that_was_removed_while_it_ran_serves_no_clients() -> anyhow::Result<
          CREATE TABLE r (id int PRIMARY KEY) WITH (replicated);
          CREATE TABLE own (id int)",
     )?;
-    let id = client.integer(
-        "SELECT min(i) FROM generate_series(1, 20) AS i WHERE (shardman.get_partition_for_value('t', i)).rgid = 2",
-    )?;
+    let id = key_on_node(&cluster, "t", 2)?;
     let insert = format!("INSERT INTO t VALUES ({id})");
     client.run(&format!("{insert}; INSERT INTO r VALUES (1)"))?;
     let leaf = client.value("SELECT tableoid::regclass FROM t")?;
