@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
+use super::histories::{Histories, Outcome};
 use super::key::{Action, ForeignKey};
 use super::looking::{Values, whole};
 use super::settling::settle;
@@ -23,6 +24,17 @@ pub enum Change {
     Gone(Values),
     /// It had the first key, and has the second, where None is NULL.
     Became(Values, Vec<Option<String>>),
+    /// It had this key between two others. No action runs for it, since it may be another row's.
+    Passed(Values),
+}
+
+impl Change {
+    fn of_referenced(old: Values, outcome: Outcome) -> Change {
+        match outcome {
+            Some(new) => Change::Became(old, new),
+            None => Change::Gone(old),
+        }
+    }
 }
 
 /// So many changes are kept in memory, if the rows that they reference are there.
@@ -35,6 +47,8 @@ pub struct Batch {
     /// Each once, with its place in the order.
     changes: HashMap<Change, usize>,
     next_place: usize,
+    /// Under ON UPDATE CASCADE the changes of referenced rows are here instead.
+    histories: Histories,
     /// The old keys among them whose referencing rows an action is going to change.
     acted_on: HashSet<Values>,
     /// The new keys that a cascade is going to give to referencing rows.
@@ -51,7 +65,10 @@ impl Batch {
     pub fn changes(self) -> Vec<Change> {
         let mut changes: Vec<_> = self.changes.into_iter().collect();
         changes.sort_by_key(|(_, place)| *place);
-        changes.into_iter().map(|(change, _)| change).collect()
+        let outcomes = self.histories.rows.into_iter();
+        let cascading = outcomes.map(|(old, outcome)| Change::of_referenced(old, outcome));
+        let passed = self.histories.passed.into_iter().map(Change::Passed);
+        changes.into_iter().map(|(change, _)| change).chain(cascading).chain(passed).collect()
     }
 
     fn add(&mut self, change: Change) {
@@ -78,6 +95,7 @@ fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
                 key,
                 changes,
                 next_place: 0,
+                histories: Histories::default(),
                 acted_on: HashSet::new(),
                 cascaded_to: HashSet::new(),
                 most: MANY,
@@ -98,20 +116,25 @@ pub fn note_referencing(key: &Rc<ForeignKey>, values: Values) -> bool {
     })
 }
 
-/// Notes, in a trigger, that a referenced row has given up its key: for a new one, or by being deleted.
-pub fn note_referenced(key: &Rc<ForeignKey>, old: Values, new: Option<Vec<Option<String>>>) {
-    let action = if new.is_some() { key.on_update } else { key.on_delete };
+/// Notes, in a trigger, that a row of a referenced partition has given up its key.
+pub fn note_referenced(
+    key: &Rc<ForeignKey>,
+    partition: pg_sys::Oid,
+    old: Values,
+    outcome: Outcome,
+) {
+    let action = if outcome.is_some() { key.on_update } else { key.on_delete };
     with_batch(key, |batch| {
-        if action.changes_rows() {
+        if action.changes_rows() && !batch.histories.has_given(partition, &old) {
             batch.acted_on.insert(old.clone());
         }
-        if action == Action::Cascade {
-            batch.cascaded_to.extend(new.as_deref().and_then(whole));
+        // The trigger of a mere check may be deferred, so its changes are not in order with the others.
+        if key.on_update == Action::Cascade && action.changes_rows() {
+            batch.cascaded_to.extend(outcome.as_deref().and_then(whole));
+            batch.histories.note(partition, old, outcome);
+        } else {
+            batch.add(Change::of_referenced(old, outcome));
         }
-        batch.add(match new {
-            Some(new) => Change::Became(old, new),
-            None => Change::Gone(old),
-        });
     });
 }
 

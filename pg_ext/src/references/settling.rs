@@ -81,11 +81,13 @@ fn act_on(
     for batch in noted {
         let key = batch.key.clone();
         let (mut references, mut gone, mut became) = (Vec::new(), Vec::new(), Vec::new());
+        let mut passed = Vec::new();
         for change in batch.changes() {
             match change {
                 Change::References(values) => references.push(values),
                 Change::Gone(old) => gone.push((old, Vec::new())),
                 Change::Became(old, new) => became.push((old, new)),
+                Change::Passed(values) => passed.push(values),
             }
         }
         for (event, action, changes) in
@@ -100,6 +102,9 @@ fn act_on(
                 let old = changes.into_iter().map(|(old, _)| old).collect();
                 checked.push((key.clone(), old));
             }
+        }
+        if !passed.is_empty() {
+            checked.push((key.clone(), passed));
         }
         if !references.is_empty() {
             referencing.push((key, references));

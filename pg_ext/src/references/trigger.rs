@@ -78,7 +78,7 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
                 if awaits_action(&key, &old) || awaits_cascade(&key, &old) {
                     return Err(changed_before_action(&key));
                 }
-                note_referenced(&key, old, after);
+                note_referenced(&key, (*data.tg_trigtuple).t_tableOid, old, after);
                 Ok(())
             }
         }

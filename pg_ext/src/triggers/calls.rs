@@ -129,6 +129,15 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
                 }
             }
         }
+        let place = seen.tg_event & (pg_sys::TRIGGER_EVENT_TIMINGMASK | pg_sys::TRIGGER_EVENT_ROW);
+        if place == pg_sys::TRIGGER_EVENT_AFTER | pg_sys::TRIGGER_EVENT_ROW {
+            // A stored row names its partition, as in PostgreSQL. One that was converted or fetched has lost that.
+            for row in [seen.tg_trigtuple, seen.tg_newtuple] {
+                if !row.is_null() {
+                    (*row).t_tableOid = (*partition).rd_id;
+                }
+            }
+        }
         let trigger = deferred::deferrable(table, (*(*data).tg_trigger).tgoid);
         if !trigger.is_null() {
             let (event, row, new) = (seen.tg_event, seen.tg_trigtuple, seen.tg_newtuple);

@@ -628,3 +628,33 @@ fn the_action_for_a_trigger_does_not_overtake_that_of_its_statement() -> anyhow:
     assert_eq!(session.value("SELECT array_agg(k ORDER BY id) FROM c")?, "{9,3}");
     Ok(())
 }
+
+#[test]
+fn rows_follow_a_key_that_one_statement_changes_twice() -> anyhow::Result<()> {
+    const FOLLOWS: &str = "ON UPDATE CASCADE DEFERRABLE INITIALLY DEFERRED";
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE stop (k int PRIMARY KEY)", "replicated")?;
+    for table in [
+        format!(
+            "route (id int, a int REFERENCES stop {FOLLOWS}, b int REFERENCES stop {FOLLOWS}, UNIQUE (a, b))"
+        ),
+        format!(
+            "ticket (id int, a int, b int, FOREIGN KEY (a, b) REFERENCES route (a, b) {FOLLOWS})"
+        ),
+    ] {
+        twins.create(&format!("CREATE TABLE {table}"), "distributed_by = 'id', num_parts = 3")?;
+    }
+    let shift = "UPDATE stop SET k = k - 1";
+    twins.compare(
+        &[
+            "INSERT INTO stop VALUES (2), (3); INSERT INTO route VALUES (1, 2, 2), (2, 2, 3); INSERT INTO ticket VALUES (1, 2, 2)",
+            shift,
+            "INSERT INTO ticket SELECT * FROM route",
+            shift,
+            shift,
+            shift,
+        ],
+        "TABLE ticket ORDER BY id",
+    )
+}
