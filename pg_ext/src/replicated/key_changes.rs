@@ -1,6 +1,8 @@
 //! What a statement has done to keys, and so in which form its changes can go to the other nodes.
 #![allow(unsafe_code)]
 
+use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ptr::null_mut;
 
 use cluster::NodeId;
@@ -8,7 +10,7 @@ use fdw::ImageWriter;
 use pgrx::prelude::*;
 
 use super::key::Key;
-use super::overlap::Overlap;
+use super::overlap::{self, Overlap};
 use super::referrers;
 use super::sorting::Transition;
 use super::transition::Rows;
@@ -38,9 +40,6 @@ pub(super) unsafe fn goes_in_order(
         };
         let is_update = !new.is_null();
         if is_update && !changes_columns((*relation).rd_att, &key.columns, old, new)? {
-            if overlap == Overlap::Nested && is_key_overwritten(relation, index, [old, new])? {
-                referrers::refuse_actions((*relation).rd_id, nodes, false)?;
-            }
             return Ok(false);
         }
         let is_reused = has_any_key(relation, index, old);
@@ -55,48 +54,68 @@ pub(super) unsafe fn goes_in_order(
     }
 }
 
-/// Whether an UPDATE has given a row a new value of a unique key, and the row has been deleted or got yet another one
-/// since. The other nodes never see the value in between.
+/// Whether an UPDATE has changed a value of a unique key that a write in the middle of it has changed or deleted, too.
+/// The other nodes would miss the value in between, or run the actions of foreign keys in another order.
 ///
-/// SAFETY: as for `has_any_key`, with the transition tables of an UPDATE.
-unsafe fn is_key_overwritten(
+/// SAFETY: an open relation with rows, and the transition tables of a write that `overlap` has as under way.
+pub(super) unsafe fn changes_a_value_twice(
     relation: pg_sys::Relation,
-    index: pg_sys::Oid,
-    tables: Transition,
+    [old, new]: Transition,
 ) -> Result<bool, Report> {
     // SAFETY: the caller's; all slots have the relation's descriptor.
     unsafe {
-        let descriptor = (*relation).rd_att;
-        let [Some(mut old), Some(mut new)] = tables.map(|it| Rows::of(descriptor, it)) else {
+        let (rel, descriptor) = ((*relation).rd_id, (*relation).rd_att);
+        if !overlap::is_nested(rel) {
             return Ok(false);
-        };
-        let unique = pg_sys::RelationGetIndexAttrBitmap(
-            relation,
-            pg_sys::IndexAttrBitmapKind::INDEX_ATTR_BITMAP_KEY,
-        );
-        let is_unique = |column: &i16| {
-            pg_sys::bms_is_member(
-                i32::from(*column) - pg_sys::FirstLowInvalidHeapAttributeNumber,
-                unique,
-            )
-        };
-        let columns: Vec<_> = (1..=(*descriptor).natts as i16).filter(is_unique).collect();
-        let mut writer = ImageWriter::new(descriptor, &columns);
-        let mut image = |row| writer.key(row).map(|()| std::mem::take(&mut writer.bytes));
-        pg_sys::CommandCounterIncrement();
-        let found = pg_sys::table_slot_create(relation, null_mut());
-        let mut is_overwritten = false;
-        while !is_overwritten && let (Some(before), Some(after)) = (old.next(), new.next()) {
-            check_for_interrupts!();
-            let given = image(after)?;
-            is_overwritten = image(before)? != given
-                && (!pg_sys::RelationFindReplTupleByIndex(relation, index, LOCK, after, found)
-                    || image(found)? != given);
         }
-        pg_sys::ExecDropSingleTupleTableSlot(found);
-        [old, new].into_iter().for_each(Rows::end);
-        writer.finish();
-        Ok(is_overwritten)
+        let (primary, mut values) = (Key::of(relation).columns, HashSet::new());
+        for columns in other_unique_keys(relation) {
+            let Some(mut old) = Rows::of(descriptor, old) else { break };
+            let mut new = Rows::of(descriptor, new);
+            let mut writers = [&columns, &primary].map(|it| ImageWriter::new(descriptor, it));
+            let mut hash = |row| {
+                // A value with a NULL equals that of no other row, so the row's primary key is made part of it.
+                let has_null = columns.iter().any(|it| pg_sys::slot_attisnull(row, (*it).into()));
+                let mut hasher = DefaultHasher::new();
+                columns.hash(&mut hasher);
+                for writer in &mut writers[..=usize::from(has_null)] {
+                    writer.key(row)?;
+                    std::mem::take(&mut writer.bytes).hash(&mut hasher);
+                }
+                Ok::<_, Report>(hasher.finish())
+            };
+            while let Some(before) = old.next() {
+                check_for_interrupts!();
+                let after = new.as_mut().and_then(|new| new.next());
+                let (before, after) = (hash(before)?, after.map(&mut hash).transpose()?);
+                if Some(before) != after {
+                    values.extend(after.into_iter().chain([before]));
+                }
+            }
+            new.into_iter().chain([old]).for_each(Rows::end);
+            writers.into_iter().for_each(ImageWriter::finish);
+        }
+        Ok(overlap::note_changed_values(rel, &values) && !new.is_null())
+    }
+}
+
+/// The columns of each key that a foreign key could reference, except the primary key.
+///
+/// SAFETY: an open relation.
+unsafe fn other_unique_keys(relation: pg_sys::Relation) -> Vec<Vec<i16>> {
+    const SHARE: i32 = pg_sys::AccessShareLock as i32;
+    // SAFETY: an open index holds its pg_index row, with as many key attributes as that says.
+    unsafe {
+        let list = pg_sys::RelationGetIndexList(relation);
+        let columns_of = |at| {
+            let index = pg_sys::index_open(pg_sys::list_nth_oid(list, at), SHARE);
+            let form = (*index).rd_index;
+            let columns = (*form).indkey.values.as_slice((*form).indnkeyatts as usize).to_vec();
+            let is_other = (*form).indisunique && !(*form).indisprimary;
+            pg_sys::index_close(index, SHARE);
+            (is_other && columns.iter().all(|column| *column > 0)).then_some(columns)
+        };
+        (0..list.as_ref().map_or(0, |list| list.length)).filter_map(columns_of).collect()
     }
 }
 

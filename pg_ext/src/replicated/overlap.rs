@@ -4,7 +4,7 @@
 //! way at once, that may not be the order in which the changes were made.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{CommandId, LocalTransactionId, Oid, SubTransactionId};
@@ -28,10 +28,18 @@ pub enum Overlap {
     Nested,
 }
 
+/// A write that has not ended.
+struct Write {
+    begun_in: SubTransactionId,
+    /// How many changed values were noted before it began.
+    earlier_values: usize,
+}
+
 /// The writes of one table, from the beginning of the first until none is under way.
 struct Writes {
-    /// For each that has not ended, the subtransaction in which it began.
-    running: Vec<SubTransactionId>,
+    running: Vec<Write>,
+    /// Hashes of the values of unique keys that nested writes have changed, with the subtransaction of each.
+    changed_values: Vec<(SubTransactionId, u64)>,
     /// The command of the first.
     command: CommandId,
     overlap: Overlap,
@@ -65,6 +73,7 @@ pub fn begin(rel: Oid) {
         }
         let writes = running.tables.entry(rel).or_insert_with(|| Writes {
             running: Vec::new(),
+            changed_values: Vec::new(),
             command: command.unwrap_or(CommandId::MAX),
             overlap: Overlap::None,
             is_marked: false,
@@ -75,7 +84,9 @@ pub fn begin(rel: Oid) {
             Overlap::None => Overlap::Parts { is_first: true },
             overlap => overlap,
         };
-        writes.running.push(subtransaction);
+        writes
+            .running
+            .push(Write { begun_in: subtransaction, earlier_values: writes.changed_values.len() });
     });
 }
 
@@ -105,6 +116,26 @@ pub fn is_marked(root: Oid) -> bool {
     RUNNING.with_borrow(|it| it.tables.get(&root).is_some_and(|writes| writes.is_marked))
 }
 
+/// Whether the writes that are under way are [`Overlap::Nested`].
+pub fn is_nested(root: Oid) -> bool {
+    RUNNING.with_borrow(|it| it.tables.get(&root).is_some_and(|it| it.overlap == Overlap::Nested))
+}
+
+/// Notes the values of unique keys that the write which began last has changed. Returns whether a write in the
+/// middle of it has changed one of them, too.
+pub fn note_changed_values(root: Oid, values: &HashSet<u64>) -> bool {
+    RUNNING.with_borrow_mut(|running| {
+        let Some(Writes { running, changed_values, .. }) = running.tables.get_mut(&root) else {
+            return false;
+        };
+        let Some(write) = running.last() else { return false };
+        let mut within = changed_values.iter().skip(write.earlier_values);
+        let is_shared = within.any(|(_, value)| values.contains(value));
+        changed_values.extend(values.iter().map(|value| (write.begun_in, *value)));
+        is_shared
+    })
+}
+
 /// The write that began last has ended.
 pub fn end(rel: Oid) -> Overlap {
     let rel = root_of(rel).unwrap_or(rel);
@@ -131,7 +162,10 @@ pub fn end_statement(rel: Oid) -> bool {
 pub fn forget_since(failed: SubTransactionId) {
     RUNNING.with_borrow_mut(|running| {
         running.tables.retain(|_, writes| {
-            writes.running.retain(|begun_in| *begun_in < failed);
+            writes.running.retain(|write| write.begun_in < failed);
+            let kept =
+                writes.changed_values.iter().rposition(|(changed_in, _)| *changed_in < failed);
+            writes.changed_values.truncate(kept.map_or(0, |last| last + 1));
             !writes.running.is_empty()
         });
     });

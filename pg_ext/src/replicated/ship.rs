@@ -19,7 +19,7 @@ use pgrx::prelude::*;
 use super::by_content;
 use super::compare::{BATCH_BYTES, send_again};
 use super::key::Key;
-use super::key_changes::{changes_columns, goes_in_order};
+use super::key_changes::{changes_a_value_twice, changes_columns, goes_in_order};
 use super::overlap::{self, Overlap};
 use super::partitions::is_partitioned;
 use super::sorting::{Transition, each_partition};
@@ -46,8 +46,11 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
             return row_log::after(data, table, log);
         }
         let is_guarded = overlap::is_marked(rel) && !(*data).tg_oldtable.is_null();
-        let overlap = overlap::end(rel);
         let rows = [(*data).tg_oldtable, (*data).tg_newtable];
+        if !is_partitioned(rel) && changes_a_value_twice(relation, rows)? {
+            referrers::refuse_actions(rel, &Outgoing::to_others(table.table_id)?.nodes, false)?;
+        }
+        let overlap = overlap::end(rel);
         if !is_partitioned(rel) {
             send(relation, rows, overlap, Change::Delete, is_guarded)?;
             // Triggers AFTER TRUNCATE that fire before ours may have written rows, which the others have just lost.

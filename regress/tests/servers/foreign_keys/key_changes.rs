@@ -332,9 +332,12 @@ fn a_trigger_cannot_hide_a_change_of_a_referenced_unique_column() -> anyhow::Res
          CREATE TRIGGER t AFTER UPDATE ON r FOR EACH ROW WHEN (OLD.sql IS NULL) EXECUTE FUNCTION run()",
     )?;
     let then = |sql| format!("UPDATE r SET u = 50, sql = '{sql}'");
-    for sql in ["UPDATE r SET u = 1", "DELETE FROM r"] {
+    let hand_over =
+        "UPDATE r SET sql = sql; INSERT INTO r VALUES (2, 2, 0); UPDATE r SET u = 1 WHERE k = 2";
+    for sql in ["UPDATE r SET u = 1", "DELETE FROM r", hand_over] {
         is_refused(&nodes, &then(sql), "c_u_fkey")?;
     }
+    is_refused(&nodes, "UPDATE r SET u = NULL, sql = 'DELETE FROM r'", "c_u_fkey")?;
     nodes[0].run(&then("UPDATE r SET sql = NULL"))?;
     assert_eq!(nodes[1].integer("SELECT count(*) FROM c WHERE u IS NULL")?, 9);
     Ok(())
