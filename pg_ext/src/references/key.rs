@@ -76,6 +76,9 @@ pub struct Pair {
     equals: String,
     #[serde(skip)]
     comparison: Comparison,
+    /// Another foreign key whose cascade can give the referencing column a new value.
+    #[serde(skip)]
+    pub also_set_by: Option<String>,
 }
 
 /// What it takes to have two columns compared as the constraint says, whatever their names would resolve to.
@@ -199,6 +202,7 @@ pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
         let mut key = key.ok_or_else(|| lost("Its constraint is not there."))?;
         for (pair, comparison) in key.columns.iter_mut().zip(comparisons(constraint)?) {
             pair.comparison = comparison;
+            pair.also_set_by = other_key_that_sets(constraint, pair.referencing.number)?;
         }
         Ok(Rc::new(key))
     })
@@ -229,6 +233,20 @@ fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
     )?;
     let read = |text: String| serde_json::from_str(&text).map_err(|error| lost(&error.to_string()));
     rows.into_iter().flatten().flatten().map(read).collect()
+}
+
+/// The name of another foreign key of the same table that has this column, and ON UPDATE CASCADE.
+fn other_key_that_sets(constraint: Oid, column: i16) -> Result<Option<String>, Report> {
+    let rows = plans::read_latest(
+        PG_CONSTRAINT,
+        "SELECT o.conname FROM pg_catalog.pg_constraint AS k
+              JOIN pg_catalog.pg_constraint AS o ON o.conrelid OPERATOR(pg_catalog.=) k.conrelid AND o.oid OPERATOR(pg_catalog.<>) k.oid
+         WHERE k.oid OPERATOR(pg_catalog.=) $1 AND $2 OPERATOR(pg_catalog.=) ANY (o.conkey)
+           AND o.confupdtype OPERATOR(pg_catalog.=) 'c' AND o.conparentid OPERATOR(pg_catalog.=) 0
+         ORDER BY 1 LIMIT 1",
+        &[constraint.into(), column.into()],
+    )?;
+    Ok(rows.into_iter().flatten().flatten().next())
 }
 
 /// The one that a table has under this name.

@@ -9,7 +9,9 @@ use super::acting::{self, Event};
 use super::key::{Action, End, ForeignKey};
 use super::looking::{Values, look, look_for_referenced, whole};
 use super::noted::{Batch, Change, forget, has_action_to_come, references, take};
-use super::violation::{not_present, referenced_before_action, still_referenced};
+use super::violation::{
+    not_present, referenced_before_action, reused_under_two_keys, still_referenced,
+};
 use crate::report::Report;
 use crate::snapshot;
 use crate::triggers::depth;
@@ -167,10 +169,13 @@ fn act(
     if action == Action::Cascade && new.any(|new| has_action_to_come(key, &new)) {
         return Err(referenced_before_action(key));
     }
+    let old: Vec<&Values> = concerned.iter().map(|(old, _)| old).collect();
+    if let Some(other) = cascade_onto(key, event, &changes, &old)? {
+        return Err(reused_under_two_keys(key, other));
+    }
     acting::run(key, event, action, &concerned)?;
     let is_fixed = snapshot::isolation() >= pgrx::pg_sys::XACT_REPEATABLE_READ;
     if is_fixed || action == Action::SetDefault {
-        let old: Vec<&Values> = concerned.iter().map(|(old, _)| old).collect();
         let left = look(key, End::Referencing, End::Referenced, &old)?;
         let left = pick(&old, &left);
         let there = look(key, End::Referenced, End::Referenced, &left)?;
@@ -183,6 +188,30 @@ fn act(
         });
     }
     Ok(())
+}
+
+/// Another foreign key whose cascade may have moved referencing rows onto one of the `old` keys, because another
+/// referenced row has taken it. PostgreSQL runs all actions for one row before those for the next. Here each key acts for all rows
+/// at once, and could not tell the rows that were moved from those that it is meant for.
+fn cascade_onto<'a>(
+    key: &'a ForeignKey,
+    event: Event,
+    changes: &[(Values, Vec<Option<String>>)],
+    old: &[&Values],
+) -> Result<Option<&'a str>, Report> {
+    let columns = key.columns.iter().enumerate();
+    let mut shared = columns.filter_map(|(at, pair)| Some((at, pair.also_set_by.as_deref()?)));
+    if event == Event::Delete {
+        let Some((_, other)) = shared.next() else { return Ok(None) };
+        return Ok((!look(key, End::Referenced, End::Referenced, old)?.is_empty()).then_some(other));
+    }
+    let is_moved_onto = |&(at, _): &(usize, &str)| {
+        let old: HashSet<_> = old.iter().copied().collect();
+        changes
+            .iter()
+            .any(|(from, to)| whole(to).is_some_and(|to| to[at] != from[at] && old.contains(&to)))
+    };
+    Ok(shared.find(is_moved_onto).map(|(_, other)| other))
 }
 
 fn pick<'a>(values: &[&'a Values], places: &HashSet<usize>) -> Vec<&'a Values> {

@@ -106,3 +106,13 @@ pub fn changed_before_action(key: &ForeignKey) -> Report {
     .detail(format!("The action of foreign key constraint \"{}\" would run for the trigger's change before that of the statement.", key.name))
     .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
 }
+
+/// A key passes from one row to another, and the cascade of `other` changes the same referencing column.
+pub fn reused_under_two_keys(key: &ForeignKey, other: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot pass a referenced key from one row to another in one statement",
+    )
+    .detail(format!("The action of foreign key constraint \"{}\" could apply to rows that the cascade of \"{other}\" has just changed.", key.name))
+    .hint("Free the key in one statement and give it to the other row in the next.")
+}

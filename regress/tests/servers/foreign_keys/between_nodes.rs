@@ -658,3 +658,21 @@ fn rows_follow_a_key_that_one_statement_changes_twice() -> anyhow::Result<()> {
         "TABLE ticket ORDER BY id",
     )
 }
+
+#[test]
+fn an_action_does_not_meet_rows_that_another_key_has_moved() -> anyhow::Result<()> {
+    const KEY: &str = "REFERENCES p (k) ON UPDATE CASCADE ON DELETE CASCADE";
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(&format!(
+        "CREATE TABLE p (id int PRIMARY KEY, k int UNIQUE) {OPTIONS};
+         CREATE TABLE c (id int, k int {KEY} {KEY} INITIALLY DEFERRED) {OPTIONS};
+         INSERT INTO p VALUES (1, 1), (2, 2), (3, 3); INSERT INTO c TABLE p"
+    ))?;
+    let replace = "MERGE INTO p USING (VALUES (1), (2)) AS v (n) ON id = n
+                   WHEN MATCHED AND n = 1 THEN DELETE WHEN MATCHED THEN UPDATE SET k = 1";
+    are_refused(&session, &[("UPDATE p SET k = k - 1", "0A000"), (replace, "0A000")])?;
+    session.run("UPDATE p SET k = k + 10; DELETE FROM p WHERE id = 1")?;
+    assert_eq!(session.value("SELECT array_agg(k ORDER BY id) FROM c")?, "{12,13}");
+    Ok(())
+}
