@@ -46,6 +46,7 @@ const STATES: &[(&str, &[&str], &str)] = &[
     ("23000", &["INTEGRITY_CONSTRAINT_VIOLATION"], ""),
     ("23505", &["UNIQUE_VIOLATION"], ""),
     ("25001", &["ACTIVE_SQL_TRANSACTION"], "Call the function outside of a transaction block."),
+    ("25006", &["READ_ONLY_SQL_TRANSACTION"], "Use a transaction that may write."),
     ("25P01", &["NO_ACTIVE_TRANSACTION"], ""),
     (
         "25P02",

@@ -233,6 +233,27 @@ pub struct IndexBuild {
 }
 
 impl JobKind {
+    /// Whether it changes what users have defined, and not merely where and how that is stored.
+    pub fn changes_definitions(&self) -> bool {
+        match self {
+            JobKind::CreateIndex(_)
+            | JobKind::DropIndex { .. }
+            | JobKind::CreateTablespace { .. }
+            | JobKind::DropTablespace { .. }
+            | JobKind::DistributeTable { .. }
+            | JobKind::PinPartition { .. }
+            | JobKind::Redistribute(_) => true,
+            JobKind::Reindex { .. }
+            | JobKind::MovePartition { .. }
+            | JobKind::Rebalance(_)
+            | JobKind::CreateReplica { .. }
+            | JobKind::ReplaceNode { .. }
+            | JobKind::RelieveNode { .. }
+            | JobKind::RemoveNode { .. }
+            | JobKind::CreateRestorePoint => false,
+        }
+    }
+
     /// The name that `shardman.cmd_log` shows.
     pub fn name(&self) -> &'static str {
         match self {

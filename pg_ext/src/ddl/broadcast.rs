@@ -67,11 +67,24 @@ fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
     if also_here {
         run_here(statement)?;
     }
+    peers::others()?.into_iter().try_for_each(pass_on_read_only)?;
     let settings = current_settings();
     peers::tell_all(&NodeCommand::Run { statement: statement.to_owned(), settings })
 }
 
-/// The same on a node that is told so: below the top level, so that nothing is
+/// Makes the transaction read-only on a node if it is here. Other statements need none of this, since this node's
+/// executor sees them before they are sent.
+fn pass_on_read_only(node: NodeId) -> Result<(), Report> {
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::XactReadOnly } {
+        let remote = fdw::session::for_node(node)?;
+        remote.mark_writer()?;
+        remote.query("SET TRANSACTION READ ONLY", &[])?;
+    }
+    Ok(())
+}
+
+/// Runs a broadcast statement on a node that is told so: below the top level, so that nothing is
 /// trusted that the user could not do in a session of this node.
 pub fn apply(statement: &str, settings: &[(String, String)]) -> Result<(), Report> {
     // SAFETY: a nest level that is left below; an abort leaves it too.
@@ -231,6 +244,7 @@ fn rows_of(node: NodeId, statement: &str) -> Result<Vec<Row>, Report> {
     if node == my_identity()?.node_id {
         return rows_here(statement);
     }
+    pass_on_read_only(node)?;
     let remote = fdw::session::for_node(node)?;
     remote.mark_writer()?;
     let rows = remote.query("SELECT shardman.query_rows($1)", &[Some(statement)])?;

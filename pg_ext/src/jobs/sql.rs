@@ -109,8 +109,9 @@ fn cancel_cmd(id: i64) {
 #[pg_extern(sql = false)]
 fn resume_cmd(id: i64) {
     let change = || {
-        let job = owned(job_id(id))?.id;
-        submit::wait_until_applied(log::change(JobCommand::Resume { job })?)
+        let job = owned(job_id(id))?;
+        submit::check_read_only(&job.kind)?;
+        submit::wait_until_applied(log::change(JobCommand::Resume { job: job.id })?)
     };
     change().or_raise()
 }

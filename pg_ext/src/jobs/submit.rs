@@ -29,6 +29,7 @@ pub fn submit(kind: JobKind) -> Result<JobId, Report> {
 /// The same for another user, to be driven by another node. The same key again is
 /// the same job.
 pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Result<JobId, Report> {
+    check_read_only(&kind)?;
     let at = log::now();
     let command = JobCommand::Submit { key, kind, owner, home, at };
     let mut proposals = 0;
@@ -51,6 +52,18 @@ pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Res
             "the metadata worker gave an unexpected answer",
         )),
     }
+}
+
+/// Refuses to start a schema change in a read-only transaction. The job's own transactions are not read-only.
+pub fn check_read_only(kind: &JobKind) -> Result<(), Report> {
+    // SAFETY: reads a variable of the backend.
+    if kind.changes_definitions() && unsafe { pg_sys::XactReadOnly } {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION,
+            "cannot change the schema in a read-only transaction",
+        ));
+    }
+    Ok(())
 }
 
 /// Waits until this node has applied the log up to `index`.

@@ -75,6 +75,7 @@ mod progress;
 mod proxies;
 mod random_queries;
 mod read_first;
+mod read_only;
 mod rechecked_joins;
 mod recovery;
 mod redistributing;
