@@ -7,12 +7,14 @@ use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA};
 use pgrx::prelude::*;
 
 use super::needed::check_key_fields;
+use super::relation_of;
 use super::tablespace::managed_tablespace;
 use super::target::relations_of;
 use crate::catalog::{printed_name, registry};
 use crate::lists::{elements, text};
 use crate::membership::let_nodes_in;
 use crate::node_session::{NODE_ROLE, is_node_session};
+use crate::replicated::own_triggers;
 use crate::report::Report;
 use crate::schema_change::is_replaying;
 
@@ -76,6 +78,9 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                             None => Ok(()),
                         };
                     }
+                    OBJECT_TRIGGER if renames_own_trigger(rename)? => {
+                        return Err(needed("rename", "trigger", &text((*rename).subname)));
+                    }
                     OBJECT_ROLE => ("role", text((*rename).subname)),
                     OBJECT_SCHEMA => ("schema", text((*rename).subname)),
                     OBJECT_FOREIGN_SERVER => ("server", object()),
@@ -97,6 +102,20 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
             _ => check_relations(statement),
         }
     }
+}
+
+/// Whether it names a trigger that keeps the copies of a replicated table equal. These are known by their names.
+///
+/// SAFETY: a valid RenameStmt about a trigger.
+unsafe fn renames_own_trigger(rename: *mut pg_sys::RenameStmt) -> Result<bool, Report> {
+    // SAFETY: the grammar gives such a statement a relation and a name.
+    let (rel, name) = unsafe { (relation_of((*rename).relation), text((*rename).subname)) };
+    let registry = registry()?;
+    // What another node has accepted is not refused here.
+    let is_new = !is_node_session() && !is_replaying();
+    Ok(is_new
+        && own_triggers().contains(&name)
+        && rel.is_some_and(|rel| registry.replicated_of(rel).is_some()))
 }
 
 /// SAFETY: as for `check`.

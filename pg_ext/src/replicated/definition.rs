@@ -30,6 +30,11 @@ use crate::{row_log, schema_change};
 /// What the names of our triggers begin with.
 pub const TRIGGER_PREFIX: &str = "shardman_";
 
+/// The names of those triggers.
+pub fn own_triggers() -> [String; 5] {
+    ["lock", "insert", "update", "delete", "truncate"].map(|it| format!("{TRIGGER_PREFIX}{it}"))
+}
+
 /// A table that PostgreSQL has just created from `WITH (replicated)`.
 pub struct CreatedReplicated {
     namespace: pg_sys::Oid,

@@ -40,7 +40,9 @@ pub use alter::{check_alter, check_key_values, check_referenced, check_result};
 pub use apply::{apply_own, is_applying};
 pub use compare::{hexadecimal, send_again};
 pub use copying::{Copying, hold_writers};
-pub use definition::{CreatedReplicated, before_create, definition_for_others, register};
+pub use definition::{
+    CreatedReplicated, before_create, definition_for_others, own_triggers, register,
+};
 pub use epoch::{check_before_decision, check_before_prepare, end_writing};
 pub use for_update::{lock_in_all_copies, locks_for_update};
 pub use key::Key;

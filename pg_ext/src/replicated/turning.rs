@@ -9,7 +9,7 @@ use cluster::sharding::{SequenceDefinition, quote_identifier};
 use pgrx::prelude::*;
 
 use super::definition::{
-    TRIGGER_PREFIX, all_nodes_present, check_partitions, make_elsewhere, register,
+    all_nodes_present, check_partitions, make_elsewhere, own_triggers, register,
 };
 use super::key::Key;
 use super::lock_table;
@@ -199,8 +199,8 @@ fn unregister(table: ReplicatedTable) -> Result<(), Report> {
     let name = qualified_name(table.rel);
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
-    for trigger in ["lock", "insert", "update", "delete", "truncate"] {
-        let trigger = quote_identifier(&format!("{TRIGGER_PREFIX}{trigger}"));
+    for trigger in own_triggers() {
+        let trigger = quote_identifier(&trigger);
         Spi::run(&format!("DROP TRIGGER {trigger} ON {name}"))?;
     }
     unregister_table(table.table_id)

@@ -81,6 +81,12 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
                 write_down_table(rel)?;
                 kept = release_columns(statement.cast(), rel, kept)?;
             }
+            T_CreateTrigStmt => {
+                let create = &*statement.cast::<pg_sys::CreateTrigStmt>();
+                if create.replace {
+                    leave_alone(rel, &text(create.trigname), "replace")?;
+                }
+            }
             T_RenameStmt => {
                 let rename = &*statement.cast::<pg_sys::RenameStmt>();
                 if rename.renameType == pg_sys::ObjectType::OBJECT_TRIGGER {

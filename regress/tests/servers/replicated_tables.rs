@@ -434,6 +434,7 @@ fn ddl_is_the_same_everywhere(stage: &Stage) -> anyhow::Result<()> {
         ("CREATE TABLE no () INHERITS (e)", "42809"),
         ("ALTER TABLE e DISABLE TRIGGER ALL", "42501"),
         ("ALTER TABLE e DISABLE TRIGGER shardman_update", "42501"),
+        ("ALTER TRIGGER shardman_update ON e RENAME TO mine", "2BP01"),
         ("ALTER TABLE e SET UNLOGGED", "0A000"),
         ("SELECT shardman.apply_changes(1, 1, 1, '\\x54')", "42501"),
         ("SELECT shardman.lock_writers(1, 't1')", "42501"),

@@ -769,3 +769,18 @@ fn the_equality_of_another_type_is_refused() -> anyhow::Result<()> {
     assert_eq!(admin.integer(found)?, 1);
     Ok(())
 }
+
+#[test]
+fn the_triggers_of_a_key_cannot_be_replaced() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, u int UNIQUE) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION idle() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'",
+    )?;
+    let name = session.value("SELECT 'truncate_' || kept_in FROM shardman.unique_keys")?;
+    let replace =
+        format!("CREATE OR REPLACE TRIGGER {name} AFTER TRUNCATE ON t EXECUTE FUNCTION idle()");
+    assert_eq!(session.failure(&replace)?.code().code(), "2BP01");
+    Ok(())
+}
