@@ -66,6 +66,6 @@ pub use transport::{
     wait_in_kernel, watch,
 };
 pub use types::{
-    TransmissionModes, all_within, base_type, find_within, is_builtin, is_stored_as_oid,
-    names_an_object,
+    TransmissionModes, all_within, base_type, equality_operator, find_within, has_names,
+    is_builtin, is_stored_as_oid, names_an_object,
 };

@@ -17,6 +17,7 @@ use crate::router::gather::put_apart;
 use crate::router::merge::conjuncts;
 use crate::router::rows::node;
 use crate::router::security::is_always_there;
+use crate::types::equality_operator;
 
 /// Puts parameters from number `first` on in place of an entry of the range table, whose rows are read
 /// first. Returns the query that reads them, or `None` if that cannot be.
@@ -280,9 +281,8 @@ pub unsafe fn is_one_of(
     unsafe {
         let v = &*column;
         let array = pg_sys::get_array_type(v.vartype);
-        let wanted = pg_sys::TYPECACHE_EQ_OPR as i32;
-        let operator = (*pg_sys::lookup_type_cache(v.vartype, wanted)).eq_opr;
-        if array == pg_sys::InvalidOid || operator == pg_sys::InvalidOid {
+        let operator = equality_operator(v.vartype)?;
+        if array == pg_sys::InvalidOid {
             return None;
         }
         let value =

@@ -39,6 +39,7 @@ use crate::router::routed::Key;
 use crate::router::rows::{from_first, node};
 use crate::router::security::Secured;
 use crate::router::shape::{check_level, check_range_table};
+use crate::types::equality_operator;
 
 /// The clauses of a query that can be cut in two. `whole` sends them all and repeats the last five
 /// here; `grouped` and `rows` keep here all but the first two.
@@ -415,10 +416,8 @@ unsafe fn grouped(query: *mut Query) -> Option<Parts> {
 /// # Safety
 /// `expression` is valid.
 pub unsafe fn has_equality(expression: *mut Node) -> bool {
-    let wanted = pg_sys::TYPECACHE_EQ_OPR as i32;
-    // SAFETY: entries of the type cache live as long as the process.
-    let kind = unsafe { &*pg_sys::lookup_type_cache(pg_sys::exprType(expression), wanted) };
-    kind.eq_opr != pg_sys::InvalidOid
+    // SAFETY: the expression is valid, per the contract.
+    equality_operator(unsafe { pg_sys::exprType(expression) }).is_some()
 }
 
 /// How to tell values of an expression apart, and to sort by them.

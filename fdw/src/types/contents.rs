@@ -50,11 +50,16 @@ fn parts_of(base: pg_sys::Oid) -> Option<Vec<pg_sys::Oid>> {
     (inner != pg_sys::InvalidOid).then(|| vec![inner])
 }
 
-/// Whether values of a scalar type are OIDs, which differ between nodes for the same value.
+/// Whether values of a scalar type are made of OIDs, which differ between nodes for the same value.
 #[allow(unsafe_code)]
 pub fn is_stored_as_oid(base: pg_sys::Oid) -> bool {
     // SAFETY: a guarded catalogue look-up.
-    names_an_object(base) || unsafe { pg_sys::get_typtype(base) } as u8 == pg_sys::TYPTYPE_ENUM
+    has_names(base) || unsafe { pg_sys::get_typtype(base) } as u8 == pg_sys::TYPTYPE_ENUM
+}
+
+/// Whether the text of a scalar type's values has names of objects or roles.
+pub fn has_names(base: pg_sys::Oid) -> bool {
+    names_an_object(base) || base == pg_sys::ACLITEMOID
 }
 
 /// The reader of a value's text.

@@ -2,6 +2,7 @@
 
 mod contents;
 mod encoding;
+mod equality;
 mod format;
 mod reader;
 mod row;
@@ -9,8 +10,9 @@ mod stored;
 mod transmission;
 mod writer;
 
-pub use contents::{all_within, find_within, is_stored_as_oid};
+pub use contents::{all_within, find_within, has_names, is_stored_as_oid};
 pub use encoding::EncodingGuard;
+pub use equality::equality_operator;
 pub use format::{Format, base_type, is_builtin, names_an_object, wire_format};
 pub use reader::ColumnReader;
 pub use row::{ColumnReaders, RowReader};

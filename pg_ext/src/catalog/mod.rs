@@ -8,6 +8,7 @@ mod registry;
 mod relation;
 mod sequences;
 mod sharded_tables;
+mod stored_types;
 mod table_definition;
 
 pub use acting_as::ActingAs;
@@ -33,6 +34,7 @@ pub use sharded_tables::{
     last_table_id, move_partition, next_table_id, note_changed_placement, note_changed_tables,
     note_shape, note_table_id, register_replicated, register_table, unregister_table,
 };
+pub use stored_types::tables_storing;
 pub use table_definition::{
     check_literals, definition_of, definition_of_replicated, read_definition,
 };

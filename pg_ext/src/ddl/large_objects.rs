@@ -12,7 +12,7 @@ use fdw::session::{Call, Everywhere};
 use pgrx::prelude::*;
 
 use super::node_local::warn;
-use crate::catalog::{ActingAs, printed_name, registry};
+use crate::catalog::{ActingAs, printed_name, registry, tables_storing};
 use crate::node_session::is_node_session;
 use crate::report::Report;
 use crate::{compat, peers, settings};
@@ -62,18 +62,15 @@ pub fn after_large_object(new: pg_sys::Oid) -> Result<(), Report> {
 
 /// A sharded or replicated table with a column for OIDs, if `new` is this node's first large object.
 fn table_exposed_by(new: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
-    let managed = registry()?.relations();
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::get_one_with_args(
-        "SELECT (SELECT a.attrelid
-                 FROM pg_catalog.pg_attribute AS a JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid
-                 WHERE a.attrelid OPERATOR(pg_catalog.=) ANY ($1) AND a.attnum OPERATOR(pg_catalog.>) 0
-                   AND 'pg_catalog.oid'::pg_catalog.regtype OPERATOR(pg_catalog.=) ANY (ARRAY[t.oid, t.typbasetype, t.typelem])
-                 ORDER BY 1 LIMIT 1)
-         WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_largeobject_metadata WHERE oid OPERATOR(pg_catalog.<>) $2)
-         UNION ALL SELECT NULL",
-        &[managed.into(), new.into()],
-    )?)
+    let has_others = Spi::get_one_with_args(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_largeobject_metadata WHERE oid OPERATOR(pg_catalog.<>) $1)",
+        &[new.into()],
+    )?;
+    if has_others == Some(true) {
+        return Ok(None);
+    }
+    Ok(tables_storing(&|it| it == pg_sys::OIDOID)?.first().copied())
 }
 
 /// Fails if another node has large objects, or is creating its first one.

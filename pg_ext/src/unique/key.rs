@@ -221,9 +221,7 @@ pub fn function(name: &str) -> Result<Oid, Report> {
 
 #[pg_extern(sql = false)]
 fn equality_operator(type_oid: Oid) -> Oid {
-    let wanted = pg_sys::TYPECACHE_EQ_OPR as i32;
-    // SAFETY: guarded; the cache's entry lives on.
-    unsafe { (*pg_sys::lookup_type_cache(type_oid, wanted)).eq_opr }
+    fdw::equality_operator(type_oid).unwrap_or(pg_sys::InvalidOid)
 }
 
 /// The operator that compares values of a type for equality, as SQL.

@@ -30,6 +30,9 @@ fn a_second_node_is_refused_large_objects_while_a_table_can_hold_their_oids() ->
     assert_eq!(missing.code().code(), "42704", "{missing:?}");
     assert!(missing.detail().is_some_and(|it| it.contains("only on the node")), "{missing:?}");
 
+    one.run("CREATE DOMAIN file AS oid; ALTER TABLE \"Anhänge\" ALTER body TYPE file[] USING ARRAY[body]")?;
+    is_refused()?;
+
     // Without such a table each node may have its own, and a node that has some may go on.
     one.run("ALTER TABLE \"Anhänge\" DROP COLUMN body")?;
     two.run(CREATE)?;

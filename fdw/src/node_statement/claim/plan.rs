@@ -15,6 +15,7 @@ use crate::router::gather::FIRST;
 use crate::router::hoist::Hoist;
 use crate::router::routed::Table;
 use crate::router::rows::{from_first, node};
+use crate::types::equality_operator;
 
 /// What is run, on its way into the plan.
 pub struct Claim {
@@ -138,11 +139,7 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
         });
         for (at, number) in (0..).zip(&key) {
             let variable = column(*number);
-            let wanted = pg_sys::TYPECACHE_EQ_OPR as i32;
-            let operator = (*pg_sys::lookup_type_cache((*variable).vartype, wanted)).eq_opr;
-            if operator == pg_sys::InvalidOid {
-                return Ok(None);
-            }
+            let Some(operator) = equality_operator((*variable).vartype) else { return Ok(None) };
             let value = parameter(FIRST + at, ((*variable).vartype, -1, (*variable).varcollid));
             let (none, collation) = (pg_sys::InvalidOid, (*variable).varcollid);
             let is_it = pg_sys::make_opclause(

@@ -4,7 +4,7 @@
 use pgrx::prelude::*;
 
 use super::stored::{settle, with_log_or_replicas};
-use crate::catalog::{plans, printed_name, registry};
+use crate::catalog::{printed_name, registry, tables_storing};
 use crate::moving::not_while_moving;
 use crate::report::Report;
 
@@ -18,7 +18,7 @@ pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
         return Ok(());
     }
     let registry = registry()?;
-    let mut tables = storing_names()?;
+    let mut tables = tables_storing(&fdw::has_names)?;
     tables.retain(|rel| !dropped.contains(rel));
     for table in tables.iter().filter_map(|rel| registry.table_of(*rel)) {
         let refusal = format!(
@@ -30,21 +30,6 @@ pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
     let lagging = with_log_or_replicas()?;
     tables.retain(|rel| lagging.contains(rel));
     settle(&tables)
-}
-
-/// The managed tables that store `reg*` values. It opens none of them, which could wait for a lock.
-fn storing_names() -> Result<Vec<pg_sys::Oid>, Report> {
-    let columns = plans::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(DISTINCT ARRAY[attrelid, atttypid]) FROM pg_catalog.pg_attribute
-         WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
-        &[registry()?.relations().into()],
-    )?;
-    let columns = columns.iter().flat_map(|pairs| pairs.as_chunks().0);
-    let with_names =
-        columns.filter(|[_, kind]| fdw::find_within(*kind, &fdw::names_an_object).is_some());
-    let mut tables: Vec<_> = with_names.map(|[rel, _]| *rel).collect();
-    tables.dedup();
-    Ok(tables)
 }
 
 /// Whether a statement renames, moves or drops an object that a `reg*` value can name.

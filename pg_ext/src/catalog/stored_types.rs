@@ -1,0 +1,20 @@
+//! Finds managed tables by the types of their values.
+
+use pgrx::pg_sys;
+
+use super::{plans, registry};
+use crate::report::Report;
+
+/// The managed tables that store values of some scalar types, at any depth. It opens none of them, which could wait for a lock.
+pub fn tables_storing(is_wanted: &dyn Fn(pg_sys::Oid) -> bool) -> Result<Vec<pg_sys::Oid>, Report> {
+    let columns = plans::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT pg_catalog.array_agg(DISTINCT ARRAY[attrelid, atttypid]) FROM pg_catalog.pg_attribute
+         WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
+        &[registry()?.relations().into()],
+    )?;
+    let columns = columns.iter().flat_map(|pairs| pairs.as_chunks().0);
+    let wanted = columns.filter(|[_, kind]| fdw::find_within(*kind, is_wanted).is_some());
+    let mut tables: Vec<_> = wanted.map(|[rel, _]| *rel).collect();
+    tables.dedup();
+    Ok(tables)
+}
