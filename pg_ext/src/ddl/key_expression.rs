@@ -61,6 +61,13 @@ impl KeyExpression {
             let element: *mut pg_sys::PartitionElem = pg_sys::list_nth((*key).partParams, 0).cast();
             let kind = pg_sys::ParseExprKind::EXPR_KIND_PARTITION_EXPRESSION;
             let expression = pg_sys::transformExpr(state, (*element).expr, kind);
+            if is_column_under_another_collation(expression) {
+                return Err(invalid(
+                    written,
+                    "It is a column with another collation than its own.",
+                )
+                .hint("Give the column that collation, and distribute by the column."));
+            }
             let read = elements::<pg_sys::Var>(pg_sys::pull_vars_of_level(expression, 0));
             let numbers: Vec<_> = read.map(|column| (*column).varattno).collect();
             let context = pg_sys::deparse_context_for(pg_sys::get_rel_name(rel), rel);
@@ -88,6 +95,22 @@ impl KeyExpression {
             partition_key: format!("HASH (({printed}))"),
             columns: columns.collect(),
         })
+    }
+}
+
+/// Whether an expression is a column with another collation than its own. PostgreSQL stores such a key as
+/// the column, so it would be taken for one when tables are colocated, copied or dumped.
+///
+/// SAFETY: a transformed expression.
+unsafe fn is_column_under_another_collation(expression: *mut pg_sys::Node) -> bool {
+    // SAFETY: the cast follows the tag, and the calls are guarded.
+    unsafe {
+        let mut inner = expression;
+        while (*inner).type_ == pg_sys::NodeTag::T_CollateExpr {
+            inner = (*inner.cast::<pg_sys::CollateExpr>()).arg.cast();
+        }
+        (*inner).type_ == pg_sys::NodeTag::T_Var
+            && pg_sys::exprCollation(inner) != pg_sys::exprCollation(expression)
     }
 }
 

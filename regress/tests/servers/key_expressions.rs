@@ -87,3 +87,26 @@ fn a_row_type_keeps_its_fields_while_a_table_is_distributed_by_it() -> anyhow::R
     assert_eq!(one.integer("SELECT count(*) FROM by_type")?, 20);
     Ok(())
 }
+
+#[test]
+fn a_key_that_would_be_hashed_in_two_ways_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE COLLATION ci (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+         CREATE TABLE t (s text COLLATE \"C\") WITH (distributed_by = '(s COLLATE \"C\")', num_parts = 2)",
+    )?;
+    are_refused(
+        &session,
+        &[
+            ("CREATE TABLE u (s text) WITH (distributed_by = '(s COLLATE ci)')", "22023"),
+            (
+                "CREATE TABLE u (s text COLLATE ci) WITH (distributed_by = '(s COLLATE \"C\")')",
+                "22023",
+            ),
+            ("ALTER TABLE t SET (distributed_by = '(s COLLATE ci)')", "22023"),
+            ("CREATE TABLE u (a aclitem) WITH (distributed_by = 'a')", "0A000"),
+            ("CREATE TABLE u (a aclitem[]) WITH (distributed_by = 'a')", "0A000"),
+        ],
+    )
+}
