@@ -7,6 +7,7 @@ use pgrx::pg_sys::{Node, NodeTag, Query, RangeTblEntry};
 use super::rewrite::reaches_out;
 use crate::backend::cells;
 use crate::compat::{self, Clause, Clauses};
+use crate::router::gather::FROM_PARAMETERS;
 
 /// The clauses that mean the same when the subquery's expressions replace its columns. Grouping sets
 /// do not: they tell two columns apart that have the same expression.
@@ -50,7 +51,8 @@ unsafe fn take_in(query: *mut Query) -> Option<*mut Query> {
         let is_alone = (*item).type_ == NodeTag::T_RangeTblRef
             && cells::<RangeTblEntry>((*query).rtable).count() == 1
             && Clauses::of_query(&*query).are_among(HANDLED);
-        if !is_alone {
+        // The expressions of a query that the extension has made are sent unchecked, so none of a user's may join them.
+        if !is_alone || (*query).querySource == FROM_PARAMETERS {
             return None;
         }
         let copy: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();

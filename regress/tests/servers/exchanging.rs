@@ -251,3 +251,35 @@ fn a_table_whose_policy_reads_another_one_is_planned_without_an_exchange() -> an
     }
     Ok(())
 }
+
+#[test]
+fn what_means_something_else_on_other_nodes_is_computed_before_rows_are_exchanged()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE a (id int, y int, owner text) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE b (id int, y int) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO a SELECT i, i, CASE WHEN i <= 20 THEN session_user ELSE 'other' END FROM generate_series(1, 30) AS i;
+         INSERT INTO b SELECT id, y FROM a;
+         CREATE FUNCTION mine(text) RETURNS bool STABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1 = session_user; END';
+         CREATE POLICY others ON a USING (NOT mine(owner))",
+    )?;
+    // One of the nodes has no partition.
+    let counts = |from: &str, wanted| {
+        (1..=3).try_for_each(|node| {
+            let session = cluster.session(node)?;
+            session.run("SET shardman.exchange = force")?;
+            assert_eq!(
+                session.integer(&format!("SELECT count(*) FROM {from}"))?,
+                wanted,
+                "{from} on node {node}"
+            );
+            anyhow::Ok(())
+        })
+    };
+    counts("a JOIN b USING (y) WHERE mine(owner)", 20)?;
+    counts("b JOIN (SELECT y * mine(owner)::int AS y FROM a) AS s USING (y)", 20)?;
+    counts("b WHERE EXISTS (SELECT FROM a WHERE a.y = b.id AND mine(owner))", 20)?;
+    cluster.session(1)?.run("ALTER TABLE a ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")?;
+    counts("a JOIN b USING (y)", 10)
+}
