@@ -8,8 +8,8 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 
-use crate::backend::{calls_any, cells, dependencies};
-use crate::types::{Format, base_type, names_an_object, wire_format};
+use crate::backend::{calls_any, cells, dependencies, text_of};
+use crate::types::{Format, all_within, base_type, names_an_object, wire_format};
 
 /// Their results follow from TimeZone, or from what they are told to read.
 const FOLLOW_SETTINGS: &[u32] = &[
@@ -136,7 +136,9 @@ unsafe extern "C-unwind" fn differs(function: Oid, context: *mut c_void) -> bool
     let number = function.to_u32();
     // SAFETY: guarded look-ups; `context` is the node that calls it.
     unsafe {
-        if pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE {
+        if pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
+            && !is_wrongly_immutable(function)
+        {
             return false;
         }
         if FOLLOW_SETTINGS.contains(&number) {
@@ -151,6 +153,15 @@ unsafe extern "C-unwind" fn differs(function: Oid, context: *mut c_void) -> bool
             return true;
         }
         !pattern(arguments).is_some_and(|pattern| is_of_no_language(&pattern, is_date))
+    }
+}
+
+/// PostgreSQL declares `jsonb_object_agg` and its variants immutable, though they print values as `to_jsonb` does.
+fn is_wrongly_immutable(function: Oid) -> bool {
+    // SAFETY: guarded look-ups of a function that exists; its name is a C string.
+    unsafe {
+        pg_sys::get_func_rettype(function) == pg_sys::JSONBOID
+            && text_of(pg_sys::get_func_name(function)).starts_with("jsonb_object_agg")
     }
 }
 
@@ -177,12 +188,11 @@ unsafe fn arguments(node: *mut Node) -> *mut pg_sys::List {
 unsafe fn prints_names(argument: *mut Node) -> bool {
     // SAFETY: a valid expression; guarded look-ups.
     unsafe {
-        let (base, _) = base_type(pg_sys::exprType(argument), -1);
-        let element = pg_sys::get_element_type(base);
-        let value = if element == pg_sys::InvalidOid { base } else { element };
-        names_an_object(value)
-            || pg_sys::get_typtype(value) as u8 == pg_sys::TYPTYPE_COMPOSITE
-            || value == pg_sys::RECORDOID
+        all_within(pg_sys::exprType(argument)).into_iter().any(|value| {
+            names_an_object(value)
+                || pg_sys::get_typtype(value) as u8 == pg_sys::TYPTYPE_COMPOSITE
+                || value == pg_sys::RECORDOID
+        })
     }
 }
 

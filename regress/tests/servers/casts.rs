@@ -57,6 +57,8 @@ fn to_json_calls_a_cast_of_the_clients_node() -> anyhow::Result<()> {
         let count = format!(r#"SELECT count(*) FROM t WHERE ({value})::text = '"Low"'"#);
         assert_eq!(session.integer(&count)?, 12, "{value}");
     }
+    let groups = session.rows("SELECT jsonb_object_agg('e', e) ->> 'e' FROM t GROUP BY id")?;
+    assert_eq!(groups.concat(), vec![Some("Low".to_owned()); 12]);
     session.run("UPDATE t SET note = to_json(e)")?;
     assert_eq!(session.value("SELECT string_agg(DISTINCT note, ' ') FROM t")?, r#""Low""#);
     Ok(())
