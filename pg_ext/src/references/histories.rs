@@ -25,11 +25,6 @@ pub struct Histories {
 }
 
 impl Histories {
-    /// Whether a row of the partition has this key from an earlier change.
-    pub fn has_given(&self, partition: Oid, key: &Values) -> bool {
-        self.holders.contains_key(&(partition, key.clone()))
-    }
-
     /// A row of the partition has given up the key `old`.
     pub fn note(&mut self, partition: Oid, old: Values, outcome: Outcome) {
         let known = self.holders.remove(&(partition, old.clone()));

@@ -53,6 +53,9 @@ impl Action {
 /// A foreign key that triggers of ours keep.
 #[derive(Debug, Deserialize)]
 pub struct ForeignKey {
+    /// The constraint's OID. It identifies the key, which may be read again in the middle of a statement.
+    #[serde(skip)]
+    pub constraint: Oid,
     /// The constraint's name.
     pub name: String,
     referencing: u32,
@@ -200,6 +203,7 @@ pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
         let described = rows.into_iter().flatten().flatten().next();
         let key = described.and_then(|text| serde_json::from_str::<ForeignKey>(&text).ok());
         let mut key = key.ok_or_else(|| lost("Its constraint is not there."))?;
+        key.constraint = constraint;
         for (pair, comparison) in key.columns.iter_mut().zip(comparisons(constraint)?) {
             pair.comparison = comparison;
             pair.also_set_by = other_key_that_sets(constraint, pair.referencing.number)?;

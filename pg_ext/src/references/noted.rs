@@ -1,7 +1,7 @@
 //! What changed rows mean for foreign keys, until it is settled.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::ffi::c_void;
 use std::rc::Rc;
@@ -46,9 +46,8 @@ pub struct Batch {
     pub key: Rc<ForeignKey>,
     /// Each once, with its place in the order.
     changes: HashMap<Change, usize>,
-    next_place: usize,
-    /// Under ON UPDATE CASCADE the changes of referenced rows are here instead.
-    histories: Histories,
+    /// Under ON UPDATE CASCADE the changes of referenced rows are here instead, with their places and partitions.
+    cascading: Vec<(usize, pg_sys::Oid, Values, Outcome)>,
     /// The old keys among them whose referencing rows an action is going to change.
     acted_on: HashSet<Values>,
     /// The new keys that a cascade is going to give to referencing rows.
@@ -62,23 +61,33 @@ pub struct Batch {
 
 impl Batch {
     /// In order.
-    pub fn changes(self) -> Vec<Change> {
+    pub fn changes(mut self) -> Vec<Change> {
         let mut changes: Vec<_> = self.changes.into_iter().collect();
         changes.sort_by_key(|(_, place)| *place);
-        let outcomes = self.histories.rows.into_iter();
+        self.cascading.sort_by_key(|(place, ..)| *place);
+        let mut histories = Histories::default();
+        for (_, partition, old, outcome) in self.cascading {
+            histories.note(partition, old, outcome);
+        }
+        let outcomes = histories.rows.into_iter();
         let cascading = outcomes.map(|(old, outcome)| Change::of_referenced(old, outcome));
-        let passed = self.histories.passed.into_iter().map(Change::Passed);
+        let passed = histories.passed.into_iter().map(Change::Passed);
         changes.into_iter().map(|(change, _)| change).chain(cascading).chain(passed).collect()
     }
 
     fn add(&mut self, change: Change) {
-        self.changes.entry(change).or_insert(self.next_place);
-        self.next_place += 1;
+        self.changes.entry(change).or_insert_with(next_place);
     }
 }
 
 thread_local! {
     static NOTED: RefCell<Vec<Batch>> = const { RefCell::new(Vec::new()) };
+    static NEXT_PLACE: Cell<usize> = const { Cell::new(0) };
+}
+
+/// A change's place in the order of all batches.
+fn next_place() -> usize {
+    NEXT_PLACE.replace(NEXT_PLACE.get() + 1)
 }
 
 /// The batch of a trigger that runs.
@@ -87,15 +96,15 @@ fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
     let noted_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
     let depth = depth();
     NOTED.with_borrow_mut(|noted| {
-        let is_one =
-            |it: &Batch| Rc::ptr_eq(&it.key, key) && it.depth == depth && it.noted_in == noted_in;
+        let is_one = |it: &Batch| {
+            it.key.constraint == key.constraint && it.depth == depth && it.noted_in == noted_in
+        };
         let at = noted.iter().position(is_one).unwrap_or_else(|| {
             let (changes, key) = (HashMap::new(), key.clone());
             noted.push(Batch {
                 key,
                 changes,
-                next_place: 0,
-                histories: Histories::default(),
+                cascading: Vec::new(),
                 acted_on: HashSet::new(),
                 cascaded_to: HashSet::new(),
                 most: MANY,
@@ -125,13 +134,13 @@ pub fn note_referenced(
 ) {
     let action = if outcome.is_some() { key.on_update } else { key.on_delete };
     with_batch(key, |batch| {
-        if action.changes_rows() && !batch.histories.has_given(partition, &old) {
+        if action.changes_rows() {
             batch.acted_on.insert(old.clone());
         }
         // The trigger of a mere check may be deferred, so its changes are not in order with the others.
         if key.on_update == Action::Cascade && action.changes_rows() {
             batch.cascaded_to.extend(outcome.as_deref().and_then(whole));
-            batch.histories.note(partition, old, outcome);
+            batch.cascading.push((next_place(), partition, old, outcome));
         } else {
             batch.add(Change::of_referenced(old, outcome));
         }
@@ -154,7 +163,8 @@ pub fn awaits_cascade(key: &Rc<ForeignKey>, values: &Values) -> bool {
 }
 
 fn is_noted_above(depth: i32, key: &Rc<ForeignKey>, has_it: impl Fn(&Batch) -> bool) -> bool {
-    let is_meant = |it: &Batch| it.depth < depth && Rc::ptr_eq(&it.key, key) && has_it(it);
+    let is_meant =
+        |it: &Batch| it.depth < depth && it.key.constraint == key.constraint && has_it(it);
     NOTED.with_borrow(|noted| noted.iter().any(is_meant))
 }
 
@@ -177,6 +187,12 @@ pub fn forget(key: &Rc<ForeignKey>, found: impl Iterator<Item = Values>) {
     });
 }
 
+/// Makes what deeper triggers have noted wait for the end of the statement whose trigger runs. Raises nothing.
+pub fn leave_to_statement() {
+    let depth = depth();
+    NOTED.with_borrow_mut(|noted| noted.iter_mut().for_each(|it| it.depth = it.depth.min(depth)));
+}
+
 /// Whether there are some of the statement that ends. Those of statements further out wait for their end, also
 /// while their unique keys are written.
 pub fn are_noted() -> bool {
@@ -184,10 +200,22 @@ pub fn are_noted() -> bool {
     NOTED.with_borrow(|noted| !noted.is_empty() && is_due(noted)) && !unique::is_writing()
 }
 
-/// Takes those.
+/// Takes those, one batch for each key: a cascade in two steps would move rows twice.
 pub fn take() -> Vec<Batch> {
     let depth = depth();
-    NOTED.with_borrow_mut(|noted| noted.extract_if(.., |it| it.depth > depth).collect())
+    let mut taken: Vec<Batch> = Vec::new();
+    NOTED.with_borrow_mut(|noted| {
+        for batch in noted.extract_if(.., |it| it.depth > depth) {
+            match taken.iter_mut().find(|it| it.key.constraint == batch.key.constraint) {
+                Some(first) => {
+                    first.changes.extend(batch.changes);
+                    first.cascading.extend(batch.cascading);
+                }
+                None => taken.push(batch),
+            }
+        }
+    });
+    taken
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing but before the commit. A plain-old frame.

@@ -6,6 +6,7 @@ use pgrx::prelude::*;
 use super::{apply, overlap, ship, starting, unsent};
 use crate::node_session::is_node_session;
 use crate::report::Report;
+use crate::{references, unique};
 
 macro_rules! trigger_function {
     ($info:ident, $name:ident, $body:path, $doc:literal) => {
@@ -32,6 +33,9 @@ macro_rules! trigger_function {
                 // Of rows that foreign keys have changed on other nodes.
                 fdw::take_up_alone();
             }
+            // Values may pass between those rows and this node's, whose triggers are yet to fire.
+            unique::leave_to_statement();
+            references::leave_to_statement();
             pg_sys::Datum::from(0)
         }
     };

@@ -50,6 +50,14 @@ pub fn note(change: Change, depth: i32) -> usize {
     })
 }
 
+/// Makes what deeper triggers have noted wait for the end of the statement whose trigger runs. Raises nothing.
+pub fn leave_to_statement() {
+    let depth = depth();
+    NOTED.with_borrow_mut(|noted| {
+        noted.iter_mut().rev().take_while(|it| it.depth > depth).for_each(|it| it.depth = depth);
+    });
+}
+
 /// Whether there are any.
 pub fn are_any() -> bool {
     NOTED.with_borrow(|noted| !noted.is_empty()) || deferring::are_due()

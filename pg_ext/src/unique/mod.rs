@@ -27,7 +27,7 @@ mod trigger;
 mod writing;
 
 pub use arbiters::arbitrate_inserts;
-pub use changes::{at_subtransaction, at_transaction};
+pub use changes::{at_subtransaction, at_transaction, leave_to_statement};
 pub use claims::is_arbitrating;
 pub use finding::{begin_planning, end_planning, to_look_up};
 pub use key::equality_of;

@@ -676,3 +676,35 @@ fn an_action_does_not_meet_rows_that_another_key_has_moved() -> anyhow::Result<(
     assert_eq!(session.value("SELECT array_agg(k ORDER BY id) FROM c")?, "{12,13}");
     Ok(())
 }
+
+/// Shifts the keys of `r`, which `p` follows, and `c` follows `p`.
+fn rows_follow_a_shift(options_of_r: &str, preparation: &str) -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(&format!(
+        "CREATE TABLE r (id int PRIMARY KEY, k int UNIQUE) {options_of_r};
+         CREATE TABLE p (id int, k int UNIQUE REFERENCES r (k) ON UPDATE CASCADE) {OPTIONS};
+         CREATE TABLE c (id int, k int REFERENCES p (k) ON UPDATE CASCADE) {OPTIONS};
+         INSERT INTO r SELECT i, i FROM generate_series(1, 20) AS i; INSERT INTO p TABLE r ORDER BY 1; INSERT INTO c TABLE r;
+         {preparation}"
+    ))?;
+    let session = cluster.session(2)?;
+    session.run("UPDATE r SET k = k - 1")?;
+    assert_eq!(session.integer("SELECT count(*) FROM c WHERE k = id - 1")?, 20);
+    Ok(())
+}
+
+#[test]
+fn a_cascade_is_one_for_rows_that_a_replicated_table_changes_here_and_elsewhere()
+-> anyhow::Result<()> {
+    rows_follow_a_shift("WITH (replicated)", "")
+}
+
+#[test]
+fn a_cascade_is_one_although_the_catalogues_change_meanwhile() -> anyhow::Result<()> {
+    rows_follow_a_shift(
+        OPTIONS,
+        "CREATE FUNCTION churn() RETURNS trigger LANGUAGE plpgsql
+             AS 'BEGIN CREATE TEMP TABLE scratch (); DROP TABLE scratch; RETURN NULL; END';
+         CREATE TRIGGER churn AFTER UPDATE ON p FOR EACH ROW EXECUTE FUNCTION churn()",
+    )
+}
