@@ -17,6 +17,7 @@ mod standing;
 mod tell;
 mod token;
 mod transaction;
+mod unreachable;
 
 pub use applied::{done_here, note_position, wait_for};
 pub use begin::lock_ddl;

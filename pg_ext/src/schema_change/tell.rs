@@ -6,6 +6,7 @@ use cluster::ddl::NodeCommand;
 use cluster::metadata::DdlStep;
 use pgrx::prelude::*;
 
+use super::unreachable::wait_until_down_or_back;
 use super::{applied, transaction};
 use crate::catalog::{Member, registry};
 use crate::json::to_json;
@@ -35,6 +36,10 @@ pub fn tell_all_beside(
     };
     let begin = NodeCommand::BeginDdl { token, after, now: transaction_start() };
     if !has_begun {
+        // Failover and the removal of a node must not wait for the node.
+        if !is_job() {
+            wait_until_down_or_back(&missing)?;
+        }
         applied::mark(token)?;
     }
     let commands = if has_begun { vec![command] } else { vec![&begin, command] };
@@ -122,13 +127,16 @@ fn others(members: &[Member]) -> Result<Vec<NodeId>, Report> {
     Ok(active.map(|member| member.id).collect())
 }
 
+fn is_job() -> bool {
+    // SAFETY: reads a variable of the process.
+    unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BG_WORKER }
+}
+
 fn node_missing(member: Option<&Member>, node: NodeId) -> Report {
     let name = member.map_or_else(|| node.to_string(), |member| member.name.clone());
-    // SAFETY: reads a variable of the process.
-    let is_job = unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BG_WORKER };
     Report::new(
         // A job takes this one for what passes, and tries again.
-        if is_job {
+        if is_job() {
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW
         } else {
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE

@@ -232,3 +232,55 @@ fn a_node_says_which_earlier_change_it_cannot_apply() -> anyhow::Result<()> {
     assert_eq!(three.integer("SELECT count(*) FROM taken")?, 0);
     Ok(())
 }
+
+#[test]
+fn a_node_that_a_change_has_left_out_does_not_serve_the_old_schema() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (changer, watcher) = (cluster.session(1)?, cluster.session(1)?);
+    changer.run(
+        "CREATE TABLE held (id int) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE t (id int, v int DEFAULT 1) WITH (distributed_by = 'id', num_parts = 3)",
+    )?;
+    let read = format!("SELECT FROM held WHERE id = {}", key_on_node(&cluster, "held", 3)?);
+    let insert = format!("INSERT INTO t VALUES ({}) RETURNING v", key_on_node(&cluster, "t", 3)?);
+    let state = format!("SELECT state FROM shardman.nodes WHERE id = {}", cluster.member_id(3)?);
+    cluster.on_node("stop", 3)?;
+    changer.run("BEGIN; ALTER TABLE held ADD more int; ALTER TABLE t ALTER v SET DEFAULT 5")?;
+    cluster.on_node("start", 3)?;
+    eventually("the node is back", BOUND, || {
+        Ok((watcher.value(&state)? == "active").then_some(()))
+    })?;
+    let (reader, writer, admin) = (cluster.session(3)?, cluster.session(3)?, cluster.superuser(3)?);
+    eventually("the node serves", BOUND, || reader.run(&read).map(Some))?;
+    reader.run(&format!("BEGIN; {read}"))?;
+    changer.run("COMMIT")?;
+    eventually("the change waits for the reader", BOUND, || {
+        let waiting =
+            "SELECT count(*) FROM pg_locks WHERE relation = 'held'::regclass AND NOT granted";
+        Ok((admin.integer(waiting)? > 0).then_some(()))
+    })?;
+    assert_eq!(writer.failure(&insert)?.code().code(), "40001");
+    reader.run("COMMIT")?;
+    assert_eq!(
+        eventually("the node serves again", BOUND, || writer.integer(&insert).map(Some))?,
+        5
+    );
+    Ok(())
+}
+
+#[test]
+fn a_change_does_not_leave_out_an_active_node_that_refuses_connections() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster
+        .session(1)?
+        .run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 3)")?;
+    // Node 3 still reaches the leader, so it stays active.
+    cluster.superuser(1)?.run("SELECT shardman.transfer_leadership(1)")?;
+    let admin = cluster.superuser(3)?;
+    admin.run("ALTER DATABASE postgres CONNECTION LIMIT 0")?;
+    let change = "ALTER TABLE t ALTER id SET DEFAULT 5";
+    let error = cluster.session(2)?.failure(change)?;
+    assert!(error.message().contains("is active and cannot be reached"), "{error:?}");
+    admin.run("ALTER DATABASE postgres CONNECTION LIMIT -1")?;
+    cluster.session(2)?.run(change)
+}

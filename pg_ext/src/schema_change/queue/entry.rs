@@ -7,6 +7,7 @@ use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::super::applied;
+use super::super::standing::{self, Serving};
 use super::pass::{in_transaction, propose};
 use super::prepared;
 use crate::catalog::{ActingAs, Member};
@@ -37,11 +38,13 @@ pub fn run(
     if is_done {
         return Ok(());
     }
-    let session = prepared::open(session, own)?;
+    // A node that a change has left out must not serve the old schema while the change waits for a connection or a lock.
+    let session = prepared::open(session, own).inspect_err(|_| standing::set(Serving::Behind))?;
     let pin = apply(&NodeCommand::PinTime { now: entry.now })?;
     let claim = format!("SELECT shardman.claim_schema_change({token}, {position})");
     // Waits for the coordinator, if that is this node and it is at it.
     if session.rows(&format!("BEGIN; {pin}; {claim}"))? == [[Some("t".to_owned())]] {
+        standing::set(Serving::Behind);
         for step in &entry.steps {
             let (user, path) = (quote_literal(&step.user), quote_literal(&step.search_path));
             let as_user = |work: String| format!("SET {EFFECTIVE_USER} TO {user}, {path}; {work}");
