@@ -84,7 +84,7 @@ fn pass_on_read_only(node: NodeId) -> Result<(), Report> {
     Ok(())
 }
 
-/// Runs a broadcast statement on a node that is told so: below the top level, so that nothing is
+/// Runs a statement that another node has broadcast: below the top level, so that nothing is
 /// trusted that the user could not do in a session of this node.
 pub fn apply(statement: &str, settings: &[(String, String)]) -> Result<(), Report> {
     // SAFETY: a nest level that is left below; an abort leaves it too.

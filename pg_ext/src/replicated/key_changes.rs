@@ -14,6 +14,7 @@ use super::overlap::{self, Overlap};
 use super::referrers;
 use super::sorting::Transition;
 use super::transition::Rows;
+use crate::lists::oids;
 use crate::report::Report;
 
 const LOCK: pg_sys::LockTupleMode::Type = pg_sys::LockTupleMode::LockTupleNoKeyExclusive;
@@ -106,16 +107,15 @@ unsafe fn other_unique_keys(relation: pg_sys::Relation) -> Vec<Vec<i16>> {
     const SHARE: i32 = pg_sys::AccessShareLock as i32;
     // SAFETY: an open index holds its pg_index row, with as many key attributes as that says.
     unsafe {
-        let list = pg_sys::RelationGetIndexList(relation);
-        let columns_of = |at| {
-            let index = pg_sys::index_open(pg_sys::list_nth_oid(list, at), SHARE);
+        let columns_of = |oid| {
+            let index = pg_sys::index_open(oid, SHARE);
             let form = (*index).rd_index;
             let columns = (*form).indkey.values.as_slice((*form).indnkeyatts as usize).to_vec();
             let is_other = (*form).indisunique && !(*form).indisprimary;
             pg_sys::index_close(index, SHARE);
             (is_other && columns.iter().all(|column| *column > 0)).then_some(columns)
         };
-        (0..list.as_ref().map_or(0, |list| list.length)).filter_map(columns_of).collect()
+        oids(pg_sys::RelationGetIndexList(relation)).into_iter().filter_map(columns_of).collect()
     }
 }
 

@@ -33,6 +33,8 @@ pub use standing::{
     note_new_identity, note_outside, note_standby, note_version, renew_lease, serves_clients,
     shut_out, wait_for_names, wait_for_return, wait_until_confirmed, wait_until_served,
 };
-pub use tell::{missing_members, need_every_member, present, tell_all_beside, tell_present};
+pub use tell::{
+    is_job, missing_members, need_every_member, present, tell_all_beside, tell_present,
+};
 pub use token::is_wanted;
 pub use transaction::{begin_sequence, current, end_sequences, is_going_on};

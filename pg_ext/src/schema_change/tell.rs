@@ -127,7 +127,8 @@ fn others(members: &[Member]) -> Result<Vec<NodeId>, Report> {
     Ok(active.map(|member| member.id).collect())
 }
 
-fn is_job() -> bool {
+/// Whether a background worker makes the change, and not a client.
+pub fn is_job() -> bool {
     // SAFETY: reads a variable of the process.
     unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BG_WORKER }
 }

@@ -7,14 +7,13 @@ use super::stored::{settle, with_log_or_replicas};
 use crate::catalog::{printed_name, registry, tables_storing};
 use crate::moving::not_while_moving;
 use crate::report::Report;
+use crate::schema_change::is_job;
 
 /// Prepares for a statement that takes a name from an object: `reg*` values that are on their way hold that name.
 /// The transaction holds the DDL lock. `dropped` tables need nothing.
-#[allow(unsafe_code)]
 pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
     // A job gives the names of the tables that it replaces to the new ones.
-    // SAFETY: reads a variable of the backend.
-    if unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BG_WORKER {
+    if is_job() {
         return Ok(());
     }
     let registry = registry()?;
