@@ -55,10 +55,7 @@ pub unsafe fn check(
                     return Err(refused("make a sharded table unlogged")
                         .detail("Partitions move between nodes by way of the WAL."));
                 }
-                Alter::AT_AddInherit
-                | Alter::AT_DropInherit
-                | Alter::AT_AddOf
-                | Alter::AT_DropOf => {
+                Alter::AT_AddInherit | Alter::AT_DropInherit | Alter::AT_AddOf => {
                     return Err(refused("change the inheritance of a sharded table"));
                 }
                 Alter::AT_SetRelOptions | Alter::AT_ResetRelOptions

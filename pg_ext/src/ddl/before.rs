@@ -16,7 +16,7 @@ use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
     distribute, drop, fences, guards, keyless, locked_views, maintenance, major_upgrade,
     named_together, node_role, own_extension, publications, reach, receive, restoring,
-    sequence_options, sequences, storage, subscriptions, tablespace, truncate,
+    sequence_options, sequences, storage, subscriptions, tablespace, truncate, typed_tables,
 };
 use crate::coming_from::polarx_server;
 use crate::deadlock;
@@ -163,6 +163,7 @@ unsafe fn step_for(
         let statement = (*pstmt).utilityStmt;
         let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
         subparts::refuse_range_as_table(statement)?;
+        typed_tables::refuse_cascade(statement)?;
         publications::warn_of_sharded_table(statement)?;
         match (*statement).type_ {
             NodeTag::T_VariableSetStmt => set(statement.cast(), at_top),
@@ -212,6 +213,12 @@ unsafe fn step_for(
                     Step::Pass => maintenance::before(pstmt, at_top),
                     taken => Ok(taken),
                 }
+            }
+            NodeTag::T_CreateForeignTableStmt => {
+                fences::check(statement)?;
+                let create = statement.cast::<pg_sys::CreateForeignTableStmt>();
+                create_table::refuse_partition_by_hand(&raw mut (*create).base)?;
+                carry::before(pstmt, query, context)
             }
             NodeTag::T_CreateForeignServerStmt => match polarx_server::before(statement.cast())? {
                 Step::Pass => {

@@ -51,6 +51,8 @@ use crate::settings;
 
 /// A statement that PostgreSQL is about to run here.
 pub struct CarriedHere {
+    /// Where it takes effect.
+    pub reach: reach::Reach,
     carried: CarriedStatement,
     table: Option<pg_sys::Oid>,
     aside: Option<Aside>,
@@ -105,6 +107,9 @@ pub unsafe fn before(
         if is_lock_for_reading(statement) {
             return Ok(Step::Pass);
         }
+        if table.is_none() {
+            foreign_keys::refuse_reference_from_ordinary(statement)?;
+        }
         match (table, coverage.on_sharded, coverage.elsewhere) {
             (Some(_), OnSharded::EveryNode, _) if !settings::sync_schema() => Ok(Step::Pass),
             (Some(_), OnSharded::EveryNode, _) => carry(pstmt, query, table, coverage),
@@ -137,10 +142,7 @@ pub unsafe fn before(
             {
                 carry(pstmt, query, None, coverage)
             }
-            (None, _, _) => {
-                foreign_keys::refuse_reference_from_ordinary(statement)?;
-                Ok(Step::Pass)
-            }
+            (None, _, _) => Ok(Step::Pass),
         }
     }
 }
@@ -202,12 +204,16 @@ unsafe fn carry(
     }
     // SAFETY: the caller's.
     let (statement, node) = unsafe { (statement_text(pstmt, query), (*pstmt).utilityStmt) };
+    let mut reach = reach::Reach::EveryNode;
     if coverage.is_schema_change() {
         shadowed::check(&statement)?;
         // SAFETY: `node` is the utility statement of `pstmt`.
         unsafe { session_user::check(node) }?;
         lock_ddl()?;
-        type_change()?.as_ref().map_or(Ok(()), TypeChange::prepare)?;
+        if let Some(change) = type_change()? {
+            change.prepare()?;
+            reach = reach::Reach::StoredType(change.id);
+        }
         // SAFETY: as above.
         if unsafe { ends_a_name(node) } {
             before_name_ends(&[])?;
@@ -215,6 +221,7 @@ unsafe fn carry(
         check_grantor()?;
     }
     let mut here = CarriedHere {
+        reach,
         carried: CarriedStatement {
             statement,
             // SAFETY: the caller's.

@@ -502,8 +502,11 @@ unsafe fn check_unique_keys(
     Ok(())
 }
 
-/// `CREATE TABLE … PARTITION OF` or INHERITS of a sharded table.
-unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Result<(), Report> {
+/// `CREATE TABLE … PARTITION OF` or INHERITS of a sharded or replicated table.
+///
+/// # Safety
+/// `statement` is a valid CreateStmt.
+pub unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Result<(), Report> {
     // SAFETY: inhRelations holds RangeVars.
     let parents = unsafe { elements::<pg_sys::RangeVar>((*statement).inhRelations) };
     for parent in parents {

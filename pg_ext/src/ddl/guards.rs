@@ -6,7 +6,6 @@ use std::ffi::CStr;
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA};
 use pgrx::prelude::*;
 
-use super::needed::check_key_fields;
 use super::relation_of;
 use super::tablespace::managed_tablespace;
 use super::target::relations_of;
@@ -93,10 +92,6 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                     _ => name == OWN,
                 };
                 if is_own { Err(needed("rename", kind, &name)) } else { Ok(()) }
-            }
-            // What another node has accepted is not refused here.
-            T_AlterTableStmt | T_ViewStmt if !is_node_session() && !is_replaying() => {
-                check_relations(statement).and_then(|()| check_key_fields(statement))
             }
             T_GrantStmt => before_revoke(statement.cast()),
             _ => check_relations(statement),

@@ -78,6 +78,7 @@ mod table_kind;
 mod tablespace;
 mod target;
 mod truncate;
+mod typed_tables;
 mod unique_keys;
 mod used_objects;
 
@@ -105,8 +106,8 @@ pub use leaves::{attach, create_from_definition};
 pub use major_upgrade::is_going_on as is_major_upgrade;
 pub use meaning::{search_path, set as set_setting, with_settings};
 pub use needed::{
-    ForNewcomer, always, grantors_of_relations, is_about_one_of, needed_for, note_everywhere,
-    objects_everywhere, provide_elsewhere, read_objects, schema_everywhere,
+    ForNewcomer, always, check_field_change, grantors_of_relations, is_about_one_of, needed_for,
+    note_everywhere, objects_everywhere, provide_elsewhere, read_objects, schema_everywhere,
 };
 pub use one_value::Values;
 pub use own_work::OwnWork;

@@ -12,12 +12,14 @@ use pgrx::prelude::*;
 
 use super::drop::is_permitted;
 use super::fences::{is_leaf_schema, table_of_index};
+use super::needed::with_log_or_replicas;
 use super::{OwnWork, is_broadcasting, sequences};
 use crate::catalog::{ActingAs, plans, printed_name, read_latest, registry};
 use crate::lists::text;
 use crate::membership::my_identity_if_any;
 use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::report::Report;
+use crate::schema_change::is_replaying;
 use crate::{replicated, row_log, settings};
 
 /// Where the running utility statement takes effect.
@@ -27,6 +29,8 @@ pub enum Reach {
     ThisNode,
     /// The other nodes run the same.
     EveryNode,
+    /// They do, and the tables that store this type are prepared for a change of it.
+    StoredType(pg_sys::Oid),
 }
 
 thread_local! {
@@ -48,6 +52,17 @@ const PARTS: [(u32, &str, &str); 6] = [
 /// A statement begins. Returns what was in force: statements nest. Raises nothing.
 pub fn enter(reach: Reach) -> Reach {
     REACH.replace(reach)
+}
+
+/// Whether other nodes would miss the running statement, without the user having asked for that.
+pub fn leaves_nodes_out() -> Result<bool, Report> {
+    let is_local = REACH.get() == Reach::ThisNode && !is_broadcasting();
+    Ok(is_local && settings::sync_schema() && registry()?.members().len() > 1)
+}
+
+/// Whether the tables that store a type are prepared for the running statement to change it.
+pub fn is_prepared_for(type_id: pg_sys::Oid) -> bool {
+    REACH.get() == Reach::StoredType(type_id)
 }
 
 /// Called for every object that is about to disappear. `is_internal`: another takes its place,
@@ -99,9 +114,10 @@ pub fn before_drop(
         .detail("It exists on every node, and the statement would drop it on this one only.")
         .hint("Drop it with DROP TABLE first."));
     }
-    let is_alone = registry()?.members().len() == 1;
-    if is_alone || REACH.get() == Reach::EveryNode || is_broadcasting() || !settings::sync_schema()
-    {
+    if is_broadcasting() && !is_replaying() {
+        check_in_broadcast(managed)?;
+    }
+    if !leaves_nodes_out()? {
         REACHED.with_borrow_mut(|reached| {
             if !reached.contains(&(managed, is_relation)) {
                 reached.push((managed, is_relation));
@@ -116,6 +132,21 @@ pub fn before_drop(
     )
     .detail("It is the same on every node, and the statement runs on this one.")
     .hint("Set shardman.broadcast_ddl to on: then the statement runs on every node."))
+}
+
+/// A broadcast runs on each node by itself, so it cannot wait for a table's rows that are on their way.
+fn check_in_broadcast(table: pg_sys::Oid) -> Result<(), Report> {
+    table_not_on_the_move(table)?;
+    if !with_log_or_replicas()?.contains(&table) {
+        return Ok(());
+    }
+    let name = printed_name(table);
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot drop a part of table {name} in a broadcast"),
+    )
+    .detail("A broadcast does not wait for the table's replicas or log.")
+    .hint(format!("Drop that part of {name} by a statement of its own first.")))
 }
 
 /// Whether a trigger serves the foreign key of a table that is on this node alone.

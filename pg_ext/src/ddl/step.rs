@@ -112,6 +112,7 @@ impl Finish {
     fn reach(&self) -> Reach {
         match self {
             Finish::Drop(dropped) => dropped.reach(),
+            Finish::Carry(carried) => carried.reach,
             Finish::Keyless(_, rest) | Finish::Schemas(_, rest) => {
                 rest.as_ref().map_or(Reach::ThisNode, |rest| rest.reach())
             }

@@ -1,6 +1,6 @@
 //! object_access_hook: managed tables, and what belongs to them, disappear on every
-//! node; never through a cascade from something local. The hook also tells of new large objects, and of functions
-//! that are about to be called.
+//! node; never through a cascade from something local. The hook also reports new and dropped columns, new large objects,
+//! and functions that are about to be called.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
@@ -60,6 +60,18 @@ unsafe extern "C-unwind" fn object_access(
             if class == pg_sys::ExtensionRelationId {
                 on_drop_of_extension(object);
             }
+        }
+        let comes_or_goes = matches!(
+            access,
+            pg_sys::ObjectAccessType::OAT_POST_CREATE | pg_sys::ObjectAccessType::OAT_DROP
+        );
+        if comes_or_goes && class == pg_sys::RelationRelationId && sub_object > 0 {
+            fdw::callback(|| {
+                if crate::in_cluster_database() {
+                    ddl::check_field_change(object)?;
+                }
+                Ok(())
+            });
         }
     }
 }

@@ -39,10 +39,7 @@ pub unsafe fn check_alter(
                             .hint("CREATE TABLESPACE … WITH (global) makes one on every node."));
                     }
                 }
-                Alter::AT_AddInherit
-                | Alter::AT_DropInherit
-                | Alter::AT_AddOf
-                | Alter::AT_DropOf => {
+                Alter::AT_AddInherit | Alter::AT_DropInherit | Alter::AT_AddOf => {
                     return Err(refused("change the inheritance of a replicated table"));
                 }
                 Alter::AT_AttachPartition

@@ -18,7 +18,8 @@ use super::partitions::{ancestors, is_partitioned, with_partitions};
 use super::ship::{Outgoing, all_rows};
 use crate::catalog::{
     ActingAs, ReplicatedTable, check_owner, future_definition_of_sequence, next_table_id,
-    owned_sequences, printed_name, qualified_name, register_sequence, registry, unregister_table,
+    owned_sequences, plans, printed_name, qualified_name, register_sequence, registry,
+    unregister_table,
 };
 use crate::ddl::{OwnWork, is_leaf_schema, lock_ddl, share_used_sequences, try_online};
 use crate::report::{OrRaise, Report};
@@ -185,6 +186,9 @@ fn unreplicate(rel: pg_sys::Oid) -> Result<(), Report> {
     }
     refuse_partition(rel)?;
     refuse_referrers(rel)?;
+    if table.log.is_some() {
+        refuse_references(rel)?;
+    }
     let name = qualified_name(rel);
     let statement = format!("DROP TABLE {name} RESTRICT");
     let registry = registry()?;
@@ -226,4 +230,21 @@ fn refuse_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
         .detail(format!("Table {} references it on every node.", printed_name(other)))
         .hint("Drop the foreign key first.")),
     }
+}
+
+/// A table with a log references only others with that log, which would take no notice of an ordinary table's key.
+fn refuse_references(rel: pg_sys::Oid) -> Result<(), Report> {
+    let referenced = plans::look_up::<pg_sys::Oid>(
+        "SELECT confrelid FROM pg_catalog.pg_constraint
+         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'
+           AND conrelid OPERATOR(pg_catalog.<>) confrelid",
+        &[rel.into()],
+    )?;
+    let Some(referenced) = referenced.map(printed_name) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot make table {} a local one", printed_name(rel)),
+    )
+    .detail(format!("It references table {referenced}, which has a log."))
+    .hint("Drop the foreign key first."))
 }

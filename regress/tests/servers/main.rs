@@ -94,6 +94,7 @@ mod rewrites;
 mod router;
 mod row_locks;
 mod row_logs;
+mod row_types;
 mod rows_in_transit;
 mod savepoints;
 mod schema_crashes;

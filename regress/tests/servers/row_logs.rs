@@ -357,11 +357,14 @@ fn an_ordinary_table_cannot_reference_one() -> anyhow::Result<()> {
     cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
     let session = cluster.session(1)?;
     session.run("CREATE TABLE t (id int PRIMARY KEY) WITH (replicated, log = 'l'); CREATE TABLE own (t int)")?;
+    session
+        .run("CREATE TABLE logged (t int PRIMARY KEY REFERENCES t) WITH (replicated, log = 'l')")?;
     are_refused(
         &session,
         &[
             ("CREATE TABLE other (t int REFERENCES t)", "0A000"),
             ("ALTER TABLE own ADD FOREIGN KEY (t) REFERENCES t", "0A000"),
+            ("SELECT shardman.unreplicate_table('logged')", "0A000"),
         ],
     )
 }

@@ -445,3 +445,14 @@ fn row_types_and_names_stay_until_a_log_is_applied() -> anyhow::Result<()> {
     assert_eq!(two.value("SELECT concat(s, n, v) FROM t WHERE k = 1")?, "(2,){renamed}(3,)");
     Ok(())
 }
+
+#[test]
+fn a_domain_does_not_become_not_null_while_nulls_may_be_on_their_way() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE DOMAIN note AS text; CREATE TABLE t (k int, n note) WITH (distributed_by = 'k', num_parts = 1)",
+    )?;
+    during_move(&cluster, |session| {
+        are_refused(session, &[("ALTER DOMAIN note SET NOT NULL", "55006")])
+    })
+}

@@ -3,6 +3,7 @@
 use regress::{Session, TestCluster, schemas_are_equal};
 
 use crate::privileges::superusers;
+use crate::twins::are_unsupported;
 
 const BROADCAST: &str = "SET shardman.broadcast_ddl = on";
 const ALONE: &str = "RESET shardman.broadcast_ddl";
@@ -376,4 +377,43 @@ fn keys_that_change_are_followed(
         }
     }
     nodes[0].run("DROP TABLE city, town, country, staff")
+}
+
+#[test]
+fn a_broadcast_gives_an_ordinary_table_no_key_that_cannot_hold() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('events')")?;
+    session.run(
+        "SET shardman.broadcast_ddl = on; CREATE TABLE ordinary (k int);
+         CREATE TABLE logged (k int PRIMARY KEY) WITH (replicated, log = 'events');
+         CREATE TABLE parted (k int PRIMARY KEY) PARTITION BY LIST (k) WITH (replicated);
+         CREATE TABLE sharded (k int PRIMARY KEY) WITH (distributed_by = 'k', num_parts = 2)",
+    )?;
+    are_unsupported(
+        &session,
+        &[
+            "ALTER TABLE ordinary ADD FOREIGN KEY (k) REFERENCES logged",
+            "ALTER TABLE ordinary ADD other int REFERENCES parted",
+            "ALTER TABLE ordinary ADD FOREIGN KEY (k) REFERENCES sharded",
+        ],
+    )?;
+    session.run("RESET shardman.broadcast_ddl")?;
+    let leaf = session.value("SELECT part_name FROM shardman.parts WHERE node_id = 1")?;
+    let to_leaf = format!("CREATE TABLE other (k int REFERENCES shardman_data.{leaf})");
+    assert_eq!(session.failure(&to_leaf)?.code().code(), "42809");
+    Ok(())
+}
+
+#[test]
+fn a_foreign_table_does_not_inherit_from_a_replicated_one() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let admin = cluster.superuser(1)?;
+    admin.run(
+        "CREATE TABLE t (k int) WITH (replicated);
+         CREATE FOREIGN DATA WRAPPER idle; CREATE SERVER other FOREIGN DATA WRAPPER idle",
+    )?;
+    let failure = admin.failure("CREATE FOREIGN TABLE child () INHERITS (t) SERVER other")?;
+    assert_eq!(failure.code().code(), "42809");
+    Ok(())
 }

@@ -78,6 +78,20 @@ pub fn are_refused(session: &Session, statements: &[(&str, &str)]) -> anyhow::Re
     Ok(())
 }
 
+/// Runs each statement in a transaction that is rolled back, and fails with all that were not refused with 0A000.
+pub fn are_unsupported(session: &Session, statements: &[&str]) -> anyhow::Result<()> {
+    let mut accepted = Vec::new();
+    for statement in statements {
+        session.run("BEGIN")?;
+        if !session.failure(statement).is_ok_and(|it| it.code().code() == "0A000") {
+            accepted.push(statement);
+        }
+        session.run("ROLLBACK")?;
+    }
+    assert!(accepted.is_empty(), "not refused: {accepted:?}");
+    Ok(())
+}
+
 /// Dumps schema `public` with `shardmanctl`, drops these tables of it, and restores it.
 pub fn dump_and_restore(cluster: &TestCluster, tables: &str) -> anyhow::Result<()> {
     let (dump, file) =

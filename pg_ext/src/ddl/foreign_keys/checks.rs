@@ -6,7 +6,7 @@ use pgrx::prelude::*;
 
 use super::taken::referenced_name;
 use crate::catalog::{ActingAs, registry};
-use crate::ddl::fences::relation_of;
+use crate::ddl::fences::{is_leaf_schema, leaf_by_hand, relation_of};
 use crate::ddl::keyless::is_whole_table;
 use crate::lists::{elements, text};
 use crate::report::Report;
@@ -95,6 +95,9 @@ pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), R
 pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Result<(), Report> {
     // SAFETY: the caller's.
     for (constraint, referenced) in unsafe { references_in(statement) } {
+        if is_leaf_schema(referenced) {
+            return Err(leaf_by_hand(referenced));
+        }
         if registry()?.table_of(referenced).is_none() {
             replicated::root_of(referenced)
                 .map_or(Ok(()), |_| replicated::check_referenced(referenced))?;

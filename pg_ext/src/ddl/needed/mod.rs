@@ -7,6 +7,7 @@
 #![allow(unsafe_code)]
 
 mod changed;
+mod fields;
 mod grantors;
 mod joining;
 mod schemas;
@@ -32,10 +33,11 @@ use crate::peers;
 use crate::report::Report;
 
 pub use changed::{changes_needed, is_needed_view, redefined};
+pub use fields::check_field_change;
 pub use grantors::{check_grantor, grantors_of_relations, run_attachment, sets_grantors};
 pub use joining::{ForNewcomer, read_objects};
 pub use schemas::is_about_one_of;
-pub use stored::{TypeChange, check_key_fields};
+pub use stored::{TypeChange, with_log_or_replicas};
 pub use stored_names::{before_name_ends, ends_a_name};
 
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.

@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 use super::changed::changed_object;
 use super::note_everywhere;
 use crate::catalog::{ActingAs, catalog, owner_of, plans, printed_name, registry};
+use crate::ddl::drop::is_permitted;
 use crate::ddl::fences::relation_of;
 use crate::ddl::keep_off;
 use crate::ddl::target::relations_of;
@@ -21,17 +22,22 @@ use crate::moving::not_while_moving;
 use crate::report::Report;
 use crate::{replicas, replicated, row_log, subparts};
 
+/// Kinds of ALTER DOMAIN, as the grammar marks them.
+const ADD_CONSTRAINT: u8 = b'C';
+const SET_NOT_NULL: u8 = b'O';
+
 /// Sharded and replicated tables, each with its schema.
 type Tables = Vec<(pg_sys::Oid, String)>;
 
 /// A statement that changes how the values of a type are read.
 pub struct TypeChange {
-    id: pg_sys::Oid,
+    /// The type.
+    pub id: pg_sys::Oid,
     type_name: String,
     /// Those with a column that contains the type.
-    tables: Tables,
+    pub(super) tables: Tables,
     /// The type, and the types that contain it.
-    containing: Vec<pg_sys::Oid>,
+    pub(super) containing: Vec<pg_sys::Oid>,
     bounds: Bounds,
 }
 
@@ -53,7 +59,7 @@ impl TypeChange {
     /// `statement` is a valid utility statement.
     #[allow(unsafe_code)]
     pub unsafe fn of(statement: *mut pg_sys::Node) -> Result<Option<TypeChange>, Report> {
-        use pg_sys::NodeTag::{T_AlterDomainStmt, T_AlterEnumStmt, T_AlterTableStmt, T_Constraint};
+        use pg_sys::NodeTag::{T_AlterDomainStmt, T_AlterEnumStmt, T_AlterTableStmt};
         // SAFETY: the caller's.
         let reshaped = unsafe { reshaped_relation(statement) }?;
         // SAFETY: each arm casts to the struct that the statement's tag names; `def` is null or a node.
@@ -71,8 +77,8 @@ impl TypeChange {
                     (kind == pg_sys::ObjectType::OBJECT_TYPE).then_some(Bounds::Reshaped)
                 }
                 T_AlterDomainStmt => {
-                    let definition = (*statement.cast::<pg_sys::AlterDomainStmt>()).def.as_ref();
-                    definition.filter(|node| node.type_ == T_Constraint).map(|_| Bounds::Stay)
+                    let kind = (*statement.cast::<pg_sys::AlterDomainStmt>()).subtype as u8;
+                    [ADD_CONSTRAINT, SET_NOT_NULL].contains(&kind).then_some(Bounds::Stay)
                 }
                 _ => None,
             };
@@ -93,6 +99,19 @@ impl TypeChange {
         let (containing, mut tables) = types_with(id)?;
         tables.retain(|(rel, _)| Some(*rel) != reshaped);
         Ok(Some(TypeChange { id, type_name, tables, containing, bounds }))
+    }
+
+    /// A relation's row type gets or loses a field. Tables that the statement drops are left out.
+    #[allow(unsafe_code)]
+    pub(super) fn of_fields(rel: pg_sys::Oid) -> Result<TypeChange, Report> {
+        // SAFETY: guarded look-ups; the name is a palloc'd string.
+        let (id, type_name) = unsafe {
+            let id = pg_sys::get_rel_type_id(rel);
+            (id, text(pg_sys::format_type_be(id)))
+        };
+        let (containing, mut tables) = types_with(id)?;
+        tables.retain(|(table, _)| *table != rel && !is_permitted(*table));
+        Ok(TypeChange { id, type_name, tables, containing, bounds: Bounds::Reshaped })
     }
 
     /// Prepares all tables for the change. The transaction holds the DDL lock.
@@ -127,15 +146,17 @@ impl TypeChange {
     /// Refuses the change within a broadcast if rows are on their way. A broadcast runs on each node
     /// by itself, so it cannot wait for them.
     pub fn check_in_broadcast(&self) -> Result<(), Report> {
-        self.refuse_while_copied()?;
-        let (lagging, has_bounds) = (with_log_or_replicas()?, !self.for_bounds()?.is_empty());
-        let has_replicas = |rel: &pg_sys::Oid| has_bounds || lagging.contains(rel);
-        let Some(rel) = self.tables.iter().map(|(rel, _)| *rel).find(has_replicas) else {
-            return Ok(());
-        };
+        let Some(rel) = self.table_to_prepare()? else { return Ok(()) };
         Err(Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, self.refusal(rel))
             .detail("A broadcast does not wait for changes that other nodes apply later, and does not change bounds of ranges.")
             .hint("Run the statement directly. It reaches every node by itself."))
+    }
+
+    /// A table that the change would harm without [`TypeChange::prepare`].
+    pub(super) fn table_to_prepare(&self) -> Result<Option<pg_sys::Oid>, Report> {
+        self.refuse_while_copied()?;
+        let (lagging, has_bounds) = (with_log_or_replicas()?, !self.for_bounds()?.is_empty());
+        Ok(self.tables.iter().map(|(rel, _)| *rel).find(|rel| has_bounds || lagging.contains(rel)))
     }
 
     fn refuse_while_copied(&self) -> Result<(), Report> {
@@ -155,7 +176,7 @@ impl TypeChange {
         Ok(())
     }
 
-    fn refusal(&self, rel: pg_sys::Oid) -> String {
+    pub(super) fn refusal(&self, rel: pg_sys::Oid) -> String {
         format!("cannot alter type {}, which table {} uses", self.type_name, printed_name(rel))
     }
 }
@@ -182,7 +203,7 @@ pub(super) fn settle(tables: &[pg_sys::Oid]) -> Result<(), Report> {
 }
 
 /// The managed tables whose changes other nodes apply later.
-pub(super) fn with_log_or_replicas() -> Result<Vec<pg_sys::Oid>, Report> {
+pub fn with_log_or_replicas() -> Result<Vec<pg_sys::Oid>, Report> {
     let (registry, levels) = (registry()?, replicas::levels()?);
     let mut tables = registry.relations();
     tables.retain(|rel| {
@@ -216,47 +237,6 @@ unsafe fn reshaped_relation(statement: *mut pg_sys::Node) -> Result<Option<pg_sy
             _ => None,
         })
     }
-}
-
-/// Refuses to add or drop a field of a row type by whose values a table is distributed: each value would
-/// get another hash, and its row would stay in the partition of the old one.
-///
-/// # Safety
-/// `statement` is a valid utility statement.
-#[allow(unsafe_code)]
-pub unsafe fn check_key_fields(statement: *mut pg_sys::Node) -> Result<(), Report> {
-    // SAFETY: the statement is valid; the look-up is guarded.
-    let row_type = unsafe {
-        let Some(rel) = reshaped_relation(statement)? else { return Ok(()) };
-        pg_sys::get_rel_type_id(rel)
-    };
-    let (containing, tables) = types_with(row_type)?;
-    for (rel, _) in tables {
-        if registry()?.table_of(rel).is_none() {
-            continue;
-        }
-        // Each column that a partition key uses depends internally on its table.
-        let column = plans::look_up::<String>(
-            "SELECT a.attname::pg_catalog.text
-             FROM pg_catalog.pg_depend AS d
-                  JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) d.objid
-                       AND a.attnum OPERATOR(pg_catalog.=) d.objsubid
-             WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-               AND d.objid OPERATOR(pg_catalog.=) $1 AND d.refobjid OPERATOR(pg_catalog.=) $1
-               AND d.deptype OPERATOR(pg_catalog.=) 'i' AND a.atttypid OPERATOR(pg_catalog.=) ANY ($2)",
-            &[rel.into(), containing.clone().into()],
-        )?;
-        if let Some(column) = column {
-            let table = printed_name(rel);
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("cannot change the fields of a type by which table {table} is distributed"),
-            )
-            .detail(format!("The values of column \"{column}\" would belong to other partitions."))
-            .hint("Distribute the table by another column first."));
-        }
-    }
-    Ok(())
 }
 
 /// The types that contain one, and the managed tables among them. Follows arrays, domains, ranges and
