@@ -79,9 +79,6 @@ pub struct Pair {
     equals: String,
     #[serde(skip)]
     comparison: Comparison,
-    /// Another foreign key whose cascade can give the referencing column a new value.
-    #[serde(skip)]
-    pub also_set_by: Option<String>,
 }
 
 /// What it takes to have two columns compared as the constraint says, whatever their names would resolve to.
@@ -94,6 +91,8 @@ struct Comparison {
     collation: Option<String>,
     /// That collation takes strings for equal that differ in their bytes.
     is_nondeterministic: bool,
+    /// See [`Pair::also_set_by`].
+    also_set_by: Option<String>,
 }
 
 /// A column.
@@ -159,6 +158,11 @@ impl Column {
 }
 
 impl Pair {
+    /// Another foreign key whose cascade can give the referencing column a new value.
+    pub fn also_set_by(&self) -> Option<&str> {
+        self.comparison.also_set_by.as_deref()
+    }
+
     /// Whether values may be equal for the foreign key that differ for the referencing column.
     pub fn needs_referenced_collation(&self) -> bool {
         self.comparison.collation.is_some() && self.comparison.is_nondeterministic
@@ -206,7 +210,6 @@ pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
         key.constraint = constraint;
         for (pair, comparison) in key.columns.iter_mut().zip(comparisons(constraint)?) {
             pair.comparison = comparison;
-            pair.also_set_by = other_key_that_sets(constraint, pair.referencing.number)?;
         }
         Ok(Rc::new(key))
     })
@@ -224,7 +227,13 @@ fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
                         ORDER BY operand.side),
                     'collation', CASE WHEN l.oid OPERATOR(pg_catalog.<>) a.attcollation THEN
                         pg_catalog.format('%s.%I', l.collnamespace::pg_catalog.regnamespace, l.collname) END,
-                    'is_nondeterministic', l.collisdeterministic IS FALSE)
+                    'is_nondeterministic', l.collisdeterministic IS FALSE,
+                    'also_set_by', (
+                        SELECT f.conname FROM pg_catalog.pg_constraint AS f
+                        WHERE f.conrelid OPERATOR(pg_catalog.=) k.conrelid AND f.oid OPERATOR(pg_catalog.<>) k.oid
+                          AND c.own OPERATOR(pg_catalog.=) ANY (f.conkey)
+                          AND f.confupdtype OPERATOR(pg_catalog.=) 'c' AND f.conparentid OPERATOR(pg_catalog.=) 0
+                        ORDER BY 1 LIMIT 1))
          FROM pg_catalog.pg_constraint AS k
               CROSS JOIN LATERAL ROWS FROM (pg_catalog.unnest(k.conkey), pg_catalog.unnest(k.confkey), pg_catalog.unnest(k.conpfeqop))
                   WITH ORDINALITY AS c(own, other, equality, place)
@@ -237,20 +246,6 @@ fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
     )?;
     let read = |text: String| serde_json::from_str(&text).map_err(|error| lost(&error.to_string()));
     rows.into_iter().flatten().flatten().map(read).collect()
-}
-
-/// The name of another foreign key of the same table that has this column, and ON UPDATE CASCADE.
-fn other_key_that_sets(constraint: Oid, column: i16) -> Result<Option<String>, Report> {
-    let rows = plans::read_latest(
-        PG_CONSTRAINT,
-        "SELECT o.conname FROM pg_catalog.pg_constraint AS k
-              JOIN pg_catalog.pg_constraint AS o ON o.conrelid OPERATOR(pg_catalog.=) k.conrelid AND o.oid OPERATOR(pg_catalog.<>) k.oid
-         WHERE k.oid OPERATOR(pg_catalog.=) $1 AND $2 OPERATOR(pg_catalog.=) ANY (o.conkey)
-           AND o.confupdtype OPERATOR(pg_catalog.=) 'c' AND o.conparentid OPERATOR(pg_catalog.=) 0
-         ORDER BY 1 LIMIT 1",
-        &[constraint.into(), column.into()],
-    )?;
-    Ok(rows.into_iter().flatten().flatten().next())
 }
 
 /// The one that a table has under this name.

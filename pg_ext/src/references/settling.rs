@@ -200,7 +200,7 @@ fn cascade_onto<'a>(
     old: &[&Values],
 ) -> Result<Option<&'a str>, Report> {
     let columns = key.columns.iter().enumerate();
-    let mut shared = columns.filter_map(|(at, pair)| Some((at, pair.also_set_by.as_deref()?)));
+    let mut shared = columns.filter_map(|(at, pair)| Some((at, pair.also_set_by()?)));
     if event == Event::Delete {
         let Some((_, other)) = shared.next() else { return Ok(None) };
         return Ok((!look(key, End::Referenced, End::Referenced, old)?.is_empty()).then_some(other));

@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::qualified_name;
 use crate::compat;
+use crate::lists::oids;
 use crate::report::Report;
 
 const MODE: i32 = pg_sys::RowExclusiveLock as i32;
@@ -102,8 +103,7 @@ unsafe fn describe(rel: pg_sys::Oid) -> (Vec<Column>, Vec<pg_sys::Oid>, bool) {
         });
         let columns = columns.collect();
         let list = pg_sys::RelationGetIndexList(relation);
-        let count = list.as_ref().map_or(0, |list| list.length);
-        let indexes = (0..count).map(|at| pg_sys::list_nth_oid(list, at)).collect();
+        let indexes = oids(list);
         pg_sys::list_free(list);
         let has_policies = (*(*relation).rd_rel).relrowsecurity;
         pg_sys::table_close(relation, pg_sys::NoLock as i32);

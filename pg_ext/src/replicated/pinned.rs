@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 
 use super::key::Key;
 use crate::compat;
-use crate::lists::elements;
+use crate::lists::{elements, oids};
 use crate::membership::my_identity;
 
 /// The number of the plain hash function in a hash operator family.
@@ -131,9 +131,7 @@ impl Unique {
                 key,
             };
             let list = pg_sys::RelationGetIndexList(relation);
-            let count = list.as_ref().map_or(0, |list| list.length);
-            for at in 0..count {
-                let index = pg_sys::list_nth_oid(list, at);
+            for index in oids(list) {
                 let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
                 let form = (*opened).rd_index;
                 let keys = (*form).indnkeyatts as usize;
@@ -212,16 +210,15 @@ unsafe fn own_key(relation: pg_sys::Relation, top: *mut pg_sys::ModifyTable) -> 
             return None;
         }
         let list = pg_sys::RelationGetIndexList(relation);
-        let count = list.as_ref().map_or(0, |list| list.length);
-        let is_unique = |at| {
+        let is_unique = |index| {
             let lock = pg_sys::AccessShareLock as i32;
-            let index = pg_sys::index_open(pg_sys::list_nth_oid(list, at), lock);
+            let index = pg_sys::index_open(index, lock);
             let form = (*index).rd_index;
             let is_unique = (*form).indisunique || (*form).indisexclusion;
             pg_sys::index_close(index, lock);
             is_unique
         };
-        let has_unique = (0..count).any(is_unique);
+        let has_unique = oids(list).into_iter().any(is_unique);
         pg_sys::list_free(list);
         let node = my_identity().ok()?.node_id;
         (!has_unique).then(|| (pg_sys::MyProcPid as u32).rotate_left(10) ^ node.0)

@@ -13,7 +13,7 @@ use fdw::TransmissionModes;
 use pgrx::prelude::*;
 
 use crate::compat;
-use crate::lists::text;
+use crate::lists::{oids, text};
 use crate::report::Report;
 
 /// Unique keys of a table.
@@ -102,9 +102,7 @@ impl Keys {
         unsafe {
             let mut keys = Keys { indexes: Vec::new(), shared: None };
             let list = pg_sys::RelationGetIndexList(relation);
-            let count = list.as_ref().map_or(0, |list| list.length);
-            for at in 0..count {
-                let oid = pg_sys::list_nth_oid(list, at);
+            for oid in oids(list) {
                 let index = pg_sys::index_open(oid, pg_sys::AccessShareLock as i32);
                 let form = (*index).rd_index;
                 if (*form).indisunique || (*form).indisexclusion {

@@ -40,5 +40,8 @@ pub fn wait_until_down_or_back(missing: &[NodeId]) -> Result<(), Report> {
             .hint("Check its address in shardman.nodes, and that it has free connections."));
         }
         nodes = fdw::session::unreachable(&nodes)?;
+        if nodes.is_empty() {
+            return Ok(());
+        }
     }
 }
