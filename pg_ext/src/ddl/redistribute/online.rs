@@ -19,6 +19,7 @@ use super::anew::{Anew, definition, drop_schema, run};
 use super::columns::equality_of;
 use super::foreign_keys::{self, ForeignKey};
 use super::pacing::Pacing;
+use super::possible::obstacle;
 use super::wanted::{concerned, layout, sharded};
 use super::watching::{Ours, changes_in, key_of, watch_ordinary};
 use crate::catalog::{ActingAs, ShardedTable, plans, registry};
@@ -56,6 +57,10 @@ impl<'a> Online<'a> {
             // The right to change the schema does not keep others from altering it.
             jobs::give_up_locks_soon()?;
             tables.lock_writers_out()?;
+        }
+        // The table may have been altered since the job was submitted.
+        for rel in &tables.rels {
+            obstacle(*rel)?.map_or(Ok(()), |why| Err(self.altered().detail(why)))?;
         }
         tables.create()?.iter().flat_map(|it| &it.indexes).try_for_each(|sql| run(sql))?;
         self.each_changes(&tables, |_, changes| run(&changes.create()))?;
@@ -272,14 +277,23 @@ impl<'a> Online<'a> {
         if has_layout && parts.all(|former| former == options) {
             return Ok(());
         }
-        let table = &self.wanted.relation;
-        let message = match self.wanted.table {
-            Present::Sharded(_) if !has_layout => {
-                format!("partitions of {table} have gone to other nodes meanwhile")
-            }
-            _ => format!("table {table} was altered meanwhile"),
-        };
-        Err(Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message))
+        Err(match self.wanted.table {
+            Present::Sharded(_) if !has_layout => Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!(
+                    "partitions of {} have gone to other nodes meanwhile",
+                    self.wanted.relation
+                ),
+            ),
+            _ => self.altered(),
+        })
+    }
+
+    fn altered(&self) -> Report {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("table {} was altered meanwhile", self.wanted.relation),
+        )
     }
 
     fn each_changes(

@@ -106,7 +106,7 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
 }
 
 #[test]
-fn a_switch_undoes_no_change_of_an_index_or_a_sequence() -> anyhow::Result<()> {
+fn a_switch_undoes_no_change_of_an_index_a_sequence_or_the_owner() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let (session, holder) = (account(&cluster)?, cluster.session(1)?);
     let fails_beside = |number, conversion: &'static str, change| {
@@ -114,16 +114,20 @@ fn a_switch_undoes_no_change_of_an_index_or_a_sequence() -> anyhow::Result<()> {
         let asking = cluster.session(1)?;
         let asked = thread::spawn(move || asking.failure(conversion));
         is_at(&cluster, job_of(&cluster, number)?, "switching")?;
-        session.run(change)?;
+        cluster.superuser(1)?.run(change)?;
         holder.run("ROLLBACK")?;
         let refused = asked.join().expect("no panic")?;
         assert!(refused.message().contains("altered meanwhile"), "{refused:?}");
         anyhow::Ok(())
     };
     fails_beside(0, DISTRIBUTE, "ALTER SEQUENCE account_i_seq INCREMENT 10")?;
+    let user = session.value("SELECT current_user::regrole")?;
+    cluster.superuser(1)?.run(&format!("CREATE ROLE heir SUPERUSER IN ROLE global ROLE {user}"))?;
+    fails_beside(1, DISTRIBUTE, "ALTER TABLE account OWNER TO heir")?;
+    session.run("ALTER TABLE account OWNER TO CURRENT_USER")?;
     session.run(DISTRIBUTE)?;
     fails_beside(
-        2,
+        3,
         "ALTER TABLE account SET (num_parts = 2)",
         "ALTER INDEX account_pkey RENAME TO by_id",
     )?;
@@ -176,4 +180,34 @@ fn tables_are_distributed_together_with_their_keys_and_views() -> anyhow::Result
     two.run("DELETE FROM team WHERE name = 'b'")?;
     assert_eq!(one.integer("SELECT count(*) FROM staff")?, 1);
     Ok(())
+}
+
+#[test]
+fn row_security_that_is_forced_after_the_submission_hides_no_rows() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (holder, asking) = (cluster.session(1)?, cluster.session(2)?);
+    holder.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 10);
+         CREATE POLICY few ON t USING (id < 3); ALTER TABLE t ENABLE ROW LEVEL SECURITY",
+    )?;
+    holder.run("BEGIN; COMMENT ON TABLE t IS 'holds the job up'")?;
+    let asked = thread::spawn(move || asking.failure("ALTER TABLE t SET (num_parts = 3)"));
+    job_of(&cluster, 0)?;
+    holder.run("ALTER TABLE t FORCE ROW LEVEL SECURITY; COMMIT")?;
+    let refused = asked.join().expect("no panic");
+    assert_eq!(cluster.superuser(1)?.integer("SELECT count(*) FROM t")?, 10);
+    assert!(refused?.message().contains("altered meanwhile"));
+    Ok(())
+}
+
+#[test]
+fn a_table_stays_in_the_publication_of_another_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(2)?);
+    session.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    admin.run("CREATE PUBLICATION changes FOR TABLE t")?;
+    are_refused(&session, &[("ALTER TABLE t SET (num_parts = 3)", "2BP01")])?;
+    admin.run("DROP PUBLICATION changes")?;
+    session.run("ALTER TABLE t SET (num_parts = 3)")
 }
