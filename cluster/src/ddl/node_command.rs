@@ -160,6 +160,9 @@ pub enum NodeCommand {
         statement: String,
         /// Settings that change what the text means, by name.
         settings: Vec<(String, String)>,
+        /// Not every node runs the text.
+        #[serde(default)]
+        is_partial: bool,
     },
     /// A table with a log is about to change: apply what the log has about it,
     /// and note that from here on its rows are of another shape.

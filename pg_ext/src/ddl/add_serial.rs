@@ -13,6 +13,7 @@ use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
+use super::foreign_keys::is_skipped;
 use super::{OwnWork, sequences};
 use crate::catalog::qualified_name;
 use crate::lists::{elements, text};
@@ -58,7 +59,7 @@ pub unsafe fn write_out(
             let column: *mut pg_sys::ColumnDef = (*command).def.cast();
             let name = self::text((*column).colname);
             let Some(type_name) = serial_type((*column).typeName) else { continue };
-            if (*command).missing_ok && has_column(rel, &name) {
+            if is_skipped(statement, command) {
                 continue;
             }
             let at = usize::try_from((*(*column).typeName).location).unwrap_or(0);
@@ -154,12 +155,6 @@ fn word_length(text: &str) -> usize {
     let quoted = text.strip_prefix('"').and_then(|rest| rest.find('"')).map(|end| end + 2);
     let is_part = |c: char| c.is_ascii_alphanumeric();
     quoted.unwrap_or_else(|| text.find(|c| !is_part(c)).unwrap_or(text.len()))
-}
-
-fn has_column(rel: pg_sys::Oid, name: &str) -> bool {
-    let name = CString::new(name).unwrap_or_default();
-    // SAFETY: a syscache look-up by a NUL-terminated name.
-    unsafe { pg_sys::get_attnum(rel, name.as_ptr()) != 0 }
 }
 
 fn make_sequence(rel: pg_sys::Oid, column: &str, type_name: &str) -> Result<String, Report> {

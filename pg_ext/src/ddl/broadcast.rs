@@ -21,6 +21,8 @@ use crate::report::{OrRaise, Report};
 
 thread_local! {
     static GOING_ON: Cell<bool> = const { Cell::new(false) };
+    /// The running broadcast leaves out some node.
+    static IS_PARTIAL: Cell<bool> = const { Cell::new(false) };
 }
 
 /// While alive, this node runs its part of a broadcast: DDL in it is carried
@@ -43,12 +45,18 @@ impl Broadcasting {
 impl Drop for Broadcasting {
     fn drop(&mut self) {
         GOING_ON.set(false);
+        IS_PARTIAL.set(false);
     }
 }
 
 /// Whether this node runs its part of a broadcast.
 pub fn is_broadcasting() -> bool {
     GOING_ON.get()
+}
+
+/// Whether it does, and no node is left out.
+pub fn is_broadcast_to_all() -> bool {
+    is_broadcasting() && !IS_PARTIAL.get()
 }
 
 #[pg_extern(sql = false)]
@@ -69,7 +77,11 @@ fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
     }
     peers::others()?.into_iter().try_for_each(pass_on_read_only)?;
     let settings = current_settings();
-    peers::tell_all(&NodeCommand::Run { statement: statement.to_owned(), settings })
+    peers::tell_all(&NodeCommand::Run {
+        statement: statement.to_owned(),
+        settings,
+        is_partial: !also_here,
+    })
 }
 
 /// Makes the transaction read-only on a node if it is here. Other statements need none of this, since this node's
@@ -86,11 +98,16 @@ fn pass_on_read_only(node: NodeId) -> Result<(), Report> {
 
 /// Runs a statement that another node has broadcast: below the top level, so that nothing is
 /// trusted that the user could not do in a session of this node.
-pub fn apply(statement: &str, settings: &[(String, String)]) -> Result<(), Report> {
+pub fn apply(
+    statement: &str,
+    settings: &[(String, String)],
+    is_partial: bool,
+) -> Result<(), Report> {
     // SAFETY: a nest level that is left below; an abort leaves it too.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     settings.iter().try_for_each(|(name, value)| set(name, value))?;
     GOING_ON.set(true);
+    IS_PARTIAL.set(is_partial);
     let broadcasting = Broadcasting(());
     run_here(statement)?;
     drop(broadcasting);
@@ -237,6 +254,7 @@ fn rows_everywhere(statement: &str, include_node: bool) -> Result<Vec<Row>, Repo
 /// The rows of a statement on one node alone.
 pub(super) fn rows_on(node: NodeId, statement: &str) -> Result<Vec<Row>, Report> {
     let _broadcasting = Broadcasting::begin()?;
+    IS_PARTIAL.set(true);
     rows_of(node, statement)
 }
 

@@ -29,7 +29,9 @@ use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_here, is_of_this_node, read_by_view, subject_of};
 use super::one_value::{self, Received, Values};
 use super::role_password::{Password, password_of};
-use super::row_dependence::{ForCopies, for_copies, may_drop_keys, needs_every_node};
+use super::row_dependence::{
+    ForCopies, for_copies, may_drop_keys, needs_every_node, takes_present_rows,
+};
 use super::sequences::SequenceChange;
 use super::step::{Finish, Step};
 use super::target::sharded_target;
@@ -187,6 +189,8 @@ unsafe fn carry(
     if is_broadcasting() && table.is_none() {
         if !crate::schema_change::is_replaying() {
             type_change()?.as_ref().map_or(Ok(()), TypeChange::check_in_broadcast)?;
+            // SAFETY: as above.
+            unsafe { sequences::check_in_broadcast((*pstmt).utilityStmt) }?;
             check_grantor()?;
         }
         return Ok(Step::Pass);
@@ -285,7 +289,11 @@ unsafe fn carry(
         if tag == "ALTER TABLE" {
             // SAFETY: the caller's.
             here.replicas_follow = before_alter_table(rel, unsafe { for_copies(node) })?;
-            row_log::before_change(rel)?;
+            // SAFETY: `node` is the utility statement of `pstmt`.
+            match unsafe { takes_present_rows(node) } {
+                true => row_log::before_addition(rel)?,
+                false => row_log::before_change(rel)?,
+            }
         }
         if lock.is_some() {
             // SAFETY: the caller's.
@@ -491,6 +499,10 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     if let Some(rel) = rel {
         align(Some(rel).filter(|_| !carried.is_about_several))?;
         foreign_keys::follow()?;
+        // The coordinator does not know the keys of this node's ordinary tables.
+        if !crate::schema_change::is_replaying() {
+            replicated::check_if_referenced(rel)?;
+        }
     }
     sequences::forget_dropped()?;
     // SAFETY: the level of above.

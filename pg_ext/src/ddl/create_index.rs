@@ -67,7 +67,7 @@ pub unsafe fn before(
     }
     lock_ddl()?;
     table_not_on_the_move(parent)?;
-    row_log::before_change(parent)?;
+    row_log::before_addition(parent)?;
     keep_off(parent, TableLock::Share)?;
     replicated::before_change(parent)?;
     let replicas_follow = replicas::settle(parent)?;

@@ -41,10 +41,11 @@ pub struct DroppedObjects {
     followed: Vec<pg_sys::Oid>,
 }
 
-/// The tables that the running statement may drop, with the transaction it
-/// belongs to: an entry left behind by an error is void in the next one.
+/// The tables that the running statement may drop, with the transaction and subtransaction it
+/// belongs to: an entry left behind by an error is void once these have ended.
 struct Permit {
     transaction: pg_sys::LocalTransactionId,
+    subtransaction: pg_sys::SubTransactionId,
     rels: Vec<pg_sys::Oid>,
 }
 
@@ -287,14 +288,20 @@ pub fn apply(tables: &[TableId], statement: &str) -> Result<(), Report> {
 }
 
 fn permit(rels: Vec<pg_sys::Oid>) {
-    PERMIT.set(Some(Permit { transaction: compat::local_transaction_id(), rels }));
+    // SAFETY: reads the backend's transaction state.
+    let subtransaction = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    PERMIT.set(Some(Permit { transaction: compat::local_transaction_id(), subtransaction, rels }));
 }
 
 /// Whether the running statement drops this managed table on every node.
 pub fn is_permitted(rel: pg_sys::Oid) -> bool {
     PERMIT.with_borrow(|permit| {
         permit.as_ref().is_some_and(|permit| {
-            permit.transaction == compat::local_transaction_id() && permit.rels.contains(&rel)
+            // SAFETY: reads the backend's transaction state.
+            let is_running = unsafe { pg_sys::SubTransactionIsActive(permit.subtransaction) };
+            is_running
+                && permit.transaction == compat::local_transaction_id()
+                && permit.rels.contains(&rel)
         })
     })
 }

@@ -10,7 +10,7 @@ use super::relation_of;
 use super::tablespace::managed_tablespace;
 use super::target::relations_of;
 use crate::catalog::{printed_name, registry};
-use crate::lists::{elements, text};
+use crate::lists::{elements, list_of, text};
 use crate::membership::let_nodes_in;
 use crate::node_session::{NODE_ROLE, is_node_session};
 use crate::replicated::own_triggers;
@@ -34,6 +34,7 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
         let is_ours = matches!(
             tag,
             T_DropRoleStmt
+                | T_DropStmt
                 | T_RenameStmt
                 | T_AlterForeignServerStmt
                 | T_AlterObjectSchemaStmt
@@ -77,7 +78,9 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                             None => Ok(()),
                         };
                     }
-                    OBJECT_TRIGGER if renames_own_trigger(rename)? => {
+                    OBJECT_TRIGGER
+                        if is_own_trigger((*rename).relation, &text((*rename).subname))? =>
+                    {
                         return Err(needed("rename", "trigger", &text((*rename).subname)));
                     }
                     OBJECT_ROLE => ("role", text((*rename).subname)),
@@ -93,23 +96,42 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                 };
                 if is_own { Err(needed("rename", kind, &name)) } else { Ok(()) }
             }
+            T_DropStmt => before_drop(statement.cast()),
             T_GrantStmt => before_revoke(statement.cast()),
             _ => check_relations(statement),
         }
     }
 }
 
-/// Whether it names a trigger that keeps the copies of a replicated table equal. These are known by their names.
+/// SAFETY: a valid DropStmt.
+unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<(), Report> {
+    // SAFETY: the grammar names a trigger by a list of strings: its table's name, then its own.
+    unsafe {
+        if (*statement).removeType != pg_sys::ObjectType::OBJECT_TRIGGER {
+            return Ok(());
+        }
+        for names in elements::<pg_sys::List>((*statement).objects) {
+            let mut names: Vec<_> = elements::<pg_sys::String>(names).collect();
+            let Some(trigger) = names.pop().map(|name| text((*name).sval)) else { continue };
+            if is_own_trigger(pg_sys::makeRangeVarFromNameList(list_of(names)), &trigger)? {
+                return Err(needed("drop", "trigger", &trigger));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether a trigger keeps the copies of a replicated table equal. These are known by their names.
 ///
-/// SAFETY: a valid RenameStmt about a trigger.
-unsafe fn renames_own_trigger(rename: *mut pg_sys::RenameStmt) -> Result<bool, Report> {
-    // SAFETY: the grammar gives such a statement a relation and a name.
-    let (rel, name) = unsafe { (relation_of((*rename).relation), text((*rename).subname)) };
+/// SAFETY: `table` is valid.
+unsafe fn is_own_trigger(table: *mut pg_sys::RangeVar, name: &String) -> Result<bool, Report> {
+    // SAFETY: by this function's contract.
+    let rel = unsafe { relation_of(table) };
     let registry = registry()?;
     // What another node has accepted is not refused here.
     let is_new = !is_node_session() && !is_replaying();
     Ok(is_new
-        && own_triggers().contains(&name)
+        && own_triggers().contains(name)
         && rel.is_some_and(|rel| registry.replicated_of(rel).is_some()))
 }
 

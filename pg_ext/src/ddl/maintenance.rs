@@ -296,7 +296,10 @@ impl MaintainedHere {
         if self.is_in_transaction {
             self.elsewhere.iter().try_for_each(|(node, statement)| {
                 let statement = statement.clone();
-                peers::tell(&[*node], &NodeCommand::Run { statement, settings: Vec::new() })
+                peers::tell(
+                    &[*node],
+                    &NodeCommand::Run { statement, settings: Vec::new(), is_partial: true },
+                )
             })?;
         } else {
             Sent::to(&self.elsewhere, false, &self.subject)?.collect()?;

@@ -59,7 +59,10 @@ pub unsafe fn is_of_this_node(statement: *mut pg_sys::Node) -> Result<bool, Repo
         }
     };
     // SAFETY: the caller's.
-    Ok(is_new_here || unsafe { relations_of(statement) }?.into_iter().any(is_temporary_relation))
+    let (relations, is_list) = unsafe { (relations_of(statement)?, has_list(statement)) };
+    let temporary = relations.iter().filter(|rel| is_temporary_relation(**rel)).count();
+    // Other nodes take from a list what they have.
+    Ok(is_new_here || temporary > 0 && (temporary == relations.len() || !is_list))
 }
 
 /// Whether a relation lies in a temporary schema.
@@ -181,7 +184,8 @@ pub fn is_here(subject: &Subject) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = Spi::get_one_with_args::<bool>(
         "SELECT NOT EXISTS (SELECT FROM pg_catalog.unnest($1) AS r(name) WHERE pg_catalog.to_regclass(name) IS NULL)
-            AND NOT EXISTS (SELECT FROM pg_catalog.unnest($2) AS s(name) WHERE pg_catalog.to_regnamespace(name) IS NULL)
+            AND (pg_catalog.cardinality($2) OPERATOR(pg_catalog.=) 0
+                 OR EXISTS (SELECT FROM pg_catalog.unnest($2) AS s(name) WHERE pg_catalog.to_regnamespace(name) IS NOT NULL))
             AND (pg_catalog.cardinality($3) OPERATOR(pg_catalog.=) 0
                  OR EXISTS (SELECT FROM pg_catalog.unnest($3) AS r(name) WHERE pg_catalog.to_regrole(name) IS NOT NULL))
              OR pg_catalog.to_regclass($4) IS NOT NULL",

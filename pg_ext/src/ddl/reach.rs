@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use cluster::sharding::LeafName;
 use pgrx::prelude::*;
 
+use super::broadcast::is_broadcast_to_all;
 use super::drop::is_permitted;
 use super::fences::{is_leaf_schema, table_of_index};
 use super::needed::with_log_or_replicas;
@@ -56,7 +57,7 @@ pub fn enter(reach: Reach) -> Reach {
 
 /// Whether other nodes would miss the running statement, without the user having asked for that.
 pub fn leaves_nodes_out() -> Result<bool, Report> {
-    let is_local = REACH.get() == Reach::ThisNode && !is_broadcasting();
+    let is_local = REACH.get() == Reach::ThisNode && !is_broadcast_to_all();
     Ok(is_local && settings::sync_schema() && registry()?.members().len() > 1)
 }
 
@@ -115,7 +116,7 @@ pub fn before_drop(
         .hint("Drop it with DROP TABLE first."));
     }
     if is_broadcasting() && !is_replaying() {
-        check_in_broadcast(managed)?;
+        check_in_broadcast(managed, is_relation)?;
     }
     if !leaves_nodes_out()? {
         REACHED.with_borrow_mut(|reached| {
@@ -134,10 +135,14 @@ pub fn before_drop(
     .hint("Set shardman.broadcast_ddl to on: then the statement runs on every node."))
 }
 
-/// A broadcast runs on each node by itself, so it cannot wait for a table's rows that are on their way.
-fn check_in_broadcast(table: pg_sys::Oid) -> Result<(), Report> {
+/// A broadcast runs on each node by itself, so it cannot wait for a table's rows that are on their way, and
+/// [`check_reached`] does not follow it.
+fn check_in_broadcast(table: pg_sys::Oid, is_column_or_index: bool) -> Result<(), Report> {
     table_not_on_the_move(table)?;
-    if !with_log_or_replicas()?.contains(&table) {
+    let may_lose_needed_key = is_column_or_index
+        && registry()?.replicated_of(table).is_some()
+        && replicated::is_referenced(table)?;
+    if !may_lose_needed_key && !with_log_or_replicas()?.contains(&table) {
         return Ok(());
     }
     let name = printed_name(table);
@@ -145,7 +150,7 @@ fn check_in_broadcast(table: pg_sys::Oid) -> Result<(), Report> {
         PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
         format!("cannot drop a part of table {name} in a broadcast"),
     )
-    .detail("A broadcast does not wait for the table's replicas or log.")
+    .detail("The table has replicas or a log, or it is a replicated table that a foreign key references.")
     .hint(format!("Drop that part of {name} by a statement of its own first.")))
 }
 
@@ -209,7 +214,7 @@ pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
             false => table_not_on_the_move(rel)?,
         }
         let registry = registry()?;
-        if registry.logged_of(rel).is_some_and(|(table, _)| !row_log::is_fenced(table)) {
+        if registry.logged_of(rel).is_some_and(|(table, _)| !row_log::is_ready_for_change(table)) {
             let name = printed_name(rel);
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,

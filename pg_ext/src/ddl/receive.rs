@@ -68,7 +68,9 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
             row_log::reach(log, table, position, shape)
         }
         NodeCommand::Carry(carried) => carry::apply(&carried),
-        NodeCommand::Run { statement, settings } => broadcast::apply(&statement, &settings),
+        NodeCommand::Run { statement, settings, is_partial } => {
+            broadcast::apply(&statement, &settings, is_partial)
+        }
         NodeCommand::Move(command) => moving::apply(&command),
         NodeCommand::RecreatePartition(lost) => moving::recreate_partition(&lost),
         NodeCommand::PromoteReplica(promoted) => {

@@ -41,6 +41,25 @@ pub unsafe fn may_drop_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
     }
 }
 
+/// Whether the rows that are there before an ALTER TABLE could just as well be inserted after it.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+#[allow(non_upper_case_globals)]
+pub unsafe fn takes_present_rows(statement: *mut pg_sys::Node) -> bool {
+    use pg_sys::AlterTableType::*;
+    // SAFETY: the tag names the struct; the grammar makes a list of commands, and a Constraint for ADD CONSTRAINT.
+    unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_AlterTableStmt
+            && elements::<pg_sys::AlterTableCmd>((*statement.cast::<pg_sys::AlterTableStmt>()).cmds)
+                .all(|it| match (*it).subtype {
+                    AT_AddConstraint => !(*(*it).def.cast::<pg_sys::Constraint>()).skip_validation,
+                    AT_ClusterOn | AT_ColumnDefault | AT_SetNotNull | AT_SetStatistics => true,
+                    _ => is_about_the_table(it),
+                })
+    }
+}
+
 /// What an ALTER TABLE means for copies of the table's rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ForCopies {

@@ -8,6 +8,7 @@ use cluster::sharding::{SequenceDefinition, quote_identifier};
 use cluster::{SequenceId, TableId};
 use pgrx::prelude::*;
 
+use super::dependents::take_default_rights;
 use super::fences::relation_of;
 use super::needed::run_attachment;
 use super::step::{Finish, Step};
@@ -132,6 +133,7 @@ pub fn owner_of(sequence: pg_sys::Oid) -> Option<(pg_sys::Oid, i32)> {
 pub fn create(definition: &SequenceDefinition) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     Spi::run(&definition.create_statement())?;
+    take_default_rights(&definition.qualified_name())?;
     if let Some(owned_by) = definition.owned_by_statement() {
         Spi::run(&owned_by)?;
     }
@@ -277,6 +279,27 @@ pub unsafe fn before_alter(
         let first = restart.unwrap_or(NextValue::Unused(bounds_of(sequence)?));
         Ok(Some(SequenceChange::Anew(vec![(rel, first)])))
     }
+}
+
+/// Refuses to change the values of a managed sequence within a broadcast, where each node would go on by itself.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn check_in_broadcast(statement: *mut pg_sys::Node) -> Result<(), Report> {
+    // SAFETY: the tag names the struct.
+    let changes_values = unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_AlterSeqStmt
+            && before_alter(statement.cast(), false)?.is_some()
+    };
+    if !changes_values {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot alter a managed sequence in a broadcast",
+    )
+    .detail("Several nodes would give the same values.")
+    .hint("Run the statement directly. It reaches every node by itself."))
 }
 
 /// What `TRUNCATE … RESTART IDENTITY` does to the managed sequences of these tables, if they have any.

@@ -6,11 +6,11 @@ use std::rc::{Rc, Weak};
 
 use pgrx::prelude::*;
 
-use super::fences::relation_of;
+use super::fences::{is_leaf_schema, relation_of};
 use super::foreign_keys::referencing_tables;
 use super::sequences::{SequenceChange, restart_of};
 use super::step::{Finish, Step};
-use crate::catalog::registry;
+use crate::catalog::{plans, registry};
 use crate::lists::{elements, text};
 use crate::node_session::is_node_session;
 use crate::report::Report;
@@ -53,15 +53,17 @@ pub fn before_truncate_trigger() -> Result<(), Report> {
 /// `pstmt` is a valid TRUNCATE.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
     // SAFETY: the statement and its copy have a list of RangeVar.
-    let (copy, mut tables, restarts) = unsafe {
+    let (copy, mut tables, restarted) = unsafe {
         let copy = with_referencing(pstmt)?;
         let statement = &*(*copy.unwrap_or(pstmt)).utilityStmt.cast::<pg_sys::TruncateStmt>();
         let tables = elements(statement.relations).filter_map(|range| relation_of(range));
-        (copy, Vec::from_iter(tables), statement.restart_seqs)
+        let restarts =
+            statement.restart_seqs && !is_node_session() && !registry()?.has_no_sequences();
+        (copy, Vec::from_iter(tables), if restarts { emptied_by(statement)? } else { Vec::new() })
     };
     let (registry, mut finish) = (registry()?, None);
     if !is_node_session() {
-        let restart = if restarts { restart_of(&tables)? } else { None };
+        let restart = restart_of(&restarted)?;
         tables.retain(|table| registry.table_of(*table).is_some());
         let truncation =
             Truncation { depth: triggers::depth(), tables: tables.into(), restart: restart.into() };
@@ -73,6 +75,31 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         finish = Some(Finish::Truncate(truncation));
     }
     Ok(Step::Run { statement: copy.unwrap_or(std::ptr::null_mut()), finish })
+}
+
+/// The tables that a TRUNCATE names, their partitions and children, and those that CASCADE reaches.
+///
+/// SAFETY: `statement` has a list of RangeVar.
+unsafe fn emptied_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oid>, Report> {
+    // SAFETY: by this function's contract.
+    let (tables, with_children): (Vec<_>, Vec<_>) = unsafe {
+        elements(statement.relations)
+            .filter_map(|range| Some((relation_of(range)?, (*range).inh)))
+            .unzip()
+    };
+    let is_cascade = statement.behavior == pg_sys::DropBehavior::DROP_CASCADE;
+    let found = plans::look_up::<Vec<pg_sys::Oid>>(
+        "WITH RECURSIVE emptied(rel, with_children) AS (
+             SELECT pg_catalog.unnest($1), pg_catalog.unnest($2)
+             UNION
+             SELECT n.* FROM emptied AS e, LATERAL (
+                 SELECT inhrelid, true FROM pg_catalog.pg_inherits WHERE e.with_children AND inhparent OPERATOR(pg_catalog.=) e.rel
+                 UNION ALL
+                 SELECT conrelid, false FROM pg_catalog.pg_constraint WHERE $3 AND confrelid OPERATOR(pg_catalog.=) e.rel) AS n)
+         SELECT pg_catalog.array_agg(DISTINCT rel) FROM emptied",
+        &[tables.into(), with_children.into(), is_cascade.into()],
+    )?;
+    Ok(found.into_iter().flatten().filter(|rel| !is_leaf_schema(*rel)).collect())
 }
 
 /// Adds the referencing sharded tables to the list. PostgreSQL would find their

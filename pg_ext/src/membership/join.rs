@@ -260,7 +260,10 @@ fn copy_schema(
     })?;
     // Before the tables that belong to them.
     for statement in managed_roles()? {
-        session.apply(&current_user(), &NodeCommand::Run { statement, settings: Vec::new() })?;
+        session.apply(
+            &current_user(),
+            &NodeCommand::Run { statement, settings: Vec::new(), is_partial: true },
+        )?;
     }
     let objects = belongings.before_tables;
     session

@@ -169,9 +169,7 @@ pub fn check_key_values(rel: pg_sys::Oid, values: &Values) -> Result<(), Report>
 
 /// Looks at the table that a statement has left: nodes must be able to get it.
 pub fn check_result(table: ReplicatedTable) -> Result<(), Report> {
-    if is_referenced(table.rel)? {
-        check_referenced(table.rel)?;
-    }
+    check_if_referenced(table.rel)?;
     let keys = definition_of_replicated(table)?.foreign_keys;
     let _acting = ActingAs::owner_of_the_catalogs();
     let references = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
@@ -217,7 +215,14 @@ pub fn check_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
         .hint("Declare a PRIMARY KEY that is not DEFERRABLE."))
 }
 
-fn is_referenced(rel: pg_sys::Oid) -> Result<bool, Report> {
+/// The same if a foreign key on this node references the table.
+pub fn check_if_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
+    let is_concerned = registry()?.replicated_of(rel).is_some() && is_referenced(rel)?;
+    if is_concerned { check_referenced(rel) } else { Ok(()) }
+}
+
+/// Whether a foreign key on this node references the table.
+pub fn is_referenced(rel: pg_sys::Oid) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = Spi::get_one_with_args::<bool>(
         "SELECT EXISTS (SELECT FROM pg_catalog.pg_constraint

@@ -36,7 +36,10 @@ mod triggers;
 mod turning;
 mod unsent;
 
-pub use alter::{check_alter, check_key_values, check_referenced, check_result};
+pub use alter::{
+    check_alter, check_if_referenced, check_key_values, check_referenced, check_result,
+    is_referenced,
+};
 pub use apply::{apply_own, is_applying};
 pub use compare::{hexadecimal, send_again};
 pub use copying::{Copying, hold_writers};

@@ -6,7 +6,7 @@ use pgrx::prelude::*;
 use super::{apply, overlap, ship, starting, unsent};
 use crate::node_session::is_node_session;
 use crate::report::Report;
-use crate::{references, unique};
+use crate::{references, row_log, unique};
 
 macro_rules! trigger_function {
     ($info:ident, $name:ident, $body:path, $doc:literal) => {
@@ -85,6 +85,9 @@ unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
     // SAFETY: PostgreSQL's own, valid during the call.
     unsafe {
         let relation = (*data).tg_relation;
+        if !overlap::is_being_written((*relation).rd_id) {
+            row_log::before((*relation).rd_id)?;
+        }
         overlap::begin((*relation).rd_id);
         unsent::invalidate_plans((*relation).rd_id);
         starting::before_writing(relation)

@@ -153,6 +153,17 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
         return Err(refused("It has a rule, which the other nodes would not have.")
             .hint("Replace the rule by a trigger."));
     }
+    let disabled = plans::look_up::<pg_sys::Oid>(
+        "SELECT oid FROM pg_catalog.pg_trigger
+         WHERE tgrelid OPERATOR(pg_catalog.=) $1 AND tgisinternal AND tgenabled OPERATOR(pg_catalog.<>) 'O'",
+        &[rel.into()],
+    )?;
+    if disabled.is_some() {
+        return Err(refused(
+            "The triggers of its constraints are disabled, and would not be on the other nodes.",
+        )
+        .hint("Run ALTER TABLE … ENABLE TRIGGER ALL first."));
+    }
     let inherits = {
         let _acting = ActingAs::owner_of_the_catalogs();
         Spi::get_one_with_args::<bool>(

@@ -32,8 +32,13 @@ pub struct Written {
     pub keys: Vec<u64>,
     /// About foreign keys.
     pub references: Change,
+    /// What this node had applied before they were checked. A locked row does not keep the log's worker from
+    /// adding a row that references it.
+    pub checked_after: RowLogPosition,
     /// Every row was.
     pub is_all: bool,
+    /// The statement was an INSERT.
+    pub is_insert: bool,
     /// Changes as `replicated` makes them.
     pub bytes: Vec<u8>,
 }
@@ -60,6 +65,8 @@ struct Buffer {
     written: Vec<(pg_sys::SubTransactionId, Written)>,
     read: Vec<(pg_sys::SubTransactionId, Read)>,
     bytes: usize,
+    /// What this node had applied when the latest writes of each table began.
+    begun_after: BTreeMap<TableId, RowLogPosition>,
 }
 
 impl Buffer {
@@ -88,6 +95,16 @@ fn with<R>(work: impl FnOnce(&mut Buffer) -> R) -> R {
         }
         work(buffer)
     })
+}
+
+/// Notes what this node has applied as a statement begins to write a table.
+pub fn begin_write(table: TableId, applied: RowLogPosition) {
+    with(|buffer| buffer.begun_after.insert(table, applied));
+}
+
+/// What [`begin_write`] has noted; otherwise the start of the log, which any entry is behind.
+pub fn begun_after(table: TableId) -> RowLogPosition {
+    with(|buffer| buffer.begun_after.get(&table).copied().unwrap_or(RowLogPosition(0)))
 }
 
 /// Enters what a statement has done.
@@ -129,6 +146,11 @@ pub fn has_written(table: TableId) -> bool {
     })
 }
 
+/// Whether the transaction has changed or deleted no row of this table.
+pub fn has_only_inserted(table: TableId) -> bool {
+    with(|buffer| buffer.written.iter().all(|(_, it)| it.table != table || it.is_insert))
+}
+
 /// Everything, by log.
 pub fn parts() -> Vec<Arc<RowPart>> {
     with(|buffer| {
@@ -146,7 +168,7 @@ pub fn parts() -> Vec<Arc<RowPart>> {
             }
             table.told.extend(&written.references.told);
             if !written.references.untold.is_empty() {
-                table.untold.push((written.base, written.references.untold.clone()));
+                table.untold.push((written.checked_after, written.references.untold.clone()));
             }
             changes.extend_from_slice(&written.table.0.to_be_bytes());
             changes.extend_from_slice(&(written.bytes.len() as u32).to_be_bytes());

@@ -10,11 +10,19 @@ use super::buffer::{self, Written};
 use super::keys::{Keys, seed};
 use super::memory;
 use super::references::{Change, References, Referred};
-use crate::catalog::ReplicatedTable;
+use crate::catalog::{ReplicatedTable, registry};
 use crate::membership::my_identity;
 use crate::passing_errors;
 use crate::replicated::{Key, Rows, all_rows, changes, end_statement, hexadecimal, present_rows};
 use crate::report::Report;
+
+/// In the trigger of a statement that begins to write a replicated table, unless another write of it is under way.
+pub fn before(rel: pg_sys::Oid) -> Result<(), Report> {
+    if let Some((table, log)) = registry()?.logged_of(rel) {
+        buffer::begin_write(table.table_id, memory::position(log));
+    }
+    Ok(())
+}
 
 /// In the trigger of a statement that has written it.
 ///
@@ -32,6 +40,7 @@ pub unsafe fn after(
         let overlaps = end_statement((*relation).rd_id);
         let (old, new) = ((*data).tg_oldtable, (*data).tg_newtable);
         let is_truncate = old.is_null() && new.is_null();
+        let is_insert = old.is_null() && !is_truncate;
         let descriptor = (*relation).rd_att;
         let key = Key::of(relation);
         let mut keys = Vec::new();
@@ -85,9 +94,21 @@ pub unsafe fn after(
         passing_errors::listen();
         let base = memory::position(log);
         let (table, shape) = (table.table_id, table.shape);
+        let checked_after = buffer::begun_after(table);
         // Without a primary key it says how often rows are there.
         let is_all = is_truncate || (overlaps && key.index.is_none());
-        buffer::push(Written { table, log, shape, base, keys, references, is_all, bytes })?;
+        buffer::push(Written {
+            table,
+            log,
+            shape,
+            base,
+            keys,
+            references,
+            checked_after,
+            is_all,
+            is_insert,
+            bytes,
+        })?;
         if !is_truncate {
             return Ok(());
         }
@@ -97,7 +118,18 @@ pub unsafe fn after(
         all_rows(relation, &key, &mut |rows| {
             let (keys, bytes) = (Vec::new(), std::mem::take(rows));
             let references = Change::between(&before, &after);
-            buffer::push(Written { table, log, shape, base, keys, references, is_all, bytes })
+            buffer::push(Written {
+                table,
+                log,
+                shape,
+                base,
+                keys,
+                references,
+                checked_after,
+                is_all,
+                is_insert,
+                bytes,
+            })
         })?;
         pg_sys::PopActiveSnapshot();
         Ok(())

@@ -25,9 +25,6 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// called before the table is locked.
 pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
     let Some((token, _)) = schema_change::current() else { return Ok(()) };
-    if table.shape == token {
-        return Ok(());
-    }
     if buffer::has_written(table.table_id) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
@@ -37,6 +34,9 @@ pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
             ),
         )
         .hint("Commit in between, or change the definition first."));
+    }
+    if table.shape == token {
+        return Ok(());
     }
     let command = RowLogCommand::Fence { log, table: table.table_id, token };
     let request = Request::Propose(MetadataCommand::RowLog(command));
@@ -62,6 +62,15 @@ pub fn before_change(rel: pg_sys::Oid) -> Result<(), Report> {
     match registry()?.logged_of(table) {
         Some((table, log)) => fence(table, log),
         None => Ok(()),
+    }
+}
+
+/// The same for a change that adds an index or a constraint, or concerns no rows. Other nodes get a transaction's rows
+/// after all its changes of the schema. That does for rows that were only inserted, as by a dump that is loaded.
+pub fn before_addition(rel: pg_sys::Oid) -> Result<(), Report> {
+    match registry()?.logged_of(rel) {
+        Some((table, _)) if is_fenced(table) && buffer::has_only_inserted(table.table_id) => Ok(()),
+        _ => before_change(rel),
     }
 }
 
@@ -106,8 +115,12 @@ pub fn hold_still(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
     .hint("Use another node, or wait until shardman.logs shows that this one has caught up."))
 }
 
-/// Whether the running transaction has fenced a table.
-pub fn is_fenced(table: ReplicatedTable) -> bool {
+/// Whether the running transaction has fenced a table, and has not written it since.
+pub fn is_ready_for_change(table: ReplicatedTable) -> bool {
+    is_fenced(table) && !buffer::has_written(table.table_id)
+}
+
+fn is_fenced(table: ReplicatedTable) -> bool {
     schema_change::current().is_some_and(|(token, _)| table.shape == token)
 }
 

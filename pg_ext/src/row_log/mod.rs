@@ -23,10 +23,11 @@ mod references;
 mod refusal;
 mod sql;
 
-pub use capture::after;
+pub use capture::{after, before};
 pub use commit::{at_subtransaction, at_transaction};
 pub use fencing::{
-    before_change, before_drop, before_reference, fence, hold_still, is_fenced, reach,
+    before_addition, before_change, before_drop, before_reference, fence, hold_still,
+    is_ready_for_change, reach,
 };
 pub use launcher::Launcher;
 pub use memory::Memory;

@@ -19,7 +19,7 @@ use crate::ddl::{
 use crate::moving::tables_not_while_moving;
 use crate::peers;
 use crate::report::Report;
-use crate::schema_change;
+use crate::{schema_change, subparts};
 
 /// A table that is to be an ordinary one.
 struct Table {
@@ -51,6 +51,14 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
             .hint("Bring it into the schema by ALTER TABLE … SET SCHEMA, or drop it."));
         }
         check_owner(*rel)?;
+        if subparts::has_ranges(*rel)? {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!("cannot make the tables of schema \"{name}\" those of one node"),
+            )
+            .detail(format!("Table {} is divided into ranges.", printed_name(*rel)))
+            .hint("Copy its rows, also those of detached ranges, into a table without partition_by, and then drop it."));
+        }
     }
     if !rels.is_empty() {
         schema_change::note_other_work();

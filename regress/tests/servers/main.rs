@@ -105,6 +105,7 @@ mod schema_needs;
 mod schema_objects;
 mod schema_random;
 mod schema_reach;
+mod schema_side_effects;
 mod sequences;
 mod sessions;
 mod setting_up;

@@ -435,6 +435,7 @@ fn ddl_is_the_same_everywhere(stage: &Stage) -> anyhow::Result<()> {
         ("ALTER TABLE e DISABLE TRIGGER ALL", "42501"),
         ("ALTER TABLE e DISABLE TRIGGER shardman_update", "42501"),
         ("ALTER TRIGGER shardman_update ON e RENAME TO mine", "2BP01"),
+        ("DROP TRIGGER shardman_update ON e", "2BP01"),
         ("ALTER TABLE e SET UNLOGGED", "0A000"),
         ("SELECT shardman.apply_changes(1, 1, 1, '\\x54')", "42501"),
         ("SELECT shardman.lock_writers(1, 't1')", "42501"),

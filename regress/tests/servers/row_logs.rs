@@ -559,3 +559,46 @@ fn rows_that_a_trigger_writes_after_truncate_reach_all_nodes() -> anyhow::Result
     nodes[0].run("TRUNCATE t")?;
     all_see(&nodes, ROWS, "(0,1)")
 }
+
+#[test]
+fn a_row_that_is_referenced_while_its_deletion_runs_stays() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    let (deleter, holder, reader) = (cluster.session(1)?, cluster.session(1)?, cluster.session(1)?);
+    holder.run(
+        "CREATE TABLE parent (id int PRIMARY KEY) WITH (replicated, log = 'l'); CREATE TABLE gate ();
+         CREATE TABLE child (id int PRIMARY KEY REFERENCES parent) WITH (replicated, log = 'l');
+         CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM gate; RETURN NULL; END';
+         CREATE TRIGGER pass AFTER DELETE ON parent FOR EACH ROW EXECUTE FUNCTION pass()",
+    )?;
+    holder.run("INSERT INTO parent VALUES (1)")?;
+    holder.run("BEGIN; LOCK gate")?;
+    let deletion = thread::spawn(move || deleter.failure("DELETE FROM parent"));
+    eventually("the key is checked", BOUND, || {
+        let waiting =
+            "SELECT count(*) FROM pg_locks WHERE relation = 'gate'::regclass AND NOT granted";
+        Ok((reader.integer(waiting)? == 1).then_some(()))
+    })?;
+    cluster.session(2)?.run("INSERT INTO child VALUES (1)")?;
+    assert_eq!(reader.integer("TABLE child")?, 1);
+    holder.run("COMMIT")?;
+    assert_eq!(deletion.join().expect("no panic")?.code().code(), SERIALIZATION_FAILURE);
+    assert_eq!(reader.integer("TABLE parent")?, 1);
+    Ok(())
+}
+
+#[test]
+fn an_earlier_change_of_a_table_permits_no_other_after_its_rows_were_written() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::up(2)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (id int PRIMARY KEY, v int) WITH (replicated, log = 'l')")?;
+    let load = "ALTER TABLE t ADD w int; INSERT INTO t VALUES (1, 10, 0), (2, 20, 0)";
+    for change in ["ALTER TABLE t DROP v", "UPDATE t SET w = v; CREATE UNIQUE INDEX ON t (w)"] {
+        are_refused(&session, &[(&format!("{load}; {change}"), "55006")])?;
+    }
+    session.run(&format!("{load}; ALTER TABLE t ADD UNIQUE (v); CREATE INDEX ON t (w)"))?;
+    assert_eq!(cluster.session(2)?.integer("SELECT sum(v + w) FROM t")?, 30);
+    Ok(())
+}

@@ -24,20 +24,36 @@ pub unsafe fn drop_around_type_change(
     statement: *mut pg_sys::AlterTableStmt,
     rel: pg_sys::Oid,
 ) -> Result<Vec<(TableId, Vec<ForeignKeyDefinition>)>, Report> {
-    // SAFETY: the caller's; the grammar's node types.
-    let columns: Vec<String> = unsafe {
-        elements::<pg_sys::AlterTableCmd>((*statement).cmds)
-            .filter(|command| (**command).subtype == pg_sys::AlterTableType::AT_AlterColumnType)
-            .map(|command| text((*command).name))
-            .collect()
-    };
+    use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn, AT_DropConstraint};
+    // SAFETY: the grammar makes a list of commands, which lives as long as the statement runs.
+    let commands: Vec<_> =
+        unsafe { elements::<pg_sys::AlterTableCmd>((*statement).cmds).map(|it| &*it).collect() };
+    let of_kind = |kind| commands.iter().filter(move |it| it.subtype == kind);
+    // SAFETY: commands of these three kinds have a name.
+    let named = |kind| of_kind(kind).map(|it| unsafe { text(it.name) }).collect::<Vec<_>>();
+    let columns = named(AT_AlterColumnType);
     if columns.is_empty() {
         return Ok(Vec::new());
     }
+    // What the statement itself drops must not come back.
+    let mut going = over_columns(rel, &named(AT_DropColumn))?;
+    going.push((rel, named(AT_DropConstraint)));
+    let cascades =
+        of_kind(AT_DropConstraint).any(|it| it.behavior == pg_sys::DropBehavior::DROP_CASCADE);
     let mut dropped: Vec<(TableId, Vec<ForeignKeyDefinition>)> = Vec::new();
     let registry = registry()?;
     for (referencing, names) in over_columns(rel, &columns)? {
         let Some(table) = registry.table_of(referencing) else { continue };
+        let may_go = |name: &&String| {
+            cascades || going.iter().any(|(of, names)| *of == referencing && names.contains(name))
+        };
+        if let Some(name) = names.iter().find(may_go) {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!("cannot change the type of a column of foreign key \"{name}\" in a statement that may drop the key"),
+            )
+            .hint("Use one ALTER TABLE for what is dropped and another for the type, in the same transaction."));
+        }
         let keys = definition_of(table)?.foreign_keys;
         let keys: Vec<_> = keys.into_iter().filter(|key| names.contains(&key.name)).collect();
         drop_named(table.table_id, &names)?;

@@ -131,6 +131,7 @@ pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Re
             .detail("Other nodes would delete referenced rows without a look at this node's table.")
             .hint("Create both tables with the same log."));
         }
+        replicated::check_referenced(referenced)?;
     }
     // SAFETY: the caller's.
     unsafe { refuse_reference_from_outside(statement) }
@@ -144,7 +145,7 @@ pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Re
 pub unsafe fn fence_referenced(statement: *mut pg_sys::Node) -> Result<(), Report> {
     // SAFETY: the caller's.
     let mut references = unsafe { references_in(statement) }.into_iter();
-    references.try_for_each(|(_, referenced)| row_log::before_change(referenced))
+    references.try_for_each(|(_, referenced)| row_log::before_addition(referenced))
 }
 
 /// The foreign keys that CREATE TABLE or ALTER TABLE makes, and the tables that

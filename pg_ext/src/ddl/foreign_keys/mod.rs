@@ -26,4 +26,4 @@ pub use checks::{
 };
 pub use follow::follow;
 pub use leaves::{enforce, enforce_from_now_on, join_leaves_with_parents, set_validated};
-pub use taken::{LeftOut, Taken, are_left_out, take_from_alter, take_from_create};
+pub use taken::{LeftOut, Taken, are_left_out, is_skipped, take_from_alter, take_from_create};

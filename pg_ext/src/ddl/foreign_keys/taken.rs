@@ -103,8 +103,9 @@ pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<
 
 /// Whether ADD COLUMN IF NOT EXISTS finds the column: then PostgreSQL leaves its constraints out, too.
 ///
-/// SAFETY: a valid AlterTableStmt, and an ADD COLUMN of it.
-unsafe fn is_skipped(
+/// # Safety
+/// A valid AlterTableStmt, and an ADD COLUMN of it.
+pub unsafe fn is_skipped(
     statement: *mut pg_sys::AlterTableStmt,
     add: *mut pg_sys::AlterTableCmd,
 ) -> bool {
