@@ -9,9 +9,11 @@
 use std::cell::RefCell;
 use std::ffi::{CStr, CString};
 
-use fdw::session::{Variable, all_variables};
+use fdw::session::{OWN_STYLES, UNCHECKED_SETTINGS, Variable, all_variables};
 use pgrx::prelude::*;
 
+use crate::ddl::set_setting;
+use crate::lists::text;
 use crate::report::Report;
 
 /// Name and value.
@@ -33,9 +35,13 @@ pub fn put_in_force(settings: Vec<Setting>) -> Result<(), Report> {
     for name in ended {
         set(&name, None);
     }
-    for (name, value) in &settings {
-        if !is_in_force(name, value) {
-            set(name, Some(value));
+    let unchecked = settings.iter().filter(|(name, _)| name.as_c_str() == UNCHECKED_SETTINGS);
+    let unchecked: Vec<_> =
+        unchecked.flat_map(|(_, names)| names.to_bytes().split(|it| *it == b',')).collect();
+    for (name, value) in settings.iter().filter(|(name, value)| !is_in_force(name, value)) {
+        match unchecked.contains(&name.to_bytes()) {
+            true => set_without_rights(name, value),
+            false => set(name, Some(value)),
         }
     }
     KNOWN.with_borrow_mut(|known| {
@@ -118,6 +124,47 @@ fn set(name: &CStr, value: Option<&CStr>) {
             false,
         );
     }
+}
+
+/// If the setting takes a privilege, it is left as it is with a warning, as when PostgreSQL loads its library.
+fn set_without_rights(name: &CStr, value: &CStr) {
+    // SAFETY: guarded; strings are copied. No role has the invalid OID, so only the rights of PUBLIC count.
+    unsafe {
+        pg_sys::set_config_option_ext(
+            name.as_ptr(),
+            value.as_ptr(),
+            pg_sys::GucContext::PGC_USERSET,
+            pg_sys::GucSource::PGC_S_SESSION,
+            pg_sys::InvalidOid,
+            pg_sys::GucAction::GUC_ACTION_SET,
+            true,
+            pg_sys::WARNING as i32,
+            false,
+        );
+    }
+}
+
+/// Has values printed as in the client's session, within a statement whose results are printed in their exact form.
+/// Returns the nest level of settings to end afterwards, if the two differ.
+pub fn use_clients_styles() -> Result<Option<i32>, Report> {
+    // SAFETY: guarded; null for a setting that there is not, a string otherwise.
+    let styles = unsafe { text(pg_sys::GetConfigOption(OWN_STYLES.as_ptr(), true, false)) };
+    if styles.is_empty() {
+        return Ok(None);
+    }
+    // SAFETY: counts up a variable of the backend; an abort ends the level, too.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    for (name, value) in styles.split(';').filter_map(|it| it.split_once('=')) {
+        if !is_set_by_function(name) {
+            set_setting(name, value)?;
+        }
+    }
+    Ok(Some(level))
+}
+
+/// Whether the SET clause of a running function has given a setting its value.
+fn is_set_by_function(name: &str) -> bool {
+    !all_variables(|it| it.name().to_bytes() != name.as_bytes() || !it.is_saved())
 }
 
 /// Functions find the client's application_name; pg_stat_activity goes on to show whose

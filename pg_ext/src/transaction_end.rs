@@ -60,7 +60,8 @@ const AT_TRANSACTION: [Step; 22] = [
     standby::before_record,
 ];
 
-const AT_PART: [PartStep; 13] = [
+const AT_PART: [PartStep; 14] = [
+    snapshot::at_subtransaction,
     advisory::at_subtransaction,
     hooks::at_subtransaction,
     replicated::at_subtransaction,

@@ -44,7 +44,9 @@ pub use handing_on::close_unwanted_sessions;
 pub use idle::IDLE_TIMEOUT;
 pub use opening::Login;
 pub(crate) use properties::Look;
-pub use properties::{COORDINATOR_FIRES_TRIGGERS, POSTPONING_STATEMENT};
+pub use properties::{
+    COORDINATOR_FIRES_TRIGGERS, OWN_STYLES, POSTPONING_STATEMENT, UNCHECKED_SETTINGS,
+};
 pub use registry::node_participants;
 pub(crate) use registry::{acquire, announce, open_announced, slots};
 pub use session::{BEGAN, RESERVED};

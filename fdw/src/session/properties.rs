@@ -34,6 +34,13 @@ impl TriggerOrders {
     }
 }
 
+/// Sent among the settings: the names of those that are [unchecked](Variable::is_unchecked), with commas. Release 0.2.0
+/// takes it for a user's setting, whereas it would refuse an unknown one of `shardman`.
+pub const UNCHECKED_SETTINGS: &CStr = c"shardman_client.unchecked";
+
+/// Sent likewise: the session's own values of the settings that [`Look::Exact`] replaces, as `name=value;…`.
+pub const OWN_STYLES: &CStr = c"shardman_client.styles";
+
 /// How values of types that travel as text look in what is returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Look {
@@ -170,7 +177,7 @@ pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>,
             quote(path.to_bytes())
         );
         let own = settings.iter().map(|(it, value)| (it.name(), print(*it, value, look)));
-        for (name, value) in own.chain(triggers.settings()) {
+        for (name, value) in own.chain(triggers.settings()).chain(remarks(&settings, look)) {
             for text in [name.to_bytes(), &value] {
                 command.push_str(", ");
                 command.push_str(&quote(text));
@@ -184,6 +191,27 @@ pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>,
     let command = told.told(look);
     LAST.set(Some(told));
     Ok(command)
+}
+
+/// [`UNCHECKED_SETTINGS`] and [`OWN_STYLES`], unless they are empty.
+fn remarks(
+    settings: &[(Variable, Value)],
+    look: Look,
+) -> impl Iterator<Item = (&'static CStr, Vec<u8>)> {
+    let (mut unchecked, mut styles) = (Vec::new(), Vec::new());
+    for (variable, value) in settings {
+        let (name, own) = (variable.name().to_bytes(), variable.print(value));
+        if variable.is_unchecked() {
+            unchecked.push(name);
+        }
+        // All positive values of extra_float_digits print alike.
+        if own != print(*variable, value, look) && !matches!(value, Value::Int(1..)) {
+            styles.push([name, b"=", &own].concat());
+        }
+    }
+    [(UNCHECKED_SETTINGS, unchecked.join(&b',')), (OWN_STYLES, styles.join(&b';'))]
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
 }
 
 impl Told {
@@ -233,7 +261,11 @@ fn to_tell(mut see: impl FnMut(Variable) -> bool) -> bool {
 
 /// Each node has its own: they say how it does its part.
 fn is_ours(variable: Variable) -> bool {
-    variable.name().to_bytes().starts_with(b"shardman.")
+    let name = variable.name().to_bytes();
+    name.starts_with(b"shardman.")
+        || [UNCHECKED_SETTINGS, OWN_STYLES]
+            .iter()
+            .any(|it| it.to_bytes().eq_ignore_ascii_case(name))
 }
 
 fn find_exceptions() -> Exceptions {

@@ -56,10 +56,28 @@ impl Variable {
         unsafe { (*self.0).flags as u32 & pg_sys::GUC_CUSTOM_PLACEHOLDER != 0 }
     }
 
+    /// Whether it stands in for a library's setting that the session may have no right to set. PostgreSQL checks that
+    /// when the library is loaded.
+    pub fn is_unchecked(self) -> bool {
+        use GucContext::{PGC_POSTMASTER, PGC_SIGHUP, PGC_SU_BACKEND, PGC_SUSET};
+        // SAFETY: a variable of the server's list.
+        let set_by = unsafe { (*self.0).scontext };
+        self.is_made_by_set()
+            && !matches!(set_by, PGC_POSTMASTER | PGC_SIGHUP | PGC_SU_BACKEND | PGC_SUSET)
+    }
+
     /// Whether the running transaction has changed it and not put it back.
     pub fn is_touched(self) -> bool {
         // SAFETY: as above.
         unsafe { !(*self.0).stack.is_null() }
+    }
+
+    /// Whether it has its value only until a function returns.
+    pub fn is_saved(self) -> bool {
+        // SAFETY: a variable of the server's list, whose stack is null or valid.
+        unsafe {
+            (*self.0).stack.as_ref().is_some_and(|it| it.state == pg_sys::GucStackState::GUC_SAVE)
+        }
     }
 
     /// Whether it has a value.

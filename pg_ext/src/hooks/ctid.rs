@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 use std::ffi::c_void;
+use std::iter::successors;
+use std::ptr::null_mut;
 
 use fdw::router::{ColumnRef, Levels, hash_key, same_for_all_rows, under_relabelling};
 use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
@@ -18,15 +20,37 @@ use crate::subparts::range_column;
 const CTID: i16 = pg_sys::SelfItemPointerAttributeNumber as i16;
 const TABLEOID: i16 = pg_sys::TableOidAttributeNumber as i16;
 
-/// What the conditions of one query compare. Tables are known by their index in its range table.
+/// An expression around a comparison that bears on what the comparison says about a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// An argument of OR or NOT.
+    Branch(*mut Node),
+    SubSelect(*mut Node),
+    Comparison(*mut Node),
+}
+
+/// A column of the query as one operand of a comparison. Tables are known by their index in the range table.
+struct Operand {
+    table: u32,
+    column: i16,
+    operator: Oid,
+    /// From the outermost.
+    scopes: Vec<Scope>,
+    /// How many sub-selects deep it stands.
+    depth: u32,
+    other: *mut Node,
+}
+
+/// What the conditions of one query compare.
 #[derive(Default)]
 struct Comparisons {
     /// How many sub-selects deep the walk is.
     depth: u32,
-    /// The tables whose ctid is compared, other than with the bound of a range.
-    by_ctid: BTreeSet<u32>,
-    /// Each operator, with the table and number of a column that is its operand.
-    operands: Vec<(Oid, u32, i16)>,
+    /// What the walk is within.
+    scopes: Vec<Scope>,
+    /// Comparisons of a ctid, other than with the bound of a range.
+    of_ctid: Vec<Operand>,
+    others: Vec<Operand>,
 }
 
 /// Checks all levels of a query. A ctid may be compared beside an equality of `tableoid` or of all columns that
@@ -41,10 +65,11 @@ pub unsafe fn check_comparisons(query: *mut pg_sys::Query) -> Result<(), fdw::Er
         for (_, level) in Levels::of(query).iter() {
             let mut found = Comparisons::default();
             pg_sys::query_tree_walker(level.query, Some(visit), (&raw mut found).cast(), 0);
-            for index in &found.by_ctid {
-                let entry = pg_sys::list_nth((*level.query).rtable, *index as i32 - 1);
+            for ctid in &found.of_ctid {
+                let entry = pg_sys::list_nth((*level.query).rtable, ctid.table as i32 - 1);
                 let table = (*entry.cast::<pg_sys::RangeTblEntry>()).relid;
-                let is_equated = |column| found.is_equated(*index, column);
+                let is_equated =
+                    |column| found.others.iter().any(|it| it.column == column && it.narrows(ctid));
                 if !is_equated(TABLEOID) && !partition_columns(table)?.into_iter().all(is_equated) {
                     return Err(ambiguous(&text(pg_sys::get_rel_name(table))).into());
                 }
@@ -89,11 +114,53 @@ fn operator_name(operator: Oid) -> String {
     unsafe { text(pg_sys::get_opname(operator)) }
 }
 
-impl Comparisons {
-    fn is_equated(&self, table: u32, column: i16) -> bool {
-        self.operands.iter().any(|it| (it.1, it.2) == (table, column) && operator_name(it.0) == "=")
+#[allow(unsafe_code)]
+impl Operand {
+    /// Whether this is an equality that holds wherever the comparison of a ctid counts, with a value that is the same
+    /// for all rows or comes with the other ctid.
+    fn narrows(&self, ctid: &Operand) -> bool {
+        let common = self.scopes.iter().zip(&ctid.scopes).take_while(|(a, b)| a == b).count();
+        let own = &self.scopes[common..];
+        if self.table != ctid.table
+            || own.iter().any(|it| matches!(it, Scope::Branch(_)))
+            || operator_name(self.operator) != "="
+        {
+            return false;
+        }
+        ctid.origin().is_some_and(|origin| self.scopes.contains(origin))
+            || !own.iter().any(|it| matches!(it, Scope::SubSelect(_)))
+                && self.sources().is_subset(&ctid.sources())
     }
 
+    /// The scope in which the other operand is computed.
+    fn origin(&self) -> Option<&Scope> {
+        // SAFETY: `other` is an expression of the query, and the cast follows its tag.
+        let is_of_sub_select = unsafe {
+            (*self.other).type_ == NodeTag::T_Param
+                && (*self.other.cast::<pg_sys::Param>()).paramkind
+                    == pg_sys::ParamKind::PARAM_SUBLINK
+        };
+        self.scopes.iter().rfind(|it| !is_of_sub_select || matches!(it, Scope::SubSelect(_)))
+    }
+
+    /// The range table entries that the other operand reads, each with the depth of its query.
+    fn sources(&self) -> BTreeSet<(u32, i32)> {
+        let at_depth = |depth: u32| {
+            // SAFETY: guarded; the planner's state is needed only for placeholders, which no query has before planning.
+            let entries = unsafe {
+                pg_sys::pull_varnos_of_level(null_mut(), self.other, (self.depth - depth) as i32)
+            };
+            // SAFETY: the set that was just made.
+            let next = move |last: &i32| {
+                Some(unsafe { pg_sys::bms_next_member(entries, *last) }).filter(|it| *it >= 0)
+            };
+            successors(next(&-1), next).map(move |entry| (depth, entry))
+        };
+        (0..=self.depth).flat_map(at_depth).collect()
+    }
+}
+
+impl Comparisons {
     /// `is_list`: the second operand is an array, whose values may belong to several partitions.
     ///
     /// SAFETY: `operands` are the arguments of the operator in an analysed query.
@@ -105,12 +172,26 @@ impl Comparisons {
                 ["<", "<=", ">", ">="].contains(&operator_name(operator).as_str())
                     && elements(operands).any(|it| same_for_all_rows(it))
             };
-            let columns = elements(operands).filter_map(|it| ColumnRef::of(under_relabelling(it)));
-            for column in columns.filter_map(|it| it.at(self.depth)) {
-                if column.number == CTID && !is_bound_of_range() {
-                    self.by_ctid.insert(column.entry);
+            let mut sides = elements::<Node>(operands);
+            let (Some(left), Some(right)) = (sides.next(), sides.next()) else { return };
+            for (side, other) in [(left, right), (right, left)] {
+                let column =
+                    ColumnRef::of(under_relabelling(side)).and_then(|it| it.at(self.depth));
+                let Some((table, column)) = column.map(|it| (it.entry, it.number)) else {
+                    continue;
+                };
+                let operand = Operand {
+                    table,
+                    column,
+                    operator,
+                    scopes: self.scopes.clone(),
+                    depth: self.depth,
+                    other,
+                };
+                if column == CTID && !is_bound_of_range() {
+                    self.of_ctid.push(operand);
                 } else if !is_list {
-                    self.operands.push((operator, column.entry, column.number));
+                    self.others.push(operand);
                 }
             }
         }
@@ -131,16 +212,31 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
                 (*found).depth -= 1;
                 return false;
             }
+            Some(NodeTag::T_BoolExpr)
+                if (*node.cast::<pg_sys::BoolExpr>()).boolop != pg_sys::BoolExprType::AND_EXPR =>
+            {
+                for branch in elements((*node.cast::<pg_sys::BoolExpr>()).args) {
+                    (*found).scopes.push(Scope::Branch(branch));
+                    visit(branch, context);
+                    (*found).scopes.pop();
+                }
+                return false;
+            }
+            Some(NodeTag::T_SubLink) => (*found).scopes.push(Scope::SubSelect(node)),
             Some(NodeTag::T_OpExpr | NodeTag::T_DistinctExpr) => {
                 let comparison = &*node.cast::<pg_sys::OpExpr>();
+                (*found).scopes.push(Scope::Comparison(node));
                 (*found).note(comparison.opno, comparison.args, false);
             }
             Some(NodeTag::T_ScalarArrayOpExpr) => {
                 let comparison = &*node.cast::<pg_sys::ScalarArrayOpExpr>();
+                (*found).scopes.push(Scope::Comparison(node));
                 (*found).note(comparison.opno, comparison.args, true);
             }
-            Some(_) => {}
+            Some(_) => return pg_sys::expression_tree_walker(node, Some(visit), context),
         }
-        pg_sys::expression_tree_walker(node, Some(visit), context)
+        pg_sys::expression_tree_walker(node, Some(visit), context);
+        (*found).scopes.pop();
+        false
     }
 }

@@ -16,8 +16,10 @@ use crate::compat;
 use crate::lists::text;
 use crate::node_session::is_node_session;
 use crate::report::Report;
+use crate::statement_snapshot::is_the_portals;
 
-/// Whether a statement that has been started writes to one partition for another node. Raises nothing.
+/// Whether a statement that has been started writes to one partition for another node, and is no user's within a
+/// function or a broadcast. Raises nothing.
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
@@ -28,6 +30,7 @@ pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
         if state.is_null()
             || (*state.cast::<pg_sys::Node>()).type_ != pg_sys::NodeTag::T_ModifyTableState
             || !is_node_session()
+            || !is_the_portals(&*statement)
         {
             return false;
         }

@@ -19,6 +19,8 @@ use pgrx::pg_sys::{Datum, FmgrHookEventType, FmgrInfo, FunctionCallInfo, Oid, Tr
 use super::deferred::{self, Change};
 use super::{ranges, reporting};
 use crate::ddl;
+use crate::node_session::is_node_session;
+use crate::told_settings::use_clients_styles;
 
 type Function = unsafe extern "C-unwind" fn(FunctionCallInfo) -> Datum;
 
@@ -146,7 +148,15 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
             return NO_ROW;
         }
         (*info).context = (&raw mut seen).cast();
+        let styles =
+            if is_node_session() { fdw::callback(|| Ok(use_clients_styles()?)) } else { None };
         let result = handler(info);
+        if let Some(level) = styles {
+            fdw::callback(|| {
+                pg_sys::AtEOXact_GUC(true, level);
+                Ok(())
+            });
+        }
         (*info).context = context;
         let row: pg_sys::HeapTuple = result.cast_mut_ptr();
         let result = if to_table.is_null() || (*info).isnull || row.is_null() {
@@ -212,6 +222,9 @@ pub unsafe fn parent_of(relation: pg_sys::Relation) -> Option<Oid> {
         }
         let partition = (*relation).rd_id;
         let known = PARENTS.with_borrow(|parents| parents.get(&partition).copied());
+        if known.is_none() && !fdw::callback(|| Ok(ddl::is_leaf_schema(partition))) {
+            return None;
+        }
         Some(known.unwrap_or_else(|| {
             let mut parent = raw::get_partition_parent(partition, true);
             // That of a range is a leaf.

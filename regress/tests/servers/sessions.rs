@@ -1,7 +1,7 @@
 //! A session means the same on every node: what a client has set is in force for the
 //! rows of each node, for as long as it is in force here.
 
-use regress::{Session, Shape, TestCluster};
+use regress::{Session, Shape, TestCluster, key_on_node};
 
 /// A table whose rows say what a trigger has found on their node, and a way to ask.
 const STAMPED: &str = r#"
@@ -439,5 +439,67 @@ fn clients_of_all_nodes_share_the_connections_of_each() -> anyhow::Result<()> {
         clients.into_iter().try_for_each(|client| client.join().expect("a client panicked"))
     })?;
     assert_eq!(cluster.session(2)?.integer("SELECT sum(v) FROM t")?, 48 * 5);
+    Ok(())
+}
+
+#[test]
+fn a_trigger_prints_in_the_sessions_styles_whatever_is_returned() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TYPE mood AS ENUM ('calm'); CREATE TYPE reading AS (m mood, x float8);
+         CREATE FUNCTION print() RETURNS trigger LANGUAGE plpgsql
+             AS $$BEGIN NEW.printed := NEW.d::text || ' ' || NEW.i::text; RETURN NEW; END$$;
+         CREATE TABLE t (id int, d date, i interval, r reading, printed text) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TRIGGER print BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION print();
+         SET DateStyle = German; SET IntervalStyle = iso_8601",
+    )?;
+    let key = key_on_node(&cluster, "t", 2)?;
+    let insert =
+        format!("INSERT INTO t VALUES ({key}, '2020-02-03', '1 day', '(calm,0.5)') RETURNING r");
+    assert_eq!(session.value(&insert)?, "(calm,0.5)");
+    assert_eq!(session.value("DELETE FROM t RETURNING printed")?, "03.02.2020 P1D");
+    session.run("ALTER FUNCTION print() SET DateStyle = ISO")?;
+    session.run(&insert)?;
+    assert_eq!(session.value("SELECT printed FROM t")?, "2020-02-03 P1D");
+    Ok(())
+}
+
+#[test]
+fn a_superusers_setting_is_not_set_through_a_node_that_lacks_its_library() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE FUNCTION conflict(int) RETURNS text LANGUAGE plpgsql
+             AS $$BEGIN RETURN current_setting('plpgsql.variable_conflict'); END$$;
+         CREATE TABLE t (id int CHECK (conflict(id) = 'error')) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    let insert = format!("INSERT INTO t VALUES ({})", key_on_node(&cluster, "t", 2)?);
+    let after_set = format!("SET plpgsql.variable_conflict = use_column; {insert}");
+    let session = cluster.session(1)?;
+    session.run(&insert)?;
+    session.run(&after_set)?;
+    assert_eq!(cluster.superuser(1)?.failure(&after_set)?.code().code(), "23514");
+    Ok(())
+}
+
+#[test]
+fn partitions_of_an_ordinary_table_are_not_taken_for_those_of_a_sharded_one() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE TABLE t (k int, name text) PARTITION BY LIST (k);
+         CREATE TABLE shard_1 PARTITION OF t FOR VALUES IN (1); CREATE TABLE second PARTITION OF t FOR VALUES IN (2);
+         CREATE FUNCTION name() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.name := TG_TABLE_NAME; RETURN NEW; END';
+         CREATE TRIGGER name BEFORE INSERT ON shard_1 FOR EACH ROW EXECUTE FUNCTION name()",
+    )?;
+    let name = session.value("INSERT INTO t VALUES (1) RETURNING name")?;
+    let misplaced =
+        session.failure("SELECT shardman.broadcast_sql('INSERT INTO second VALUES (3)')");
+    assert_eq!(
+        (name.as_str(), misplaced.as_ref().ok().map(|it| it.code().code())),
+        ("shard_1", Some("23514"))
+    );
     Ok(())
 }

@@ -292,3 +292,20 @@ fn a_session_that_ends_while_it_waits_at_a_closed_gate_shuts_it_for_nobody() -> 
     }
     Ok(())
 }
+
+#[test]
+fn a_read_that_was_rolled_back_counts_as_a_use_of_its_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    let (here, there) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 2)?);
+    let write_after = |read| {
+        format!(
+            "BEGIN ISOLATION LEVEL SERIALIZABLE; SAVEPOINT s; SELECT FROM t WHERE id = {read}; ROLLBACK TO s;
+             DELETE FROM t WHERE id = {there}; COMMIT"
+        )
+    };
+    assert_eq!(session.failure(&write_after(here))?.code().code(), "0A000");
+    session.run("ROLLBACK")?;
+    session.run(&write_after(there))
+}

@@ -2,7 +2,7 @@
 
 use regress::{Session, TestCluster};
 
-use crate::twins::{Twins, are_refused};
+use crate::twins::{Twins, are_refused, are_unsupported};
 
 #[test]
 fn a_ctid_identifies_a_row_only_together_with_its_partition() -> anyhow::Result<()> {
@@ -19,8 +19,12 @@ fn a_ctid_identifies_a_row_only_together_with_its_partition() -> anyhow::Result<
         "WITH b AS (SELECT ctid FROM t LIMIT 2) UPDATE t SET v = 0 FROM b WHERE t.ctid = b.ctid",
         "WITH d AS (DELETE FROM t WHERE ctid = '(0,1)' RETURNING v) SELECT * FROM d",
         "SELECT * FROM t WHERE EXISTS (SELECT WHERE t.ctid = '(0,1)')",
+        "DELETE FROM t WHERE ctid IN (SELECT ctid FROM t LIMIT 1) OR k = '99'",
+        "DELETE FROM t USING t AS u WHERE t.k = u.k AND t.ctid IN (SELECT ctid FROM t LIMIT 1)",
+        "DELETE FROM t WHERE ctid = '(0,1)' AND EXISTS (SELECT FROM t AS u WHERE u.k = t.k)",
+        "DELETE FROM t WHERE ctid = '(0,1)' AND k IN (SELECT k FROM t)",
     ];
-    are_refused(&twins.nodes[0], &ambiguous.map(|statement| (statement, "0A000")))?;
+    are_unsupported(&twins.nodes[0], &ambiguous)?;
     twins.nodes[0].run(
         "CREATE TABLE g (k int, y int) WITH (distributed_by = 'k', num_parts = 2, partition_by = 'y', partition_bounds = '{{0,1},{1,2}}');
          INSERT INTO g VALUES (1, 0), (1, 1)",
@@ -36,6 +40,8 @@ fn a_ctid_identifies_a_row_only_together_with_its_partition() -> anyhow::Result<
             "DELETE FROM t WHERE (tableoid, ctid) IN (SELECT tableoid, ctid FROM t ORDER BY v LIMIT 5)",
             "DELETE FROM t WHERE (k, ctid) IN (SELECT k, ctid FROM t ORDER BY v LIMIT 5)",
             "DELETE FROM t WHERE k = '12' AND ctid IN (SELECT ctid FROM t WHERE k = '12' ORDER BY v LIMIT 1)",
+            "SELECT count(*) FROM t WHERE ctid <> (SELECT min(ctid) FROM t AS u WHERE u.k = t.k)",
+            "SELECT count(*) FROM t WHERE EXISTS (SELECT FROM t AS u WHERE u.k = t.k AND u.ctid < t.ctid)",
             "DELETE FROM t USING t AS u WHERE t.ctid < u.ctid AND t.k = u.k",
             "UPDATE t SET v = -v WHERE ctid BETWEEN '(0,0)' AND '(100,0)'",
         ],
