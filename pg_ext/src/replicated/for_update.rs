@@ -14,10 +14,10 @@ use cluster::replication::Change;
 use fdw::ImageWriter;
 use pgrx::prelude::*;
 
+use super::apply;
 use super::key::Key;
 use super::referrers::referenced_columns;
 use super::ship::Outgoing;
-use super::{apply, is_referential_check};
 use crate::catalog::registry;
 use crate::lists::elements;
 use crate::node_session::is_node_session;
@@ -48,7 +48,7 @@ pub unsafe fn locks_for_update(statement: *mut pg_sys::QueryDesc) -> bool {
 /// # Safety
 /// `statement` has been started, and is to be run.
 pub unsafe fn lock_in_all_copies(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-    let is_a_clients = !(is_node_session() || apply::is_applying() || is_referential_check());
+    let is_a_clients = !(is_node_session() || apply::is_applying());
     if !is_a_clients || !crate::in_cluster_database() {
         return Ok(());
     }

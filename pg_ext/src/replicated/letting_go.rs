@@ -7,21 +7,33 @@
 //! looks afterwards whether its plan still fits.
 #![allow(unsafe_code)]
 
+use std::ffi::{CStr, CString, c_char};
+
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
-use crate::catalog::qualified_name;
+use crate::catalog::{qualified_name, registry};
 use crate::compat;
 use crate::lists::oids;
 use crate::report::Report;
+use crate::statement_snapshot::renew_snapshot;
 
 const MODE: i32 = pg_sys::RowExclusiveLock as i32;
 
 /// A table that a statement will write, and what its plan knows of it.
 pub struct LetGo {
     rel: pg_sys::Oid,
+    before: Definition,
+}
+
+struct Definition {
     columns: Vec<Column>,
+    /// Defaults are part of the plan.
+    defaults: Vec<(i16, CString)>,
     indexes: Vec<pg_sys::Oid>,
+    has_policies: bool,
+    /// TRUNCATE and rewrites make a new file, whose rows no earlier snapshot shows.
+    file: pg_sys::Oid,
 }
 
 /// As far as a plan depends on it.
@@ -30,6 +42,7 @@ struct Column {
     type_oid: pg_sys::Oid,
     type_modifier: i32,
     is_dropped: bool,
+    identity: c_char,
 }
 
 impl LetGo {
@@ -49,27 +62,32 @@ impl LetGo {
             if pg_sys::GetCurrentTransactionNestLevel() > 1 || is_referential {
                 return None;
             }
-            let (columns, indexes, has_policies) = describe(rel);
-            if has_policies || is_in_use(rel) {
+            let before = describe(rel);
+            if before.has_policies || is_in_use(rel) {
                 return None;
             }
             release(rel);
             // The planner has locked them, too.
-            indexes.iter().for_each(|index| release(*index));
-            Some(LetGo { rel, columns, indexes })
+            before.indexes.iter().for_each(|index| release(*index));
+            Some(LetGo { rel, before })
         }
     }
 
     /// Locks the table again. 40001 if its definition has changed meanwhile.
-    pub fn end(self) -> Result<(), Report> {
+    ///
+    /// # Safety
+    /// `statement` is the one that is about to be started.
+    pub unsafe fn end(self, statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
         // SAFETY: guarded calls; the table is opened if it still exists.
         unsafe {
             pg_sys::LockRelationOid(self.rel, MODE);
             let exists = !pg_sys::get_rel_name(self.rel).is_null();
             if exists {
-                let (columns, indexes, has_policies) = describe(self.rel);
-                let has_all = self.indexes.iter().all(|index| indexes.contains(index));
-                if !has_policies && has_all && columns == self.columns {
+                let (before, now) = (self.before, describe(self.rel));
+                let fits = !now.has_policies
+                    && before.indexes.iter().all(|index| now.indexes.contains(index))
+                    && (now.columns, now.defaults) == (before.columns, before.defaults);
+                if fits && (now.file == before.file || see_new_rows(statement)?) {
                     return Ok(());
                 }
             }
@@ -84,6 +102,19 @@ impl LetGo {
     }
 }
 
+/// Gives a statement the snapshot that it would have got behind a lock on the table. False if that is not possible,
+/// as when other nodes have taken theirs for its sharded tables.
+///
+/// SAFETY: `statement` is about to be started.
+unsafe fn see_new_rows(statement: *mut pg_sys::QueryDesc) -> Result<bool, Report> {
+    let registry = registry()?;
+    // SAFETY: such a statement has a plan, with a list of OIDs.
+    unsafe {
+        let tables = oids((*(*statement).plannedstmt).relationOids);
+        Ok(tables.iter().all(|rel| registry.table_of(*rel).is_none()) && renew_snapshot(statement))
+    }
+}
+
 /// SAFETY: `rel` is a table, locked.
 unsafe fn is_in_use(rel: pg_sys::Oid) -> bool {
     // SAFETY: the caller's. One of the references is that which is made here.
@@ -91,7 +122,7 @@ unsafe fn is_in_use(rel: pg_sys::Oid) -> bool {
 }
 
 /// SAFETY: `rel` is a table, locked.
-unsafe fn describe(rel: pg_sys::Oid) -> (Vec<Column>, Vec<pg_sys::Oid>, bool) {
+unsafe fn describe(rel: pg_sys::Oid) -> Definition {
     // SAFETY: the caller's; an entry of the relation cache, read at once.
     unsafe {
         let relation = pg_sys::table_open(rel, pg_sys::NoLock as i32);
@@ -100,14 +131,20 @@ unsafe fn describe(rel: pg_sys::Oid) -> (Vec<Column>, Vec<pg_sys::Oid>, bool) {
             type_oid: attribute.atttypid,
             type_modifier: attribute.atttypmod,
             is_dropped: attribute.attisdropped,
+            identity: attribute.attidentity,
         });
         let columns = columns.collect();
+        let constraints = (*(*relation).rd_att).constr.as_ref().into_iter();
+        let defaults =
+            constraints.flat_map(|it| (0..it.num_defval).map(|at| &*it.defval.add(at.into())));
+        let defaults = defaults.map(|it| (it.adnum, CStr::from_ptr(it.adbin).to_owned())).collect();
+        let file = (*(*relation).rd_rel).relfilenode;
         let list = pg_sys::RelationGetIndexList(relation);
         let indexes = oids(list);
         pg_sys::list_free(list);
         let has_policies = (*(*relation).rd_rel).relrowsecurity;
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
-        (columns, indexes, has_policies)
+        Definition { columns, defaults, indexes, has_policies, file }
     }
 }
 

@@ -150,6 +150,7 @@ fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
 /// # Safety
 /// The statement is about to be started.
 pub unsafe fn take_to_write(
+    statement: *mut pg_sys::QueryDesc,
     rel: pg_sys::Oid,
     table: TableId,
     wanted: &[WriterLock],
@@ -164,7 +165,8 @@ pub unsafe fn take_to_write(
     // SAFETY: the caller's; whoever writes the table has been here before.
     let let_go = unsafe { LetGo::begin(rel) };
     take(wanted)?;
-    let_go.map_or(Ok(()), LetGo::end)
+    // SAFETY: the statement is about to be started.
+    let_go.map_or(Ok(()), |it| unsafe { it.end(statement) })
 }
 
 /// Before a change of a definition that writers must not see half-way: has them wait

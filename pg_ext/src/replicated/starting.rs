@@ -4,14 +4,16 @@
 use std::cell::Cell;
 
 use cluster::replication::WriterLock;
+use pgrx::PgRelation;
 use pgrx::prelude::*;
 
 use super::lock::{take, take_to_write, try_take};
-use super::partitions::{is_partitioned, referenced_by_partitions, root_of};
+use super::partitions::{is_partitioned, referenced_by_partitions, root_of, with_partitions};
 use super::{apply, pinned, skipping, standing};
 use crate::catalog::registry;
 use crate::compat;
 use crate::ddl::OwnWork;
+use crate::in_doubt;
 use crate::lists::{elements, text};
 use crate::membership;
 use crate::node_session::is_node_session;
@@ -110,11 +112,12 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
                     .then(|| pinned::lock_of(statement, table.table_id, rel))
                     .flatten()
                     .unwrap_or(WriterLock::Table(table.table_id));
-                let relation = pg_sys::table_open(rel, pg_sys::NoLock as i32);
-                let mut locks = referenced(relation)?;
-                pg_sys::table_close(relation, pg_sys::NoLock as i32);
+                let for_keys = || referenced(PgRelation::open(rel).as_ptr());
+                let mut locks = for_keys()?;
                 locks.push(lock);
-                take_to_write(rel, table.table_id, &locks)?;
+                take_to_write(statement, rel, table.table_id, &locks)?;
+                // A foreign key may have been added during the wait.
+                take(&for_keys()?)?;
                 let top: *mut pg_sys::ModifyTable = (*planned).planTree.cast();
                 // For the INSERT, and for the UPDATE that it may become.
                 let is_upsert = (*top).plan.type_ == pg_sys::NodeTag::T_ModifyTable
@@ -124,7 +127,12 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
                 READY.set(Some(Ready { transaction, rel, fires }));
             }
         }
-        if (*planned).rowMarks.is_null() || is_referential_check() {
+        // Users' triggers that an action fires run in the same security context as the queries of foreign keys.
+        let shares_keys = || {
+            elements::<pg_sys::PlanRowMark>((*planned).rowMarks)
+                .all(|mark| (*mark).markType >= pg_sys::RowMarkType::ROW_MARK_KEYSHARE)
+        };
+        if (*planned).rowMarks.is_null() || is_referential_check() && shares_keys() {
             return Ok(());
         }
         lock_marked(statement, &rel_of)
@@ -258,6 +266,27 @@ pub unsafe fn before_writing(relation: pg_sys::Relation) -> Result<(), Report> {
         }
         None => Ok(()),
     }
+}
+
+/// Before rows of `relation` are changed or deleted under its writer lock. A writer of a referencing table has left the
+/// home, and may still be prepared here, where it holds no lock on the referenced row. The keys' triggers would miss its rows.
+///
+/// # Safety
+/// `relation` is open and locked.
+pub unsafe fn wait_for_referrers(relation: pg_sys::Relation) -> Result<(), Report> {
+    let registry = registry()?;
+    // SAFETY: the relation's description has as many triggers as it says, and they are read at once.
+    let mut referrers: Vec<_> = unsafe {
+        let triggers =
+            (*relation).trigdesc.as_ref().into_iter().flat_map(|it| fdw::of_description(it));
+        let is_of_referenced = |it: &&pg_sys::Trigger| {
+            pg_sys::RI_FKey_trigger_type(it.tgfoid) == pg_sys::RI_TRIGGER_PK as i32
+        };
+        triggers.filter(is_of_referenced).map(|it| it.tgconstrrelid).collect()
+    };
+    referrers.retain(|rel| registry.triggered_of(*rel).is_some());
+    referrers.dedup();
+    referrers.into_iter().try_for_each(|rel| in_doubt::wait_for_prepared(&with_partitions(rel)?))
 }
 
 /// TRUNCATE locks tables before their triggers fire: too late to queue up.

@@ -90,6 +90,10 @@ unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         }
         overlap::begin((*relation).rd_id);
         unsent::invalidate_plans((*relation).rd_id);
-        starting::before_writing(relation)
+        starting::before_writing(relation)?;
+        match (*data).tg_event & pg_sys::TRIGGER_EVENT_OPMASK {
+            pg_sys::TRIGGER_EVENT_INSERT => Ok(()),
+            _ => starting::wait_for_referrers(relation),
+        }
     }
 }

@@ -86,6 +86,7 @@ mod replicated_cut_off;
 mod replicated_failures;
 mod replicated_partitions;
 mod replicated_tables;
+mod replicated_waits;
 mod replicated_without_key;
 mod reports;
 mod restored;
