@@ -5,7 +5,7 @@
 use fdw::compat::raw;
 use pgrx::prelude::*;
 
-use crate::triggers::{actions, postponed};
+use crate::triggers::{self, actions, postponed};
 use crate::{references, unique};
 
 static mut PREVIOUS: pg_sys::ExecutorFinish_hook_type = None;
@@ -25,10 +25,21 @@ unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
             fdw::callback(|| Ok(actions::check_statement(statement)?));
         }
         postponed::participant::postpone(statement);
+        // As in PostgreSQL, forced row security applies again when the AFTER triggers of an action fire.
+        let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+        let is_action = references::is_acting();
+        if is_action {
+            pg_sys::GetUserIdAndSecContext(&raw mut user, &raw mut context);
+            pg_sys::SetUserIdAndSecContext(user, context & !(pg_sys::SECURITY_NOFORCE_RLS as i32));
+        }
         match PREVIOUS {
             Some(previous) => previous(statement),
             None => raw::standard_ExecutorFinish(statement),
         }
+        if is_action {
+            pg_sys::SetUserIdAndSecContext(user, context);
+        }
+        triggers::end_statement();
         unique::end_statement((*(*statement).estate).es_query_cxt);
         if unique::are_noted() {
             fdw::callback(|| Ok(unique::write_down()?));

@@ -8,6 +8,7 @@ use super::key::{Action, End, ForeignKey};
 use super::looking::{Values, reading_values};
 use crate::catalog::{ActingAs, owner_of, qualified_name};
 use crate::report::Report;
+use crate::statement_snapshot::with_latest_rows;
 
 /// So many keys are changed in one statement, unless rows take keys that others have had.
 const MANY: usize = 500;
@@ -39,6 +40,31 @@ pub fn run(
     })
 }
 
+/// Fails if rows reference these keys that the transaction's snapshot does not show.
+pub fn check_seen(key: &ForeignKey, referenced: &[&Values]) -> Result<(), Report> {
+    let rel = key.rel(End::Referencing);
+    referenced.chunks(MANY).try_for_each(|referenced| {
+        let all: Vec<_> =
+            referenced.iter().map(|it| format!("({})", references(key, it))).collect();
+        let query = format!(
+            "SELECT pg_catalog.count(*) FROM {} AS x WHERE {}",
+            qualified_name(rel),
+            all.join(" OR ")
+        );
+        let count = || {
+            let _acting = ActingAs::keeping_keys(owner_of(rel));
+            reading_values(|| Spi::get_one::<i64>(&query))
+        };
+        let seen = count()?;
+        with_latest_rows(&[rel], || if count()? == seen { Ok(()) } else { Err(not_seen()) })
+    })
+}
+
+/// The condition that the row `x` references a key.
+fn references(key: &ForeignKey, values: &Values) -> String {
+    key.equal(End::Referencing, End::Referenced, |at| quote_literal(&values[at]))
+}
+
 fn statement(
     key: &ForeignKey,
     event: Event,
@@ -46,8 +72,7 @@ fn statement(
     changes: &[&(Values, Vec<Option<String>>)],
     table: &str,
 ) -> String {
-    let equal =
-        |old: &Values| key.equal(End::Referencing, End::Referenced, |at| quote_literal(&old[at]));
+    let equal = |old: &Values| references(key, old);
     let all: Vec<_> = changes.iter().map(|(old, _)| format!("({})", equal(old))).collect();
     let condition = all.join(" OR ");
     if action == Action::Cascade && event == Event::Delete {

@@ -196,16 +196,20 @@ pub fn leave_to_statement() {
 /// Whether there are some of the statement that ends. Those of statements further out wait for their end, also
 /// while their unique keys are written.
 pub fn are_noted() -> bool {
-    let is_due = |noted: &Vec<Batch>| noted.iter().any(|it| it.depth > depth());
-    NOTED.with_borrow(|noted| !noted.is_empty() && is_due(noted)) && !unique::is_writing()
+    NOTED.with_borrow(|noted| noted.iter().any(is_due)) && !unique::is_writing()
 }
 
-/// Takes those, one batch for each key: a cascade in two steps would move rows twice.
+/// A subtransaction that began later must not settle a batch: its error could be caught, and the batch would be gone.
+fn is_due(batch: &Batch) -> bool {
+    // SAFETY: reads the backend's transaction state.
+    batch.depth > depth() && batch.noted_in >= unsafe { pg_sys::GetCurrentSubTransactionId() }
+}
+
+/// Takes those that are due, one batch for each key: a cascade in two steps would move rows twice.
 pub fn take() -> Vec<Batch> {
-    let depth = depth();
     let mut taken: Vec<Batch> = Vec::new();
     NOTED.with_borrow_mut(|noted| {
-        for batch in noted.extract_if(.., |it| it.depth > depth) {
+        for batch in noted.extract_if(.., |it| is_due(it)) {
             match taken.iter_mut().find(|it| it.key.constraint == batch.key.constraint) {
                 Some(first) => {
                     first.changes.extend(batch.changes);

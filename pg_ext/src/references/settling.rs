@@ -173,8 +173,14 @@ fn act(
     if let Some(other) = cascade_onto(key, event, &changes, &old)? {
         return Err(reused_under_two_keys(key, other));
     }
-    acting::run(key, event, action, &concerned)?;
     let is_fixed = snapshot::isolation() >= pgrx::pg_sys::XACT_REPEATABLE_READ;
+    if is_fixed {
+        // Under a key that another row has taken, rows that the action misses could not be noticed afterwards.
+        let new: HashSet<_> = changes.iter().filter_map(|(_, new)| whole(new)).collect();
+        let taken: Vec<_> = old.iter().copied().filter(|old| new.contains(*old)).collect();
+        acting::check_seen(key, &taken)?;
+    }
+    acting::run(key, event, action, &concerned)?;
     if is_fixed || action == Action::SetDefault {
         let left = look(key, End::Referencing, End::Referenced, &old)?;
         let left = pick(&old, &left);

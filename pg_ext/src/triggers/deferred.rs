@@ -143,6 +143,15 @@ pub fn take(trigger: Oid) -> Option<(Change, bool)> {
     })
 }
 
+/// A statement's triggers have fired. Those that still wait are deferred, and take their turn among those of
+/// statements further out. Raises nothing.
+pub fn end_statement() {
+    WAITING.with_borrow_mut(|all| {
+        let outer = || super::depth().max(1);
+        all.iter_mut().rev().take_while(|it| it.depth > outer()).for_each(|it| it.depth = outer());
+    });
+}
+
 /// Frees the rows.
 ///
 /// # Safety

@@ -15,7 +15,7 @@ pub mod ranges;
 pub mod reporting;
 pub mod row_moves;
 
-pub use deferred::{at_subtransaction, at_transaction};
+pub use deferred::{at_subtransaction, at_transaction, end_statement};
 pub use local_objects::coordinator_fires_all;
 
 /// Sets the hooks; once, at load.

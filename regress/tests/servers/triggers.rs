@@ -594,3 +594,24 @@ fn a_trigger_after_update_of_a_column_fires_only_if_that_is_assigned() -> anyhow
         &["UPDATE t SET v = 'new'", "UPDATE t SET id = id WHERE id = 1", "UPDATE t SET id = id WHERE id = 1"],
     )
 }
+
+#[test]
+fn deferred_triggers_keep_their_order_whatever_has_changed_the_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 2); INSERT INTO t SELECT generate_series(1, 6);
+         CREATE TABLE seen (n serial, id int, v int); CREATE TABLE driver (v int);
+         CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO seen (id, v) SELECT NEW.*; RETURN NULL; END';
+         CREATE FUNCTION drive() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE t SET v = NEW.v; RETURN NULL; END';
+         CREATE CONSTRAINT TRIGGER see AFTER UPDATE ON t INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION see();
+         CREATE TRIGGER drive AFTER INSERT ON driver FOR EACH ROW EXECUTE FUNCTION drive()",
+    )?;
+    session
+        .run("INSERT INTO driver VALUES (1); UPDATE t SET v = 2; INSERT INTO driver VALUES (3)")?;
+    assert_eq!(
+        session.value("SELECT string_agg(v::text, '' ORDER BY id, n) FROM seen")?,
+        "123".repeat(6)
+    );
+    Ok(())
+}
