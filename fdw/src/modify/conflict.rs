@@ -23,7 +23,7 @@ use std::cell::RefCell;
 use pgrx::pg_sys;
 
 use super::readers::has_effects;
-use crate::backend::cells;
+use crate::backend::{bytes_of, cells, oids};
 use crate::deparse::{OnConflict, Parameters, conflict_clause, noting_clause};
 use crate::error::{Error, Refusal};
 use crate::placement::Placement;
@@ -84,6 +84,7 @@ pub unsafe fn begin(
         let target = (*(*node).resultRelInfo).ri_RangeTableIndex as i32;
         let mut parameters = Parameters::new();
         let relation = (*root).ri_RelationDesc;
+        refuse_ambiguous_arbiters(&oids((*plan).arbiterIndexes), relation)?;
         // Transition tables hold inserted and updated rows apart.
         let is_told_apart = fires_triggers
             || !(*node).mt_transition_capture.is_null()
@@ -127,6 +128,52 @@ pub unsafe fn begin(
         put_arbiters_away(node, root);
         Ok(conflict)
     }
+}
+
+/// Other nodes infer the arbiters from their columns. That would also find a key which the statement has not chosen,
+/// and which takes other values for equal.
+///
+/// SAFETY: `table` is open, and the arbiters are indexes of it.
+unsafe fn refuse_ambiguous_arbiters(
+    arbiters: &[pg_sys::Oid],
+    table: pg_sys::Relation,
+) -> Result<(), Error> {
+    // SAFETY: guarded; an open index has a collation and an operator family for each key column.
+    let describe = |oid| unsafe {
+        let index = pg_sys::index_open(oid, pg_sys::AccessShareLock as i32);
+        let form = &*(*index).rd_index;
+        let is_key = form.indisunique && pg_sys::RelationGetIndexPredicate(index).is_null();
+        let numbers = form.indkey.values.as_slice(form.indnkeyatts as usize).iter().enumerate();
+        let mut columns: Vec<_> = numbers
+            .map(|(at, number)| {
+                (
+                    *number,
+                    [(*index).rd_indcollation, (*index).rd_opfamily]
+                        .map(|it| (*it.add(at)).to_u32()),
+                )
+            })
+            .collect();
+        columns.sort_unstable();
+        let (numbers, equalities): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
+        let expressions =
+            numbers.contains(&0).then(|| bytes_of(pg_sys::pg_get_indexdef_columns(oid, false)));
+        let equality = (equalities, form.indnullsnotdistinct);
+        pg_sys::index_close(index, pg_sys::AccessShareLock as i32);
+        is_key.then_some(((numbers, expressions), equality))
+    };
+    let Some((columns, equality)) = arbiters.iter().find_map(|it| describe(*it)) else {
+        return Ok(());
+    };
+    // SAFETY: guarded; the table is open.
+    let others = unsafe { oids(pg_sys::RelationGetIndexList(table)) };
+    let mut others = others.into_iter().filter(|it| !arbiters.contains(it)).filter_map(describe);
+    if !others.any(|other| other.0 == columns && other.1 != equality) {
+        return Ok(());
+    }
+    Err(Refusal::not_supported("ON CONFLICT cannot choose between unique keys on the same columns")
+        .with_detail("The keys differ in NULLS NOT DISTINCT, a collation or an operator class.")
+        .with_hint("Name only the columns: then a conflict in any of these keys counts.")
+        .into())
 }
 
 impl Conflict {

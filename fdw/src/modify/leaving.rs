@@ -57,7 +57,7 @@ impl Leaving {
             table,
             b", ARRAY[",
             &names,
-            b"]::text[]) AS new FROM (SELECT r1 AS old FROM ",
+            b"]::text[]) AS new FROM (SELECT COALESCE(r1.*) AS old FROM ",
             table,
             b" AS r1 WHERE r1.ctid = $1 FOR UPDATE) AS o OFFSET 0) AS n WHERE n.new IS DISTINCT FROM NULL",
         ];

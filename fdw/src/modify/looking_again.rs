@@ -13,6 +13,7 @@ use pgrx::pg_sys::{CmdType, EState, LockClauseStrength, ResultRelInfo, TupleTabl
 use pgrx::{PgMemoryContexts, pg_sys::ModifyTableState};
 
 use super::locking::{Locked, RowLocker};
+use super::policies::check_updated;
 use super::source::Changed;
 use super::state::ModifyState;
 use crate::compat::raw;
@@ -78,7 +79,11 @@ pub unsafe fn look_again(
             return NOTHING;
         }
         match (*node).operation {
-            CmdType::CMD_UPDATE => (raw::ExecGetUpdateNewTuple(info, again, newest), newest),
+            CmdType::CMD_UPDATE => {
+                let new = raw::ExecGetUpdateNewTuple(info, again, newest);
+                check_updated(estate, info, new, CmdType::CMD_UPDATE);
+                (new, newest)
+            }
             _ => (slot, newest),
         }
     }

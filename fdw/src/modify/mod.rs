@@ -17,6 +17,7 @@ mod locking;
 mod looking_again;
 mod moving;
 mod plan;
+mod policies;
 mod private;
 mod readers;
 mod reported;

@@ -10,6 +10,7 @@
 use pgrx::pg_sys;
 
 use super::ahead;
+use super::policies::check_updated;
 use super::state::ModifyState;
 use super::transition;
 use crate::cluster_map;
@@ -273,15 +274,16 @@ pub unsafe fn insert(
             raw::execute_attr_map_slot((*to_home).attrMap, row, (*home).ri_PartitionTupleSlot)
         };
         (*row).tts_tableOid = (*(*home).ri_RelationDesc).rd_id;
+        let triggers = (*home).ri_TrigDesc;
+        let has_triggers = !triggers.is_null() && (*triggers).trig_insert_before_row;
+        if has_triggers {
+            if !raw::ExecBRInsertTriggers(estate, home, row) {
+                return false;
+            }
+            check_updated(estate, home, row, pg_sys::CmdType::CMD_INSERT);
+        }
         match (*home).ri_FdwRoutine.as_ref().map(|routine| routine.ExecForeignInsert) {
             Some(Some(foreign_insert)) => {
-                let triggers = (*home).ri_TrigDesc;
-                if !triggers.is_null()
-                    && (*triggers).trig_insert_before_row
-                    && !raw::ExecBRInsertTriggers(estate, home, row)
-                {
-                    return false;
-                }
                 let row = foreign_insert(estate, home, row, std::ptr::null_mut());
                 if !row.is_null() {
                     let (nothing, nobody) = (std::ptr::null_mut(), std::ptr::null_mut());
@@ -296,7 +298,15 @@ pub unsafe fn insert(
                 if (*(*relation).rd_rel).relhasindex && (*home).ri_IndexRelationDescs.is_null() {
                     raw::ExecOpenIndices(home, false);
                 }
+                // The description is the statement's own copy, and those triggers have fired.
+                let fire = |fires| {
+                    if has_triggers {
+                        (*triggers).trig_insert_before_row = fires
+                    }
+                };
+                fire(false);
                 raw::ExecSimpleRelationInsert(home, estate, row);
+                fire(true);
                 let (transition, none) = (transition::of(node), std::ptr::null_mut());
                 let update = pg_sys::CmdType::CMD_UPDATE;
                 transition::collect(transition, update, estate, home, none, row);

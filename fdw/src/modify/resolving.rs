@@ -13,6 +13,7 @@ use pgrx::pg_sys::{CmdType, EState, ModifyTableState, ResultRelInfo, TupleTableS
 
 use super::conflict::{Conflict, VIEW_CONFLICT_CHECK};
 use super::insert::collected_in;
+use super::policies::check_updated;
 use super::private::ModifyPrivate;
 use super::returning::Returning;
 use super::state::{ModifyState, Shape};
@@ -131,7 +132,7 @@ impl Resolver {
                 let select = [
                     b"SELECT ".as_slice(),
                     &names("(p.proposed)."),
-                    b" FROM (SELECT shardman.proposed_row(r1) AS proposed FROM ",
+                    b" FROM (SELECT shardman.proposed_row(r1.*) AS proposed FROM ",
                     &from,
                     b" LIMIT 1) AS p",
                 ];
@@ -259,13 +260,7 @@ pub unsafe fn resolve(
                 return nothing;
             }
         }
-        if has_checks {
-            let constraints = (*(*(*info).ri_RelationDesc).rd_att).constr;
-            if !constraints.is_null() && (*constraints).has_generated_stored {
-                raw::ExecComputeStoredGenerated(info, estate, new, CmdType::CMD_UPDATE);
-            }
-            raw::ExecWithCheckOptions(pg_sys::WCOKind::WCO_RLS_UPDATE_CHECK, info, new, estate);
-        }
+        check_updated(estate, info, new, CmdType::CMD_UPDATE);
         let row = callback(|| resolver(info)?.change(info, new, slot));
         if !row.is_null() {
             if !triggers.is_null() {

@@ -52,16 +52,14 @@ impl Secured {
     pub unsafe fn of(query: *mut pg_sys::Query, levels: Levels) -> Result<Secured, Error> {
         // SAFETY: per the contract; what is changed is a copy.
         unsafe {
-            let has_barrier = levels.iter().any(|(_, level)| {
-                !(*level.query).withCheckOptions.is_null()
-                    || cells::<pg_sys::RangeTblEntry>((*level.query).rtable)
-                        .any(|entry| (*entry).security_barrier || !(*entry).securityQuals.is_null())
-            });
+            let has_barrier = levels
+                .iter()
+                .any(|(_, level)| !(*level.query).withCheckOptions.is_null() || hides_rows(level));
             if !has_barrier {
                 return Ok(Secured { query, levels, checks: Vec::new() });
             }
             for (at, level) in levels.iter() {
-                if !is_behind_barrier(&levels, at) {
+                if !sees_all_its_rows(&levels, at) {
                     // The planner moves a HAVING condition without aggregates to WHERE.
                     let having = conjuncts((*level.query).havingQual).into_iter();
                     let having = having.filter(|part| !pg_sys::contain_aggs_of_level(*part, 0));
@@ -179,21 +177,36 @@ unsafe fn has_hidden_rows(levels: &Levels, at: usize, entry: *const pg_sys::Rang
     }
 }
 
-/// Whether a query is a barrier's own, whose conditions are part of it.
-unsafe fn is_behind_barrier(levels: &Levels, at: usize) -> bool {
-    let level = levels.level(at);
-    let (Some(outer), Role::From(index)) = (level.outer, level.role) else {
-        return level.outer.is_some_and(|outer| {
-            // SAFETY: the same statement's.
-            unsafe { is_behind_barrier(levels, outer) }
-        });
-    };
-    // SAFETY: the statement lives; the index is of the query around.
+/// Whether one of a query's own entries has a policy or is a barrier.
+///
+/// SAFETY: the statement lives.
+unsafe fn hides_rows(level: &Level) -> bool {
+    // SAFETY: a range table holds such entries.
     unsafe {
-        let rtable = (*levels.level(outer).query).rtable;
-        let entry: *const pg_sys::RangeTblEntry = pg_sys::list_nth(rtable, index as i32 - 1).cast();
-        (*entry).security_barrier || is_behind_barrier(levels, outer)
+        cells::<pg_sys::RangeTblEntry>((*level.query).rtable)
+            .any(|entry| (*entry).security_barrier || !(*entry).securityQuals.is_null())
     }
+}
+
+/// Whether a query belongs to a barrier view from which no rows are hidden in turn. Its conditions may look at any row.
+///
+/// SAFETY: the statement lives.
+unsafe fn sees_all_its_rows(levels: &Levels, at: usize) -> bool {
+    let outwards = |at| std::iter::successors(Some(at), |at| levels.level(*at).outer);
+    let is_barrier = |at: &usize| {
+        let level = levels.level(*at);
+        let (Some(outer), Role::From(index)) = (level.outer, level.role) else { return false };
+        // SAFETY: the index is of the query around.
+        unsafe {
+            let entry = pg_sys::list_nth((*levels.level(outer).query).rtable, index as i32 - 1);
+            (*entry.cast::<pg_sys::RangeTblEntry>()).security_barrier
+        }
+    };
+    outwards(at).find(is_barrier).is_some_and(|view| {
+        let mut within = levels.iter().filter(|(at, _)| outwards(*at).any(|it| it == view));
+        // SAFETY: levels of the same statement.
+        !within.any(|(_, level)| unsafe { hides_rows(level) })
+    })
 }
 
 /// Makes the security conditions of a query's tables conditions of the query.

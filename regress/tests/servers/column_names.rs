@@ -53,3 +53,19 @@ fn a_view_is_not_rebuilt_with_other_names() -> anyhow::Result<()> {
     one.run("CREATE VIEW v AS SELECT id, to_jsonb(t) FROM t FULL JOIN r USING (id) ORDER BY id")?;
     one.run(change)
 }
+
+#[test]
+fn a_column_may_be_named_like_the_alias_of_its_partition() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, r1 int) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 8), 0;
+         CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+         CREATE TRIGGER pass BEFORE INSERT OR UPDATE ON t FOR EACH ROW EXECUTE FUNCTION pass();
+         INSERT INTO t SELECT generate_series(1, 8), 1 ON CONFLICT (id) DO UPDATE SET (r1) = (SELECT excluded.r1);
+         UPDATE t SET id = id + 100",
+    )?;
+    assert_eq!(session.integer("SELECT sum(r1) FROM t WHERE id > 100")?, 8);
+    Ok(())
+}

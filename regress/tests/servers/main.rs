@@ -69,6 +69,7 @@ mod other_nodes_rows;
 mod outdated_snapshots;
 mod own_triggers;
 mod parallel_workers;
+mod policies;
 mod portable;
 mod privileges;
 mod progress;

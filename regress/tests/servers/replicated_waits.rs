@@ -1,31 +1,9 @@
 //! A statement that has waited for the writer lock of a replicated table sees what the holder has done.
 
-use std::thread;
-use std::time::Duration;
-
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, TestCluster};
 
 use crate::twins::are_refused;
-
-/// Runs `waiting` in `second`, and `rest` in `first` as soon as that waits at the home, which `home` is a session of.
-fn behind(
-    home: &Session,
-    (first, rest): (&Session, &str),
-    (second, waiting): (Session, &str),
-) -> anyhow::Result<(Session, anyhow::Result<()>)> {
-    thread::scope(|scope| {
-        let thread = scope.spawn(move || {
-            let outcome = second.run(waiting);
-            (second, outcome)
-        });
-        let waiters = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-        eventually(waiting, Duration::from_secs(30), || {
-            Ok((home.integer(waiters)? == 1).then_some(()))
-        })?;
-        first.run(rest)?;
-        Ok(thread.join().expect("the statement does not panic"))
-    })
-}
+use crate::waiting::behind;
 
 /// The outcome of a statement that waits while another transaction changes table `t`.
 fn behind_change(

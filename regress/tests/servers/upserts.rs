@@ -299,3 +299,19 @@ fn do_update_means_the_same_on_every_node() -> anyhow::Result<()> {
     assert_eq!(refused.code().code(), "42501", "{refused:?}");
     Ok(())
 }
+
+#[test]
+fn a_key_that_was_not_named_decides_no_conflict() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, a int, v int, CONSTRAINT named UNIQUE (id, a), UNIQUE NULLS NOT DISTINCT (a, id))
+             WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    let insert = format!("INSERT INTO t VALUES ({})", regress::key_on_node(&cluster, "t", 2)?);
+    session.run(&insert)?;
+    let upsert = |target| format!("{insert} ON CONFLICT {target} DO UPDATE SET v = 5 RETURNING v");
+    assert_eq!(session.failure(&upsert("ON CONSTRAINT named"))?.code().code(), "0A000");
+    assert_eq!(session.integer(&upsert("(id, a)"))?, 5);
+    Ok(())
+}

@@ -31,6 +31,26 @@ pub fn beside_in(
     })
 }
 
+/// Runs `waiting` in `second`, and `rest` in `first` as soon as that waits for a lock on the node of `watcher`.
+pub fn behind(
+    watcher: &Session,
+    (first, rest): (&Session, &str),
+    (second, waiting): (Session, &str),
+) -> anyhow::Result<(Session, anyhow::Result<()>)> {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(move || {
+            let outcome = second.run(waiting);
+            (second, outcome)
+        });
+        let waiters = "SELECT count(*) FROM pg_locks WHERE locktype IN ('advisory', 'transactionid') AND NOT granted";
+        eventually(waiting, Duration::from_secs(30), || {
+            Ok((watcher.integer(waiters)? == 1).then_some(()))
+        })?;
+        first.run(rest)?;
+        Ok(thread.join().expect("the statement does not panic"))
+    })
+}
+
 /// Stops a background worker between two of its transactions, where it has no locks. `session` is a superuser's.
 pub fn pause_worker(session: &Session, worker: &str) -> anyhow::Result<PausedProcess> {
     let idle = format!(

@@ -1,0 +1,29 @@
+//! Row security for new versions of rows that the wrapper has made, and the executor has not seen.
+
+use pgrx::pg_sys::{self, CmdType, EState, ResultRelInfo, TupleTableSlot};
+
+use crate::compat::raw;
+
+/// Checks an updated row, whose generated columns are computed for that. A plain-old frame.
+///
+/// # Safety
+/// The executor's pointers; `row` is a whole row of `info`, which `command` is about to store.
+#[allow(unsafe_code)]
+pub unsafe fn check_updated(
+    estate: *mut EState,
+    info: *mut ResultRelInfo,
+    row: *mut TupleTableSlot,
+    command: CmdType::Type,
+) {
+    // SAFETY: the relation is open, and this frame has nothing to drop.
+    unsafe {
+        if (*info).ri_WithCheckOptions.is_null() {
+            return;
+        }
+        let constraints = (*(*(*info).ri_RelationDesc).rd_att).constr;
+        if !constraints.is_null() && (*constraints).has_generated_stored {
+            raw::ExecComputeStoredGenerated(info, estate, row, command);
+        }
+        raw::ExecWithCheckOptions(pg_sys::WCOKind::WCO_RLS_UPDATE_CHECK, info, row, estate);
+    }
+}
