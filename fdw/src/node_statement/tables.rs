@@ -16,7 +16,7 @@ use crate::router::column_ref::OwnColumn;
 use crate::router::gather::ARRAY_AGG;
 use crate::router::levels::Levels;
 use crate::router::partition_key::KeyColumn;
-use crate::router::shape::OWN_COPIES;
+use crate::router::shape::needs_own_copy;
 
 /// Queries in queries of which the rows are estimated.
 const DEEPEST: u32 = 2;
@@ -49,8 +49,8 @@ pub unsafe fn tables_of(levels: &Levels) -> Result<Vec<Read>, Error> {
                 let e = &*entry;
                 let is_table = e.rtekind == RTEKind::RTE_RELATION
                     && e.relkind != pg_sys::RELKIND_VIEW as std::ffi::c_char;
-                let reads_own_copies = (*level.query).querySource == OWN_COPIES;
-                if is_table && (reads_own_copies || !map.is_replicated(e.relid)?) {
+                if is_table && (!map.is_replicated(e.relid)? || needs_own_copy(level.query, index))
+                {
                     let is_sharded = map.colocation_group(e.relid)?.is_some();
                     let (place, relid) = ((at, index), e.relid);
                     found.push(Read { place, relid, is_sharded, rows: rows_of(relid) });

@@ -9,6 +9,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
 
 use super::column_names::misprinted_name;
+use super::column_ref::OwnColumn;
 use super::columns::takes_whole_rows;
 use super::decision::refuse;
 use super::levels::{Level, Levels};
@@ -294,7 +295,7 @@ unsafe fn check_replicated(
         if !is_replicated {
             return refuse("it reads more than sharded and replicated tables");
         }
-        if (*query).querySource == OWN_COPIES {
+        if needs_own_copy(query, index) {
             return refuse("it has to read this node's copy of a replicated table");
         }
         if !e.inh || !e.tablesample.is_null() {
@@ -308,5 +309,17 @@ unsafe fn check_replicated(
             return refuse("it locks rows of a replicated table");
         }
         Ok(())
+    }
+}
+
+/// Whether the replicated table at `index` has to be read on this node. System columns differ between its copies.
+///
+/// # Safety
+/// `query` is valid and analysed.
+pub unsafe fn needs_own_copy(query: *const pg_sys::Query, index: u32) -> bool {
+    // SAFETY: the walk only reads the query.
+    unsafe {
+        (*query).querySource == OWN_COPIES
+            || OwnColumn::numbers_in(query.cast_mut().cast(), index).iter().any(|it| *it < 0)
     }
 }

@@ -19,6 +19,7 @@ use fdw::{ImageReader, RowDigest};
 use pgrx::prelude::*;
 
 use super::by_content::Found;
+use super::copying::wait_for_prepared;
 use super::definition::TRIGGER_PREFIX;
 use super::key::Key;
 use super::late_keys::LateKeys;
@@ -153,6 +154,9 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
         } else if empties && table.log.is_none() && can_be_truncated(table.rel)? {
             truncate(relation)
         } else if empties {
+            if table.log.is_none() {
+                wait_for_prepared(table.rel)?;
+            }
             let mut target = Target::begin(relation, checks)?;
             target.delete_all();
             target.end();
@@ -363,8 +367,14 @@ impl Target {
                         (*self.result).ri_TrigDesc = std::ptr::null_mut();
                     }
                     while self.find(pg_sys::LockTupleMode::LockTupleExclusive) {
-                        self.delete();
-                        if self.by_content.is_none() {
+                        // Without a key the row may come again, changed, and a waiting writer could not follow it.
+                        let may_return = self.by_content.is_some();
+                        let triggers = (*self.result).ri_TrigDesc.as_ref();
+                        match may_return && !triggers.is_some_and(|it| it.trig_delete_after_row) {
+                            true => self.delete_as_moved(),
+                            false => self.delete(),
+                        }
+                        if !may_return {
                             break;
                         }
                     }
@@ -387,7 +397,7 @@ impl Target {
     }
 
     /// A writer that waits for the row then gets PostgreSQL's error instead of finding no row. No trigger
-    /// fires: no foreign key leads to a partition.
+    /// fires: no foreign key leads to a partition or to a table without a key.
     unsafe fn delete_as_moved(&mut self) {
         // SAFETY: as in `make`; `found` holds the row.
         let result = unsafe {

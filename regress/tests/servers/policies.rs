@@ -1,9 +1,9 @@
 //! Row security holds for rows of other nodes, also where they are looked at or made a second time.
 
-use regress::{Session, TestCluster, db_error, key_on_node};
+use regress::{Session, TestCluster, key_on_node};
 
 use crate::twins::are_refused;
-use crate::waiting::behind;
+use crate::waiting::{behind, code_of};
 
 /// Table `t` with a row on node 2, under a policy. Returns a session of node 1, and the row's key.
 fn with_policy(cluster: &TestCluster, policy: &str) -> anyhow::Result<(Session, i64)> {
@@ -37,7 +37,7 @@ fn an_update_that_has_waited_is_checked_with_its_generated_columns() -> anyhow::
     let (first, add) = (cluster.session(2)?, "UPDATE t SET v = v + 40");
     first.run(&format!("BEGIN; {add}"))?;
     let (_, outcome) = behind(&first, (&first, "COMMIT"), (session, add))?;
-    assert_eq!(outcome.as_ref().err().and_then(db_error).map(|it| it.code().code()), Some("42501"));
+    assert_eq!(code_of(&outcome), Some("42501"));
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use regress::{Session, TestCluster};
 
 use crate::twins::are_refused;
-use crate::waiting::behind;
+use crate::waiting::{behind, code_of};
 
 /// The outcome of a statement that waits while another transaction changes table `t`.
 fn behind_change(
@@ -45,8 +45,7 @@ fn an_insert_takes_no_former_default() -> anyhow::Result<()> {
         "ALTER TABLE t ALTER v SET DEFAULT 7",
         "INSERT INTO t VALUES (2)",
     )?;
-    let code = outcome.as_ref().err().and_then(regress::db_error).map(|it| it.code().code());
-    assert_eq!(code, Some("40001"));
+    assert_eq!(code_of(&outcome), Some("40001"));
     Ok(())
 }
 
@@ -61,8 +60,10 @@ fn an_insert_keeps_the_row_that_a_new_key_has_it_reference() -> anyhow::Result<(
         (&inserter, "COMMIT"),
         (cluster.session(2)?, "DELETE FROM parent WHERE id = 2"),
     )?;
-    let code = outcome.as_ref().err().and_then(regress::db_error).map(|it| it.code().code());
-    assert_eq!((code, two.integer("SELECT count(*) FROM parent")?), (Some("23503"), 100));
+    assert_eq!(
+        (code_of(&outcome), two.integer("SELECT count(*) FROM parent")?),
+        (Some("23503"), 100)
+    );
     Ok(())
 }
 
@@ -96,4 +97,40 @@ fn a_trigger_within_a_cascade_locks_a_row_for_all_nodes() -> anyhow::Result<()> 
     )?;
     two.run("BEGIN; DELETE FROM tree WHERE id = 1")?;
     are_refused(&one, &[("SELECT FROM t FOR UPDATE NOWAIT", "55P03")])
+}
+
+#[test]
+fn an_update_does_not_skip_a_row_without_a_key_that_was_sent_anew() -> anyhow::Result<()> {
+    let cluster = with_table(2)?;
+    let (one, add) = (cluster.session(1)?, "UPDATE t SET v = v + 1 WHERE id = 1");
+    one.run("ALTER TABLE t DROP CONSTRAINT t_pkey")?;
+    one.run(&format!("BEGIN; WITH more AS (INSERT INTO t VALUES (2)) {add}"))?;
+    let (two, outcome) = behind(&one, (&one, "COMMIT"), (cluster.session(2)?, add))?;
+    assert_eq!(code_of(&outcome), Some("40001"));
+    assert_eq!(two.integer(&format!("{add} RETURNING v"))?, 3);
+    Ok(())
+}
+
+#[test]
+fn truncate_removes_a_row_that_is_still_prepared_on_another_node() -> anyhow::Result<()> {
+    let cluster = with_table(2)?;
+    let (one, two, admin) = (cluster.session(1)?, cluster.session(2)?, cluster.superuser(2)?);
+    one.run(
+        "CREATE FUNCTION idle() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE TRIGGER idle AFTER TRUNCATE ON t EXECUTE FUNCTION idle()",
+    )?;
+    // Stands for the part of a writer that has left the home: a prepared row, written past the table's triggers.
+    let switch = |state| {
+        format!(
+            "UPDATE pg_trigger SET tgenabled = '{state}' WHERE tgrelid = 't'::regclass AND tgisinternal"
+        )
+    };
+    admin.run(&switch('D'))?;
+    cluster
+        .session(2)?
+        .run("BEGIN; WITH new AS (INSERT INTO t VALUES (2)) SELECT; PREPARE TRANSACTION 'part'")?;
+    admin.run(&switch('A'))?;
+    behind(&two, (&two, "COMMIT PREPARED 'part'"), (one, "TRUNCATE t"))?.1?;
+    assert_eq!(two.integer("SELECT count(*) FROM t")?, 0);
+    Ok(())
 }

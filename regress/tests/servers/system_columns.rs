@@ -82,3 +82,29 @@ fn a_row_has_the_same_xmin_in_every_plan() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn system_columns_of_a_replicated_table_are_those_of_the_own_copy() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE r (id int PRIMARY KEY, n int)", "replicated")?;
+    twins.create("CREATE TABLE t (id int, r int)", "distributed_by = 'id', num_parts = 2")?;
+    let chosen = "ctid IN (SELECT r.ctid FROM r JOIN t ON t.r = r.id";
+    let key = regress::key_on_node(&cluster, "t", 2)?;
+    twins.compare(
+        &[
+            // Leaves dead rows in one copy.
+            "INSERT INTO r VALUES (9), (9)",
+            "INSERT INTO r SELECT generate_series(1, 6), 0; INSERT INTO t SELECT i, i % 2 + 3 FROM generate_series(1, 40) AS i",
+            &format!("UPDATE r SET n = 1 WHERE {chosen} WHERE t.id = {key})"),
+            &format!("DELETE FROM r WHERE {chosen})"),
+        ],
+        "TABLE r ORDER BY id",
+    )?;
+    let routed = format!("SELECT r.ctid FROM r, t WHERE r.id = 1 AND t.id = {key}");
+    assert_eq!(
+        twins.nodes[0].value(&routed)?,
+        twins.nodes[0].value("SELECT ctid FROM r WHERE id = 1")?
+    );
+    Ok(())
+}

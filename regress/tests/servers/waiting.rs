@@ -51,6 +51,11 @@ pub fn behind(
     })
 }
 
+/// The SQLSTATE with which a statement has failed.
+pub fn code_of(outcome: &anyhow::Result<()>) -> Option<&str> {
+    outcome.as_ref().err().and_then(regress::db_error).map(|it| it.code().code())
+}
+
 /// Stops a background worker between two of its transactions, where it has no locks. `session` is a superuser's.
 pub fn pause_worker(session: &Session, worker: &str) -> anyhow::Result<PausedProcess> {
     let idle = format!(
