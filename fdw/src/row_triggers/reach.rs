@@ -145,6 +145,8 @@ fn is_harmless(name: &str, argument: Option<&str>) -> bool {
     // Of PostgreSQL's own settings not all are told to nodes.
     let is_told = |setting: &str| setting.contains('.') && !setting.starts_with("shardman.");
     if OF_THE_NODE.iter().any(|it| name.starts_with(it))
+        // Send functions write text in the client's encoding.
+        || name.ends_with("send")
         || name == "current_setting" && !argument.is_some_and(is_told)
     {
         return false;

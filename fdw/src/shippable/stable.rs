@@ -157,7 +157,15 @@ unsafe extern "C-unwind" fn differs(function: Oid, context: *mut c_void) -> bool
 }
 
 /// PostgreSQL declares `jsonb_object_agg` and its variants immutable, though they print values as `to_jsonb` does.
+/// So it does with some send functions that write text in the client's encoding.
 fn is_wrongly_immutable(function: Oid) -> bool {
+    use pg_sys::{F_JSON_SEND, F_JSONB_SEND, F_JSONPATH_SEND, F_TSQUERYSEND, F_TSVECTORSEND};
+    if matches!(
+        function.to_u32(),
+        F_JSON_SEND | F_JSONB_SEND | F_JSONPATH_SEND | F_TSQUERYSEND | F_TSVECTORSEND
+    ) {
+        return true;
+    }
     // SAFETY: guarded look-ups of a function that exists; its name is a C string.
     unsafe {
         pg_sys::get_func_rettype(function) == pg_sys::JSONBOID

@@ -39,6 +39,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
         && isolation() >= pg_sys::XACT_REPEATABLE_READ
         && !is_of_the_cluster()
         && !is_node_session()
+        && crate::in_cluster_database()
     {
         // SAFETY: this frame has nothing to drop, and only a lack of memory raises an error.
         unsafe {

@@ -503,3 +503,20 @@ fn partitions_of_an_ordinary_table_are_not_taken_for_those_of_a_sharded_one() ->
     );
     Ok(())
 }
+
+#[test]
+fn send_functions_use_the_clients_encoding_for_rows_of_all_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, j jsonb, sent bytea) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.sent := textsend(NEW.j::text); RETURN NEW; END';
+         CREATE TRIGGER fill BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION fill();
+         SET client_encoding = latin1; INSERT INTO t SELECT generate_series(1, 8), to_jsonb(chr(233))",
+    )?;
+    assert_eq!(
+        session.value("SELECT (max(length(sent)), max(length(jsonb_send(j)))) FROM t")?,
+        "(3,4)"
+    );
+    Ok(())
+}
