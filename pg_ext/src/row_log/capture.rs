@@ -55,6 +55,11 @@ pub unsafe fn after(
             }
             rows.end();
         }
+        // The old rows of an UPDATE and its new ones come in the same order.
+        let (old_keys, new_keys) = keys.split_at(keys.len() / 2);
+        if old_keys != new_keys {
+            before.count_as_gone();
+        }
         let references = Change::between(&before, &after);
         if key.index.is_none() {
             note_contents(descriptor, table, old, new, &mut keys)?;

@@ -4,7 +4,7 @@
 //! So who refers to a row says so in the log, and must not have missed that it is
 //! gone; who takes a row away says that, and must not have missed that it is
 //! referred to. Of two that have not seen each other the second is refused. Many
-//! may refer to the same row at a time, and change its other columns.
+//! may refer to the same row at a time, and change columns of it that are in no unique key.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -114,6 +114,14 @@ impl References {
             referred.to.extend(self.own.iter().filter_map(&mut hash));
             referred.by.extend(self.of_others.iter().filter_map(&mut hash));
         }
+    }
+}
+
+impl Referred {
+    /// Some unique key of the rows changes, which conflicts with the lock of a foreign key's check. If the log accepted
+    /// both transactions, its worker would wait for the one that waits for its turn to commit.
+    pub fn count_as_gone(&mut self) {
+        self.ambiguous.extend(&self.by);
     }
 }
 

@@ -602,3 +602,19 @@ fn an_earlier_change_of_a_table_permits_no_other_after_its_rows_were_written() -
     assert_eq!(cluster.session(2)?.integer("SELECT sum(v + w) FROM t")?, 30);
     Ok(())
 }
+
+#[test]
+fn a_reference_conflicts_with_a_change_of_any_unique_key_of_its_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two, admin) = (cluster.session(1)?, cluster.session(2)?, cluster.superuser(2)?);
+    admin.run("SELECT shardman.add_log('l')")?;
+    one.run(
+        "CREATE TABLE parent (id int PRIMARY KEY, code int UNIQUE) WITH (replicated, log = 'l');
+         CREATE TABLE child (id int PRIMARY KEY REFERENCES parent) WITH (replicated, log = 'l')",
+    )?;
+    one.run("INSERT INTO parent VALUES (1, 1)")?;
+    two.run("BEGIN; INSERT INTO child VALUES (1)")?;
+    let _paused = pause_worker(&admin, "log worker")?;
+    one.run("UPDATE parent SET code = 2")?;
+    are_refused(&two, &[("COMMIT", SERIALIZATION_FAILURE)])
+}
