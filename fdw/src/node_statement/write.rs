@@ -136,6 +136,10 @@ pub unsafe fn fragment(
             Some(apart)
         };
         let sent = hoist.rewrite(secured.query);
+        // This node's own part computes the values a second time.
+        if hoist.values.iter().any(|value| pg_sys::contain_volatile_functions(*value)) {
+            return refuse("it draws a value that has to be the same on all nodes");
+        }
         for (_, level) in Levels::of(sent).iter() {
             check_expressions(level)?;
         }

@@ -249,7 +249,7 @@ pub unsafe fn want_constants(targets: *mut pg_sys::List, hoist: &mut Hoist) {
             let is_of_domain =
                 (*expression).type_ == NodeTag::T_CoerceToDomain && same_for_all_rows(expression);
             if (*expression).type_ == NodeTag::T_Const || is_of_domain {
-                hoist.want(expression);
+                hoist.want_assigned(expression);
             }
         }
     }

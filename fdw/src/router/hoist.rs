@@ -20,6 +20,8 @@ pub struct Hoist {
     pub values: Vec<*mut Node>,
     /// Nodes of the query that are taken whole.
     wanted: Vec<*mut Node>,
+    /// Those of them that go into a column as they are.
+    assigned: Vec<*mut Node>,
     /// Number of each of those that has been met.
     met: Vec<(*mut Node, usize)>,
     /// Inside of something that may not evaluate its parts.
@@ -32,6 +34,13 @@ impl Hoist {
         if !node.is_null() && !self.wanted.contains(&node) {
             self.wanted.push(node);
         }
+    }
+
+    /// The same for a value that goes into a column as it is. Its parameter takes the column's type over there, so the
+    /// type need not be named. Anywhere else a parameter without a type may be taken for text.
+    pub fn want_assigned(&mut self, node: *mut Node) {
+        self.want(node);
+        self.assigned.push(node);
     }
 
     /// A copy of the query, with those in it, with its parameters in place.
@@ -114,7 +123,8 @@ unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mu
             let parameter = (*hoist).take(node);
             let index = (*parameter.cast::<pg_sys::Param>()).paramid as usize - 1;
             (*hoist).met.push((node, index));
-            return parameter;
+            let is_bare = is_builtin(pg_sys::exprType(node)) || (*hoist).assigned.contains(&node);
+            return if is_bare { parameter } else { typed(parameter) };
         }
         match (*node).type_ {
             // What a subquery returns for the row at hand.

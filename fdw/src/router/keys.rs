@@ -225,7 +225,7 @@ pub unsafe fn want_values(
                 if !is_one_row && pg_sys::contain_volatile_functions(expression) {
                     return refuse("it computes a new default value for each of its rows");
                 }
-                hoist.want(expression);
+                hoist.want_assigned(expression);
             } else if is_one_row && (*query).hasTargetSRFs {
                 return refuse("it inserts rows that a function returns");
             }
@@ -242,15 +242,21 @@ pub unsafe fn want_rows(levels: &Levels, hoist: &mut Hoist) -> Result<(), Error>
     // SAFETY: per the contract; lists hold what analysis has put there.
     unsafe {
         let mut count = 0;
-        for (_, level) in levels.iter() {
+        for (at, level) in levels.iter() {
             for entry in cells::<pg_sys::RangeTblEntry>((*level.query).rtable) {
                 if (*entry).rtekind != RTEKind::RTE_VALUES {
                     continue;
                 }
+                let mut outwards = std::iter::successors(Some(at), |at| levels.level(*at).outer);
+                let is_repeated = (*entry).lateral || outwards.any(|at| levels.is_correlated(at));
+                if is_repeated && pg_sys::contain_volatile_functions((*entry).values_lists.cast()) {
+                    return refuse("its list of values is computed anew for each row");
+                }
+                let is_inserted = rows::values_of(level.query).is_some_and(|it| it.1 == entry);
                 for row in cells::<pg_sys::List>((*entry).values_lists) {
                     for value in cells::<Node>(row).filter(|value| !depends_on_rows(*value)) {
                         count += 1;
-                        hoist.want(value);
+                        if is_inserted { hoist.want_assigned(value) } else { hoist.want(value) }
                     }
                 }
             }

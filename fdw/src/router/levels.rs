@@ -6,6 +6,7 @@ use std::ffi::{CStr, c_void};
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind};
 
+use super::column_ref::ColumnRef;
 use crate::backend::cells;
 
 /// Where a query stands in its statement.
@@ -69,6 +70,16 @@ impl Levels {
     /// The level `up` steps around the level `at`.
     pub fn around(&self, at: usize, up: u32) -> Option<usize> {
         (0..up).try_fold(at, |at, _| self.0[at].outer)
+    }
+
+    /// Whether the level `at` reads a column of a level around it.
+    ///
+    /// # Safety
+    /// The statement lives.
+    pub unsafe fn is_correlated(&self, at: usize) -> bool {
+        let mut levels_up = (1..).take_while(|up| self.around(at, *up).is_some());
+        // SAFETY: the query is part of the statement.
+        levels_up.any(|up| !unsafe { ColumnRef::all_in(self.0[at].query.cast(), up) }.is_empty())
     }
 
     /// Whether the level `at` sees the target of the level `writer` as it has been written: it is part

@@ -46,8 +46,7 @@ pub unsafe fn actions(query: *const Query) -> impl Iterator<Item = *mut pg_sys::
     unsafe { cells::<pg_sys::MergeAction>((*query).mergeActionList) }
 }
 
-/// A list of values is sent as parameters, which have no type over there but what
-/// they are used for: in a MERGE, nothing.
+/// Refuses to send a MERGE with a list of values of types that users made.
 ///
 /// # Safety
 /// `levels` are a valid statement's.

@@ -139,10 +139,7 @@ unsafe fn column_may_leak(levels: &Levels, at: usize, column: OwnColumn) -> bool
             return may_leak(levels, at, (*entry).values_lists.cast());
         }
         let Some(inner) = levels.behind(at, entry) else { return false };
-        let mut levels_up = (1..).take_while(|up| levels.around(inner, *up).is_some());
-        let is_correlated =
-            levels_up.any(|up| !ColumnRef::all_in(levels.level(inner).query.cast(), up).is_empty());
-        if !is_correlated && !has_hidden_rows(levels, at, entry) {
+        if !levels.is_correlated(inner) && !has_hidden_rows(levels, at, entry) {
             return false;
         }
         let query = &*levels.level(inner).query;

@@ -232,3 +232,29 @@ fn implicit_casts_survive_the_planners_simplifications() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_list_of_values_within_an_insert_keeps_its_types() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.nodes[0].run("CREATE TYPE level AS ENUM ('low', 'high')")?;
+    twins.create(
+        "CREATE TABLE t (id int, l public.level)",
+        "distributed_by = 'id', num_parts = 2",
+    )?;
+    twins.create(
+        "CREATE TABLE u (id int, note text)",
+        "distributed_by = 'id', colocate_with = 't'",
+    )?;
+    let insert = |condition: &str| {
+        format!(
+            "INSERT INTO u SELECT id, max(v.l) FROM t, (VALUES ('low'::public.level), ('high')) AS v (l)
+             WHERE t.l IS NOT NULL AND {condition} GROUP BY id"
+        )
+    };
+    let routed = format!("id = {}", regress::key_on_node(&cluster, "t", 2)?);
+    twins.compare(
+        &["INSERT INTO t SELECT generate_series(1, 8), 'low'", &insert("true"), &insert(&routed)],
+        "TABLE u ORDER BY 1, 2",
+    )
+}

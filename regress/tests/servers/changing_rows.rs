@@ -218,3 +218,34 @@ fn a_statement_that_waits_for_a_replicated_table_reads_all_nodes_as_before() -> 
     }
     Ok(())
 }
+
+#[test]
+fn a_lateral_list_of_values_draws_for_each_inserted_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, n int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE u (id int, n int, token uuid) WITH (distributed_by = 'id', colocate_with = 't')",
+    )?;
+    let key = key_on_node(&cluster, "t", 2)?;
+    let insert = "INSERT INTO u SELECT id, v.* FROM t, LATERAL (VALUES (n, gen_random_uuid()), (-n, gen_random_uuid())) AS v";
+    session.run(&format!(
+        "INSERT INTO t SELECT {key}, generate_series(1, 5); {insert}; {insert} WHERE id = {key}"
+    ))?;
+    assert_eq!(session.integer("SELECT count(DISTINCT token) FROM u")?, 20);
+    Ok(())
+}
+
+#[test]
+fn a_materialized_list_of_values_draws_once_for_all_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, token uuid) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE u (LIKE t) WITH (distributed_by = 'id', colocate_with = 't');
+         INSERT INTO t SELECT generate_series(1, 8);
+         WITH batch AS MATERIALIZED (VALUES (gen_random_uuid())) INSERT INTO u SELECT id, batch.* FROM t, batch",
+    )?;
+    assert_eq!(session.value("SELECT (count(*), count(DISTINCT token)) FROM u")?, "(8,1)");
+    Ok(())
+}
