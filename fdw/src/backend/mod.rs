@@ -21,7 +21,8 @@ pub use length_checks::{has_length_check, is_length_check, spell_out_length_chec
 pub use lists::{cells, int_list, ints, list_of, oids};
 pub use memory::{ContextGuard, tuple_context};
 pub use nodes::{
-    depends_on_rows, has_placeholder, mentions_of, parameter, read_as_base_type, type_of,
+    depends_on_rows, has_parameter, has_placeholder, mentions_of, parameter, read_as_base_type,
+    type_of,
 };
 pub use plans::{for_each_plan_node, inherit_init_plan_parameters};
 pub use rights::{are_rows_hidden, may_see_values};

@@ -167,3 +167,17 @@ unsafe extern "C-unwind" fn find_placeholder(node: *mut Node, context: *mut c_vo
         }
     }
 }
+
+/// Whether an expression has a parameter in it: a walker.
+///
+/// # Safety
+/// An expression, or null.
+#[pgrx::pg_guard]
+pub unsafe extern "C-unwind" fn has_parameter(node: *mut Node, context: *mut c_void) -> bool {
+    // SAFETY: an expression; guarded.
+    !node.is_null()
+        && unsafe {
+            (*node).type_ == NodeTag::T_Param
+                || pg_sys::expression_tree_walker(node, Some(has_parameter), context)
+        }
+}

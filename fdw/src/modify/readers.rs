@@ -14,8 +14,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::CmdType;
 
 use crate::backend::{attributes, calls_any, cells, spell_out_defaults, text_of};
-use crate::cluster_map::{self, Reading};
-use crate::shippable::{is_users, is_users_volatile};
+use crate::shippable::{is_users_volatile, sees_inserted_rows};
 
 /// Stands among a plan's dependencies, where PostgreSQL takes it for the id of a cache that never changes, if the
 /// statement calls a function that may read the rows which it has inserted so far.
@@ -103,22 +102,6 @@ impl Readers {
             }
         }
     }
-}
-
-/// A function that is not volatile reads under its statement's snapshot, but may call one that is.
-fn sees_inserted_rows(function: pg_sys::Oid) -> bool {
-    // SAFETY: guarded look-ups in the catalogues. Every aggregate is listed as immutable.
-    let is_immutable = || unsafe {
-        pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
-            && pg_sys::get_func_prokind(function) as u8 != pg_sys::PROKIND_AGGREGATE
-    };
-    is_users(function)
-        && !is_immutable()
-        && match cluster_map::map().map_or(Reading::Unknown, |map| map.reading_of(function)) {
-            Reading::Nothing => false,
-            Reading::Tables => is_users_volatile(function),
-            Reading::Unknown => true,
-        }
 }
 
 /// Looks at the defaults and the condition of a COPY that PostgreSQL is about to run.

@@ -10,8 +10,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Query};
 
 use super::apart::Apart;
-use super::values::has_parameter;
-use crate::backend::cells;
+use crate::backend::{cells, has_parameter};
 use crate::cluster_map;
 use crate::compat;
 use crate::error::{Error, callback};

@@ -397,6 +397,11 @@ unsafe fn grouped(query: *mut Query) -> Option<Parts> {
             return None;
         }
         (*here).groupClause = keys;
+        // Within other expressions a key without columns is not replaced, so it would not be null in totals.
+        let has_no_column = |(_, key): &(i16, *mut Node)| !pg_sys::contain_vars_of_level(*key, 0);
+        if !q.groupingSets.is_null() && lift.keys_from(0).iter().any(has_no_column) {
+            return None;
+        }
         // Columns that come along by functional dependence are grouped by here, too.
         if !q.groupingSets.is_null() && !lift.keys_from(given).is_empty() {
             return None;

@@ -9,7 +9,7 @@ use cluster::sharding::Steady;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Query};
 
-use crate::backend::{bytes_of, mentions_of};
+use crate::backend::{bytes_of, has_parameter, mentions_of};
 use crate::error::Error;
 use crate::router::decision::refuse;
 use crate::router::gather::FIRST;
@@ -43,20 +43,6 @@ pub unsafe fn steady(values: &[*mut Node]) -> String {
         }
     }
     Steady { parameters, digest: hasher.finish() }.to_string()
-}
-
-/// Whether an expression has a parameter in it: a walker.
-///
-/// # Safety
-/// An expression, or null.
-#[pgrx::pg_guard]
-pub unsafe extern "C-unwind" fn has_parameter(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: an expression; guarded.
-    !node.is_null()
-        && unsafe {
-            (*node).type_ == NodeTag::T_Param
-                || pg_sys::expression_tree_walker(node, Some(has_parameter), context)
-        }
 }
 
 /// Which values are columns of sources.

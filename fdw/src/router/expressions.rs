@@ -13,7 +13,7 @@ use super::levels::Level;
 use super::merge::{actions, conjuncts};
 use super::rows::values_of;
 use super::security::behind_guard;
-use crate::backend::cells;
+use crate::backend::{cells, has_parameter};
 use crate::compat;
 use crate::error::{Error, Refusal};
 use crate::placement::Placement;
@@ -36,6 +36,12 @@ pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
         }
         if columns_made(level).into_iter().any(|column| loses_collation(column)) {
             return refuse("a column takes its collation from a parameter");
+        }
+        // Other mentions of the expression have other parameters, and would not be null where it is left out.
+        let mut grouped = cells::<pg_sys::SortGroupClause>(q.groupClause)
+            .map(|it| pg_sys::get_sortgroupclause_expr(it, q.targetList));
+        if !q.groupingSets.is_null() && grouped.any(|it| has_parameter(it, std::ptr::null_mut())) {
+            return refuse("a grouping set has a value that is computed here");
         }
         let entries = cells::<pg_sys::RangeTblEntry>(q.rtable).count() as i32;
         let relids = pg_sys::bms_add_range(std::ptr::null_mut(), 1, entries);

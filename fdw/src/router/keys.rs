@@ -16,8 +16,9 @@ use super::partition_key::{KeyColumn, hash_key};
 use super::routed::Table;
 use super::rows;
 use super::unique::Found;
-use crate::backend::{cells, depends_on_rows};
+use crate::backend::{calls_any, cells, depends_on_rows};
 use crate::error::Error;
+use crate::shippable::sees_inserted_rows;
 
 /// Values in VALUES; beyond it rows travel better by COPY.
 const MOST_VALUES: usize = 1000;
@@ -247,12 +248,8 @@ pub unsafe fn want_rows(levels: &Levels, hoist: &mut Hoist) -> Result<(), Error>
                 if (*entry).rtekind != RTEKind::RTE_VALUES {
                     continue;
                 }
-                let mut outwards = std::iter::successors(Some(at), |at| levels.level(*at).outer);
-                let is_repeated = (*entry).lateral || outwards.any(|at| levels.is_correlated(at));
-                if is_repeated && pg_sys::contain_volatile_functions((*entry).values_lists.cast()) {
-                    return refuse("its list of values is computed anew for each row");
-                }
                 let is_inserted = rows::values_of(level.query).is_some_and(|it| it.1 == entry);
+                check_computed_once(levels, at, &*entry, is_inserted)?;
                 for row in cells::<pg_sys::List>((*entry).values_lists) {
                     for value in cells::<Node>(row).filter(|value| !depends_on_rows(*value)) {
                         count += 1;
@@ -263,6 +260,35 @@ pub unsafe fn want_rows(levels: &Levels, hoist: &mut Hoist) -> Result<(), Error>
         }
         if count > MOST_VALUES {
             return refuse("it contains more values than are sent as parameters");
+        }
+        Ok(())
+    }
+}
+
+/// Refuses a list of values of the query `at` if it matters when, or how often, they are computed.
+///
+/// SAFETY: the statement lives, and `entry` is such a list of that query.
+unsafe fn check_computed_once(
+    levels: &Levels,
+    at: usize,
+    entry: &pg_sys::RangeTblEntry,
+    is_inserted: bool,
+) -> Result<(), Error> {
+    // SAFETY: guarded walks of the statement's own nodes.
+    unsafe {
+        let rows = entry.values_lists;
+        let is_insert = (*levels.level(0).query).commandType == CmdType::CMD_INSERT;
+        let mut outwards = std::iter::successors(Some(at), |at| levels.level(*at).outer);
+        let may_be_skipped = is_insert && !is_inserted;
+        let may_be_repeated = entry.lateral || outwards.any(|at| levels.is_correlated(at));
+        if (may_be_skipped || may_be_repeated) && pg_sys::contain_volatile_functions(rows.cast()) {
+            return refuse("its list of values is computed as often as rows need it");
+        }
+        if is_insert
+            && cells::<pg_sys::List>(rows).count() > 1
+            && calls_any(rows.cast(), sees_inserted_rows)
+        {
+            return refuse("a function in its list of values may read the rows before it");
         }
         Ok(())
     }

@@ -4,10 +4,11 @@
 use pgrx::pg_sys;
 
 use crate::backend::{calls_any, cells};
+use crate::cluster_map::{self, Reading};
 use crate::types::is_builtin;
 
 /// Whether a function is neither PostgreSQL's nor the extension's.
-pub fn is_users(function: pg_sys::Oid) -> bool {
+fn is_users(function: pg_sys::Oid) -> bool {
     // SAFETY: guarded look-ups in the catalogues.
     !is_builtin(function)
         && unsafe {
@@ -39,4 +40,21 @@ pub unsafe fn may_run_sub_select(
         !pg_sys::pull_paramids(expression.cast()).is_null()
             && planned.any(|it| calls_any(it.parse.cast(), is_users_volatile))
     }
+}
+
+/// Whether a function may see the rows that its statement has inserted.
+/// A function that is not volatile reads under its statement's snapshot, but may call one that is.
+pub fn sees_inserted_rows(function: pg_sys::Oid) -> bool {
+    // SAFETY: guarded look-ups in the catalogues. Every aggregate is listed as immutable.
+    let is_immutable = || unsafe {
+        pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
+            && pg_sys::get_func_prokind(function) as u8 != pg_sys::PROKIND_AGGREGATE
+    };
+    is_users(function)
+        && !is_immutable()
+        && match cluster_map::map().map_or(Reading::Unknown, |map| map.reading_of(function)) {
+            Reading::Nothing => false,
+            Reading::Tables => is_users_volatile(function),
+            Reading::Unknown => true,
+        }
 }

@@ -249,3 +249,31 @@ fn a_materialized_list_of_values_draws_once_for_all_nodes() -> anyhow::Result<()
     assert_eq!(session.value("SELECT (count(*), count(DISTINCT token)) FROM u")?, "(8,1)");
     Ok(())
 }
+
+#[test]
+fn a_function_in_a_list_of_values_sees_the_rows_before_it() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, line int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION next_line() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT count(*) + 1 FROM t); END'",
+    )?;
+    for node in [1, 2] {
+        let key = key_on_node(&cluster, "t", node)?;
+        session.run(&format!("INSERT INTO t VALUES ({key}, next_line()), ({key}, next_line())"))?;
+    }
+    assert_eq!(session.value("SELECT array_agg(line ORDER BY line) FROM t")?, "{1,2,3,4}");
+    Ok(())
+}
+
+#[test]
+fn a_list_of_values_that_no_row_needs_draws_nothing() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, n bigint) WITH (distributed_by = 'id', num_parts = 2); CREATE SEQUENCE s; INSERT INTO t VALUES (3);
+         INSERT INTO t SELECT 3, n FROM (VALUES (nextval('s'))) AS v (n) WHERE NOT EXISTS (SELECT FROM t WHERE id = 3)",
+    )?;
+    assert_eq!(session.integer("SELECT nextval('s')")?, 1);
+    Ok(())
+}

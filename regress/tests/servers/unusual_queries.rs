@@ -1,7 +1,9 @@
 //! Queries that are planned in an unusual way: over a sharded table they answer what they
 //! answer over an ordinary one with the same rows.
 
-use regress::TestCluster;
+use regress::{TestCluster, key_on_node};
+
+use crate::twins::Twins;
 
 /// `{a}` and `{b}` are the tables.
 const QUERIES: &[&str] = &[
@@ -170,4 +172,23 @@ fn rights_count_wherever_the_rows_are() -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_stable_expression_is_null_where_its_grouping_set_leaves_it_out() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE t (id int)", "distributed_by = 'id', num_parts = 2")?;
+    let key = key_on_node(&cluster, "t", 2)?;
+    let name = "current_database()";
+    twins.compare(
+        &[
+            "INSERT INTO t SELECT generate_series(1, 8)",
+            &format!("SELECT id, coalesce({name}, 'all') FROM t GROUP BY id, ROLLUP ({name}) ORDER BY 1, GROUPING({name})"),
+            &format!("SELECT count(*) FROM t WHERE id = {key} GROUP BY ROLLUP ({name}) HAVING {name} IS NULL"),
+            &format!("SELECT upper({name}), count(*) FROM t GROUP BY ROLLUP ({name}) ORDER BY GROUPING({name})"),
+            &format!("SELECT upper({name} || id), count(*) FROM t GROUP BY ROLLUP ({name} || id) ORDER BY 1"),
+        ],
+        "SELECT count(*) FROM t",
+    )
 }
