@@ -215,6 +215,8 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
             Some(NodeTag::T_BoolExpr)
                 if (*node.cast::<pg_sys::BoolExpr>()).boolop != pg_sys::BoolExprType::AND_EXPR =>
             {
+                // This recursion bypasses PostgreSQL's walker, which checks the stack.
+                pg_sys::check_stack_depth();
                 for branch in elements((*node.cast::<pg_sys::BoolExpr>()).args) {
                     (*found).scopes.push(Scope::Branch(branch));
                     visit(branch, context);
