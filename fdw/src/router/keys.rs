@@ -278,9 +278,9 @@ unsafe fn check_computed_once(
     unsafe {
         let rows = entry.values_lists;
         let is_insert = (*levels.level(0).query).commandType == CmdType::CMD_INSERT;
-        let mut outwards = std::iter::successors(Some(at), |at| levels.level(*at).outer);
         let may_be_skipped = is_insert && !is_inserted;
-        let may_be_repeated = entry.lateral || outwards.any(|at| levels.is_correlated(at));
+        let may_be_repeated =
+            entry.lateral || levels.outwards(at).any(|at| levels.is_correlated(at));
         if (may_be_skipped || may_be_repeated) && pg_sys::contain_volatile_functions(rows.cast()) {
             return refuse("its list of values is computed as often as rows need it");
         }

@@ -72,6 +72,11 @@ impl Levels {
         (0..up).try_fold(at, |at, _| self.0[at].outer)
     }
 
+    /// The level `at` and those around it, the innermost first.
+    pub fn outwards(&self, at: usize) -> impl Iterator<Item = usize> {
+        std::iter::successors(Some(at), |at| self.0[*at].outer)
+    }
+
     /// Whether the level `at` reads a column of a level around it.
     ///
     /// # Safety

@@ -98,7 +98,7 @@ unsafe fn may_leak(levels: &Levels, at: usize, expression: *mut Node) -> bool {
         if pg_sys::contain_leaked_vars(without_levels(expression, std::ptr::null_mut())) {
             return true;
         }
-        let mut around = (0..).zip(std::iter::successors(Some(at), |at| levels.level(*at).outer));
+        let mut around = (0..).zip(levels.outwards(at));
         around.any(|(levels_up, level)| {
             let columns = ColumnRef::all_in(expression, levels_up);
             columns.into_iter().any(|column| column_may_leak(levels, level, column))
@@ -189,7 +189,6 @@ unsafe fn hides_rows(level: &Level) -> bool {
 ///
 /// SAFETY: the statement lives.
 unsafe fn sees_all_its_rows(levels: &Levels, at: usize) -> bool {
-    let outwards = |at| std::iter::successors(Some(at), |at| levels.level(*at).outer);
     let is_barrier = |at: &usize| {
         let level = levels.level(*at);
         let (Some(outer), Role::From(index)) = (level.outer, level.role) else { return false };
@@ -199,8 +198,8 @@ unsafe fn sees_all_its_rows(levels: &Levels, at: usize) -> bool {
             (*entry.cast::<pg_sys::RangeTblEntry>()).security_barrier
         }
     };
-    outwards(at).find(is_barrier).is_some_and(|view| {
-        let mut within = levels.iter().filter(|(at, _)| outwards(*at).any(|it| it == view));
+    levels.outwards(at).find(is_barrier).is_some_and(|view| {
+        let mut within = levels.iter().filter(|(at, _)| levels.outwards(*at).any(|it| it == view));
         // SAFETY: levels of the same statement.
         !within.any(|(_, level)| unsafe { hides_rows(level) })
     })

@@ -60,7 +60,6 @@ pub unsafe fn after(
         if old_keys != new_keys {
             before.count_as_gone();
         }
-        let references = Change::between(&before, &after);
         if key.index.is_none() {
             note_contents(descriptor, table, old, new, &mut keys)?;
         }
@@ -102,26 +101,7 @@ pub unsafe fn after(
         let checked_after = buffer::begun_after(table);
         // Without a primary key it says how often rows are there.
         let is_all = is_truncate || (overlaps && key.index.is_none());
-        buffer::push(Written {
-            table,
-            log,
-            shape,
-            base,
-            keys,
-            references,
-            checked_after,
-            is_all,
-            is_insert,
-            bytes,
-        })?;
-        if !is_truncate {
-            return Ok(());
-        }
-        // Triggers AFTER TRUNCATE that fire before this one may have written rows.
-        pg_sys::CommandCounterIncrement();
-        pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
-        all_rows(relation, &key, &mut |rows| {
-            let (keys, bytes) = (Vec::new(), std::mem::take(rows));
+        let push = |keys, bytes| {
             let references = Change::between(&before, &after);
             buffer::push(Written {
                 table,
@@ -135,7 +115,15 @@ pub unsafe fn after(
                 is_insert,
                 bytes,
             })
-        })?;
+        };
+        push(keys, bytes)?;
+        if !is_truncate {
+            return Ok(());
+        }
+        // Triggers AFTER TRUNCATE that fire before this one may have written rows.
+        pg_sys::CommandCounterIncrement();
+        pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+        all_rows(relation, &key, &mut |rows| push(Vec::new(), std::mem::take(rows)))?;
         pg_sys::PopActiveSnapshot();
         Ok(())
     }

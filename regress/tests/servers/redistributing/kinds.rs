@@ -122,8 +122,10 @@ fn a_switch_undoes_no_change_of_an_index_a_sequence_or_the_owner() -> anyhow::Re
     };
     fails_beside(0, DISTRIBUTE, "ALTER SEQUENCE account_i_seq INCREMENT 10")?;
     let user = session.value("SELECT current_user::regrole")?;
-    cluster.superuser(1)?.run(&format!("CREATE ROLE heir SUPERUSER IN ROLE global ROLE {user}"))?;
-    fails_beside(1, DISTRIBUTE, "ALTER TABLE account OWNER TO heir")?;
+    cluster
+        .superuser(1)?
+        .run(&format!("CREATE ROLE new_owner SUPERUSER IN ROLE global ROLE {user}"))?;
+    fails_beside(1, DISTRIBUTE, "ALTER TABLE account OWNER TO new_owner")?;
     session.run("ALTER TABLE account OWNER TO CURRENT_USER")?;
     session.run(DISTRIBUTE)?;
     fails_beside(
