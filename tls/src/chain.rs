@@ -119,14 +119,16 @@ impl<'a> Chain<'a> {
                 list.issuer().as_raw() == issuer.subject().as_raw()
                     && self.is_signed_by(issuer, signed.as_ref(), &signature.data)
             };
-            let own: Vec<_> = lists.iter().filter(is_of_issuer).collect();
+            let mut own: Vec<_> = lists.iter().filter(is_of_issuer).collect();
             if own.iter().any(|list| revokes(list, certificate)) {
                 return Err(CertificateError::Revoked);
             }
+            let now = self.now.as_secs() as i64;
+            own.retain(|list| list.last_update().timestamp() <= now);
             if own.is_empty() {
                 return Err(CertificateError::UnknownRevocationStatus);
             }
-            let is_past = |time: ASN1Time| time.timestamp() < self.now.as_secs() as i64;
+            let is_past = |time: ASN1Time| time.timestamp() < now;
             if own.iter().all(|list| list.next_update().is_some_and(is_past)) {
                 return Err(CertificateError::ExpiredRevocationList);
             }

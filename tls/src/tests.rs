@@ -297,6 +297,14 @@ fn revoked_certificates_are_refused() {
     assert!(check(&["old"]).unwrap_err().contains("Revoked"));
     let without_list = check(&["below_middle", "middle"]).unwrap_err();
     assert!(without_list.contains("UnknownRevocationStatus"), "{without_list}");
+    let future = "-crl_lastupdate 20900101000000Z -crl_nextupdate 20910101000000Z";
+    openssl(
+        folder,
+        &[&format!(
+            "ca -config ca.conf -cert root.crt -keyfile root.key -gencrl -out root.crl {future}"
+        )],
+    );
+    assert!(check(&["good"]).unwrap_err().contains("UnknownRevocationStatus"));
     std::fs::write(folder.join("root.crl"), "damaged").unwrap();
     let root = Some(folder.join("root.crt"));
     let damaged = Options { mode: Some(crate::Mode::Require), root, ..Options::default() }.client();
