@@ -26,6 +26,13 @@ const LOOK: Duration = Duration::from_secs(1);
 /// started there later.
 pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
     let (mut address, known) = (Address::parse(connstr)?, registry()?);
+    if address.tls.revocations.is_some() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "the address of a node cannot have sslcrl",
+        )
+        .hint("Put the revocation lists into shardman/root.crl in each node's data directory."));
+    }
     let member = known.member(node);
     if let Some(member) = member {
         address = address.encrypted_like(&member.connstr)?;

@@ -9,6 +9,7 @@ use regress::certificates::{Authority, write};
 use regress::{Moment, Session, TestCluster, eventually, key_on_node};
 
 use crate::operations::lost_disk::have_replicas;
+use crate::waiting::code_of;
 
 const BOUND: Duration = Duration::from_secs(30);
 /// Where the nodes reach each other.
@@ -68,6 +69,7 @@ fn streams_to_replicas_are_encrypted_with_the_rest() -> anyhow::Result<()> {
     cluster.session(1)?.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2, replicas = 1)")?;
     have_replicas(&[&cluster.superuser(1)?, &cluster.superuser(2)?])?;
     encrypt(&cluster, &admins)?;
+    assert_eq!(code_of(&reach(&cluster, 2, "verify-full sslcrl=revoked.crl")), Some("0A000"));
     admins.iter().try_for_each(wait_until_all_is_encrypted)?;
     have_replicas(&admins.each_ref())
 }
