@@ -19,7 +19,7 @@ use super::dialog::Dialog;
 use super::role::{random_hex, set_credential};
 use super::{my_identity, my_identity_if_any};
 use crate::catalog::{ActingAs, registry};
-use crate::ddl::OwnWork;
+use crate::ddl::{OwnWork, lock_ddl};
 use crate::lists::{elements, text};
 use crate::node_session::NODE_ROLE;
 use crate::report::Report;
@@ -86,6 +86,8 @@ fn later() -> Result<Vec<Credential>, Report> {
 /// Draws a new credential and has all nodes use it, one after the other. What goes on between
 /// nodes goes on.
 pub fn change() -> Result<(), Report> {
+    // A server that joins meanwhile is either listed here, or gets the new credential under this lock.
+    lock_ddl()?;
     let registry = registry()?;
     let mut sessions = Vec::new();
     for member in registry.members() {

@@ -26,7 +26,7 @@ use raft::{Request, Response};
 
 use super::address::Address;
 use super::create::{UNICODE_NEEDED, already_member};
-use super::credential::credential;
+use super::credential::{bring_up_to_date, credential};
 use super::describe::describe_this_server;
 use super::dialog::Dialog;
 use super::role::set_credential;
@@ -45,12 +45,10 @@ use crate::{schema_change, worker};
 /// Brings the server reached by `connstr` in. Returns its id once it is active
 /// in the catalogues of every active node.
 pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
-    let record = add_member(connstr, NodeState::Joining)?;
-    lock_ddl()?;
+    let (record, mut session) = add_member(connstr, NodeState::Joining)?;
     let Some((token, schema)) = schema_change::current() else {
         return Err(refused(&Refusal::Ddl(DdlRefusal::TokenRevoked)));
     };
-    let mut session = Dialog::open_node_session(&record)?;
     // Before writers wait.
     let mut others = sessions_with_others()?;
     let is_continued = continued::has_tables(&mut session)?;
@@ -88,11 +86,12 @@ pub fn add_witness(connstr: &str) -> Result<NodeId, Report> {
             .hint("Run ALTER EXTENSION shardman UPDATE there."));
         }
     }
-    add_member(connstr, NodeState::Witness).map(|record| record.id)
+    add_member(connstr, NodeState::Witness).map(|(record, _)| record.id)
 }
 
-/// Has a server be a member that receives the log, and votes if there is room.
-fn add_member(connstr: &str, state: NodeState) -> Result<NodeRecord, Report> {
+/// Has a server be a member that receives the log, and votes if there is room. Takes the DDL lock,
+/// and returns a node session with the server.
+fn add_member(connstr: &str, state: NodeState) -> Result<(NodeRecord, Dialog), Report> {
     let identity = my_identity()?;
     let address = Address::parse(connstr)?;
     let mut newcomer = Dialog::open(&address)?;
@@ -113,7 +112,11 @@ fn add_member(connstr: &str, state: NodeState) -> Result<NodeRecord, Report> {
     };
     adopt_there(&mut newcomer, &theirs)?;
     worker::ask(&Request::AddMember { node: record.clone() })?;
-    Ok(record)
+    lock_ddl()?;
+    let mut session = Dialog::open_node_session(&record)?;
+    // The credential may have changed since the server got its identity.
+    bring_up_to_date(&mut session)?;
+    Ok((record, session))
 }
 
 /// Brings this server into the cluster of a member: the member does the work.

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
+use regress::{Moment, ORDINARY_ROLE, Session, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 use super::server::Server;
@@ -141,5 +141,26 @@ fn a_connection_that_began_before_the_change_is_made() -> anyhow::Result<()> {
         done.join().expect("no panic")
     })?;
     ensure!(one.integer("SELECT sum(v) FROM t")? == 40);
+    Ok(())
+}
+
+#[test]
+fn a_node_that_joins_during_the_change_gets_the_new_credential() -> anyhow::Result<()> {
+    let (cluster, newcomer) = (TestCluster::with_proxies(2)?, plain_server()?);
+    let one = cluster.superuser(1)?;
+    let add = format!("SELECT shardman.add_node('{}')", newcomer.connstr(1));
+    let held = cluster.proxy(2).stop_at("take_credential", Moment::Request);
+    std::thread::scope(|scope| {
+        let change =
+            scope.spawn(|| cluster.superuser(1)?.run("SELECT shardman.change_credential()"));
+        held.wait(BOUND)?;
+        let join = scope.spawn(|| cluster.superuser(1)?.run(&add));
+        eventually("the server has the old credential", BOUND, || {
+            newcomer.credential(1).map(Some)
+        })?;
+        held.release();
+        [change, join].into_iter().try_for_each(|it| it.join().expect("no panic"))
+    })?;
+    assert_eq!(known(&newcomer.superuser(1)?)?, known(&one)?);
     Ok(())
 }
