@@ -145,18 +145,25 @@ CREATE FUNCTION shardman.subparts_due(relid regclass, at timestamptz DEFAULT pg_
     END $$;
 COMMENT ON FUNCTION shardman.subparts_due(regclass, timestamptz) IS 'which ranges of a table shardman.retention() has dropped and created at a time';
 
-CREATE FUNCTION shardman.partition_options(relid regclass) RETURNS text[]
+CREATE FUNCTION shardman.describe_ranges(relid regclass) RETURNS text[]
     LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
     AS $$
-        SELECT ARRAY[format('partition_by = %L', quote_ident(a.attname)),
-                     format('partition_bounds = %L', '{' || (
+        SELECT ARRAY[quote_ident(a.attname), '{' || (
                          SELECT coalesce(string_agg(format('{%s,%s}', coalesce('''' || replace(s.lower, '''', '''''') || '''', 'minvalue'),
                                                            coalesce('''' || replace(s.upper, '''', '''''') || '''', 'maxvalue')), ',' ORDER BY s.snum), '')
-                         FROM shardman.subpart AS s WHERE s.table_id = l.table_id AND NOT s.is_detached) || '}')]
+                         FROM shardman.subpart AS s WHERE s.table_id = l.table_id AND NOT s.is_detached) || '}']
         FROM shardman.second_level AS l
              JOIN shardman.sharded_table AS t ON t.table_id = l.table_id
              JOIN pg_attribute AS a ON a.attrelid = t.rel AND a.attnum = l.attnum
         WHERE t.rel = relid
+    $$;
+COMMENT ON FUNCTION shardman.describe_ranges(regclass) IS 'internal: the values of partition_by and partition_bounds for the present ranges of a table';
+
+CREATE FUNCTION shardman.partition_options(relid regclass) RETURNS text[]
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$
+        SELECT ARRAY[format('partition_by = %L', r[1]), format('partition_bounds = %L', r[2])]
+        FROM shardman.describe_ranges(relid) AS r WHERE r IS NOT NULL
     $$;
 COMMENT ON FUNCTION shardman.partition_options(regclass) IS 'the options partition_by and partition_bounds of CREATE TABLE that make the ranges of a table again, numbered anew';
 

@@ -436,6 +436,23 @@ CREATE FUNCTION shardman.given_values() RETURNS TABLE (rel oid, last_given bigin
     LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'given_values_wrapper';
 COMMENT ON FUNCTION shardman.given_values() IS 'internal: where the last block ends that any node was given, of the managed sequences that the caller may read';
 
+CREATE FUNCTION shardman.name_in_hex(rel oid) RETURNS text
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$
+        SELECT format('--%s.%s', encode(convert_to(n.nspname::text, 'UTF8'), 'hex'), encode(convert_to(c.relname::text, 'UTF8'), 'hex'))
+        FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = rel
+    $$;
+COMMENT ON FUNCTION shardman.name_in_hex(oid) IS 'internal: the name of a relation in the notes of a dump; it begins like a comment';
+
+CREATE TABLE shardman.restored_range (
+    name_in_hex text NOT NULL,
+    options     text[] NOT NULL
+);
+COMMENT ON TABLE shardman.restored_range IS 'partition_by and partition_bounds of tables where a restored dump was taken, for shardman.repair()';
+GRANT SELECT ON shardman.restored_range TO PUBLIC;
+SELECT pg_catalog.pg_extension_config_dump('shardman.restored_range',
+    'UNION SELECT shardman.name_in_hex(rel), shardman.describe_ranges(rel) FROM shardman.sharded_table JOIN shardman.second_level USING (table_id)');
+
 -- pg_dump writes the position of one node for a sequence. Where this table is missing, psql takes its rows for comments.
 CREATE TABLE shardman.restored_sequence (
     name_in_hex text NOT NULL,
@@ -444,9 +461,7 @@ CREATE TABLE shardman.restored_sequence (
 COMMENT ON TABLE shardman.restored_sequence IS 'how far managed sequences had got on any node where a restored dump was taken; shardman.repair() has them go on from there';
 GRANT SELECT ON shardman.restored_sequence TO PUBLIC;
 SELECT pg_catalog.pg_extension_config_dump('shardman.restored_sequence',
-    $$UNION SELECT '--' || pg_catalog.encode(pg_catalog.convert_to(n.nspname::pg_catalog.text, 'UTF8'), 'hex')
-                   || '.' || pg_catalog.encode(pg_catalog.convert_to(c.relname::pg_catalog.text, 'UTF8'), 'hex'), g.last_given
-      FROM shardman.given_values() AS g JOIN pg_catalog.pg_class AS c ON c.oid = g.rel JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace$$);
+    'UNION SELECT shardman.name_in_hex(rel), last_given FROM shardman.given_values()');
 
 CREATE OR REPLACE FUNCTION shardman.subparts_due(relid regclass, at timestamptz DEFAULT pg_catalog.now())
     RETURNS TABLE (action text, snum integer, partition_bound text[])
@@ -904,3 +919,24 @@ CREATE OR REPLACE FUNCTION shardman.advisory_lock_shared(key bigint) RETURNS voi
 CREATE OR REPLACE FUNCTION shardman.advisory_lock_shared(key1 integer, key2 integer) RETURNS void
     LANGUAGE plpgsql STRICT VOLATILE PARALLEL UNSAFE
     AS 'BEGIN PERFORM shardman.hold_advisory_lock(pg_catalog.int8or(pg_catalog.int8shl($1, 32), pg_catalog.int8and($2, 4294967295)), true, true, true); END';
+
+CREATE FUNCTION shardman.describe_ranges(relid regclass) RETURNS text[]
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$
+        SELECT ARRAY[quote_ident(a.attname), '{' || (
+                         SELECT coalesce(string_agg(format('{%s,%s}', coalesce('''' || replace(s.lower, '''', '''''') || '''', 'minvalue'),
+                                                           coalesce('''' || replace(s.upper, '''', '''''') || '''', 'maxvalue')), ',' ORDER BY s.snum), '')
+                         FROM shardman.subpart AS s WHERE s.table_id = l.table_id AND NOT s.is_detached) || '}']
+        FROM shardman.second_level AS l
+             JOIN shardman.sharded_table AS t ON t.table_id = l.table_id
+             JOIN pg_attribute AS a ON a.attrelid = t.rel AND a.attnum = l.attnum
+        WHERE t.rel = relid
+    $$;
+COMMENT ON FUNCTION shardman.describe_ranges(regclass) IS 'internal: the values of partition_by and partition_bounds for the present ranges of a table';
+
+CREATE OR REPLACE FUNCTION shardman.partition_options(relid regclass) RETURNS text[]
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$
+        SELECT ARRAY[format('partition_by = %L', r[1]), format('partition_bounds = %L', r[2])]
+        FROM shardman.describe_ranges(relid) AS r WHERE r IS NOT NULL
+    $$;

@@ -104,20 +104,9 @@ pub fn make_sharded(
     let mut change = Change::prepare(rel, owner, distribution, leaf_options, leaves)?;
     change.put_aside()?;
     change.make()?;
-    {
-        let _own_work = OwnWork::begin();
-        let _acting = ActingAs::owner_of_the_catalogs();
-        // Leaves that are attached go with it, and what they referenced.
-        let cascade = if leaves.is_empty() { "" } else { " CASCADE" };
-        let old = &change.old;
-        Spi::run(&format!("DROP TABLE {old}{cascade}"))?;
-        for rows in change.sources.iter().filter(|rows| *rows != old) {
-            let is_left = format!("SELECT pg_catalog.to_regclass('{rows}') IS NOT NULL");
-            if Spi::get_one::<bool>(&is_left)? == Some(true) {
-                Spi::run(&format!("DROP TABLE {rows} CASCADE"))?;
-            }
-        }
-    }
+    // Leaves that another node's dump has brought are not attached.
+    let leaves = change.sources.iter().filter(|rows| **rows != change.old);
+    replace_old(&[], leaves.chain([&change.old]).map(String::as_str))?;
     change.attach()?;
     change.add_foreign_keys()
 }

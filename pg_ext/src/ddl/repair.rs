@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 
 use super::conversion::{make_sharded, storage_of, with_system_names};
 use super::distribute::check_session;
-use super::lock_ddl;
+use super::{OwnWork, dependents, lock_ddl};
 use crate::catalog::{
     ActingAs, find_catalog, owner_name, owner_of, plans, printed_name, qualified_name, registry,
 };
@@ -52,10 +52,12 @@ fn repair_all() -> Result<i32, Report> {
         .detail(table.obstacle.clone().unwrap_or_default())
         .hint("Drop what depends on it, and make it again afterwards."));
     }
+    dependents::refuse(tables.iter().map(|table| table.rel).collect(), false)?;
     advance_sequences()?;
     let foreign_keys: Vec<String> = list("SELECT shardman.restored_foreign_keys()")?;
     let references: Vec<pg_sys::Oid> = list("SELECT shardman.restored_references()")?;
     references.into_iter().try_for_each(replicated::replicate)?;
+    drop_keys_among_restored()?;
     // The names outlive the tables, which are made anew.
     let mut roots: HashMap<&str, String> = HashMap::new();
     for table in &tables {
@@ -70,13 +72,27 @@ fn repair_all() -> Result<i32, Report> {
     }
     if has_notes_of_dumps() {
         plans::write("DELETE FROM shardman.restored_foreign_key", &[])?;
+        plans::write("DELETE FROM shardman.restored_range", &[])?;
         plans::write("DELETE FROM shardman.restored_schema", &[])?;
         plans::write("DELETE FROM shardman.restored_sequence", &[])?;
     }
     Ok(i32::try_from(tables.len()).unwrap_or(i32::MAX))
 }
 
-/// Whether the catalogue keeps a dump's foreign keys, distributed schemas and positions of
+/// Lets each restored table be dropped without CASCADE, which would take parts of other tables along.
+fn drop_keys_among_restored() -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    with_system_names(|| {
+        let statements: Vec<String> = list(
+            "WITH restored AS (SELECT unnest(leaves || rel) FROM shardman.restored_tables())
+             SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', conrelid::regclass, conname) FROM pg_constraint
+             WHERE contype = 'f' AND conparentid = 0 AND conrelid IN (TABLE restored) AND confrelid IN (TABLE restored)",
+        )?;
+        Ok(statements.iter().try_for_each(|statement| Spi::run(statement))?)
+    })
+}
+
+/// Whether the catalogue keeps a dump's foreign keys, distributed schemas, ranges and positions of
 /// sequences; that of an earlier release does not.
 fn has_notes_of_dumps() -> bool {
     find_catalog(c"restored_schema").is_some()
@@ -103,10 +119,7 @@ fn noted_positions() -> Result<Vec<(pg_sys::Oid, String)>, Report> {
     positions(
         "SELECT c.oid, format('SELECT %s', r.last_given)
          FROM pg_class AS c
-              JOIN pg_namespace AS n ON n.oid = c.relnamespace
-              JOIN shardman.restored_sequence AS r
-                   ON r.name_in_hex = format('--%s.%s', encode(convert_to(n.nspname::text, 'UTF8'), 'hex'),
-                                             encode(convert_to(c.relname::text, 'UTF8'), 'hex'))
+              JOIN shardman.restored_sequence AS r ON r.name_in_hex = shardman.name_in_hex(c.oid)
          WHERE c.relkind = 'S'",
     )
 }
@@ -184,7 +197,7 @@ fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {
         Some(root) => option("colocate_with", root.to_owned()),
         None => option("num_parts", num_parts.to_string()),
     };
-    let ranges = subparts::restored(leaves)?;
+    let ranges = subparts::restored(*rel, leaves)?;
     let ranges = ranges.into_iter().map(|(name, value)| option(name, value));
     let options = [option("distributed_by", columns.clone()), place].into_iter().chain(ranges);
     let requested = separate_options(options).map_err(Report::from)?;

@@ -201,3 +201,48 @@ fn sequences_go_on_after_what_other_nodes_drew() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn repair_takes_nothing_from_other_tables() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (admin, file) = (cluster.superuser(1)?, cluster.dir().join("dump.sql"));
+    admin.run("CREATE TABLE t (id serial) WITH (distributed_by = 'id', num_parts = 2)")?;
+    dump(&cluster, 1, &file, true)?;
+    admin.run("DROP TABLE t")?;
+    restore(&cluster, &file)?;
+    for dependent in [
+        "CREATE TABLE other (old t)",
+        "CREATE TABLE other (id int DEFAULT nextval('t_id_seq'))",
+        "CREATE TABLE other (id int); CREATE POLICY p ON other AS RESTRICTIVE USING (id IN (TABLE t))",
+    ] {
+        admin.run(dependent)?;
+        assert_eq!(
+            admin.failure("SELECT shardman.repair()")?.code().code(),
+            "2BP01",
+            "{dependent}"
+        );
+        admin.run("DROP TABLE other")?;
+    }
+    assert_eq!(admin.integer("SELECT shardman.repair()")?, 1);
+    Ok(())
+}
+
+#[test]
+fn ranges_come_back_from_a_node_without_a_partition() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (admin, file) = (cluster.superuser(1)?, cluster.dir().join("dump.sql"));
+    admin.run(
+        "CREATE TABLE t (id int, \"K\" int)
+             WITH (distributed_by = 'id', num_parts = 1, partition_by = '\"K\"', partition_bounds = '{{0,10}}');
+         INSERT INTO t VALUES (1, 9)",
+    )?;
+    let other =
+        admin.integer("SELECT id FROM shardman.node EXCEPT SELECT node_id FROM shardman.parts")?;
+    dump(&cluster, cluster.node_with_id(other)?, &file, true)?;
+    admin.run("DROP TABLE t")?;
+    restore(&cluster, &file)?;
+    admin.run("SELECT shardman.repair()")?;
+    assert_eq!(admin.failure("INSERT INTO t VALUES (1, 10)")?.code().code(), "23514");
+    assert_eq!(admin.value("SELECT t::text FROM t")?, "(1,9)");
+    Ok(())
+}
