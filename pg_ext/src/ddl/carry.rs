@@ -18,7 +18,7 @@ use super::fences::relation_of;
 use super::foreign_keys::{self, LeftOut, Taken};
 use super::keep_off::{keep_off, lock_of};
 use super::maintenance::{self, is_concurrent};
-use super::managed_role::concerns_managed_role;
+use super::managed_role::{concerns_managed_role, unmanaged_members, warn_of_differences};
 use super::meaning::{set, settings_for};
 use super::named_together::KeptTo;
 use super::needed::{
@@ -60,6 +60,8 @@ pub struct CarriedHere {
     aside: Option<Aside>,
     constraints_before: Vec<pg_sys::Oid>,
     password: Option<Password>,
+    /// The roles that the statement may make managed.
+    unmanaged_members: Vec<pg_sys::Oid>,
     sequence: Option<SequenceChange>,
     serials: Option<AddedSerials>,
     /// Those that the statement adds.
@@ -262,6 +264,8 @@ unsafe fn carry(
         constraints_before: Vec::new(),
         // SAFETY: the caller's.
         password: unsafe { password_of(node, pstmt) },
+        // SAFETY: `node` is the utility statement of `pstmt`.
+        unmanaged_members: unsafe { unmanaged_members(node) },
         // SAFETY: the tag names the struct.
         sequence: unsafe {
             match (*node).type_ {
@@ -438,6 +442,7 @@ impl CarriedHere {
         if !self.is_foreign_keys_only {
             peers::tell_all(&NodeCommand::Carry(carried))?;
         }
+        warn_of_differences(&self.unmanaged_members)?;
         after_ordinary_tables(&self.ordinary_tables);
         sequences::forget_dropped()?;
         self.serials.as_ref().map_or(Ok(()), AddedSerials::finish)?;

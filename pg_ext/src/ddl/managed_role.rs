@@ -5,8 +5,12 @@ use std::ffi::CStr;
 
 use pgrx::prelude::*;
 
+use super::conversion::with_system_names;
+use super::needed::{always, provide_elsewhere};
+use crate::catalog::plans;
 use crate::compat;
 use crate::lists::{elements, text};
+use crate::report::{OrRaise, Report};
 
 /// Membership in this role is what makes a role managed.
 const GLOBAL: &CStr = c"global";
@@ -43,7 +47,7 @@ pub unsafe fn concerns_managed_role(statement: *mut pg_sys::Node) -> bool {
             }
             NodeTag::T_DropRoleStmt => {
                 let drop: *mut pg_sys::DropRoleStmt = statement.cast();
-                elements((*drop).roles).any(|role| is_managed(role))
+                elements((*drop).roles).map(|role| role_of(role)).any(is_member_or_group)
             }
             NodeTag::T_GrantRoleStmt => {
                 let grant: *mut pg_sys::GrantRoleStmt = statement.cast();
@@ -54,7 +58,7 @@ pub unsafe fn concerns_managed_role(statement: *mut pg_sys::Node) -> bool {
             NodeTag::T_RenameStmt => {
                 let rename: *mut pg_sys::RenameStmt = statement.cast();
                 (*rename).renameType == pg_sys::ObjectType::OBJECT_ROLE
-                    && is_managed_name((*rename).subname)
+                    && is_member_or_group(pg_sys::get_role_oid((*rename).subname, true))
             }
             NodeTag::T_CommentStmt => {
                 let comment: *mut pg_sys::CommentStmt = statement.cast();
@@ -64,6 +68,51 @@ pub unsafe fn concerns_managed_role(statement: *mut pg_sys::Node) -> bool {
             _ => false,
         }
     }
+}
+
+/// The roles whose memberships a statement changes, and which are not managed before it.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn unmanaged_members(statement: *mut pg_sys::Node) -> Vec<pg_sys::Oid> {
+    // SAFETY: each arm casts to the struct that the tag names; both lists are of RoleSpec.
+    let members: Vec<_> = unsafe {
+        match (*statement).type_ {
+            pg_sys::NodeTag::T_GrantRoleStmt => {
+                let grant: *mut pg_sys::GrantRoleStmt = statement.cast();
+                elements((*grant).grantee_roles).map(|role| role_of(role)).collect()
+            }
+            pg_sys::NodeTag::T_AlterRoleStmt => {
+                let alter: *mut pg_sys::AlterRoleStmt = statement.cast();
+                roles_of((*alter).options, MEMBERS).map(|role| role_of(role)).collect()
+            }
+            _ => Vec::new(),
+        }
+    };
+    members.into_iter().filter(|role| !is_member(*role)).collect()
+}
+
+/// Has the other nodes warn of those `roles` that are managed now and differ there. They are not
+/// aligned, since the user may lack the right to change them.
+pub fn warn_of_differences(roles: &[pg_sys::Oid]) -> Result<(), Report> {
+    const STATE: &str = "SELECT ROW(rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolbypassrls,
+            rolconnlimit, extract(epoch FROM rolvaliduntil), ARRAY(SELECT unnest(rolconfig) ORDER BY 1),
+            ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) || admin_option FROM pg_auth_members WHERE member = r.oid ORDER BY 1))::text
+        FROM pg_roles AS r WHERE rolname =";
+    let query = format!(
+        "SELECT format('DO %L', format('BEGIN IF (%s %L) <> %L THEN RAISE WARNING USING MESSAGE = %L, HINT = %L; END IF; END',
+                       $2, name, ({STATE} name), format('role %I differs between the nodes', name),
+                       'Repeat ALTER ROLE, GRANT or REVOKE now: they reach every node while the role is managed.'))
+         FROM pg_get_userbyid($1) AS name"
+    );
+    let mut checks = Vec::new();
+    for role in roles.iter().copied().filter(|role| is_member(*role)) {
+        let check = with_system_names(|| {
+            Ok(Spi::get_one_with_args::<String>(&query, &[role.into(), STATE.into()])?)
+        })?;
+        checks.push(always("comparison of a role", Vec::from_iter(check)));
+    }
+    provide_elsewhere(checks)
 }
 
 /// The roles that some options of a statement name.
@@ -87,12 +136,30 @@ fn is_global(name: &str) -> bool {
 
 /// SAFETY: null or a valid RoleSpec.
 unsafe fn is_managed(role: *mut pg_sys::RoleSpec) -> bool {
-    // SAFETY: the caller's; missing_ok. PUBLIC is no role.
+    // SAFETY: `role` is null or a valid RoleSpec.
+    is_member(unsafe { role_of(role) })
+}
+
+/// The invalid OID stands for PUBLIC, ALL and roles that do not exist.
+///
+/// SAFETY: null or a valid RoleSpec.
+unsafe fn role_of(role: *mut pg_sys::RoleSpec) -> pg_sys::Oid {
+    // SAFETY: a null pointer is not followed, and the look-up raises nothing for a missing role.
     unsafe {
-        !role.is_null()
-            && (*role).roletype != pg_sys::RoleSpecType::ROLESPEC_PUBLIC
-            && is_member(pg_sys::get_rolespec_oid(role, true))
+        if role.is_null() || (*role).roletype == pg_sys::RoleSpecType::ROLESPEC_PUBLIC {
+            return pg_sys::InvalidOid;
+        }
+        pg_sys::get_rolespec_oid(role, true)
     }
+}
+
+/// Whether a role is managed or has a managed member, whose memberships depend on it.
+fn is_member_or_group(role: pg_sys::Oid) -> bool {
+    let members = plans::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(SELECT member FROM pg_catalog.pg_auth_members WHERE roleid OPERATOR(pg_catalog.=) $1)",
+        &[role.into()],
+    );
+    members.or_raise().into_iter().flatten().chain([role]).any(is_member)
 }
 
 /// SAFETY: null or a NUL-terminated name.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use regress::{Session, Shape, TestCluster, eventually};
 
+use crate::one_node_data::warnings;
 use crate::twins::are_refused;
 
 /// All that PostgreSQL keeps about managed roles.
@@ -150,4 +151,35 @@ fn a_node_that_returns_does_not_skip_a_change_of_a_managed_role() -> anyhow::Res
     three.run("CREATE ROLE here")?;
     let nodes = [admin, three];
     eventually("it makes the change", BOUND, || agree(&nodes).map(|_| Some(())))
+}
+
+#[test]
+fn a_group_of_a_managed_role_is_renamed_and_dropped_on_every_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = [cluster.superuser(1)?, cluster.superuser(2)?];
+    nodes.iter().try_for_each(|node| node.run("CREATE ROLE readers"))?;
+    for sql in [
+        "CREATE ROLE bob IN ROLE global, readers",
+        "ALTER ROLE readers RENAME TO staff",
+        "DROP ROLE staff",
+    ] {
+        nodes[0].run(sql)?;
+        agree(&nodes)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_role_that_differs_gets_a_warning_when_it_becomes_managed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = [cluster.superuser(1)?, cluster.superuser(2)?];
+    nodes.iter().try_for_each(|node| {
+        node.run("CREATE ROLE same; CREATE ROLE \"it's %\"; CREATE ROLE bob")
+    })?;
+    nodes[1].run("ALTER ROLE \"it's %\" BYPASSRLS; GRANT pg_read_all_data TO bob")?;
+    nodes[0].run("GRANT global TO same, \"it's %\"; ALTER GROUP global ADD USER bob")?;
+    for (role, count) in [("same", 0), ("\"it's %\"", 1), ("bob", 1)] {
+        assert_eq!(warnings(&cluster, &format!("role {role} differs"))?, count, "{role}");
+    }
+    Ok(())
 }

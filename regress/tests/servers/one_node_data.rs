@@ -71,9 +71,9 @@ fn no_subscription_writes_a_sharded_or_replicated_table() -> anyhow::Result<()> 
 }
 
 /// How many warnings of node 1 have this text. A server writes a warning to its log before it sends it.
-fn warnings(cluster: &TestCluster, text: &str) -> anyhow::Result<usize> {
+pub fn warnings(cluster: &TestCluster, text: &str) -> anyhow::Result<usize> {
     let log = std::fs::read_to_string(cluster.dir().join("node1.log"))?;
-    Ok(log.lines().filter(|line| line.contains("WARNING") && line.contains(text)).count())
+    Ok(log.lines().filter(|line| line.contains("WARNING:") && line.contains(text)).count())
 }
 
 #[test]
