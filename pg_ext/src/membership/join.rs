@@ -52,6 +52,9 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
     // Before writers wait.
     let mut others = sessions_with_others()?;
     let is_continued = continued::has_tables(&mut session)?;
+    if !is_continued {
+        ForNewcomer::warn_of_own_objects(|query| session.value(query))?;
+    }
     let mut copied = copy_schema(&mut session, record.id, schema.position, &mut others);
     if is_continued {
         copied = copied

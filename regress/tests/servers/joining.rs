@@ -3,6 +3,9 @@
 use anyhow::ensure;
 use regress::{ORDINARY_ROLE, Shape, TestCluster};
 
+use crate::one_node_data::warnings;
+use crate::operations::witness::plain_server;
+
 fn standalone(config: &[&str]) -> anyhow::Result<TestCluster> {
     TestCluster::untouched(&Shape { nodes: 1, is_plain: true, config })
 }
@@ -456,5 +459,34 @@ fn a_newcomer_that_lacks_a_tablespace_is_told_what_to_make() -> anyhow::Result<(
         remedy.iter().try_for_each(|sql| newcomer.run(sql))?;
     }
     assert_eq!(member.integer(&add)?, 2);
+    Ok(())
+}
+
+#[test]
+fn a_newcomer_gets_what_objects_have_beside_their_parents() -> anyhow::Result<()> {
+    const SHOWN: &str = "SELECT concat_ws(' ', conrelid::regclass, pg_get_constraintdef(oid)) FROM pg_constraint
+            WHERE connamespace = 'public'::regnamespace AND contype <> 'n'
+        UNION ALL SELECT concat_ws(' ', table_name, column_name, column_default, is_nullable) FROM information_schema.columns
+            WHERE table_schema = 'public'
+        UNION ALL SELECT concat_ws(' ', typname, typdefault) FROM pg_type WHERE typname = 'without_default'
+        UNION ALL SELECT concat_ws(' ', nspname, nspowner::regrole) FROM pg_namespace WHERE nspname IN ('public', 'shardman_app')
+        ORDER BY 1";
+    let (cluster, newcomer) = (TestCluster::up(2)?, plain_server()?);
+    let (admin, new) = (cluster.superuser(1)?, newcomer.superuser(1)?);
+    admin.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE ROLE \"Owner\"; ALTER SCHEMA public OWNER TO \"Owner\"; CREATE SCHEMA shardman_app;
+         CREATE TABLE p (a int UNIQUE CHECK (a > 0), b int DEFAULT 1, c int) PARTITION BY RANGE (a) WITH (is_local);
+         CREATE TABLE p1 PARTITION OF p (CHECK (b > 0), PRIMARY KEY (b), c NOT NULL DEFAULT 2) FOR VALUES FROM (0) TO (9);
+         ALTER TABLE p1 ALTER b DROP DEFAULT;
+         CREATE TABLE unchecked (a int) WITH (is_local); ALTER TABLE unchecked ADD CHECK (a > 0) NOT VALID;
+         CREATE DOMAIN with_default int DEFAULT 3; CREATE DOMAIN without_default with_default;
+         ALTER DOMAIN without_default DROP DEFAULT;
+         RESET shardman.broadcast_ddl",
+    )?;
+    new.run("CREATE PROCEDURE stale() LANGUAGE sql AS ''")?;
+    admin.run(&format!("SELECT shardman.add_node('{}')", newcomer.connstr(1)))?;
+    assert_eq!(new.rows(SHOWN)?, admin.rows(SHOWN)?);
+    assert_eq!(warnings(&cluster, "the new node keeps objects")?, 1);
     Ok(())
 }

@@ -1,7 +1,8 @@
 -- What there is in the database besides managed tables, by names that mean the same on every server; only if $1 what may
 -- be this server's own: tables, sequences, and what leads to other servers or acts by itself. search_path is pg_catalog.
+WITH internal AS (SELECT nspname FROM pg_namespace WHERE nspname ~ '^(pg_|shardman(_(data|remote|replica|moving|unique|new_.*))?$)')
 SELECT coalesce(json_agg(json_build_array(o.class::bigint, o.id::bigint, i.type || ' ' || i.identity)), '[]')::text
-FROM (SELECT 'pg_namespace'::regclass::oid, oid FROM pg_namespace WHERE nspname !~ '^(pg_|shardman)'
+FROM (SELECT 'pg_namespace'::regclass::oid, oid FROM pg_namespace WHERE nspname NOT IN (TABLE internal)
       UNION ALL
       SELECT 'pg_extension'::regclass, oid FROM pg_extension WHERE extname <> 'shardman'
       UNION ALL
@@ -37,7 +38,7 @@ FROM (SELECT 'pg_namespace'::regclass::oid, oid FROM pg_namespace WHERE nspname 
       UNION ALL
       SELECT 'pg_class'::regclass, c.oid
       FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-      WHERE n.nspname !~ '^(pg_|shardman)' AND c.relpersistence <> 't'
+      WHERE n.nspname NOT IN (TABLE internal) AND c.relpersistence <> 't'
         AND (c.relkind = 'v'
              OR $1 AND c.relkind IN ('r', 'p', 'f', 'm', 'S')
                 AND c.oid NOT IN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table
@@ -47,6 +48,6 @@ FROM (SELECT 'pg_namespace'::regclass::oid, oid FROM pg_namespace WHERE nspname 
                                   AND d.refclassid = 'pg_class'::regclass AND d.refobjsubid > 0 AND d.deptype = 'i')))
      AS o(class, id)
      CROSS JOIN LATERAL pg_identify_object(o.class, o.id, 0) AS i
-WHERE o.id >= 16384 AND coalesce(i.schema, '') !~ '^(pg_|shardman)'
+WHERE o.id >= 16384 AND coalesce(i.schema, '') NOT IN (TABLE internal)
   AND NOT EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = o.class AND d.objid = o.id
                     AND (d.deptype = 'e' OR d.deptype = 'i' AND d.classid IN ('pg_proc'::regclass, 'pg_cast'::regclass)))

@@ -55,6 +55,9 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
                  || coalesce((SELECT string_agg(format('%s CONSTRAINT %I %s', CASE WHEN NOT k.convalidated THEN format('; ALTER DOMAIN %s ADD', w.identity) END,
                                                        k.conname, pg_get_constraintdef(k.oid)), '' ORDER BY k.convalidated DESC, k.conname)
                               FROM pg_constraint AS k WHERE k.contypid = t.oid AND k.contype = 'c'), '')
+                 -- A new domain copies the default of its base type.
+                 || coalesce((SELECT format('; ALTER DOMAIN %s DROP DEFAULT', w.identity) FROM pg_type AS b
+                              WHERE b.oid = t.typbasetype AND b.typdefault IS NOT NULL AND t.typdefault IS NULL), '')
              WHEN 'c' THEN
                  (SELECT format('CREATE TYPE %s AS (%s)', w.identity,
                                 (SELECT string_agg(format('%I %s%s', a.attname, format_type(a.atttypid, a.atttypmod),
@@ -182,12 +185,12 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
          JOIN pg_foreign_server AS s ON s.oid = m.umserver
     UNION ALL
     SELECT w.class, w.id, 'COLLATION', w.identity, format('to_regcollation(%L)::oid', w.identity), c.collowner, NULL,
-           ARRAY[format('CREATE COLLATION %s (PROVIDER = %s, %s, DETERMINISTIC = %s)', w.identity,
+           ARRAY[format('CREATE COLLATION %s (PROVIDER = %s, %s, DETERMINISTIC = %s%s)', w.identity,
                         CASE c.collprovider WHEN 'i' THEN 'icu' WHEN 'b' THEN 'builtin' ELSE 'libc' END,
                         CASE c.collprovider WHEN 'c' THEN format('LC_COLLATE = %L, LC_CTYPE = %L', c.collcollate, c.collctype)
                              -- The column's name differs between versions.
                              ELSE format('LOCALE = %L', coalesce(to_jsonb(c)->>'colliculocale', to_jsonb(c)->>'colllocale')) END,
-                        c.collisdeterministic::text)]
+                        c.collisdeterministic::text, ', RULES = ' || quote_literal(to_jsonb(c)->>'collicurules'))]
     FROM wanted AS w JOIN pg_collation AS c ON w.class = 'pg_collation'::regclass AND c.oid = w.id
     UNION ALL
     SELECT w.class, w.id, 'TEXT SEARCH DICTIONARY', w.identity,
@@ -260,6 +263,22 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
                   ' PARTITION BY ' || pg_get_partkeydef(c.oid), ' WITH (' || array_to_string(c.reloptions, ', ') || ')',
                   (SELECT format(' SERVER %I', s.srvname) || coalesce((SELECT ' OPTIONS (' || string_agg(format('%I %L', option_name, option_value), ', ') || ')' FROM pg_options_to_table(f.ftoptions)), '')
                    FROM pg_foreign_table AS f JOIN pg_foreign_server AS s ON s.oid = f.ftserver WHERE f.ftrelid = c.oid))
+           -- What a partition has beside its parent, and what CREATE TABLE would make valid.
+           || ARRAY(SELECT format('ALTER TABLE %s ADD CONSTRAINT %I %s', w.identity, k.conname, pg_get_constraintdef(k.oid))
+                    FROM pg_constraint AS k
+                    WHERE k.conrelid = c.oid AND k.contype IN ('c', 'p', 'u', 'x') AND k.coninhcount = 0 AND (c.relispartition OR NOT k.convalidated)
+                    ORDER BY k.contype, k.conname)
+           -- An inherited column begins with the default and the NOT NULL of its parent.
+           || ARRAY(SELECT format('ALTER TABLE %s ALTER COLUMN %I %s', w.identity, a.attname, s.change)
+                    FROM pg_attribute AS a
+                         LEFT JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+                         CROSS JOIN LATERAL (
+                             SELECT 'SET NOT NULL' WHERE a.attnotnull
+                             UNION ALL
+                             SELECT coalesce('SET DEFAULT ' || pg_get_expr(d.adbin, d.adrelid), 'DROP DEFAULT')
+                             WHERE a.attidentity = '' AND a.attgenerated = '') AS s(change)
+                    WHERE a.attrelid = c.oid AND a.attinhcount > 0 AND NOT a.attisdropped
+                    ORDER BY 1)
            || ARRAY(SELECT format('ALTER SEQUENCE %s OWNED BY %s.%I', d.objid::regclass, w.identity, a.attname)
                     FROM pg_depend AS d JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum = d.refobjsubid
                     WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = c.oid AND d.classid = 'pg_class'::regclass AND d.deptype = 'a'
@@ -294,7 +313,7 @@ described(class, id, kind, identity, found, owner, acl, statements) AS (
                           ORDER BY a.attnum),
                     ARRAY(SELECT format('CONSTRAINT %I %s', k.conname, pg_get_constraintdef(k.oid))
                           FROM pg_constraint AS k
-                          WHERE k.conrelid = c.oid AND k.contype IN ('c', 'n', 'p', 'u', 'x') AND k.conislocal
+                          WHERE k.conrelid = c.oid AND k.contype IN ('c', 'n', 'p', 'u', 'x') AND k.conislocal AND (k.convalidated OR k.contype = 'n')
                           ORDER BY k.contype, k.conname)) AS e(columns, constraints)
     UNION ALL
     SELECT w.class, w.id, 'CONSTRAINT', format('%I ON %s', k.conname, k.conrelid::regclass),

@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 
 use cluster::ddl::{NeededObject, ObjectAddress, with_what_needs};
+use cluster::sharding::quote_identifier;
 use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
 
 use super::grantors::grantors_of;
 use super::{
-    DEFAULT_PRIVILEGES, FOREIGN_KEY, Need, addresses, always, describe, pairs, read, read_needs,
-    relation, with_definitions, with_names_of_the_system,
+    DEFAULT_PRIVILEGES, FOREIGN_KEY, Need, addresses, always, describe, pairs, read,
+    read_described, read_needs, relation, with_definitions, with_names_of_the_system,
 };
 use crate::catalog::registry;
+use crate::ddl::node_local::warn;
 use crate::moving::pins_for_newcomer;
 use crate::report::Report;
 use crate::schemas::{distributed_schemas, statements_for_newcomer};
@@ -50,6 +52,26 @@ impl ForNewcomer {
         let rights = ask_others(CHANGED_RIGHTS)?;
         with_names_of_the_system(|| find(&lists, &rights))
     }
+
+    /// Warns of the objects that a newcomer brings: they stay as they are, also those that the cluster has
+    /// changed or dropped since the server was a member. `ask` gives its answer to a query.
+    pub fn warn_of_own_objects(
+        ask: impl FnOnce(&str) -> Result<String, Report>,
+    ) -> Result<(), Report> {
+        const SHOWN: usize = 20;
+        let mut own: Vec<Listed> = read_objects(&ask(&LIST_OF_OBJECTS.replace("$1", "true"))?)?;
+        own.retain(|object| object.0 != pg_sys::ExtensionRelationId.to_u32());
+        if !own.is_empty() {
+            let names: Vec<_> = own.iter().take(SHOWN).map(|object| object.2.as_str()).collect();
+            warn(
+                "the new node keeps objects of its own, which may differ from the cluster's"
+                    .to_owned(),
+                &format!("It has {}, among them: {}.", own.len(), names.join("; ")),
+                "Compare their definitions, owners and privileges with those on another node.",
+            );
+        }
+        Ok(())
+    }
 }
 
 fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
@@ -65,9 +87,12 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     let concerned: Vec<_> =
         managed.iter().chain(&needed).chain(&schemas).chain(&common).copied().collect();
     let mut before_tables = roles_for(&concerned)?;
-    // Rights on a schema count also where it is there already, as "public" is.
-    for schema in describe(&schemas, &[])? {
-        let rights = always(&format!("rights on {}", schema.name), schema.attachments.clone());
+    // The owner of a schema and the rights on it count also where it is there already, as "public" is.
+    for (_, _, schema, owner, rights) in read_described(&Vec::from_iter(schemas))? {
+        let owner =
+            owner.map(|it| format!("ALTER {} OWNER TO {}", schema.name, quote_identifier(&it)));
+        let statements = owner.into_iter().chain(schema.attachments.clone()).chain(rights);
+        let rights = always(&format!("rights on {}", schema.name), statements.collect());
         before_tables.extend([schema, rights]);
     }
     before_tables.push(always("distributed schemas", statements_for_newcomer()?));

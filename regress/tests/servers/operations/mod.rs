@@ -22,4 +22,4 @@ mod schedule;
 mod server;
 mod standbys;
 mod waiting_commits;
-mod witness;
+pub mod witness;
