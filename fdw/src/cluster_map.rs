@@ -112,6 +112,15 @@ pub trait ClusterMap: Sync {
         Ok(Rc::from([]))
     }
 
+    /// A command with which a node waits until it could lock these tables of a statement, if it has to.
+    fn wait_for_tables(
+        &self,
+        _node: NodeId,
+        _tables: &[(pg_sys::Oid, pg_sys::LOCKMODE)],
+    ) -> Result<Option<String>, Refusal> {
+        Ok(None)
+    }
+
     /// The unique keys by which the statement that is being planned may look for rows of a sharded
     /// table.
     fn unique_keys(&self, _parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Refusal> {

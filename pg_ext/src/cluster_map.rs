@@ -26,8 +26,8 @@ use crate::recovery;
 use crate::replicated;
 use crate::report::OrRaise;
 use crate::{
-    gate, replicas, row_log, schema_change, settings, snapshot, standby, table_readers, triggers,
-    unique,
+    gate, replicas, row_log, schema_change, settings, snapshot, standby, statement_snapshot,
+    table_readers, triggers, unique,
 };
 
 /// The cluster as this node knows it.
@@ -102,6 +102,14 @@ impl ClusterMap for Catalogs {
 
     fn looks_at_inserted_rows(&self) -> bool {
         unique::is_arbitrating()
+    }
+
+    fn wait_for_tables(
+        &self,
+        node: NodeId,
+        tables: &[(pg_sys::Oid, pg_sys::LOCKMODE)],
+    ) -> Result<Option<String>, Refusal> {
+        Ok(statement_snapshot::ask_to_wait(node, tables)?)
     }
 
     fn unique_keys(&self, parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Refusal> {

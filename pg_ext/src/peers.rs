@@ -63,7 +63,8 @@ pub fn tell_several_beside(
     snapshot::allowing_ddl(|| fdw::session::execute_on_all_beside(nodes, &statements, own_part))
 }
 
-fn statement(command: &NodeCommand) -> Result<String, Report> {
+/// A command as it is sent.
+pub fn statement(command: &NodeCommand) -> Result<String, Report> {
     Ok(format!("SET {APPLY} TO {}", quote_literal(to_json(command)?)))
 }
 

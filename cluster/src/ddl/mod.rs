@@ -15,6 +15,6 @@ pub use coverage::{
 };
 pub use maintenance::Maintenance;
 pub use needed::{NeededObject, ObjectAddress, in_order_of_need, with_what_needs};
-pub use node_command::{DroppedReplicas, NodeCommand, SubpartChange, TableLock};
+pub use node_command::{DroppedReplicas, NodeCommand, StatementLock, SubpartChange, TableLock};
 pub use password::replace_password;
 pub use subject::Subject;

@@ -99,6 +99,11 @@ pub enum NodeCommand {
         #[serde(default)]
         within: u32,
     },
+    /// Wait for those that have locked the tables of a statement, whose snapshot is taken next.
+    WaitForTables {
+        /// What the statement has locked on its own node.
+        locks: Vec<StatementLock>,
+    },
     /// Have nobody draw from a sequence until the transaction ends.
     LockSequence {
         /// Its present life.
@@ -243,6 +248,17 @@ pub enum TableLock {
     AccessExclusive,
 }
 
+/// The lock of a query on a sharded or replicated table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatementLock {
+    /// The table.
+    pub table: TableId,
+    /// PostgreSQL's number of the lock mode.
+    pub mode: i32,
+    /// Whether the receiver holds the lock until the transaction ends.
+    pub is_kept: bool,
+}
+
 impl NodeCommand {
     /// Whether it belongs into the metadata log: it changes the schema and
     /// means the same whenever it runs.
@@ -255,6 +271,7 @@ impl NodeCommand {
             | NodeCommand::NoteTableId { .. }
             | NodeCommand::LockSequence { .. }
             | NodeCommand::LockTable { .. }
+            | NodeCommand::WaitForTables { .. }
             | NodeCommand::Move(_)
             | NodeCommand::SetConstraints { .. }
             | NodeCommand::Run { .. } => false,

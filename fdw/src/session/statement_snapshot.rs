@@ -7,6 +7,9 @@
 //!
 //! What belongs together PostgreSQL says here: a statement and the STABLE functions in it
 //! run with the same snapshot (`es_snapshot`), VOLATILE functions with new ones.
+//!
+//! PostgreSQL locks a statement's tables before it takes the snapshot, or the statement would miss the rows
+//! of a transaction that has locked, rewritten or refilled them. So a node waits for these locks first.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -19,6 +22,7 @@ use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::{Everywhere, Session};
 use crate::backend::cells;
+use crate::cluster_map;
 use crate::error::Error;
 
 /// Shared by all scans that read with it. Each belongs to a running statement, which holds
@@ -27,6 +31,8 @@ pub struct StatementSnapshot {
     /// Null until there is one: other nodes may have theirs first.
     here: Cell<pg_sys::Snapshot>,
     name: SnapshotName,
+    /// The tables of the statement that it was taken for, with their lock modes.
+    tables: Vec<(pg_sys::Oid, pg_sys::LOCKMODE)>,
     scans: Cell<u32>,
     /// It may be read with after the statement, or another one, has written.
     is_used_later: Cell<bool>,
@@ -52,12 +58,17 @@ impl StatementSnapshot {
             let mut living = all.iter().filter_map(Weak::upgrade);
             living.find(|known| known.here.get() == here)
         })
-        .unwrap_or_else(|| Self::new(here))
+        // SAFETY: the executor's state has its plan.
+        .unwrap_or_else(|| unsafe { Self::new(here, (*estate).es_plannedstmt) })
     }
 
     /// One that other nodes take before this one does: see [`Everywhere::take`](super::Everywhere::take).
-    pub fn ahead() -> Rc<StatementSnapshot> {
-        Self::new(std::ptr::null_mut())
+    ///
+    /// # Safety
+    /// `plan` is the statement's.
+    pub unsafe fn ahead(plan: *const pg_sys::PlannedStmt) -> Rc<StatementSnapshot> {
+        // SAFETY: the plan is valid.
+        unsafe { Self::new(std::ptr::null_mut(), plan) }
     }
 
     /// It is the one that a statement is to be started with.
@@ -65,7 +76,20 @@ impl StatementSnapshot {
         self.here.set(here);
     }
 
-    fn new(here: pg_sys::Snapshot) -> Rc<StatementSnapshot> {
+    /// SAFETY: `plan` is valid, or null as under COPY.
+    unsafe fn new(
+        here: pg_sys::Snapshot,
+        plan: *const pg_sys::PlannedStmt,
+    ) -> Rc<StatementSnapshot> {
+        // SAFETY: a range table is a list of RangeTblEntry.
+        let entries = unsafe {
+            plan.as_ref()
+                .into_iter()
+                .flat_map(|plan| cells::<pg_sys::RangeTblEntry>(plan.rtable))
+                .map(|it| &*it)
+        };
+        let tables = entries.filter(|it| it.rtekind == pg_sys::RTEKind::RTE_RELATION);
+        let tables = tables.map(|it| (it.relid, it.rellockmode)).collect();
         ALL.with_borrow_mut(|all| {
             let free = all.iter().position(|known| known.strong_count() == 0);
             let place = free.unwrap_or_else(|| {
@@ -75,6 +99,7 @@ impl StatementSnapshot {
             let new = Rc::new(StatementSnapshot {
                 here: Cell::new(here),
                 name: SnapshotName { place, number: NEXT_NUMBER.replace(NEXT_NUMBER.get() + 1) },
+                tables,
                 scans: Cell::new(0),
                 is_used_later: Cell::new(false),
                 wanted_first: RefCell::default(),
@@ -207,6 +232,10 @@ impl Session {
         if self.snapshots.note(snapshot.name) {
             // A change with this snapshot is seen by all that are taken after it, even before the change is made.
             self.take_snapshots_before(snapshot.name.number)?;
+            // The portal of an only scan locks all that is read with the snapshot.
+            if snapshot.is_used_later() || snapshot.scans.get() != 1 {
+                self.wait_for_tables(snapshot)?;
+            }
         }
         Ok(name(snapshot.name, &portal))
     }
@@ -220,15 +249,21 @@ impl Session {
         }
     }
 
+    /// Rides in front of the portal that takes the snapshot.
+    fn wait_for_tables(&mut self, snapshot: &StatementSnapshot) -> Result<(), Error> {
+        let (Some(map), Some(node)) = (cluster_map::map(), self.node) else { return Ok(()) };
+        map.wait_for_tables(node, &snapshot.tables)?.map_or(Ok(()), |command| self.ride(&command))
+    }
+
     fn take_snapshots_before(&mut self, number: u64) -> Result<(), Error> {
-        let mut names: Vec<SnapshotName> = ALL.with_borrow(|all| {
-            let living = all.iter().filter_map(Weak::upgrade);
-            living.filter(|it| it.is_used_later.get()).map(|it| it.name).collect()
-        });
-        names.sort_by_key(|name| name.number);
-        for name in names.into_iter().filter(|name| name.number < number) {
-            if self.snapshots.note(name) {
-                let portal = name.portal(&self.new_portal());
+        let mut living: Vec<_> =
+            ALL.with_borrow(|all| all.iter().filter_map(Weak::upgrade).collect());
+        living.retain(|it| it.is_used_later() && it.name.number < number);
+        living.sort_by_key(|it| it.name.number);
+        for snapshot in living {
+            if self.snapshots.note(snapshot.name) {
+                self.wait_for_tables(&snapshot)?;
+                let portal = snapshot.name.portal(&self.new_portal());
                 // A portal has its snapshot when it is bound, whatever it returns.
                 self.ride_unread("SELECT", &portal)?;
                 self.close_portal(portal);

@@ -18,7 +18,7 @@ use crate::catalog::registry;
 use crate::compat;
 use crate::jobs::pause;
 use crate::report::Report;
-use crate::schema_change;
+use crate::{peers, schema_change};
 
 /// The first try: statements of a moment are over by then.
 const SHORTEST_TRY_MS: u32 = 25;
@@ -59,6 +59,36 @@ pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
     if !compat::owns_relation(rel) {
         return Ok(());
     }
+    lock_parents(table, lock, schema_change::tell_present)
+}
+
+/// The same for TRUNCATE, on the nodes with partitions. Statements lock partitions only when they have
+/// their snapshots, so they have to wait at the parent.
+pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
+    let Some((table, group)) = registry()?.table_of(rel).map(|it| (it.table_id, it.group_id))
+    else {
+        return Ok(());
+    };
+    // SAFETY: a guarded look-up in a transaction.
+    let verdict = unsafe {
+        pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), pg_sys::ACL_TRUNCATE as pg_sys::AclMode)
+    };
+    if verdict != pg_sys::AclResult::ACLCHECK_OK {
+        return Ok(());
+    }
+    lock_parents(table, TableLock::AccessExclusive, |command| {
+        let (registry, mut nodes) = (registry()?, peers::others()?);
+        nodes.retain(|node| registry.placement(group).is_some_and(|it| it.contains(node)));
+        // Not by `peers::tell`, which exempts schema changes from the limits of isolation levels.
+        Ok(fdw::session::execute_on_all(&nodes, &peers::statement(command)?)?)
+    })
+}
+
+fn lock_parents(
+    table: TableId,
+    lock: TableLock,
+    send: impl Fn(&NodeCommand) -> Result<(), Report>,
+) -> Result<(), Report> {
     let began = Instant::now();
     // SAFETY: reads a setting, in milliseconds.
     let limit = u64::try_from(unsafe { pg_sys::LockTimeout }).unwrap_or(0);
@@ -66,7 +96,7 @@ pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
     loop {
         let tried = tentatively(|| {
             lock_parent(table, lock, within)?;
-            schema_change::tell_present(&NodeCommand::LockTable { table, lock, within })
+            send(&NodeCommand::LockTable { table, lock, within })
         });
         let is_over = limit > 0 && began.elapsed() >= Duration::from_millis(limit);
         match tried {

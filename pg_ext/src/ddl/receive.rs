@@ -12,7 +12,7 @@ use super::{
 use crate::catalog::{begin_sequence_anew, note_table_id};
 use crate::moving;
 use crate::report::Report;
-use crate::{replicas, row_log, schema_change, subparts, told_time};
+use crate::{replicas, row_log, schema_change, statement_snapshot, subparts, told_time};
 
 /// Carries out one command.
 pub fn apply(command: NodeCommand) -> Result<(), Report> {
@@ -51,6 +51,7 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         NodeCommand::LockTable { table, lock, within } => {
             keep_off::lock_parent(table, lock, within)
         }
+        NodeCommand::WaitForTables { locks } => statement_snapshot::wait_for_tables(&locks),
         NodeCommand::LockSequence { sequence } => sequences::lock(sequence),
         NodeCommand::BeginSequenceAnew { sequence, new, first, block_size } => {
             begin_sequence_anew(sequence, new, first, block_size)

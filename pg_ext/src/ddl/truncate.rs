@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 
 use super::fences::{is_leaf_schema, relation_of};
 use super::foreign_keys::referencing_tables;
+use super::keep_off::keep_off_for_truncate;
 use super::recheck::changed_concurrently;
 use super::sequences::{SequenceChange, managed_sequences_of, restart_of};
 use super::step::{Finish, Step};
@@ -69,6 +70,10 @@ pub fn before_truncate_trigger() -> Result<(), Report> {
 /// # Safety
 /// `pstmt` is a valid TRUNCATE.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
+    if !is_node_session() {
+        // SAFETY: the statement is a TRUNCATE, with a list of RangeVar.
+        unsafe { lock_sharded_tables(&*(*pstmt).utilityStmt.cast()) }?;
+    }
     // SAFETY: the statement and its copy have a list of RangeVar.
     let (copy, statement, mut tables, restarted) = unsafe {
         let copy = with_referencing(pstmt)?;
@@ -94,6 +99,23 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         finish = Some(Finish::Truncate(truncation));
     }
     Ok(Step::Run { statement: copy.unwrap_or(std::ptr::null_mut()), finish })
+}
+
+/// Locks what the statement names or cascades to, which may change with each wait.
+///
+/// SAFETY: `statement` has a list of RangeVar.
+unsafe fn lock_sharded_tables(statement: &pg_sys::TruncateStmt) -> Result<(), Report> {
+    let mut locked = Vec::new();
+    loop {
+        // SAFETY: by this function's contract.
+        let mut tables = unsafe { [named_by(statement), left_out_by(statement)?] }.concat();
+        tables.retain(|table| !locked.contains(table));
+        if tables.is_empty() {
+            return Ok(());
+        }
+        tables.iter().copied().try_for_each(keep_off_for_truncate)?;
+        locked.extend(tables);
+    }
 }
 
 /// SAFETY: `statement` has a list of RangeVar.

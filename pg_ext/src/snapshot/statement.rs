@@ -78,7 +78,9 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<Opti
     if others.is_empty() || !tables.iter().any(|table| registry.table_of(*table).is_some()) {
         return Ok(None);
     }
-    let (snapshot, is_renewed) = (StatementSnapshot::ahead(), Cell::new(false));
+    // SAFETY: a statement that is about to be started has its plan.
+    let snapshot = unsafe { StatementSnapshot::ahead((*statement).plannedstmt) };
+    let is_renewed = Cell::new(false);
     at_one_instant(
         me,
         &others,
@@ -114,7 +116,8 @@ pub unsafe fn before_waiting(statement: *mut pg_sys::QueryDesc) -> Result<Option
     if nodes.is_empty() {
         return Ok(None);
     }
-    let snapshot = StatementSnapshot::ahead();
+    // SAFETY: a statement that is about to be started has its plan.
+    let snapshot = unsafe { StatementSnapshot::ahead((*statement).plannedstmt) };
     snapshot.use_later();
     Everywhere::open(&nodes)?.take(&snapshot)?;
     Ok(Some(Taken::new(snapshot)))

@@ -4,7 +4,9 @@
 mod exchange;
 mod kept;
 mod latest;
+mod table_locks;
 
 pub use exchange::{is_the_portals, renew_snapshot, take_latest};
 pub use kept::{after_checks, after_start, at_transaction, before_checks, concerns, is_in_use};
 pub use latest::{LatestHere, init, is_latest_wanted, with_latest_rows, with_latest_rows_on};
+pub use table_locks::{ask_to_wait, wait_for_tables};

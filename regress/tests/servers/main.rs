@@ -118,6 +118,7 @@ mod snapshots;
 mod statistics;
 mod subparts;
 mod system_columns;
+mod table_locks;
 mod transaction_limits;
 mod transaction_views;
 mod transfers;

@@ -1,0 +1,57 @@
+//! Table locks come before a statement's snapshot, on other nodes too.
+//!
+//! A statement has its locks on its own node. The transaction that held them before may still be
+//! prepared on another, where an earlier snapshot would see none of the rows that it has rewritten.
+
+use cluster::NodeId;
+use cluster::ddl::{NodeCommand, StatementLock};
+use cluster::metadata::LogVersion;
+use pgrx::prelude::*;
+
+use crate::catalog::registry;
+use crate::membership::my_identity;
+use crate::report::Report;
+use crate::{in_doubt, peers, schema_change, snapshot};
+
+/// The command that has `node` call [`wait_for_tables`] for those of a statement's tables of which it has rows.
+pub fn ask_to_wait(
+    node: NodeId,
+    tables: &[(pg_sys::Oid, pg_sys::LOCKMODE)],
+) -> Result<Option<String>, Report> {
+    if snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ
+        || !schema_change::all_have(LogVersion(3))
+    {
+        return Ok(None);
+    }
+    let (registry, me) = (registry()?, my_identity()?.node_id);
+    let lock_of = |&(rel, mode)| {
+        let table = registry.managed_id(rel)?;
+        let placement = registry.table_of(rel).and_then(|it| registry.placement(it.group_id));
+        let has_rows = |node| placement.is_none_or(|nodes| nodes.contains(&node));
+        // TRUNCATE does not lock the table on nodes without partitions, so a lock there does not keep it off.
+        has_rows(node).then(|| StatementLock { table, mode, is_kept: !has_rows(me) })
+    };
+    let mut locks: Vec<_> = tables.iter().filter_map(lock_of).collect();
+    locks.dedup();
+    (!locks.is_empty()).then(|| peers::statement(&NodeCommand::WaitForTables { locks })).transpose()
+}
+
+/// Waits for the transactions whose locks conflict with these.
+#[allow(unsafe_code)]
+pub fn wait_for_tables(locks: &[StatementLock]) -> Result<(), Report> {
+    for &StatementLock { table, mode, is_kept } in locks {
+        let Some(rel) = registry()?.managed_rel(table) else { continue };
+        // SAFETY: guarded calls, which take any OID and check the mode; only a lock that was just taken is released.
+        unsafe {
+            if is_kept {
+                pg_sys::LockRelationOid(rel, mode);
+            } else if pg_sys::ConditionalLockRelationOid(rel, mode) {
+                pg_sys::UnlockRelationOid(rel, mode);
+            } else {
+                // A holder that is not prepared cannot commit before the statement ends: it needs the sender's node, too.
+                in_doubt::wait_for_prepared(&[rel])?;
+            }
+        }
+    }
+    Ok(())
+}

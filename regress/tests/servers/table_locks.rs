@@ -1,0 +1,85 @@
+//! A statement that comes after the holder of a table's lock sees what that has committed, on all nodes.
+
+use std::time::Duration;
+
+use regress::{Moment, Session, TestCluster, eventually, key_on_node};
+
+const BOUND: Duration = Duration::from_secs(30);
+const REFILL: &str = "TRUNCATE t; INSERT INTO t SELECT generate_series(1, 20), 0";
+const UPDATE: &str = "UPDATE t SET v = 1 RETURNING id";
+const MERGE: &str = "MERGE INTO t USING generate_series(1, 20) AS i ON id = i
+    WHEN MATCHED THEN UPDATE SET v = 1 WHEN NOT MATCHED THEN INSERT VALUES (i, 0); TABLE t";
+
+/// Counts the rows of `sql`, and calls `release` once anything waits for a lock on the nodes of the `watchers`.
+fn rows_behind(
+    (session, sql): (Session, &str),
+    watchers: &[Session],
+    release: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<usize> {
+    let waiters = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND backend_type = 'client backend'";
+    std::thread::scope(|scope| {
+        let statement = scope.spawn(move || session.rows(sql));
+        let waited = eventually(sql, BOUND, || {
+            let waiting =
+                watchers.iter().map(|it| it.integer(waiters)).sum::<anyhow::Result<i64>>()?;
+            // Recovery may commit a prepared part first.
+            Ok((waiting > 0 || statement.is_finished()).then_some(()))
+        });
+        release()?;
+        waited?;
+        Ok(statement.join().expect("the statement does not panic")?.len())
+    })
+}
+
+#[test]
+fn a_statement_that_waits_for_truncate_sees_the_new_rows() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let watchers = [cluster.superuser(1)?, cluster.superuser(2)?, cluster.superuser(3)?];
+    let holder = cluster.session(1)?;
+    // One node has no partition.
+    holder.run("CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    holder.run(REFILL)?;
+    let point = format!("SELECT FROM t WHERE id = {}", key_on_node(&cluster, "t", 2)?);
+    let mut seen = Vec::new();
+    for node in [2, 3] {
+        for sql in [&point, UPDATE, MERGE] {
+            holder.run(&format!("BEGIN; {REFILL}"))?;
+            seen.push(rows_behind((cluster.session(node)?, sql), &watchers, || {
+                holder.run("COMMIT")
+            })?);
+        }
+    }
+    assert_eq!(seen, [1, 20, 20, 1, 20, 20]);
+    Ok(())
+}
+
+#[test]
+fn a_statement_waits_for_a_holder_that_is_still_prepared_elsewhere() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(3)?;
+    let (two, watchers) = (cluster.session(2)?, [cluster.superuser(3)?]);
+    two.run(
+        "CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE u WITH (distributed_by = 'id', num_parts = 6) AS SELECT generate_series(1, 20) AS id",
+    )?;
+    let replace = REFILL.replace("TRUNCATE t", "LOCK t IN EXCLUSIVE MODE; DELETE FROM t");
+    let union = "SELECT id FROM u WHERE random() < 0 UNION ALL SELECT id FROM t";
+    let mut seen = Vec::new();
+    for (change, sql) in [(REFILL, MERGE), (REFILL, union), (&replace, UPDATE)] {
+        let session = cluster.session(2)?;
+        // Opens its connections.
+        session.run(union)?;
+        let late = cluster.proxy(3).stop_at("COMMIT PREPARED", Moment::Request);
+        std::thread::scope(|scope| {
+            let holder =
+                scope.spawn(|| cluster.session(1)?.run(&format!("BEGIN; {change}; COMMIT")));
+            late.wait(BOUND)?;
+            seen.push(rows_behind((session, sql), &watchers, || {
+                late.release();
+                Ok(())
+            })?);
+            holder.join().expect("the transaction does not panic")
+        })?;
+    }
+    assert_eq!(seen, [20; 3]);
+    Ok(())
+}
