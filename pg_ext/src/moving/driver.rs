@@ -299,12 +299,16 @@ impl<'a> Driver<'a> {
                 break;
             }
         }
+        // The destination may wait for a schema change that waits for the source. No detector knows
+        // that the two sessions belong together.
+        self.destination.rows(&format!("SET lock_timeout = {}", LAST_ROUND.as_millis()))?;
         self.source.rows("BEGIN")?;
-        if let Err(report) = self.hand_over(timeout_ms, name) {
+        let handed_over = self.hand_over(timeout_ms, name);
+        if handed_over.is_err() {
             // A session that is lost has rolled back.
             self.source.rows("ROLLBACK").ok();
-            return Err(report);
         }
+        handed_over.and(self.destination.rows("SET lock_timeout = 0"))?;
         let (relocation, decisions) =
             (self.relocation, answer(&mut self.source, &MoveWork::Decisions)?);
         self.at_destination(&MoveWork::Complete { relocation, decisions })?;

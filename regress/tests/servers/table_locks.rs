@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use regress::{Moment, Session, TestCluster, eventually, key_on_node};
 
+use crate::operations::lost_disk::have_replicas;
+
 const BOUND: Duration = Duration::from_secs(30);
 const REFILL: &str = "TRUNCATE t; INSERT INTO t SELECT generate_series(1, 20), 0";
 const UPDATE: &str = "UPDATE t SET v = 1 RETURNING id";
@@ -81,5 +83,22 @@ fn a_statement_waits_for_a_holder_that_is_still_prepared_elsewhere() -> anyhow::
         })?;
     }
     assert_eq!(seen, [20; 3]);
+    Ok(())
+}
+
+#[test]
+fn a_rewrite_is_not_stuck_behind_a_replica_that_is_being_made() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(2)?;
+    let (session, watchers) = (cluster.session(1)?, [cluster.superuser(1)?, cluster.superuser(2)?]);
+    let last_step = cluster.proxy(2).stop_at("\"adopt\"", Moment::Request);
+    session.run("CREATE TABLE t WITH (distributed_by = 'id', num_parts = 2, replicas = 1) AS SELECT generate_series(1, 20) AS id, 0 AS v")?;
+    last_step.wait(2 * BOUND)?;
+    session.run("SET statement_timeout = '60s'")?;
+    rows_behind((session, "ALTER TABLE t ALTER v TYPE bigint"), &watchers, || {
+        last_step.release();
+        Ok(())
+    })?;
+    have_replicas(&watchers.each_ref())?;
+    assert_eq!(watchers[0].integer("SELECT count(*) FROM shardman.verify('t')")?, 0);
     Ok(())
 }
