@@ -51,6 +51,7 @@ fn is_removed(node: NodeId) -> Result<bool, Report> {
 pub fn drop_managed_tables() -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
+    let dropped_before = dropped_columns()?;
     run_generated(
         "SELECT pg_catalog.format('DROP TABLE %I.%I CASCADE', n.nspname, c.relname)
          FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
@@ -66,6 +67,16 @@ pub fn drop_managed_tables() -> Result<(), Report> {
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace",
     )?;
     replicas::drop_all()?;
+    if let Some(column) = dropped_columns()?.into_iter().find(|it| !dropped_before.contains(it)) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            "cannot drop the tables of the cluster because a column depends on them",
+        )
+        .detail(format!("Column {column} would be dropped with its values."))
+        .hint("Give that column another type or drop it, and repeat the call."));
+    }
+    // An earlier call may have left the cluster, and then rolled this back.
+    credential::forget()?;
     // The catalogue of an earlier release lacks some of them.
     run_generated(
         "SELECT pg_catalog.concat('DELETE FROM shardman.', name)
@@ -77,4 +88,14 @@ pub fn drop_managed_tables() -> Result<(), Report> {
     Spi::run("UPDATE shardman.log_position SET applied_index = 0")?;
     Spi::run("UPDATE shardman.node_epoch SET epoch = 0")?;
     note_changed_placement()
+}
+
+/// The dropped columns of all tables, each as its number and table.
+fn dropped_columns() -> Result<Vec<String>, Report> {
+    let columns = Spi::get_one(
+        "SELECT pg_catalog.array_agg(pg_catalog.format('%s of table %s', a.attnum, a.attrelid::pg_catalog.regclass))
+         FROM pg_catalog.pg_attribute AS a JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) a.attrelid
+         WHERE a.attisdropped AND c.relkind OPERATOR(pg_catalog.=) 'r'",
+    )?;
+    Ok(columns.unwrap_or_default())
 }

@@ -259,7 +259,12 @@ fn a_node_that_has_failed_to_join_neither_answers_nor_joins_with_an_old_schema()
     assert!(error.hint().is_some_and(|hint| hint.contains("shardman.rm_node(3)")), "{error:?}");
 
     assert_eq!(admin.value("SELECT shardman.wait_cmd(shardman.rm_node(3))")?, "success");
-    cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+    let (removed, leave) =
+        (cluster.superuser(3)?, "SELECT shardman.leave_cluster(drop_tables => true)");
+    removed.run("CREATE TABLE audit (old r)")?;
+    assert_eq!(removed.failure(leave)?.code().code(), "2BP01");
+    removed.run("DROP TABLE audit")?;
+    removed.run(leave)?;
     admin.run(&add)?;
     let three = cluster.session(3)?;
     assert_eq!(three.value("SELECT amounts::text FROM r")?, "{1}");
