@@ -124,8 +124,10 @@ impl<'a> Changes<'a> {
         let stored = self.table.columns.iter().filter(|column| column.generated.is_none());
         let names: Vec<_> = stored.map(|column| quote_identifier(&column.name)).collect();
         let read: Vec<_> = names.iter().map(|name| format!("t.{name}")).collect();
+        // Another table may inherit from an ordinary one for a while.
+        let only = if self.table.placement.is_empty() { "ONLY " } else { "" };
         format!(
-            "INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE SELECT {} FROM {} AS t{rest}",
+            "INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE SELECT {} FROM {only}{} AS t{rest}",
             self.new_table(),
             names.join(", "),
             read.join(", "),

@@ -327,6 +327,9 @@ mod tests {
         assert!(changes.copy(&["{1}".into(), "{2}".into()]).starts_with(
             "INSERT INTO \"new\".\"t\" (\"a\", \"b\") OVERRIDING SYSTEM VALUE SELECT t.\"a\", t.\"b\" FROM \"s\".\"t\" AS t, "
         ));
+        let ordinary = TableDefinition { placement: Vec::new(), ..table.clone() };
+        let Ok::<_, Infallible>(changes) = Changes::new(&ordinary, &key, "new", equality);
+        assert!(changes.copy_all().contains(" FROM ONLY \"s\".\"t\" "));
         assert_eq!(table_of_changes("changed_1"), Some(TableId(1)));
         assert_eq!(table_of_changes("changed_"), None);
     }

@@ -1,12 +1,13 @@
 //! What refers to a table that another one is about to take the place of.
 #![allow(unsafe_code)]
 
+use cluster::sql_text::literal;
 use pgrx::prelude::*;
 
 use super::meaning::with_settings;
 use super::node_local::warn;
-use super::refuse_subscribed;
-use crate::catalog::{ActingAs, check_printable_views, plans, printed_name};
+use super::{always, provide_elsewhere, refuse_subscribed};
+use crate::catalog::{ActingAs, check_printable_views, plans, printed_name, qualified_name};
 use crate::report::Report;
 
 /// A foreign key of a table that stays.
@@ -111,6 +112,21 @@ pub fn refuse(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
         .hint("Drop what depends on it, and make it again afterwards.")),
         None => check_printable_views(views_that_read(rels)?),
     }
+}
+
+/// Publications and ordinary tables are each node's own, so [`refuse`] does not see those of others.
+pub fn refuse_on_other_nodes(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    check_on_other_nodes(include_str!("dropped_along.sql"), rels)
+}
+
+/// Has the other nodes run the body of a DO block, with the names of the tables in place of `{tables}`.
+pub fn check_on_other_nodes(block: &str, rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    let names: Vec<_> = rels.iter().map(|rel| literal(&qualified_name(*rel))).collect();
+    let block = block.replace("{tables}", &format!("ARRAY[{}]", names.join(", ")));
+    provide_elsewhere(vec![always(
+        "dependents of the tables",
+        vec![format!("DO {}", literal(&block))],
+    )])
 }
 
 fn views_that_read(rels: Vec<pg_sys::Oid>) -> Result<Vec<pg_sys::Oid>, Report> {

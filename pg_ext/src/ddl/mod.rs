@@ -89,7 +89,10 @@ pub use before::before_utility;
 pub use broadcast::{is_broadcasting, rows_here};
 pub use conversion::{Change, convert_together, put_aside, replace_old, storage_of};
 pub use deferral::{check_deferred, defer_constraints};
-pub use dependents::{hold_definitions, hold_schema, refuse as refuse_dependents};
+pub use dependents::{
+    check_on_other_nodes, hold_definitions, hold_schema, refuse as refuse_dependents,
+    refuse_on_other_nodes,
+};
 pub use distribute::check_session;
 pub use event_triggers::EventTriggers;
 pub use fences::{is_leaf_schema, is_off_limits, leaf_by_hand, relation_of, table_of_index};

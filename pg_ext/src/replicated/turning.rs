@@ -22,7 +22,8 @@ use crate::catalog::{
     unregister_table,
 };
 use crate::ddl::{
-    OwnWork, is_leaf_schema, lock_ddl, share_used_sequences, try_online, unregister_owned_sequences,
+    OwnWork, is_leaf_schema, lock_ddl, refuse_on_other_nodes, share_used_sequences, try_online,
+    unregister_owned_sequences,
 };
 use crate::report::{OrRaise, Report};
 use crate::{membership, peers, row_log, schema_change};
@@ -202,6 +203,7 @@ fn unreplicate(rel: pg_sys::Oid) -> Result<(), Report> {
     if table.log.is_some() {
         refuse_references(rel)?;
     }
+    refuse_on_other_nodes(&with_partitions(rel)?)?;
     let name = qualified_name(rel);
     let statement = format!("DROP TABLE {name} RESTRICT");
     let registry = registry()?;

@@ -6,6 +6,8 @@ BEGIN
     WITH RECURSIVE dropped(rel) AS (
         SELECT p.relid::oid FROM unnest({tables}::text[]) AS t(name), pg_partition_tree(to_regclass(t.name)) AS p
         UNION
+        SELECT shardman.owned_sequences(to_regclass(t.name)) FROM unnest({tables}::text[]) AS t(name)
+        UNION
         SELECT r.ev_class
         FROM dropped AS o
              JOIN pg_depend AS d ON d.refclassid = 'pg_class'::regclass AND d.refobjid = o.rel AND d.classid = 'pg_rewrite'::regclass
@@ -14,7 +16,7 @@ BEGIN
     SELECT min(format('%s depends on %s.', pg_describe_object(d.classid, d.objid, d.objsubid), pg_describe_object('pg_class'::regclass, o.rel, 0)))
     INTO obstacle
     FROM dropped AS o
-         JOIN pg_type AS t ON t.typrelid = o.rel
+         LEFT JOIN pg_type AS t ON t.typrelid = o.rel
          JOIN pg_depend AS d ON d.deptype = 'n' AND (d.refclassid, d.refobjid) IN (('pg_class'::regclass, o.rel), (t.tableoid, t.oid), (t.tableoid, t.typarray))
     -- Neither one of the relations nor a part of one.
     WHERE NOT (d.classid = 'pg_class'::regclass AND d.objid IN (TABLE dropped))

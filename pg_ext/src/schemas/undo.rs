@@ -3,18 +3,17 @@
 
 use cluster::ddl::{NodeCommand, TableLock};
 use cluster::sharding::TableDefinition;
-use cluster::sql_text::literal;
 use pgrx::prelude::*;
 
 use super::convert::views_over;
 use super::home::{find, forget, not_distributed};
 use crate::catalog::{
-    ActingAs, check_owner, definition_of, owned_sequences, owner_of, printed_name, qualified_name,
-    registry, unregister_table,
+    ActingAs, check_owner, definition_of, owned_sequences, owner_of, printed_name, registry,
+    unregister_table,
 };
 use crate::ddl::{
-    OwnWork, always, as_printed, attach, check_session, forget_dropped_sequences, keep_off,
-    lock_ddl, note_switch, provide_elsewhere, put_aside, replace_old, set_setting,
+    OwnWork, as_printed, attach, check_on_other_nodes, check_session, forget_dropped_sequences,
+    keep_off, lock_ddl, note_switch, put_aside, refuse_on_other_nodes, replace_old, set_setting,
 };
 use crate::moving::tables_not_while_moving;
 use crate::peers;
@@ -66,7 +65,9 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
         let refused = format!("cannot make the tables of schema \"{name}\" those of one node");
         let views = views_over(&rels, refused)?;
-        check_other_nodes(&rels)?;
+        refuse_on_other_nodes(&rels)?;
+        // They drop the tables with CASCADE, which must take nothing but views along.
+        check_on_other_nodes(include_str!("dependents.sql"), &rels)?;
         let definitions = sharded.iter().map(|table| definition_of(table));
         let definitions = definitions.collect::<Result<Vec<_>, _>>()?;
         let tables = rels.iter().zip(definitions).map(|(rel, it)| Table::put_aside(*rel, it));
@@ -87,17 +88,6 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         tables.iter().try_for_each(|table| note_switch(&table.definition.qualified_name()))?;
     }
     forget(name)
-}
-
-/// The other nodes drop the tables with CASCADE, which must take nothing but views along.
-fn check_other_nodes(rels: &[pg_sys::Oid]) -> Result<(), Report> {
-    let names: Vec<_> = rels.iter().map(|rel| literal(&qualified_name(*rel))).collect();
-    let block =
-        include_str!("dependents.sql").replace("{tables}", &format!("ARRAY[{}]", names.join(", ")));
-    provide_elsewhere(vec![always(
-        "dependents of the tables",
-        vec![format!("DO {}", literal(&block))],
-    )])
 }
 
 impl Table {

@@ -2,11 +2,9 @@
 
 use cluster::TableId;
 use cluster::ddl::TableLock;
-use cluster::environment::SEARCH_PATH;
 use cluster::jobs::{Goal, Redistribution};
 use cluster::redistribution::{Remaking, remake, take_views_along, without_a_look};
 use cluster::sharding::{TableDefinition, quote_identifier};
-use cluster::sql_text::literal;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -22,7 +20,6 @@ use crate::ddl::next_layout::NextLayout;
 use crate::ddl::switched::{note_switch, run_everywhere};
 use crate::ddl::{
     OwnWork, as_printed, is_on_every_node, keep_off, share_used_sequences, storage_of,
-    with_settings,
 };
 use crate::report::Report;
 use crate::unique;
@@ -216,14 +213,6 @@ impl<'a> Anew<'a> {
         })
     }
 
-    /// Publications and ordinary tables are each node's own, so [`dependents::refuse`] does not see those of others.
-    fn refuse_dependents_of_any_node(&self) -> Result<(), Report> {
-        let names: Vec<_> = self.names.iter().map(|name| literal(name)).collect();
-        let block = include_str!("dropped_along.sql")
-            .replace("{tables}", &format!("ARRAY[{}]", names.join(", ")));
-        with_settings(&[SEARCH_PATH], || run_everywhere(&format!("DO {}", literal(&block))))
-    }
-
     /// Puts the new tables, which have the rows, into the places of the present ones. `others` go with
     /// those. The owner acts. Foreign keys are left to be validated if there are `others`.
     pub fn take_places(&self, made: &[Remaking], others: &[String]) -> Result<(), Report> {
@@ -231,7 +220,8 @@ impl<'a> Anew<'a> {
             let all = made.iter().flat_map(statements);
             all.into_iter().try_for_each(|sql| run(sql))
         };
-        self.refuse_dependents_of_any_node()?;
+        dependents::refuse(self.rels.clone(), true)?;
+        dependents::refuse_on_other_nodes(&self.rels)?;
         let referencing = dependents::referencing(self.rels.clone())?;
         referencing.iter().try_for_each(|key| run(&key.drop))?;
         each(|it| &it.release)?;

@@ -8,7 +8,7 @@ use crate::jobs;
 use crate::report::Report;
 
 /// One that was valid before its table was made anew; quoted.
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 pub struct ForeignKey {
     /// Qualified.
     table: String,

@@ -126,8 +126,8 @@ impl<'a> Online<'a> {
     }
 
     /// The new tables take the places of the present ones, which had this shape when
-    /// their changes began to be written down. Returns since when others wait.
-    pub fn switch(&self, shape: &str) -> Result<Instant, Report> {
+    /// their changes began to be written down. `keys` will be validated. Returns since when others wait.
+    pub fn switch(&self, shape: &str, keys: &[ForeignKey]) -> Result<Instant, Report> {
         let _ours = Ours::begin(self.job);
         lock_ddl()?;
         schema_change::note_other_work();
@@ -138,6 +138,9 @@ impl<'a> Online<'a> {
         tables.lock_all_out()?;
         let since = Instant::now();
         self.check_shape(shape)?;
+        if foreign_keys::valid(tables.rels.clone())?.iter().any(|key| !keys.contains(key)) {
+            return Err(self.altered());
+        }
         let mut names = Vec::new();
         {
             let _acting = ActingAs::restricted(tables.owner);

@@ -77,7 +77,7 @@ impl Kind for Redistribute {
                     }
                     wait_for_replicas(driving, &online)?;
                     self.catch_up(driving, &online)?;
-                    self.switch(&online, &shape)?;
+                    self.switch(&online, &shape, &keys)?;
                 }
                 keys.iter().try_for_each(ForeignKey::validate)?;
                 // The switch drops replicas that cannot follow one of its statements.
@@ -188,8 +188,8 @@ impl Redistribute {
         }
     }
 
-    fn switch(&self, online: &Online<'_>, shape: &str) -> Result<(), Report> {
-        let since = work::in_transaction(|| online.switch(shape))?;
+    fn switch(&self, online: &Online<'_>, shape: &str, keys: &[ForeignKey]) -> Result<(), Report> {
+        let since = work::in_transaction(|| online.switch(shape, keys))?;
         log!(
             "shardman: others waited {} ms for table {} to be switched",
             since.elapsed().as_millis(),

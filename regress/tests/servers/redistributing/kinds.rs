@@ -133,6 +133,8 @@ fn a_switch_undoes_no_change_of_an_index_a_sequence_or_the_owner() -> anyhow::Re
         "ALTER TABLE account SET (num_parts = 2)",
         "ALTER INDEX account_pkey RENAME TO by_id",
     )?;
+    let referencing = "CREATE TABLE card (id bigint REFERENCES account) WITH (distributed_by = 'id', num_parts = 2)";
+    fails_beside(4, "ALTER TABLE account SET (num_parts = 2)", referencing)?;
     nothing_is_left(&cluster)
 }
 
@@ -212,4 +214,23 @@ fn a_table_stays_in_the_publication_of_another_node() -> anyhow::Result<()> {
     are_refused(&session, &[("ALTER TABLE t SET (num_parts = 3)", "2BP01")])?;
     admin.run("DROP PUBLICATION changes")?;
     session.run("ALTER TABLE t SET (num_parts = 3)")
+}
+
+#[test]
+fn tables_that_become_ordinary_take_nothing_of_another_node_along() -> anyhow::Result<()> {
+    const SCHEMA: &str = "SELECT shardman.undistribute_schema('s')";
+    const TABLE: &str = "SELECT shardman.unreplicate_table('r')";
+    let cluster = TestCluster::up(2)?;
+    let (session, admin) = (cluster.session(1)?, cluster.superuser(2)?);
+    session.run(
+        "CREATE SCHEMA s; CREATE TABLE s.t (id serial); SELECT shardman.distribute_schema('s');
+         CREATE TABLE r (id int) WITH (replicated)",
+    )?;
+    admin.run("CREATE PUBLICATION changes FOR TABLE s.t, r")?;
+    are_refused(&session, &[(SCHEMA, "2BP01"), (TABLE, "2BP01")])?;
+    admin
+        .run("DROP PUBLICATION changes; CREATE TABLE own (n int DEFAULT nextval('s.t_id_seq'))")?;
+    are_refused(&session, &[(SCHEMA, "2BP01")])?;
+    admin.run("DROP TABLE own")?;
+    [SCHEMA, TABLE].into_iter().try_for_each(|sql| session.run(sql))
 }
