@@ -18,7 +18,7 @@ use crate::catalog::registry;
 use crate::compat;
 use crate::jobs::pause;
 use crate::report::Report;
-use crate::{peers, schema_change};
+use crate::{peers, schema_change, snapshot};
 
 /// The first try: statements of a moment are over by then.
 const SHORTEST_TRY_MS: u32 = 25;
@@ -59,11 +59,11 @@ pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
     if !compat::owns_relation(rel) {
         return Ok(());
     }
-    lock_parents(table, lock, schema_change::tell_present)
+    lock_parents(table, lock, LONGEST_TRY_MS, schema_change::tell_present)
 }
 
-/// The same for TRUNCATE, on the nodes with partitions. Statements lock partitions only when they have
-/// their snapshots, so they have to wait at the parent.
+/// The same for TRUNCATE. Statements lock partitions only when they have their snapshots, so they
+/// have to wait at the parent.
 pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some((table, group)) = registry()?.table_of(rel).map(|it| (it.table_id, it.group_id))
     else {
@@ -76,17 +76,23 @@ pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
     if verdict != pg_sys::AclResult::ACLCHECK_OK {
         return Ok(());
     }
-    lock_parents(table, TableLock::AccessExclusive, |command| {
+    // The last try has no limit: the deadlock detector follows short tries only for schema changes.
+    lock_parents(table, TableLock::AccessExclusive, 0, |command| {
+        if snapshot::isolation() < pg_sys::XACT_REPEATABLE_READ || snapshot::is_of_the_cluster() {
+            return schema_change::tell_present(command);
+        }
+        // The transaction may be limited to one node, so it uses only those with partitions.
         let (registry, mut nodes) = (registry()?, peers::others()?);
         nodes.retain(|node| registry.placement(group).is_some_and(|it| it.contains(node)));
-        // Not by `peers::tell`, which exempts schema changes from the limits of isolation levels.
         Ok(fdw::session::execute_on_all(&nodes, &peers::statement(command)?)?)
     })
 }
 
+/// Tries get longer, and wait for `last_try_ms` in the end; 0 is no limit.
 fn lock_parents(
     table: TableId,
     lock: TableLock,
+    last_try_ms: u32,
     send: impl Fn(&NodeCommand) -> Result<(), Report>,
 ) -> Result<(), Report> {
     let began = Instant::now();
@@ -95,6 +101,7 @@ fn lock_parents(
     let mut within = SHORTEST_TRY_MS;
     loop {
         let tried = tentatively(|| {
+            let within = if within < LONGEST_TRY_MS { within } else { last_try_ms };
             lock_parent(table, lock, within)?;
             send(&NodeCommand::LockTable { table, lock, within })
         });

@@ -8,7 +8,7 @@ use cluster::ddl::{NodeCommand, StatementLock};
 use cluster::metadata::LogVersion;
 use pgrx::prelude::*;
 
-use crate::catalog::registry;
+use crate::catalog::{find_catalog, registry};
 use crate::membership::my_identity;
 use crate::report::Report;
 use crate::{in_doubt, peers, schema_change, snapshot};
@@ -28,7 +28,7 @@ pub fn ask_to_wait(
         let table = registry.managed_id(rel)?;
         let placement = registry.table_of(rel).and_then(|it| registry.placement(it.group_id));
         let has_rows = |node| placement.is_none_or(|nodes| nodes.contains(&node));
-        // TRUNCATE does not lock the table on nodes without partitions, so a lock there does not keep it off.
+        // TRUNCATE may leave out nodes without partitions, so a lock there does not keep it off.
         has_rows(node).then(|| StatementLock { table, mode, is_kept: !has_rows(me) })
     };
     let mut locks: Vec<_> = tables.iter().filter_map(lock_of).collect();
@@ -40,16 +40,26 @@ pub fn ask_to_wait(
 #[allow(unsafe_code)]
 pub fn wait_for_tables(locks: &[StatementLock]) -> Result<(), Report> {
     for &StatementLock { table, mode, is_kept } in locks {
-        let Some(rel) = registry()?.managed_rel(table) else { continue };
+        let registry = registry()?;
+        let Some(rel) = registry.managed_rel(table) else {
+            // The transaction that has created the table is still prepared here.
+            let catalogs =
+                [c"sharded_table", c"replicated_table"].into_iter().filter_map(find_catalog);
+            in_doubt::wait_for_prepared(&Vec::from_iter(catalogs))?;
+            continue;
+        };
         // SAFETY: guarded calls, which take any OID and check the mode; only a lock that was just taken is released.
         unsafe {
-            if is_kept {
-                pg_sys::LockRelationOid(rel, mode);
-            } else if pg_sys::ConditionalLockRelationOid(rel, mode) {
-                pg_sys::UnlockRelationOid(rel, mode);
-            } else {
-                // A holder that is not prepared cannot commit before the statement ends: it needs the sender's node, too.
+            if !pg_sys::ConditionalLockRelationOid(rel, mode) {
                 in_doubt::wait_for_prepared(&[rel])?;
+                // A change of a replicated table keeps this lock while it waits for the sender's.
+                if registry.table_of(rel).is_none() {
+                    continue;
+                }
+                pg_sys::LockRelationOid(rel, mode);
+            }
+            if !is_kept {
+                pg_sys::UnlockRelationOid(rel, mode);
             }
         }
     }

@@ -75,8 +75,6 @@ fn a_statement_fails_if_its_table_is_another_after_a_wait() -> anyhow::Result<()
         ("", REPLICATED, SWAP, "ALTER TABLE t RENAME TO u"),
         (REPLICATED, REPLICATED, SWAP, "CREATE UNIQUE INDEX ON t (v)"),
         (REPLICATED, REPLICATED, SWAP, "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)"),
-        (SHARDED, SHARDED, SWAP, "TRUNCATE t RESTART IDENTITY"),
-        (SHARDED, SHARDED, "ALTER TABLE u ADD FOREIGN KEY (v) REFERENCES t", "TRUNCATE t CASCADE"),
     ] {
         session.run(&format!(
             "CREATE TABLE t (id serial PRIMARY KEY, v int) {t}; CREATE TABLE u (id serial PRIMARY KEY, v int) {u}"
@@ -234,5 +232,29 @@ fn a_statement_that_uncovers_a_managed_name_does_not_fail() -> anyhow::Result<()
         session.value("SELECT stxname FROM pg_statistic_ext WHERE stxrelid = 'u'::regclass")?,
         "other"
     );
+    Ok(())
+}
+
+#[test]
+fn truncate_goes_by_the_schema_that_it_finds_after_its_wait() -> anyhow::Result<()> {
+    const TABLE: &str =
+        "(id serial PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 2)";
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(&format!("CREATE TABLE t {TABLE}; CREATE TABLE u {TABLE}"))?;
+    two.run("INSERT INTO t SELECT FROM generate_series(1, 9); INSERT INTO u SELECT FROM generate_series(1, 9)")?;
+    behind_change(
+        &cluster,
+        "ALTER TABLE t RENAME TO old; ALTER TABLE u RENAME TO t",
+        "TRUNCATE t RESTART IDENTITY",
+    )?;
+    assert_eq!(two.integer("INSERT INTO t DEFAULT VALUES RETURNING id")?, 1);
+    assert_eq!(two.value("SELECT (SELECT count(*) FROM t) || ' ' || count(*) FROM old")?, "1 9");
+    behind_change(
+        &cluster,
+        "ALTER TABLE old ADD FOREIGN KEY (v) REFERENCES t",
+        "TRUNCATE t CASCADE",
+    )?;
+    assert_eq!(two.integer("SELECT count(*) FROM old")?, 0);
     Ok(())
 }

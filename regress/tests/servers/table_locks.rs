@@ -5,6 +5,7 @@ use std::time::Duration;
 use regress::{Moment, Session, TestCluster, eventually, key_on_node};
 
 use crate::operations::lost_disk::have_replicas;
+use crate::waiting::{code_of, pause_worker};
 
 const BOUND: Duration = Duration::from_secs(30);
 const REFILL: &str = "TRUNCATE t; INSERT INTO t SELECT generate_series(1, 20), 0";
@@ -52,6 +53,23 @@ fn a_statement_that_waits_for_truncate_sees_the_new_rows() -> anyhow::Result<()>
         }
     }
     assert_eq!(seen, [1, 20, 20, 1, 20, 20]);
+    holder.run("CREATE TABLE archive (LIKE t) WITH (replicated)")?;
+    let both = (cluster.session(3)?, "TABLE t UNION ALL TABLE archive");
+    both.0.run(both.1)?;
+    holder.run("BEGIN; INSERT INTO archive TABLE t; TRUNCATE t")?;
+    assert_eq!(rows_behind(both, &watchers, || holder.run("COMMIT"))?, 20);
+    Ok(())
+}
+
+#[test]
+fn a_deadlock_of_two_truncates_is_found() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let sessions = [cluster.session(1)?, cluster.session(2)?];
+    sessions[0].run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    sessions.iter().try_for_each(|it| it.run("BEGIN; TABLE t"))?;
+    let running = sessions.map(|it| std::thread::spawn(move || it.run("TRUNCATE t")));
+    let outcomes = running.map(|it| it.join().expect("the statement does not panic"));
+    assert!(outcomes.iter().any(|it| code_of(it) == Some("40P01")), "{outcomes:?}");
     Ok(())
 }
 
@@ -65,11 +83,15 @@ fn a_statement_waits_for_a_holder_that_is_still_prepared_elsewhere() -> anyhow::
     )?;
     let replace = REFILL.replace("TRUNCATE t", "LOCK t IN EXCLUSIVE MODE; DELETE FROM t");
     let union = "SELECT id FROM u WHERE random() < 0 UNION ALL SELECT id FROM t";
+    let swap = "CREATE TABLE n WITH (distributed_by = 'id', num_parts = 3) AS TABLE t; DROP TABLE t; ALTER TABLE n RENAME TO t";
     let mut seen = Vec::new();
-    for (change, sql) in [(REFILL, MERGE), (REFILL, union), (&replace, UPDATE)] {
+    for (change, sql) in [(REFILL, MERGE), (REFILL, union), (&replace, UPDATE), (swap, UPDATE)] {
         let session = cluster.session(2)?;
         // Opens its connections.
         session.run(union)?;
+        // The queue would commit a schema change by itself.
+        let _queue =
+            (change == swap).then(|| pause_worker(&watchers[0], "schema worker")).transpose()?;
         let late = cluster.proxy(3).stop_at("COMMIT PREPARED", Moment::Request);
         std::thread::scope(|scope| {
             let holder =
@@ -82,7 +104,7 @@ fn a_statement_waits_for_a_holder_that_is_still_prepared_elsewhere() -> anyhow::
             holder.join().expect("the transaction does not panic")
         })?;
     }
-    assert_eq!(seen, [20; 3]);
+    assert_eq!(seen, [20; 4]);
     Ok(())
 }
 

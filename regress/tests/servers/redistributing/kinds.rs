@@ -109,7 +109,7 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
 fn a_switch_undoes_no_change_of_an_index_a_sequence_or_the_owner() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let (session, holder) = (account(&cluster)?, cluster.session(1)?);
-    let fails_beside = |number, conversion: &'static str, change| {
+    let fails_beside = |number, conversion: &'static str, change: &str| {
         holder.run("BEGIN; COMMENT ON VIEW rich IS 'holds the switch up'")?;
         let asking = cluster.session(1)?;
         let asked = thread::spawn(move || asking.failure(conversion));
@@ -133,8 +133,10 @@ fn a_switch_undoes_no_change_of_an_index_a_sequence_or_the_owner() -> anyhow::Re
         "ALTER TABLE account SET (num_parts = 2)",
         "ALTER INDEX account_pkey RENAME TO by_id",
     )?;
-    let referencing = "CREATE TABLE card (id bigint REFERENCES account) WITH (distributed_by = 'id', num_parts = 2)";
-    fails_beside(4, "ALTER TABLE account SET (num_parts = 2)", referencing)?;
+    let referencing = format!(
+        "SET ROLE {user}; CREATE TABLE card (id bigint REFERENCES account) WITH (distributed_by = 'id', num_parts = 2)"
+    );
+    fails_beside(4, "ALTER TABLE account SET (num_parts = 2)", &referencing)?;
     nothing_is_left(&cluster)
 }
 
