@@ -38,13 +38,18 @@ fn rows_behind(
 fn a_statement_that_waits_for_truncate_sees_the_new_rows() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let watchers = [cluster.superuser(1)?, cluster.superuser(2)?, cluster.superuser(3)?];
-    let holder = cluster.session(1)?;
-    // One node has no partition.
-    holder.run("CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    cluster
+        .session(1)?
+        .run("CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    let node_of = |query| cluster.node_with_id(watchers[0].integer(query)?);
+    let holder = cluster.session(node_of("SELECT min(node_id) FROM shardman.parts")?)?;
+    let with_rows = node_of("SELECT max(node_id) FROM shardman.parts")?;
+    let without_rows =
+        node_of("SELECT id FROM shardman.node EXCEPT SELECT node_id FROM shardman.parts")?;
     holder.run(REFILL)?;
-    let point = format!("SELECT FROM t WHERE id = {}", key_on_node(&cluster, "t", 2)?);
+    let point = format!("SELECT FROM t WHERE id = {}", key_on_node(&cluster, "t", with_rows)?);
     let mut seen = Vec::new();
-    for node in [2, 3] {
+    for node in [with_rows, without_rows] {
         for sql in [&point, UPDATE, MERGE] {
             holder.run(&format!("BEGIN; {REFILL}"))?;
             seen.push(rows_behind((cluster.session(node)?, sql), &watchers, || {
@@ -54,7 +59,7 @@ fn a_statement_that_waits_for_truncate_sees_the_new_rows() -> anyhow::Result<()>
     }
     assert_eq!(seen, [1, 20, 20, 1, 20, 20]);
     holder.run("CREATE TABLE archive (LIKE t) WITH (replicated)")?;
-    let both = (cluster.session(3)?, "TABLE t UNION ALL TABLE archive");
+    let both = (cluster.session(without_rows)?, "TABLE t UNION ALL TABLE archive");
     both.0.run(both.1)?;
     holder.run("BEGIN; INSERT INTO archive TABLE t; TRUNCATE t")?;
     assert_eq!(rows_behind(both, &watchers, || holder.run("COMMIT"))?, 20);
