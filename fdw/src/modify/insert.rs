@@ -41,6 +41,17 @@ pub unsafe fn begin(
             .with_hint("Delete the row with RETURNING and insert it: WITH moved AS (DELETE … RETURNING …) INSERT INTO … SELECT … FROM moved.")
             .into());
         }
+        // A row that MERGE moves arrives here like one that it inserts.
+        if (*node).mt_merge_subcommands & pg_sys::MERGE_UPDATE as i32 != 0
+            && !(*node).mt_transition_capture.is_null()
+        {
+            return Err(Refusal::not_supported(
+                "cannot execute MERGE on partitions of other nodes",
+            )
+            .with_detail("The table has triggers with transition tables.")
+            .with_hint("Use UPDATE and INSERT.")
+            .into());
+        }
         let root = root_of(info);
         let on_conflict = match plan.as_ref() {
             Some(plan) => (plan.onConflictAction, plan.arbiterIndexes.is_null()),

@@ -2,9 +2,10 @@
 //! through every node, whatever the source is.
 
 use anyhow::ensure;
-use regress::{Answer, Session, TestCluster, db_error};
+use regress::{Answer, Session, TestCluster, db_error, key_on_node};
 
 use crate::privileges::administer;
+use crate::twins::are_unsupported;
 
 /// `{t}` is the target, `{s}` a colocated source and `{r}` a replicated one; rows stay
 /// from one statement to the next.
@@ -348,4 +349,21 @@ fn a_policy_is_not_checked_before_a_sub_select_has_assigned_its_column() -> anyh
     }
     assert_eq!(cluster.session(1)?.value("SELECT t::text FROM t")?, "(1,3,2,4)");
     Ok(())
+}
+
+#[test]
+fn no_row_is_moved_past_a_transition_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE TRIGGER seen AFTER UPDATE ON t REFERENCING NEW TABLE AS n EXECUTE FUNCTION nothing()",
+    )?;
+    let (here, there) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 2)?);
+    session.run(&format!("INSERT INTO t VALUES ({here})"))?;
+    let merge = format!(
+        "MERGE INTO t USING (SELECT) AS s ON id = {here} WHEN MATCHED THEN UPDATE SET id = {there}"
+    );
+    are_unsupported(&session, &[&merge])
 }
