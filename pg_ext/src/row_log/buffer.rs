@@ -17,6 +17,7 @@ use super::references::Change;
 use super::refusal::too_large;
 use crate::compat;
 use crate::report::Report;
+use crate::snapshot;
 
 /// What one statement did to one table.
 pub struct Written {
@@ -118,7 +119,7 @@ pub fn push(written: Written) -> Result<(), Report> {
 }
 
 /// From now on no row of the table may change until the transaction commits: if it writes anything to
-/// the table's log or, after a lock, anything at all.
+/// any log or, after a lock, anything at all.
 pub fn depend_on(read: Read) {
     with(|buffer| {
         let covers = |it: &Read| it.table == read.table && it.is_locked >= read.is_locked;
@@ -182,7 +183,7 @@ pub fn parts() -> Vec<Arc<RowPart>> {
             table.all_written.get_or_insert(read.base);
         }
         for (_, read) in &buffer.read {
-            let Some((tables, _)) = parts.get_mut(&read.log) else { continue };
+            let (tables, _) = parts.entry(read.log).or_default();
             let table = tables
                 .entry(read.table)
                 .or_insert_with(|| TableFootprint::new(read.table, read.shape));
@@ -227,7 +228,11 @@ pub fn roll_back_to(aborted: pg_sys::SubTransactionId) {
     let _ = BUFFER.try_with(|buffer| {
         let Ok(mut buffer) = buffer.try_borrow_mut() else { return };
         buffer.written.retain(|(when, _)| *when < aborted);
-        buffer.read.retain(|(when, _)| *when < aborted);
+        // Locks go with the savepoint, but what a SERIALIZABLE transaction has read still counts.
+        buffer.read.retain_mut(|(when, read)| {
+            read.is_locked &= *when < aborted;
+            *when < aborted || snapshot::isolation() == pg_sys::XACT_SERIALIZABLE
+        });
         buffer.bytes = buffer.written.iter().map(|(_, written)| written.bytes.len()).sum();
     });
 }

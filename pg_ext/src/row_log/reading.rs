@@ -155,7 +155,7 @@ pub unsafe fn before_copy(statement: *mut pg_sys::CopyStmt) -> Result<(), Report
             return Ok(());
         }
         let Some(rel) = relation_of((*statement).relation) else { return Ok(()) };
-        let Some((_, log)) = registry.logged_of(rel) else { return Ok(()) };
+        let Some((table, log)) = registry.logged_of(rel) else { return Ok(()) };
         for (log, tail) in roll_forward(&[log])? {
             let is_fixed = snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ;
             if !is_fixed && pg_sys::ActiveSnapshotSet() {
@@ -163,6 +163,10 @@ pub unsafe fn before_copy(statement: *mut pg_sys::CopyStmt) -> Result<(), Report
                 pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
             }
             check_snapshot(log, tail)?;
+        }
+        if snapshot::isolation() == pg_sys::XACT_SERIALIZABLE {
+            let (table, shape, base) = (table.table_id, table.shape, position::seen(log)?);
+            buffer::depend_on(buffer::Read { table, log, shape, base, is_locked: false });
         }
     }
     Ok(())

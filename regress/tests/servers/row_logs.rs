@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use regress::{ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
 
 use crate::twins::are_refused;
-use crate::waiting::pause_worker;
+use crate::waiting::{code_of, pause_worker};
 
 const BOUND: Duration = Duration::from_secs(30);
 const SERIALIZATION_FAILURE: &str = "40001";
@@ -617,4 +617,33 @@ fn a_reference_conflicts_with_a_change_of_any_unique_key_of_its_row() -> anyhow:
     let _paused = pause_worker(&admin, "log worker")?;
     one.run("UPDATE parent SET code = 2")?;
     are_refused(&two, &[("COMMIT", SERIALIZATION_FAILURE)])
+}
+
+#[test]
+fn serializable_transactions_of_two_nodes_have_no_write_skew() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.superuser(1)?, cluster.session(2)?);
+    one.run("SELECT shardman.add_log('l'), shardman.add_log('m')")?;
+    for (table, log) in [("ann", "l"), ("bob", "l"), ("cy", "m")] {
+        two.run(&format!("CREATE TABLE {table} (n int) WITH (replicated, log = '{log}')"))?;
+    }
+    let mut committed = Vec::new();
+    for (read, other) in [
+        ("TABLE cy", "cy"),
+        ("SAVEPOINT s; TABLE bob; ROLLBACK TO s", "bob"),
+        ("COPY bob TO '/dev/null'", "bob"),
+    ] {
+        [&one, &two].iter().try_for_each(|it| it.run("SELECT FROM ann, cy"))?;
+        one.run(&format!(
+            "BEGIN ISOLATION LEVEL SERIALIZABLE; {read}; INSERT INTO ann VALUES (1)"
+        ))?;
+        two.run(&format!(
+            "BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE ann; INSERT INTO {other} VALUES (1); COMMIT"
+        ))?;
+        if code_of(&one.run("COMMIT")) != Some(SERIALIZATION_FAILURE) {
+            committed.push(read);
+        }
+    }
+    assert_eq!(committed, [""; 0]);
+    Ok(())
 }
