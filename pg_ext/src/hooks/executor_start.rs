@@ -81,7 +81,10 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             fdw::callback(|| Ok(row_log::before_statement(statement)?));
         }
         if is_run && pg_sys::ParallelWorkerNumber < 0 && snapshot::may_concern(statement) {
-            taken = fdw::callback(|| Ok(snapshot::before_statement(statement)?)).or(taken);
+            taken = fdw::callback(|| {
+                Ok(snapshot::before_statement(statement, &|| row_log::is_up_to_date(statement))?)
+            })
+            .or(taken);
         }
         if statement_snapshot::is_latest_wanted() {
             fdw::callback(|| {

@@ -32,5 +32,5 @@ pub use fencing::{
 pub use launcher::Launcher;
 pub use memory::Memory;
 pub use other_work::{is_bulk_write, note as note_other_work, writes_nothing_else};
-pub use reading::{before_copy, before_statement, concerns};
+pub use reading::{before_copy, before_statement, concerns, is_up_to_date};
 pub use sql::{check_table, id_of};

@@ -75,18 +75,13 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
     if is_referential_check() && unsafe { is_of_foreign_key(statement) } {
         return Ok(());
     }
-    let registry = registry()?;
-    if !registry.has_row_logs() {
+    if !registry()?.has_row_logs() {
         return Ok(());
     }
     // SAFETY: the caller's; a valid plan's range table holds RangeTblEntry nodes.
     unsafe {
         let planned = (*statement).plannedstmt;
-        let tables: Vec<(ReplicatedTable, RowLogId)> =
-            elements::<pg_sys::RangeTblEntry>((*planned).rtable)
-                .filter(|entry| (**entry).rtekind == pg_sys::RTEKind::RTE_RELATION)
-                .filter_map(|entry| registry.logged_of((*entry).relid))
-                .collect();
+        let tables = tables_of(planned)?;
         if tables.is_empty() {
             return Ok(());
         }
@@ -122,6 +117,32 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         }
     }
     Ok(())
+}
+
+/// Whether the active snapshot has every entry of the logs that a statement reads. If not, a new one would.
+///
+/// # Safety
+/// `statement` is about to be started.
+pub unsafe fn is_up_to_date(statement: *mut pg_sys::QueryDesc) -> Result<bool, Report> {
+    // SAFETY: such a statement has its plan.
+    let tables = unsafe { tables_of((*statement).plannedstmt) }?;
+    for (log, tail) in roll_forward(&logs_of(&tables))? {
+        if position::seen(log)? < tail {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// SAFETY: `planned` is valid.
+unsafe fn tables_of(
+    planned: *mut pg_sys::PlannedStmt,
+) -> Result<Vec<(ReplicatedTable, RowLogId)>, Report> {
+    let registry = registry()?;
+    // SAFETY: a range table is a list of RangeTblEntry.
+    let entries = unsafe { elements::<pg_sys::RangeTblEntry>((*planned).rtable).map(|it| &*it) };
+    let tables = entries.filter(|entry| entry.rtekind == pg_sys::RTEKind::RTE_RELATION);
+    Ok(tables.filter_map(|entry| registry.logged_of(entry.relid)).collect())
 }
 
 /// Whether PostgreSQL's triggers for foreign keys have written the query. The rows

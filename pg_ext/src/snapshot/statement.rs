@@ -62,11 +62,35 @@ pub unsafe fn may_concern(statement: *mut pg_sys::QueryDesc) -> bool {
         && unsafe { (*(*statement).plannedstmt).commandType } == pg_sys::CmdType::CMD_SELECT
 }
 
-/// Takes that instant, if the statement reads sharded tables of several nodes.
+/// Takes that instant, if the statement reads sharded tables of several nodes. Logs are applied after their
+/// transactions have committed, so it takes another until `sees_logs`.
 ///
 /// # Safety
 /// As for [`may_concern`].
-pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<Option<Taken>, Report> {
+pub unsafe fn before_statement(
+    statement: *mut pg_sys::QueryDesc,
+    sees_logs: &dyn Fn() -> Result<bool, Report>,
+) -> Result<Option<Taken>, Report> {
+    const ATTEMPTS: usize = 10;
+    for _ in 0..ATTEMPTS {
+        // SAFETY: the statement is about to be started.
+        let Some(snapshot) = (unsafe { take_instant(statement) })? else { return Ok(None) };
+        if sees_logs()? {
+            return Ok(Some(Taken::new(snapshot)));
+        }
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not take a snapshot of the cluster in time",
+    )
+    .detail("A table with a log was written during each attempt.")
+    .hint("Run the statement again."))
+}
+
+/// SAFETY: `statement` is about to be started.
+unsafe fn take_instant(
+    statement: *mut pg_sys::QueryDesc,
+) -> Result<Option<Rc<StatementSnapshot>>, Report> {
     // SAFETY: the caller's.
     let tables = unsafe { partitioned_tables(statement) };
     if tables.is_empty() || !is_wanted() {
@@ -93,7 +117,7 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<Opti
         },
     )?;
     // A snapshot that cannot be renewed belongs to the statement around, which has the instant.
-    Ok(is_renewed.get().then(|| Taken::new(snapshot)))
+    Ok(is_renewed.get().then_some(snapshot))
 }
 
 /// Has the nodes of the statement's sharded tables take their snapshots now. After the wait for a writer lock they would show

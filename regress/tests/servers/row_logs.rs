@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use regress::{ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
+use regress::{Moment, ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
 
 use crate::twins::are_refused;
 use crate::waiting::{code_of, pause_worker};
@@ -645,5 +645,31 @@ fn serializable_transactions_of_two_nodes_have_no_write_skew() -> anyhow::Result
         }
     }
     assert_eq!(committed, [""; 0]);
+    Ok(())
+}
+
+#[test]
+fn a_statements_snapshot_of_the_cluster_includes_the_logs() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(2)?;
+    let (one, two, admin) = (cluster.session(1)?, cluster.session(2)?, cluster.superuser(2)?);
+    admin.run("SELECT shardman.add_log('l')")?;
+    one.run(
+        "CREATE TABLE l (id int) WITH (replicated, log = 'l');
+         CREATE TABLE s (id int) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    one.run("INSERT INTO l VALUES (0)")?;
+    two.run("TABLE l; SET shardman.global_statement_snapshot = on")?;
+    let paused = pause_worker(&admin, "log worker")?;
+    let closing = cluster.proxy(1).stop_at("shardman.gate", Moment::Request);
+    let reader = thread::spawn(move || {
+        two.value("SELECT (SELECT count(*) FROM l) || ' ' || count(*) FROM s")
+    });
+    closing.wait(BOUND)?;
+    one.run("INSERT INTO l VALUES (1); INSERT INTO s VALUES (1)")?;
+    let opening = cluster.proxy(1).stop_at("shardman.gate TO 'open'", Moment::Request);
+    closing.release();
+    opening.wait(BOUND)?;
+    drop((opening, paused));
+    assert_eq!(reader.join().expect("no panic")?, "2 1");
     Ok(())
 }
