@@ -372,6 +372,8 @@ pub const STATEMENTS: &[(&str, About, &str)] = &[
     ("DROP TABLE", Other, "DROP TABLE cov_plain"),
     ("DROP SCHEMA", Other, "DROP SCHEMA cov_schema CASCADE"),
     ("", Stage, "DROP OWNED BY cov_group; DROP OWNED BY cov_role"),
+    // A group of a managed role is always dropped on every node.
+    ("", Stage, "REVOKE cov_group FROM app"),
     ("DROP ROLE", Other, "DROP ROLE cov_group"),
 ];
 
