@@ -181,8 +181,8 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// Locks the partitions of sharded tables where they are: TRUNCATE locks nothing else on nodes other
-/// than its own. Returns whether all still have the files that they had in the snapshot.
+/// Locks the partitions of sharded tables where they are: TRUNCATE may lock nothing on a node
+/// without any. Returns whether all still have the files that they had in the snapshot.
 async fn lock_partitions(session: &Member, tables: &[u32]) -> anyhow::Result<bool> {
     let can_ask_one: bool = session.one(CAN_ASK_ONE_NODE).await?.try_get(0)?;
     for row in session.client().query(NODES, &[&tables]).await.map_err(classified)? {

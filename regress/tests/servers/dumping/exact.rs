@@ -223,10 +223,9 @@ fn later_commits_are_not_seen(cluster: &TestCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A snapshot from before a TRUNCATE sees neither the old rows nor the new ones. Here the TRUNCATE
-/// locks nothing on the node that is dumped.
+/// A snapshot from before a TRUNCATE sees neither the old rows nor the new ones.
 fn a_table_that_is_refilled_is_not_empty(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (watcher, writer) = (cluster.session(2)?, cluster.session(2)?);
+    let (watcher, writer) = (cluster.session(1)?, cluster.session(2)?);
     cluster.superuser(2)?.run("CREATE ROLE reader LOGIN IN ROLE global, pg_read_all_data")?;
     writer.run(
         "CREATE SCHEMA far; CREATE TABLE far.stock (id int); INSERT INTO far.stock VALUES (1);
