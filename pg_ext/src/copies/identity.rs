@@ -27,17 +27,20 @@ pub fn make_finder(leaf: &Leaf, schema: &str) -> Result<(), Report> {
 }
 
 /// Whether changes identify their rows by the replica identity that a table has by default. A key with
-/// a generated column does not serve: PostgreSQL sends no such column before version 18.
+/// a generated column does not serve: PostgreSQL sends no such column before version 18. Nor does one with a
+/// `reg*` value: once its object is dropped it is a number, which another row of the copy may have.
 pub fn has_key(leaf: pg_sys::Oid) -> Result<bool, Report> {
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_index
-             WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary AND indimmediate AND indisvalid
-               AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute
-                               WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attgenerated OPERATOR(pg_catalog.<>) ''
-                                 AND attnum OPERATOR(pg_catalog.=) ANY (indkey[0:indnkeyatts OPERATOR(pg_catalog.-) 1])))",
+    let types = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+        "SELECT (SELECT pg_catalog.array_agg(atttypid)
+                 FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid OPERATOR(pg_catalog.=) indrelid
+                 WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary AND indimmediate AND indisvalid
+                   AND attnum OPERATOR(pg_catalog.=) ANY (indkey[0:indnkeyatts OPERATOR(pg_catalog.-) 1])
+                 HAVING pg_catalog.bool_and(attgenerated OPERATOR(pg_catalog.=) ''))",
         &[leaf.into()],
     )?;
-    Ok(found == Some(true))
+    Ok(types.is_some_and(|types| {
+        types.iter().all(|it| fdw::find_within(*it, &fdw::names_an_object).is_none())
+    }))
 }
 
 /// Says how rows of a table and of its partitions are told apart.

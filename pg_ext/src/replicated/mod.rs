@@ -12,6 +12,7 @@ mod by_content;
 mod compare;
 mod copying;
 mod definition;
+mod dropped_names;
 mod epoch;
 mod for_update;
 mod key;

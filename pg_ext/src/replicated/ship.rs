@@ -24,7 +24,7 @@ use super::overlap::{self, Overlap};
 use super::partitions::is_partitioned;
 use super::sorting::{Transition, each_partition};
 use super::transition::Rows;
-use super::{epoch, lock_table, referrers, standing};
+use super::{dropped_names, epoch, lock_table, referrers, standing};
 use crate::catalog::registry;
 use crate::copy_progress::CopyProgress;
 use crate::membership;
@@ -42,6 +42,7 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         let relation = (*data).tg_relation;
         let rel = (*relation).rd_id;
         let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
+        dropped_names::refuse(relation, (*data).tg_oldtable)?;
         if let Some(log) = table.log {
             return row_log::after(data, table, log);
         }

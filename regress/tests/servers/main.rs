@@ -22,6 +22,7 @@ mod dev_servers;
 mod differential;
 mod distributed_schemas;
 mod distributing;
+mod dropped_names;
 mod dumping;
 mod effective_user;
 mod encryption;

@@ -673,3 +673,44 @@ fn a_statements_snapshot_of_the_cluster_includes_the_logs() -> anyhow::Result<()
     assert_eq!(reader.join().expect("no panic")?, "2 1");
     Ok(())
 }
+
+#[test]
+fn a_name_that_other_nodes_could_not_read_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    one.run("CREATE TABLE t (f regproc, o regoper[]) WITH (replicated, log = 'l')")?;
+    one.run("INSERT INTO t VALUES ('now')")?;
+    are_refused(
+        &one,
+        &[
+            ("INSERT INTO t VALUES ('abs(int)'::regprocedure)", "42725"),
+            ("UPDATE t SET o = ARRAY['+(int,int)'::regoperator]", "42725"),
+        ],
+    )?;
+    assert_eq!(cluster.session(2)?.value("SELECT t::text FROM t")?, "(now,)");
+    Ok(())
+}
+
+#[test]
+fn a_log_goes_on_with_the_compression_that_a_key_needs() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, admin) = (cluster.session(1)?, cluster.superuser(2)?);
+    admin.run("SELECT shardman.add_log('l')")?;
+    one.run("CREATE TABLE t (v text PRIMARY KEY) WITH (replicated, log = 'l')")?;
+    one.run("SET default_toast_compression = lz4; INSERT INTO t VALUES (repeat('a', 400000))")?;
+    eventually("the log shows why it stands", BOUND, || {
+        Ok(admin
+            .value("SELECT l::text FROM shardman.logs AS l")?
+            .contains("index row")
+            .then_some(()))
+    })?;
+    admin.run("ALTER SYSTEM SET default_toast_compression = lz4")?;
+    cluster.on_node("stop", 2)?;
+    cluster.on_node("start", 2)?;
+    let length = eventually("the node is back", BOUND, || {
+        cluster.session(2)?.integer("SELECT length(v) FROM t").map(Some)
+    })?;
+    assert_eq!(length, 400_000);
+    Ok(())
+}
