@@ -249,7 +249,7 @@ CREATE OR REPLACE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
             SELECT '', relacl FROM pg_class WHERE oid = rel
             UNION ALL
             SELECT ' (' || quote_ident(attname) || ')', attacl
-            FROM pg_attribute WHERE attrelid = rel AND attnum > 0 AND NOT attisdropped),
+            FROM pg_attribute WHERE attrelid = rel AND NOT attisdropped),
         statements(step, name, sql) AS (
             SELECT 1, x.stxname::text, pg_get_statisticsobjdef(x.oid)
             FROM pg_statistic_ext AS x WHERE x.stxrelid = rel

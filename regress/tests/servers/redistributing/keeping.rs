@@ -20,7 +20,8 @@ const SETTINGS: &str = r#"
         (SELECT string_agg(concat_ws(' ', s.relname, s.relowner::regrole, has_sequence_privilege('clerk', s.oid, 'USAGE'),
                     obj_description(s.oid, 'pg_class')), ', ' ORDER BY s.relname)
          FROM unnest('{id,n}'::text[]) AS a JOIN pg_class AS s ON s.oid = pg_get_serial_sequence('"Tä"', a)::regclass),
-        (SELECT string_agg(polname, ', ') FROM pg_policy WHERE polrelid = c.oid), relrowsecurity, relacl)
+        (SELECT string_agg(polname, ', ') FROM pg_policy WHERE polrelid = c.oid), relrowsecurity, relacl,
+        has_column_privilege('clerk', c.oid, 'xmin', 'SELECT'))
     FROM pg_class AS c WHERE oid = '"Tä"'::regclass"#;
 
 #[test]
@@ -38,7 +39,7 @@ fn a_table_keeps_the_settings_of_its_columns_indexes_and_sequences() -> anyhow::
            COMMENT ON INDEX "Lower" IS 'small letters'; COMMENT ON COLUMN "Tä".b IS 'it''s b';
            ALTER TABLE "Tä" ALTER b SET STORAGE MAIN, ALTER b SET STATISTICS 55, ALTER b SET (n_distinct = 5);
            ALTER SEQUENCE "Tä_n_seq" SET (block_size = 7); COMMENT ON SEQUENCE "Tä_id_seq" IS 'ids';
-           GRANT INSERT, SELECT (id) ON "Tä" TO clerk; GRANT USAGE ON "Tä_id_seq" TO clerk;
+           GRANT INSERT, SELECT (id, xmin) ON "Tä" TO clerk; GRANT USAGE ON "Tä_id_seq" TO clerk;
            ALTER TABLE "Tä" ENABLE ROW LEVEL SECURITY; CREATE POLICY everything ON "Tä" USING (true)"#,
     )?;
     one.run(r#"INSERT INTO "Tä" (a) SELECT generate_series(1, 20)"#)?;
