@@ -23,12 +23,14 @@ type PartStep = unsafe extern "C-unwind" fn(
     *mut c_void,
 );
 
-const AT_TRANSACTION: [Step; 22] = [
+const AT_TRANSACTION: [Step; 23] = [
     // Writes what deferred triggers have left to be written, before anything else looks.
     unique::at_transaction,
     // Likewise; then it looks at other nodes for what deferred foreign keys need.
     references::at_transaction,
     triggers::postponed::participant::at_transaction,
+    // May add steps to a schema change; all rows are written by now.
+    row_log::restore_fences,
     hooks::at_transaction,
     sequence::at_transaction,
     statement_snapshot::at_transaction,

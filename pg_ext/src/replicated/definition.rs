@@ -111,6 +111,7 @@ impl CreatedReplicated {
         register(table.table_id, rel, self.log.map(|log| TableLog { log, shape }))?;
         if self.log.is_some() {
             row_log::check_table(rel)?;
+            row_log::record_creation(table.table_id);
         }
         register_owned_sequences(rel)?;
         share_used_sequences(rel)?;

@@ -95,6 +95,7 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
         register(table.table_id, rel, log.map(|log| TableLog { log, shape }))?;
         if log.is_some() {
             row_log::check_table(rel)?;
+            row_log::record_creation(table.table_id);
             all_nodes_present("replicate a table with rows")?;
         }
         share_sequences(rel)?;

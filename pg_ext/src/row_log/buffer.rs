@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cluster::TableId;
@@ -68,6 +68,10 @@ struct Buffer {
     bytes: usize,
     /// What this node had applied when the latest writes of each table began.
     begun_after: BTreeMap<TableId, RowLogPosition>,
+    /// Tables that their logs were asked to fence, also in subtransactions that were rolled back.
+    fenced: BTreeSet<TableId>,
+    /// Tables that no other transaction can see yet.
+    created: BTreeSet<TableId>,
 }
 
 impl Buffer {
@@ -106,6 +110,35 @@ pub fn begin_write(table: TableId, applied: RowLogPosition) {
 /// What [`begin_write`] has noted; otherwise the start of the log, which any entry is behind.
 pub fn begun_after(table: TableId) -> RowLogPosition {
     with(|buffer| buffer.begun_after.get(&table).copied().unwrap_or(RowLogPosition(0)))
+}
+
+/// Records that the transaction has created a table, or given it to a log.
+pub fn record_creation(table: TableId) {
+    with(|buffer| buffer.created.insert(table));
+}
+
+/// Whether [`record_creation`] was called for a table.
+pub fn has_created(table: TableId) -> bool {
+    with(|buffer| buffer.created.contains(&table))
+}
+
+/// Records a fence, which gives the table's present definition, `old`, the name `new`.
+pub fn record_fence(table: TableId, old: TokenId, new: TokenId) {
+    with(|buffer| {
+        buffer.fenced.insert(table);
+        let written = buffer.written.iter_mut().map(|(_, it)| (it.table, &mut it.shape));
+        let read = buffer.read.iter_mut().map(|(_, it)| (it.table, &mut it.shape));
+        for (id, shape) in written.chain(read) {
+            if (id, *shape) == (table, old) {
+                *shape = new;
+            }
+        }
+    });
+}
+
+/// The tables of [`record_fence`].
+pub fn fenced() -> BTreeSet<TableId> {
+    with(|buffer| buffer.fenced.clone())
 }
 
 /// Enters what a statement has done.

@@ -2,6 +2,7 @@
 //! are applied before, on every node.
 #![allow(unsafe_code)]
 
+use std::ffi::c_void;
 use std::time::Duration;
 
 use cluster::TableId;
@@ -35,9 +36,45 @@ pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
         )
         .hint("Commit in between, or change the definition first."));
     }
-    if table.shape == token {
+    set_fence(table, log, token)
+}
+
+/// A rollback to a savepoint undoes a fence on the nodes but not in the log, which would refuse all
+/// rows of the table after this commit. So such fences are set again.
+///
+/// # Safety
+/// Called by PostgreSQL at the end of a transaction.
+pub unsafe extern "C-unwind" fn restore_fences(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+    if event != pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT {
+        return;
+    }
+    let Some((token, _)) = schema_change::current() else { return };
+    if schema_change::prepared_under().is_none() && buffer::is_empty() {
+        // The token will be void, and its fences with it.
+        return;
+    }
+    // SAFETY: PRE_COMMIT may raise, this frame has nothing to drop, and an abort pops the snapshot.
+    unsafe {
+        fdw::callback(|| {
+            for id in buffer::fenced() {
+                pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+                if let Some(table) = registry()?.replicated(id)
+                    && let Some(log) = table.log
+                {
+                    set_fence(table, log, token)?;
+                }
+                pg_sys::PopActiveSnapshot();
+            }
+            Ok(())
+        });
+    }
+}
+
+fn set_fence(table: ReplicatedTable, log: RowLogId, token: TokenId) -> Result<(), Report> {
+    if is_fenced(table) {
         return Ok(());
     }
+    buffer::record_fence(table.table_id, table.shape, token);
     let command = RowLogCommand::Fence { log, table: table.table_id, token };
     let request = Request::Propose(MetadataCommand::RowLog(command));
     let answer = worker::try_ask(&request)?;
@@ -120,8 +157,10 @@ pub fn is_ready_for_change(table: ReplicatedTable) -> bool {
     is_fenced(table) && !buffer::has_written(table.table_id)
 }
 
+/// A new table needs no fence, and must get none: if it is rolled back, the next table has its id.
 fn is_fenced(table: ReplicatedTable) -> bool {
-    schema_change::current().is_some_and(|(token, _)| table.shape == token)
+    buffer::has_created(table.table_id)
+        || schema_change::current().is_some_and(|(token, _)| table.shape == token)
 }
 
 /// This node's part of that.

@@ -23,11 +23,12 @@ mod references;
 mod refusal;
 mod sql;
 
+pub use buffer::record_creation;
 pub use capture::{after, before};
 pub use commit::{at_subtransaction, at_transaction};
 pub use fencing::{
     before_addition, before_change, before_drop, before_reference, fence, hold_still,
-    is_ready_for_change, reach,
+    is_ready_for_change, reach, restore_fences,
 };
 pub use launcher::Launcher;
 pub use memory::Memory;

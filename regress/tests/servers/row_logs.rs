@@ -434,7 +434,8 @@ fn a_log_that_a_function_has_stopped_goes_on_when_that_is_corrected() -> anyhow:
         "SET shardman.broadcast_ddl = on; CREATE SCHEMA shop; SET search_path = shop;
          CREATE FUNCTION helper(text) RETURNS text IMMUTABLE RETURN lower($1);
          CREATE FUNCTION norm(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN helper($1); END';
-         CREATE TABLE t (v text PRIMARY KEY, n text GENERATED ALWAYS AS (norm(v)) STORED) WITH (replicated, log = 'events')",
+         CREATE TABLE t (v text PRIMARY KEY, n text GENERATED ALWAYS AS (norm(v)) STORED) WITH (replicated, log = 'events');
+         CREATE INDEX ON t (norm(v))",
     )?;
     one.run("INSERT INTO t VALUES ('A')")?;
     assert_eq!(two.value("SELECT n FROM shop.t")?, "a");
@@ -712,5 +713,35 @@ fn a_log_goes_on_with_the_compression_that_a_key_needs() -> anyhow::Result<()> {
         cluster.session(2)?.integer("SELECT length(v) FROM t").map(Some)
     })?;
     assert_eq!(length, 400_000);
+    Ok(())
+}
+
+#[test]
+fn a_table_takes_rows_after_its_change_was_rolled_back_to_a_savepoint() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    let create = |name| format!("CREATE TABLE {name} (n int) WITH (replicated, log = 'l')");
+    one.run(&format!("{}; {}", create("t"), create("other")))?;
+    let undone = "SAVEPOINT s; ALTER TABLE t ADD x int; ROLLBACK TO s";
+    let failed = "DO 'BEGIN ALTER TABLE t ADD n int; EXCEPTION WHEN duplicate_column THEN END'";
+    for work in [
+        format!("{failed}; ALTER TABLE other ADD a int"),
+        format!("ALTER TABLE other ADD b int; {undone}"),
+        format!("{undone}; INSERT INTO t VALUES (100)"),
+        undone.to_owned(),
+    ] {
+        one.run(&format!("BEGIN; {work}; COMMIT"))?;
+        one.run("INSERT INTO t VALUES (1)")?;
+        two.run("INSERT INTO t VALUES (10)")?;
+    }
+    assert_eq!(two.integer("SELECT sum(n) FROM t")?, 144);
+    one.run(&format!(
+        "BEGIN; ALTER TABLE other ADD c int; SAVEPOINT s; {}; ALTER TABLE late ADD x int; ROLLBACK TO s; COMMIT",
+        create("late")
+    ))?;
+    one.run(&create("late"))?;
+    one.run("INSERT INTO late VALUES (1)")?;
+    assert_eq!(two.integer("SELECT n FROM late")?, 1);
     Ok(())
 }
