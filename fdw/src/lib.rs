@@ -67,5 +67,5 @@ pub use transport::{
 };
 pub use types::{
     TransmissionModes, all_within, base_type, equality_operator, find_within, has_names,
-    is_builtin, is_stored_as_oid, names_an_object,
+    is_builtin, is_stored_as_oid, names_an_object, scalars_of,
 };

@@ -167,7 +167,7 @@ fn array(base: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Error> {
 
 /// How values of a type are stored, and separated in the text of an array.
 #[allow(unsafe_code)]
-fn layout_of(element_type: Oid) -> pg_sys::ArrayMetaState {
+pub(super) fn layout_of(element_type: Oid) -> pg_sys::ArrayMetaState {
     let mut layout = pg_sys::ArrayMetaState { element_type, ..Default::default() };
     // SAFETY: a guarded catalogue look-up that writes to these fields.
     unsafe {

@@ -499,6 +499,41 @@ pub unsafe fn skip_check_constraints(result: *mut pg_sys::ResultRelInfo) {
     }
 }
 
+/// Has the executor store the values that a row brings for its generated columns.
+///
+/// # Safety
+/// `result` is initialised for `estate`, and no row has been written with it.
+#[cfg_attr(not(feature = "pg15"), allow(unused_variables))]
+pub unsafe fn keep_generated_values(
+    result: *mut pg_sys::ResultRelInfo,
+    estate: *mut pg_sys::EState,
+) {
+    // SAFETY: the executor prepares the expressions only while their array is null, and keeps the value
+    // of a column whose expression is null. The other fields are what it asserts of a prepared relation.
+    unsafe {
+        let count = (*(*(*result).ri_RelationDesc).rd_att).natts as usize;
+        let none = pg_sys::palloc0(count * size_of::<*mut pg_sys::ExprState>()).cast();
+        #[cfg(feature = "pg15")]
+        {
+            (*result).ri_GeneratedExprs = none;
+            let mut extra = pgrx::PgBox::<pg_sys::ResultRelInfoExtra>::alloc0();
+            extra.rinfo = result;
+            let extras = &raw mut (*estate).es_resultrelinfo_extra;
+            *extras = pg_sys::lappend(*extras, extra.into_pg().cast());
+        }
+        #[cfg(not(feature = "pg15"))]
+        {
+            (*result).ri_GeneratedExprsI = none;
+            (*result).ri_GeneratedExprsU = none;
+            (*result).ri_NumGeneratedNeededI = 1;
+        }
+        #[cfg(feature = "pg18")]
+        {
+            (*result).ri_extraUpdatedCols_valid = true;
+        }
+    }
+}
+
 /// What the executor needs to look at a row again that was locked meanwhile.
 ///
 /// # Safety

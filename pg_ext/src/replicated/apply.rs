@@ -3,7 +3,8 @@
 //! Below the executor, as logical replication does it: each row is found by its
 //! primary key (or by its content, see `by_content`) and written with its indexes. Nobody is asked
 //! for rights, since the other node has asked. Nor are CHECK constraints evaluated: older
-//! rows may break one that is NOT VALID. Of the table's triggers only
+//! rows may break one that is NOT VALID. Generated columns keep the writer's values,
+//! which may depend on its settings. Of the table's triggers only
 //! PostgreSQL's own fire: foreign keys of sharded tables, and unique constraints
 //! that are checked late.
 #![allow(unsafe_code)]
@@ -56,7 +57,7 @@ struct Applying(());
 
 impl Applying {
     fn begin() -> Result<Self, Report> {
-        // What runs meanwhile (generated columns, index expressions) is users' code,
+        // What runs meanwhile (index expressions) is users' code,
         // and must not write to tables by this way.
         if !is_called_by_node("apply_changes") || APPLYING.replace(true) {
             return Err(Report::new(
@@ -114,7 +115,7 @@ pub unsafe extern "C-unwind" fn apply_changes_wrapper(
 
 /// The same for changes that this node has asked for, and that hold elsewhere. Rows may
 /// go and come back meanwhile: what refers to them is left alone. Users' code in
-/// generated columns and indexes runs as the current user. That must be the table's owner.
+/// indexes runs as the current user. That must be the table's owner.
 pub fn apply_own(table: TableId, changes: &[u8]) -> Result<(), Report> {
     APPLYING.set(true);
     let _applying = Applying(());
@@ -215,6 +216,7 @@ impl Target {
                     .into_pg();
             pg_sys::InitResultRelInfo(result, relation, 1, std::ptr::null_mut(), 0);
             compat::skip_check_constraints(result);
+            compat::keep_generated_values(result, estate);
             (*result).ri_TrigDesc = own_triggers((*result).ri_TrigDesc, checks)?;
             (*estate).es_opened_result_relations =
                 pg_sys::lappend((*estate).es_opened_result_relations, result.cast());

@@ -24,7 +24,7 @@ use super::overlap::{self, Overlap};
 use super::partitions::is_partitioned;
 use super::sorting::{Transition, each_partition};
 use super::transition::Rows;
-use super::{dropped_names, epoch, lock_table, referrers, standing};
+use super::{epoch, lock_table, portable, referrers, standing};
 use crate::catalog::registry;
 use crate::copy_progress::CopyProgress;
 use crate::membership;
@@ -42,12 +42,12 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         let relation = (*data).tg_relation;
         let rel = (*relation).rd_id;
         let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
-        dropped_names::refuse(relation, (*data).tg_oldtable)?;
+        let rows = [(*data).tg_oldtable, (*data).tg_newtable];
+        portable::check(relation, rows)?;
         if let Some(log) = table.log {
             return row_log::after(data, table, log);
         }
         let is_guarded = overlap::is_marked(rel) && !(*data).tg_oldtable.is_null();
-        let rows = [(*data).tg_oldtable, (*data).tg_newtable];
         if !is_partitioned(rel) && changes_a_value_twice(relation, rows)? {
             referrers::refuse_actions(rel, &Outgoing::to_others(table.table_id)?.nodes, false)?;
         }

@@ -3,7 +3,7 @@
 
 use cluster::replication;
 use cluster::row_log::RowLogId;
-use fdw::{ImageReader, ImageWriter};
+use fdw::ImageWriter;
 use pgrx::prelude::*;
 
 use super::buffer::{self, Written};
@@ -69,7 +69,6 @@ pub unsafe fn after(
             // It has found no row.
             return Ok(());
         }
-        check_readable(relation, new)?;
         let mut writer = ImageWriter::new(descriptor, &key.columns);
         // All of it stays together; what is too much is refused at the end of
         // the statement.
@@ -128,38 +127,6 @@ pub unsafe fn after(
         pg_sys::PopActiveSnapshot();
         Ok(())
     }
-}
-
-/// Reads the images of new rows back if they hold names of functions or operators. An overloaded
-/// name cannot be read, and would stop the log on the other nodes.
-///
-/// SAFETY: `relation` is open, and `new` is null or holds rows of it.
-unsafe fn check_readable(
-    relation: pg_sys::Relation,
-    new: *mut pg_sys::Tuplestorestate,
-) -> Result<(), Report> {
-    let may_be_ambiguous = |kind| matches!(kind, pg_sys::REGPROCOID | pg_sys::REGOPEROID);
-    // SAFETY: both slots have the relation's descriptor, and the virtual one is cleared before its values are freed.
-    unsafe {
-        let descriptor = (*relation).rd_att;
-        if fdw::find_within((*descriptor).tdtypeid, &may_be_ambiguous).is_none() {
-            return Ok(());
-        }
-        let Some(mut rows) = Rows::of(descriptor, new) else { return Ok(()) };
-        let (mut writer, mut reader) =
-            (ImageWriter::new(descriptor, &[]), ImageReader::new(descriptor, &[]));
-        let copy = pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
-        while let Some(slot) = rows.next() {
-            writer.row(slot)?;
-            reader.row(&mut &std::mem::take(&mut writer.bytes)[..], copy)?;
-            pg_sys::ExecClearTuple(copy);
-            reader.forget_rows();
-        }
-        pg_sys::ExecDropSingleTupleTableSlot(copy);
-        writer.finish();
-        rows.end();
-    }
-    Ok(())
 }
 
 /// What stands for rows of a table without a primary key. A transaction that takes one away competes

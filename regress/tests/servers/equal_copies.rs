@@ -1,0 +1,93 @@
+//! Values that could differ between the copies of their row.
+
+use regress::TestCluster;
+
+use crate::operations::lost_disk::have_replicas;
+use crate::twins::are_unsupported;
+
+#[test]
+fn copies_of_a_replicated_table_are_not_searched_by_an_oid() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    one.run(
+        "CREATE TABLE keyed (r regclass PRIMARY KEY, n int) WITH (replicated);
+         CREATE TABLE logged (r regclass, n int) WITH (replicated, log = 'l');
+         CREATE TABLE gone (n int) WITH (replicated)",
+    )?;
+    one.run("INSERT INTO keyed VALUES ('gone', 1), ('keyed', 2); INSERT INTO logged TABLE keyed")?;
+    one.run("DROP TABLE gone")?;
+    are_unsupported(&one, &["DELETE FROM logged", "DELETE FROM keyed"])?;
+    one.run("DELETE FROM keyed WHERE n = 2")?;
+    one.run("ALTER TABLE logged ADD PRIMARY KEY (n)")?;
+    one.run("DELETE FROM logged WHERE n = 1")?;
+    assert_eq!(cluster.session(2)?.integer("SELECT n FROM logged")?, 2);
+    Ok(())
+}
+
+#[test]
+fn a_replica_finds_rows_with_names_of_objects_by_all_columns() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let admins = [cluster.superuser(1)?, cluster.superuser(2)?];
+    let one = cluster.session(1)?;
+    one.run("CREATE TABLE t (id int, r regclass, PRIMARY KEY (id, r)) WITH (distributed_by = 'id', num_parts = 2, replicas = 1)")?;
+    have_replicas(&admins.each_ref())?;
+    let identity = "SELECT relreplident FROM pg_class WHERE relnamespace = 'shardman_data'::regnamespace AND relkind = 'r'";
+    assert_eq!(one.value(identity)?, "f");
+    one.run("INSERT INTO t SELECT generate_series(1, 9), 't'; DELETE FROM t WHERE id > 4")?;
+    assert_eq!(admins[0].integer("SELECT count(*) FROM shardman.verify('t')")?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_dropped_object_is_noticed_within_arrays_and_composites() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    one.run(
+        "CREATE TYPE used AS (n int, tables regclass[]);
+         CREATE TABLE t (n int, uses used[]) WITH (replicated, log = 'l');
+         CREATE TABLE gone (n int) WITH (replicated)",
+    )?;
+    one.run("INSERT INTO t VALUES (1, ARRAY[NULL, (7, '{t,gone}')::used]), (2, ARRAY[(7, '{t,NULL}')::used, '(,)'])")?;
+    assert_eq!(cluster.session(2)?.integer("SELECT count(*) FROM t")?, 2);
+    one.run("DROP TABLE gone")?;
+    are_unsupported(&one, &["DELETE FROM t WHERE n = 1"])?;
+    one.run("DELETE FROM t WHERE n = 2")?;
+    assert_eq!(cluster.session(2)?.integer("SELECT sum(n) FROM t")?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_key_takes_no_tsquery_that_its_text_would_regroup() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    one.run("CREATE TABLE t (q tsquery PRIMARY KEY, free tsquery) WITH (replicated, log = 'l')")?;
+    are_unsupported(&one, &["INSERT INTO t VALUES ('a & (b & c)')"])?;
+    one.run("INSERT INTO t VALUES ('a & (b & c)'::tsquery::text::tsquery, 'a & (b & c)'), ('', ''), ('1', '1')")?;
+    cluster.session(2)?.run("DELETE FROM t")?;
+    assert_eq!(one.integer("SELECT count(*) FROM t")?, 0);
+    Ok(())
+}
+
+#[test]
+fn all_copies_store_the_writers_generated_values() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    one.run("SET bytea_output = escape")?;
+    for (key, log) in [("", ", log = 'l'"), ("PRIMARY KEY", ", log = 'l'"), ("", "")] {
+        one.run(&format!(
+            "CREATE TABLE t (b bytea, g text GENERATED ALWAYS AS (b::text) STORED {key}) WITH (replicated{log})"
+        ))?;
+        one.run("INSERT INTO t VALUES ('a')")?;
+        assert_eq!(two.value("SELECT g FROM t")?, "a");
+        one.run("UPDATE t SET b = 'b'")?;
+        assert_eq!(two.value("SELECT g FROM t")?, "b");
+        two.run("DELETE FROM t")?;
+        assert_eq!(one.integer("SELECT count(*) FROM t")?, 0);
+        one.run("DROP TABLE t")?;
+    }
+    Ok(())
+}
