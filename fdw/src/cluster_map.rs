@@ -141,6 +141,9 @@ pub trait ClusterMap: Sync {
         Ok(())
     }
 
+    /// Whether a sharded table has a [`ClusterMap::range_column`]. Raises errors as a catalogue look-up does.
+    fn has_ranges(&self, parent: pg_sys::Oid) -> bool;
+
     /// The column by which the partitions of a sharded table are divided into ranges, if they are.
     fn range_column(&self, _parent: pg_sys::Oid) -> Result<Option<String>, Refusal> {
         Ok(None)

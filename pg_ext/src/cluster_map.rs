@@ -126,6 +126,10 @@ impl ClusterMap for Catalogs {
         unsafe { crate::triggers::row_moves::watch(part) }.map_err(Refusal::from)
     }
 
+    fn has_ranges(&self, parent: pg_sys::Oid) -> bool {
+        crate::subparts::range_column(parent).or_raise().is_some()
+    }
+
     fn range_column(&self, parent: pg_sys::Oid) -> Result<Option<String>, Refusal> {
         crate::subparts::range_column(parent).map_err(Refusal::from)
     }

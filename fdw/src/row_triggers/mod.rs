@@ -23,7 +23,7 @@ mod assigned;
 mod reach;
 mod report;
 mod reported;
-mod secured;
+mod tables;
 
 pub use assigned::pass_assigned_columns;
 pub use reach::init;
@@ -65,7 +65,7 @@ impl FiredBySender {
         let reach = |when| at(when).any(|it| reach::reach_of(it).is_beyond_row);
         // Policies are checked here, and have to see what the triggers have made of a row.
         let is_secured =
-            || at(BEFORE).next().is_some_and(|it| secured::is_on_secured_table(it.tgoid));
+            || at(BEFORE).next().is_some_and(|it| tables::is_on_secured_table(it.tgoid));
         let before = reach(BEFORE) || is_secured();
         // What these have made of a row is sent with all columns assigned, which would fire every `UPDATE OF`.
         let minds_columns = before && at(AFTER).any(|it| !columns_of(it).is_empty());

@@ -9,6 +9,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::SysCacheIdentifier::{PROCNAMEARGSNSP, PROCOID};
 use pgrx::pg_sys::{Datum, Oid};
 
+use super::tables::is_on_table_with_ranges;
 use crate::backend::{bytes_of, spell_out_defaults};
 use crate::cluster_map;
 use crate::types::is_builtin;
@@ -76,7 +77,14 @@ unsafe extern "C-unwind" fn forget(_arg: Datum, _cache: i32, _hash: u32) {
 pub fn reach_of(trigger: &pg_sys::Trigger) -> Reach {
     let mut reach = reach_of_function(trigger.tgfoid);
     // A node cannot report rows in place of a built-in function, whose calls no hook sees.
-    if !reach.is_beyond_row && !is_builtin(trigger.tgfoid) && !trigger.tgqual.is_null() {
+    if reach.is_beyond_row || is_builtin(trigger.tgfoid) {
+        return reach;
+    }
+    // A constraint trigger may fire at COMMIT, whose user and settings the row's node does not know.
+    // With ranges it cannot be deferred on the client's node.
+    if trigger.tgconstraint != pg_sys::InvalidOid && !is_on_table_with_ranges(trigger.tgoid) {
+        reach.is_beyond_row = true;
+    } else if !trigger.tgqual.is_null() {
         // SAFETY: the condition in a description of triggers is a C string.
         reach.is_beyond_row = condition_reaches_out(unsafe { CStr::from_ptr(trigger.tgqual) });
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use regress::{Session, TestCluster};
 
 use crate::privileges::allow_programs;
-use crate::twins::{ODD_COLUMN, ODD_TABLE, Twins};
+use crate::twins::{ODD_COLUMN, ODD_TABLE, Twins, are_refused};
 
 /// Each change is written down in a table of its own, which is not colocated, and in a
 /// temporary one, and told to sessions that listen.
@@ -613,5 +613,34 @@ fn deferred_triggers_keep_their_order_whatever_has_changed_the_row() -> anyhow::
         session.value("SELECT string_agg(v::text, '' ORDER BY id, n) FROM seen")?,
         "123".repeat(6)
     );
+    Ok(())
+}
+
+#[test]
+fn a_deferred_trigger_has_the_settings_of_the_commit() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE parent (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE t (id int REFERENCES parent ON DELETE CASCADE, v int) WITH (distributed_by = 'id', colocate_with = 'parent');
+         CREATE TABLE ranged (id int, v int) WITH (distributed_by = 'id', num_parts = 2, partition_by = 'v', partition_bounds = '{{0,10}}');
+         INSERT INTO parent SELECT generate_series(1, 6); INSERT INTO t TABLE parent;
+         CREATE FUNCTION guard() RETURNS trigger LANGUAGE plpgsql
+             AS $$BEGIN IF current_setting('app.closed') THEN RAISE check_violation; END IF; RETURN NULL; END$$;
+         CREATE CONSTRAINT TRIGGER guard AFTER INSERT OR UPDATE OR DELETE ON t INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION guard();
+         CREATE CONSTRAINT TRIGGER guard AFTER INSERT ON ranged INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION guard()",
+    )?;
+    let key = regress::key_on_node(&cluster, "t", 2)?;
+    for write in
+        ["INSERT INTO t SELECT", "UPDATE t SET v = 1 WHERE id =", "DELETE FROM parent WHERE id ="]
+    {
+        let between = |first, last| {
+            format!("SET app.closed = {first}; {write} {key}; SET app.closed = {last}")
+        };
+        are_refused(&one, &[(&between("off", "on"), "23514")])?;
+        one.run(&between("on", "off"))?;
+    }
+    one.run("INSERT INTO ranged SELECT generate_series(1, 6), 1")?;
+    assert_eq!(one.value("SELECT (SELECT count(*) FROM t) || ' ' || count(*) FROM ranged")?, "5 6");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Which triggers belong to tables with row security.
+//! Properties of a trigger's table that decide where the trigger fires.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -8,20 +8,13 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Datum, Oid};
 
 use super::parent_of;
+use crate::cluster_map;
 
 /// Whether row security is enabled on the table that has a trigger, or whose partition has it.
 pub fn is_on_secured_table(trigger: Oid) -> bool {
-    thread_local! {
-        static TABLES: RefCell<HashMap<Oid, Oid>> = RefCell::default();
-    }
-    let known = TABLES.with_borrow(|tables| tables.get(&trigger).copied());
-    let Some(mut table) = known.or_else(|| table_of(trigger)) else { return false };
-    TABLES.with_borrow_mut(|tables| tables.insert(trigger, table));
+    let Some(table) = root_table_of(trigger) else { return false };
     // SAFETY: guarded look-ups; the cache's entry is released after it has been read.
     unsafe {
-        while pg_sys::get_rel_relispartition(table) {
-            table = parent_of(table);
-        }
         let entry =
             pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, Datum::from(table));
         if entry.is_null() {
@@ -32,6 +25,33 @@ pub fn is_on_secured_table(trigger: Oid) -> bool {
         pg_sys::ReleaseSysCache(entry);
         is_secured
     }
+}
+
+/// Whether the table that has a trigger, or whose partition has it, was created with `partition_by`.
+pub fn is_on_table_with_ranges(trigger: Oid) -> bool {
+    thread_local! {
+        static KNOWN: RefCell<HashMap<Oid, bool>> = RefCell::default();
+    }
+    KNOWN.with_borrow(|known| known.get(&trigger).copied()).unwrap_or_else(|| {
+        let table = cluster_map::map().zip(root_table_of(trigger));
+        let has_ranges = table.is_some_and(|(map, table)| map.has_ranges(table));
+        KNOWN.with_borrow_mut(|known| known.insert(trigger, has_ranges));
+        has_ranges
+    })
+}
+
+fn root_table_of(trigger: Oid) -> Option<Oid> {
+    thread_local! {
+        static TABLES: RefCell<HashMap<Oid, Oid>> = RefCell::default();
+    }
+    let known = TABLES.with_borrow(|tables| tables.get(&trigger).copied());
+    let mut table = known.or_else(|| table_of(trigger))?;
+    TABLES.with_borrow_mut(|tables| tables.insert(trigger, table));
+    // SAFETY: a guarded catalogue look-up.
+    while unsafe { pg_sys::get_rel_relispartition(table) } {
+        table = parent_of(table);
+    }
+    Some(table)
 }
 
 /// PostgreSQL's description of a trigger does not name its table.
