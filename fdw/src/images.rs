@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use crate::backend::{ContextGuard, attributes, tuple_context};
 use crate::error::{Error, Refusal, SqlState};
-use crate::types::{ColumnReader, EncodingGuard, ParameterWriter, TransmissionModes};
+use crate::types::{ColumnReader, EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
 /// Rows handled before their memory is reset at once.
 const ROWS_PER_RESET: u32 = 64;
@@ -23,15 +23,14 @@ pub fn digest(image: &[u8]) -> RowDigest {
     digest
 }
 
-/// Makes images of rows. While it lives, settings are in force under which
-/// text reads the same anywhere; they end with [`ImageWriter::finish`] or the
-/// (sub)transaction.
+/// Makes images of rows. Between rows the session's own settings are in force, since a request
+/// that carries the images passes them on to triggers.
 pub struct ImageWriter {
     /// Index in the descriptor, of all columns that exist.
     columns: Vec<(usize, ParameterWriter)>,
     /// Positions in `columns`.
     key: Vec<usize>,
-    modes: Option<TransmissionModes>,
+    has_text: bool,
     context: pg_sys::MemoryContext,
     rows: u32,
     /// What was written and not yet taken.
@@ -55,9 +54,9 @@ impl ImageWriter {
                 .collect();
             let position = |number: &i16| attributes.iter().position(|a| a.number == *number);
             let key = key.iter().filter_map(position).collect();
-            let modes = Some(TransmissionModes::enter(None));
+            let has_text = columns.iter().any(|(_, writer)| writer.format() == Format::Text);
             let context = tuple_context(parent);
-            ImageWriter { columns, key, modes, context, rows: 0, bytes: Vec::new() }
+            ImageWriter { columns, key, has_text, context, rows: 0, bytes: Vec::new() }
         }
     }
 
@@ -112,6 +111,7 @@ impl ImageWriter {
             let nulls = std::slice::from_raw_parts((*slot).tts_isnull, natts as usize);
             let _context = ContextGuard::enter(self.context);
             let _encoding = EncodingGuard::enter();
+            let modes = self.has_text.then(|| TransmissionModes::enter(None));
             let out = &mut self.bytes;
             let mut put = |(at, writer): &mut (usize, ParameterWriter)| {
                 writer.write(values[*at], nulls[*at], out);
@@ -120,15 +120,15 @@ impl ImageWriter {
                 None => self.columns.iter_mut().for_each(&mut put),
                 Some(key) => key.iter().for_each(|position| put(&mut self.columns[*position])),
             }
+            if let Some(modes) = modes {
+                modes.leave();
+            }
         }
         Ok(())
     }
 
-    /// Puts back the settings and frees memory.
-    pub fn finish(mut self) {
-        if let Some(modes) = self.modes.take() {
-            modes.leave();
-        }
+    /// Frees the writer's memory.
+    pub fn finish(self) {
         // SAFETY: the writer's own context, which nothing points into.
         unsafe { pg_sys::MemoryContextDelete(self.context) };
     }

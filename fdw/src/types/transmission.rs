@@ -29,7 +29,8 @@ impl TransmissionModes {
             if pg_sys::IntervalStyle != pg_sys::INTSTYLE_POSTGRES as i32 {
                 set(c"intervalstyle", c"postgres");
             }
-            if pg_sys::extra_float_digits < 3 {
+            // All positive values print alike.
+            if pg_sys::extra_float_digits < 1 {
                 set(c"extra_float_digits", c"3");
             }
             if !pg_sys::standard_conforming_strings {

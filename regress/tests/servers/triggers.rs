@@ -644,3 +644,37 @@ fn a_deferred_trigger_has_the_settings_of_the_commit() -> anyhow::Result<()> {
     assert_eq!(one.value("SELECT (SELECT count(*) FROM t) || ' ' || count(*) FROM ranged")?, "5 6");
     Ok(())
 }
+
+#[test]
+fn a_trigger_prints_in_the_sessions_styles_whatever_has_changed_its_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    let printed = "concat(make_date(2020, 1, 2), make_interval(0, 1), pi(), quote_ident('a'))";
+    one.run(&format!(
+        "CREATE TYPE pair AS (d date, f float8);
+         CREATE TABLE kind (id int PRIMARY KEY, p pair) WITH (replicated);
+         CREATE TABLE far (id int, n int UNIQUE) WITH (distributed_by = 'id', num_parts = 3);
+         CREATE TABLE t (id int PRIMARY KEY, kind int REFERENCES kind ON UPDATE CASCADE ON DELETE SET NULL,
+                         far int, seen text) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO kind VALUES (1, ('2020-01-02', pi())); INSERT INTO far VALUES (1, 1);
+         INSERT INTO t SELECT generate_series(1, 6), 1, 1;
+         CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN NEW.seen = {printed}; RETURN NEW; END$$;
+         CREATE TRIGGER see BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION see()"
+    ))?;
+    one.run("SET DateStyle = German; SET IntervalStyle = iso_8601; SET extra_float_digits = -5; SET quote_all_identifiers = on")?;
+    for write in [
+        "UPDATE kind SET id = 2",
+        "UPDATE t SET seen = '' RETURNING (NULL, id)::pair",
+        "ALTER TABLE t ADD FOREIGN KEY (far) REFERENCES far (n) ON UPDATE CASCADE; UPDATE far SET n = 2",
+        "DELETE FROM kind",
+    ] {
+        one.run(write)?;
+        assert_eq!(
+            one.rows("SELECT DISTINCT seen FROM t")?,
+            one.rows(&format!("SELECT {printed}"))?,
+            "{write}"
+        );
+        assert_eq!(one.integer("SELECT count(*) FROM shardman.check_replicated('kind')")?, 0);
+    }
+    Ok(())
+}
