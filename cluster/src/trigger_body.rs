@@ -51,17 +51,25 @@ const STATEMENTS: [&str; 42] = [
 ];
 
 /// Words that mean something else on the row's node: the role that has connected there, OIDs, and what names a
-/// collation or a table (`%TYPE`) that the node may lack.
-const OF_THE_NODE: [&str; 11] = [
+/// collation, a schema, a cursor or a table (`%TYPE`) that the node may lack.
+const OF_THE_NODE: [&str; 19] = [
     "collate",
+    "current_schema",
+    "fetch",
+    "move",
     "regclass",
+    "regcollation",
+    "regdictionary",
     "regnamespace",
+    "regoper",
+    "regoperator",
     "regproc",
     "regprocedure",
     "regrole",
     "regtype",
     "rowtype",
     "session_user",
+    "system_user",
     "tg_relid",
     "type",
 ];
@@ -251,6 +259,9 @@ mod tests {
             "BEGIN NEW.id := nextval('s'); RETURN NEW; END",
             "BEGIN NEW.id := public . Audit (NEW); RETURN NEW; END",
             "BEGIN NEW.by := SESSION_USER; RETURN NEW; END",
+            "BEGIN NEW.by := SYSTEM_USER; RETURN NEW; END",
+            "BEGIN NEW.tenant := CURRENT_SCHEMA; RETURN NEW; END",
+            "DECLARE c refcursor := 'ids'; BEGIN FETCH c INTO NEW.id; RETURN NEW; END",
             "BEGIN NEW.of := TG_RELID; RETURN NEW; END",
             "BEGIN NEW.of := 't'::regclass; RETURN NEW; END",
             "DECLARE a own.a%TYPE; BEGIN RETURN NEW; END",

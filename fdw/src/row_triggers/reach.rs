@@ -19,14 +19,16 @@ const ONLY_VOLATILE: [&str; 4] = ["clock_timestamp", "gen_random_uuid", "random"
 
 /// How the names of built-in functions begin that tell something of the session, the transaction, the catalogues or the
 /// server they run in, which is another on the row's node.
-const OF_THE_NODE: [&str; 15] = [
+const OF_THE_NODE: [&str; 17] = [
     "col_description",
     "current_schema",
     "database_to_xml",
+    "format_type",
     "has_",
     "inet_client_",
     "inet_server_",
     "obj_description",
+    "oidvectortypes",
     "pg_",
     "row_security_active",
     "schema_to_xml",
