@@ -20,10 +20,10 @@ use super::role::{random_hex, set_credential};
 use super::{my_identity, my_identity_if_any};
 use crate::catalog::{ActingAs, registry};
 use crate::ddl::{OwnWork, lock_ddl};
+use crate::jobs::in_transaction;
 use crate::lists::{elements, text};
 use crate::node_session::NODE_ROLE;
 use crate::report::Report;
-use crate::schema_change::in_transaction;
 use crate::worker;
 
 const SERVER: &CStr = c"shardman";

@@ -13,10 +13,10 @@ use crate::catalog::{
     ActingAs, Member, ReplicatedTable, owner_name, owner_of, qualified_name, registry,
 };
 use crate::ddl::{note_switch_here, with_settings};
+use crate::jobs::in_transaction;
 use crate::membership::Dialog;
 use crate::node_session::EFFECTIVE_USER;
 use crate::report::Report;
-use crate::schema_change::in_transaction;
 use crate::worker::process;
 
 /// For logging in to the home and each step there; writers that were at it end

@@ -23,7 +23,7 @@ pub use applied::{done_here, note_position, wait_for};
 pub use begin::lock_ddl;
 pub use decision::{at_subtransaction, at_transaction, may_roll_back_prepared, prepared_under};
 pub use other_work::{is_ours as is_own_work, note as note_other_work, note_query, note_utility};
-pub use queue::{in_transaction, register};
+pub use queue::register;
 pub use receive::begin;
 pub use sql::is_replaying;
 pub use standing::{

@@ -9,10 +9,11 @@ use pgrx::prelude::*;
 use raft::{Client, Request};
 
 use crate::catalog::{is_installed, registry};
+use crate::jobs::in_transaction;
 use crate::membership::{folder, my_identity_if_any};
 use crate::recovery;
 use crate::report::Report;
-use crate::schema_change::{self, in_transaction};
+use crate::schema_change;
 
 /// For the clients' backends to end, which have been told to.
 const CLIENTS_END_WITHIN: Duration = Duration::from_secs(1);

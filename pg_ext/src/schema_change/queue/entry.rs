@@ -8,9 +8,10 @@ use pgrx::spi::quote_literal;
 
 use super::super::applied;
 use super::super::standing::{self, Serving};
-use super::pass::{in_transaction, propose};
+use super::pass::propose;
 use super::prepared;
 use crate::catalog::{ActingAs, Member};
+use crate::jobs::in_transaction;
 use crate::json::to_json;
 use crate::membership::Dialog;
 use crate::node_session::{APPLY, EFFECTIVE_USER};

@@ -8,4 +8,3 @@ mod prepared;
 mod shard_map;
 
 pub use background::register;
-pub use pass::in_transaction;

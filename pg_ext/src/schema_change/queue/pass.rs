@@ -1,11 +1,9 @@
 //! One look at the log.
 
-use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
 use cluster::metadata::{DdlCommand, DdlPosition, MetadataCommand, NodeState, Settlement};
 use cluster::{LogIndex, NodeId};
-use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 use raft::{DdlView, Request, Response};
 
@@ -13,6 +11,7 @@ use super::super::standing::{self, Serving};
 use super::super::token::unexpected;
 use super::super::{applied, queue::entry, queue::prepared, queue::shard_map};
 use crate::catalog::{Member, is_installed, registry};
+use crate::jobs::in_transaction;
 use crate::membership::my_identity_if_any;
 use crate::recovery;
 use crate::references;
@@ -193,12 +192,6 @@ fn too_old(position: DdlPosition) -> Report {
         "the data directory of this node is older than changes of the schema that are kept no more",
     )
     .detail(format!("It has those up to number {position}."))
-}
-
-/// Runs work on the catalogues in a transaction of its own.
-pub fn in_transaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // An error that is raised ends the process, which starts anew.
-    BackgroundWorker::transaction(AssertUnwindSafe(work))
 }
 
 /// Appends a command; a refusal is an error.

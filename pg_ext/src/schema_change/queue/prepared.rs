@@ -9,8 +9,8 @@ use pgrx::spi::quote_literal;
 use raft::{Request, Response};
 
 use super::super::token::unexpected;
-use super::pass::in_transaction;
 use crate::catalog::{Member, plans};
+use crate::jobs::in_transaction;
 use crate::membership::Dialog;
 use crate::report::Report;
 use crate::worker::{self, process};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pgrx::prelude::*;
 
-use super::pass::in_transaction;
 use crate::catalog::{Member, catalog, read_latest, registry};
+use crate::jobs::in_transaction;
 use crate::membership::Dialog;
 use crate::report::Report;
 
