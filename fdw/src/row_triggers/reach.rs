@@ -82,7 +82,7 @@ pub fn reach_of(trigger: &pg_sys::Trigger) -> Reach {
     if reach.is_beyond_row || is_builtin(trigger.tgfoid) {
         return reach;
     }
-    // A constraint trigger may fire at COMMIT, whose user and settings the row's node does not know.
+    // A constraint trigger may fire at COMMIT, whose user the row's node need not know.
     // With ranges it cannot be deferred on the client's node.
     if trigger.tgconstraint != pg_sys::InvalidOid && !is_on_table_with_ranges(trigger.tgoid) {
         reach.is_beyond_row = true;

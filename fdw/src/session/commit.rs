@@ -17,7 +17,7 @@ use cluster::txn::SECOND_PHASE_TIMEOUT;
 use pgrx::pg_sys;
 
 use super::exchange::{collect, collect_until};
-use super::properties::Look;
+use super::properties::{Look, still_name};
 use super::registry::participants;
 use super::session::Ending;
 use super::slot::Slot;
@@ -43,6 +43,7 @@ pub fn before_commit() -> Result<(), Error> {
         session.check_usable()?;
         if session.wrote {
             drop(session);
+            update_user(&slot)?;
             update_durability(&slot)?;
             writers.push(slot);
             continue;
@@ -104,6 +105,30 @@ fn check_still_locks(slot: &Rc<Slot>) -> Result<(), Error> {
         collect(slot, ticket, "SELECT")?;
     }
     Ok(())
+}
+
+/// Deferred triggers on a node must not run as the user of its last request, which may have come from any SECURITY
+/// DEFINER function. They get the committing user with its present settings. If the node has not worked for that user,
+/// and so may not know it, or if it is a superuser, they get an ordinary role that it has worked for.
+fn update_user(slot: &Rc<Slot>) -> Result<(), Error> {
+    // SAFETY: guarded; reads the current user.
+    let current = unsafe { pg_sys::GetUserId() };
+    // SAFETY: a guarded catalogue look-up.
+    let is_ordinary = |user| !unsafe { pg_sys::superuser_arg(user) };
+    let users = std::mem::take(&mut slot.lease()?.users);
+    let chosen = users
+        .into_iter()
+        .filter(|(user, _, properties)| *user == current || still_name(properties, *user))
+        .max_by_key(|(user, ..)| (is_ordinary(*user), *user == current));
+    let Some((user, _, mut properties)) = chosen else { return Ok(()) };
+    if user == current {
+        // Triggers get the session's styles under either look.
+        properties = slot.properties(Look::Exact)?;
+        if slot.lease()?.told.as_ref() != Some(&properties) {
+            properties = slot.properties(Look::TheSessions)?;
+        }
+    }
+    slot.lease()?.tell(&properties)
 }
 
 /// PostgreSQL goes by the `synchronous_commit` that is in force at the commit, which may have changed since a node's

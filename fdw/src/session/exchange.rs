@@ -35,6 +35,12 @@ impl Slot {
         let properties = self.properties(look)?;
         let mut session = self.lease()?;
         session.enter_transaction(&properties)?;
+        // SAFETY: guarded reads of the backend's state.
+        let (user, subtransaction) =
+            unsafe { (pg_sys::GetUserId(), pg_sys::GetCurrentSubTransactionId()) };
+        if session.users.iter().all(|(other, ..)| *other != user) {
+            session.users.push((user, subtransaction, properties));
+        }
         Ok(session)
     }
 

@@ -171,11 +171,7 @@ pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>,
     let name = unsafe { bytes_of(pg_sys::GetUserNameFromId(user, false)) };
     let settings = in_force();
     let compose = |look| {
-        let mut command = format!(
-            "SET shardman.effective_user = {}, {}, 'stays'",
-            quote(&name),
-            quote(path.to_bytes())
-        );
+        let mut command = format!("{}{}, 'stays'", naming(&name), quote(path.to_bytes()));
         let own = settings.iter().map(|(it, value)| (it.name(), print(*it, value, look)));
         for (name, value) in own.chain(triggers.settings()).chain(remarks(&settings, look)) {
             for text in [name.to_bytes(), &value] {
@@ -191,6 +187,20 @@ pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>,
     let command = told.told(look);
     LAST.set(Some(told));
     Ok(command)
+}
+
+/// How an [`opening_statement`] begins.
+fn naming(user: &[u8]) -> String {
+    format!("SET shardman.effective_user = {}, ", quote(user))
+}
+
+/// Whether the user of earlier properties has been neither renamed nor dropped.
+pub fn still_name(properties: &str, user: pg_sys::Oid) -> bool {
+    // SAFETY: a guarded look-up, which gives a palloc'd name or null.
+    unsafe {
+        let name = pg_sys::GetUserNameFromId(user, true);
+        !name.is_null() && properties.starts_with(&naming(&bytes_of(name)))
+    }
 }
 
 /// [`UNCHECKED_SETTINGS`] and [`OWN_STYLES`], unless they are empty.

@@ -87,6 +87,8 @@ pub struct Session {
     pub transaction: u64,
     /// Something was written in the remote transaction.
     pub wrote: bool,
+    /// The users that the remote transaction has worked for, each with the subtransaction and the properties of its first request.
+    pub users: Vec<(pg_sys::Oid, pg_sys::SubTransactionId, Rc<str>)>,
     /// Something ran in the remote transaction whose end matters although it
     /// did not write: row locks, or SQL that is not of the scans' making.
     pub holds: bool,
@@ -139,6 +141,7 @@ impl Session {
             is_single: false,
             transaction: 0,
             wrote: false,
+            users: Vec::new(),
             holds: false,
             ending: Ending::None,
             told: None,
@@ -272,7 +275,7 @@ impl Session {
     }
 
     /// Has `properties` said in front of the next request, unless they have been.
-    fn tell(&mut self, properties: &Rc<str>) -> Result<(), Error> {
+    pub(super) fn tell(&mut self, properties: &Rc<str>) -> Result<(), Error> {
         if !properties.is_empty() && self.told.as_ref() != Some(properties) {
             self.ride(properties)?;
             self.told = Some(properties.clone());
@@ -461,6 +464,7 @@ impl Session {
         self.is_single = false;
         self.wrote = false;
         self.holds = false;
+        self.users.clear();
         self.ending = Ending::None;
         self.interrupted = false;
         self.snapshots.forget();

@@ -52,6 +52,9 @@ pub fn after_abort() -> Result<(), Error> {
         let mut session = slot.lease()?;
         session.depth = level - 1;
         session.told = None;
+        // SAFETY: reads the backend's transaction state.
+        let aborted = unsafe { pg_sys::GetCurrentSubTransactionId() };
+        session.users.retain(|(_, since, _)| *since < aborted);
         session.snapshots.forget();
         // Failures of commands inside the savepoint are undone with it.
         session.connection.take_detached_failure();

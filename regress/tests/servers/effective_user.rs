@@ -396,3 +396,41 @@ fn the_check_of_a_parameters_domain_cannot_leave_the_user() -> anyhow::Result<()
     assert_eq!(error.code().code(), "42501", "{error:?}");
     Ok(())
 }
+
+#[test]
+fn a_deferred_trigger_does_not_inherit_the_user_of_a_security_definer_function()
+-> anyhow::Result<()> {
+    let (cluster, nodes) = with_bait()?;
+    nodes[0].run(
+        "CREATE FUNCTION total() RETURNS bigint SECURITY DEFINER LANGUAGE sql AS 'SELECT count(*) FROM bait';
+         CREATE FUNCTION fill(first int) RETURNS void SECURITY DEFINER LANGUAGE sql
+             AS 'INSERT INTO bait (id, v) SELECT first + i, i FROM generate_series(1, 30) AS i';
+         ALTER FUNCTION fill OWNER TO alice; CREATE ROLE of_one_node",
+    )?;
+    as_alice(&cluster)?.run("BEGIN; SELECT fill(0); SELECT total(); COMMIT")?;
+    assert_all_as(&nodes, "alice")?;
+    nodes[0].run("SET ROLE of_one_node; BEGIN; SELECT fill(100); SELECT total(); COMMIT")?;
+    assert_all_as(&nodes[1..], "alice")?;
+    assert!(nodes[1].integer("SELECT count(*) FROM seen WHERE place = 'deferred trigger'")? > 0);
+    Ok(())
+}
+
+#[test]
+fn a_commit_needs_no_role_that_a_node_lacks_by_then() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let admin = cluster.superuser(1)?;
+    admin.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2); GRANT ALL ON t TO PUBLIC;
+         CREATE ROLE clerk IN ROLE global; CREATE ROLE of_one_node",
+    )?;
+    for work in [
+        "SET ROLE clerk; TABLE t; RESET ROLE; ALTER ROLE clerk RENAME TO typist",
+        "SET ROLE typist; TABLE t; RESET ROLE; DROP ROLE typist",
+        "DO 'BEGIN PERFORM count(*) FROM t; SET ROLE of_one_node; PERFORM count(*) FROM t; EXCEPTION WHEN others THEN END'",
+    ] {
+        admin
+            .run(&format!("BEGIN; INSERT INTO t SELECT generate_series(1, 10); {work}; COMMIT"))?;
+    }
+    assert_eq!(admin.integer("SELECT count(*) FROM t")?, 30);
+    Ok(())
+}

@@ -640,7 +640,7 @@ fn a_deferred_trigger_has_the_settings_of_the_commit() -> anyhow::Result<()> {
         are_refused(&one, &[(&between("off", "on"), "23514")])?;
         one.run(&between("on", "off"))?;
     }
-    one.run("INSERT INTO ranged SELECT generate_series(1, 6), 1")?;
+    one.run("SET app.closed = on; INSERT INTO ranged SELECT generate_series(1, 6), 1; SET app.closed = off")?;
     assert_eq!(one.value("SELECT (SELECT count(*) FROM t) || ' ' || count(*) FROM ranged")?, "5 6");
     Ok(())
 }
