@@ -33,6 +33,8 @@ pub struct Slot {
     rel: AtomicU32,
     /// The life of the sequence that the block is of.
     id: AtomicU64,
+    /// The file whose counter was set for the block. A rollback of SET UNLOGGED brings another back.
+    file: AtomicU32,
     /// Values that are left; below 0 after several have tried in vain.
     left: AtomicI64,
 }
@@ -68,8 +70,9 @@ pub fn draw(
     id: SequenceId,
     next: impl FnOnce() -> Result<i64, Report>,
 ) -> Result<Option<i64>, Report> {
+    let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_SHARED);
-    let slot = reachable(rel).find(|slot| is_of(slot, rel, id));
+    let slot = reachable(rel).find(|slot| is_of(slot, rel, id, file));
     let has_value = slot.is_some_and(|slot| {
         slot.left.load(Ordering::Relaxed) > 0 && slot.left.fetch_sub(1, Ordering::Relaxed) > 0
     });
@@ -78,8 +81,17 @@ pub fn draw(
     value
 }
 
-fn is_of(slot: &Slot, rel: pg_sys::Oid, id: SequenceId) -> bool {
-    slot.rel.load(Ordering::Relaxed) == rel.to_u32() && slot.id.load(Ordering::Relaxed) == id.0
+fn file_of(rel: pg_sys::Oid) -> u32 {
+    // SAFETY: the sequence is locked for drawing or setting, and an open relation has its pg_class row.
+    unsafe {
+        (*pgrx::PgRelation::with_lock(rel, pg_sys::NoLock as i32).rd_rel).relfilenode.to_u32()
+    }
+}
+
+fn is_of(slot: &Slot, rel: pg_sys::Oid, id: SequenceId, file: u32) -> bool {
+    slot.file.load(Ordering::Relaxed) == file
+        && slot.rel.load(Ordering::Relaxed) == rel.to_u32()
+        && slot.id.load(Ordering::Relaxed) == id.0
 }
 
 /// Takes up a block of `count` values; `begin` puts PostgreSQL's sequence where
@@ -92,6 +104,7 @@ pub fn take_up(
     count: u32,
     begin: impl FnOnce() -> Result<(), Report>,
 ) -> Result<(), Report> {
+    let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_EXCLUSIVE);
     let own = reachable(rel).find(|slot| slot.rel.load(Ordering::Relaxed) == rel.to_u32());
     let free = || reachable(rel).find(|slot| slot.rel.load(Ordering::Relaxed) == 0);
@@ -100,6 +113,7 @@ pub fn take_up(
         slot.left.store(0, Ordering::Relaxed);
         slot.rel.store(rel.to_u32(), Ordering::Relaxed);
         slot.id.store(id.0, Ordering::Relaxed);
+        slot.file.store(file, Ordering::Relaxed);
         let begun = begin();
         // SAFETY: this process's id.
         let ours = TAKING_UP + i64::from(unsafe { pg_sys::MyProcPid });
@@ -128,8 +142,9 @@ pub fn give_up(id: SequenceId) {
 
 /// Whether this node's block has a value left at the moment.
 pub fn has_values(rel: pg_sys::Oid, id: SequenceId) -> bool {
+    let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_SHARED);
-    let slot = reachable(rel).find(|slot| is_of(slot, rel, id));
+    let slot = reachable(rel).find(|slot| is_of(slot, rel, id, file));
     let has_values = slot.is_some_and(|slot| slot.left.load(Ordering::Relaxed) > 0);
     held.release();
     has_values

@@ -442,3 +442,17 @@ fn sequences_become_ordinary_with_their_table() -> anyhow::Result<()> {
     assert_eq!(one.value("INSERT INTO t DEFAULT VALUES RETURNING t::text")?, "(1,1,)");
     one.run("DROP TABLE t")
 }
+
+#[test]
+fn a_block_goes_with_the_file_that_a_rollback_discards() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run("CREATE TABLE t (id int, n serial) WITH (distributed_by = 'id', num_parts = 2); ALTER SEQUENCE t_n_seq SET (block_size = 10)")?;
+    let insert = "INSERT INTO t SELECT generate_series(1, 8)";
+    one.run(insert)?;
+    two.run(insert)?;
+    one.run(&format!("BEGIN; ALTER SEQUENCE t_n_seq SET UNLOGGED; {insert}; ROLLBACK"))?;
+    one.run(insert)?;
+    assert_eq!(one.integer("SELECT count(DISTINCT n) FROM t")?, 24);
+    Ok(())
+}
