@@ -6,7 +6,7 @@
 //! with SET CONSTRAINTS or with COMMIT; and forgets it with its savepoint. The row waits here.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ffi::{c_char, c_void};
 use std::ptr::null_mut;
@@ -41,6 +41,8 @@ struct Waiting {
 thread_local! {
     /// In the order in which PostgreSQL has their events.
     static WAITING: RefCell<VecDeque<Waiting>> = const { RefCell::new(VecDeque::new()) };
+    /// The highest `fired_in` that any of them has had.
+    static LAST_FIRED_IN: Cell<SubTransactionId> = const { Cell::new(0) };
 }
 
 /// The trigger as the table has it, if it can be deferred; null otherwise.
@@ -139,6 +141,7 @@ pub fn take(trigger: Oid) -> Option<(Change, bool)> {
             return all.remove(at).map(|it| (it.change, true));
         }
         all[at].fired_in = Some(here);
+        LAST_FIRED_IN.set(LAST_FIRED_IN.get().max(here));
         Some((all[at].change, false))
     })
 }
@@ -172,6 +175,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
         // The rows go with the transaction's memory.
         WAITING.with(|all| drop(all.take()));
+        LAST_FIRED_IN.set(0);
     }
 }
 
@@ -182,7 +186,16 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     parent: SubTransactionId,
     _argument: *mut c_void,
 ) {
+    // A trigger with an EXCEPTION clause comes here for each row, so earlier rows must not be visited.
+    let has_only_queued = LAST_FIRED_IN.get() < mine;
     WAITING.with_borrow_mut(|all| match event {
+        SubXactEvent::SUBXACT_EVENT_ABORT_SUB if has_only_queued => {
+            all.truncate(all.partition_point(|it| it.queued_in < mine));
+        }
+        SubXactEvent::SUBXACT_EVENT_COMMIT_SUB if has_only_queued => {
+            let own = all.iter_mut().rev().take_while(|it| it.queued_in == mine);
+            own.for_each(|it| it.queued_in = parent);
+        }
         SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
             all.retain(|it| it.queued_in < mine);
             for it in all {
