@@ -83,7 +83,7 @@ pub enum Ended {
 pub enum Reading {
     /// No table.
     Nothing,
-    /// Tables, by queries of its own.
+    /// Tables, by queries of its own. A function that changes settings counts as such, too.
     Tables,
     /// Anything: it may call other functions, also volatile ones.
     Unknown,

@@ -63,5 +63,7 @@ pub fn reading_of(function: pg_sys::Oid) -> Result<Reading, Report> {
     if holds(MAY_CALL)? {
         return Ok(Reading::Unknown);
     }
-    Ok(if holds(NAMES_TABLE)? { Reading::Tables } else { Reading::Nothing })
+    // Rows that wait to be sent would get a setting that such a function changes.
+    let may_set = names.iter().any(|it| matches!(it.as_str(), "set_config" | "set" | "reset"));
+    Ok(if may_set || holds(NAMES_TABLE)? { Reading::Tables } else { Reading::Nothing })
 }

@@ -42,7 +42,7 @@ pub unsafe fn may_run_sub_select(
     }
 }
 
-/// Whether a function may see the rows that its statement has inserted.
+/// Whether a function may see the rows that its statement has inserted, or change the settings for their triggers.
 /// A function that is not volatile reads under its statement's snapshot, but may call one that is.
 pub fn sees_inserted_rows(function: pg_sys::Oid) -> bool {
     // SAFETY: guarded look-ups in the catalogues. Every aggregate is listed as immutable.
@@ -50,11 +50,12 @@ pub fn sees_inserted_rows(function: pg_sys::Oid) -> bool {
         pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
             && pg_sys::get_func_prokind(function) as u8 != pg_sys::PROKIND_AGGREGATE
     };
-    is_users(function)
-        && !is_immutable()
-        && match cluster_map::map().map_or(Reading::Unknown, |map| map.reading_of(function)) {
-            Reading::Nothing => false,
-            Reading::Tables => is_users_volatile(function),
-            Reading::Unknown => true,
-        }
+    function.to_u32() == pg_sys::F_SET_CONFIG
+        || is_users(function)
+            && !is_immutable()
+            && match cluster_map::map().map_or(Reading::Unknown, |map| map.reading_of(function)) {
+                Reading::Nothing => false,
+                Reading::Tables => is_users_volatile(function),
+                Reading::Unknown => true,
+            }
 }

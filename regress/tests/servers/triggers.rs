@@ -678,3 +678,24 @@ fn a_trigger_prints_in_the_sessions_styles_whatever_has_changed_its_row() -> any
     }
     Ok(())
 }
+
+#[test]
+fn an_inserted_row_does_not_get_the_setting_of_a_later_one() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY, author text, seen text) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN NEW.seen = current_setting('app.author'); RETURN NEW; END$$;
+         CREATE TRIGGER see BEFORE INSERT OR UPDATE ON t FOR EACH ROW EXECUTE FUNCTION see();
+         CREATE FUNCTION act_as(text) RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN set_config('app.author', $1, true); END$$",
+    )?;
+    for rows in [
+        "SELECT i, act_as(i::text) FROM generate_series(1, 20) AS i",
+        "SELECT i, act_as(i::text) FROM generate_series(1, 20) AS i ON CONFLICT (id) DO UPDATE SET seen = ''",
+        "SELECT i, set_config('app.author', i::text, true) FROM generate_series(21, 40) AS i",
+    ] {
+        one.run(&format!("INSERT INTO t {rows}"))?;
+        assert_eq!(one.value("SELECT bool_and(author = seen) FROM t")?, "t", "{rows}");
+    }
+    Ok(())
+}
