@@ -30,7 +30,7 @@ const AT_TRANSACTION: [Step; 23] = [
     references::at_transaction,
     triggers::postponed::participant::at_transaction,
     // May add steps to a schema change; all rows are written by now.
-    row_log::restore_fences,
+    row_log::before_commit,
     hooks::at_transaction,
     sequence::at_transaction,
     statement_snapshot::at_transaction,

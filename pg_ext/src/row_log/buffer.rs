@@ -72,6 +72,8 @@ struct Buffer {
     fenced: BTreeSet<TableId>,
     /// Tables that no other transaction can see yet.
     created: BTreeSet<TableId>,
+    /// Logs to remove at the commit.
+    removals: Vec<(pg_sys::SubTransactionId, RowLogId)>,
 }
 
 impl Buffer {
@@ -139,6 +141,21 @@ pub fn record_fence(table: TableId, old: TokenId, new: TokenId) {
 /// The tables of [`record_fence`].
 pub fn fenced() -> BTreeSet<TableId> {
     with(|buffer| buffer.fenced.clone())
+}
+
+/// Has a log removed when the transaction commits.
+pub fn postpone_removal(log: RowLogId) {
+    with(|buffer| buffer.removals.push((subtransaction(), log)));
+}
+
+/// Undoes [`postpone_removal`]. Returns whether the log was to be removed.
+pub fn cancel_removal(log: RowLogId) -> bool {
+    with(|buffer| buffer.removals.extract_if(.., |(_, it)| *it == log).count() > 0)
+}
+
+/// The logs of [`postpone_removal`].
+pub fn removals() -> BTreeSet<RowLogId> {
+    with(|buffer| buffer.removals.iter().map(|(_, log)| *log).collect())
 }
 
 /// Enters what a statement has done.
@@ -261,6 +278,7 @@ pub fn roll_back_to(aborted: pg_sys::SubTransactionId) {
     let _ = BUFFER.try_with(|buffer| {
         let Ok(mut buffer) = buffer.try_borrow_mut() else { return };
         buffer.written.retain(|(when, _)| *when < aborted);
+        buffer.removals.retain(|(when, _)| *when < aborted);
         // Locks go with the savepoint, but what a SERIALIZABLE transaction has read still counts.
         buffer.read.retain_mut(|(when, read)| {
             read.is_locked &= *when < aborted;

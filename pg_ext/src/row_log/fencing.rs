@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster::TableId;
 use cluster::ddl::NodeCommand;
 use cluster::metadata::{MetadataCommand, Outcome, Refusal, TokenId};
-use cluster::row_log::{RowLogAnswer, RowLogCommand, RowLogId, RowLogPosition};
+use cluster::row_log::{RowLogAnswer, RowLogCommand, RowLogId, RowLogPosition, RowLogRefusal};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
@@ -40,11 +40,11 @@ pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
 }
 
 /// A rollback to a savepoint undoes a fence on the nodes but not in the log, which would refuse all
-/// rows of the table after this commit. So such fences are set again.
+/// rows of the table after this commit. So such fences are set again. Then logs are removed that waited for the commit.
 ///
 /// # Safety
 /// Called by PostgreSQL at the end of a transaction.
-pub unsafe extern "C-unwind" fn restore_fences(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe extern "C-unwind" fn before_commit(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     if event != pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT {
         return;
     }
@@ -65,7 +65,7 @@ pub unsafe extern "C-unwind" fn restore_fences(event: pg_sys::XactEvent::Type, _
                 }
                 pg_sys::PopActiveSnapshot();
             }
-            Ok(())
+            Ok(super::sql::remove_postponed()?)
         });
     }
 }
@@ -81,6 +81,11 @@ fn set_fence(table: ReplicatedTable, log: RowLogId, token: TokenId) -> Result<()
     let answer = answer.map_err(|error| no_majority(error, "change a table with a log"))?;
     let tail = match answer {
         Response::Proposed { outcome: Outcome::RowLog(RowLogAnswer::Fenced { tail }), .. } => tail,
+        // A commit has failed after it removed the log. The table can still be dropped or made a local one.
+        Response::Proposed {
+            outcome: Outcome::Refused(Refusal::RowLog(RowLogRefusal::UnknownLog { .. })),
+            ..
+        } => return Ok(()),
         Response::Proposed { outcome: Outcome::Refused(Refusal::RowLog(refusal)), .. } => {
             return Err(refused(refusal));
         }

@@ -27,8 +27,8 @@ pub use buffer::record_creation;
 pub use capture::{after, before};
 pub use commit::{at_subtransaction, at_transaction};
 pub use fencing::{
-    before_addition, before_change, before_drop, before_reference, fence, hold_still,
-    is_ready_for_change, reach, restore_fences,
+    before_addition, before_change, before_commit, before_drop, before_reference, fence,
+    hold_still, is_ready_for_change, reach,
 };
 pub use launcher::Launcher;
 pub use memory::Memory;

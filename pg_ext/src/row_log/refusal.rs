@@ -40,7 +40,7 @@ pub fn refused(refusal: RowLogRefusal) -> Report {
             ERRCODE_UNDEFINED_OBJECT,
             "the log of a table does not exist",
         )
-        .hint("Look at shardman.logs."),
+        .hint("Make the table a local one with shardman.unreplicate_table(), and replicate it again."),
         RowLogRefusal::NameTaken { .. } => {
             Report::new(ERRCODE_DUPLICATE_OBJECT, refusal.to_string())
         }

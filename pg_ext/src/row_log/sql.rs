@@ -12,7 +12,7 @@ use super::{buffer, memory};
 use crate::catalog::{ActingAs, printed_name, qualified_name, registry};
 use crate::replicated::replicate_under;
 use crate::report::{OrRaise, Report};
-use crate::{membership, worker};
+use crate::{membership, schema_change, worker};
 
 /// How all logs stand, once this node knows what a majority knows.
 fn current() -> Result<RowLogsView, Report> {
@@ -31,7 +31,9 @@ fn known() -> Result<RowLogsView, Report> {
 
 /// The id of a log that exists.
 pub fn id_of(name: &str) -> Result<RowLogId, Report> {
-    let find = |view: RowLogsView| view.named(name).map(|log| log.id);
+    let find = |view: RowLogsView| {
+        view.named(name).map(|log| log.id).filter(|id| !buffer::removals().contains(id))
+    };
     if let Some(id) = find(known()?) {
         return Ok(id);
     }
@@ -56,6 +58,9 @@ fn add(name: &str) -> Result<(), Report> {
             PgSqlErrorCode::ERRCODE_INVALID_NAME,
             "the name of a log has 1 to 63 bytes",
         ));
+    }
+    if known()?.named(name).is_some_and(|log| buffer::cancel_removal(log.id)) {
+        return Ok(());
     }
     let command = RowLogCommand::Add { name: name.to_owned() };
     match propose(command)? {
@@ -83,7 +88,19 @@ fn remove(name: &str) -> Result<(), Report> {
         .detail(format!("It carries the changes of table {}.", printed_name(table.rel)))
         .hint("Drop the table, or turn it into a local one with shardman.unreplicate_table()."));
     }
+    if schema_change::prepared_under().is_some() {
+        // A rollback may bring a table of the log back.
+        buffer::postpone_removal(log);
+        return Ok(());
+    }
     propose(RowLogCommand::Remove { log }).map(drop)
+}
+
+/// Removes the logs whose removal has waited for the commit.
+pub fn remove_postponed() -> Result<(), Report> {
+    buffer::removals()
+        .into_iter()
+        .try_for_each(|log| propose(RowLogCommand::Remove { log }).map(drop))
 }
 
 fn propose(command: RowLogCommand) -> Result<Option<RowLogAnswer>, Report> {

@@ -745,3 +745,28 @@ fn a_table_takes_rows_after_its_change_was_rolled_back_to_a_savepoint() -> anyho
     assert_eq!(two.integer("SELECT n FROM late")?, 1);
     Ok(())
 }
+
+#[test]
+fn a_table_whose_drop_is_rolled_back_keeps_its_log() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let admin = cluster.superuser(1)?;
+    let create =
+        "SELECT shardman.add_log('l'); CREATE TABLE t (n int) WITH (replicated, log = 'l')";
+    let remove = "DROP TABLE t; SELECT shardman.remove_log('l')";
+    admin.run(create)?;
+    for work in [
+        format!("{remove}; {create}"),
+        format!("BEGIN; {remove}; ROLLBACK"),
+        format!("BEGIN; SAVEPOINT s; {remove}; ROLLBACK TO s; ALTER TABLE t ADD x int; COMMIT"),
+    ] {
+        admin.run(&work)?;
+        admin.run("INSERT INTO t VALUES (1)")?;
+    }
+    // This COMMIT fails on the other node, after the log has gone.
+    admin.run("CREATE TABLE s (id int UNIQUE INITIALLY DEFERRED) WITH (distributed_by = 'id', num_parts = 2)")?;
+    let key = regress::key_on_node(&cluster, "s", 2)?;
+    are_refused(&admin, &[(&format!("INSERT INTO s VALUES ({key}), ({key}); {remove}"), "23505")])?;
+    admin.run("SELECT shardman.unreplicate_table('t')")?;
+    assert_eq!(admin.integer("SELECT sum(n) FROM t")?, 3);
+    Ok(())
+}
