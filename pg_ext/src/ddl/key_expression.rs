@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 
 use super::key_types::check_key_type;
 use super::needs_upgrade;
+use super::same_value::casts_between_object_and_number;
 use crate::catalog::plans;
 use crate::lists::{elements, text};
 use crate::report::Report;
@@ -68,8 +69,8 @@ impl KeyExpression {
                 )
                 .hint("Give the column that collation, and distribute by the column."));
             }
-            if prints_by_settings(expression, null_mut()) {
-                return Err(invalid(written, "It casts a value to text in a way that depends on bytea_output or extra_float_digits.")
+            if has_unstable_cast(expression, null_mut()) {
+                return Err(invalid(written, UNSTABLE_CAST)
                     .hint("Distribute by the value itself, or use encode() for bytea."));
             }
             let read = elements::<pg_sys::Var>(pg_sys::pull_vars_of_level(expression, 0));
@@ -118,9 +119,13 @@ unsafe fn is_column_under_another_collation(expression: *mut pg_sys::Node) -> bo
     }
 }
 
-/// Whether an expression has a cast to text that PostgreSQL calls immutable, though sessions can get different results.
+/// Why [`has_unstable_cast`] rules a key out.
+pub(super) const UNSTABLE_CAST: &str =
+    "It has a cast whose result depends on bytea_output, extra_float_digits or a node's OIDs.";
+
+/// Whether an expression has a cast that PostgreSQL calls immutable, though sessions or nodes can get different results.
 #[pg_guard]
-unsafe extern "C-unwind" fn prints_by_settings(
+pub(super) unsafe extern "C-unwind" fn has_unstable_cast(
     node: *mut pg_sys::Node,
     context: *mut c_void,
 ) -> bool {
@@ -139,20 +144,27 @@ unsafe extern "C-unwind" fn prints_by_settings(
                 return true;
             }
         }
-        pg_sys::expression_tree_walker(node, Some(prints_by_settings), context)
+        casts_between_object_and_number(node)
+            || pg_sys::expression_tree_walker(node, Some(has_unstable_cast), context)
     }
 }
 
 /// The type of the expression that a table is sharded by, if it is. The table is not locked.
 pub fn type_of(rel: Oid) -> Result<Option<Oid>, Report> {
+    // SAFETY: a guarded call on an expression.
+    Ok(stored_expressions(rel)?.first().map(|it| unsafe { pg_sys::exprType(*it) }))
+}
+
+/// The expressions of a table's partition key.
+pub(super) fn stored_expressions(rel: Oid) -> Result<Vec<*mut pg_sys::Node>, Report> {
     let stored = plans::look_up::<String>(
         "SELECT partexprs::pg_catalog.text FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
         &[rel.into()],
     )?;
     let stored = stored.and_then(|stored| CString::new(stored).ok());
     // SAFETY: guarded; PostgreSQL has stored a list of expressions.
-    Ok(stored.map(|it| unsafe {
-        pg_sys::exprType(pg_sys::list_nth(pg_sys::stringToNode(it.as_ptr()).cast(), 0).cast())
+    Ok(stored.map_or(Vec::new(), |it| unsafe {
+        elements(pg_sys::stringToNode(it.as_ptr()).cast()).collect()
     }))
 }
 

@@ -52,6 +52,7 @@ mod only;
 mod overloads;
 mod own_extension;
 mod own_work;
+mod partition_key;
 mod printed;
 mod publications;
 mod reach;
@@ -115,6 +116,7 @@ pub use needed::{
 };
 pub use one_value::Values;
 pub use own_work::OwnWork;
+pub use partition_key::{check_partition_key, check_range_type};
 pub use printed::as_printed;
 pub use reach::{Reach, before_drop, enter};
 pub use recheck::{changed_concurrently, recheck_after_wait};

@@ -63,7 +63,7 @@ unsafe extern "C-unwind" fn depends_on_node(node: *mut Node, reason: *mut c_void
 }
 
 /// SAFETY: `node` is a valid part of an expression.
-unsafe fn casts_between_object_and_number(node: *mut Node) -> bool {
+pub(super) unsafe fn casts_between_object_and_number(node: *mut Node) -> bool {
     use pg_sys::{INT2OID, INT4OID, INT8OID, OIDOID};
     // SAFETY: the caller's; the casts follow the tags; guarded look-ups.
     unsafe {

@@ -128,6 +128,7 @@ pub fn definition_for_others(table: ReplicatedTable) -> Result<TableDefinition, 
 /// Makes a table that is registered here on all other nodes, without rows.
 pub fn make_elsewhere(table: ReplicatedTable) -> Result<(), Report> {
     check_result(table)?;
+    crate::ddl::check_partition_key(table.rel)?;
     let definition = definition_for_others(table)?;
     let foreign_keys = definition.foreign_keys.clone();
     peers::tell_all(&NodeCommand::CreateTable(definition))?;

@@ -24,14 +24,12 @@ struct Column {
 /// The second level that a user asks for when the table is made; `rel` exists.
 pub fn requested(rel: pg_sys::Oid, asked: &RequestedRanges) -> Result<SecondLevel, Report> {
     needs_upgrade("partition_by")?;
+    crate::ddl::check_range_type(rel, Column::of(rel, &asked.column)?.type_oid)?;
     let column = asked.column.clone();
     let mut level = SecondLevel { column, subparts: Vec::new(), retention: None };
     for (number, range) in (0..).zip(&asked.ranges) {
         let subpart = one_more(rel, &level, number, range)?;
         level.subparts.push(subpart);
-    }
-    if level.subparts.is_empty() {
-        Column::of(rel, &asked.column)?;
     }
     Ok(level)
 }

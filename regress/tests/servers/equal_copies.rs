@@ -3,7 +3,7 @@
 use regress::TestCluster;
 
 use crate::operations::lost_disk::have_replicas;
-use crate::twins::are_unsupported;
+use crate::twins::{are_refused, are_unsupported};
 
 #[test]
 fn copies_of_a_replicated_table_are_not_searched_by_an_oid() -> anyhow::Result<()> {
@@ -90,4 +90,33 @@ fn all_copies_store_the_writers_generated_values() -> anyhow::Result<()> {
         one.run("DROP TABLE t")?;
     }
     Ok(())
+}
+
+#[test]
+fn no_partition_is_chosen_by_an_oid() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TABLE own (m mood) PARTITION BY HASH (m)",
+    )?;
+    let columns = "(id int, m mood, r regclass, b bytea)";
+    one.run(&format!("CREATE TABLE fine {columns} PARTITION BY RANGE (m) WITH (replicated)"))?;
+    for options in [
+        "PARTITION BY HASH (id, m) WITH (replicated)",
+        "PARTITION BY HASH ((ARRAY[m])) WITH (replicated)",
+        "PARTITION BY RANGE (r) WITH (replicated)",
+        "PARTITION BY LIST ((r::int % 2)) WITH (replicated)",
+        "PARTITION BY LIST ((b::text)) WITH (replicated)",
+        "WITH (distributed_by = 'id', partition_by = 'r')",
+    ] {
+        are_unsupported(&one, &[&format!("CREATE TABLE t {columns} {options}")])?;
+    }
+    are_refused(
+        &one,
+        &[
+            ("SELECT shardman.replicate_table('own')", "0A000"),
+            ("CREATE TABLE t PARTITION OF fine DEFAULT PARTITION BY HASH (m)", "0A000"),
+            (&format!("CREATE TABLE t {columns} WITH (distributed_by = '(r::oid)')"), "22023"),
+        ],
+    )
 }
