@@ -24,7 +24,7 @@ use crate::moving::{table_not_on_the_move, tables_not_while_moving};
 use crate::node_session::is_node_session;
 use crate::report::Report;
 use crate::row_log;
-use crate::{compat, peers, replicas, replicated, schema_change, settings};
+use crate::{compat, peers, replicas, replicated, schema_change, settings, subparts};
 
 /// What a DROP is about to remove.
 pub struct DroppedObjects {
@@ -95,6 +95,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     let managed = managed(&with_partitions(&named)?)?;
     let tables: Vec<_> = managed.iter().map(|(rel, _)| table_of_index(*rel)).collect();
     tables.iter().try_for_each(|rel| table_not_on_the_move(*rel))?;
+    managed.iter().try_for_each(|(rel, _)| subparts::check_drop(*rel, is_cascade))?;
     before_name_ends(&tables)?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_drop(*rel))?;

@@ -20,8 +20,8 @@ pub use bounds::requested;
 pub use catalog::{align_owners, forget, of, range_column, range_type, register, renaming_bound};
 pub use places::{are_in_one_range, tell_rows_apart};
 pub use refuse::{
-    has_ranges, missing_in_keys, refuse_move, refuse_reference, refuse_reference_between_nodes,
-    refuse_replicas,
+    check_drop, has_ranges, missing_in_keys, refuse_move, refuse_reference,
+    refuse_reference_between_nodes, refuse_replicas,
 };
 pub use restored::restored;
 pub use retention::Keeper;

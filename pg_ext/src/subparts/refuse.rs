@@ -93,6 +93,26 @@ pub fn refuse_move(group: TableId) -> Result<(), Report> {
     Ok(())
 }
 
+/// Detached ranges go with their table, unlike PostgreSQL's detached partitions. So dropping it takes CASCADE.
+pub fn check_drop(rel: pg_sys::Oid, is_cascade: bool) -> Result<(), Report> {
+    let Some(table) = registry()?.table_of(rel).map(|it| it.table_id) else { return Ok(()) };
+    for range in of(table)?.iter().flat_map(|it| &it.subparts).filter(|it| it.is_detached) {
+        let (name, number) = (printed_name(rel), range.number);
+        if !is_cascade {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+                format!("cannot drop table {name} while a subpartition is detached"),
+            )
+            .detail(format!("The rows of subpartition {number} would be dropped with it."))
+            .hint(
+                "Copy the rows that you need, and then use shardman.drop_subpart() or CASCADE.",
+            ));
+        }
+        notice!("drop cascades to detached subpartition {number} of table {name}");
+    }
+    Ok(())
+}
+
 /// Whether a relation is a sharded table with a second level.
 pub fn has_ranges(rel: pg_sys::Oid) -> Result<bool, Report> {
     registry()?.table_of(rel).map_or(Ok(false), |table| Ok(of(table.table_id)?.is_some()))

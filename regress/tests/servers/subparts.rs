@@ -138,7 +138,7 @@ fn ranges_come_and_go_in_every_partition() -> anyhow::Result<()> {
     detached_ranges_keep_their_rows(&cluster, &session)?;
     ranges_come_and_go_by_themselves(&session)?;
     regress::schemas_are_equal(&superusers(&cluster)?)?;
-    session.run("TRUNCATE reading; DROP TABLE reading, event")?;
+    session.run("TRUNCATE reading; DROP TABLE reading, event CASCADE")?;
     for node in 1..=3 {
         let left = "SELECT (SELECT count(*) FROM shardman.subpart) + (SELECT count(*) FROM shardman.second_level)
                          + (SELECT count(*) FROM pg_class WHERE relnamespace = 'shardman_data'::regnamespace)";
@@ -710,4 +710,19 @@ fn until_processes(cluster: &TestCluster, count: i64, condition: &str) -> anyhow
     eventually(condition, Duration::from_secs(60), || {
         Ok((watcher.integer(&sql)? == count).then_some(()))
     })
+}
+
+#[test]
+fn detached_ranges_are_dropped_with_their_table_only_by_cascade() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, day int) WITH (distributed_by = 'id', num_parts = 2, partition_by = 'day', partition_bounds = '{{0,10}}');
+         INSERT INTO t SELECT generate_series(1, 9), 1; SELECT shardman.detach_subpart('t', 0)",
+    )?;
+    refused(&session, "DROP TABLE t", "2BP01")?;
+    session.run("DROP TABLE t CASCADE")?;
+    let left = "SELECT count(*) FROM pg_class WHERE relnamespace = 'shardman_data'::regnamespace";
+    assert_eq!(cluster.session(2)?.integer(left)?, 0);
+    Ok(())
 }
