@@ -176,9 +176,8 @@ fn act(
     let is_fixed = snapshot::isolation() >= pgrx::pg_sys::XACT_REPEATABLE_READ;
     if is_fixed {
         // Under a key that another row has taken, rows that the action misses could not be noticed afterwards.
-        let new: HashSet<_> = changes.iter().filter_map(|(_, new)| whole(new)).collect();
-        let taken: Vec<_> = old.iter().copied().filter(|old| new.contains(*old)).collect();
-        acting::check_seen(key, &taken)?;
+        let taken = look(key, End::Referenced, End::Referenced, &old)?;
+        acting::check_seen(key, &pick(&old, &taken))?;
     }
     acting::run(key, event, action, &concerned)?;
     if is_fixed || action == Action::SetDefault {

@@ -47,6 +47,21 @@ fn a_row_that_a_snapshot_lacks_does_not_pass_to_the_next_owner_of_its_key() -> a
 }
 
 #[test]
+fn a_row_that_a_snapshot_lacks_does_not_pass_to_an_inserted_row() -> anyhow::Result<()> {
+    let (cluster, session) = with_tables()?;
+    for giving_up in ["DELETE FROM parent", "UPDATE parent SET k = 9"] {
+        session.run("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE parent")?;
+        cluster.session(2)?.run("INSERT INTO child VALUES (7, 1)")?;
+        let replace = format!(
+            "WITH old AS ({giving_up} WHERE id = 1 RETURNING 1) INSERT INTO parent SELECT 7, 1 FROM old"
+        );
+        are_refused(&session, &[(&replace, "40001")])?;
+        session.run("ROLLBACK")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_function_of_a_held_cursor_cannot_catch_a_deferred_violation() -> anyhow::Result<()> {
     let (_cluster, session) = with_tables()?;
     session.run(
