@@ -49,13 +49,15 @@ fn a_row_that_a_snapshot_lacks_does_not_pass_to_the_next_owner_of_its_key() -> a
 #[test]
 fn a_row_that_a_snapshot_lacks_does_not_pass_to_an_inserted_row() -> anyhow::Result<()> {
     let (cluster, session) = with_tables()?;
-    for giving_up in ["DELETE FROM parent", "UPDATE parent SET k = 9"] {
+    for replace in [
+        "WITH old AS (DELETE FROM parent WHERE id = 1 RETURNING 1) INSERT INTO parent SELECT 7, 1 FROM old",
+        "WITH old AS (DELETE FROM parent WHERE id = 1 RETURNING 1) UPDATE parent SET k = 1 FROM old WHERE id = 2",
+        "WITH old AS (UPDATE parent SET k = 9 WHERE id = 1 RETURNING 1) INSERT INTO parent SELECT 7, 1 FROM old",
+        "INSERT INTO parent VALUES (1, 9), (7, 1) ON CONFLICT (id) DO UPDATE SET k = excluded.k",
+    ] {
         session.run("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE parent")?;
         cluster.session(2)?.run("INSERT INTO child VALUES (7, 1)")?;
-        let replace = format!(
-            "WITH old AS ({giving_up} WHERE id = 1 RETURNING 1) INSERT INTO parent SELECT 7, 1 FROM old"
-        );
-        are_refused(&session, &[(&replace, "40001")])?;
+        are_refused(&session, &[(replace, "40001")])?;
         session.run("ROLLBACK")?;
     }
     Ok(())
