@@ -121,10 +121,8 @@ fn a_connection_that_began_before_the_change_is_made() -> anyhow::Result<()> {
         "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 2)",
     )?;
     one.run("INSERT INTO t SELECT g, 0 FROM generate_series(1, 40) g")?;
-    // Sessions that are open already would be used again.
-    cluster.proxy(1).refuse_nodes(&[2]);
+    // Open connections stay: the change needs the metadata log, which node 2 may lead.
     cluster.proxy(1).hold_log_ins(&[2]);
-    cluster.proxy(1).refuse_nodes(&[]);
     let two = cluster.session(2)?;
     std::thread::scope(|scope| -> anyhow::Result<()> {
         let done = scope.spawn(|| cluster.session(2)?.run("UPDATE t SET v = v + 1"));
