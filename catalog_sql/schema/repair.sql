@@ -66,7 +66,7 @@ CREATE FUNCTION shardman.restored_tables()
         restored AS (
             SELECT p.partrelid AS rel, p.partattrs, min(l.table_id) AS table_id, max(l.modulus) AS num_parts
             FROM pg_partitioned_table AS p JOIN leaf AS l ON l.inhparent = p.partrelid
-            WHERE p.partstrat = 'h' AND p.partexprs IS NULL
+            WHERE p.partstrat = 'h'
             GROUP BY p.partrelid, p.partattrs),
         -- Also those that another node's dump has brought, which are not attached.
         gathered AS (
@@ -93,7 +93,12 @@ CREATE FUNCTION shardman.restored_tables()
                  SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY u.n) AS columns,
                         string_agg(a.atttypid || ' ' || a.attcollation, ', ' ORDER BY u.n) AS types
                  FROM unnest(r.partattrs::int2[]) WITH ORDINALITY AS u(attnum, n)
-                      JOIN pg_attribute AS a ON a.attrelid = r.rel AND a.attnum = u.attnum) AS k
+                      JOIN pg_attribute AS a ON a.attrelid = r.rel AND a.attnum = u.attnum
+                 HAVING 0 <> ALL (r.partattrs::int2[])
+                 UNION ALL
+                 -- The catalogues do not show the type of an expression, so such a table is colocated with no other.
+                 SELECT substring(pg_get_partkeydef(r.rel) FROM '^HASH [(](.*)[)]$'), r.rel::text
+                 WHERE 0 = ANY (r.partattrs::int2[])) AS k
         ORDER BY r.table_id, r.rel
     $$;
 COMMENT ON FUNCTION shardman.restored_tables() IS 'internal: tables that were sharded where pg_dump took them; those with the same kin were colocated, as far as can be told';

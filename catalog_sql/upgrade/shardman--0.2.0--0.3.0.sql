@@ -525,6 +525,58 @@ CREATE OR REPLACE FUNCTION shardman.subparts_due(relid regclass, at timestamptz 
         END LOOP;
     END $$;
 
+CREATE OR REPLACE FUNCTION shardman.restored_tables()
+    RETURNS TABLE (rel oid, distribution_columns text, num_parts integer, leaves oid[], kin text, obstacle text)
+    LANGUAGE sql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp
+    AS $$
+        WITH leaf AS (
+            SELECT c.oid, c.relnamespace = 'shardman_data'::regnamespace AS is_real, i.inhparent,
+                   (regexp_match(c.relname, '^shard_([0-9]+)_'))[1]::bigint AS table_id,
+                   (regexp_match(c.relname, '_([0-9]+)$'))[1]::integer AS pnum,
+                   (regexp_match(pg_get_expr(c.relpartbound, c.oid), 'modulus ([0-9]+)'))[1]::integer AS modulus
+            FROM pg_class AS c LEFT JOIN pg_inherits AS i ON i.inhrelid = c.oid
+            WHERE c.relnamespace IN ('shardman_data'::regnamespace, 'shardman_remote'::regnamespace)
+              AND c.relkind IN ('r', 'p') AND c.relname ~ '^shard_[0-9]+_.*_[0-9]+$'
+              AND (i.inhparent IS NULL OR i.inhparent NOT IN (SELECT t.rel FROM shardman.sharded_table AS t))),
+        restored AS (
+            SELECT p.partrelid AS rel, p.partattrs, min(l.table_id) AS table_id, max(l.modulus) AS num_parts
+            FROM pg_partitioned_table AS p JOIN leaf AS l ON l.inhparent = p.partrelid
+            WHERE p.partstrat = 'h'
+            GROUP BY p.partrelid, p.partattrs),
+        -- Also those that another node's dump has brought, which are not attached.
+        gathered AS (
+            SELECT r.rel, array_agg(l.oid ORDER BY l.is_real DESC, l.pnum) AS leaves,
+                   string_agg(l.pnum::text, ',' ORDER BY l.pnum) FILTER (WHERE l.is_real) AS held
+            FROM restored AS r JOIN leaf AS l ON l.inhparent = r.rel OR (l.inhparent IS NULL AND l.table_id = r.table_id)
+            GROUP BY r.rel)
+        SELECT r.rel, k.columns, r.num_parts, (
+                   -- With their subpartitions, which have the rows; tables without rows last.
+                   SELECT array_agg(coalesce(s.relid, l.oid) ORDER BY NOT coalesce(s.isleaf, true), l.n)
+                   FROM unnest(g.leaves) WITH ORDINALITY AS l(oid, n) LEFT JOIN pg_partition_tree(l.oid) AS s ON true), format('%s of %s: %s', g.held, r.num_parts, k.types), (
+                   SELECT min(o.what) FROM (
+                       SELECT format('Table %s references it.', f.conrelid::regclass) AS what
+                       FROM pg_constraint AS f
+                       WHERE f.confrelid = r.rel AND f.contype = 'f'
+                         AND f.conrelid NOT IN (SELECT rel FROM restored) AND f.conrelid NOT IN (SELECT oid FROM leaf)
+                       UNION ALL
+                       SELECT format('Rule %I is on it, or the view %s reads it.', w.rulename, w.ev_class::regclass)
+                       FROM pg_depend AS d JOIN pg_rewrite AS w ON w.oid = d.objid
+                       WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_class'::regclass
+                         AND d.refobjid = r.rel) AS o)
+        FROM restored AS r JOIN gathered AS g USING (rel)
+             CROSS JOIN LATERAL (
+                 SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY u.n) AS columns,
+                        string_agg(a.atttypid || ' ' || a.attcollation, ', ' ORDER BY u.n) AS types
+                 FROM unnest(r.partattrs::int2[]) WITH ORDINALITY AS u(attnum, n)
+                      JOIN pg_attribute AS a ON a.attrelid = r.rel AND a.attnum = u.attnum
+                 HAVING 0 <> ALL (r.partattrs::int2[])
+                 UNION ALL
+                 -- The catalogues do not show the type of an expression, so such a table is colocated with no other.
+                 SELECT substring(pg_get_partkeydef(r.rel) FROM '^HASH [(](.*)[)]$'), r.rel::text
+                 WHERE 0 = ANY (r.partattrs::int2[])) AS k
+        ORDER BY r.table_id, r.rel
+    $$;
+
 CREATE OR REPLACE FUNCTION shardman.restored_foreign_keys() RETURNS SETOF text
     LANGUAGE sql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp
     AS $$

@@ -149,7 +149,7 @@ fn awaits_repair(rel: pg_sys::Oid) -> Result<bool, Report> {
                   JOIN pg_catalog.pg_inherits AS i ON i.inhparent OPERATOR(pg_catalog.=) p.partrelid
                   JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
              WHERE p.partrelid OPERATOR(pg_catalog.=) $1
-               AND p.partstrat OPERATOR(pg_catalog.=) 'h' AND p.partexprs IS NULL
+               AND p.partstrat OPERATOR(pg_catalog.=) 'h'
                AND c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
     )?;

@@ -246,3 +246,33 @@ fn ranges_come_back_from_a_node_without_a_partition() -> anyhow::Result<()> {
     assert_eq!(admin.value("SELECT t::text FROM t")?, "(1,9)");
     Ok(())
 }
+
+#[test]
+fn a_table_that_was_distributed_by_an_expression_comes_back_with_its_keys() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (admin, file) = (cluster.superuser(1)?, cluster.dir().join("dump.sql"));
+    admin.run(
+        "CREATE TABLE t (\"N\" text, u int UNIQUE) WITH (distributed_by = 'lower(\"N\")', num_parts = 4);
+         CREATE TABLE r (a int, u int REFERENCES t (u)) WITH (distributed_by = '(a + u % 7)', num_parts = 4);
+         INSERT INTO t SELECT 'N' || g, g FROM generate_series(1, 20) g;
+         INSERT INTO r SELECT u, u FROM t",
+    )?;
+    let keys = "SELECT pg_get_partkeydef('t'::regclass) || pg_get_partkeydef('r'::regclass)";
+    let before = admin.value(keys)?;
+    dump(&cluster, 1, &file, true)?;
+    admin.run("DROP TABLE t, r")?;
+    restore(&cluster, &file)?;
+    admin.run("SELECT shardman.repair(); INSERT INTO t VALUES ('new', 21)")?;
+    let other = cluster.superuser(2)?;
+    assert_eq!(other.value(keys)?, before);
+    assert_eq!(other.integer("SELECT count(*) FROM t JOIN r USING (u)")?, 20);
+    for u in 1..=21 {
+        assert_eq!(
+            other.failure(&format!("INSERT INTO t VALUES ('x', {u})"))?.code().code(),
+            "23505"
+        );
+    }
+    assert_eq!(other.failure("INSERT INTO r VALUES (1, 22)")?.code().code(), "23503");
+    assert_eq!(other.integer("SELECT count(*) FROM shardman.verify()")?, 0);
+    Ok(())
+}
