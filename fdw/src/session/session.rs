@@ -421,7 +421,8 @@ impl Session {
         ticket: Ticket,
     ) -> (String, bool) {
         let connection = &self.connection;
-        let is_pending = |t| t == ticket || connection.is_done(t) || connection.is_owed(t);
+        // A failed reply may never be taken, if a savepoint was rolled back for an earlier error.
+        let is_pending = |t| t == ticket || connection.has_succeeded(t) || connection.is_owed(t);
         let (number, is_new) = match self.statements.look_up(sql, types, user, ticket, is_pending) {
             Lookup::Known(n) => (n, false),
             Lookup::New(n) => (n, true),

@@ -97,7 +97,7 @@ pub enum Lookup {
 
 impl StatementCache {
     /// Finds or enters a statement. `is_pending` tells whether a request's
-    /// answer is still to be seen.
+    /// answer is still to be seen, and may be a success.
     pub fn look_up(
         &mut self,
         sql: &Rc<[u8]>,

@@ -273,6 +273,11 @@ impl Connection {
         self.done.iter().any(|(t, _)| *t == ticket)
     }
 
+    /// True if the reply is complete and has no error.
+    pub fn has_succeeded(&self, ticket: Ticket) -> bool {
+        self.done.iter().any(|(t, reply)| *t == ticket && reply.error.is_none())
+    }
+
     /// True if its reply is still to come.
     pub fn is_owed(&self, ticket: Ticket) -> bool {
         self.owed.iter().any(|o| o.ticket == ticket)

@@ -142,3 +142,22 @@ fn a_transaction_fails_whose_row_locks_a_failed_scan_has_released() -> anyhow::R
     session.run(&format!("BEGIN; SELECT FROM t FOR UPDATE; {FAILS_UNNOTICED}"))?;
     are_refused(&session, &[("COMMIT", "22012")])
 }
+
+#[test]
+fn a_request_that_was_skipped_behind_a_failed_one_is_prepared_again() -> anyhow::Result<()> {
+    let (_cluster, session) = two_nodes()?;
+    session.run(
+        "CREATE TABLE keyed (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 8)",
+    )?;
+    let insert = "INSERT INTO keyed SELECT generate_series(1, 40)";
+    session.run(&format!(
+        "{insert}; DELETE FROM keyed WHERE tableoid::regclass::text LIKE 'shardman_data.%'"
+    ))?;
+    // A change of the table outdates what was prepared for it.
+    session.run("ALTER TABLE keyed ADD v int")?;
+    session.run("BEGIN; SAVEPOINT s")?;
+    are_refused(&session, &[(insert, "23505")])?;
+    session.run(&format!("ROLLBACK TO s; DELETE FROM keyed; {insert}; COMMIT"))?;
+    assert_eq!(session.integer("SELECT count(*) FROM keyed")?, 40);
+    Ok(())
+}
