@@ -38,6 +38,7 @@ extern void enable_timeout_after(TimeoutId, int);
 extern void enable_timeout_every(TimeoutId, TimestampTz, int);
 extern void disable_timeout(TimeoutId, bool);
 extern bool get_timeout_active(TimeoutId);
+extern bool datum_image_eq(Datum, Datum, bool, int);
 extern Datum datumCopy(Datum, bool, int);
 #if PG_VERSION_NUM >= 170000
 extern ssize_t pq_buffer_remaining_data(void);

@@ -88,6 +88,12 @@ mod imported {
         #[link_name = "get_timeout_active"]
         pub fn is_timeout_active(id: u32) -> bool;
 
+        pub fn datum_image_eq(
+            one: pgrx::pg_sys::Datum,
+            other: pgrx::pg_sys::Datum,
+            is_by_value: bool,
+            length: i32,
+        ) -> bool;
         #[link_name = "datumCopy"]
         pub fn datum_copy(
             value: pgrx::pg_sys::Datum,
@@ -167,6 +173,15 @@ pub fn next_message() -> Option<u8> {
 pub unsafe fn copy_datum(value: pg_sys::Datum, is_by_value: bool, length: i16) -> pg_sys::Datum {
     // SAFETY: per the contract.
     unsafe { imported::datum_copy(value, is_by_value, i32::from(length)) }
+}
+
+/// Whether two values have the same bytes, once they are detoasted.
+///
+/// # Safety
+/// Both are values of one type, which `is_by_value` and `length` describe.
+pub unsafe fn are_identical(values: [pg_sys::Datum; 2], is_by_value: bool, length: i16) -> bool {
+    // SAFETY: a guarded call that reads as many bytes as the type has.
+    unsafe { imported::datum_image_eq(values[0], values[1], is_by_value, i32::from(length)) }
 }
 
 /// The partition constraint, of its parents too, with Vars of number 1; NIL

@@ -39,16 +39,25 @@ pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
         let changing = parts.iter().filter(|it| {
             (***it).resultRelation > 0 && (***it).commandType != pg_sys::CmdType::CMD_INSERT
         });
-        let changed: Vec<_> =
-            changing.map(|it| (*entry_at(*it, (**it).resultRelation)).relid).collect();
-        parts.into_iter().try_for_each(|part| arbitrate_insert(part, &changed))
+        let upserting = parts.iter().filter(|it| {
+            let action = (***it).onConflict.as_ref().map(|clause| clause.action);
+            action == Some(pg_sys::OnConflictAction::ONCONFLICT_UPDATE)
+        });
+        let target = |it: &*mut Query| (*entry_at(*it, (**it).resultRelation)).relid;
+        let changed: Vec<_> = changing.map(target).collect();
+        let upserted: Vec<_> = upserting.map(target).collect();
+        parts.into_iter().try_for_each(|part| arbitrate_insert(part, &changed, &upserted))
     }
 }
 
-/// `changed` are the tables whose rows other parts of the statement update or delete.
+/// `changed` are the tables whose rows other parts of the statement update or delete, `upserted` those with DO UPDATE.
 ///
 /// SAFETY: a part of such a query.
-unsafe fn arbitrate_insert(query: *mut Query, changed: &[Oid]) -> Result<(), Report> {
+unsafe fn arbitrate_insert(
+    query: *mut Query,
+    changed: &[Oid],
+    upserted: &[Oid],
+) -> Result<(), Report> {
     // SAFETY: the caller's; the statement has locked its table.
     unsafe {
         if (*query).onConflict.is_null() {
@@ -61,7 +70,7 @@ unsafe fn arbitrate_insert(query: *mut Query, changed: &[Oid]) -> Result<(), Rep
         let Some(first) = keys.first() else { return Ok(()) };
         let table = PgRelation::open(first.rel);
         check(query, &table, &keys, changed)?;
-        let numbers = [first.rel.to_u32(), action_of(query, &table, first) as u32];
+        let numbers = [first.rel.to_u32(), action_of(query, &table, first, upserted) as u32];
         let numbers = numbers.into_iter().chain(keys.iter().map(|key| key.index.to_u32()));
         let constant =
             |it: u32| pg_sys::makeConst(pg_sys::OIDOID, -1, InvalidOid, 4, it.into(), false, true);
@@ -177,12 +186,13 @@ unsafe fn check(
 }
 
 /// SAFETY: an INSERT with ON CONFLICT into the key's table.
-unsafe fn action_of(query: *mut Query, table: &PgRelation, key: &Key) -> Action {
+unsafe fn action_of(query: *mut Query, table: &PgRelation, key: &Key, upserted: &[Oid]) -> Action {
     // SAFETY: the caller's; guarded.
     unsafe {
         let clause = &*(*query).onConflict;
         if clause.action == pg_sys::OnConflictAction::ONCONFLICT_NOTHING {
-            return if is_for_client() { Action::Nothing } else { Action::NothingInside };
+            let is_alone = is_for_client() && !upserted.contains(&key.rel);
+            return if is_alone { Action::Nothing } else { Action::NothingInside };
         }
         let parts = list_of([clause.onConflictSet.cast(), clause.onConflictWhere]);
         let is_placing =

@@ -34,79 +34,132 @@ struct Noted {
     written_in: Option<SubTransactionId>,
 }
 
+/// The changes of one key, of which there is at least one.
+struct Queue {
+    key: Rc<Key>,
+    noted: Vec<Noted>,
+    /// No later subtransaction has noted or written any of them.
+    touched_in: SubTransactionId,
+}
+
+impl Queue {
+    /// Whether the statement that ends has changed the key.
+    fn is_due(&self) -> bool {
+        self.noted.last().is_some_and(|last| last.depth > depth())
+    }
+
+    /// What is undone only together with the change itself needs no memory.
+    fn forget_settled(&mut self) {
+        self.noted.retain(|it| it.written_in.is_none_or(|written| written > it.noted_in));
+    }
+}
+
+/// Whose changes are to be written. A statement further out may have noted only a part of its changes, in which a row
+/// takes a value that another one has not given up yet. So other keys are left alone where possible.
+#[derive(Clone, Copy)]
+pub enum Keys<'a> {
+    /// Every key.
+    All,
+    /// The keys that the ending statement has changed.
+    OfStatement,
+    /// The keys with these indexes.
+    WithIndex(&'a [pg_sys::Oid]),
+}
+
 thread_local! {
-    static NOTED: RefCell<Vec<Noted>> = const { RefCell::new(Vec::new()) };
+    static NOTED: RefCell<Vec<Queue>> = const { RefCell::new(Vec::new()) };
     /// Those of keys that are deferred, apart: the end of a statement does not look at them.
     static PUT_OFF: RefCell<Vec<Noted>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Notes a change of the statement whose triggers run at this depth. Returns how many wait to be written down.
+/// Notes a change of the statement whose triggers run at this depth. Returns how many of its key wait to be written down.
 pub fn note(change: Change, depth: i32) -> usize {
     // SAFETY: reads a variable of the backend.
     let noted_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
-    NOTED.with_borrow_mut(|noted| {
-        noted.push(Noted { change: Rc::new(change), depth, noted_in, written_in: None });
-        noted.len()
+    enqueue(Noted { change: Rc::new(change), depth, noted_in, written_in: None })
+}
+
+fn enqueue(noted: Noted) -> usize {
+    NOTED.with_borrow_mut(|queues| {
+        let key = &noted.change.key;
+        let at = queues.iter().position(|it| Rc::ptr_eq(&it.key, key)).unwrap_or_else(|| {
+            queues.push(Queue { key: key.clone(), noted: Vec::new(), touched_in: 0 });
+            queues.len() - 1
+        });
+        let queue = &mut queues[at];
+        queue.touched_in = queue.touched_in.max(noted.written_in.unwrap_or(noted.noted_in));
+        queue.noted.push(noted);
+        queue.noted.len()
     })
+}
+
+/// Calls `change` for each queue, and drops those that it empties.
+fn change_queues(change: impl FnMut(&mut Queue)) {
+    NOTED.with_borrow_mut(|queues| {
+        queues.iter_mut().for_each(change);
+        queues.retain(|it| !it.noted.is_empty());
+    });
 }
 
 /// Makes what deeper triggers have noted wait for the end of the statement whose trigger runs. Raises nothing.
 pub fn leave_to_statement() {
     let depth = depth();
-    NOTED.with_borrow_mut(|noted| {
+    change_queues(|Queue { noted, .. }| {
         noted.iter_mut().rev().take_while(|it| it.depth > depth).for_each(|it| it.depth = depth);
     });
 }
 
-/// Whether there are any.
-pub fn are_any() -> bool {
-    NOTED.with_borrow(|noted| !noted.is_empty()) || deferring::are_due()
-}
-
-/// Whether there are some of the statement that ends. A statement further out may have noted a part of its
-/// changes only, in which a row takes a value that another one has not given up yet.
+/// Whether the statement that ends has changes to write down.
 pub fn are_noted() -> bool {
-    let is_due = |last: &Noted| last.depth > depth();
-    NOTED.with_borrow(|noted| noted.last().is_some_and(is_due)) || deferring::are_due()
+    NOTED.with_borrow(|queues| queues.iter().any(Queue::is_due)) || deferring::are_due()
 }
 
-/// Whether all that wait are of rows that have come.
-pub fn only_arrivals() -> bool {
-    NOTED.with_borrow(|noted| {
-        noted.iter().all(|it| it.written_in.is_some() || it.change.old.is_none())
+/// Whether all changes of a key that wait are of rows that have come.
+pub fn only_arrivals(index: pg_sys::Oid) -> bool {
+    NOTED.with_borrow(|queues| {
+        let mut noted = queues.iter().filter(|it| it.key.index == index).flat_map(|it| &it.noted);
+        noted.all(|it| it.written_in.is_some() || it.change.old.is_none())
     })
 }
 
-/// Those that are not written down, which they are from now on. Those of keys that wait are put off.
-pub fn take(waits: impl Fn(&Key) -> bool) -> Vec<Rc<Change>> {
-    // SAFETY: as above.
+/// For each of `keys` the changes that are not written down, which they are from now on. Those of keys that wait are put off.
+pub fn take(keys: Keys<'_>, waits: impl Fn(&Key) -> bool) -> Vec<Vec<Rc<Change>>> {
+    // SAFETY: reads a variable of the backend.
     let here = unsafe { pg_sys::GetCurrentSubTransactionId() };
-    NOTED.with_borrow_mut(|noted| {
-        let later = noted.extract_if(.., |it| it.written_in.is_none() && waits(&it.change.key));
+    let mut taken = Vec::new();
+    change_queues(|queue| {
+        let is_meant = match keys {
+            Keys::All => true,
+            Keys::OfStatement => queue.is_due(),
+            Keys::WithIndex(indexes) => indexes.contains(&queue.key.index),
+        };
+        if !is_meant {
+            return;
+        }
+        let later = queue.noted.extract_if(.., |it| it.written_in.is_none() && waits(&queue.key));
         PUT_OFF.with_borrow_mut(|put_off| put_off.extend(later));
-        let waiting = noted.iter_mut().filter(|it| it.written_in.is_none());
-        let taken = waiting.map(|it| {
+        let waiting = queue.noted.iter_mut().filter(|it| it.written_in.is_none());
+        let changes = waiting.map(|it| {
             it.written_in = Some(here);
             it.change.clone()
         });
-        let taken = taken.collect();
-        forget_settled(noted);
-        taken
-    })
+        taken.push(changes.collect());
+        queue.touched_in = queue.touched_in.max(here);
+        queue.forget_settled();
+    });
+    taken
 }
 
 /// Has the next look find those that were put off: they may be due now.
 pub fn recall() {
     deferring::forget_due();
-    NOTED.with_borrow_mut(|noted| drop(noted.splice(..0, PUT_OFF.take())));
+    let later = NOTED.take().into_iter().flat_map(|it| it.noted);
+    for noted in PUT_OFF.take().into_iter().chain(later) {
+        enqueue(noted);
+    }
 }
 
-/// What is undone only together with the change itself needs no memory.
-fn forget_settled(noted: &mut Vec<Noted>) {
-    noted.retain(|it| it.written_in.is_none_or(|written| written > it.noted_in));
-}
-
-/// What is to be deleted and what inserted: a row that comes and goes is neither.
+/// What is to be deleted and what inserted, each entry as often as it counts: a row that comes and goes is neither.
 pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
     let (mut counts, mut order) = (HashMap::new(), Vec::new());
     for change in changes {
@@ -118,10 +171,12 @@ pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Entry>,
             }) += step;
         }
     }
-    let gone = order.iter().copied().filter(|entry| counts[entry] < 0).collect();
-    // Two of the same are for PostgreSQL to refuse.
-    let times = |entry| std::iter::repeat_n(entry, counts[entry].max(0).unsigned_abs());
-    (gone, order.iter().copied().flat_map(times).collect())
+    let with_sign = |sign: isize| {
+        let times =
+            |entry| std::iter::repeat_n(entry, (sign * counts[entry]).max(0).unsigned_abs());
+        order.iter().copied().flat_map(times).collect()
+    };
+    (with_sign(-1), with_sign(1))
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing but before the commit. A plain-old frame.
@@ -130,7 +185,8 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
         XACT_EVENT_PREPARE,
     };
-    let is_something_left = || are_any() || PUT_OFF.with_borrow(|put_off| !put_off.is_empty());
+    let is_something_left =
+        || !NOTED.with_borrow(Vec::is_empty) || !PUT_OFF.with_borrow(Vec::is_empty);
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && is_something_left() {
         // SAFETY: an error ends the transaction here.
         unsafe {
@@ -165,15 +221,16 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
         deferring::forget_since(mine);
         PUT_OFF.with_borrow_mut(|put_off| put_off.retain(|it| it.noted_in < mine));
     }
-    NOTED.with_borrow_mut(|noted| match event {
+    change_queues(|queue| match event {
+        _ if queue.touched_in < mine => {}
         SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
-            noted.retain(|it| it.noted_in < mine);
-            for it in noted {
+            queue.noted.retain(|it| it.noted_in < mine);
+            for it in &mut queue.noted {
                 it.written_in = it.written_in.filter(|written| *written < mine);
             }
         }
         SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {
-            for it in noted.iter_mut() {
+            for it in &mut queue.noted {
                 if it.noted_in == mine {
                     it.noted_in = parent;
                 }
@@ -181,7 +238,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
                     it.written_in = Some(parent);
                 }
             }
-            forget_settled(noted);
+            queue.forget_settled();
         }
         _ => {}
     });

@@ -17,6 +17,8 @@ struct Claims {
     made_in: SubTransactionId,
     /// By the index of the key.
     entries: HashMap<(Oid, Entry), Rc<Key>>,
+    /// Entries that subtransactions within the statement have taken, in that order. A rollback returns them.
+    taken: Vec<(SubTransactionId, Rc<Key>, Entry)>,
 }
 
 thread_local! {
@@ -30,7 +32,7 @@ pub fn begin(statement: MemoryContext) {
     let made_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
     CLAIMS.with_borrow_mut(|all| {
         if all.last().is_none_or(|it| it.statement != statement) {
-            all.push(Claims { statement, made_in, entries: HashMap::new() });
+            all.push(Claims { statement, made_in, entries: HashMap::new(), taken: Vec::new() });
         }
     });
 }
@@ -59,8 +61,16 @@ pub fn has(key: &Key, entry: &Entry) -> bool {
 
 /// The same; it is none from now on.
 pub fn take(key: &Key, entry: &Entry) -> bool {
+    // SAFETY: reads a variable of the backend.
+    let here = unsafe { pg_sys::GetCurrentSubTransactionId() };
     CLAIMS.with_borrow_mut(|all| {
-        all.iter_mut().any(|it| it.entries.remove(&(key.index, entry.clone())).is_some())
+        all.iter_mut().any(|it| {
+            let Some(key) = it.entries.remove(&(key.index, entry.clone())) else { return false };
+            if here != it.made_in {
+                it.taken.push((here, key, entry.clone()));
+            }
+            true
+        })
     })
 }
 
@@ -72,5 +82,12 @@ pub fn take_all_of(statement: MemoryContext) -> impl Iterator<Item = (Rc<Key>, E
 
 /// A subtransaction is rolled back.
 pub fn forget_since(first: SubTransactionId) {
-    CLAIMS.with_borrow_mut(|all| all.retain(|it| it.made_in < first));
+    CLAIMS.with_borrow_mut(|all| {
+        all.retain(|it| it.made_in < first);
+        for it in all {
+            while let Some((_, key, entry)) = it.taken.pop_if(|(taken_in, ..)| *taken_in >= first) {
+                it.entries.insert((key.index, entry), key);
+            }
+        }
+    });
 }

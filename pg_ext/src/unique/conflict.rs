@@ -16,7 +16,7 @@ use super::entry::{Entry, Value, entry_of, row_of};
 use super::finding::for_plans_only;
 use super::key::{Key, keys_of};
 use super::writing::{self, Deed};
-use super::{changes, claims, queries};
+use super::{claims, queries};
 use crate::catalog::{ActingAs, owner_of, plans, qualified_name};
 use crate::ddl::with_settings;
 use crate::jobs::pause;
@@ -36,7 +36,7 @@ pub enum Action {
     Update,
     /// The same, and it reads distribution columns of EXCLUDED: they have to stay as they are.
     UpdateInPlace,
-    /// DO NOTHING in a function or trigger. A statement around it may have taken the row of an entry away.
+    /// DO NOTHING in a function or trigger, or beside DO UPDATE. The statement around it may have taken the row of an entry away.
     NothingInside,
 }
 
@@ -67,18 +67,15 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
         unsafe { ((*call).args.as_slice((*call).nargs as usize), (*(*call).flinfo).fn_mcxt) };
     let [proposed, rel, action, arbiters @ ..] = arguments else { return Err(for_plans_only()) };
     claims::begin(statement);
-    // A rival may be a row of a statement whose trigger runs this one.
-    if changes::are_any() {
-        writing::write_down()?;
-    }
     let oid = |argument: &pg_sys::NullableDatum| Oid::from(argument.value.value() as u32);
+    let arbiters: Vec<_> = arbiters.iter().map(oid).collect();
+    // A rival may be a row of a statement whose trigger runs this one.
+    writing::write_down_keys(&arbiters)?;
     let action = [Action::Nothing, Action::Update, Action::UpdateInPlace, Action::NothingInside]
         [action.value.value()];
     // SAFETY: the statement has locked the table, of whose row type the first argument is.
     let (table, mut row) = unsafe { (pgrx::PgRelation::open(oid(rel)), row_of(proposed.value)) };
-    for key in
-        keys_of(oid(rel))?.iter().filter(|key| arbiters.iter().any(|it| oid(it) == key.index))
-    {
+    for key in keys_of(oid(rel))?.iter().filter(|key| arbiters.contains(&key.index)) {
         // SAFETY: a row of the table.
         let Some(entry) = (unsafe { entry_of(key, table.rd_att, &raw mut row) }) else { continue };
         let Some(rival) = claim(key, &entry, action)? else { continue };
@@ -114,7 +111,7 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
         if let Some(rival) = find_entry(key, entry)? {
             let is_settled = match claims::has(key, &rival) {
                 // DO NOTHING may have left its row out for another key.
-                true => updates || has_row(key, &rival, "")?,
+                true => has_row(key, &rival, "")?,
                 false if updates => has_row(key, &rival, "FOR NO KEY UPDATE")?,
                 false => {
                     action == Action::Nothing

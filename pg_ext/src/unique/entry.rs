@@ -1,6 +1,7 @@
 //! What the table of a key holds of a row.
 #![allow(unsafe_code)]
 
+use std::ptr::null_mut;
 use std::rc::Rc;
 
 use cluster::environment::{EXACT_FLOATS, HEX_BYTES};
@@ -36,7 +37,10 @@ impl Value {
         unsafe {
             let (start, size) = match column.length {
                 -1 => {
-                    let whole = pg_sys::pg_detoast_datum(value.cast_mut_ptr());
+                    let mut whole = pg_sys::pg_detoast_datum(value.cast_mut_ptr());
+                    if column.is_array {
+                        whole = without_unused_bitmap(whole.cast()).cast();
+                    }
                     (whole.cast::<u8>().cast_const(), pgrx::varlena::varsize_any(whole))
                 }
                 -2 => {
@@ -58,6 +62,45 @@ impl Value {
             Value::Word(word) => Datum::from(*word),
             Value::Bytes(words) => Datum::from(words.as_ptr()),
         }
+    }
+}
+
+/// The array as it comes back from another node. A slice or an assignment keeps the bitmap of NULLs when none is left.
+///
+/// SAFETY: a detoasted array.
+unsafe fn without_unused_bitmap(array: *mut pg_sys::ArrayType) -> *mut pg_sys::ArrayType {
+    // SAFETY: guarded calls; an array's header is followed by `ndim` lengths and as many lower bounds.
+    unsafe {
+        let pg_sys::ArrayType { ndim, dataoffset, elemtype, .. } = *array;
+        if dataoffset == 0 || pg_sys::array_contains_nulls(array) {
+            return array;
+        }
+        let (mut length, mut by_value, mut align) = (0, false, 0);
+        pg_sys::get_typlenbyvalalign(elemtype, &mut length, &mut by_value, &mut align);
+        let (length, mut values, mut count) = (length.into(), null_mut(), 0);
+        pg_sys::deconstruct_array(
+            array,
+            elemtype,
+            length,
+            by_value,
+            align,
+            &mut values,
+            null_mut(),
+            &mut count,
+        );
+        let lengths = array.add(1).cast::<i32>();
+        let bounds = lengths.add(ndim as usize);
+        pg_sys::construct_md_array(
+            values,
+            null_mut(),
+            ndim,
+            lengths,
+            bounds,
+            elemtype,
+            length,
+            by_value,
+            align,
+        )
     }
 }
 

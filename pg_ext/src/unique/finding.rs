@@ -97,30 +97,54 @@ unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
         let nulls = vec![b' ' as c_char; values.len()];
         let statement = statement(kept_in, place, values.len())?;
         let _ahead = fdw::LookingAhead::begin();
-        queries::run(statement, types, &mut values, &nulls, Sees::Same, || first_value())
+        queries::run(statement, types, &mut values, &nulls, Sees::Same, || only_value())?
     }
 }
 
-/// Of the rows that SPI has, in the caller's memory; and whether it is null, or there is none.
+/// The value of the rows that SPI has, in the caller's memory; and whether it is null, or there is none.
 ///
 /// SAFETY: SPI is connected.
-unsafe fn first_value() -> (Datum, bool) {
-    let none = (Datum::null(), true);
-    // SAFETY: the caller's; guarded.
+unsafe fn only_value() -> Result<(Datum, bool), Report> {
+    // SAFETY: guarded calls; SPI's table has `numvals` rows of one column.
     unsafe {
         let Some(table) = pg_sys::SPI_tuptable.as_ref().filter(|table| table.numvals > 0) else {
-            return none;
+            return Ok((Datum::null(), true));
         };
-        let mut is_null = false;
-        let value = pg_sys::SPI_getbinval(*table.vals, table.tupdesc, 1, &mut is_null);
         let (mut length, mut by_value) = (0, false);
         let kind = pg_sys::SPI_gettypeid(table.tupdesc, 1);
         pg_sys::get_typlenbyval(kind, &mut length, &mut by_value);
-        match is_null {
-            true => none,
-            false => (pg_sys::SPI_datumTransfer(value, by_value, length.into()), false),
+        let value_at = |row| {
+            let mut is_null = false;
+            let value = pg_sys::SPI_getbinval(*table.vals.add(row), table.tupdesc, 1, &mut is_null);
+            (!is_null).then_some(value)
+        };
+        let first = value_at(0);
+        let is_same = |other| match (first, other) {
+            (Some(first), Some(other)) => {
+                fdw::compat::are_identical([first, other], by_value, length)
+            }
+            (first, other) => first == other,
+        };
+        if !(1..table.numvals as usize).map(value_at).all(is_same) {
+            return Err(seen_twice());
         }
+        Ok(match first {
+            None => (Datum::null(), true),
+            Some(value) => (pg_sys::SPI_datumTransfer(value, by_value, length.into()), false),
+        })
     }
+}
+
+/// The two rows may be in different partitions, and the plan reads one.
+fn seen_twice() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not serialize access due to concurrent delete",
+    )
+    .detail(
+        "This transaction has written a unique value that its snapshot still shows in another row.",
+    )
+    .hint("Run the transaction again.")
 }
 
 fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {

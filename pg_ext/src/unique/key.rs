@@ -53,6 +53,8 @@ pub struct Column {
     pub length: i16,
     /// Whether a value is no pointer.
     pub is_by_value: bool,
+    /// Whether its type is an array type.
+    pub is_array: bool,
     /// The operator that compares for equality, as SQL.
     pub equals: String,
 }
@@ -204,7 +206,9 @@ impl Column {
             pg_sys::getBaseType(type_oid)
         };
         let equals = equality_of(type_oid)?;
-        Ok(Column { number, type_oid, collation, length, is_by_value, equals })
+        // SAFETY: a guarded syscache look-up.
+        let is_array = unsafe { pg_sys::get_element_type(type_oid) } != pg_sys::InvalidOid;
+        Ok(Column { number, type_oid, collation, length, is_by_value, is_array, equals })
     }
 }
 

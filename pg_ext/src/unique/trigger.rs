@@ -12,7 +12,7 @@ use crate::lists::text;
 use crate::report::Report;
 use crate::triggers::depth;
 
-/// So many changes are kept in memory, if they are all of rows that come.
+/// So many changes of a key are kept in memory, if they are all of rows that come.
 const MANY: usize = 10_000;
 
 #[allow(missing_docs)]
@@ -61,8 +61,9 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
             return Ok(());
         }
         let new = new.filter(|entry| !claims::take(&key, entry));
+        let index = key.index;
         if (old.is_some() || new.is_some()) && note(Change { key, old, new }, depth()) >= MANY {
-            writing::write_down_arrivals()?;
+            writing::write_down_arrivals(index)?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use fdw::compat::raw;
 use pgrx::pg_sys::{self, ErrorData};
 
-use super::changes::{self, Change, settle};
+use super::changes::{self, Change, Keys, settle};
 use super::claims;
 use super::deferring::{self, is_deferred};
 use super::entry::{Entry, Value};
@@ -73,19 +73,24 @@ pub fn end_statement(statement: pg_sys::MemoryContext) {
     }
 }
 
-/// Writes down what was noted.
+/// Writes down the keys that the ending statement has changed.
 pub fn write_down() -> Result<(), Report> {
     if deferring::are_due() {
         changes::recall();
     }
     // What this writes ends here, too, and has nothing to write down.
-    write(&changes::take(deferring::waits))
+    write(&changes::take(Keys::OfStatement, deferring::waits))
 }
 
-/// The same with what was put off, but for keys that go on waiting.
+/// Writes down the keys with these indexes, whichever statement has changed them.
+pub fn write_down_keys(indexes: &[pg_sys::Oid]) -> Result<(), Report> {
+    write(&changes::take(Keys::WithIndex(indexes), deferring::waits))
+}
+
+/// Writes down all changes, also those that were put off, except for keys that go on waiting.
 pub fn write_down_unless(waits: impl Fn(&Key) -> bool) -> Result<(), Report> {
     changes::recall();
-    write(&changes::take(waits))
+    write(&changes::take(Keys::All, waits))
 }
 
 /// Before a table is emptied or altered: what was put off for its keys would not fit afterwards.
@@ -99,25 +104,26 @@ pub fn set_constraints(names: Option<Vec<String>>, are_deferred: bool) -> Result
     if are_deferred { Ok(()) } else { write_down_unless(is_deferred) }
 }
 
-/// Writes down what was noted before the end of a statement that has many rows, if it only adds some: an order of
+/// Writes down a key before the end of a statement that has many rows, if it only adds some: an order of
 /// its own matters where values go from row to row.
-pub fn write_down_arrivals() -> Result<(), Report> {
-    match changes::only_arrivals() {
-        true => write_down(),
+pub fn write_down_arrivals(index: pg_sys::Oid) -> Result<(), Report> {
+    match changes::only_arrivals(index) {
+        true => write_down_keys(&[index]),
         false => Ok(()),
     }
 }
 
-fn write(changes: &[Rc<Change>]) -> Result<(), Report> {
-    let mut keys: Vec<&Rc<Key>> = Vec::new();
-    for change in changes {
-        if !keys.iter().any(|key| Rc::ptr_eq(key, &change.key)) {
-            keys.push(&change.key);
+fn write(by_key: &[Vec<Rc<Change>>]) -> Result<(), Report> {
+    for changes in by_key {
+        let Some(key) = changes.first().map(|it| &it.key).filter(|key| key.exists()) else {
+            continue;
+        };
+        let (mut gone, mut come) = settle(changes.iter().map(Rc::as_ref));
+        // An entry is stored once at most, so its other rows have not been noted yet.
+        for pair in gone.windows(2).filter(|pair| pair[0] == pair[1]) {
+            missing::note(key, pair[0]);
         }
-    }
-    for key in keys.into_iter().filter(|key| key.exists()) {
-        let own = changes.iter().filter(|it| Rc::ptr_eq(&it.key, key)).map(Rc::as_ref);
-        let (gone, mut come) = settle(own);
+        gone.dedup();
         come.retain(|entry| !missing::settle(key, entry));
         let names = Names::of(key);
         let _written = Written::begin(&names);
@@ -215,11 +221,8 @@ fn statement(key: &Key, deed: Deed, rows: &[&Entry]) -> String {
     let (kept_in, count, columns) = (&key.kept_in, rows.len(), key.columns.len());
     let row = |at: usize| (1..=columns).map(move |column| at * columns + column);
     let list = |items: Vec<String>, between: &str| items.join(between);
-    // SAFETY: a guarded look-up of the column's type.
-    let is_array =
-        || unsafe { pg_sys::get_base_element_type(key.columns[0].type_oid) } != pg_sys::InvalidOid;
     match deed {
-        Deed::Delete if key.width == 1 && count > 1 && !is_array() => {
+        Deed::Delete if key.width == 1 && count > 1 && !key.columns[0].is_array => {
             let values = list((1..=count).map(|at| format!("${at}")).collect(), ", ");
             let equals = &key.columns[0].equals;
             format!("DELETE FROM {kept_in} WHERE k1 {equals} ANY (ARRAY[{values}]) RETURNING *")

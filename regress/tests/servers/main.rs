@@ -127,6 +127,7 @@ mod triggers;
 mod twins;
 mod unheard_commit;
 mod unique_columns;
+mod unique_entries;
 mod unusual_defaults;
 mod unusual_queries;
 mod upgrading;
