@@ -110,9 +110,14 @@ unsafe fn sorts_by_hidden_column(query: *const Query) -> bool {
                 return false;
             }
             let name = bytes_of(pg_sys::get_rte_attribute_name(entry, (*column).varattno));
+            // The printer gives a suffix to the second column of one name, which a table cannot have.
+            let is_hidden_by = |output: Vec<u8>| match output.strip_prefix(&name[..]) {
+                Some([b'_', b'1'..=b'9', ..]) => (*entry).rtekind != RTEKind::RTE_RELATION,
+                rest => rest == Some(&[]),
+            };
             cells::<TargetEntry>(q.targetList).any(|output| {
                 !(*output).resjunk
-                    && bytes_of((*output).resname) == name
+                    && is_hidden_by(bytes_of((*output).resname))
                     && !pg_sys::equal((*output).expr.cast(), column.cast())
             })
         })

@@ -8,7 +8,7 @@ use std::ptr::null_mut;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
 
-use super::column_names::misprinted_name;
+use super::column_names::{merges_generated_name, misprinted_name};
 use super::column_ref::OwnColumn;
 use super::columns::takes_whole_rows;
 use super::decision::refuse;
@@ -181,6 +181,9 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
             return refuse(reason);
         }
         let query = levels.level(at).query;
+        if merges_generated_name(query) {
+            return refuse("USING merges a column with a name like c1");
+        }
         let command = (*query).commandType;
         let is_insert = command == CmdType::CMD_INSERT;
         let excluded = (*query).onConflict.as_ref().map_or(0, |c| c.exclRelIndex as u32);

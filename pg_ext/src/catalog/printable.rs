@@ -34,13 +34,36 @@ pub fn check_printable_views(views: Vec<Oid>) -> Result<(), Report> {
         )?;
         // SAFETY: each text is a stored list of analysed queries.
         let check = |tree: String| unsafe {
-            check_printable(pg_sys::stringToNode(tree.as_pg_cstr()).cast())
+            let queries = pg_sys::stringToNode(tree.as_pg_cstr());
+            elements(queries.cast()).for_each(|query| name_outputs(query, view));
+            check_printable(queries.cast())
         };
         trees.into_iter().flatten().try_for_each(check).map_err(|mut report| {
             report.message = format!("cannot copy the definition of view {}", printed_name(view));
             report
         })
     })
+}
+
+/// Gives the outputs of a view's query the names that they are printed with: the view's, in every branch of a set operation.
+///
+/// SAFETY: `query` is analysed and the caller's own copy.
+#[allow(unsafe_code)]
+unsafe fn name_outputs(query: *mut pg_sys::Query, view: Oid) {
+    // SAFETY: the subqueries of a set operation are its branches; the guarded look-up gives a name or null.
+    unsafe {
+        if !(*query).setOperations.is_null() {
+            let branches =
+                elements::<pg_sys::RangeTblEntry>((*query).rtable).map(|it| (*it).subquery);
+            branches.filter(|it| !it.is_null()).for_each(|it| name_outputs(it, view));
+        }
+        for output in elements::<pg_sys::TargetEntry>((*query).targetList) {
+            let name = pg_sys::get_attname(view, (*output).resno, true);
+            if !name.is_null() {
+                (*output).resname = name;
+            }
+        }
+    }
 }
 
 /// The expressions of a table's constraints, defaults, indexes, policies and triggers, in the current memory context.

@@ -38,6 +38,9 @@ fn a_view_is_not_rebuilt_with_other_names() -> anyhow::Result<()> {
         "SELECT to_jsonb(s) FROM (SELECT t.id, r.id FROM t, r) AS s",
         "SELECT x.id FROM t FULL JOIN r USING (id), jsonb_to_record(j) AS x(id int)",
         "SELECT -id AS id FROM t FULL JOIN r USING (id) ORDER BY id::int LIMIT 1",
+        "SELECT 0 AS id, 0 AS z UNION ALL (SELECT -id, id FROM t FULL JOIN r USING (id) ORDER BY id LIMIT 1)",
+        "SELECT -id AS a, id AS b FROM t FULL JOIN r USING (id) ORDER BY id LIMIT 1; ALTER VIEW v RENAME a TO id",
+        "SELECT m FROM (t JOIN jsonb_to_record(j) AS x(id int) USING (id)) AS joined(m)",
         "SELECT ROW(id, j)::record = ROW(1, j)::record FROM t",
     ] {
         one.run(&format!("CREATE VIEW v AS {query}"))?;
@@ -68,4 +71,33 @@ fn a_column_may_be_named_like_the_alias_of_its_partition() -> anyhow::Result<()>
     )?;
     assert_eq!(session.integer("SELECT sum(r1) FROM t WHERE id > 100")?, 8);
     Ok(())
+}
+
+#[test]
+fn a_merged_column_is_not_taken_for_one_with_a_generated_name() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE t (c1 int, v int, v_1 int, o int)",
+        "distributed_by = 'c1', num_parts = 4",
+    )?;
+    twins.create("CREATE TABLE narrow (k int, v int)", "replicated")?;
+    twins.create("CREATE TABLE wide (c1 bigint, v bigint)", "replicated")?;
+    let statements = [
+        "SELECT t.v, c1 FROM t LEFT JOIN wide USING (c1) ORDER BY c1 LIMIT 3",
+        "UPDATE t SET o = t.v FROM narrow LEFT JOIN wide USING (v) WHERE t.c1 = k",
+        "SELECT ARRAY(SELECT -k AS v_1 FROM (narrow a JOIN narrow b USING (k, v)) AS j(x),
+                          narrow LEFT JOIN wide USING (v) AS m WHERE x = 1 ORDER BY m.v LIMIT 2) FROM t",
+        "SELECT ARRAY(SELECT -k AS v FROM (SELECT k FROM narrow) AS s ORDER BY m.v, k LIMIT 2)
+         FROM t LEFT JOIN wide USING (v) AS m WHERE t.c1 = 1",
+        "SELECT *, -n AS a_1 FROM (SELECT c1 AS a, k AS a, k AS n FROM t, narrow WHERE c1 = 1) AS s ORDER BY 2",
+        "DELETE FROM t USING narrow LEFT JOIN wide USING (v) WHERE t.c1 = k AND t.v > 18",
+    ];
+    let look = "TABLE t ORDER BY c1";
+    twins.compare(
+        &["INSERT INTO t SELECT n, 21 - n, 100 + n FROM generate_series(1, 20) AS n; INSERT INTO narrow SELECT c1, c1 FROM t"],
+        look,
+    )?;
+    // Each statement goes through both nodes, since only one of them prints it.
+    statements.iter().try_for_each(|it| twins.compare(&[it, it], look))
 }
