@@ -23,6 +23,8 @@ pub unsafe fn misprinted_name(levels: &Levels, at: usize) -> Option<&'static str
         let merged = merged_columns(query);
         if hides_merged_column(levels, at) {
             Some("a subquery has a column with the name of one that USING merges")
+        } else if hides_table(levels, at) {
+            Some("an alias of USING has the name of a table")
         } else if merged.iter().any(|(column, name)| sorts_by_hidden(query, *column, name)) {
             Some("it sorts by a column that USING merges, and another result has that name")
         } else if !merged.is_empty() && renames_target(query) {
@@ -74,6 +76,22 @@ unsafe fn names_of(entry: *const RangeTblEntry) -> Vec<Vec<u8>> {
         let present = (1..).take_while(|_| (*entry).rtekind == RTEKind::RTE_RELATION);
         let present = present.map(|number| pg_sys::get_attname((*entry).relid, number, true));
         stored.chain(present.take_while(|it| !it.is_null())).map(|it| bytes_of(it)).collect()
+    }
+}
+
+/// Whether an alias of USING, which the printer does not reserve, may capture references to a table of this level or an outer one.
+///
+/// SAFETY: the statement of `levels` still lives.
+#[allow(unsafe_code)]
+unsafe fn hides_table(levels: &Levels, at: usize) -> bool {
+    // SAFETY: every entry has a name, and only a join may have such an alias.
+    unsafe {
+        let entries = |at| cells::<RangeTblEntry>((*levels.level(at).query).rtable);
+        entries(at).filter_map(|it| (*it).join_using_alias.as_ref()).any(|alias| {
+            let mut tables = levels.outwards(at).flat_map(entries);
+            tables
+                .any(|it| may_clash(&bytes_of((*(*it).eref).aliasname), &bytes_of(alias.aliasname)))
+        })
     }
 }
 

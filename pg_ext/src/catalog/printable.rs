@@ -7,7 +7,7 @@ use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
 use super::{plans, printed_name};
-use crate::lists::elements;
+use crate::lists::{elements, text};
 use crate::report::{OrRaise, Report};
 
 /// Refuses a table that has one in a constraint, default, index, policy or trigger.
@@ -139,10 +139,26 @@ unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void)
                     .count()
                     == 2
             }
+            Some(NodeTag::T_RowExpr) if has_own_field_names(&*node.cast()) => {
+                *context.cast::<Option<&'static str>>() =
+                    Some("it takes the whole row of an alias of USING");
+                true
+            }
             Some(NodeTag::T_RowExpr) => elements::<Node>((*node.cast::<pg_sys::RowExpr>()).args)
                 .any(|field| fdw::has_length_check(field) && pg_sys::contain_var_clause(field)),
             _ => false,
         };
         is_one || pg_sys::expression_tree_walker(node, Some(is_misprinted), context)
     }
+}
+
+/// Whether the fields have other names than `f1`, `f2` and so on, which those of the printed `ROW(…)` would get.
+///
+/// SAFETY: `row` is analysed.
+#[allow(unsafe_code)]
+unsafe fn has_own_field_names(row: &pg_sys::RowExpr) -> bool {
+    // SAFETY: the names are a list of Strings.
+    let names = unsafe { elements::<pg_sys::String>(row.colnames).map(|it| text((*it).sval)) };
+    row.row_typeid == pg_sys::RECORDOID
+        && (1..).zip(names).any(|(at, name)| name != format!("f{at}"))
 }

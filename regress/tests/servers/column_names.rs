@@ -18,6 +18,8 @@ fn statements_keep_the_names_of_their_columns() -> anyhow::Result<()> {
             "SELECT public.hstore(s) FROM (SELECT k AS a, a FROM t) AS s ORDER BY 1",
             "SELECT ARRAY(SELECT -k AS k FROM r AS x FULL JOIN r AS y USING (k) ORDER BY k::int LIMIT 2) FROM t",
             "SELECT jsonb_object_agg(k, s) FROM (SELECT k, 0 AS a, k AS a FROM t) AS s GROUP BY k ORDER BY k",
+            "SELECT (SELECT j.a FROM (SELECT 7 AS a) AS x JOIN (SELECT 7 AS a) AS y USING (a) AS t)
+             FROM t JOIN (SELECT k + 1 AS a FROM r) AS v USING (a) AS j ORDER BY 1",
             "SELECT -a AS ctid FROM t WHERE k = 1 ORDER BY t.ctid",
             "SELECT json_agg(s) OVER () FROM (SELECT k AS a, a FROM t WHERE k = 1) AS s",
         ],
@@ -41,6 +43,7 @@ fn a_view_is_not_rebuilt_with_other_names() -> anyhow::Result<()> {
         "SELECT 0 AS id, 0 AS z UNION ALL (SELECT -id, id FROM t FULL JOIN r USING (id) ORDER BY id LIMIT 1)",
         "SELECT -id AS a, id AS b FROM t FULL JOIN r USING (id) ORDER BY id LIMIT 1; ALTER VIEW v RENAME a TO id",
         "SELECT m FROM (t JOIN jsonb_to_record(j) AS x(id int) USING (id)) AS joined(m)",
+        "SELECT to_json(m) FROM t JOIN r USING (id) AS m",
         "SELECT ROW(id, j)::record = ROW(1, j)::record FROM t",
     ] {
         one.run(&format!("CREATE VIEW v AS {query}"))?;
