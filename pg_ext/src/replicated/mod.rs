@@ -24,7 +24,7 @@ mod missed;
 mod overlap;
 mod partitions;
 mod pinned;
-mod portable;
+pub mod portable;
 mod referrers;
 mod returning;
 mod ship;

@@ -59,6 +59,25 @@ pub unsafe fn check(relation: pg_sys::Relation, [old, new]: Transition) -> Resul
     Ok(())
 }
 
+/// Checks a value that a row of a sharded table is to get in a unique key without the distribution columns.
+///
+/// # Safety
+/// `value` is of this type, and not null.
+#[allow(unsafe_code)]
+pub unsafe fn check_unique_value(
+    table: pg_sys::Oid,
+    number: i16,
+    type_oid: pg_sys::Oid,
+    value: pg_sys::Datum,
+) -> Result<(), Report> {
+    // SAFETY: a guarded look-up gives a name or null; the column has the value's type.
+    unsafe {
+        let name = text(pg_sys::get_attname(table, number, true));
+        Column { table, number, name, type_oid, identifies: false, is_unique: true }
+            .check(value, true)
+    }
+}
+
 fn is_inexact(base: pg_sys::Oid) -> bool {
     base == pg_sys::TSQUERYOID || fdw::names_an_object(base)
 }
@@ -146,7 +165,7 @@ impl Column {
         Report::new(
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
             format!(
-                "cannot use this tsquery in a unique key of replicated table {}",
+                "cannot use this tsquery in a unique key of table {}",
                 printed_name(self.table)
             ),
         )

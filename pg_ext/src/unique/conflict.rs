@@ -12,7 +12,7 @@ use cluster::sharding::quote_identifier;
 use pgrx::pg_sys::{Datum, FunctionCallInfo, Oid};
 use pgrx::prelude::*;
 
-use super::entry::{Entry, Value, entry_of, row_of};
+use super::entry::{Entry, Value, check_portable, entry_of, row_of};
 use super::finding::for_plans_only;
 use super::key::{Key, keys_of};
 use super::writing::{self, Deed};
@@ -78,6 +78,7 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
     for key in keys_of(oid(rel))?.iter().filter(|key| arbiters.contains(&key.index)) {
         // SAFETY: a row of the table.
         let Some(entry) = (unsafe { entry_of(key, table.rd_att, &raw mut row) }) else { continue };
+        check_portable(key, &entry)?;
         let Some(rival) = claim(key, &entry, action)? else { continue };
         return match action {
             Action::Nothing | Action::NothingInside => Ok(Datum::null()),

@@ -9,6 +9,8 @@ use fdw::TransmissionModes;
 use pgrx::pg_sys::{self, Datum, HeapTuple, TupleDesc, TupleTableSlot};
 
 use super::key::{Column, Key};
+use crate::replicated::portable::check_unique_value;
+use crate::report::Report;
 
 /// A value that outlives the row it was in. Equal ones are the same byte for byte.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -134,6 +136,17 @@ pub unsafe fn entry_of(key: &Key, descriptor: TupleDesc, row: HeapTuple) -> Opti
         entry
     };
     entry.filter(|entry| !key.are_nulls_distinct || !entry[..key.width].contains(&Value::Null))
+}
+
+/// Refuses a new entry that would not equal its row once one of the two has gone to another node.
+pub fn check_portable(key: &Key, entry: &Entry) -> Result<(), Report> {
+    let values = key.columns.iter().zip(entry);
+    let mut doubtful =
+        values.filter(|(it, value)| it.has_tsquery && it.number > 0 && **value != Value::Null);
+    // SAFETY: an entry has a value of each column's type.
+    doubtful.try_for_each(|(it, value)| unsafe {
+        check_unique_value(key.rel, it.number, it.type_oid, value.datum())
+    })
 }
 
 /// What the index has of a row.

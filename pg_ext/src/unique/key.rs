@@ -55,6 +55,8 @@ pub struct Column {
     pub is_by_value: bool,
     /// Whether its type is an array type.
     pub is_array: bool,
+    /// Whether its values contain a `tsquery`, which may change on its way to another node.
+    pub has_tsquery: bool,
     /// The operator that compares for equality, as SQL.
     pub equals: String,
 }
@@ -208,7 +210,17 @@ impl Column {
         let equals = equality_of(type_oid)?;
         // SAFETY: a guarded syscache look-up.
         let is_array = unsafe { pg_sys::get_element_type(type_oid) } != pg_sys::InvalidOid;
-        Ok(Column { number, type_oid, collation, length, is_by_value, is_array, equals })
+        let has_tsquery = fdw::find_within(type_oid, &|it| it == pg_sys::TSQUERYOID).is_some();
+        Ok(Column {
+            number,
+            type_oid,
+            collation,
+            length,
+            is_by_value,
+            is_array,
+            has_tsquery,
+            equals,
+        })
     }
 }
 

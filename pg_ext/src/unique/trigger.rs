@@ -5,7 +5,7 @@ use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
 use pgrx::prelude::*;
 
 use super::changes::{Change, note};
-use super::entry::entry_of;
+use super::entry::{check_portable, entry_of};
 use super::key::key_of;
 use super::{claims, making, writing};
 use crate::lists::text;
@@ -60,6 +60,7 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
         if old == new {
             return Ok(());
         }
+        new.iter().try_for_each(|entry| check_portable(&key, entry))?;
         let new = new.filter(|entry| !claims::take(&key, entry));
         let index = key.index;
         if (old.is_some() || new.is_some()) && note(Change { key, old, new }, depth()) >= MANY {

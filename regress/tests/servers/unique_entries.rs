@@ -95,3 +95,17 @@ fn a_value_that_a_snapshot_shows_twice_is_not_looked_for_in_one_partition() -> a
     assert_eq!(one.integer("SELECT count(*) FROM p WHERE u = 1")?, 2);
     are_refused(&one, &[("UPDATE p SET w = 0 WHERE u = 2 AND id > 10", "40001")])
 }
+
+#[test]
+fn a_tsquery_that_would_change_on_its_way_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(&format!("CREATE TABLE p (id int, u tsquery UNIQUE) WITH ({SHARDED})"))?;
+    let insert =
+        "INSERT INTO p SELECT g, g::text::tsquery && 'b & c' FROM generate_series(1, 20) g";
+    are_refused(
+        &session,
+        &[(insert, "0A000"), (&format!("{insert} ON CONFLICT DO NOTHING"), "0A000")],
+    )?;
+    session.run("INSERT INTO p VALUES (1, 'a & b & c'), (2, NULL)")
+}
