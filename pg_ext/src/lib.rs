@@ -65,6 +65,7 @@ mod transaction_end;
 mod triggers;
 mod unique;
 mod upsert;
+mod value_hash;
 mod verification;
 mod worker;
 mod wrapper;

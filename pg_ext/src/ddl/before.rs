@@ -258,6 +258,7 @@ unsafe fn step_for(
             NodeTag::T_CopyStmt => {
                 fences::check(statement)?;
                 row_log::before_copy(statement.cast())?;
+                crate::replicated::late_actions::before_copy(statement.cast())?;
                 moving::check_snapshot_of_copy(statement.cast())?;
                 fdw::note_readers_of_copy(statement.cast());
                 match sequence::before_copy(statement.cast())? {

@@ -11,6 +11,7 @@
 //! that reference it. So it does not matter what else has become of a row meanwhile.
 
 mod acting;
+mod canonical;
 mod histories;
 mod key;
 mod looking;

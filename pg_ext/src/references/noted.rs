@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
+use super::canonical::Canonical;
 use super::histories::{Histories, Outcome};
 use super::key::{Action, ForeignKey};
 use super::looking::{Values, whole};
@@ -49,9 +50,9 @@ pub struct Batch {
     /// Under ON UPDATE CASCADE the changes of referenced rows are here instead, with their places and partitions.
     cascading: Vec<(usize, pg_sys::Oid, Values, Outcome)>,
     /// The old keys among them whose referencing rows an action is going to change.
-    acted_on: HashSet<Values>,
+    acted_on: HashSet<Canonical>,
     /// The new keys that a cascade is going to give to referencing rows.
-    cascaded_to: HashSet<Values>,
+    cascaded_to: HashSet<Canonical>,
     /// With so many, referenced rows are looked for before the statement ends.
     most: usize,
     /// Of the triggers that have noted it.
@@ -133,13 +134,15 @@ pub fn note_referenced(
     outcome: Outcome,
 ) {
     let action = if outcome.is_some() { key.on_update } else { key.on_delete };
+    // The trigger of a mere check may be deferred, so its changes are not in order with the others.
+    let cascades = key.on_update == Action::Cascade && action.changes_rows();
+    let acted_on = action.changes_rows().then(|| Canonical::of(key, &old));
+    let new = outcome.as_deref().filter(|_| cascades).and_then(whole);
+    let cascaded_to = new.map(|new| Canonical::of(key, &new));
     with_batch(key, |batch| {
-        if action.changes_rows() {
-            batch.acted_on.insert(old.clone());
-        }
-        // The trigger of a mere check may be deferred, so its changes are not in order with the others.
-        if key.on_update == Action::Cascade && action.changes_rows() {
-            batch.cascaded_to.extend(outcome.as_deref().and_then(whole));
+        batch.acted_on.extend(acted_on);
+        batch.cascaded_to.extend(cascaded_to);
+        if cascades {
             batch.cascading.push((next_place(), partition, old, outcome));
         } else {
             batch.add(Change::of_referenced(old, outcome));
@@ -149,23 +152,33 @@ pub fn note_referenced(
 
 /// Whether a statement further out has given up a key, and its action is yet to run.
 pub fn awaits_action(key: &Rc<ForeignKey>, values: &Values) -> bool {
-    is_noted_above(depth(), key, |batch| batch.acted_on.contains(values))
+    is_noted_above(depth(), key, values, |batch| &batch.acted_on)
 }
 
 /// The same at the end of a statement, which is one level above its triggers.
 pub fn has_action_to_come(key: &Rc<ForeignKey>, values: &Values) -> bool {
-    is_noted_above(depth() + 1, key, |batch| batch.acted_on.contains(values))
+    is_noted_above(depth() + 1, key, values, |batch| &batch.acted_on)
 }
 
 /// Whether a statement further out has given a row this key, and its referencing rows are yet to follow.
 pub fn awaits_cascade(key: &Rc<ForeignKey>, values: &Values) -> bool {
-    is_noted_above(depth(), key, |batch| batch.cascaded_to.contains(values))
+    is_noted_above(depth(), key, values, |batch| &batch.cascaded_to)
 }
 
-fn is_noted_above(depth: i32, key: &Rc<ForeignKey>, has_it: impl Fn(&Batch) -> bool) -> bool {
-    let is_meant =
-        |it: &Batch| it.depth < depth && it.key.constraint == key.constraint && has_it(it);
-    NOTED.with_borrow(|noted| noted.iter().any(is_meant))
+fn is_noted_above(
+    depth: i32,
+    key: &Rc<ForeignKey>,
+    values: &Values,
+    among: fn(&Batch) -> &HashSet<Canonical>,
+) -> bool {
+    let is_meant = |it: &Batch| {
+        it.depth < depth && it.key.constraint == key.constraint && !among(it).is_empty()
+    };
+    if !NOTED.with_borrow(|noted| noted.iter().any(is_meant)) {
+        return false;
+    }
+    let wanted = Canonical::of(key, values);
+    NOTED.with_borrow(|noted| noted.iter().any(|it| is_meant(it) && among(it).contains(&wanted)))
 }
 
 /// The keys that rows reference, as the trigger that runs and those before it have noted them.

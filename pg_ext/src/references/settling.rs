@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use super::acting::{self, Event};
+use super::canonical::Canonical;
 use super::key::{Action, End, ForeignKey};
 use super::looking::{Values, look, look_for_referenced, whole};
 use super::noted::{Batch, Change, forget, has_action_to_come, references, take};
@@ -211,10 +212,11 @@ fn cascade_onto<'a>(
         return Ok((!look(key, End::Referenced, End::Referenced, old)?.is_empty()).then_some(other));
     }
     let is_moved_onto = |&(at, _): &(usize, &str)| {
-        let old: HashSet<_> = old.iter().copied().collect();
-        changes
-            .iter()
-            .any(|(from, to)| whole(to).is_some_and(|to| to[at] != from[at] && old.contains(&to)))
+        let old: HashSet<_> = old.iter().map(|it| Canonical::of(key, it)).collect();
+        changes.iter().any(|(from, to)| {
+            let to = whole(to).filter(|to| to[at] != from[at]).map(|to| Canonical::of(key, &to));
+            to.is_some_and(|to| old.contains(&to) && to != Canonical::of(key, from))
+        })
     };
     Ok(shared.find(is_moved_onto).map(|(_, other)| other))
 }

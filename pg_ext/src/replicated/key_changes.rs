@@ -7,6 +7,7 @@ use std::ptr::null_mut;
 
 use cluster::NodeId;
 use fdw::ImageWriter;
+use fdw::compat::attributes;
 use pgrx::prelude::*;
 
 use super::key::Key;
@@ -16,6 +17,7 @@ use super::sorting::Transition;
 use super::transition::Rows;
 use crate::lists::oids;
 use crate::report::Report;
+use crate::value_hash::ValueHash;
 
 const LOCK: pg_sys::LockTupleMode::Type = pg_sys::LockTupleMode::LockTupleNoKeyExclusive;
 
@@ -83,14 +85,15 @@ pub(super) unsafe fn changes_a_value_twice(
                     writer.key(row)?;
                     std::mem::take(&mut writer.bytes).hash(&mut hasher);
                 }
-                Ok::<_, Report>(hasher.finish())
+                let image = hasher.finish();
+                Ok::<_, Report>((image, hash_by_equality(row, &columns).unwrap_or(image)))
             };
             while let Some(before) = old.next() {
                 check_for_interrupts!();
                 let after = new.as_mut().and_then(|new| new.next());
                 let (before, after) = (hash(before)?, after.map(&mut hash).transpose()?);
                 if Some(before) != after {
-                    values.extend(after.into_iter().chain([before]));
+                    values.extend(after.into_iter().chain([before]).map(|(_, value)| value));
                 }
             }
             new.into_iter().chain([old]).for_each(Rows::end);
@@ -98,6 +101,20 @@ pub(super) unsafe fn changes_a_value_twice(
         }
         Ok(overlap::note_changed_values(rel, &values) && !new.is_null())
     }
+}
+
+/// A hash that equal values of the columns share, such as 1.0 and 1. `None` if one is NULL, or its type has no hash.
+///
+/// SAFETY: the slot holds a row with these columns.
+unsafe fn hash_by_equality(row: *mut pg_sys::TupleTableSlot, columns: &[i16]) -> Option<u64> {
+    // SAFETY: each value is hashed as the type that the slot's descriptor gives it.
+    columns.iter().try_fold(0, |seed: u64, number| unsafe {
+        let column = &attributes((*row).tts_tupleDescriptor)[*number as usize - 1];
+        let mut is_null = false;
+        let value = pg_sys::slot_getattr(row, (*number).into(), &mut is_null);
+        let hash = ValueHash::of(column.atttypid, column.attcollation).filter(|_| !is_null)?;
+        Some(hash.add(seed ^ *number as u64, value))
+    })
 }
 
 /// The columns of each key that a foreign key could reference, except the primary key.

@@ -62,7 +62,9 @@ pub unsafe fn after_start(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
             if (*entry).rellockmode == pg_sys::RowExclusiveLock as i32
                 && registry()?.table_of((*entry).relid).is_some()
             {
-                referenced_by_write((*entry).relid, permissions)
+                let inserts =
+                    permissions.requiredPerms & pg_sys::AclMode::from(pg_sys::ACL_INSERT) != 0;
+                referenced_by_write((*entry).relid, inserts, permissions.updatedCols)
                     .into_iter()
                     .try_for_each(send_mark)?;
             }
@@ -71,17 +73,42 @@ pub unsafe fn after_start(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
     Ok(())
 }
 
-/// The tables to which a statement that needs these permissions may write references.
+/// Sends the marks for a COPY FROM, which starts no executor.
 ///
-/// SAFETY: `table` is locked, and `permissions` are those of its entry in a range table.
-unsafe fn referenced_by_write(table: Oid, permissions: &compat::Permissions) -> Vec<Oid> {
-    let inserts = permissions.requiredPerms & pg_sys::AclMode::from(pg_sys::ACL_INSERT) != 0;
+/// # Safety
+/// `copy` is a valid statement that is about to run.
+pub unsafe fn before_copy(copy: *mut pg_sys::CopyStmt) -> Result<(), Report> {
+    // SAFETY: COPY FROM names a table, and takes the same lock.
+    unsafe {
+        if !(*copy).is_from || !overlap::is_any_being_written() {
+            return Ok(());
+        }
+        let lock = pg_sys::RowExclusiveLock as i32;
+        let table = pg_sys::RangeVarGetRelidExtended((*copy).relation, lock, 0, None, null_mut());
+        if registry()?.table_of(table).is_none() {
+            return Ok(());
+        }
+        referenced_by_write(table, true, null_mut()).into_iter().try_for_each(send_mark)
+    }
+}
+
+/// The tables to which a statement may write references.
+///
+/// SAFETY: `table` is locked, and `updated` is null or its assigned columns, as a range table has them.
+unsafe fn referenced_by_write(
+    table: Oid,
+    inserts: bool,
+    updated: *mut pg_sys::Bitmapset,
+) -> Vec<Oid> {
     // SAFETY: the list belongs to the relation cache, and is read while the table is open.
     unsafe {
         let relation = pg_sys::table_open(table, pg_sys::NoLock as i32);
+        let has_trigger = (*relation).trigdesc.as_ref().is_some_and(|it| it.trig_update_before_row);
         let is_assigned = |column: &i16| {
+            let is_generated = pg_sys::get_attgenerated(table, *column) != 0;
             let member = i32::from(*column) - pg_sys::FirstLowInvalidHeapAttributeNumber;
-            pg_sys::bms_is_member(member, permissions.updatedCols)
+            !updated.is_null()
+                && (has_trigger || is_generated || pg_sys::bms_is_member(member, updated))
         };
         let tables = elements::<pg_sys::ForeignKeyCacheInfo>(pg_sys::RelationGetFKeyList(relation))
             .map(|key| &*key)

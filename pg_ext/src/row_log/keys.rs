@@ -5,16 +5,13 @@
 //! that others may hash alike, too, costs a retry.
 #![allow(unsafe_code)]
 
-use std::ffi::CStr;
-
 use cluster::TableId;
-use cluster::environment::SEARCH_PATH;
-use fdw::TransmissionModes;
 use pgrx::prelude::*;
 
 use crate::compat;
 use crate::lists::{oids, text};
 use crate::report::Report;
+use crate::value_hash::{ValueHash, fnv};
 
 /// Unique keys of a table.
 pub struct Keys {
@@ -34,62 +31,7 @@ struct Unique {
 pub(super) struct Column {
     /// In the row, from 0 on.
     pub(super) at: usize,
-    pub(super) hash: Hash,
-}
-
-/// How equal values get the same hash on every node.
-#[derive(Clone, Copy)]
-pub(super) enum Hash {
-    /// By the type's own function, with a seed.
-    Function { function: pg_sys::Oid, collation: pg_sys::Oid },
-    /// By the text of this output function. The type's hash is that of an OID.
-    Text { output: pg_sys::Oid, names_objects: bool },
-}
-
-impl Hash {
-    /// `None` if values of the type have no such hash.
-    pub(super) fn of(type_oid: pg_sys::Oid, collation: pg_sys::Oid) -> Option<Hash> {
-        // SAFETY: guarded look-ups of a type that exists; its cache entry is never freed.
-        unsafe {
-            let Some(scalar) = fdw::find_within(type_oid, &fdw::is_stored_as_oid) else {
-                let wanted = pg_sys::TYPECACHE_HASH_EXTENDED_PROC as i32;
-                let function = (*pg_sys::lookup_type_cache(type_oid, wanted)).hash_extended_proc;
-                let hash = Hash::Function { function, collation };
-                return (function != pg_sys::InvalidOid).then_some(hash);
-            };
-            // Other fields of a composite can be equal and yet print differently, as 1.0 and 1.00.
-            let base = pg_sys::getBaseType(type_oid);
-            if base != scalar && pg_sys::get_element_type(base) != scalar {
-                return None;
-            }
-            let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-            pg_sys::getTypeOutputInfo(base, &raw mut output, &raw mut is_varlena);
-            Some(Hash::Text { output, names_objects: !pg_sys::type_is_enum(scalar) })
-        }
-    }
-
-    /// # Safety
-    /// The value is one of the type, and not null.
-    unsafe fn add(self, seed: u64, value: pg_sys::Datum) -> u64 {
-        match self {
-            // SAFETY: the type's function for the caller's value.
-            Hash::Function { function, collation } => unsafe {
-                let seed = pg_sys::Datum::from(seed);
-                pg_sys::OidFunctionCall2Coll(function, collation, value, seed).value() as u64
-            },
-            // SAFETY: as above; the function returns a palloc'd C string.
-            Hash::Text { output, names_objects } => unsafe {
-                let modes = names_objects.then(|| TransmissionModes::enter(Some(SEARCH_PATH.1)));
-                let text = pg_sys::OidOutputFunctionCall(output, value);
-                if let Some(modes) = modes {
-                    modes.leave();
-                }
-                let hash = fnv(seed, CStr::from_ptr(text).to_bytes_with_nul().iter().copied());
-                pg_sys::pfree(text.cast());
-                hash
-            },
-        }
-    }
+    pub(super) hash: ValueHash,
 }
 
 impl Keys {
@@ -211,7 +153,7 @@ unsafe fn columns(relation: pg_sys::Relation, index: pg_sys::Relation) -> Option
             if input != (*known).eq_opr {
                 return None;
             }
-            columns.push(Column { at: place, hash: Hash::of(type_oid, collations[at])? });
+            columns.push(Column { at: place, hash: ValueHash::of(type_oid, collations[at])? });
         }
         Some(columns)
     }
@@ -220,8 +162,4 @@ unsafe fn columns(relation: pg_sys::Relation, index: pg_sys::Relation) -> Option
 /// FNV-1a over what names an index or a constraint on every node.
 pub(super) fn seed(table: TableId, index: &str) -> u64 {
     fnv(0xcbf2_9ce4_8422_2325, table.0.to_be_bytes().into_iter().chain(index.bytes()))
-}
-
-fn fnv(start: u64, bytes: impl Iterator<Item = u8>) -> u64 {
-    bytes.fold(start, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }

@@ -12,11 +12,12 @@ use std::collections::BTreeSet;
 use cluster::TableId;
 use pgrx::prelude::*;
 
-use super::keys::{Column, Hash, hash_of, seed, values_of};
+use super::keys::{Column, hash_of, seed, values_of};
 use crate::catalog::registry;
 use crate::compat;
 use crate::lists::{elements, text};
 use crate::report::Report;
+use crate::value_hash::ValueHash;
 
 /// Foreign keys of a table, and those that others have to it.
 pub struct References {
@@ -171,7 +172,7 @@ unsafe fn reference(
         for number in numbers.iter().take(key.nkeys as usize) {
             // A foreign key has no system columns.
             let at = *number as usize - 1;
-            match Hash::of(attributes[at].atttypid, attributes[at].attcollation) {
+            match ValueHash::of(attributes[at].atttypid, attributes[at].attcollation) {
                 Some(hash) => columns.push(Column { at, hash }),
                 None => unhashed.push(at),
             }

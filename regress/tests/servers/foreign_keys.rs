@@ -8,6 +8,7 @@ use crate::privileges::{administer, superusers};
 mod between_nodes;
 mod existing_rows;
 mod key_changes;
+mod late_actions;
 mod surroundings;
 
 const DIGEST: &str = "SELECT shardman.schema_digest()";
