@@ -95,6 +95,7 @@ unsafe fn joined(query: *mut Query, condition: *mut Node) -> Option<Vec<*mut Nod
         if !groups.is_right
             || groups.columns.len() == keys
             || pg_sys::contain_nonstrict_functions(condition)
+            || compares_with_array(condition, std::ptr::null_mut())
         {
             return None;
         }
@@ -104,6 +105,16 @@ unsafe fn joined(query: *mut Query, condition: *mut Node) -> Option<Vec<*mut Nod
         let from = (*query).jointree;
         (*from).fromlist = pg_sys::lappend((*from).fromlist, reference.cast());
         Some(parts)
+    }
+}
+
+/// Whether there is an ANY or ALL over an array. It is not strict if the array is empty, which PostgreSQL 15.18 overlooks.
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn compares_with_array(node: *mut Node, context: *mut c_void) -> bool {
+    // SAFETY: the walker passes null or valid nodes, and both calls take either.
+    unsafe {
+        pgrx::is_a(node, NodeTag::T_ScalarArrayOpExpr)
+            || pg_sys::expression_tree_walker(node, Some(compares_with_array), context)
     }
 }
 

@@ -86,6 +86,10 @@ pub unsafe fn is_same_if_equal(value: *mut Node) -> bool {
             return false;
         }
         let input = entry.btree_opintype;
+        // Without a length, equal values may differ in trailing blanks, which PostgreSQL 15.18 overlooks.
+        if input == pg_sys::BPCHAROID && pg_sys::exprTypmod(value) < 0 {
+            return false;
+        }
         let function = pg_sys::get_opfamily_proc(entry.btree_opf, input, input, SAME_IF_EQUAL);
         let collation = pg_sys::exprCollation(value);
         function != pg_sys::InvalidOid

@@ -1,10 +1,12 @@
 //! Expressions whose values would be different on another server.
 
+use std::ptr::null_mut;
+
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag};
 
 use crate::backend::cells;
-use crate::types::{base_type, find_within, names_an_object};
+use crate::types::{base_type, find_within, is_builtin, names_an_object};
 
 /// Why the node itself, apart from its arguments, has to be computed here. `is_whole`: it is no
 /// part of a larger expression, so rows may be sorted or grouped by it.
@@ -16,6 +18,11 @@ pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static 
     const USES_OID: &str = "it uses the OID of an object, which differs there";
     // SAFETY: the caller's expression; casts follow the tags; guarded calls.
     unsafe {
+        if depends_on_domain(node) {
+            return Some(
+                "it tells a domain from its base type, as which the value may arrive there",
+            );
+        }
         let is_name = |node: *mut Node| names_an_object(base_type(pg_sys::exprType(node), -1).0);
         let converts_oid = match (*node).type_ {
             NodeTag::T_Const => {
@@ -39,6 +46,45 @@ pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static 
         let is_sorted_by_oid =
             is_whole && find_within(pg_sys::exprType(node), &names_an_object).is_some();
         (converts_oid || is_sorted_by_oid).then_some(USES_OID)
+    }
+}
+
+/// Whether the result would differ for arguments of their domains' base types. Arrays of arrays get another
+/// dimension, and a user's polymorphic function can ask for the type.
+///
+/// # Safety
+/// `node` is a valid expression.
+#[allow(unsafe_code)]
+unsafe fn depends_on_domain(node: *mut Node) -> bool {
+    // SAFETY: casts follow the tags; guarded look-ups; a signature has `count` types.
+    unsafe {
+        let is_domain = |kind| pg_sys::get_typtype(kind) as u8 == pg_sys::TYPTYPE_DOMAIN;
+        let (function, arguments) = match (*node).type_ {
+            NodeTag::T_ArrayExpr | NodeTag::T_SubLink => {
+                let element = pg_sys::get_element_type(pg_sys::exprType(node));
+                return is_domain(element)
+                    && pg_sys::get_base_element_type(element) != pg_sys::InvalidOid;
+            }
+            NodeTag::T_FuncExpr => {
+                let call = &*node.cast::<pg_sys::FuncExpr>();
+                (call.funcid, call.args)
+            }
+            NodeTag::T_OpExpr => {
+                let call = &*node.cast::<pg_sys::OpExpr>();
+                (pg_sys::get_opcode(call.opno), call.args)
+            }
+            _ => return false,
+        };
+        if is_builtin(function) {
+            return false;
+        }
+        let (mut declared, mut count) = (null_mut(), 0);
+        pg_sys::get_func_signature(function, &raw mut declared, &raw mut count);
+        (0..count as usize).zip(cells::<Node>(arguments)).any(|(at, argument)| {
+            let kind = pg_sys::exprType(argument);
+            kind != *declared.add(at)
+                && (is_domain(kind) || is_domain(pg_sys::get_element_type(kind)))
+        })
     }
 }
 

@@ -302,6 +302,10 @@ impl Walker {
                     if !is_builtin((*c).collOid) {
                         return no("it names a collation that other nodes may lack");
                     }
+                    // A subquery's default collation yields to any other, but would win once a rewrite has inlined it.
+                    if (*c).collOid == pg_sys::DEFAULT_COLLATION_OID {
+                        return no("it names the default collation");
+                    }
                     Collation::of_column((*c).collOid)
                 }
                 NodeTag::T_SubscriptingRef => {

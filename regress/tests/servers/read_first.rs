@@ -305,3 +305,56 @@ fn a_null_of_a_domain_that_allows_none_is_sent_as_a_parameter() -> anyhow::Resul
     }
     Ok(())
 }
+
+/// Compares statements over a large table `p` and a small one `o`, which are not colocated.
+fn compare_over_two_tables(statements: &[&str]) -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.nodes[0].run(
+        "SET shardman.broadcast_ddl = on; CREATE DOMAIN pair AS int[];
+         CREATE FUNCTION is_pair(anyelement) RETURNS bool IMMUTABLE LANGUAGE plpgsql
+             AS $$ BEGIN RETURN pg_typeof($1) = 'public.pair'::regtype; END $$;
+         RESET shardman.broadcast_ddl",
+    )?;
+    let collation = if regress::has_icu()? { "en-x-icu" } else { "C" };
+    twins.create(
+        &format!("CREATE TABLE p (id int PRIMARY KEY, k int, b bpchar, u text COLLATE \"{collation}\", a int[])"),
+        "distributed_by = 'id', num_parts = 3",
+    )?;
+    twins.create(
+        "CREATE TABLE o (id int, k int, t text, x public.pair)",
+        "distributed_by = 'id', num_parts = 4",
+    )?;
+    let prepare = "INSERT INTO p SELECT i, i % 10, 'a' || repeat(' ', i % 7), 'B', '{}' FROM generate_series(1, 300) i;
+                   INSERT INTO o SELECT i, i % 5, 'a', '{1,2}' FROM generate_series(1, 30) i; ANALYZE p, o";
+    twins.compare(&[prepare], "SELECT")?;
+    statements.iter().try_for_each(|it| twins.compare(&[it, it], "SELECT sum(k) FROM p"))
+}
+
+#[test]
+fn a_value_keeps_its_domain_where_that_shows() -> anyhow::Result<()> {
+    compare_over_two_tables(&[
+        "UPDATE p SET k = cardinality(ARRAY[x, x]) FROM o WHERE o.id = p.id",
+        "UPDATE p SET k = public.is_pair(x)::int FROM o WHERE o.id = p.id",
+    ])
+}
+
+#[test]
+fn the_default_collation_of_a_subquery_yields_to_another() -> anyhow::Result<()> {
+    compare_over_two_tables(&[
+        "SELECT count(*) FROM (SELECT t COLLATE \"default\", u FROM p JOIN o USING (k)) s WHERE t < u",
+        "SELECT count(*) FROM p WHERE (SELECT max(t) COLLATE \"default\" FROM o WHERE o.k = p.k) < u",
+    ])
+}
+
+#[test]
+fn a_row_without_a_group_differs_from_all_of_an_empty_array() -> anyhow::Result<()> {
+    compare_over_two_tables(&[
+        "SELECT count(*) FROM p WHERE (SELECT max(id) FROM o WHERE o.k = p.k) <> ALL (a)",
+    ])
+}
+
+#[test]
+fn values_that_differ_in_trailing_blanks_are_all_returned() -> anyhow::Result<()> {
+    compare_over_two_tables(&["SELECT count(DISTINCT octet_length(b)) FROM p"])
+}
