@@ -155,23 +155,44 @@ UPDATE pg_catalog.pg_class SET relchecks = relchecks WHERE oid IN (TABLE changed
 
 -- Text search configurations are compared, too.
 CREATE OR REPLACE FUNCTION shardman.definition_digest(kind text, name text) RETURNS text
-LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET jit = off
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET jit = off SET standard_conforming_strings = on
 AS $$
     WITH object AS (
         SELECT CASE kind WHEN 'function' THEN to_regprocedure(name)::oid
                        WHEN 'operator' THEN (SELECT o.oprcode::oid FROM pg_operator AS o WHERE o.oid = to_regoperator(name)) END AS function,
                CASE kind WHEN 'type' THEN to_regtype(name)::oid END AS type),
+    -- Objects that a body may use, and that may differ between nodes. Operators and casts are used without a name.
+    made(class, id, name) AS (
+        SELECT 'pg_type'::regclass, oid, typname FROM pg_type
+        WHERE oid >= 16384 AND typrelid NOT IN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table)
+        UNION ALL SELECT 'pg_proc'::regclass, oid, proname FROM pg_proc WHERE oid >= 16384
+        UNION ALL SELECT 'pg_collation'::regclass, oid, collname FROM pg_collation WHERE oid >= 16384
+        UNION ALL SELECT 'pg_operator'::regclass, oid, NULL FROM pg_operator WHERE oid >= 16384
+        UNION ALL SELECT 'pg_cast'::regclass, oid, NULL FROM pg_cast WHERE oid >= 16384),
     described(class, id, words) AS (
         SELECT 'pg_proc'::regclass, p.oid, concat_ws(' ', pg_get_functiondef(p.oid), p.proowner::regrole, p.proacl)
         FROM object AS o
              JOIN pg_proc AS p ON p.oid = o.function
              JOIN pg_language AS l ON l.oid = p.prolang
-             CROSS JOIN LATERAL regexp_replace(lower(pg_get_functiondef(p.oid)), '(extract|trim|substring|overlay)\s*\([^()]*\)', '', 'g') AS b(body)
-             CROSS JOIN LATERAL regexp_split_to_array(b.body, '[^[:alnum:]_$]+') AS w(words)
+             CROSS JOIN LATERAL lower(pg_get_functiondef(p.oid)) AS d(definition)
+             CROSS JOIN LATERAL lower(concat(p.prosrc, pg_get_function_sqlbody(p.oid)) COLLATE "default") AS b(body)
         WHERE p.prokind = 'f' AND p.provolatile = 'i' AND NOT p.proretset
           AND (l.lanname IN ('internal', 'c')
-               OR l.lanname IN ('sql', 'plpgsql') AND NOT w.words && ARRAY['from', 'table', 'perform', 'execute', 'call']
-                  AND NOT EXISTS (SELECT FROM pg_proc AS q WHERE q.oid >= 16384 AND q.oid <> p.oid AND lower(q.proname) = ANY (w.words)))
+               OR l.lanname IN ('sql', 'plpgsql')
+                  AND regexp_replace(b.body, '\m(extract|trim|substring|overlay)\s*\([^()]*\)', '', 'g')
+                      !~ '\m(from|table|perform|execute|call|fetch)\M|_to_xml|u&"'
+                  AND NOT EXISTS (
+                      SELECT FROM made AS m
+                           CROSS JOIN LATERAL (VALUES (CASE m.class WHEN 'pg_proc'::regclass THEN d.definition ELSE b.body END,
+                                                       replace(lower(m.name COLLATE "default"), '"', '""'))) AS s(source, word)
+                      WHERE CASE WHEN strpos(s.source, s.word) = 0 THEN false
+                                 -- A longer name may have been cut.
+                                 WHEN s.word ~ '^[a-z0-9_]{1,59}$' THEN s.source ~ ('\m' || s.word || '\M') ELSE true END
+                        AND CASE m.class WHEN 'pg_proc'::regclass THEN m.id <> p.oid
+                            ELSE NOT EXISTS (SELECT FROM pg_depend AS e WHERE e.classid = m.class AND e.objid = m.id AND e.deptype = 'e') END)
+                  -- An argument or a setting may name a configuration or dictionary.
+                  AND NOT (b.body ~ 'to_ts|\mts_|@@'
+                           AND EXISTS (SELECT FROM pg_ts_config WHERE oid >= 16384 UNION ALL SELECT FROM pg_ts_dict WHERE oid >= 16384)))
         UNION ALL
         SELECT 'pg_type'::regclass, t.oid,
                concat_ws(' ', t.typtype, t.typowner::regrole, t.typacl, CASE t.typtype
@@ -181,9 +202,9 @@ AS $$
                    END)
         FROM object AS o JOIN pg_type AS t ON t.oid = o.type
         WHERE t.typtype = 'e'
-           OR t.typtype = 'd'
+           OR t.typtype = 'd' AND t.typbasetype < 16384 AND t.typcollation < 16384
               AND NOT EXISTS (SELECT FROM pg_constraint AS k JOIN pg_depend AS d ON d.classid = 'pg_constraint'::regclass AND d.objid = k.oid
-                              WHERE k.contypid = t.oid AND d.refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass))
+                              WHERE k.contypid = t.oid AND d.deptype = 'n' AND d.refobjid >= 16384)
            OR t.typtype = 'b' AND t.typelem = 0
               AND EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.deptype = 'e')
             UNION ALL

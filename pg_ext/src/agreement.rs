@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use fdw::compat::TEXT_SEARCH_CONFIGURATIONS;
 use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::SysCacheIdentifier::{
-    CONSTROID, ENUMOID, OPEROID, PROCOID, TSCONFIGMAP, TSDICTOID, TYPEOID,
+    CASTSOURCETARGET, COLLOID, CONSTROID, ENUMOID, OPEROID, PROCOID, TSCONFIGMAP, TSDICTOID,
+    TYPEOID,
 };
 use pgrx::prelude::*;
 
@@ -41,7 +42,17 @@ thread_local! {
 
 /// Has changes of such objects noticed; once, at load.
 pub fn init() {
-    for cache in [PROCOID, OPEROID, TYPEOID, ENUMOID, CONSTROID, TSCONFIGMAP, TSDICTOID] {
+    for cache in [
+        PROCOID,
+        OPEROID,
+        TYPEOID,
+        ENUMOID,
+        CONSTROID,
+        TSCONFIGMAP,
+        TSDICTOID,
+        COLLOID,
+        CASTSOURCETARGET,
+    ] {
         // SAFETY: guarded; a plain function that only forgets what is known.
         unsafe {
             let nothing = pg_sys::Datum::from(0usize);

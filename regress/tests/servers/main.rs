@@ -33,6 +33,7 @@ mod exchanging;
 mod failures;
 mod foreign_keys;
 mod fragments;
+mod function_bodies;
 mod global_views;
 mod health;
 mod hidden_names;

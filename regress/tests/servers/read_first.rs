@@ -313,7 +313,7 @@ fn compare_over_two_tables(statements: &[&str]) -> anyhow::Result<()> {
     twins.nodes[0].run(
         "SET shardman.broadcast_ddl = on; CREATE DOMAIN pair AS int[];
          CREATE FUNCTION is_pair(anyelement) RETURNS bool IMMUTABLE LANGUAGE plpgsql
-             AS $$ BEGIN RETURN pg_typeof($1) = 'public.pair'::regtype; END $$;
+             AS $$ BEGIN RETURN pg_typeof($1) <> 'int[]'::regtype; END $$;
          RESET shardman.broadcast_ddl",
     )?;
     let collation = if regress::has_icu()? { "en-x-icu" } else { "C" };

@@ -1,0 +1,67 @@
+//! An immutable function runs on other nodes only if all that its body uses is the same there.
+
+use regress::TestCluster;
+
+/// An object on all nodes, a body in SQL, and a change on one node that makes the body true.
+const CASES: [(&str, &str, &str); 7] = [
+    (
+        "CREATE TEXT SEARCH CONFIGURATION words (COPY = english)",
+        "SELECT to_tsvector('words', 'running') @@ 'running'",
+        "ALTER TEXT SEARCH CONFIGURATION words ALTER MAPPING FOR asciiword WITH simple",
+    ),
+    (
+        "CREATE TYPE \"Größe \"\"x\" AS ENUM ('a')",
+        "SELECT enum_last(NULL::\"Größe \"\"x\")::text = 'b'",
+        "ALTER TYPE \"Größe \"\"x\" ADD VALUE 'b'",
+    ),
+    (
+        "CREATE TYPE pair AS (a int)",
+        "SELECT to_jsonb(jsonb_populate_record(NULL::pair, '{}')) ? 'b'",
+        "ALTER TYPE pair ADD ATTRIBUTE b int",
+    ),
+    ("CREATE TABLE flag (b bool) WITH (is_local)", "TABLE flag", "INSERT INTO flag VALUES (true)"),
+    (
+        "CREATE FUNCTION \"is it\"() RETURNS bool RETURN false",
+        "SELECT \"is it\"()",
+        "CREATE OR REPLACE FUNCTION \"is it\"() RETURNS bool RETURN true",
+    ),
+    (
+        "CREATE DOMAIN short AS varchar(1)",
+        "SELECT trim('ab'::short) = 'ab'",
+        "DROP DOMAIN short; CREATE DOMAIN short AS text",
+    ),
+    (
+        "CREATE OPERATOR === (FUNCTION = int4ne, LEFTARG = int, RIGHTARG = int)",
+        "SELECT 1 === 1",
+        "DROP OPERATOR === (int, int); CREATE OPERATOR === (FUNCTION = int4eq, LEFTARG = int, RIGHTARG = int)",
+    ),
+];
+
+#[test]
+fn a_body_uses_the_objects_of_the_clients_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (session, everywhere) = (cluster.session(1)?, cluster.session(1)?);
+    everywhere.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 12);
+         CREATE FUNCTION is_odd(t int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN t % 2 = 1; END'",
+    )?;
+    // MERGE is refused with a function that stays here.
+    session.run(
+        "MERGE INTO t USING t AS s ON t.id = s.id WHEN MATCHED AND is_odd(t.id) THEN DELETE",
+    )?;
+    let mut wrong = Vec::new();
+    for (at, (object, body, change)) in CASES.into_iter().enumerate() {
+        // The setting keeps the planner from inlining the body.
+        everywhere.run(&format!(
+            "{object}; CREATE FUNCTION f{at}(int) RETURNS bool IMMUTABLE LANGUAGE sql SET search_path = public AS $${body}$$"
+        ))?;
+        session.run(change)?;
+        if session.integer(&format!("SELECT count(*) FROM t WHERE f{at}(id)"))? != 6 {
+            wrong.push(body);
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    Ok(())
+}
