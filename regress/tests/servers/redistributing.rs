@@ -5,6 +5,7 @@ mod drawn;
 mod keeping;
 mod kinds;
 mod splitting;
+mod switching;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

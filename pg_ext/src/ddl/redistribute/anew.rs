@@ -15,6 +15,7 @@ use crate::catalog::{
     owned_sequences, plans, qualified_name, read_definition, registry,
 };
 use crate::copies::role_name;
+use crate::ddl::create_index::find;
 use crate::ddl::needed::sets_grantors;
 use crate::ddl::next_layout::NextLayout;
 use crate::ddl::switched::{note_switch, run_everywhere};
@@ -78,7 +79,7 @@ impl<'a> Anew<'a> {
 
     /// Keeps others from writing to the present ones.
     pub fn lock_writers_out(&self) -> Result<(), Report> {
-        self.lock("SHARE ROW EXCLUSIVE")
+        lock(&self.names, "SHARE ROW EXCLUSIVE")
     }
 
     /// Keeps others from using the present ones. The owner acts.
@@ -86,13 +87,20 @@ impl<'a> Anew<'a> {
         let mut rels = self.rels.iter().copied();
         rels.try_for_each(|rel| keep_off(rel, TableLock::AccessExclusive))?;
         // Partitions, too: a transaction may be over on one node and not yet on another.
-        self.lock("ACCESS EXCLUSIVE")
+        lock(&self.names, "ACCESS EXCLUSIVE")
     }
 
-    /// An owner may have revoked its own rights that LOCK TABLE asks for.
-    fn lock(&self, mode: &str) -> Result<(), Report> {
-        let _acting = ActingAs::owner_of_the_catalogs();
-        run(&format!("LOCK TABLE {} IN {mode} MODE", self.names.join(", ")))
+    /// Locks the new tables and those of their unique keys, with all partitions. A node that has committed the switch
+    /// sends statements to one that has not, where they must wait for the last changes.
+    pub fn lock_new(&self) -> Result<(), Report> {
+        for rel in &self.rels {
+            let new = find(&self.schema, &definition(*rel)?.name)?;
+            lock(&[qualified_name(new)], "ACCESS EXCLUSIVE")?;
+            for entries in unique::tables_of_keys(new)? {
+                lock(&[qualified_name(entries)], "ACCESS EXCLUSIVE")?;
+            }
+        }
+        Ok(())
     }
 
     /// How each is made, as they are now.
@@ -253,6 +261,12 @@ impl<'a> Anew<'a> {
         let attach = |sql: &String| if sets_grantors(sql) { run_everywhere(sql) } else { run(sql) };
         made.iter().flat_map(|it| &it.attach).try_for_each(attach)
     }
+}
+
+/// Locks tables as a superuser: an owner may have revoked its own rights that LOCK TABLE asks for.
+fn lock(tables: &[String], mode: &str) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    run(&format!("LOCK TABLE {} IN {mode} MODE", tables.join(", ")))
 }
 
 /// Drops a schema where tables were made anew, on every node, with functions that are in it. Snapshots from

@@ -134,6 +134,7 @@ impl<'a> Online<'a> {
         let tables = self.tables()?;
         let _acting = ActingAs::client(tables.owner);
         jobs::give_up_locks_soon()?;
+        tables.lock_new()?;
         tables.take_views_along()?;
         tables.lock_all_out()?;
         let since = Instant::now();
