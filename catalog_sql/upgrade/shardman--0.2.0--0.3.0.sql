@@ -161,10 +161,13 @@ AS $$
         SELECT CASE kind WHEN 'function' THEN to_regprocedure(name)::oid
                        WHEN 'operator' THEN (SELECT o.oprcode::oid FROM pg_operator AS o WHERE o.oid = to_regoperator(name)) END AS function,
                CASE kind WHEN 'type' THEN to_regtype(name)::oid END AS type),
+    managed(rel) AS (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table),
     -- Objects that a body may use, and that may differ between nodes. Operators and casts are used without a name.
     made(class, id, name) AS (
         SELECT 'pg_type'::regclass, oid, typname FROM pg_type
-        WHERE oid >= 16384 AND typrelid NOT IN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table)
+        WHERE oid >= 16384 AND typrelid NOT IN (TABLE managed)
+          -- Changes of an enum reach all nodes while such a table uses it.
+          AND NOT (typtype = 'e' AND oid IN (SELECT atttypid FROM pg_attribute WHERE attrelid IN (TABLE managed)))
         UNION ALL SELECT 'pg_proc'::regclass, oid, proname FROM pg_proc WHERE oid >= 16384
         UNION ALL SELECT 'pg_collation'::regclass, oid, collname FROM pg_collation WHERE oid >= 16384
         UNION ALL SELECT 'pg_operator'::regclass, oid, NULL FROM pg_operator WHERE oid >= 16384
