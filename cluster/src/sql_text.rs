@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use crate::sharding::parse_qualified_name;
+use crate::sharding::{is_blank, is_of_word, parse_qualified_name};
 
 /// A piece of a text. Blanks and comments are none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +45,11 @@ impl<'a> Iterator for Pieces<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let left = &self.text[self.at..];
-            let text = left.trim_start();
+            let text = left.trim_start_matches(is_blank);
             let at = self.at + left.len() - text.len();
             let first = text.chars().next()?;
             let comment = match text.as_bytes() {
-                [b'-', b'-', ..] => Some(Some(text.find('\n').unwrap_or(text.len()))),
+                [b'-', b'-', ..] => Some(Some(text.find(['\n', '\r']).unwrap_or(text.len()))),
                 [b'/', b'*', ..] => Some(length_of_comment(text)),
                 _ => None,
             };
@@ -69,7 +69,7 @@ impl<'a> Iterator for Pieces<'a> {
 fn piece(text: &str, first: char) -> Option<(usize, Piece<'_>)> {
     let has_escapes = matches!(first, 'e' | 'E') && text[1..].starts_with('\'');
     let length = match first {
-        _ if has_escapes => 1 + length_of_string(&text[1..], true)?,
+        _ if has_escapes => 1 + length_of_constant(&text[1..], true)?,
         '\'' => length_of_string(text, false)?,
         '"' => {
             let length = 2 + text[1..].find('"')?;
@@ -183,11 +183,6 @@ pub fn literal(text: &str) -> String {
     }
 }
 
-/// Whether a character can stand in a name without quotes.
-pub fn is_of_word(c: char) -> bool {
-    c == '_' || c == '$' || c.is_alphanumeric()
-}
-
 /// Of a comment, which may hold others; `None` if it does not end.
 pub fn length_of_comment(text: &str) -> Option<usize> {
     let (mut at, mut depth) = (2, 1);
@@ -217,6 +212,24 @@ pub fn length_of_string(text: &str, has_escapes: bool) -> Option<usize> {
         }
     }
     None
+}
+
+/// The length of a string with all its continuations: after a quote that is written twice, and on later lines.
+/// `None` if it does not end.
+pub fn length_of_constant(text: &str, has_escapes: bool) -> Option<usize> {
+    let mut start = 0;
+    loop {
+        let end = start + length_of_string(&text[start..], has_escapes)?;
+        let mut rest = text[end..].trim_start_matches(is_blank);
+        while rest.starts_with("--") {
+            rest = rest.trim_start_matches(|c| c != '\n' && c != '\r').trim_start_matches(is_blank);
+        }
+        start = text.len() - rest.len();
+        let is_joined = start == end || text[end..start].contains(['\n', '\r']);
+        if !is_joined || !rest.starts_with('\'') {
+            return Some(end);
+        }
+    }
 }
 
 /// Of `$tag$ … $tag$`, or of the dollar alone; `None` if the string does not end.

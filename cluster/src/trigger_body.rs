@@ -1,8 +1,8 @@
 //! What the text of a function in PL/pgSQL tells: which names it uses, and of a trigger function whether
 //! it looks at nothing but its row, and whether it lets all rows pass.
 
-use crate::sharding::LONGEST_NAME;
-use crate::sql_text::{is_of_word, length_of_comment, length_of_dollars, length_of_string};
+use crate::sharding::{LONGEST_NAME, is_blank, is_of_word};
+use crate::sql_text::{length_of_comment, length_of_constant, length_of_dollars, length_of_string};
 
 /// Words that begin a statement of SQL, or a query within an expression.
 const STATEMENTS: [&str; 42] = [
@@ -50,13 +50,17 @@ const STATEMENTS: [&str; 42] = [
     "with",
 ];
 
-/// Words that mean something else on the row's node: the role that has connected there, OIDs, and what names a
+/// Words that mean something else on the row's node: the role that has connected there, the call stack, OIDs, and what names a
 /// collation, a schema, a cursor or a table (`%TYPE`) that the node may lack.
-const OF_THE_NODE: [&str; 19] = [
+const OF_THE_NODE: [&str; 23] = [
+    "close",
     "collate",
     "current_schema",
     "fetch",
     "move",
+    "pg_context",
+    "pg_exception_context",
+    "pg_routine_oid",
     "regclass",
     "regcollation",
     "regdictionary",
@@ -84,6 +88,8 @@ enum Token<'a> {
     /// `.` or `(`, which say what the word beside them is.
     Dot,
     Open,
+    /// The semicolon that ends a statement.
+    End,
     /// Anything else.
     Other,
 }
@@ -93,7 +99,7 @@ enum Token<'a> {
 /// is one. It may be mistaken about a text that does neither, not about one that does.
 pub fn minds_its_row_only(source: &str, is_harmless: impl Fn(&str, Option<&str>) -> bool) -> bool {
     let tokens: Vec<_> = Tokens(source).collect();
-    !has_escaped_name(source)
+    !is_unreadable(source)
         && tokens.iter().enumerate().all(|(at, token)| {
             let Token::Word(written) = token else { return true };
             let word = written.to_ascii_lowercase();
@@ -119,25 +125,33 @@ pub fn minds_its_row_only(source: &str, is_harmless: impl Fn(&str, Option<&str>)
         })
 }
 
-/// Whether the text may have a quoted name with escapes, which [`Tokens`] does not decode.
-fn has_escaped_name(source: &str) -> bool {
+/// Whether the text may have a quoted name with escapes, which [`Tokens`] does not decode, or a string whose end
+/// depends on `standard_conforming_strings`.
+fn is_unreadable(source: &str) -> bool {
     ["\"\"", "&\""].iter().any(|escape| source.contains(escape))
+        || Tokens(source).any(|it| matches!(it, Token::Text(text) if text.ends_with('\\')))
 }
 
 /// Whether a function for INSERT returns the new row wherever it returns.
 pub fn lets_rows_pass(source: &str) -> bool {
     let is = |token: Option<&Token<'_>>, wanted: &str| matches!(token, Some(Token::Word(word)) if word.eq_ignore_ascii_case(wanted));
     let tokens: Vec<_> = Tokens(source).collect();
-    tokens.iter().enumerate().all(|(at, token)| {
-        !is(Some(token), "return")
-            || is(tokens.get(at + 1), "new") && tokens.get(at + 2) != Some(&Token::Dot)
-    })
+    let is_harmless = |(at, token): (usize, &Token<'_>)| {
+        if is(Some(token), "return") {
+            return is(tokens.get(at + 1), "new") && tokens.get(at + 2) == Some(&Token::End);
+        }
+        // Elsewhere the whole row may be the target of an assignment, which can make it NULL.
+        let before = tokens[..at].last();
+        let is_read = is(before, "return") || before == Some(&Token::Open);
+        !is(Some(token), "new") || is_read || tokens.get(at + 1) == Some(&Token::Dot)
+    };
+    !is_unreadable(source) && tokens.iter().enumerate().all(is_harmless)
 }
 
 /// Every word that could be the name of a table or function, also in a body in SQL. `None` if the function
 /// may run a statement that its text does not spell out, or has a name that cannot be told here.
 pub fn names_used(source: &str) -> Option<Vec<String>> {
-    if has_escaped_name(source) {
+    if is_unreadable(source) {
         return None;
     }
     let mut names = Vec::new();
@@ -162,7 +176,7 @@ impl<'a> Iterator for Tokens<'a> {
 
     fn next(&mut self) -> Option<Token<'a>> {
         loop {
-            let text = self.0.trim_start();
+            let text = self.0.trim_start_matches(is_blank);
             let first = text.chars().next()?;
             let (length, token) = match first {
                 '-' if text.starts_with("--") => {
@@ -178,7 +192,7 @@ impl<'a> Iterator for Tokens<'a> {
                     (length, Token::Text(text[1..length].trim_end_matches('\'')))
                 }
                 'e' | 'E' if text[1..].starts_with('\'') => (
-                    length_of_string(&text[1..], true).map_or(text.len(), |at| at + 1),
+                    length_of_constant(&text[1..], true).map_or(text.len(), |at| at + 1),
                     Token::Other,
                 ),
                 '"' => {
@@ -189,6 +203,7 @@ impl<'a> Iterator for Tokens<'a> {
                 '.' if text.starts_with("..") => (2, Token::Other),
                 '.' => (1, Token::Dot),
                 '(' => (1, Token::Open),
+                ';' => (1, Token::End),
                 _ if is_of_word(first) && !first.is_ascii_digit() => {
                     let length = text.find(|c| !is_of_word(c)).unwrap_or(text.len());
                     (length, Token::Word(&text[..length]))
@@ -220,6 +235,23 @@ mod tests {
             "TABLE U&\"\\0074\"",
         ] {
             assert_eq!(names_used(source), None, "{source}");
+        }
+    }
+
+    #[test]
+    fn no_name_hides_behind_an_escaped_quote() {
+        for string in ["E'a'\n'\\''", "E'a' -- b\n '\\''", r"E'a''\''", r"'\''"] {
+            let source = format!("{string} || audit() || {string}");
+            assert!(!check(&source), "{source}");
+            assert!(names_used(&source).is_none_or(|it| it.contains(&"audit".into())), "{source}");
+            assert!(!lets_rows_pass(&format!("RAISE {string}; RETURN NULL; RAISE {string}")));
+        }
+    }
+
+    #[test]
+    fn every_character_beyond_ascii_belongs_to_a_name() {
+        for name in ["संख्या", "in_€", "\u{a0}f"] {
+            assert_eq!(names_used(&format!(" {name}()")).expect("known"), [name, name]);
         }
     }
 
@@ -262,6 +294,7 @@ mod tests {
             "BEGIN NEW.by := SYSTEM_USER; RETURN NEW; END",
             "BEGIN NEW.tenant := CURRENT_SCHEMA; RETURN NEW; END",
             "DECLARE c refcursor := 'ids'; BEGIN FETCH c INTO NEW.id; RETURN NEW; END",
+            "DECLARE c refcursor := 'ids'; BEGIN CLOSE c; RETURN NEW; END",
             "BEGIN NEW.of := TG_RELID; RETURN NEW; END",
             "BEGIN NEW.of := 't'::regclass; RETURN NEW; END",
             "DECLARE a own.a%TYPE; BEGIN RETURN NEW; END",
@@ -289,6 +322,9 @@ mod tests {
             ("begin if new.a is null then return new; end if; return new; end", true),
             ("BEGIN -- return null\n RAISE 'return null'; RETURN NEW; END", true),
             ("BEGIN IF NEW.a THEN RETURN NULL; END IF; RETURN NEW; END", false),
+            ("BEGIN NEW.j := to_json(NEW); RETURN NEW; END", true),
+            ("BEGIN NEW := NULL; RETURN NEW; END", false),
+            ("BEGIN RETURN NEW #= NEW.changes; END", false),
             ("BEGIN RETURN OLD; END", false),
             ("BEGIN RETURN NEW.other; END", false),
             ("BEGIN RETURN (NEW); END", false),

@@ -1,42 +1,25 @@
 //! Keeping clear-text passwords off the wire and out of other nodes' logs.
 
+use crate::sql_text::{Piece, length_of_constant, pieces};
+
 /// A statement whose password literal is replaced, or `None` if there is none
 /// after `offset`: the byte position of the option `PASSWORD` in `statement`.
 /// `verifier` is what the server stored; NULL stays as it is.
 pub fn replace_password(statement: &str, offset: usize, verifier: &str) -> Option<String> {
     let tail = statement.get(offset..)?;
-    let start = offset + tail.find(['\'', '$'])?;
-    let end = start + literal_length(statement.get(start..)?, is_escape_string(statement, start))?;
-    // What gives the literal another reading goes with it: E'…', U&'…'.
-    let before = statement[..start].trim_end_matches(['e', 'E']);
+    let (at, literal) = pieces(tail).find_map(|(at, piece)| match piece {
+        Piece::Text(literal) => Some((at, literal)),
+        _ => None,
+    })?;
+    let length = match literal.starts_with('\'') {
+        true => length_of_constant(&tail[at..], false)?,
+        false => literal.len(),
+    };
+    let (before, end) = (&statement[..offset + at], offset + at + length);
+    // The U& that gives the literal another reading goes with it.
     let before = before.strip_suffix("U&").or_else(|| before.strip_suffix("u&")).unwrap_or(before);
     let quoted = verifier.replace('\'', "''");
     Some(format!("{before} '{quoted}'{}", &statement[end..]))
-}
-
-fn is_escape_string(statement: &str, quote: usize) -> bool {
-    let mut before = statement[..quote].chars().rev();
-    let is_e = before.next().is_some_and(|c| c.eq_ignore_ascii_case(&'e'));
-    is_e && !before.next().is_some_and(|c| c.is_alphanumeric() || c == '_')
-}
-
-/// Bytes of the string literal that `text` begins with, quotes included.
-fn literal_length(text: &str, has_escapes: bool) -> Option<usize> {
-    if let Some(tail) = text.strip_prefix('$') {
-        let tag_length = tail.find('$')? + 2;
-        let (tag, rest) = text.split_at(tag_length);
-        return Some(tag_length + rest.find(tag)? + tag_length);
-    }
-    let bytes = text.as_bytes();
-    let mut at = 1;
-    loop {
-        match bytes.get(at)? {
-            b'\\' if has_escapes => at += 2,
-            b'\'' if bytes.get(at + 1) == Some(&b'\'') => at += 2,
-            b'\'' => return Some(at + 1),
-            _ => at += 1,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -54,6 +37,8 @@ mod tests {
             "'secret'",
             "'it''s secret'",
             r"E'it\'s secret'",
+            "'top'\n  'secret'",
+            "/* it's */ 'secret'",
             "$$secret$$",
             "$a$sec$ret$a$",
             "U&'secret'",

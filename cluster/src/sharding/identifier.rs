@@ -37,16 +37,26 @@ pub fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
+/// Whether a character can stand in a name without quotes.
+pub fn is_of_word(c: char) -> bool {
+    c == '_' || c == '$' || c.is_ascii_alphanumeric() || !c.is_ascii()
+}
+
+/// Whether a character is white space to PostgreSQL, which knows none beyond ASCII.
+pub fn is_blank(c: char) -> bool {
+    c.is_ascii() && c.is_whitespace()
+}
+
 fn parse_separated(text: &str, separator: char) -> Result<Vec<String>, IdentifierError> {
     let mut identifiers = Vec::new();
-    let mut rest = text.trim_start();
+    let mut rest = text.trim_start_matches(is_blank);
     loop {
         let (identifier, after) = take_identifier(rest)?;
         identifiers.push(identifier);
-        let after = after.trim_start();
+        let after = after.trim_start_matches(is_blank);
         match after.chars().next() {
             None => return Ok(identifiers),
-            Some(c) if c == separator => rest = after[c.len_utf8()..].trim_start(),
+            Some(c) if c == separator => rest = after[c.len_utf8()..].trim_start_matches(is_blank),
             Some(c) => return Err(IdentifierError::Unexpected(c)),
         }
     }
@@ -56,7 +66,7 @@ fn take_identifier(text: &str) -> Result<(String, &str), IdentifierError> {
     if let Some(quoted) = text.strip_prefix('"') {
         return take_quoted(quoted);
     }
-    let end = text.find(|c: char| !(c.is_alphanumeric() || matches!(c, '_' | '$')));
+    let end = text.find(|c| !is_of_word(c));
     let (word, rest) = text.split_at(end.unwrap_or(text.len()));
     match (word.chars().next(), rest.chars().next()) {
         (None, None) => Err(IdentifierError::Empty),

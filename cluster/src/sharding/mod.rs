@@ -23,7 +23,10 @@ pub use exchange::{Exchange, Kept};
 pub use failover::{
     AwaitedLock, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey, eviction, plan_failover,
 };
-pub use identifier::{IdentifierError, parse_identifiers, parse_qualified_name, quote_identifier};
+pub use identifier::{
+    IdentifierError, is_blank, is_of_word, parse_identifiers, parse_qualified_name,
+    quote_identifier,
+};
 pub use leaf_name::{
     LEAF_SCHEMA, LONGEST_NAME, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,
 };

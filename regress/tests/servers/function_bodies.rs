@@ -1,4 +1,4 @@
-//! An immutable function runs on other nodes only if all that its body uses is the same there.
+//! A function runs on other nodes only if all that its body uses is the same there.
 
 use regress::TestCluster;
 
@@ -43,9 +43,10 @@ fn a_body_uses_the_objects_of_the_clients_node() -> anyhow::Result<()> {
     let (session, everywhere) = (cluster.session(1)?, cluster.session(1)?);
     everywhere.run(
         "SET shardman.broadcast_ddl = on;
-         CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TYPE mood AS ENUM ('sad');
+         CREATE TABLE t (id int, m mood) WITH (distributed_by = 'id', num_parts = 2);
          INSERT INTO t SELECT generate_series(1, 12);
-         CREATE FUNCTION is_odd(t int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN t % 2 = 1; END'",
+         CREATE FUNCTION is_odd(t int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'DECLARE m mood; BEGIN RETURN t % 2 = 1; END'",
     )?;
     // MERGE is refused with a function that stays here.
     session.run(
@@ -63,5 +64,43 @@ fn a_body_uses_the_objects_of_the_clients_node() -> anyhow::Result<()> {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+    Ok(())
+}
+
+#[test]
+fn a_trigger_sees_the_call_stack_of_its_statement() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, stack text) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 12);
+         CREATE FUNCTION import() RETURNS void LANGUAGE plpgsql AS 'BEGIN UPDATE t SET stack = NULL; END'",
+    )?;
+    let mut stamped = Vec::new();
+    for body in [
+        "GET DIAGNOSTICS NEW.stack = PG_CONTEXT",
+        "RAISE 'no'; EXCEPTION WHEN raise_exception THEN GET STACKED DIAGNOSTICS NEW.stack = PG_EXCEPTION_CONTEXT",
+    ] {
+        session.run(&format!(
+            "CREATE OR REPLACE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {body}; RETURN NEW; END $$;
+             CREATE OR REPLACE TRIGGER stamp BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION stamp()"
+        ))?;
+        session.run("SELECT import()")?;
+        stamped.push(session.integer("SELECT count(*) FROM t WHERE stack LIKE '%import()%'")?);
+    }
+    assert_eq!(stamped, [12, 12]);
+    Ok(())
+}
+
+#[test]
+fn a_trigger_holds_a_row_back_by_setting_it_to_null() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN IF NEW.id > 6 THEN NEW := NULL; END IF; RETURN NEW; END';
+         CREATE TRIGGER skip BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION skip()",
+    )?;
+    assert_eq!(session.answer("INSERT INTO t SELECT generate_series(1, 40)")?.counts, [6]);
     Ok(())
 }
