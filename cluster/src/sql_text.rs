@@ -1,8 +1,6 @@
 //! The text of SQL, piece by piece: as much of its grammar as it takes to tell names, strings and
 //! comments apart.
 
-use std::ops::Range;
-
 use crate::sharding::{is_blank, is_of_word, parse_qualified_name};
 
 /// A piece of a text. Blanks and comments are none.
@@ -12,7 +10,7 @@ pub enum Piece<'a> {
     Word(&'a str),
     /// A name with its quotes.
     Name(&'a str),
-    /// A string with its quotes or dollars.
+    /// A string with its quotes or dollars, and with its continuations on later lines.
     Text(&'a str),
     /// Any other character.
     Sign(char),
@@ -70,9 +68,12 @@ fn piece(text: &str, first: char) -> Option<(usize, Piece<'_>)> {
     let has_escapes = matches!(first, 'e' | 'E') && text[1..].starts_with('\'');
     let length = match first {
         _ if has_escapes => 1 + length_of_constant(&text[1..], true)?,
-        '\'' => length_of_string(text, false)?,
+        '\'' => length_of_constant(text, false)?,
         '"' => {
-            let length = 2 + text[1..].find('"')?;
+            let mut length = 0;
+            while text[length..].starts_with('"') {
+                length += 2 + text[length + 1..].find('"')?;
+            }
             return Some((length, Piece::Name(&text[..length])));
         }
         '$' => match length_of_dollars(text)? {
@@ -148,29 +149,24 @@ pub fn names(text: &str) -> Vec<String> {
 }
 
 fn names_in(text: &str, also_after_dots: bool) -> Vec<String> {
-    // A quote that is written twice ends one piece and begins the next.
-    let mut spans: Vec<Range<usize>> = Vec::new();
+    let mut candidates = Vec::new();
     let mut is_after_dot = false;
-    for (at, piece) in pieces(text) {
-        if let Piece::Word(it) | Piece::Name(it) | Piece::Text(it) = piece {
-            let goes_on = it.starts_with(['"', '\'']) && text[..at].ends_with(&it[..1]);
-            match spans.last_mut() {
-                Some(last) if goes_on && last.end == at => last.end += it.len(),
-                _ if is_after_dot && !also_after_dots || goes_on => {}
-                _ => spans.push(at..at + it.len()),
-            }
+    for (_, piece) in pieces(text) {
+        if let Piece::Word(it) | Piece::Name(it) | Piece::Text(it) = piece
+            && (also_after_dots || !is_after_dot)
+        {
+            candidates.push(it);
         }
         is_after_dot = piece == Piece::Sign('.');
     }
-    let name = |span: Range<usize>| {
-        let written = &text[span];
+    let name = |written: &str| {
         let string = written.strip_prefix('\'').and_then(|it| it.strip_suffix('\''));
         match parse_qualified_name(&string.map_or(written.to_owned(), |it| it.replace("''", "'"))) {
             Ok((None, name)) => Some(name),
             Ok((Some(_), _)) | Err(_) => None,
         }
     };
-    spans.into_iter().filter_map(name).collect()
+    candidates.into_iter().filter_map(name).collect()
 }
 
 /// A text as a string of SQL, whatever `standard_conforming_strings` says.
@@ -184,7 +180,7 @@ pub fn literal(text: &str) -> String {
 }
 
 /// Of a comment, which may hold others; `None` if it does not end.
-pub fn length_of_comment(text: &str) -> Option<usize> {
+fn length_of_comment(text: &str) -> Option<usize> {
     let (mut at, mut depth) = (2, 1);
     while depth > 0 {
         at += text.get(at..)?.find(['*', '/'])?;
@@ -201,7 +197,7 @@ pub fn length_of_comment(text: &str) -> Option<usize> {
 
 /// Of a string with its quotes; `None` if it does not end. A quote within is written twice, which
 /// reads as two strings.
-pub fn length_of_string(text: &str, has_escapes: bool) -> Option<usize> {
+fn length_of_string(text: &str, has_escapes: bool) -> Option<usize> {
     let mut is_escaped = false;
     for (at, c) in text.char_indices().skip(1) {
         match c {
@@ -216,7 +212,7 @@ pub fn length_of_string(text: &str, has_escapes: bool) -> Option<usize> {
 
 /// The length of a string with all its continuations: after a quote that is written twice, and on later lines.
 /// `None` if it does not end.
-pub fn length_of_constant(text: &str, has_escapes: bool) -> Option<usize> {
+fn length_of_constant(text: &str, has_escapes: bool) -> Option<usize> {
     let mut start = 0;
     loop {
         let end = start + length_of_string(&text[start..], has_escapes)?;
@@ -233,7 +229,7 @@ pub fn length_of_constant(text: &str, has_escapes: bool) -> Option<usize> {
 }
 
 /// Of `$tag$ … $tag$`, or of the dollar alone; `None` if the string does not end.
-pub fn length_of_dollars(text: &str) -> Option<usize> {
+fn length_of_dollars(text: &str) -> Option<usize> {
     let end = text[1..].find(|c| !is_of_word(c) || c == '$').map(|at| at + 1);
     let Some(tag) = end.and_then(|end| text.get(..=end)).filter(|tag| tag.ends_with('$')) else {
         return Some(1);
@@ -259,14 +255,13 @@ mod tests {
 
     #[test]
     fn pieces_are_told_apart() {
-        let text = "a.\"B c\" -- x\n /* /* */ ' */ 'it''s' E'\\'' $q$ ; $q$ 1;";
+        let text = "a.\"B\"\"c\" -- x\n /* /* */ ' */ 'it''s' E'\\'' $q$ ; $q$ 1;";
         let found: Vec<_> = pieces(text).map(|(_, piece)| piece).collect();
         let expected = [
             Piece::Word("a"),
             Piece::Sign('.'),
-            Piece::Name("\"B c\""),
-            Piece::Text("'it'"),
-            Piece::Text("'s'"),
+            Piece::Name("\"B\"\"c\""),
+            Piece::Text("'it''s'"),
             Piece::Text("E'\\''"),
             Piece::Text("$q$ ; $q$"),
             Piece::Word("1"),

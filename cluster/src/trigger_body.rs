@@ -1,12 +1,13 @@
 //! What the text of a function in PL/pgSQL tells: which names it uses, and of a trigger function whether
 //! it looks at nothing but its row, and whether it lets all rows pass.
 
-use crate::sharding::{LONGEST_NAME, is_blank, is_of_word};
-use crate::sql_text::{length_of_comment, length_of_constant, length_of_dollars, length_of_string};
+use crate::sharding::LONGEST_NAME;
+use crate::sql_text::{Piece, pieces};
 
 /// Words that begin a statement of SQL, or a query within an expression.
-const STATEMENTS: [&str; 42] = [
+const STATEMENTS: [&str; 43] = [
     "alter",
+    "analyse",
     "analyze",
     "call",
     "checkpoint",
@@ -98,7 +99,7 @@ enum Token<'a> {
 /// `harmless`, by their names without schema and the string that is their first argument, if it
 /// is one. It may be mistaken about a text that does neither, not about one that does.
 pub fn minds_its_row_only(source: &str, is_harmless: impl Fn(&str, Option<&str>) -> bool) -> bool {
-    let tokens: Vec<_> = Tokens(source).collect();
+    let tokens: Vec<_> = tokens(source).collect();
     !is_unreadable(source)
         && tokens.iter().enumerate().all(|(at, token)| {
             let Token::Word(written) = token else { return true };
@@ -125,17 +126,21 @@ pub fn minds_its_row_only(source: &str, is_harmless: impl Fn(&str, Option<&str>)
         })
 }
 
-/// Whether the text may have a quoted name with escapes, which [`Tokens`] does not decode, or a string whose end
+/// Whether the text may have a quoted name with escapes, which [`tokens`] does not decode, or a string whose end
 /// depends on `standard_conforming_strings`.
 fn is_unreadable(source: &str) -> bool {
-    ["\"\"", "&\""].iter().any(|escape| source.contains(escape))
-        || Tokens(source).any(|it| matches!(it, Token::Text(text) if text.ends_with('\\')))
+    pieces(source).any(|(at, piece)| match piece {
+        Piece::Name(name) => name.contains("\"\"") || source[..at].ends_with('&'),
+        Piece::Text(text) => text.starts_with('\'') && text.contains("\\'"),
+        Piece::Open => true,
+        Piece::Word(_) | Piece::Sign(_) => false,
+    })
 }
 
 /// Whether a function for INSERT returns the new row wherever it returns.
 pub fn lets_rows_pass(source: &str) -> bool {
     let is = |token: Option<&Token<'_>>, wanted: &str| matches!(token, Some(Token::Word(word)) if word.eq_ignore_ascii_case(wanted));
-    let tokens: Vec<_> = Tokens(source).collect();
+    let tokens: Vec<_> = tokens(source).collect();
     let is_harmless = |(at, token): (usize, &Token<'_>)| {
         if is(Some(token), "return") {
             return is(tokens.get(at + 1), "new") && tokens.get(at + 2) == Some(&Token::End);
@@ -155,7 +160,7 @@ pub fn names_used(source: &str) -> Option<Vec<String>> {
         return None;
     }
     let mut names = Vec::new();
-    for token in Tokens(source) {
+    for token in tokens(source) {
         let Token::Word(word) = token else { continue };
         let folded = word.to_ascii_lowercase();
         let runs_text =
@@ -168,52 +173,18 @@ pub fn names_used(source: &str) -> Option<Vec<String>> {
     Some(names)
 }
 
-/// The text that is left.
-struct Tokens<'a>(&'a str);
-
-impl<'a> Iterator for Tokens<'a> {
-    type Item = Token<'a>;
-
-    fn next(&mut self) -> Option<Token<'a>> {
-        loop {
-            let text = self.0.trim_start_matches(is_blank);
-            let first = text.chars().next()?;
-            let (length, token) = match first {
-                '-' if text.starts_with("--") => {
-                    self.0 = text.split_once(['\n', '\r']).map_or("", |(_, rest)| rest);
-                    continue;
-                }
-                '/' if text.starts_with("/*") => {
-                    self.0 = length_of_comment(text).map_or("", |length| &text[length..]);
-                    continue;
-                }
-                '\'' => {
-                    let length = length_of_string(text, false).unwrap_or(text.len());
-                    (length, Token::Text(text[1..length].trim_end_matches('\'')))
-                }
-                'e' | 'E' if text[1..].starts_with('\'') => (
-                    length_of_constant(&text[1..], true).map_or(text.len(), |at| at + 1),
-                    Token::Other,
-                ),
-                '"' => {
-                    let length = 1 + text[1..].find('"').map_or(text.len() - 1, |at| at + 1);
-                    (length, Token::Word(text[1..length].trim_end_matches('"')))
-                }
-                '$' => (length_of_dollars(text).unwrap_or(text.len()), Token::Other),
-                '.' if text.starts_with("..") => (2, Token::Other),
-                '.' => (1, Token::Dot),
-                '(' => (1, Token::Open),
-                ';' => (1, Token::End),
-                _ if is_of_word(first) && !first.is_ascii_digit() => {
-                    let length = text.find(|c| !is_of_word(c)).unwrap_or(text.len());
-                    (length, Token::Word(&text[..length]))
-                }
-                _ => (first.len_utf8(), Token::Other),
-            };
-            self.0 = &text[length..];
-            return Some(token);
-        }
-    }
+fn tokens(source: &str) -> impl Iterator<Item = Token<'_>> {
+    // Two dots separate the bounds of a loop.
+    let is_single = |at: usize| !source[..at].ends_with('.') && !source[at..].starts_with("..");
+    pieces(source).map(move |(at, piece)| match piece {
+        Piece::Word(word) if !word.starts_with(|c: char| c.is_ascii_digit()) => Token::Word(word),
+        Piece::Name(name) => Token::Word(&name[1..name.len() - 1]),
+        Piece::Text(text) if text.starts_with('\'') => Token::Text(&text[1..text.len() - 1]),
+        Piece::Sign('.') if is_single(at) => Token::Dot,
+        Piece::Sign('(') => Token::Open,
+        Piece::Sign(';') => Token::End,
+        _ => Token::Other,
+    })
 }
 
 #[cfg(test)]
@@ -291,6 +262,7 @@ mod tests {
             "BEGIN NEW.id := nextval('s'); RETURN NEW; END",
             "BEGIN NEW.id := public . Audit (NEW); RETURN NEW; END",
             "BEGIN NEW.by := SESSION_USER; RETURN NEW; END",
+            "BEGIN ANALYSE t; RETURN NEW; END",
             "BEGIN NEW.by := SYSTEM_USER; RETURN NEW; END",
             "BEGIN NEW.tenant := CURRENT_SCHEMA; RETURN NEW; END",
             "DECLARE c refcursor := 'ids'; BEGIN FETCH c INTO NEW.id; RETURN NEW; END",

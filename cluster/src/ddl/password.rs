@@ -1,6 +1,6 @@
 //! Keeping clear-text passwords off the wire and out of other nodes' logs.
 
-use crate::sql_text::{Piece, length_of_constant, pieces};
+use crate::sql_text::{Piece, pieces};
 
 /// A statement whose password literal is replaced, or `None` if there is none
 /// after `offset`: the byte position of the option `PASSWORD` in `statement`.
@@ -11,11 +11,7 @@ pub fn replace_password(statement: &str, offset: usize, verifier: &str) -> Optio
         Piece::Text(literal) => Some((at, literal)),
         _ => None,
     })?;
-    let length = match literal.starts_with('\'') {
-        true => length_of_constant(&tail[at..], false)?,
-        false => literal.len(),
-    };
-    let (before, end) = (&statement[..offset + at], offset + at + length);
+    let (before, end) = (&statement[..offset + at], offset + at + literal.len());
     // The U& that gives the literal another reading goes with it.
     let before = before.strip_suffix("U&").or_else(|| before.strip_suffix("u&")).unwrap_or(before);
     let quoted = verifier.replace('\'', "''");

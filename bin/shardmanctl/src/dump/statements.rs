@@ -40,7 +40,7 @@ pub struct Statement<'a> {
 
 /// Splits a script. Comments and psql's commands belong to no statement.
 pub fn statements(script: &str) -> anyhow::Result<Vec<Statement<'_>>> {
-    let (mut found, mut tokens) = (Vec::new(), Vec::<Range<usize>>::new());
+    let (mut found, mut tokens) = (Vec::new(), Vec::new());
     let mut command_end = 0;
     for (at, piece) in pieces(script) {
         let length = match piece {
@@ -48,14 +48,10 @@ pub fn statements(script: &str) -> anyhow::Result<Vec<Statement<'_>>> {
             Piece::Sign(sign) => sign.len_utf8(),
             Piece::Open => bail!("pg_dump's output ends within a string, a name or a comment"),
         };
-        match (piece, tokens.last_mut()) {
+        match piece {
             _ if at < command_end => {}
-            (Piece::Sign('\\'), _) => {
+            Piece::Sign('\\') => {
                 command_end = script[at..].find('\n').map_or(script.len(), |end| at + end);
-            }
-            // A doubled quote within a name.
-            (Piece::Name(_), Some(last)) if last.end == at && script[..at].ends_with('"') => {
-                last.end += length;
             }
             _ => tokens.push(at..at + length),
         }
