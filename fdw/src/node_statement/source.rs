@@ -197,7 +197,9 @@ unsafe extern "C-unwind" fn visit_conditions(node: *mut Node, context: *mut c_vo
             _ => return pg_sys::expression_tree_walker(node, Some(visit_conditions), context),
         };
         if !(*place).is_null() {
-            let condition = compat::without_joins(query, *place);
+            // A join's alias hides the names of its tables, so their columns could not be printed.
+            let condition =
+                if has_join_alias(query) { *place } else { compat::without_joins(query, *place) };
             *place = pg_sys::canonicalize_qual(condition.cast(), false).cast();
         }
         pg_sys::expression_tree_walker(node, Some(visit_conditions), context)

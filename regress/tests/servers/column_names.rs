@@ -20,6 +20,9 @@ fn statements_keep_the_names_of_their_columns() -> anyhow::Result<()> {
             "SELECT jsonb_object_agg(k, s) FROM (SELECT k, 0 AS a, k AS a FROM t) AS s GROUP BY k ORDER BY k",
             "SELECT (SELECT j.a FROM (SELECT 7 AS a) AS x JOIN (SELECT 7 AS a) AS y USING (a) AS t)
              FROM t JOIN (SELECT k + 1 AS a FROM r) AS v USING (a) AS j ORDER BY 1",
+            "SET LOCAL shardman.exchange = force;
+             SELECT count(*) FROM t JOIN t AS u ON t.a = u.k
+             WHERE NOT EXISTS (SELECT FROM (r AS x FULL JOIN r AS y USING (k)) AS j WHERE j.k = u.a)",
             "SELECT -a AS ctid FROM t WHERE k = 1 ORDER BY t.ctid",
             "SELECT json_agg(s) OVER () FROM (SELECT k AS a, a FROM t WHERE k = 1) AS s",
         ],
