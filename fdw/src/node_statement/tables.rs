@@ -8,7 +8,6 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::exchange::Closed;
-use super::order::picks_by_order;
 use crate::backend::cells;
 use crate::cluster_map;
 use crate::compat;
@@ -18,6 +17,7 @@ use crate::router::decision::refuse;
 use crate::router::gather::ARRAY_AGG;
 use crate::router::levels::Levels;
 use crate::router::partition_key::KeyColumn;
+use crate::router::picking::picking_once;
 use crate::router::shape::needs_own_copy;
 
 /// Queries in queries of which the rows are estimated.
@@ -62,31 +62,16 @@ pub unsafe fn tables_of(levels: &Levels) -> Result<Vec<Read>, Error> {
         }
     }
     if !copies.is_empty() {
+        let sharded: Vec<_> =
+            found.iter().filter(|it| it.is_sharded).map(|it| it.place.0).collect();
         // SAFETY: the statement lives.
         unsafe {
-            let picking = picking_once(levels, &found);
+            let picking = picking_once(levels, &sharded);
             copies.retain(|copy| picking.iter().any(|at| levels.reads(*at, copy.place.0)));
         }
     }
     found.append(&mut copies);
     Ok(found)
-}
-
-/// The subqueries that pick rows by their order, for a result that all rows of the statement share. The copies of a
-/// replicated table have different orders, so each node would pick its own.
-///
-/// SAFETY: the statement lives.
-unsafe fn picking_once(levels: &Levels, tables: &[Read]) -> Vec<usize> {
-    // SAFETY: the levels are of that statement.
-    unsafe {
-        let is_shared = |at: usize| {
-            at != 0
-                && !levels.is_correlated(at)
-                && !tables.iter().any(|it| it.is_sharded && levels.reads(at, it.place.0))
-        };
-        let picking = levels.iter().filter(|(_, level)| picks_by_order(&*level.query));
-        picking.map(|(at, _)| at).filter(|at| levels.outwards(*at).any(is_shared)).collect()
-    }
 }
 
 /// Refuses a statement whose replicated tables would not give every node the same rows.

@@ -31,6 +31,8 @@ pub struct Level {
     pub outer: Option<usize>,
     /// What it is to that one.
     pub role: Role,
+    /// Whether it stands in `ARRAY(…)`, which keeps the order of its rows.
+    pub is_array: bool,
 }
 
 /// All of them; the statement itself comes first, and each after those around it.
@@ -45,7 +47,7 @@ impl Levels {
     /// # Safety
     /// `query` is valid and analysed, and outlives the result.
     pub unsafe fn of(query: *mut Query) -> Levels {
-        let whole = Level { query, outer: None, role: Role::Whole };
+        let whole = Level { query, outer: None, role: Role::Whole, is_array: false };
         let mut collecting = Collecting { levels: vec![whole], outer: 0 };
         // SAFETY: per the contract; the walker gets `collecting` back as its context.
         unsafe {
@@ -112,13 +114,22 @@ impl Levels {
     /// # Safety
     /// The statement still lives.
     pub unsafe fn sees_new_rows(&self, at: usize, writer: usize) -> bool {
-        let mut collecting = Collecting { levels: Vec::new(), outer: 0 };
-        // SAFETY: per the contract; the walker gets `collecting` back as its context.
+        let query = self.0[writer].query;
+        // SAFETY: both lists are parts of the statement.
         unsafe {
-            let query = self.0[writer].query;
-            for list in [(*query).returningList, (*query).withCheckOptions] {
-                visit(list.cast(), (&raw mut collecting).cast());
-            }
+            self.is_within(at, &[(*query).returningList.cast(), (*query).withCheckOptions.cast()])
+        }
+    }
+
+    /// Whether the level `at` is part of one of some expressions.
+    ///
+    /// # Safety
+    /// The expressions are null or parts of the statement, which still lives.
+    pub unsafe fn is_within(&self, at: usize, expressions: &[*mut Node]) -> bool {
+        let mut collecting = Collecting { levels: Vec::new(), outer: 0 };
+        for expression in expressions {
+            // SAFETY: the expression is valid, and the walker gets `collecting` back as its context.
+            unsafe { visit(*expression, (&raw mut collecting).cast()) };
         }
         collecting.levels.iter().any(|level| level.query == self.0[at].query)
     }
@@ -192,12 +203,25 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
     // SAFETY: casts follow the tag; `context` is the `Collecting` of `of`, of which
     // no reference lives across the calls that lead back here.
     unsafe {
-        if (*node).type_ != NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(visit), context);
-        }
         let collecting: *mut Collecting = context.cast();
+        if (*node).type_ != NodeTag::T_Query {
+            let first = (*collecting).levels.len();
+            let ended = pg_sys::expression_tree_walker(node, Some(visit), context);
+            if (*node).type_ == NodeTag::T_SubLink
+                && (*node.cast::<pg_sys::SubLink>()).subLinkType
+                    == pg_sys::SubLinkType::ARRAY_SUBLINK
+            {
+                (&mut (*collecting).levels)[first].is_array = true;
+            }
+            return ended;
+        }
         let outer = (*collecting).outer;
-        let level = Level { query: node.cast(), outer: Some(outer), role: Role::Expression };
+        let level = Level {
+            query: node.cast(),
+            outer: Some(outer),
+            role: Role::Expression,
+            is_array: false,
+        };
         (*collecting).levels.push(level);
         (*collecting).outer = (*collecting).levels.len() - 1;
         let ended = pg_sys::query_tree_walker(node.cast(), Some(visit), context, 0);

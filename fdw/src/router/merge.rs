@@ -20,11 +20,12 @@ use super::decision::refuse;
 use super::equalities::under_relabelling;
 use super::levels::Levels;
 use super::partition_key::{KeyColumn, hash_key};
+use super::picking::picking_once;
 use super::plan::{partitions, repeats_leaf};
 use super::routed::Table;
 use super::rows::{put_subquery, select_from};
 use super::security::is_always_there;
-use crate::backend::{cells, oids, string_node, type_of};
+use crate::backend::{cells, list_of, oids, string_node, type_of};
 use crate::compat;
 use crate::error::Error;
 use crate::types::is_builtin;
@@ -84,10 +85,35 @@ pub unsafe fn by_partition(
             return Ok(ByPartition { query, partition: None });
         }
         let Matched { source, keys, is_colocated } = matched(query, levels, pins, tables, columns)?;
+        if picks_from_copies(levels, source, tables) {
+            return refuse("its source picks rows of a replicated table by their order");
+        }
         match is_colocated {
             true => Ok(ByPartition { query, partition: None }),
             false => cut(query, source, columns, &keys),
         }
+    }
+}
+
+/// Whether the entry `source` could have other rows on each node, as the order of a replicated table's rows differs.
+///
+/// SAFETY: `levels` are those of a valid MERGE with that source and the sharded `tables`.
+unsafe fn picks_from_copies(levels: &Levels, source: u32, tables: &[Table]) -> bool {
+    let sharded: Vec<_> = tables.iter().map(|it| it.place.0).collect();
+    let all = || levels.iter().map(|(at, _)| at);
+    // SAFETY: all queries and entries are parts of that statement.
+    unsafe {
+        let entries = |at: usize| (*levels.level(at).query).rtable;
+        let entry = &*pg_sys::list_nth(entries(0), source as i32 - 1).cast::<RangeTblEntry>();
+        let parts = [entry.functions.cast(), entry.values_lists.cast(), entry.tablefunc.cast()];
+        let is_source = |at| levels.behind(0, entry) == Some(at) || levels.is_within(at, &parts);
+        let names_table = |at| {
+            cells::<RangeTblEntry>(entries(at)).any(|it| (*it).rtekind == RTEKind::RTE_RELATION)
+        };
+        picking_once(levels, &sharded).into_iter().any(|picking| {
+            all().any(|at| is_source(at) && levels.reads(at, picking))
+                && all().any(|at| names_table(at) && levels.reads(picking, at))
+        })
     }
 }
 
@@ -256,13 +282,10 @@ pub(super) unsafe fn select_from_source(
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, source as i32 - 1).cast();
         let inner: *mut RangeTblEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
         pg_sys::ChangeVarNodes((*inner).securityQuals.cast(), source as i32, 1, 0);
-        match (*inner).rtekind {
-            RTEKind::RTE_SUBQUERY => {
-                pg_sys::IncrementVarSublevelsUp((*inner).subquery.cast(), 1, 1);
-            }
-            RTEKind::RTE_CTE => (*inner).ctelevelsup += 1,
-            _ => {}
-        }
+        // The policies of a table refer to the table itself, which moves with them.
+        let policies = std::mem::replace(&mut (*inner).securityQuals, null_mut());
+        pg_sys::IncrementVarSublevelsUp_rtable(list_of([inner]), 1, 0);
+        (*inner).securityQuals = policies;
         let select = select_from(inner);
         compat::take_permissions(select, query, inner);
         (select, inner)

@@ -41,6 +41,7 @@ pub(crate) mod levels;
 pub(crate) mod memo;
 pub(crate) mod merge;
 pub(crate) mod partition_key;
+pub(crate) mod picking;
 pub(crate) mod plan;
 mod private;
 mod replicas;

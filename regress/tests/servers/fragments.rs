@@ -93,8 +93,10 @@ fn all_rows_of_a_sample_find_their_partners() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_subquery_picks_the_same_replicated_row_for_all_nodes() -> anyhow::Result<()> {
+const FIRST_ROW: &str = "SELECT id FROM r ORDER BY g LIMIT 1";
+
+/// A sharded table `t`, and a replicated one `r` of which each node has another [`FIRST_ROW`].
+fn with_copies_in_two_orders() -> anyhow::Result<TestCluster> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
     session.run(&format!(
@@ -103,15 +105,48 @@ fn a_subquery_picks_the_same_replicated_row_for_all_nodes() -> anyhow::Result<()
     ))?;
     let far = cluster.superuser(2)?;
     far.run("SET shardman.sync_schema = off; CLUSTER r USING r_pkey")?;
-    let first = "SELECT id FROM r ORDER BY g LIMIT 1";
-    assert_ne!(session.integer(first)?, far.integer(first)?);
-    session.run(&format!("UPDATE t SET v = ({first})"))?;
+    assert_ne!(session.integer(FIRST_ROW)?, far.integer(FIRST_ROW)?);
+    Ok(cluster)
+}
+
+#[test]
+fn all_partitions_merge_from_the_same_replicated_rows() -> anyhow::Result<()> {
+    let cluster = with_copies_in_two_orders()?;
+    let session = cluster.session(1)?;
+    // With a unique column a MERGE runs partition by partition.
+    session.run("ALTER TABLE t ADD email text UNIQUE")?;
+    for source in [
+        format!("(SELECT generate_series(1, 12), id FROM ({FIRST_ROW}) AS f)"),
+        "(SELECT t.id, w.id FROM t, w)".to_owned(),
+        "ROWS FROM (generate_series(1, 12), unnest(array_fill((TABLE w), ARRAY[12])))".to_owned(),
+    ] {
+        session.run(&format!(
+            "UPDATE t SET v = NULL;
+             WITH w AS ({FIRST_ROW}) MERGE INTO t USING {source} AS s(id, v) ON t.id = s.id WHEN MATCHED THEN UPDATE SET v = s.v"
+        ))?;
+        assert_eq!(session.integer("SELECT count(DISTINCT v) FROM t")?, 1, "{source}");
+    }
+    session.run(
+        "WITH w AS (SELECT 12) MERGE INTO t USING generate_series(1, (TABLE w)) AS s(id) ON t.id = s.id
+         WHEN MATCHED THEN UPDATE SET v = s.id",
+    )?;
+    assert_eq!(session.integer("SELECT count(*) FROM t WHERE v = id")?, 12);
+    Ok(())
+}
+
+#[test]
+fn a_subquery_picks_the_same_replicated_row_for_all_nodes() -> anyhow::Result<()> {
+    let cluster = with_copies_in_two_orders()?;
+    let session = cluster.session(1)?;
+    session.run(&format!("UPDATE t SET v = ({FIRST_ROW})"))?;
     for picked in [
         "SELECT count(DISTINCT v) FROM t".to_owned(),
-        format!("SELECT count(DISTINCT s.id) FROM t, ({first}) AS s"),
+        format!("SELECT count(DISTINCT s.id) FROM t, ({FIRST_ROW}) AS s"),
         "WITH w AS (TABLE r), s AS (SELECT DISTINCT ON (g) id FROM w) SELECT count(DISTINCT s.id) FROM t, s".to_owned(),
         "SELECT count(DISTINCT a) FROM t, (SELECT array_agg(id + g) AS a FROM r) AS s".to_owned(),
         "SELECT count(DISTINCT a) FROM t, (SELECT array_agg(id ORDER BY g) AS a FROM r) AS s".to_owned(),
+        "SELECT count(DISTINCT a) FROM t, unnest(ARRAY(SELECT id FROM r)) WITH ORDINALITY AS s(a, n) WHERE n = 1".to_owned(),
+        "UPDATE t SET v = (ARRAY(SELECT id FROM r ORDER BY g))[1]; SELECT count(DISTINCT v) FROM t".to_owned(),
         "SELECT count(DISTINCT a) FROM t, (SELECT max((SELECT id FROM r WHERE g = o.g LIMIT 1)) AS a FROM r AS o) AS s".to_owned(),
     ] {
         assert_eq!(session.integer(&picked)?, 1, "{picked}");
