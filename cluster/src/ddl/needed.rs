@@ -20,9 +20,21 @@ pub struct NeededObject {
     pub owner: Option<String>,
     /// What makes it, in order.
     pub definition: Vec<String>,
-    /// Rights and comments.
+    /// Rights and comments, and a view's rules, triggers and defaults.
     #[serde(default)]
     pub attachments: Vec<String>,
+    /// Whether what a server has under the name must also [act like](Self::acts_like) it.
+    #[serde(default)]
+    pub is_strict: bool,
+}
+
+impl NeededObject {
+    /// Whether both have the same owner, rules, triggers and defaults.
+    pub fn acts_like(&self, other: &NeededObject) -> bool {
+        let acts = |it: &&String| it.starts_with("CREATE ") || it.starts_with("ALTER ");
+        self.owner == other.owner
+            && self.attachments.iter().filter(acts).eq(other.attachments.iter().filter(acts))
+    }
 }
 
 /// A catalogue's OID and that of an object in it.

@@ -103,7 +103,7 @@ fn default_privileges_count_for_new_functions_and_not_for_copies() -> anyhow::Re
 
 #[test]
 fn a_schema_that_is_distributed_again_keeps_nothing_outdated() -> anyhow::Result<()> {
-    let (_cluster, one, two) = set()?;
+    let (cluster, one, two) = set()?;
     let stamp = |value: i32| {
         format!(
             "CREATE OR REPLACE FUNCTION s.stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.id := {value}; RETURN new; END'"
@@ -126,6 +126,15 @@ fn a_schema_that_is_distributed_again_keeps_nothing_outdated() -> anyhow::Result
                          has_any_column_privilege('guest', 's.v', 'SELECT')";
     assert_eq!(two.rows(rights)?, [vec![Some("f".to_owned()); 3]]);
     one.run(undistribute)?;
+    for change in [
+        "CREATE RULE keep AS ON DELETE TO s.v DO INSTEAD NOTHING",
+        "CREATE TRIGGER stamp INSTEAD OF INSERT ON s.v FOR EACH ROW EXECUTE FUNCTION s.stamp()",
+        "ALTER VIEW s.v ALTER a SET DEFAULT 2",
+    ] {
+        are_refused(&one, &[(&format!("{change}; {distribute}"), "55000")])?;
+    }
+    let given_away = format!("ALTER FUNCTION s.stamp OWNER TO guest; {distribute}");
+    are_refused(&cluster.superuser(1)?, &[(&given_away, "55000")])?;
     one.run(&stamp(2))?;
     are_refused(&one, &[(distribute, "55000")])
 }

@@ -142,7 +142,15 @@ pub fn note_everywhere(name: &str, statements: Vec<String>) -> Result<(), Report
 /// What is done whatever is there, as the server's own owner.
 pub fn always(name: &str, definition: Vec<String>) -> NeededObject {
     let (name, attachments) = (name.to_owned(), Vec::new());
-    NeededObject { name, id: None, catalog: None, owner: None, definition, attachments }
+    NeededObject {
+        name,
+        id: None,
+        catalog: None,
+        owner: None,
+        definition,
+        attachments,
+        is_strict: false,
+    }
 }
 
 fn relation(rel: pg_sys::Oid) -> ObjectAddress {
@@ -248,16 +256,18 @@ fn read_described(objects: &[ObjectAddress]) -> Result<Vec<Described>, Report> {
     Ok(described)
 }
 
-/// What makes these objects the same as here on a node that has had them before: a function must be
-/// equal even if it is a trigger's, and rights are set as they are here.
+/// What makes these objects the same as here on a node that has had them before: functions, also
+/// those of triggers, and views must be equal, and rights are set as they are here.
 fn alike(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
     let mut steps = Vec::new();
-    for (catalog, _, object, owner, rights) in read_described(objects)? {
+    for (catalog, _, mut object, owner, rights) in read_described(objects)? {
         let name = format!("rights on {}", object.name);
-        steps.push(NeededObject { owner, ..always(&name, rights.clone()) });
-        if catalog == pg_sys::ProcedureRelationId.to_u32() && object.catalog.is_none() {
-            steps.push(NeededObject { catalog: Some(catalog), attachments: rights, ..object });
+        let is_view = object.catalog == Some(pg_sys::RelationRelationId.to_u32());
+        if is_view || catalog == pg_sys::ProcedureRelationId.to_u32() {
+            object.attachments.extend(rights.clone());
+            steps.push(NeededObject { catalog: Some(catalog), is_strict: true, ..object });
         }
+        steps.push(NeededObject { owner, ..always(&name, rights) });
     }
     Ok(steps)
 }
@@ -346,8 +356,8 @@ fn compare(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), R
     let Some((_, _, own, _, rights)) = read_described(&[(catalog, id.to_u32())])?.pop() else {
         return Ok(());
     };
-    if own.definition == object.definition {
-        if !object.attachments.ends_with(&rights) {
+    if own.definition == object.definition && (!object.is_strict || own.acts_like(object)) {
+        if !object.is_strict && !object.attachments.ends_with(&rights) {
             warn(
                 format!("the owner of or the rights on {} differ between the nodes", object.name),
                 "Each node checks its own, and changes that were made while no table used the object have stayed on one node.",
