@@ -458,7 +458,7 @@ fn everywhere(command: MoveCommand) -> Result<(), Report> {
     })
 }
 
-/// Undoes what was done for a replica, on those of the two nodes that are there. What is left on the
+/// Undoes what was done for a move or a replica, on those of the two nodes that are there. What is left on the
 /// other one it clears away itself when it is back.
 pub fn abandon(relocation: Relocation, active: &[NodeId]) -> Result<(), Report> {
     for node in [relocation.source, relocation.destination] {

@@ -46,12 +46,18 @@ pub fn find(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
     })
 }
 
-/// The home of a distributed schema, by its name.
+/// Where a new table of the distributed schema with that name goes.
 pub fn home_of(schema: &str) -> Result<Home, Report> {
     let name = CString::new(schema).unwrap_or_default();
     // SAFETY: a syscache look-up, which raises if there is none.
     let oid = unsafe { pg_sys::get_namespace_oid(name.as_ptr(), false) };
-    find(oid)?.ok_or_else(|| not_distributed(schema))
+    let home = find(oid)?.ok_or_else(|| not_distributed(schema))?;
+    let registry = registry()?;
+    // A schema without tables does not keep its node from being removed.
+    if registry.placement(home.group).is_none() && registry.member(home.node).is_none() {
+        return Ok(Home { node: choose(home.group)?, ..home });
+    }
+    Ok(home)
 }
 
 /// The refusal of a schema that is none.

@@ -228,3 +228,44 @@ fn a_running_node_is_not_removed_while_another_is_down() -> anyhow::Result<()> {
     assert_eq!(admin.value(&format!("SELECT shardman.wait_cmd({job})"))?, "success");
     Ok(())
 }
+
+#[test]
+fn a_move_ends_when_one_of_its_nodes_is_removed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (reader, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    let (stays, lost) = (cluster.member_id(1)?, cluster.member_id(3)?);
+    reader.run(&format!(
+        "CREATE SCHEMA a; SELECT shardman.distribute_schema('a', {stays});
+         CREATE TABLE a.t (id int PRIMARY KEY); INSERT INTO a.t VALUES (7);
+         CREATE SCHEMA b; SELECT shardman.distribute_schema('b', {lost}); CREATE TABLE b.t (id int)"
+    ))?;
+    let wait_for =
+        |query: &str| eventually(query, BOUND, || Ok((admin.value(query)? == "t").then_some(())));
+    let fails =
+        |job| wait_for(&format!("SELECT status = 'failed' FROM shardman.cmd_log WHERE id = {job}"));
+    let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'shardman_move%'";
+    // The reader's lock holds up the switch.
+    reader.run("BEGIN; TABLE a.t")?;
+    let job = admin.integer(&format!("SELECT shardman.move_schema('a', {lost})"))?;
+    wait_for(&format!("SELECT ({slots}) = 1"))?;
+    cluster.on_node("kill", 3)?;
+    reader.run("COMMIT")?;
+    wait_for(&format!("SELECT state = 'down' FROM shardman.nodes WHERE id = {lost}"))?;
+    remove(&admin, &format!("{lost}, force => true"))?;
+    fails(job)?;
+    assert_eq!(admin.integer(slots)?, 0);
+    reader.run("ALTER TABLE a.t ADD v int")?;
+    assert_eq!(reader.integer("SELECT id FROM a.t")?, 7);
+    fails(admin.integer(&format!("SELECT shardman.move_schema('b', {stays})"))?)
+}
+
+#[test]
+fn an_empty_schema_of_a_removed_node_gets_another_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (session, removed) = (cluster.session(1)?, cluster.member_id(3)?);
+    session.run(&format!("CREATE SCHEMA s; SELECT shardman.distribute_schema('s', {removed})"))?;
+    assert_eq!(remove(&cluster.superuser(1)?, &removed.to_string())?.1, "");
+    session.run("CREATE TABLE s.t (id int); INSERT INTO s.t VALUES (7)")?;
+    assert_eq!(cluster.session(2)?.integer("SELECT id FROM s.t")?, 7);
+    Ok(())
+}

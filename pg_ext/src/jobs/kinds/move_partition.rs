@@ -105,7 +105,9 @@ impl Kind for MovePartition {
 
     fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
         let relocation = self.relocation(driving);
-        if self.stays || self.promoted_on(driving)?.is_some() {
+        let is_removed = |node| driving.metadata().node(node).is_none();
+        let has_lost_node = is_removed(self.source) || is_removed(self.destination);
+        if self.stays || has_lost_node || self.promoted_on(driving)?.is_some() {
             // One of the nodes may be gone for good.
             abandon(relocation, &driving.active_nodes())?;
             return Ok(Next::Finished(String::new()));
