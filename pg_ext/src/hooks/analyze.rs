@@ -9,6 +9,7 @@
 use std::ffi::{CStr, c_char, c_void};
 
 use cluster::sharding::Share;
+use pgrx::PgRelation;
 use pgrx::prelude::*;
 
 use super::{builtin_names, exact_results, partial_state};
@@ -140,16 +141,36 @@ unsafe fn refuse_writes(query: *mut pg_sys::Query) -> Result<(), Report> {
         if target > 0 {
             let entry: *mut pg_sys::RangeTblEntry =
                 pg_sys::list_nth((*query).rtable, target - 1).cast();
-            if is_off_limits((*entry).relid)
-                && !is_referential_action()
-                && !crate::settings::restoring()
-            {
-                return Err(crate::ddl::leaf_by_hand((*entry).relid));
+            let table = table_behind(&*entry);
+            if is_off_limits(table) && !is_referential_action() && !crate::settings::restoring() {
+                return Err(crate::ddl::leaf_by_hand(table));
             }
         }
         crate::lists::elements::<pg_sys::CommonTableExpr>((*query).cteList)
             .try_for_each(|cte| refuse_writes((*cte).ctequery.cast()))
     }
+}
+
+/// The relation that a write to an entry reaches through updatable views.
+fn table_behind(entry: &pg_sys::RangeTblEntry) -> pg_sys::Oid {
+    let (mut rel, mut kind, mut seen) = (entry.relid, entry.relkind, Vec::new());
+    // Views may refer to each other, which the rewriter reports.
+    while kind as u8 == pg_sys::RELKIND_VIEW && !seen.contains(&rel) {
+        seen.push(rel);
+        // SAFETY: the view's query is read while the view is open. An updatable one has a single relation in FROM.
+        unsafe {
+            let view = PgRelation::with_lock(rel, pg_sys::AccessShareLock as i32);
+            let query = pg_sys::get_view_query(view.as_ptr());
+            if pg_sys::view_query_is_auto_updatable(query, false).is_null() {
+                let from: *mut pg_sys::RangeTblRef =
+                    pg_sys::list_nth((*(*query).jointree).fromlist, 0).cast();
+                let base: *mut pg_sys::RangeTblEntry =
+                    pg_sys::list_nth((*query).rtable, (*from).rtindex - 1).cast();
+                (rel, kind) = ((*base).relid, (*base).relkind);
+            }
+        }
+    }
+    rel
 }
 
 /// Queries of foreign-key triggers name leaves, and rightly so.

@@ -13,7 +13,7 @@ use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
-use crate::lists::{elements, text};
+use crate::lists::{elements, list_of, text};
 use crate::report::Report;
 use crate::subparts::range_column;
 
@@ -133,7 +133,8 @@ impl Operand {
         let own = &self.scopes[common..];
         if self.table != ctid.table
             || own.iter().any(|it| matches!(it, Scope::Branch(_)))
-            || operator_name(self.operator) != "="
+            // Within one comparison of rows, the other fields decide between equal ctids.
+            || operator_name(self.operator) != "=" && self.scopes != ctid.scopes
         {
             return false;
         }
@@ -244,6 +245,18 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
                 let comparison = &*node.cast::<pg_sys::ScalarArrayOpExpr>();
                 (*found).scopes.push(Scope::Comparison(node));
                 (*found).note(comparison.opno, comparison.args, true);
+            }
+            Some(NodeTag::T_RowCompareExpr) => {
+                let comparison = &*node.cast::<pg_sys::RowCompareExpr>();
+                (*found).scopes.push(Scope::Comparison(node));
+                let fields = elements::<Node>(comparison.largs).zip(elements(comparison.rargs));
+                for (at, (left, right)) in (0..).zip(fields) {
+                    (*found).note(
+                        pg_sys::list_nth_oid(comparison.opnos, at),
+                        list_of([left, right]),
+                        false,
+                    );
+                }
             }
             Some(_) => return pg_sys::expression_tree_walker(node, Some(visit), context),
         }

@@ -64,6 +64,8 @@ pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         }
         let gone = if (*data).tg_newtable.is_null() { Change::Delete } else { Change::Moved };
         each_partition(relation, rows, overlap == Overlap::None, |partition, rows| {
+            // A partition may have unique keys of its own.
+            portable::check(partition, rows)?;
             send(partition, rows, overlap, gone, is_guarded)
         })
     }

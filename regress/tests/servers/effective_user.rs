@@ -372,6 +372,10 @@ fn who_may_truncate_or_copy_into_the_parent_may_do_so_on_every_node_and_nobody_e
         let (port, leaf) = (node.value(port)?, node.value(leaf)?);
         let alice =
             Session::open(&format!("host=127.0.0.1 port={port} user=alice dbname=postgres"))?;
+        let through_views = format!(
+            "CREATE TEMP VIEW v AS TABLE {leaf}; CREATE TEMP VIEW w AS TABLE v; DELETE FROM w"
+        );
+        assert_eq!(node.failure(&through_views)?.code().code(), "42809");
         for by_hand in [format!("TRUNCATE {leaf}"), format!("COPY {leaf} FROM PROGRAM 'seq 3'")] {
             assert_eq!(alice.failure(&by_hand)?.code().code(), "42809", "{by_hand}");
         }

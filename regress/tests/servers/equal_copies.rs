@@ -64,7 +64,14 @@ fn a_key_takes_no_tsquery_that_its_text_would_regroup() -> anyhow::Result<()> {
     let one = cluster.session(1)?;
     cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
     one.run("CREATE TABLE t (q tsquery PRIMARY KEY, free tsquery) WITH (replicated, log = 'l')")?;
-    are_unsupported(&one, &["INSERT INTO t VALUES ('a & (b & c)')"])?;
+    one.run(
+        "CREATE TABLE p (id int, q tsquery) PARTITION BY LIST (id) WITH (replicated);
+         CREATE TABLE p_1 PARTITION OF p (PRIMARY KEY (q)) FOR VALUES IN (1)",
+    )?;
+    are_unsupported(
+        &one,
+        &["INSERT INTO t VALUES ('a & (b & c)')", "INSERT INTO p VALUES (1, 'a & (b & c)')"],
+    )?;
     one.run("INSERT INTO t VALUES ('a & (b & c)'::tsquery::text::tsquery, 'a & (b & c)'), ('', ''), ('1', '1')")?;
     cluster.session(2)?.run("DELETE FROM t")?;
     assert_eq!(one.integer("SELECT count(*) FROM t")?, 0);
