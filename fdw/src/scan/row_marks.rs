@@ -18,6 +18,7 @@ use super::plan::row_lock;
 use crate::backend::cells;
 use crate::error::callback;
 use crate::placement::Placement;
+use crate::types::is_builtin;
 
 thread_local! {
     /// Of the statement that is being planned.
@@ -63,6 +64,14 @@ unsafe extern "C-unwind" fn look(node: *mut Node, context: *mut c_void) -> bool 
     }
     // SAFETY: casts follow the tag; `context` is a Found.
     unsafe {
+        // The planner may put the query of such a function, with its locks and its LIMIT, in place of the call.
+        if (*node).type_ == NodeTag::T_FuncExpr
+            && let call = &*node.cast::<pg_sys::FuncExpr>()
+            && call.funcretset
+            && !is_builtin(call.funcid)
+        {
+            *context.cast() = Found { locks: true, leaves_rows_out: true };
+        }
         if (*node).type_ != NodeTag::T_Query {
             return pg_sys::expression_tree_walker(node, Some(look), context);
         }
