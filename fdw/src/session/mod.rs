@@ -55,7 +55,8 @@ pub(crate) use slot::Slot;
 pub(crate) use statement_snapshot::has_nested_writes;
 pub use statement_snapshot::{
     StatementSnapshot, are_any_wanted_first as are_snapshots_wanted_first, calls_functions,
-    share_with_functions as share_snapshot_with_functions, take_first as take_snapshots_first,
+    share_active_snapshot, share_with_functions as share_snapshot_with_functions,
+    take_first as take_snapshots_first,
 };
 pub(crate) use statements::Statement;
 pub use supply::{copy_from, end_level, hang_up};

@@ -53,13 +53,22 @@ impl StatementSnapshot {
     /// `estate` is the executor's, and the result goes with its memory context.
     pub unsafe fn of(estate: *const pg_sys::EState) -> Rc<StatementSnapshot> {
         // SAFETY: per the contract.
-        let here = unsafe { (*estate).es_snapshot };
+        unsafe { Self::beside((*estate).es_snapshot, (*estate).es_plannedstmt) }
+    }
+
+    /// The one that goes with a snapshot of this node.
+    ///
+    /// SAFETY: `plan` is valid or null.
+    unsafe fn beside(
+        here: pg_sys::Snapshot,
+        plan: *const pg_sys::PlannedStmt,
+    ) -> Rc<StatementSnapshot> {
         ALL.with_borrow_mut(|all| {
             let mut living = all.iter().filter_map(Weak::upgrade);
             living.find(|known| known.here.get() == here)
         })
-        // SAFETY: the executor's state has its plan.
-        .unwrap_or_else(|| unsafe { Self::new(here, (*estate).es_plannedstmt) })
+        // SAFETY: the plan is valid or null.
+        .unwrap_or_else(|| unsafe { Self::new(here, plan) })
     }
 
     /// One that other nodes take before this one does: see [`Everywhere::take`](super::Everywhere::take).
@@ -182,6 +191,18 @@ pub unsafe fn share_with_functions(estate: *mut pg_sys::EState) {
         snapshot.use_later();
         PgMemoryContexts::For((*estate).es_query_cxt).leak_and_drop_on_delete(snapshot);
     }
+}
+
+/// Has all that reads with the active snapshot share one on each other node, until `owner` is deleted.
+///
+/// # Safety
+/// There is an active snapshot, which lives as long as the memory context `owner`.
+pub unsafe fn share_active_snapshot(owner: pg_sys::MemoryContext) {
+    // SAFETY: per the contract. Dropping it raises nothing.
+    let snapshot =
+        unsafe { StatementSnapshot::beside(pg_sys::GetActiveSnapshot(), std::ptr::null()) };
+    snapshot.use_later();
+    PgMemoryContexts::For(owner).leak_and_drop_on_delete(snapshot);
 }
 
 /// Whether a statement that has just been started is waiting for [`take_first`]. Raises nothing.

@@ -9,12 +9,13 @@ use pgrx::prelude::*;
 use super::fences::relation_of;
 use super::step::Step;
 use crate::catalog::registry;
-use crate::compat;
 use crate::lists::list_of;
+use crate::node_session::is_node_session;
 use crate::report::Report;
+use crate::{compat, in_doubt};
 
 /// Looks at a COPY that PostgreSQL is about to run: `COPY t (a, b) TO` a sharded table
-/// becomes `COPY (SELECT a, b FROM t) TO`.
+/// becomes `COPY (SELECT a, b FROM t) TO`. That of another table waits for transactions in doubt, as a query does.
 ///
 /// # Safety
 /// `pstmt` is a valid COPY.
@@ -27,6 +28,10 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         }
         let Some(rel) = relation_of((*statement).relation) else { return Ok(Step::Pass) };
         if registry()?.table_of(rel).is_none() {
+            // What another node copies, it reads under a snapshot of its own choice.
+            if !is_node_session() {
+                in_doubt::before_copy_to(rel)?;
+            }
             return Ok(Step::Pass);
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();

@@ -9,6 +9,7 @@ use pgrx::prelude::*;
 
 use super::{changed_names, copy, truncate};
 use crate::ddl::{self, EventTriggers, Finish, Reach, Received, Step};
+use crate::statement_snapshot::CopySnapshot;
 use crate::unique::{self, Later};
 use crate::{advisory, references, standby};
 
@@ -100,6 +101,8 @@ unsafe extern "C-unwind" fn process_utility(
             // An error leaves this as it is: the next statement sets it anew.
             let outer = ddl::enter(decision.reach);
             let copied = fdw::begin_counting();
+            let snapshot =
+                fdw::callback(|| Ok(CopySnapshot::begin((*decision.statement).utilityStmt)));
             next(
                 decision.statement,
                 query_string,
@@ -110,6 +113,12 @@ unsafe extern "C-unwind" fn process_utility(
                 dest,
                 completion,
             );
+            if let Some(snapshot) = snapshot {
+                fdw::callback(|| {
+                    snapshot.end();
+                    Ok(())
+                });
+            }
             if outdates_plans {
                 fdw::callback(|| {
                     changed_names::invalidate_plans();

@@ -5,4 +5,4 @@ mod look;
 mod reading;
 
 pub use look::may_be_any;
-pub use reading::{before_reading, wait_for_prepared};
+pub use reading::{before_copy_to, before_reading, wait_for_prepared};

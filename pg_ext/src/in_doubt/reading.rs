@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use cluster::txn::IN_DOUBT_WAIT;
 use pgrx::prelude::*;
 
-use super::look::{InDoubt, in_doubt_on, is_any_prepared, is_look_due, prepared_on};
+use super::look::{InDoubt, in_doubt_on, is_any_prepared, is_look_due, may_be_any, prepared_on};
 use crate::lists::{elements, text};
 use crate::report::Report;
 use crate::statement_snapshot::renew_snapshot;
@@ -18,8 +18,30 @@ use crate::{schema_change, snapshot, statement_snapshot};
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn before_reading(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-    // SAFETY: the caller's.
-    let relations = unsafe { tables_of((*statement).plannedstmt) };
+    // SAFETY: the statement has its plan and its snapshot, and has read nothing yet.
+    unsafe {
+        wait_and_renew(
+            &tables_of((*statement).plannedstmt),
+            || statement_snapshot::is_in_use(statement),
+            || renew_snapshot(statement),
+        )
+    }
+}
+
+/// The same for COPY … TO, which reads a table without the executor.
+pub fn before_copy_to(rel: pg_sys::Oid) -> Result<(), Report> {
+    if !may_be_any() || !is_of_users(rel) {
+        return Ok(());
+    }
+    wait_and_renew(&[rel], || false, statement_snapshot::renew_active_snapshot)
+}
+
+/// `is_named`: whether the reader's snapshot is shared with other requests. `renew` gives it a new one, if it can.
+fn wait_and_renew(
+    relations: &[pg_sys::Oid],
+    is_named: impl FnOnce() -> bool,
+    renew: impl FnOnce() -> bool,
+) -> Result<(), Report> {
     if relations.is_empty() || !crate::in_cluster_database() {
         return Ok(());
     }
@@ -29,11 +51,10 @@ pub unsafe fn before_reading(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
         return Ok(());
     }
     let found = match is_look_due() {
-        true => in_doubt_on(&relations, is_fixed)?,
+        true => in_doubt_on(relations, is_fixed)?,
         false => Vec::new(),
     };
-    // SAFETY: the caller's.
-    if found.is_empty() && unsafe { statement_snapshot::is_in_use(statement) } {
+    if found.is_empty() && is_named() {
         return Ok(());
     }
     let deadline = Instant::now() + IN_DOUBT_WAIT;
@@ -41,8 +62,7 @@ pub unsafe fn before_reading(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
         wait_for(one, deadline)?;
     }
     // Also if none was found: it may have ended between the snapshot and the look.
-    // SAFETY: the caller's.
-    let sees_them = !is_fixed && unsafe { renew_snapshot(statement) };
+    let sees_them = !is_fixed && renew();
     match found.first() {
         Some(first) if !sees_them => {
             Err(failed(first, "It was finished after the statement had begun."))
@@ -64,8 +84,7 @@ pub fn wait_for_prepared(relations: &[pg_sys::Oid]) -> Result<(), Report> {
 }
 
 /// What a statement may read here of users' rows: tables with rows, and, if it
-/// finds its partition only when it runs, partitioned tables. Not the extension's
-/// own: recovery reads them to end what is in doubt, which has locked them too.
+/// finds its partition only when it runs, partitioned tables.
 unsafe fn tables_of(plan: *mut pg_sys::PlannedStmt) -> Vec<pg_sys::Oid> {
     // SAFETY: a valid plan; its range table holds RangeTblEntry nodes.
     unsafe {
@@ -81,14 +100,18 @@ unsafe fn tables_of(plan: *mut pg_sys::PlannedStmt) -> Vec<pg_sys::Oid> {
                 (**entry).rtekind == pg_sys::RTEKind::RTE_RELATION
                     && (kind == pg_sys::RELKIND_RELATION
                         || (is_routed && kind == pg_sys::RELKIND_PARTITIONED_TABLE))
-                    && (**entry).relid.to_u32() >= pg_sys::FirstNormalObjectId
             })
             .map(|entry| (*entry).relid)
-            .filter(|rel| {
-                text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(*rel))) != "shardman"
-            })
+            .filter(|rel| is_of_users(*rel))
             .collect()
     }
+}
+
+/// The extension's own tables do not count: recovery reads them to end what is in doubt, which has locked them too.
+fn is_of_users(rel: pg_sys::Oid) -> bool {
+    rel.to_u32() >= pg_sys::FirstNormalObjectId
+        // SAFETY: guarded look-ups, which give a name or null.
+        && unsafe { text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) } != "shardman"
 }
 
 /// Waits for its end as for any transaction's, so that the deadlock detector

@@ -179,9 +179,8 @@ pub unsafe fn before_copy(statement: *mut pg_sys::CopyStmt) -> Result<(), Report
         let Some((table, log)) = registry.logged_of(rel) else { return Ok(()) };
         for (log, tail) in roll_forward(&[log])? {
             let is_fixed = snapshot::isolation() >= pg_sys::XACT_REPEATABLE_READ;
-            if !is_fixed && pg_sys::ActiveSnapshotSet() {
-                pg_sys::PopActiveSnapshot();
-                pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+            if !is_fixed {
+                crate::statement_snapshot::renew_active_snapshot();
             }
             check_snapshot(log, tail)?;
         }

@@ -15,6 +15,19 @@ pub unsafe fn renew_snapshot(statement: *mut pg_sys::QueryDesc) -> bool {
     unsafe { exchange(statement, || pg_sys::GetTransactionSnapshot()) }
 }
 
+/// The same for a utility statement, which reads by the active snapshot; false if there is none.
+pub fn renew_active_snapshot() -> bool {
+    // SAFETY: guarded; the stack of snapshots keeps its height.
+    unsafe {
+        if !pg_sys::ActiveSnapshotSet() {
+            return false;
+        }
+        pg_sys::PopActiveSnapshot();
+        pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+    }
+    true
+}
+
 /// Gives a statement the latest snapshot, whatever the isolation level. One of a stable function keeps its caller's.
 ///
 /// # Safety

@@ -104,3 +104,36 @@ fn a_trigger_holds_a_row_back_by_setting_it_to_null() -> anyhow::Result<()> {
     assert_eq!(session.answer("INSERT INTO t SELECT generate_series(1, 40)")?.counts, [6]);
     Ok(())
 }
+
+#[test]
+fn an_inlined_function_locks_only_the_rows_that_it_returns() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT generate_series(1, 20);
+         CREATE FUNCTION next_job() RETURNS SETOF t STABLE LANGUAGE sql AS 'TABLE t ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED'",
+    )?;
+    session.run("BEGIN; SELECT * FROM next_job()")?;
+    assert_eq!(cluster.session(2)?.rows("TABLE t FOR UPDATE SKIP LOCKED")?.len(), 19);
+    Ok(())
+}
+
+#[test]
+fn the_condition_of_a_copy_does_not_see_its_rows() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.superuser(1)?;
+    // With a trigger that reads tables, each row is sent at once.
+    session.run(
+        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE FUNCTION is_new(int) RETURNS bool STABLE LANGUAGE sql AS 'SELECT NOT EXISTS (SELECT FROM t WHERE id = $1)';
+         CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM pg_am; RETURN NEW; END';
+         CREATE TRIGGER look BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION look()",
+    )?;
+    let copy = "COPY t FROM PROGRAM 'seq 30; seq 30' WHERE";
+    session.run("BEGIN; SAVEPOINT s")?;
+    assert_eq!(session.failure(&format!("{copy} is_new(id / (id - 20))"))?.code().code(), "22012");
+    session.run(&format!("ROLLBACK TO s; {copy} is_new(id)"))?;
+    assert_eq!(session.integer("SELECT count(*) FROM t")?, 60);
+    session.run("COMMIT")
+}

@@ -23,15 +23,24 @@ struct CutOff {
 
 impl CutOff {
     fn arrange() -> anyhow::Result<CutOff> {
+        CutOff::beside("")
+    }
+
+    /// The transaction runs `statement`, too.
+    fn beside(statement: &str) -> anyhow::Result<CutOff> {
         let cluster = TestCluster::up(3)?;
         let writer = cluster.session(1)?;
         writer.run(
             "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
              CREATE TABLE other (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', colocate_with = 't');
+             CREATE TABLE r (id int PRIMARY KEY) WITH (replicated);
              INSERT INTO other SELECT g, 0 FROM generate_series(1, 100) g",
         )?;
         let keys = [key_on_node(&cluster, "t", 3)?, key_on_node(&cluster, "t", 1)?];
-        writer.run(&format!("BEGIN; INSERT INTO t VALUES ({}, 1), ({}, 1)", keys[0], keys[1]))?;
+        writer.run(&format!(
+            "BEGIN; INSERT INTO t VALUES ({}, 1), ({}, 1); {statement}",
+            keys[0], keys[1]
+        ))?;
         let third = cluster.superuser(3)?;
         let pid = third.value(
             "SELECT pid FROM pg_stat_activity
@@ -126,6 +135,20 @@ fn a_read_that_waited_for_what_was_in_doubt_sees_it() -> anyhow::Result<()> {
     for read in reads {
         assert_eq!(read.join().expect("no panic")?, 1);
     }
+    Ok(())
+}
+
+#[test]
+fn copy_to_waits_for_what_is_in_doubt() -> anyhow::Result<()> {
+    let cut_off = CutOff::beside("INSERT INTO r VALUES (1)")?;
+    cut_off.cluster.on_node("kill", 1)?;
+    let third = cut_off.cluster.superuser(3)?;
+    // It could learn the outcome from node 2.
+    let _recovery = PausedProcess::stop(&third.value(
+        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
+    )?)?;
+    cut_off.age()?;
+    assert_eq!(third.failure("COPY r TO '/dev/null'")?.code().code(), "40001");
     Ok(())
 }
 
