@@ -132,7 +132,10 @@ pub fn makes_room(outlook: &Outlook<'_>, wanted: Running) -> Option<Running> {
 fn only_waits(job: &Job) -> bool {
     matches!(
         job.kind,
-        JobKind::Rebalance(_) | JobKind::PinPartition { .. } | JobKind::ReplaceNode { .. }
+        JobKind::Rebalance(_)
+            | JobKind::PinPartition { .. }
+            | JobKind::ReplaceNode { .. }
+            | JobKind::RemoveNode { .. }
     )
 }
 

@@ -15,9 +15,10 @@ use super::recheck::Recheck;
 use super::step::{Finish, Received, Step};
 use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
-    distribute, drop, fences, guards, keyless, locked_views, maintenance, major_upgrade,
-    named_together, node_role, own_extension, publications, reach, receive, restoring,
-    sequence_options, sequences, storage, subscriptions, tablespace, truncate, typed_tables,
+    distribute, drop, fences, guards, index_jobs, keyless, locked_views, maintenance,
+    major_upgrade, named_together, node_role, own_extension, publications, reach, receive,
+    restoring, sequence_options, sequences, storage, subscriptions, tablespace, truncate,
+    typed_tables,
 };
 use crate::coming_from::polarx_server;
 use crate::deadlock;
@@ -170,6 +171,7 @@ unsafe fn step_for(
         let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
         subparts::refuse_range_as_table(statement)?;
         typed_tables::refuse_cascade(statement)?;
+        index_jobs::check(statement)?;
         publications::warn_of_sharded_table(statement)?;
         match (*statement).type_ {
             NodeTag::T_VariableSetStmt => set(statement.cast(), at_top),

@@ -29,6 +29,7 @@ mod foreign_keys;
 mod generated;
 mod guards;
 mod hide;
+mod index_jobs;
 mod keep_off;
 mod key_expression;
 mod key_types;

@@ -28,7 +28,9 @@ pub use pins::{
     NewPartitionsHere, check_place, forget_pins_to, nodes_for_new_partitions, note as note_pin,
     pins, pins_for_newcomer, take_back as take_pin_back,
 };
-pub use refuse::{has_gone_on, not_while_moving, table_not_on_the_move, tables_not_while_moving};
+pub use refuse::{
+    has_gone_on, in_use, not_while_moving, table_not_on_the_move, tables_not_while_moving,
+};
 pub use sql::{drain, rebalance_all};
 pub use switch::{apply, apply_promotion};
 pub use wanted::{Wanted, plan_moves};

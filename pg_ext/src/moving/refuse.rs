@@ -65,7 +65,8 @@ pub fn has_gone_on(at: NodeId) -> Report {
     )
 }
 
-fn in_use(message: &str, detail: &str) -> Report {
+/// The refusal of DDL that has to wait for a job.
+pub fn in_use(message: &str, detail: &str) -> Report {
     Report::new(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, message)
         .detail(detail)
         .hint("Wait for it with shardman.wait_cmd(), or stop it with shardman.cancel_cmd().")

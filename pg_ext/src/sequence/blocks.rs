@@ -133,8 +133,17 @@ pub fn take_up(
 
 /// Gives up what is left of a block.
 pub fn give_up(id: SequenceId) {
+    give_up_where(|slot| slot.id.load(Ordering::Relaxed) == id.0);
+}
+
+/// Gives up all blocks. A node that is marked as down does not hear of `setval`, which makes a block void.
+pub fn give_up_blocks() {
+    give_up_where(|_| true);
+}
+
+fn give_up_where(is_void: impl Fn(&Slot) -> bool) {
     let held = Held::take(pg_sys::LWLockMode::LW_EXCLUSIVE);
-    for slot in SLOTS.all().iter().filter(|slot| slot.id.load(Ordering::Relaxed) == id.0) {
+    for slot in SLOTS.all().iter().filter(|slot| is_void(slot)) {
         slot.left.store(0, Ordering::Relaxed);
     }
     held.release();

@@ -301,7 +301,7 @@ fn a_tablespace_is_made_on_every_node_or_on_none() -> anyhow::Result<()> {
         stage.nodes.iter().map(|node| node.integer(count)).sum()
     };
     let sql = format!(
-        "CREATE TABLESPACE ts LOCATION '{place}/n{{rgid}}' WITH (global, seq_page_cost = 2)"
+        "CREATE TABLESPACE ts LOCATION '{place}/n{{rgid}}/' WITH (global, seq_page_cost = 2)"
     );
     make(&stage.admins[0], "n1")?;
     make(&stage.admins[0], "n2")?;

@@ -456,3 +456,23 @@ fn a_block_goes_with_the_file_that_a_rollback_discards() -> anyhow::Result<()> {
     assert_eq!(one.integer("SELECT count(DISTINCT n) FROM t")?, 24);
     Ok(())
 }
+
+#[test]
+fn a_node_that_was_down_goes_on_beyond_setval() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, three) = (cluster.session(1)?, cluster.session(3)?);
+    one.run("CREATE TABLE s (id bigserial) WITH (distributed_by = 'id', num_parts = 3)")?;
+    let insert = "INSERT INTO s DEFAULT VALUES RETURNING id";
+    assert_eq!(three.integer(insert)?, 1);
+    let (id, bound) = (cluster.member_id(3)?, std::time::Duration::from_secs(60));
+    cluster.on_node("pause", 3)?;
+    let state = format!("SELECT state FROM shardman.nodes WHERE id = {id}");
+    regress::eventually("it is marked as down", bound, || {
+        Ok((one.value(&state)? == "down").then_some(()))
+    })?;
+    one.run("SELECT setval('s_id_seq', 100)")?;
+    cluster.on_node("resume", 3)?;
+    regress::eventually("it serves again", bound, || three.run("TABLE s").map(Some))?;
+    assert!(three.integer(insert)? > 100);
+    Ok(())
+}

@@ -1,5 +1,7 @@
 //! Foreign keys come back without a look at the rows, and are validated when nothing waits for it.
 
+use std::fmt;
+
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +15,12 @@ pub struct ForeignKey {
     /// Qualified.
     table: String,
     name: String,
+}
+
+impl fmt::Display for ForeignKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "foreign key {} of table {}", self.name, self.table)
+    }
 }
 
 impl ForeignKey {

@@ -8,11 +8,11 @@
 
 use std::time::Instant;
 
-use cluster::TableId;
 use cluster::environment::SEARCH_PATH;
 use cluster::jobs::{Job, JobId, Present, Redistribution};
 use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
+use cluster::{NodeId, TableId};
 use pgrx::prelude::*;
 
 use super::anew::{Anew, definition, drop_schema, run};
@@ -248,17 +248,39 @@ impl<'a> Online<'a> {
     fn options(&self) -> Result<String, Report> {
         let tables = [concerned(self.wanted)?.into()];
         let read = || plans::look_up::<String>(include_str!("options.sql"), &tables);
-        Ok(with_settings(&[SEARCH_PATH], read)?.into_iter().collect())
+        let options: String = with_settings(&[SEARCH_PATH], read)?.into_iter().collect();
+        Ok(match self.wanted.table {
+            // A lost partition of the new table may have been recreated, without the rows that were copied.
+            Present::Ordinary(..) => format!("{options}{}", serde_json::json!(self.placements()?)),
+            _ => options,
+        })
+    }
+
+    /// The nodes of the present and the new partitions, by colocation group.
+    fn placements(&self) -> Result<Vec<Option<Vec<NodeId>>>, Report> {
+        let registry = registry()?;
+        Ok(self.groups()?.into_iter().map(|it| registry.placement(it).map(<[_]>::to_vec)).collect())
+    }
+
+    /// A removal leaves the placement as it is, but the rows that were copied to the node are gone.
+    fn check_nodes(&self) -> Result<(), Report> {
+        let registry = registry()?;
+        let mut nodes = self.placements()?.into_iter().flatten().flatten();
+        let Some(node) = nodes.find(|it| registry.member(*it).is_none()) else { return Ok(()) };
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!(
+                "node {node}, which was to hold rows of table {}, was removed",
+                self.wanted.relation
+            ),
+        ))
     }
 
     /// Where partitions are, or the versions of an ordinary table's rows in the catalogues.
     fn layout(&self) -> Result<String, Report> {
         let Present::Ordinary(_, rel) = self.wanted.table else {
-            let registry = registry()?;
             // Also of the new ones: a node fills those that it has at the time.
-            let groups = self.groups()?.into_iter();
-            let placements: Vec<_> = groups.map(|group| registry.placement(group)).collect();
-            return Ok(serde_json::json!(placements).to_string());
+            return Ok(serde_json::json!(self.placements()?).to_string());
         };
         let versions = plans::look_up::<String>(
             "SELECT pg_catalog.string_agg(v.xmin::pg_catalog.text, ' ' ORDER BY v.xmin::pg_catalog.text) FROM (
@@ -275,6 +297,7 @@ impl<'a> Online<'a> {
 
     /// Fails if it is not what it was.
     pub fn check_shape(&self, shape: &str) -> Result<(), Report> {
+        self.check_nodes()?;
         // A job that release 0.2.0 has begun has only the first line.
         let (mut parts, options) = (shape.splitn(2, '\n'), self.options()?);
         let has_layout = parts.next() == Some(&self.layout()?);

@@ -77,6 +77,13 @@ pub fn layout(wanted: &Redistribution) -> Result<Option<Layout>, Report> {
         ));
     }
     if let Goal::Split(partition, Some(node)) = wanted.goal {
+        if registry()?.member(node).is_none() {
+            return Err(refused(
+                table.rel,
+                &format!("Node {node} was removed."),
+                "Choose one of shardman.nodes.",
+            ));
+        }
         check_place(table.group_id, partition, node)?;
     }
     changed.map(Some).ok_or_else(|| refused(table.rel, &why, "Look at shardman.part_bounds."))

@@ -2,7 +2,6 @@
 
 use cluster::NodeId;
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::switch::role_of;
 use crate::catalog::ActingAs;
@@ -25,9 +24,26 @@ pub struct DistributeTable {
     pub stays: bool,
 }
 
+impl DistributeTable {
+    fn is_done(&self) -> Result<bool, Report> {
+        let is_sharded = Spi::get_one_with_args::<bool>(
+            "SELECT EXISTS (SELECT FROM shardman.sharded_table WHERE rel OPERATOR(pg_catalog.=) pg_catalog.to_regclass($1))",
+            &[self.relation.as_str().into()],
+        )?;
+        Ok(is_sharded == Some(true))
+    }
+}
+
 impl Kind for DistributeTable {
     fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
         driving.run_tasks([(self.node, DISTRIBUTE.to_owned())].into())?;
+        let is_reported = driving.job().tasks.values().all(|task| task.status.is_over());
+        if !is_reported && !work::in_transaction(|| self.is_done())? {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("node {}, which has table {}, was removed", self.node, self.relation),
+            ));
+        }
         Ok(Next::Finished(String::new()))
     }
 
@@ -36,14 +52,9 @@ impl Kind for DistributeTable {
             return Err(tasking.unknown());
         }
         let DistributeTable { relation, columns, num_parts, stays, .. } = self;
-        let table = quote_literal(relation);
         work::in_transaction(|| {
             // By an attempt whose report was lost.
-            let is_done = Spi::get_one::<bool>(&format!(
-                "SELECT EXISTS (SELECT FROM shardman.sharded_table
-                                WHERE rel OPERATOR(pg_catalog.=) pg_catalog.to_regclass({table}))"
-            ))?;
-            if is_done != Some(true) {
+            if !self.is_done()? {
                 let _here = stays.then(NewPartitionsHere::begin);
                 // Constraints and generated columns call functions of the owner: nothing of theirs
                 // may wait for the commit.

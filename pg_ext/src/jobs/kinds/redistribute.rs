@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::ddl::{ForeignKey, Online, watch_here};
 use crate::jobs::driving::Driving;
 use crate::jobs::kind::{Kind, Next, Tasking};
-use crate::jobs::work;
+use crate::jobs::{is_passing, work};
 use crate::membership::my_identity;
 use crate::report::Report;
 
@@ -99,10 +99,20 @@ impl Kind for Redistribute {
         let job = driving.job().clone();
         let online = Online::of(&job, &self.0);
         work::in_transaction(|| online.take_back())?;
+        let mut message = job.message.clone();
         if let State::Switching { keys, .. } = driving.state()? {
-            keys.iter().try_for_each(ForeignKey::validate)?;
+            for key in keys {
+                match key.validate() {
+                    // Rows were lost, for instance, which no further attempt mends.
+                    Err(report) if !is_passing(&report) => {
+                        message =
+                            format!("could not validate {key}: {}; {message}", report.message);
+                    }
+                    validated => validated?,
+                }
+            }
         }
-        Ok(Next::Finished(String::new()))
+        Ok(Next::Finished(message))
     }
 
     fn task(&self, tasking: &Tasking) -> Result<String, Report> {

@@ -88,8 +88,15 @@ impl Kind for CreateTablespace {
 }
 
 impl CreateTablespace {
+    /// In the form in which PostgreSQL stores it.
+    #[allow(unsafe_code)]
     fn location_on(&self, node: NodeId) -> String {
-        self.location.replace(NODE, &node.to_string())
+        let mut path = format!("{}\0", self.location.replace(NODE, &node.to_string())).into_bytes();
+        // SAFETY: the path is a C string, which the function shortens in place.
+        unsafe {
+            pg_sys::canonicalize_path(path.as_mut_ptr().cast());
+            crate::lists::text(path.as_mut_ptr().cast())
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::recovery;
 use crate::references;
 use crate::replicated;
 use crate::report::Report;
+use crate::sequence;
 use crate::worker;
 
 /// How long to wait for something new in the log, in milliseconds: what is
@@ -85,7 +86,9 @@ impl Queue {
             shard_map::compare(&own)?;
             replicated::catch_up(&own, || {
                 standing::note_return();
-                propose(MetadataCommand::ReturnNode { node: me, position })
+                let returned = propose(MetadataCommand::ReturnNode { node: me, position });
+                sequence::give_up_blocks();
+                returned
             })?;
         }
         Ok(true)

@@ -9,6 +9,7 @@ mod credential;
 mod failover;
 mod few_workers;
 mod incomplete_replicas;
+mod interrupted_jobs;
 mod leftovers;
 mod long_paths;
 pub mod lost_disk;
