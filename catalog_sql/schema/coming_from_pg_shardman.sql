@@ -112,7 +112,7 @@ CREATE FUNCTION shardman.broadcast(
             node integer;
             answer text;
             answers text[] := '{}';
-            form CONSTANT text := '\{\s*(\d+)\s*:([^}]*)\}|(\d+)\s*:([^;]*);?';
+            form CONSTANT text := E'\\{\\s*(\\d+)\\s*:([^}]*)\\}|(\\d+)\\s*:([^;]*);?';
             rest CONSTANT text := pg_catalog.btrim(pg_catalog.regexp_replace(cmds, form, '', 'g'), E' ,;\n\r\t');
         BEGIN
             IF rest OPERATOR(pg_catalog.<>) '' THEN

@@ -206,7 +206,7 @@ CREATE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
             'name', c.relname,
             -- The name of partition 0's leaf, which a renamed table keeps.
             'leaf', (SELECT lc.relname FROM pg_inherits AS li JOIN pg_class AS lc ON lc.oid = li.inhrelid
-                     WHERE li.inhparent = c.oid AND lc.relname LIKE '%\_0' LIMIT 1),
+                     WHERE li.inhparent = c.oid AND lc.relname LIKE E'%\\_0' LIMIT 1),
             'partition_key', (SELECT pg_get_partkeydef(c.oid) FROM pg_partitioned_table AS p
                               WHERE p.partrelid = c.oid
                                 AND (p.partexprs IS NOT NULL OR c.oid IN (SELECT r.rel FROM shardman.replicated_table AS r))),
@@ -279,7 +279,7 @@ CREATE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
                          ('COMPRESSION ' || CASE a.attcompression WHEN 'p' THEN 'pglz' WHEN 'l' THEN 'lz4' END),
                          -- Newer minor releases keep a version of their own among the options.
                          ((SELECT '(' || string_agg(o, ', ') || ')' FROM unnest(a.attoptions) AS o
-                           WHERE o NOT LIKE 'pg\_attver=%'))) AS s(clause)
+                           WHERE o NOT LIKE E'pg\\_attver=%'))) AS s(clause)
                 WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND s.clause IS NOT NULL)
                 || CASE WHEN c.reloftype = 0 THEN '[]'
                         ELSE jsonb_build_array(format('ALTER TABLE %s OF %s', c.oid::regclass, c.reloftype::regtype)) END,

@@ -13,7 +13,7 @@ REVOKE ALL ON FUNCTION shardman.keep_unique() FROM PUBLIC;
 CREATE VIEW shardman.unique_keys AS
     SELECT t.tgrelid::regclass AS rel, t.tgname AS name, i.indisprimary AS is_primary,
            ARRAY(SELECT pg_get_indexdef(i.indexrelid, place, true) FROM generate_series(1, i.indnkeyatts) AS place) AS columns,
-           split_part(encode(t.tgargs, 'escape'), '\000', 1)::name AS kept_in, i.indexrelid::regclass AS index
+           split_part(encode(t.tgargs, 'escape'), E'\\000', 1)::name AS kept_in, i.indexrelid::regclass AS index
     FROM pg_trigger AS t
          LEFT JOIN (pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid) ON i.indrelid = t.tgrelid AND c.relname = t.tgname
     WHERE t.tgfoid = 'shardman.keep_unique'::regproc AND t.tgtype & 1 = 1 AND t.tgparentid = 0;

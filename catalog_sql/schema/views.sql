@@ -66,7 +66,7 @@ CREATE VIEW shardman.in_doubt AS
     FROM pg_catalog.pg_prepared_xacts AS p
          CROSS JOIN LATERAL (SELECT pg_catalog.string_to_array(p.gid, '_')) AS f(field)
          LEFT JOIN shardman.in_doubt_note AS k ON k.gid = p.gid
-    WHERE p.database = pg_catalog.current_database() AND p.gid ~ '^sc_\d+_\d+_\d+_\d+_[\d.]*$';
+    WHERE p.database = pg_catalog.current_database() AND p.gid ~ E'^sc_\\d+_\\d+_\\d+_\\d+_[\\d.]*$';
 COMMENT ON VIEW shardman.in_doubt IS 'parts of distributed transactions that are prepared on this node, and what this node knows of their fate';
 
 CREATE VIEW shardman.users AS

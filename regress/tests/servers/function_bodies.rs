@@ -1,5 +1,6 @@
 //! A function runs on other nodes only if all that its body uses is the same there.
 
+use cluster::sql_text::{Piece, pieces};
 use regress::TestCluster;
 
 /// An object on all nodes, a body in SQL, and a change on one node that makes the body true.
@@ -136,4 +137,21 @@ fn the_condition_of_a_copy_does_not_see_its_rows() -> anyhow::Result<()> {
     session.run(&format!("ROLLBACK TO s; {copy} is_new(id)"))?;
     assert_eq!(session.integer("SELECT count(*) FROM t")?, 60);
     session.run("COMMIT")
+}
+
+#[test]
+fn the_extensions_functions_do_not_depend_on_standard_conforming_strings() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let bodies = cluster.session(1)?.rows(
+        "SELECT prosrc FROM pg_proc
+         WHERE pronamespace = 'shardman'::regnamespace AND ('standard_conforming_strings=on' = ANY (proconfig)) IS NOT TRUE",
+    )?;
+    assert!(!bodies.is_empty());
+    for (_, piece) in bodies.iter().flatten().flatten().flat_map(|body| pieces(body)) {
+        assert!(
+            !matches!(piece, Piece::Text(it) if it.starts_with('\'') && it.contains('\\')),
+            "{piece:?}"
+        );
+    }
+    Ok(())
 }
