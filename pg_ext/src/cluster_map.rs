@@ -40,8 +40,8 @@ fn reach_from_a_participant(node: NodeId) -> Refusal {
     Refusal::not_supported(format!(
         "cannot reach node {node} from a function that another node's statement runs here"
     ))
-    .with_detail("A function in a constraint, index, generated column or trigger runs on the node of the row.")
-    .with_hint("Let the function use only tables of which the rows are on that node, or call it in a statement of its own.")
+    .with_detail("A function in a constraint, index, generated column or trigger runs on the node of the row. So does MERGE, which meets this if a distribution column rounds or cuts an inserted value.")
+    .with_hint("Let the function use only tables of which the rows are on that node, or call it in a statement of its own. In MERGE, cast the source's column to the type of the distribution column.")
 }
 
 impl ClusterMap for Catalogs {
