@@ -920,6 +920,9 @@ CREATE OR REPLACE FUNCTION shardman.rm_table(rel_name name) RETURNS void
                 RAISE EXCEPTION 'table "%" is not sharded', rel_name
                     USING ERRCODE = 'wrong_object_type', HINT = 'Look at shardman.tables. DROP TABLE removes any table.';
             END IF;
+            IF pg_catalog.octet_length(rel_name) OPERATOR(pg_catalog.=) 63 AND pg_catalog.to_regclass(pg_catalog.quote_ident(rel_name)) IS NULL THEN
+                RAISE EXCEPTION 'name "%" may have been truncated', rel_name USING ERRCODE = 'name_too_long', HINT = 'Use DROP TABLE.';
+            END IF;
             EXECUTE pg_catalog.format('DROP TABLE %s', named);
         END
     $$;

@@ -169,7 +169,7 @@ fn join(server: &str) -> Result<Vec<Member>, Report> {
 fn leave() -> Result<(), Report> {
     let Some(identity) = my_identity_if_any()? else {
         return match membership::describe_this_server()?.has_managed_tables {
-            true => membership::drop_managed_tables(),
+            true => drop_drained_tables(),
             false => membership::my_identity().map(drop),
         };
     };
@@ -198,7 +198,24 @@ fn leave() -> Result<(), Report> {
     gone.map_err(|report| {
         report.hint(format!("Job {} is at it: look at shardman.cmd_log on another node. Then run LEAVE CLUSTER again.", job.0))
     })?;
-    membership::drop_managed_tables()
+    drop_drained_tables()
+}
+
+/// A server that was removed by force still has its partitions.
+fn drop_drained_tables() -> Result<(), Report> {
+    let has_partitions = Spi::get_one::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_class
+                        WHERE relnamespace OPERATOR(pg_catalog.=) 'shardman_data'::pg_catalog.regnamespace AND relispartition)",
+    )?;
+    if has_partitions == Some(false) {
+        return membership::drop_managed_tables();
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "this server was removed from its cluster while it had partitions",
+    )
+    .detail("They may hold rows that are nowhere else.")
+    .hint("Copy what the cluster lacks from schema shardman_data. Then shardman.leave_cluster(drop_tables => true) drops them."))
 }
 
 impl From<Problem> for Report {

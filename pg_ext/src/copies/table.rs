@@ -1,6 +1,6 @@
 //! The table of a copy, empty and like its parent.
 
-use cluster::sharding::{LeafName, subpart_statement};
+use cluster::sharding::{LEAF_SCHEMA, LeafName, quote_identifier, subpart_statement};
 use pgrx::prelude::*;
 
 use super::attaching::rename_array_type;
@@ -32,8 +32,14 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         // Reading a bound runs the checks of the column's domain, which are the owner's code.
         let _acting = ActingAs::restricted(owner);
         let rights = SchemaRights::borrow()?;
+        // Detached ranges come first, since they may overlap others.
+        for subpart in level.subparts.iter().filter(|it| it.is_detached) {
+            Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
+            let range = quote_identifier(&own.subpart(subpart.number));
+            Spi::run(&format!("ALTER TABLE {name} DETACH PARTITION {LEAF_SCHEMA}.{range}"))?;
+        }
         // Nobody gets to them but by way of the leaf: they are where they will stay.
-        for subpart in &level.subparts {
+        for subpart in level.attached() {
             Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
         }
         rights.give_back()?;

@@ -116,6 +116,10 @@ fn add_member(connstr: &str, state: NodeState) -> Result<(NodeRecord, Dialog), R
     adopt_there(&mut newcomer, &theirs)?;
     worker::ask(&Request::AddMember { node: record.clone() })?;
     lock_ddl()?;
+    // Another call may have added it while this one waited.
+    if registry()?.member(record.id).is_some_and(|it| it.is_active || it.is_down) {
+        return Err(refused(&Refusal::AlreadyMember { id: record.id }));
+    }
     let mut session = Dialog::open_node_session(&record)?;
     // The credential may have changed since the server got its identity.
     bring_up_to_date(&mut session)?;
@@ -249,7 +253,7 @@ fn admit(
             let is_other = |member: &Member| match state {
                 NodeState::Witness => !member.is_witness,
                 // A witness may become a node.
-                _ => member.is_active,
+                _ => member.is_active || member.is_down,
             };
             if registry.member(id).is_some_and(is_other) {
                 return Err(refused(&Refusal::AlreadyMember { id })

@@ -5,12 +5,12 @@ use pgrx::prelude::*;
 use raft::{RaftState, Request, Response};
 
 use super::{credential, my_identity};
-use crate::catalog::{ActingAs, note_changed_placement};
+use crate::catalog::{ActingAs, note_changed_placement, registry};
 use crate::ddl::{OwnWork, run_generated};
-use crate::replicas;
 use crate::report::Report;
 use crate::schema_change::note_outside;
 use crate::worker::{self, ask_log};
+use crate::{replicas, subparts};
 
 /// Drops this server's identity and its copy of the metadata log. Refused as
 /// long as it may be a member.
@@ -52,6 +52,8 @@ pub fn drop_managed_tables() -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
     let dropped_before = dropped_columns()?;
+    // Detached ranges do not go with their table.
+    registry()?.tables().iter().try_for_each(|table| subparts::forget(table.table_id))?;
     run_generated(
         "SELECT pg_catalog.format('DROP TABLE %I.%I CASCADE', n.nspname, c.relname)
          FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t

@@ -190,9 +190,14 @@ fn unreplicate(rel: pg_sys::Oid) -> Result<(), Report> {
         )
         .hint("Look at shardman.global_tables.")
     };
-    let table = registry()?.replicated_of(rel).ok_or_else(not_replicated)?;
-    check_owner(rel)?;
+    let owned_table = || {
+        let table = registry()?.replicated_of(rel).ok_or_else(not_replicated)?;
+        check_owner(rel).map(|()| table)
+    };
+    owned_table()?;
     lock_ddl()?;
+    // The transaction that held the lock may have changed the table.
+    let table = owned_table()?;
     // What the table becomes here.
     schema_change::note_other_work();
     match table.log {

@@ -269,3 +269,57 @@ fn an_empty_schema_of_a_removed_node_gets_another_node() -> anyhow::Result<()> {
     assert_eq!(cluster.session(2)?.integer("SELECT id FROM s.t")?, 7);
     Ok(())
 }
+
+#[test]
+fn detached_ranges_and_only_copies_survive_a_forced_removal() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
+    one.run(
+        "CREATE TABLE t (id int, d int, PRIMARY KEY (id, d))
+             WITH (distributed_by = 'id', num_parts = 2, partition_by = 'd', partition_bounds = '{{0,10},{10,20}}');
+         INSERT INTO t SELECT g, g % 20 FROM generate_series(1, 40) AS g;
+         SELECT shardman.detach_subpart('t', 0)",
+    )?;
+    assert_eq!(remove(&one, "2, force => true")?.1, "");
+    are_refused(&two, &[("SELECT shardman.execute('LEAVE CLUSTER')", "55000")])?;
+    two.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+    assert_eq!(
+        two.integer("SELECT count(*) FROM pg_tables WHERE schemaname = 'shardman_data'")?,
+        0
+    );
+
+    one.run("SELECT shardman.recreate_lost_partitions('t')")?;
+    for id in 101..110 {
+        are_refused(&one, &[(&format!("INSERT INTO t VALUES ({id}, 5)"), "23514")])?;
+    }
+    one.run(
+        "SELECT shardman.attach_subpart('t', 0); INSERT INTO t SELECT generate_series(101, 110), 5",
+    )?;
+    assert!(one.integer("SELECT count(*) FROM t WHERE d < 10 AND id < 100")? > 0);
+    Ok(())
+}
+
+#[test]
+fn a_member_that_is_down_is_not_added_again() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, three) = (cluster.superuser(1)?, cluster.superuser(3)?);
+    one.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 3)")?;
+    // This table will keep node 3 from catching up.
+    three.run("CREATE TABLE u ()")?;
+    let node = format!("FROM shardman.nodes WHERE id = {}", cluster.member_id(3)?);
+    let address =
+        format!("host=127.0.0.1 port={} user=postgres dbname=postgres", three.value("SHOW port")?);
+    let becomes = |state: &str| {
+        eventually(state, BOUND, || {
+            Ok((one.value(&format!("SELECT state {node}"))? == state).then_some(()))
+        })
+    };
+    cluster.on_node("kill", 3)?;
+    becomes("down")?;
+    one.run("ALTER TABLE t RENAME TO u")?;
+    cluster.on_node("start", 3)?;
+    let refusal = one.failure(&format!("SELECT shardman.add_node('{address}')"))?;
+    assert!(refusal.message().contains("already"), "{refusal}");
+    cluster.superuser(3)?.run("DROP TABLE u")?;
+    becomes("active")
+}

@@ -3,6 +3,7 @@
 use regress::{Session, TestCluster, schemas_are_equal};
 
 use crate::twins::{are_refused, are_unsupported};
+use crate::waiting::{behind, code_of};
 
 const SHARDED: &str = "WITH (distributed_by = 'id', num_parts = 2)";
 
@@ -154,4 +155,30 @@ fn a_schema_with_ranges_is_not_undistributed() -> anyhow::Result<()> {
              WITH (distributed_by = 'id', colocate_with = 's.t', partition_by = 'at', partition_bounds = '{{0,10},{10,20}}')",
     )?;
     are_unsupported(&one, &["SELECT shardman.undistribute_schema('s')"])
+}
+
+#[test]
+fn a_truncated_name_drops_no_other_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let (session, name) = (cluster.session(1)?, format!("public.{}", "t".repeat(56)));
+    session.run(&format!(
+        "CREATE TABLE {name} (id int) WITH (distributed_by = 'id', num_parts = 1)"
+    ))?;
+    are_refused(&session, &[(&format!("SELECT shardman.rm_table('{name}_old')"), "42622")])
+}
+
+#[test]
+fn a_table_is_not_unreplicated_twice() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (first, second) = (cluster.superuser(1)?, cluster.superuser(1)?);
+    let unreplicate = "SELECT shardman.unreplicate_table('r')";
+    first.run("CREATE TABLE r (id int) WITH (replicated)")?;
+    first.run("BEGIN; COMMENT ON TABLE r IS 'takes the DDL lock'")?;
+    let rest = format!(
+        "{unreplicate}; SELECT shardman.broadcast_sql('CREATE TABLE r AS SELECT 7'); COMMIT"
+    );
+    let (_, outcome) = behind(&cluster.superuser(1)?, (&first, &rest), (second, unreplicate))?;
+    assert_eq!(code_of(&outcome), Some("42809"));
+    assert_eq!(cluster.superuser(2)?.integer("TABLE r")?, 7);
+    Ok(())
 }
