@@ -16,6 +16,7 @@ use pgrx::prelude::*;
 use crate::agreement;
 use crate::catalog::{ActingAs, loaded_registry, registry};
 use crate::counters;
+use crate::ddl::check_missed_locks;
 use crate::deadlock;
 use crate::lists::text;
 use crate::membership::{self, Address};
@@ -175,6 +176,7 @@ impl ClusterMap for Catalogs {
     }
 
     fn generation(&self, node: NodeId) -> Result<u64, Refusal> {
+        check_missed_locks(node)?;
         let registry = registry().map_err(Refusal::from)?;
         if let Some(known) = registry.generation(node) {
             return Ok(known);
@@ -188,6 +190,7 @@ impl ClusterMap for Catalogs {
         if is_node_session() && !moving::is_mover() && !is_maintaining() {
             return Err(reach_from_a_participant(node));
         }
+        check_missed_locks(node)?;
         schema_change::wait_until_confirmed().map_err(Refusal::from)?;
         self.supplier(node)
     }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Subject;
 use crate::TableId;
+use crate::sql_text::{Piece, pieces};
 
 /// How a statement about a parent treats its foreign leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +113,34 @@ impl CarriedStatement {
         let classes = ["42", "2B", "3F"];
         let is_managed = self.table.is_some() || self.is_about_managed_role;
         let is_denied = sqlstate == "42501";
-        !is_managed && !is_denied && classes.iter().any(|class| sqlstate.starts_with(class))
+        !is_managed
+            && !is_denied
+            && !revokes_several(&self.statement)
+            && classes.iter().any(|class| sqlstate.starts_with(class))
+    }
+}
+
+/// Whether a REVOKE names several objects or roles. If a node left it out because it lacks one, the others would keep their rights.
+fn revokes_several(statement: &str) -> bool {
+    let mut rest = pieces(statement).map(|(_, piece)| piece);
+    let mut depth = 0;
+    rest.next().is_some_and(|it| it.is("revoke"))
+        && rest.skip_while(|it| !it.is("on")).any(|piece| {
+            depth += i32::from(piece == Piece::Sign('(')) - i32::from(piece == Piece::Sign(')'));
+            depth == 0 && piece == Piece::Sign(',')
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lists_of_objects_and_roles_count_as_several() {
+        assert!(revokes_several("/* x */ revoke SELECT ON v FROM a, b"));
+        assert!(revokes_several("REVOKE ALL ON FUNCTION f(), g() FROM PUBLIC"));
+        assert!(!revokes_several("REVOKE SELECT, UPDATE (a, b) ON v FROM \"a, b\""));
+        assert!(!revokes_several("REVOKE ALL ON FUNCTION f(int, int) FROM a"));
+        assert!(!revokes_several("GRANT SELECT ON v TO a, b"));
     }
 }

@@ -16,8 +16,8 @@ use super::step::{Finish, Received, Step};
 use super::{
     OwnWork, alter_table, carry, concurrently, copy_out, create_index, create_table, deferral,
     distribute, drop, fences, guards, index_jobs, keyless, locked_views, maintenance,
-    major_upgrade, named_together, node_role, own_extension, publications, reach, receive,
-    restoring, sequence_options, sequences, storage, subscriptions, tablespace, truncate,
+    major_upgrade, missed_locks, named_together, node_role, own_extension, publications, reach,
+    receive, restoring, sequence_options, sequences, storage, subscriptions, tablespace, truncate,
     typed_tables,
 };
 use crate::coming_from::polarx_server;
@@ -290,6 +290,7 @@ unsafe fn step_for(
             }
             NodeTag::T_LockStmt => {
                 fences::check(statement)?;
+                missed_locks::note(statement.cast())?;
                 locked_views::before(statement.cast())?;
                 carry::before(pstmt, query, context)
             }

@@ -72,6 +72,14 @@ fn broadcast_sql(statement: &str) {
 fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
     let _broadcasting = Broadcasting::begin()?;
     my_identity()?;
+    if let Some(down) = registry()?.members().iter().find(|it| it.is_down) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("cannot broadcast a statement while node \"{}\" is down", down.name),
+        )
+        .detail("The node would not run it when it returns.")
+        .hint("Retry when the node is back, or use shardman.broadcast_ddl for a schema change."));
+    }
     if also_here {
         run_here(statement)?;
     }
@@ -242,6 +250,9 @@ pub(super) unsafe fn fill(
 fn rows_everywhere(statement: &str, include_node: bool) -> Result<Vec<Row>, Report> {
     let _broadcasting = Broadcasting::begin()?;
     let registry = registry()?;
+    for down in registry.members().iter().filter(|it| it.is_down) {
+        warning!("node \"{}\" is down, and does not run the query", down.name);
+    }
     let mut all = Vec::new();
     for member in registry.members().iter().filter(|member| member.is_active) {
         let node = include_node.then(|| Some(member.id.to_string()));

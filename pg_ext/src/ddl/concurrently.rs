@@ -125,6 +125,12 @@ pub unsafe fn before_drop(
     check_owner(index)?;
     check_unconstrained(index)?;
     submit_and_wait(JobKind::DropIndex { index: qualified_name(index) })?;
+    // SAFETY: a guarded call in a transaction; the job's changes are seen afterwards.
+    unsafe { pg_sys::AcceptInvalidationMessages() };
+    // The job finds nothing under the name if the schema was renamed, or the table was moved to another.
+    if table_of_index(index) != index {
+        return Err(super::changed_concurrently(table_of_index(index)));
+    }
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_DROP_INDEX))
 }
 

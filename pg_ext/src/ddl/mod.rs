@@ -41,6 +41,7 @@ mod maintenance;
 mod major_upgrade;
 mod managed_role;
 mod meaning;
+mod missed_locks;
 mod named_together;
 mod needed;
 mod next_layout;
@@ -111,6 +112,7 @@ pub use large_objects::{after_large_object, explain_missing_large_object};
 pub use leaves::{attach, create_from_definition};
 pub use major_upgrade::is_going_on as is_major_upgrade;
 pub use meaning::{search_path, set as set_setting, with_settings};
+pub use missed_locks::check_missed_locks;
 pub use needed::{
     ForNewcomer, always, check_field_change, grantors_of_relations, is_about_one_of, needed_for,
     note_everywhere, objects_everywhere, provide_elsewhere, read_objects, schema_everywhere,

@@ -237,6 +237,12 @@ impl Driving {
         self.run_tasks(members.map(|node| (node.id, what.to_owned())).collect())
     }
 
+    /// The members that were down, or had not joined, when the last tasks were given.
+    pub fn members_without_task(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.metadata.nodes().filter(|node| node.state.holds_schema());
+        members.map(|node| node.id).filter(|node| !self.job.tasks.contains_key(node))
+    }
+
     /// Proposes a change and waits until it is seen here.
     fn propose(&mut self, command: impl Fn(&Job) -> JobCommand) -> Result<(), Report> {
         let proposed = log::propose(command(&self.job))?;

@@ -1,9 +1,11 @@
 //! What a schema change does besides its main effect is the same on every node, or the change is refused.
 
-use regress::{Session, TestCluster, schemas_are_equal};
+use std::time::Duration;
+
+use regress::{Session, TestCluster, eventually, schemas_are_equal};
 
 use crate::twins::{are_refused, are_unsupported};
-use crate::waiting::{behind, code_of};
+use crate::waiting::code_of;
 
 const SHARDED: &str = "WITH (distributed_by = 'id', num_parts = 2)";
 
@@ -177,7 +179,17 @@ fn a_table_is_not_unreplicated_twice() -> anyhow::Result<()> {
     let rest = format!(
         "{unreplicate}; SELECT shardman.broadcast_sql('CREATE TABLE r AS SELECT 7'); COMMIT"
     );
-    let (_, outcome) = behind(&cluster.superuser(1)?, (&first, &rest), (second, unreplicate))?;
+    let waits = format!(
+        "SELECT wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = {}",
+        second.integer("SELECT pg_backend_pid()")?
+    );
+    let (watcher, waiting) =
+        (cluster.superuser(1)?, std::thread::spawn(move || second.run(unreplicate)));
+    eventually("the second waits", Duration::from_secs(30), || {
+        Ok((watcher.value(&waits)? == "t").then_some(()))
+    })?;
+    first.run(&rest)?;
+    let outcome = waiting.join().expect("the session's thread");
     assert_eq!(code_of(&outcome), Some("42809"));
     assert_eq!(cluster.superuser(2)?.integer("TABLE r")?, 7);
     Ok(())

@@ -68,8 +68,15 @@ impl Kind for CreateIndex {
                 }
                 if let Some(copy) = copy_of(self.0.table)? {
                     let (id, owner) = (driving.job().id, driving.job().owner.clone());
-                    work::in_transaction(|| self.give_name(id, &owner, &copy))?;
-                    return Ok(Next::Finished(String::new()));
+                    return work::in_transaction(|| {
+                        // A node that has joined meanwhile has to build it, too. None joins under this lock.
+                        schema_change::lock_ddl()?;
+                        driving.wait_for_news(Duration::ZERO)?;
+                        if driving.members_without_task().next().is_some() {
+                            return Ok(Next::Again);
+                        }
+                        self.give_name(id, &owner, &copy).map(|()| Next::Finished(String::new()))
+                    });
                 }
                 let before = work::in_transaction(|| self.indexes_of_parent())?;
                 let on = driving.job().driver.map_or(0, |node| node.0);
@@ -234,7 +241,11 @@ impl CreateIndex {
                 // SAFETY: as above.
                 unsafe { text(found) == *name }
             });
-            if has_name && described.is_some_and(|it| it.ends_with(&self.0.definition)) {
+            let is_same = |it: String| {
+                it.starts_with("CREATE UNIQUE ") == self.0.is_unique
+                    && it.ends_with(&self.0.definition)
+            };
+            if has_name && described.is_some_and(is_same) {
                 return Ok(true);
             }
         }

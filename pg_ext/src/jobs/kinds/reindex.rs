@@ -30,7 +30,10 @@ impl Kind for Reindex {
     fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
         driving.wait_for_older_jobs()?;
         driving.run_everywhere(REBUILD)?;
-        Ok(Next::Finished(String::new()))
+        let left_out = driving
+            .members_without_task()
+            .map(|node| format!("node {node} has not rebuilt its indexes"));
+        Ok(Next::Finished(Vec::from_iter(left_out).join("; ")))
     }
 
     fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {

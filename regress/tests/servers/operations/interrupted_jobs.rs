@@ -1,4 +1,4 @@
-//! Jobs whose nodes are removed, or whose objects are renamed, before they end.
+//! Jobs whose nodes fail, join or are removed, or whose objects are renamed, before they end.
 
 use std::thread::JoinHandle;
 
@@ -128,4 +128,58 @@ fn jobs_for_indexes_keep_the_names_that_they_rely_on() -> anyhow::Result<()> {
     build.outcome()?;
     drop.outcome()?;
     admin.run("ALTER TABLE t RENAME v TO w")
+}
+
+#[test]
+fn dropping_an_index_fails_if_its_schema_is_renamed() -> anyhow::Result<()> {
+    let (cluster, admin) = set_up()?;
+    admin.run("CREATE INDEX i ON t (v)")?;
+    let writer = holding(&cluster, 2, "UPDATE t SET v = 1")?;
+    let older = Submitted::on(&cluster, "REINDEX TABLE CONCURRENTLY t")?;
+    let drop = Submitted::on(&cluster, "DROP INDEX CONCURRENTLY i")?;
+    admin.run("ALTER SCHEMA public RENAME TO other")?;
+    writer.run("COMMIT")?;
+    assert_eq!(code_of(&drop.outcome()), Some("40001"));
+    older.outcome()
+}
+
+#[test]
+fn a_plain_index_is_not_taken_for_the_unique_one_of_a_job() -> anyhow::Result<()> {
+    let (cluster, admin) = set_up()?;
+    admin.run("CREATE INDEX ON t (id, v); CREATE TABLE r (id int) WITH (replicated)")?;
+    let other = cluster.superuser(3)?;
+    other.run("BEGIN; COMMENT ON TABLE r IS 'takes the DDL lock'")?;
+    let build = Submitted::on(&cluster, "CREATE UNIQUE INDEX CONCURRENTLY ON t (id, v)")?;
+    until(&admin, "state ~ 'attaching' FROM shardman.cmd_log")?;
+    cluster.on_node("kill", 2)?;
+    assert!(build.outcome().is_err());
+    drop(other);
+    let admin = cluster.superuser(1)?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 2")?;
+    cluster.on_node("start", 2)?;
+    until(&admin, ALL_HAVE_ENDED)?;
+    assert_eq!(
+        admin.integer(
+            "SELECT count(*) FROM pg_index WHERE indrelid = 't'::regclass AND indisunique"
+        )?,
+        2
+    );
+    Ok(())
+}
+
+#[test]
+fn a_node_that_joins_gets_the_index_that_is_being_built() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run("CREATE TABLE r (id int) WITH (replicated)")?;
+    let analysis = holding(&cluster, 1, "ANALYZE r")?;
+    let build = Submitted::on(&cluster, "CREATE UNIQUE INDEX CONCURRENTLY i ON r (id)")?;
+    until(&cluster.superuser(1)?, "count(*) > 0 FROM pg_locks WHERE NOT granted")?;
+    cluster.dev(&["add"])?;
+    analysis.run("ROLLBACK")?;
+    build.outcome()?;
+    assert_eq!(
+        cluster.superuser(3)?.integer("SELECT count(*) FROM pg_indexes WHERE indexname = 'i'")?,
+        1
+    );
+    Ok(())
 }

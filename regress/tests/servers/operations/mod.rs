@@ -13,6 +13,7 @@ mod interrupted_jobs;
 mod leftovers;
 mod long_paths;
 pub mod lost_disk;
+mod missed_statements;
 mod newcomers;
 mod old_servers;
 mod pins;
