@@ -22,6 +22,17 @@ pub struct Jobs {
 
 type Answer = Result<Option<JobAnswer>, JobRefusal>;
 
+/// Stops a job's driver. The next one only cleans up.
+fn cancel(job: &mut Job) {
+    if job.ending.is_none() {
+        job.ending = Some(Ending::Canceled);
+        job.status = JobStatus::InProgress;
+        job.attempt += 1;
+        job.driver = None;
+        job.void_tasks();
+    }
+}
+
 fn submitted(id: JobId, key: String, kind: JobKind, owner: String, home: NodeId, at: i64) -> Job {
     Job {
         id,
@@ -75,6 +86,26 @@ impl Jobs {
             self.jobs.insert(id, Job { ending: Some(Ending::Canceled), ..job });
             self.go_on_after(id);
         }
+    }
+
+    /// Cancels the jobs that must not go on from a copy of the log that may be older than the databases. They may
+    /// have ended or begun again since, and their names may mean other objects by now.
+    pub(crate) fn cancel_unrepeatable(&mut self) {
+        let is_unrepeatable = |kind: &JobKind| {
+            matches!(
+                kind,
+                JobKind::CreateIndex(_)
+                    | JobKind::DropIndex { .. }
+                    | JobKind::DropTablespace { .. }
+                    | JobKind::DistributeTable { .. }
+                    | JobKind::Redistribute(_)
+                    | JobKind::RemoveNode { .. }
+            )
+        };
+        self.jobs
+            .values_mut()
+            .filter(|job| !job.status.is_over() && is_unrepeatable(&job.kind))
+            .for_each(cancel);
     }
 
     /// Whether a tablespace was made on every node by a job.
@@ -164,14 +195,7 @@ impl Jobs {
                     job.ended_at = Some(at);
                     return Ok(None);
                 }
-                if job.ending.is_none() {
-                    job.ending = Some(Ending::Canceled);
-                    job.status = JobStatus::InProgress;
-                    // Who drives it stops; the next driver only cleans up.
-                    job.attempt += 1;
-                    job.driver = None;
-                    job.void_tasks();
-                }
+                cancel(job);
                 Ok(None)
             }
             JobCommand::Resume { job } => {

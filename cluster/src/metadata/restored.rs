@@ -36,9 +36,9 @@ pub struct Survivor {
     /// The row logs of its tables.
     #[serde(default)]
     pub used_logs: Vec<RowLogId>,
-    /// The last job that has registered a move in its database.
+    /// The last job that has registered a move or named an index in its database.
     #[serde(default)]
-    pub last_move: Option<JobId>,
+    pub last_job: Option<JobId>,
     /// The jobs whose new tables are in its database, each with the role that owns these.
     #[serde(default)]
     pub redistributions: Vec<(JobId, String)>,
@@ -106,6 +106,7 @@ pub fn restore(
         metadata.ddl.go_on_after(schema);
     }
     let behind = behind(metadata, servers, &joining);
+    metadata.jobs.cancel_unrepeatable();
     add_later_jobs(metadata, servers);
     for (at, (server, connstr)) in servers.iter().enumerate() {
         let node = server.node;
@@ -185,7 +186,7 @@ fn add_later_jobs(metadata: &mut Metadata, servers: &[(Survivor, String)]) {
     for (job, (owner, home)) in redistributions {
         metadata.jobs.cancel_unknown_redistribution(job, owner, home);
     }
-    for job in servers().filter_map(|server| server.last_move) {
+    for job in servers().filter_map(|server| server.last_job) {
         metadata.jobs.go_on_after(job);
     }
 }
@@ -266,7 +267,7 @@ mod tests {
             down: Vec::new(),
             joining: Vec::new(),
             used_logs: Vec::new(),
-            last_move: None,
+            last_job: None,
             redistributions: Vec::new(),
             log: Some((LogIndex(u64::from(node)), log())),
         };

@@ -40,6 +40,13 @@ fn read_part(part: &str) -> Option<Running> {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_job_main(_argument: pg_sys::Datum) {
     process::begin_as_backend();
+    // A step that the log has as done is not repeated, so a standby that takes over must have its commits.
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::synchronous_commit }
+        != pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_APPLY as i32
+    {
+        process::fix_setting(("synchronous_commit", "on"));
+    }
     let Some(Running { job, role }) = read_part(BackgroundWorker::get_extra()) else { return };
     let done = work::outside(|| {
         lock(job, role);

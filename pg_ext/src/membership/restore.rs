@@ -229,15 +229,18 @@ pub fn survivor() -> Result<Survivor, Report> {
         down: members(|it| it.is_down),
         joining: members(|it| !it.is_active && !it.is_down && !it.is_witness),
         used_logs: registry.replicated_tables().iter().filter_map(|table| table.log).collect(),
-        last_move: last_move()?,
+        last_job: last_job()?,
         redistributions: redistributions()?,
         log,
     })
 }
 
-fn last_move() -> Result<Option<JobId>, Report> {
+fn last_job() -> Result<Option<JobId>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let job = Spi::get_one::<i64>("SELECT pg_catalog.max(job_id) FROM shardman.move")?;
+    let job = Spi::get_one::<i64>("SELECT pg_catalog.max(id) FROM (
+             SELECT job_id FROM shardman.move UNION ALL
+             SELECT pg_catalog.substring(relname::pg_catalog.text, '^(?:shard|copy)_.*_job([0-9]{1,12})$')::pg_catalog.int8
+             FROM pg_catalog.pg_class) AS jobs(id)")?;
     Ok(job.map(|job| JobId(job as u64)))
 }
 

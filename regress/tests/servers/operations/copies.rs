@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use regress::{Session, TestCluster, eventually, jobs};
 
+use super::promotion::until;
 use super::server::Server;
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -179,5 +180,30 @@ fn a_snapshot_that_begins_a_timeline_waits_to_be_accepted() -> anyhow::Result<()
         Ok((session.integer(barred)? == 1).then_some(()))
     })?;
     assert_eq!(session.failure("SELECT count(*) FROM t")?.code().code(), "55000");
+    Ok(())
+}
+
+#[test]
+fn a_restored_cluster_repeats_no_drop_and_no_id_of_a_job() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (reader, dropper) = (cluster.session(1)?, cluster.session(1)?);
+    // The second index is named like one of a job that the copied log does not have.
+    reader.run("CREATE TABLE t (id int) WITH (replicated); CREATE INDEX i ON t (id); CREATE INDEX copy_1_job7 ON t (id)")?;
+    reader.run("BEGIN; TABLE t")?;
+    let dropping = std::thread::spawn(move || dropper.run("DROP INDEX CONCURRENTLY i"));
+    until(&cluster.superuser(1)?, "count(*) = 1 FROM shardman.cmd_log")?;
+    let copies = [Server::backup_of(&cluster, 1, 4)?, Server::backup_of(&cluster, 2, 5)?];
+    reader.run("COMMIT")?;
+    dropping.join().expect("the session's thread")?;
+    copies.iter().try_for_each(Server::start)?;
+    copies.iter().try_for_each(|copy| until_refused(copy, "is a copy of node"))?;
+    let admin = copies[0].superuser()?;
+    admin.run(&format!(
+        "SELECT shardman.restore_cluster('{{host=127.0.0.1 port={}, host=127.0.0.1 port={}}}')",
+        cluster.port(4),
+        cluster.port(5)
+    ))?;
+    let status = admin.value("SELECT shardman.wait_cmd(1)")?;
+    assert_eq!((&*status, admin.integer("SELECT shardman.rebalance()")?), ("canceled", 8));
     Ok(())
 }

@@ -183,3 +183,17 @@ fn a_node_that_joins_gets_the_index_that_is_being_built() -> anyhow::Result<()> 
     );
     Ok(())
 }
+
+#[test]
+fn a_job_commits_synchronously_whatever_the_default_is() -> anyhow::Result<()> {
+    let (cluster, admin) = set_up()?;
+    admin.run("ALTER TABLE t ADD CHECK (current_setting('synchronous_commit') = 'on')")?;
+    for node in 1..=3 {
+        cluster.superuser(node)?.run("ALTER DATABASE postgres SET synchronous_commit = local")?;
+    }
+    // Each node copies its own rows for the first, and the driver copies all for the second.
+    admin.run("ALTER TABLE t SET (num_parts = 4)")?;
+    admin.run("ALTER TABLE t SET (num_parts = 3)")?;
+    assert_eq!(admin.integer("SELECT count(*) FROM shardman.cmd_log WHERE status = 'success'")?, 2);
+    Ok(())
+}
