@@ -65,3 +65,17 @@ display_as_number!(
     SystemIdentifier,
     LogIndex
 );
+
+/// A token's number: larger than that of every token before, so that it fences
+/// off their holders. It names the transaction that holds it, for ever.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(transparent)]
+pub struct TokenId(pub u64);
+
+impl fmt::Display for TokenId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

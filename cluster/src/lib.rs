@@ -7,19 +7,22 @@
 pub mod advisory;
 pub mod coming_from;
 pub mod conninfo;
-pub mod copies;
 pub mod ddl;
+pub mod ddl_log;
 pub mod deadlock;
 mod digits;
 pub mod environment;
+pub mod identifier;
 mod identity;
 mod ids;
 pub mod jobs;
 pub mod links;
+mod log_limits;
 pub mod metadata;
 pub mod rebalance;
 pub mod redistribution;
 pub mod replication;
+pub mod restored_server;
 pub mod row_log;
 pub mod schemas;
 mod secrets;
@@ -35,8 +38,9 @@ mod voters;
 
 pub use identity::{Credential, Identity};
 pub use ids::{
-    ClusterId, LogIndex, NodeId, PartitionNumber, SequenceId, SystemIdentifier, TableId,
+    ClusterId, LogIndex, NodeId, PartitionNumber, SequenceId, SystemIdentifier, TableId, TokenId,
 };
+pub use log_limits::LogLimits;
 pub use secrets::without_passwords;
 pub use server_description::{Mismatch, ServerDescription};
 pub use trigger_body::{lets_rows_pass, minds_its_row_only, names_used};

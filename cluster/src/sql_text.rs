@@ -1,7 +1,7 @@
 //! The text of SQL, piece by piece: as much of its grammar as it takes to tell names, strings and
 //! comments apart.
 
-use crate::sharding::{is_blank, is_of_word, parse_qualified_name};
+use crate::identifier::{is_blank, is_of_word, parse_qualified_name};
 
 /// A piece of a text. Blanks and comments are none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,10 +4,10 @@
 use std::rc::Rc;
 
 use cluster::environment;
+use pg::attributes::attributes;
+use pg::{Error, callback, strings};
 use pgrx::pg_sys;
 
-use crate::backend::attributes;
-use crate::error::{Error, callback};
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::session::{self, Request, Slot, Statement};
@@ -102,7 +102,7 @@ struct Size {
 }
 
 fn size(slot: &Rc<Slot>, relation: &RemoteRelation) -> Result<Size, Error> {
-    let name = crate::backend::quote_literal(&String::from_utf8_lossy(&relation.sql_name));
+    let name = strings::quote_literal(&String::from_utf8_lossy(&relation.sql_name));
     let sql = format!(
         "SELECT c.relkind, s.size / pg_catalog.current_setting('block_size')::pg_catalog.int8, s.pages, s.tuples \
          FROM pg_catalog.pg_class c CROSS JOIN LATERAL {SIZE_WITH_RANGES} s \

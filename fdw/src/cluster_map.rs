@@ -7,9 +7,8 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use cluster::{Credential, NodeId, TableId};
+use pg::Refusal;
 use pgrx::pg_sys;
-
-use crate::error::Refusal;
 
 /// How a node is reached. `generation` changes with any of the rest, so that
 /// connections of the former one are not used again.

@@ -3,10 +3,10 @@
 
 use std::ffi::{CStr, c_int};
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, NodeTag};
-
-use crate::compat::raw;
+use pg::compat::raw;
+use pgrx::pg_sys::{
+    self, CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, NodeTag,
+};
 
 /// The next of the rows that `next` returns that meets the node's conditions, as the node shows it.
 /// Unguarded: its errors pass over the caller's frame.

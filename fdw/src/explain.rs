@@ -3,9 +3,9 @@
 
 use std::ffi::{CStr, CString};
 
+use pg::strings::text_of;
 use pgrx::pg_sys;
 
-use crate::backend::text_of;
 use crate::cluster_map;
 use crate::placement::Placement;
 

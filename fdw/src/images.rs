@@ -2,11 +2,12 @@
 //! columns one after another, each as on the wire.
 #![allow(unsafe_code)]
 
+use pg::attributes::attributes;
+use pg::memory::{ContextGuard, tuple_context};
+use pg::{Error, Refusal, SqlState};
 use pgrx::pg_sys;
 use sha2::{Digest, Sha256};
 
-use crate::backend::{ContextGuard, attributes, tuple_context};
-use crate::error::{Error, Refusal, SqlState};
 use crate::types::{ColumnReader, EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
 /// Rows handled before their memory is reset at once.

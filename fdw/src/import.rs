@@ -6,11 +6,11 @@ use std::ffi::CString;
 use std::ptr::null_mut;
 use std::rc::Rc;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::ImportForeignSchemaType;
+use pg::lists::cells;
+use pg::strings::{bytes_of, quote_identifier, quote_literal_bytes, text_of};
+use pg::{Error, Refusal, SqlState, callback};
+use pgrx::pg_sys::{self, ImportForeignSchemaType};
 
-use crate::backend::{bytes_of, cells, quote_identifier, quote_literal_bytes, text_of};
-use crate::error::{Error, Refusal, SqlState, callback};
 use crate::options::{Carrier, parse_bool, spec};
 use crate::placement::Placement;
 use crate::session::{self, Request, Slot, Statement};

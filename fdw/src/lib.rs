@@ -8,17 +8,10 @@
 //! `transport` (the wire protocol without blocking). `error::border` is the only
 //! place that raises.
 
-// The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.
-#[allow(unused_imports)]
-use pgrx::pg_sys::ffi;
-
 mod analyze;
-mod backend;
 mod cluster_map;
-pub mod compat;
 mod custom_scan;
 mod deparse;
-mod error;
 mod explain;
 mod handler;
 mod images;
@@ -36,15 +29,12 @@ mod shippable;
 mod transport;
 mod types;
 
-pub use backend::{
-    cells, for_each_plan_node, has_length_check, has_placeholder, inherit_init_plan_parameters,
-    may_see_values, oids, own_function, spell_out_defaults, spell_out_length_checks, text_of,
-};
+// The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.
+#[allow(unused_imports)]
+use pgrx::pg_sys::ffi;
+
 pub use cluster_map::{
     ClusterMap, Ended, Endpoint, Family, PreparedParticipant, Reading, UniqueKey, register,
-};
-pub use error::{
-    Error, Refusal, RemoteError, Report, SqlState, callback, emit, note_names, quietly, raise,
 };
 pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};

@@ -8,15 +8,13 @@
 use std::ffi::c_char;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
+use pg::callback;
+use pg::compat::raw;
+use pg::plans::inherit_init_plan_parameters;
 use pgrx::pg_sys::{
-    CmdType, EState, ExprContext, ExprState, ParamListInfo, PlannedStmt, Query, QueryDesc,
+    self, CmdType, EState, ExprContext, ExprState, ParamListInfo, PlannedStmt, Query, QueryDesc,
     TupleTableSlot,
 };
-
-use crate::backend::inherit_init_plan_parameters;
-use crate::compat::raw;
-use crate::error::callback;
 
 /// What the executor takes for the end: no row.
 pub const NO_ROW: *mut TupleTableSlot = null_mut();
@@ -153,7 +151,7 @@ pub unsafe fn start(
         if matches!((*query).operation, CmdType::CMD_UPDATE | CmdType::CMD_MERGE)
             && let Some(map) = crate::cluster_map::map()
         {
-            crate::error::callback(|| Ok(map.note_started(query)?));
+            pg::callback(|| Ok(map.note_started(query)?));
         }
         query
     }

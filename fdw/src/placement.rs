@@ -2,12 +2,13 @@
 #![allow(unsafe_code)]
 
 use cluster::NodeId;
+use pg::attributes::Attribute;
+use pg::strings::{bytes_of, quote_identifier};
+use pg::tuples::{HEADER_COLUMNS, system_column};
+use pg::{Error, Refusal, SqlState};
 use pgrx::pg_sys;
 
-use crate::backend::{Attribute, HEADER_COLUMNS, bytes_of, quote_identifier, system_column};
-use crate::cluster_map;
-use crate::error::{Error, Refusal, SqlState};
-use crate::options;
+use crate::{cluster_map, options};
 
 /// Where a foreign table's rows are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,8 +7,6 @@ use cluster::sharding::MAX_REPLICAS;
 use pgrx::prelude::*;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
-use crate::{coming_from, schemas};
-
 static CONSISTENCY_MODEL: GucSetting<ConsistencyModel> =
     GucSetting::<ConsistencyModel>::new(ConsistencyModel::Strong);
 static PAXOS_CONSISTENCY_MODEL: GucSetting<ConsistencyModel> =
@@ -185,8 +183,6 @@ pub fn restoring() -> bool {
 
 /// Defines the settings and reserves their prefix.
 pub fn define() {
-    coming_from::settings::define();
-    schemas::define_setting();
     GucRegistry::define_enum_guc(
         c"pg_paxos.consistency_model",
         c"Sets the same as shardman.consistency_model.",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cluster::copies::WalPosition;
+use cluster::restored_server::WalPosition;
 use cluster::txn::Life;
 use cluster::{Credential, NodeId, SystemIdentifier};
 use crossbeam_channel::Sender;

@@ -1,7 +1,7 @@
 //! What a request can answer instead of a result.
 
-use cluster::copies::Lack;
 use cluster::metadata::LogVersion;
+use cluster::restored_server::Lack;
 use cluster::{ClusterId, NodeId, SystemIdentifier};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

@@ -278,7 +278,7 @@ fn errors(source: &str) -> Vec<(&str, Message)> {
         }
         found.push((state, it));
     };
-    for call in ["Report::new(", "Report::error(", "Refusal::new("] {
+    for call in ["Report::new(", "ErrorFields::error(", "Refusal::new("] {
         for (at, _) in source.match_indices(call) {
             let open = at + call.len() - 1;
             let arguments = &source[open + 1..closing(source, open)];
@@ -320,7 +320,7 @@ fn read(folder: &Path, found: &mut BTreeMap<String, BTreeSet<Message>>) {
 
 fn print() -> String {
     let mut named = BTreeMap::new();
-    for source in ["pg_ext/src", "fdw/src"] {
+    for source in ["pg_ext/src", "fdw/src", "pg/src"] {
         read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(source), &mut named);
     }
     for (file, state) in TYPES {
@@ -387,7 +387,7 @@ fn errors_are_read_as_they_are_written() {
         fn b() { unsupported(format!("cannot divide {what}")).detail("It would not \"do\".") }
         fn c() {
             let message = format!("could not find \"{it}\"");
-            Report::error(SqlState::UNDEFINED_TABLE, message)
+            ErrorFields::error(SqlState::UNDEFINED_TABLE, message)
         }
     "#;
     let message = |message: &str, detail: &str, hint: &str| {

@@ -5,6 +5,5 @@
 //! - [`hints`]: what leads from an error to the word for it here.
 
 pub mod hints;
-pub mod polarx;
 pub mod polarx_server;
 pub mod servers;

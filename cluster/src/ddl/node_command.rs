@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{CarriedStatement, NeededObject};
-use crate::metadata::{DdlPosition, DdlTail, TokenId};
+use crate::ddl_log::{DdlPosition, DdlTail};
+use crate::ids::TokenId;
 use crate::rebalance::{MoveCommand, Relocation};
 use crate::row_log::{RowLogId, RowLogPosition};
 use crate::sharding::{

@@ -1,5 +1,8 @@
 //! All jobs, and how commands change them.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -8,7 +11,7 @@ use super::{
     Ending, Goal, Job, JobAnswer, JobCommand, JobId, JobKind, JobRefusal, JobStatus, Present,
     Redistribution, Task, TaskStatus,
 };
-use crate::metadata::LogLimits;
+use crate::log_limits::LogLimits;
 use crate::{NodeId, TableId};
 
 /// The part of the metadata that is about jobs.
@@ -278,6 +281,3 @@ impl Jobs {
         self.apply(command, &LogLimits::UNTOLD)
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -4,11 +4,14 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    DdlAnswer, DdlCommand, DdlPosition, DdlRefusal, Decided, LogLimits, LogVersion, NodeRecord,
-    NodeState, ReplicaCommand, SequenceBlock, SequenceBounds, StandbyCommand, TokenId,
+    Decided, LogVersion, NodeRecord, NodeState, ReplicaCommand, SequenceBlock, SequenceBounds,
+    StandbyCommand,
 };
-use crate::copies::{Claim, Lack, WalPosition};
+use crate::ddl_log::{DdlAnswer, DdlCommand, DdlPosition, DdlRefusal};
+use crate::ids::TokenId;
 use crate::jobs::{JobAnswer, JobCommand, JobRefusal};
+use crate::log_limits::LogLimits;
+use crate::restored_server::{Claim, Lack, WalPosition};
 use crate::row_log::{RowLogAnswer, RowLogCommand, RowLogRefusal};
 use crate::txn::Life;
 use crate::{ClusterId, NodeId, SequenceId, SystemIdentifier};

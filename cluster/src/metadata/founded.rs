@@ -1,6 +1,7 @@
 //! For tests: a cluster of one node.
 
-use super::{LogLimits, Metadata, MetadataCommand, NodeRecord, NodeState};
+use super::{Metadata, MetadataCommand, NodeRecord, NodeState};
+use crate::log_limits::LogLimits;
 use crate::{ClusterId, NodeId, SystemIdentifier};
 
 /// Node 1 has founded it.

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{DdlPosition, Decided, Metadata, NodeRecord, NodeState, SequenceBounds};
+use super::{Decided, Metadata, NodeRecord, NodeState, SequenceBounds};
+use crate::ddl_log::DdlPosition;
 use crate::jobs::JobId;
 use crate::row_log::{RowLogId, RowLogPosition};
 use crate::{ClusterId, LogIndex, NodeId, SequenceId, SystemIdentifier};

@@ -162,9 +162,9 @@ impl Metadata {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::copies::{Claim, Lack};
     use crate::metadata::founded::founded;
     use crate::metadata::{DdlCommand, MetadataCommand, StandbyCommand};
+    use crate::restored_server::{Claim, Lack};
 
     const NODE: NodeId = NodeId(1);
 

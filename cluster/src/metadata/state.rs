@@ -1,17 +1,22 @@
 //! The metadata state machine: the same entries in the same order make the
 //! same state on every node.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DdlCommand, DdlLog, DdlPosition, DdlRefusal, Exhausted, FailoverOutcome, LogLimits, LogVersion,
-    MetadataCommand, NodeRecord, NodeState, Outcome, Refusal, ReplicaHolders, SequenceBlock,
-    SequenceBounds, SequencePosition, Standby, TokenId,
+    Exhausted, FailoverOutcome, LogVersion, MetadataCommand, NodeRecord, NodeState, Outcome,
+    Refusal, ReplicaHolders, SequenceBlock, SequenceBounds, SequencePosition, Standby,
 };
-use crate::copies::{Claim, Lack, WalPosition, lack};
+use crate::ddl_log::{DdlCommand, DdlLog, DdlPosition, DdlRefusal};
+use crate::ids::TokenId;
 use crate::jobs::{JobCommand, Jobs};
+use crate::log_limits::LogLimits;
+use crate::restored_server::{Claim, Lack, WalPosition, lack};
 use crate::txn::Life;
 use crate::{ClusterId, NodeId, SequenceId, SystemIdentifier};
 
@@ -487,6 +492,3 @@ impl Metadata {
         members.map(|member| member.id).collect()
     }
 }
-
-#[cfg(test)]
-mod tests;

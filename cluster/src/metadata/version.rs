@@ -8,8 +8,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DdlCommand, Metadata, MetadataCommand, ReplicaCommand};
+use super::{Metadata, MetadataCommand, ReplicaCommand};
 use crate::NodeId;
+use crate::ddl_log::DdlCommand;
 use crate::jobs::{JobCommand, JobKind};
 
 /// What a library can read of the log, one more with each release that adds kinds of entries.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::change::Column;
 use super::{Change, Malformed, Relation, Tuple, Value};
-use crate::sharding::quote_identifier;
+use crate::identifier::quote_identifier;
 use crate::sql_text;
 
 /// Rows of one INSERT at most.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Lsn, Relocation};
 use crate::NodeId;
-use crate::metadata::DdlTail;
+use crate::ddl_log::DdlTail;
 
 /// Part of a distributed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

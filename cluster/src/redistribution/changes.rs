@@ -5,7 +5,8 @@
 use super::PACE;
 use crate::TableId;
 use crate::digits::parse_digits;
-use crate::sharding::{ColumnDefinition, TableDefinition, quote_identifier};
+use crate::identifier::quote_identifier;
+use crate::sharding::{ColumnDefinition, TableDefinition};
 use crate::sql_text::literal;
 
 /// Rows that one statement deletes or copies.

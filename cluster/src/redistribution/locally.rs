@@ -2,9 +2,8 @@
 
 use super::PACE;
 use crate::NodeId;
-use crate::sharding::{
-    Bound, LEAF_SCHEMA, LeafName, REMOTE_SCHEMA, TableDefinition, quote_identifier,
-};
+use crate::identifier::quote_identifier;
+use crate::sharding::{Bound, LEAF_SCHEMA, LeafName, REMOTE_SCHEMA, TableDefinition};
 use crate::sql_text::literal;
 
 /// Fills the partitions of the new table that are on node `me`, anew. Both tables have the same key.

@@ -3,23 +3,24 @@
 //! The new table is made and filled in a schema of its own, so that the present one can be read
 //! meanwhile. Then it takes the present one's place.
 
-use std::time::Duration;
-
 mod changes;
 mod locally;
 mod replicas;
 mod views;
 
+use std::time::Duration;
+
+use crate::digits::parse_digits;
+use crate::identifier::quote_identifier;
+use crate::jobs::JobId;
+use crate::metadata::SequenceBounds;
+use crate::sharding::{NOT_VALID, SequenceDefinition, TableDefinition};
+use crate::sql_text::{Piece, pieces};
+
 pub use changes::{Changes, name_of_changes, table_of_changes, watch, watching_function};
 pub use locally::copy_locally;
 pub use replicas::ReplicaWait;
 pub use views::take_views_along;
-
-use crate::digits::parse_digits;
-use crate::jobs::JobId;
-use crate::metadata::SequenceBounds;
-use crate::sharding::{NOT_VALID, SequenceDefinition, TableDefinition, quote_identifier};
-use crate::sql_text::{Piece, pieces};
 
 /// Where the new tables are until they take the places of the present ones.
 const SCHEMA: &str = "shardman_new_";

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{Bytes, RowEntry, RowLogId, RowLogPosition};
-use crate::metadata::TokenId;
+use crate::ids::TokenId;
 use crate::txn::TransactionName;
 use crate::{NodeId, TableId};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Bytes, Footprint, RowLogId};
-use crate::metadata::LogLimits;
+use crate::log_limits::LogLimits;
 use crate::txn::TransactionName;
 
 /// [`LogLimits::entry_bytes`], for a session that gathers them.

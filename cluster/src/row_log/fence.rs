@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::RowEntryKind;
-use crate::metadata::{DdlLog, Fate, TokenId};
+use crate::ddl_log::{DdlLog, Fate};
+use crate::ids::TokenId;
 
 /// Which changes of a table's rows are accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

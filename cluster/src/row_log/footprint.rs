@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{RowLogId, RowLogPosition};
 use crate::TableId;
-use crate::metadata::TokenId;
+use crate::ids::TokenId;
 
 /// The most keys of one table that an entry lists. They travel in one piece, and heartbeats wait behind it.
 const MOST_KEYS: usize = 100_000;

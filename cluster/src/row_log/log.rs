@@ -6,7 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Fence, RowEntryKind, RowLogPosition, RowLogRefusal, RowPart, Settled, TableFootprint};
-use crate::metadata::{DdlLog, LogLimits, TokenId};
+use crate::ddl_log::DdlLog;
+use crate::ids::TokenId;
+use crate::log_limits::LogLimits;
 use crate::txn::{Life, TransactionName};
 use crate::{NodeId, TableId};
 

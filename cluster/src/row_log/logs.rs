@@ -10,8 +10,22 @@ use super::{
     RowLogRefusal, Settled,
 };
 use crate::NodeId;
-use crate::metadata::{DdlLog, LogLimits, Metadata, TokenId};
+use crate::ddl_log::DdlLog;
+use crate::ids::TokenId;
+use crate::log_limits::LogLimits;
 use crate::txn::TransactionName;
+
+/// What row logs need to know of the rest of the metadata.
+pub trait ClusterState {
+    /// The limits of the metadata log.
+    fn limits(&self) -> &LogLimits;
+    /// The schema changes.
+    fn ddl(&self) -> &DdlLog;
+    /// Whether `node` is a member, in whatever state.
+    fn is_member(&self, node: NodeId) -> bool;
+    /// The members that have the tables, and so apply the row logs.
+    fn nodes_with_schema(&self) -> Vec<NodeId>;
+}
 
 /// [`LogLimits::row_logs`], for shared memory, which has a place for each.
 pub const MAX_ROW_LOGS: usize = LogLimits::UNTOLD.row_logs;
@@ -54,7 +68,7 @@ impl RowLogs {
     pub fn apply(
         &mut self,
         command: RowLogCommand,
-        metadata: &Metadata,
+        metadata: &impl ClusterState,
     ) -> Result<Option<RowLogAnswer>, RowLogRefusal> {
         let limits = metadata.limits();
         match command {
@@ -69,7 +83,7 @@ impl RowLogs {
             }
             RowLogCommand::Append(entry) => self.append(entry, limits).map(Some),
             RowLogCommand::Settle { transaction, by, is_committed } => {
-                let is_member = |node| metadata.node(node).is_some();
+                let is_member = |node| metadata.is_member(node);
                 self.settle(transaction, by, is_committed, is_member)?;
                 Ok(None)
             }
@@ -100,9 +114,8 @@ impl RowLogs {
 
     /// Takes in what has become of the members and of changes of the schema; to
     /// be called after each command that is about something else.
-    pub fn follow(&mut self, metadata: &Metadata) {
-        let holders = metadata.nodes().filter(|member| member.state.holds_schema());
-        let holders: Vec<_> = holders.map(|member| member.id).collect();
+    pub fn follow(&mut self, metadata: &impl ClusterState) {
+        let holders = metadata.nodes_with_schema();
         for log in self.logs.values_mut() {
             // While the schema's own log still knows.
             log.settle_fences(metadata.ddl());

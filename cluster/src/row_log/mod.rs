@@ -20,9 +20,6 @@ mod log;
 mod logs;
 mod pieces;
 
-#[cfg(test)]
-mod properties;
-
 pub use batches::{are_unordered, batches};
 pub use bytes::Bytes;
 pub use command::{RowLogAnswer, RowLogCommand, RowLogRefusal};
@@ -31,4 +28,4 @@ pub use fence::Fence;
 pub use footprint::{Footprint, TableFootprint, TableLog};
 pub use ids::{RowLogId, RowLogPosition};
 pub use log::{Accepted, RowLog};
-pub use logs::{MAX_ROW_LOGS, RowLogs};
+pub use logs::{ClusterState, MAX_ROW_LOGS, RowLogs};

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Bytes, RowEntry, RowLogId, RowLogRefusal};
-use crate::metadata::LogLimits;
+use crate::log_limits::LogLimits;
 use crate::txn::TransactionName;
 
 /// Those that wait for their entry, all together no more than one entry may have:

@@ -9,10 +9,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Bound, LEAF_SCHEMA, Layout, LeafName, REMOTE_SCHEMA, SecondLevel, SequenceDefinition,
-    quote_identifier,
-};
+use super::{Bound, LEAF_SCHEMA, Layout, LeafName, REMOTE_SCHEMA, SecondLevel, SequenceDefinition};
+use crate::identifier::quote_identifier;
 use crate::row_log::TableLog;
 use crate::sql_text::literal;
 use crate::{NodeId, PartitionNumber, TableId};

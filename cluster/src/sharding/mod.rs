@@ -5,10 +5,10 @@ mod bounds;
 mod definition;
 mod exchange;
 mod failover;
-mod identifier;
 mod leaf_name;
 mod options;
 mod placement;
+mod polarx_options;
 mod replicas;
 mod sequence;
 mod share;
@@ -22,10 +22,6 @@ pub use definition::{
 pub use exchange::{Exchange, Kept};
 pub use failover::{
     AwaitedLock, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey, eviction, plan_failover,
-};
-pub use identifier::{
-    IdentifierError, is_blank, is_of_word, parse_identifiers, parse_qualified_name,
-    quote_identifier,
 };
 pub use leaf_name::{
     LEAF_SCHEMA, LONGEST_NAME, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,

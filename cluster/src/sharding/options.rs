@@ -4,9 +4,9 @@
 
 use thiserror::Error;
 
-use super::identifier::{IdentifierError, parse_identifiers, parse_qualified_name};
+use super::polarx_options;
 use super::subparts::{Range, parse_ranges};
-use crate::coming_from::polarx;
+use crate::identifier::{IdentifierError, parse_identifiers, parse_qualified_name};
 
 /// Options of CREATE TABLE that are ours.
 const OWN: [&str; 12] = [
@@ -188,12 +188,12 @@ pub fn separate_options(
         }
     }
     let is_local = parse_boolean("is_local", is_local)?;
-    let polarx = polarx::distribution(dist_type, dist_col, is_local)?;
-    let by_own_key = polarx == polarx::Distribution::By(None) && distributed_by.is_none();
+    let polarx = polarx_options::distribution(dist_type, dist_col, is_local)?;
+    let by_own_key = polarx == polarx_options::Distribution::By(None) && distributed_by.is_none();
     let is_replicated = parse_boolean("replicated", replicated)?
         | parse_boolean("global", global)?
-        | (polarx == polarx::Distribution::Replicated);
-    if let polarx::Distribution::By(Some(column)) = polarx
+        | (polarx == polarx_options::Distribution::Replicated);
+    if let polarx_options::Distribution::By(Some(column)) = polarx
         && distributed_by.replace(column).is_some()
     {
         return Err(OptionError::Duplicate("distributed_by"));

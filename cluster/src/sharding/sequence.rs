@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::quote_identifier;
 use crate::SequenceId;
+use crate::identifier::quote_identifier;
 use crate::sql_text::literal;
 
 /// What is read of it on the coordinator.

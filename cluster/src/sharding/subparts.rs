@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::definition::TableDefinition;
 use super::options::OptionError;
-use super::{LEAF_SCHEMA, LeafName, quote_identifier};
+use super::{LEAF_SCHEMA, LeafName};
 use crate::digits::parse_digits;
+use crate::identifier::quote_identifier;
 use crate::sql_text::literal;
 
 /// From a value, up to but not with another one; as PostgreSQL has it.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 use crate::digits::parse_digits;
-use crate::metadata::TokenId;
+use crate::ids::TokenId;
 
 /// What PostgreSQL takes, without the final zero.
 const LONGEST_GID: usize = 199;

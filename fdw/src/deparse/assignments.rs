@@ -6,10 +6,8 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{List, Node, NodeTag, TargetEntry};
-
-use crate::backend::{cells, list_of};
+use pg::lists::{cells, list_of};
+use pgrx::pg_sys::{self, List, Node, NodeTag, TargetEntry};
 
 /// Puts the columns that a sub-select assigns next to each other, in the order of its outputs, in
 /// every SET clause of a statement.

@@ -5,13 +5,12 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
+use pg::length_checks::{has_length_check, is_length_check};
 use pgrx::pg_sys::CoercionForm::{
     COERCE_EXPLICIT_CALL, COERCE_EXPLICIT_CAST, COERCE_IMPLICIT_CAST,
 };
-use pgrx::pg_sys::{Node, NodeTag};
+use pgrx::pg_sys::{self, Node, NodeTag};
 
-use crate::backend::{has_length_check, is_length_check};
 use crate::types::base_type;
 
 /// Has every cast printed that may change a value or its comparisons.

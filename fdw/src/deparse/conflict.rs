@@ -10,16 +10,15 @@
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat;
+use pg::lists::{cells, ints, oids};
+use pg::nodes::has_placeholder;
+use pg::strings::{bytes_of, name_of, quote_identifier, string_node};
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::Parameters;
 use super::casts::show_casts;
 use super::select::make;
-use crate::backend::{
-    bytes_of, cells, has_placeholder, ints, name_of, oids, quote_identifier, string_node,
-};
-use crate::compat;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, is_shippable_grouped};
 use crate::types::{TransmissionModes, is_builtin};

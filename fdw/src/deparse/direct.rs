@@ -5,12 +5,13 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag};
+use pg::attributes::{Attribute, column_type};
+use pg::lists::cells;
+use pg::strings::{bytes_of, quote_identifier};
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
 use super::casts::show_casts;
 use super::leaf_schema::at_owner;
-use crate::backend::{Attribute, bytes_of, cells, column_type, quote_identifier};
 use crate::placement::{Placement, RemoteRelation};
 use crate::types::TransmissionModes;
 

@@ -1,8 +1,9 @@
 //! INSERT, UPDATE, DELETE by ctid, TRUNCATE: fixed shapes with parameters.
 
+use pg::attributes::Attribute;
+
 use super::RowLock;
 use super::conflict::{ALIAS, OnConflict};
-use crate::backend::Attribute;
 use crate::placement::RemoteRelation;
 
 /// `INSERT … VALUES` of `rows` rows. Generated columns get DEFAULT and take no

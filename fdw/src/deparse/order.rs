@@ -3,12 +3,12 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::lists::cells;
+use pg::strings::bytes_of;
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::parameters::Parameters;
 use super::select::make;
-use crate::backend::{bytes_of, cells};
 
 /// One item of ORDER BY.
 pub struct SortKey {

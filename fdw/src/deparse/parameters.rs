@@ -6,11 +6,11 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat;
+use pg::lists::cells;
+use pg::nodes::{parameter, read_as_base_type, type_of};
+use pgrx::pg_sys::{self, Node, NodeTag};
 
-use crate::backend::{cells, parameter, read_as_base_type, type_of};
-use crate::compat;
 use crate::types::{Format, base_type, is_builtin, wire_format};
 
 /// The plan's expressions behind `$1`, `$2`, …

@@ -8,14 +8,16 @@
 use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::attributes::{Attribute, attributes};
+use pg::lists::cells;
+use pg::strings::{bytes_of, string_node};
+use pg::tuples::system_column;
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::Parameters;
 use super::casts::show_casts;
 use super::from::{Condition, From};
 use super::select::make;
-use crate::backend::{Attribute, attributes, bytes_of, cells, string_node, system_column};
 use crate::placement::{Placement, RemoteRelation};
 
 /// A relation of the remote query.

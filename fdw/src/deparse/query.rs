@@ -3,15 +3,14 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::lists::cells;
+use pg::{Error, Refusal, functions};
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::from::{Condition, From};
 use super::order::{Bound, limit_clause, order_clause};
 use super::printer::{Printer, expressions};
 use super::{Parameters, RowLock, SortKey};
-use crate::backend::cells;
-use crate::error::{Error, Refusal};
 use crate::placement::Placement;
 use crate::shippable::{StateForm, state_form};
 use crate::types::TransmissionModes;
@@ -46,7 +45,7 @@ pub struct RemoteQuery<'a> {
 /// again and stops the aggregate before its final function. `None` if the
 /// extension is not here.
 pub fn state_function() -> Option<pg_sys::Oid> {
-    crate::backend::own_function(c"partial_state", &[pg_sys::ANYOID])
+    functions::own_function(c"partial_state", &[pg_sys::ANYOID])
 }
 
 /// The SQL and, in `parameters`, what its `$n` stand for.

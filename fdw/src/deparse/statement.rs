@@ -4,14 +4,15 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
+use pg::length_checks::has_length_check;
+use pg::lists::cells;
+use pg::strings::bytes_of;
 use pgrx::pg_sys::{
-    Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause, TargetEntry, Var,
+    self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause, TargetEntry, Var,
 };
 
 use super::assignments::order_assignments;
 use super::at_owner;
-use crate::backend::{bytes_of, cells, has_length_check};
 use crate::types::TransmissionModes;
 
 /// The statement, with all names of PostgreSQL's own as they are known there.

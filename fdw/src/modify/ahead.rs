@@ -5,16 +5,15 @@
 //! owed, and when the plan has no more rows, so that errors are the statement's.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, ModifyTableState, NodeTag, Plan};
+use pg::attributes::attributes;
+use pg::lists::cells;
+use pg::{Error, Refusal, SqlState};
+use pgrx::pg_sys::{self, CmdType, ModifyTableState, NodeTag, Plan};
 
 use super::private::ModifyPrivate;
 use super::state::ModifyState;
-use crate::backend::{attributes, cells};
-use crate::error::{Error, Refusal, SqlState};
-use crate::row_triggers;
-use crate::session;
 use crate::transport::Ticket;
+use crate::{row_triggers, session};
 
 /// Answers that may be owed for one partition.
 const MOST: usize = 200;

@@ -9,11 +9,11 @@
 
 use std::cell::RefCell;
 
+use pg::Error;
 use pgrx::pg_sys;
 
 use super::copy::CopyIn;
 use super::state::ModifyState;
-use crate::error::Error;
 use crate::session::{self, Statement};
 use crate::transport::Ticket;
 

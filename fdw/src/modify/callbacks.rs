@@ -3,8 +3,9 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{EState, List, ModifyTableState, ResultRelInfo, TupleTableSlot};
+use pg::callback;
+use pg::compat::raw;
+use pgrx::pg_sys::{self, EState, List, ModifyTableState, ResultRelInfo, TupleTableSlot};
 
 use super::looking_again::look_again;
 use super::state::ModifyState;
@@ -12,8 +13,6 @@ use super::update::Done;
 use super::{
     buffer, insert as inserting, moving, reported, resolving, transition, update as updating,
 };
-use crate::compat::raw;
-use crate::error::callback;
 use crate::row_triggers;
 
 /// BeginForeignModify.

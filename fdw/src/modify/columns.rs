@@ -3,9 +3,9 @@
 
 use std::ptr::null_mut;
 
+use pg::attributes::Attribute;
 use pgrx::pg_sys;
 
-use crate::backend::Attribute;
 use crate::placement::Placement;
 
 /// The columns that expressions look at, as `RETURNING` must bring them; system

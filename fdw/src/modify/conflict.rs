@@ -20,12 +20,13 @@
 
 use std::cell::RefCell;
 
+use pg::lists::{cells, oids};
+use pg::strings::bytes_of;
+use pg::{Error, Refusal};
 use pgrx::pg_sys;
 
 use super::readers::has_effects;
-use crate::backend::{bytes_of, cells, oids};
 use crate::deparse::{OnConflict, Parameters, conflict_clause, noting_clause};
-use crate::error::{Error, Refusal};
 use crate::placement::Placement;
 use crate::row_triggers::alias_of;
 use crate::session;

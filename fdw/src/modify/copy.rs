@@ -2,10 +2,10 @@
 //! binary form that means the same on every node.
 #![allow(unsafe_code)]
 
+use pg::Error;
+use pg::compat::raw;
 use pgrx::pg_sys;
 
-use crate::compat::raw;
-use crate::error::Error;
 use crate::types::{ParameterWriter, TransmissionModes};
 
 /// What a binary COPY begins with: signature, no flags, no extension.

@@ -3,9 +3,8 @@
 //! The action of a foreign key is a trigger's work, and users' triggers tell it from a direct change by
 //! `pg_trigger_depth()`. PostgreSQL does not export that counter, so it is given a trigger to call.
 
+use pg::compat::raw;
 use pgrx::pg_sys;
-
-use crate::compat::raw;
 
 /// Calls `work` one level of triggers deeper, in the current memory context. A plain-old frame.
 ///

@@ -2,11 +2,11 @@
 //! statement. One row comes back for each row of RETURNING, a count otherwise.
 #![allow(unsafe_code)]
 
+use pg::callback;
+use pg::lists::cells;
 use pgrx::pg_sys;
 
 use super::reported;
-use crate::backend::cells;
-use crate::error::callback;
 use crate::scan::{self, ScanState};
 
 /// IterateDirectModify. A plain-old frame.

@@ -9,14 +9,16 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag};
+use pg::attributes::attributes;
+use pg::compat::{self, Clause, Clauses};
+use pg::functions::calls_any;
+use pg::lists::{cells, ints};
+use pg::tuples::HEADER_COLUMNS;
+use pg::{Error, callback};
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
 use super::columns::looked_at;
-use crate::backend::{HEADER_COLUMNS, attributes, calls_any, cells, ints};
-use crate::compat::{self, Clause, Clauses};
 use crate::deparse::{Direct, Parameters, direct_statement};
-use crate::error::{Error, callback};
 use crate::placement::Placement;
 use crate::row_triggers;
 use crate::scan::{ScanPrivate, is_written_elsewhere};

@@ -1,15 +1,14 @@
 //! EXPLAIN of modifications.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::CmdType;
+use pg::attributes::{Attribute, attributes};
+use pg::callback;
+use pgrx::pg_sys::{self, CmdType};
 
 use super::insert::batch_size;
 use super::looking_again::may_have_changed;
 use super::private::ModifyPrivate;
-use crate::backend::{Attribute, attributes};
 use crate::deparse::{OnConflict, delete_statement, insert_statement, update_statement};
-use crate::error::callback;
 use crate::explain::{integer, node, text};
 use crate::placement::{Placement, RemoteRelation};
 

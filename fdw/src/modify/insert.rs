@@ -3,9 +3,11 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::CmdType;
+use pg::attributes::attributes;
+use pg::strings::name_of;
+use pg::{Error, Refusal, compat};
 use pgrx::pg_sys::OnConflictAction::{ONCONFLICT_NONE, ONCONFLICT_NOTHING, ONCONFLICT_UPDATE};
+use pgrx::pg_sys::{self, CmdType};
 
 use super::columns::looked_at;
 use super::conflict::{self, Conflict};
@@ -14,9 +16,6 @@ use super::readers::has_readers;
 use super::resolving::Resolver;
 use super::state::{Collector, ModifyState, Shape};
 use super::transition::{self, Transition};
-use crate::backend::{attributes, name_of};
-use crate::compat;
-use crate::error::{Error, Refusal};
 use crate::placement::Placement;
 use crate::row_triggers;
 

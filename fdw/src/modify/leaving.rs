@@ -6,11 +6,12 @@
 
 use std::rc::Rc;
 
+use pg::Error;
+use pg::attributes::{Attribute, attributes};
+use pg::strings::quote_literal_bytes;
 use pgrx::pg_sys;
 
 use super::returning::Returning;
-use crate::backend::{Attribute, attributes, quote_literal_bytes};
-use crate::error::Error;
 use crate::placement::RemoteRelation;
 use crate::session::{self, Request, Slot, Statement};
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};

@@ -8,8 +8,10 @@
 use std::collections::HashMap;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, EState, ItemPointerData, LockClauseStrength, Oid};
+use pg::attributes::attributes;
+use pg::compat::{self, raw};
+use pg::{Error, Refusal, SqlState, callback};
+use pgrx::pg_sys::{self, CmdType, EState, ItemPointerData, LockClauseStrength, Oid};
 
 use super::ahead::modified_by_trigger;
 use super::conflict::Conflict;
@@ -18,11 +20,7 @@ use super::locking::RowLocker;
 use super::private::ModifyPrivate;
 use super::reported::{Change, Leaf, Queue};
 use super::state::{ModifyState, Shape};
-use crate::backend::attributes;
-use crate::compat;
-use crate::compat::raw;
 use crate::deparse::RowLock;
-use crate::error::{Error, Refusal, SqlState, callback};
 
 /// The number of ctid as a column.
 const CTID: i32 = pg_sys::SelfItemPointerAttributeNumber;

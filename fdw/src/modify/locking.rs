@@ -8,12 +8,12 @@
 use std::rc::Rc;
 
 use cluster::txn::SnapshotName;
+use pg::attributes::attributes;
+use pg::{Error, Refusal, callback};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::returning::Returning;
-use crate::backend::attributes;
 use crate::deparse::{RowLock, lock_statement};
-use crate::error::{Error, Refusal, callback};
 use crate::placement::{Placement, RemoteRelation};
 use crate::session::{self, Request, Slot, Statement, StatementSnapshot};
 use crate::types::ParameterWriter;

@@ -8,17 +8,18 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, EState, LockClauseStrength, ResultRelInfo, TupleTableSlot};
-use pgrx::{PgMemoryContexts, pg_sys::ModifyTableState};
+use pg::compat::raw;
+use pg::{Error, Refusal, callback};
+use pgrx::PgMemoryContexts;
+use pgrx::pg_sys::{
+    self, CmdType, EState, LockClauseStrength, ModifyTableState, ResultRelInfo, TupleTableSlot,
+};
 
 use super::locking::{Locked, RowLocker};
 use super::policies::check_updated;
 use super::source::Changed;
 use super::state::ModifyState;
-use crate::compat::raw;
 use crate::deparse::RowLock;
-use crate::error::{Error, Refusal, callback};
 use crate::placement::Placement;
 use crate::row_triggers::want_rows_of_leaf;
 use crate::session::{self, StatementSnapshot};

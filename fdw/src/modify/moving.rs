@@ -7,18 +7,15 @@
 //! begins).
 #![allow(unsafe_code)]
 
+use pg::compat::{self, raw};
+use pg::{Error, Refusal, callback};
 use pgrx::pg_sys;
 
-use super::ahead;
 use super::policies::check_updated;
 use super::state::ModifyState;
-use super::transition;
-use crate::cluster_map;
-use crate::compat;
-use crate::compat::raw;
-use crate::error::{Error, Refusal, callback};
-use crate::row_triggers;
+use super::{ahead, transition};
 use crate::session::{self, Target};
+use crate::{cluster_map, row_triggers};
 
 /// Whether the new row belongs to another partition than the old one. Only of
 /// a partition that is updated through a parent: otherwise the row is refused

@@ -1,17 +1,15 @@
 //! Planning of modifications.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::CmdType;
+use pg::attributes::{Attribute, attributes};
+use pg::lists::cells;
+use pg::{Error, Refusal, callback, compat};
+use pgrx::pg_sys::{self, CmdType};
 
 use super::columns::looked_at;
 use super::private::ModifyPrivate;
-use crate::backend::{Attribute, attributes, cells};
-use crate::compat;
-use crate::error::{Error, Refusal, callback};
-use crate::options;
 use crate::placement::Placement;
-use crate::row_triggers;
+use crate::{options, row_triggers};
 
 /// A row is found again by its ctid over there; triggers want what it was. A plain-old
 /// frame.

@@ -1,8 +1,7 @@
 //! Row security for new versions of rows that the wrapper has made, and the executor has not seen.
 
+use pg::compat::raw;
 use pgrx::pg_sys::{self, CmdType, EState, ResultRelInfo, TupleTableSlot};
-
-use crate::compat::raw;
 
 /// Checks an updated row, whose generated columns are computed for that. A plain-old frame.
 ///

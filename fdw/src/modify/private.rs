@@ -3,9 +3,8 @@
 
 use std::ptr::null_mut;
 
+use pg::lists::{cells, int_list, ints};
 use pgrx::pg_sys;
-
-use crate::backend::{cells, int_list, ints};
 
 /// The parts, in the list's order.
 pub struct ModifyPrivate {

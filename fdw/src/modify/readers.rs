@@ -10,10 +10,12 @@ use std::collections::HashSet;
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::CmdType;
+use pg::attributes::attributes;
+use pg::functions::{calls_any, spell_out_defaults};
+use pg::lists::cells;
+use pg::strings::text_of;
+use pgrx::pg_sys::{self, CmdType};
 
-use crate::backend::{attributes, calls_any, cells, spell_out_defaults, text_of};
 use crate::shippable::{is_users_volatile, sees_inserted_rows};
 
 /// Stands among a plan's dependencies, where PostgreSQL takes it for the id of a cache that never changes, if the

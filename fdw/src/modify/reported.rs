@@ -9,16 +9,16 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ptr::null_mut;
 
+use pg::attributes::attributes;
+use pg::compat::{self, raw};
+use pg::memory::tuple_context;
+use pg::{Error, Refusal, SqlState, callback};
+use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{
-    CmdType, EState, HeapTuple, ItemPointerData, Oid, ResultRelInfo, Trigger, TupleTableSlot,
+    self, CmdType, EState, HeapTuple, ItemPointerData, Oid, ResultRelInfo, Trigger, TupleTableSlot,
 };
-use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::left::{self, Made, Writer};
-use crate::backend::{attributes, tuple_context};
-use crate::compat;
-use crate::compat::raw;
-use crate::error::{Error, Refusal, SqlState, callback};
 use crate::images::ImageReader;
 use crate::row_triggers;
 use crate::row_triggers::{fire_after, fire_before, install, of_description, parent_of};

@@ -8,8 +8,12 @@
 
 use std::rc::Rc;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, EState, ModifyTableState, ResultRelInfo, TupleTableSlot};
+use pg::attributes::attributes;
+use pg::compat::{self, raw};
+use pg::lists::ints;
+use pg::strings::bytes_of;
+use pg::{Error, Refusal, SqlState, callback};
+use pgrx::pg_sys::{self, CmdType, EState, ModifyTableState, ResultRelInfo, TupleTableSlot};
 
 use super::conflict::{Conflict, VIEW_CONFLICT_CHECK};
 use super::insert::collected_in;
@@ -18,11 +22,7 @@ use super::private::ModifyPrivate;
 use super::returning::Returning;
 use super::state::{ModifyState, Shape};
 use super::transition;
-use crate::backend::{attributes, bytes_of, ints};
-use crate::compat;
-use crate::compat::raw;
 use crate::deparse::ALIAS;
-use crate::error::{Error, Refusal, SqlState, callback};
 use crate::placement::{Placement, RemoteRelation};
 use crate::session::{self, Request, Slot, Statement};
 

@@ -1,10 +1,12 @@
 //! Rows that come back from a modification.
 #![allow(unsafe_code)]
 
+use pg::Error;
+use pg::attributes::Attribute;
+use pg::memory::ContextGuard;
+use pg::tuples::form_tuple;
 use pgrx::pg_sys;
 
-use crate::backend::{Attribute, ContextGuard, form_tuple};
-use crate::error::Error;
 use crate::placement::Placement;
 use crate::transport::RowBuffer;
 use crate::types::RowReader;

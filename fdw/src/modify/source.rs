@@ -9,12 +9,12 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys::{ModifyTableState, Oid, PlanState, TupleTableSlot};
-use pgrx::{PgMemoryContexts, pg_sys};
+use pg::{Error, callback};
+use pgrx::PgMemoryContexts;
+use pgrx::pg_sys::{self, ModifyTableState, Oid, PlanState, TupleTableSlot};
 
 use super::reported;
 use super::state::ModifyState;
-use crate::error::{Error, callback};
 
 type Fetch = unsafe extern "C-unwind" fn(*mut PlanState) -> *mut TupleTableSlot;
 

@@ -5,8 +5,11 @@ use std::rc::Rc;
 
 use cluster::sharding::MOVES_ROW;
 use cluster::txn::SnapshotName;
-use pgrx::pg_sys::CmdType;
-use pgrx::{PgMemoryContexts, pg_sys};
+use pg::Error;
+use pg::attributes::{Attribute, attributes};
+use pg::strings::bytes_of;
+use pgrx::PgMemoryContexts;
+use pgrx::pg_sys::{self, CmdType};
 
 use super::buffer::{self, Buffer, InFlight};
 use super::conflict::{self, Conflict};
@@ -18,9 +21,7 @@ use super::resolving::Resolver;
 use super::returning::Returning;
 use super::source::Changed;
 use super::transition::Transition;
-use crate::backend::{Attribute, attributes, bytes_of};
 use crate::deparse::{copy_statement, delete_statement, insert_statement, update_statement};
-use crate::error::Error;
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::row_triggers::alias_of;
@@ -372,7 +373,7 @@ impl ModifyState {
             }
         };
         if is_null {
-            return Err(crate::error::Refusal::internal("ctid is null").into());
+            return Err(pg::Refusal::internal("ctid is null").into());
         }
         Ok(ctid)
     }

@@ -12,10 +12,11 @@
 use std::cell::{Cell, RefCell};
 use std::ptr::null_mut;
 
-use pgrx::pg_sys::{CmdType, PlanState, ResultRelInfo, TransitionCaptureState, TupleTableSlot};
-use pgrx::{PgMemoryContexts, pg_sys};
-
-use crate::compat::raw;
+use pg::compat::raw;
+use pgrx::PgMemoryContexts;
+use pgrx::pg_sys::{
+    self, CmdType, PlanState, ResultRelInfo, TransitionCaptureState, TupleTableSlot,
+};
 
 /// What a capture collects: rows deleted, updated as they were, as they are, inserted.
 type Wants = [bool; 4];

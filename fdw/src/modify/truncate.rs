@@ -3,11 +3,11 @@
 
 use std::rc::Rc;
 
+use pg::lists::cells;
+use pg::{Error, Refusal, SqlState, callback};
 use pgrx::pg_sys;
 
-use crate::backend::cells;
 use crate::deparse::truncate_statement;
-use crate::error::{Error, Refusal, SqlState, callback};
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::session::{self, Request, Statement, Target};

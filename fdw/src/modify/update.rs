@@ -3,8 +3,8 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::CmdType;
+use pg::{Error, Refusal, compat};
+use pgrx::pg_sys::{self, CmdType};
 
 use super::ahead;
 use super::conflict::Conflict;
@@ -13,8 +13,6 @@ use super::private::ModifyPrivate;
 use super::source::{self, Changed};
 use super::state::{ModifyState, Shape};
 use super::transition::{self, Transition};
-use crate::compat;
-use crate::error::{Error, Refusal};
 use crate::row_triggers;
 use crate::session::Target;
 

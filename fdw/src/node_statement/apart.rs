@@ -6,13 +6,12 @@
 //! its own that meet nothing are not returned. A full join has an anchor on either side.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{JoinType, Node, NodeTag};
+use pg::Error;
+use pg::compat::{Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, JoinType, Node, NodeTag};
 
 use super::order::order_is_visible;
-use crate::backend::cells;
-use crate::compat::{Clause, Clauses};
-use crate::error::Error;
 use crate::router::column_pins::{ColumnPins, KeyValue, Place, equates};
 use crate::router::decision::refuse;
 use crate::router::keys::same_hashing;

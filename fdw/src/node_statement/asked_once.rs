@@ -12,19 +12,19 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLinkType};
+use pg::Error;
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::{cells, list_of};
+use pg::nodes::type_of;
+use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLinkType};
 
 use super::correlated::{Groups, add_entry, select, selects_in};
 use super::distinct::return_each_once;
 use super::gather::MOST_ROWS;
 use super::outer_joins::{exists, is_of_tables, is_sharded_table, parts};
-use super::rewrite::{has_join_alias, no_limit, reaches_out, refused};
+use super::query_checks::{has_join_alias, no_limit, reaches_out, refused};
 use super::split::{Place, split};
 use super::tables::rows_of;
-use crate::backend::{cells, list_of, type_of};
-use crate::compat::{self, Clause, Clauses};
-use crate::error::Error;
 use crate::router::column_ref::{ColumnRef, OwnColumn, repointed};
 use crate::router::rows::{node, select_from, subquery_entry};
 

@@ -4,36 +4,20 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
+use pg::callback;
+use pg::compat::raw;
 use pgrx::pg_sys::{
-    CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, EState, PlanState,
-    ScanState, TupleTableSlot,
+    self, CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, EState, ScanState,
+    TupleTableSlot,
 };
 
 use super::explain;
-use super::running::{Running, Step};
+use super::running::{NodesScan, Running, Step};
 use super::states::stop_before_final_functions;
-use crate::compat::raw;
 use crate::custom_scan::{
     Calls, Methods, begin_anew, exec_methods, new_state, next_row, register, scan_methods,
 };
-use crate::error::callback;
 use crate::{modify, nested};
-
-/// The executor's node with what is ours behind it.
-#[repr(C)]
-pub struct NodesScan {
-    /// As PostgreSQL knows it.
-    pub scan: CustomScanState,
-    /// This node's share; null if it has none.
-    pub here: *mut PlanState,
-    /// It has returned its last row.
-    pub is_done_here: bool,
-    /// The same if it was planned when the fragment began; null otherwise.
-    pub nested: *mut pg_sys::QueryDesc,
-    /// Null until it has begun.
-    pub running: *mut Running,
-}
 
 /// Of the plan.
 pub static SCAN_METHODS: Methods<CustomScanMethods> = scan_methods(c"Nodes", create);

@@ -6,12 +6,12 @@
 
 use std::ffi::{CStr, c_void};
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::{cells, list_of};
+use pg::strings::string_node;
+use pgrx::pg_sys::{self, Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
 
-use super::split::{clause_for, has_equality};
-use crate::backend::{cells, list_of, string_node};
-use crate::compat::{self, Clause, Clauses};
+use super::grouping::{clause_for, has_equality};
 use crate::router::gather::FROM_PARAMETERS;
 use crate::router::merge::conjuncts;
 use crate::router::rows::{node, subquery_entry};

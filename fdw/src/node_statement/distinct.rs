@@ -5,12 +5,11 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Aggref, Node, NodeTag, Query, TargetEntry};
+use pg::compat::Clauses;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Aggref, Node, NodeTag, Query, TargetEntry};
 
-use super::split::clause_for;
-use crate::backend::cells;
-use crate::compat::Clauses;
+use super::grouping::clause_for;
 use crate::shippable::is_extreme;
 
 /// The support function of btree operator classes that tells whether equal values are the same.

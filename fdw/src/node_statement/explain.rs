@@ -2,12 +2,11 @@
 //! share is the plan below.
 #![allow(unsafe_code)]
 
+use pg::callback;
 use pgrx::pg_sys;
 
-use super::callbacks::NodesScan;
-use super::running::Running;
+use super::running::{NodesScan, Running};
 use crate::cluster_map;
-use crate::error::callback;
 use crate::explain::{integer, text};
 
 /// A plain-old frame.

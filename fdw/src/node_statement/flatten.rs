@@ -1,12 +1,11 @@
 //! A query that reads nothing but a plain subquery, such as a view, made one with it.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query, RangeTblEntry};
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, NodeTag, Query, RangeTblEntry};
 
-use super::rewrite::reaches_out;
-use crate::backend::cells;
-use crate::compat::{self, Clause, Clauses};
+use super::query_checks::reaches_out;
 use crate::router::gather::FROM_PARAMETERS;
 
 /// The clauses that mean the same when the subquery's expressions replace its columns. Grouping sets

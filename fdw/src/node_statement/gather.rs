@@ -11,24 +11,24 @@
 use std::ptr::null_mut;
 
 use cluster::TableId;
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CommonTableExpr, Node, Query, RangeTblEntry};
+use pg::Error;
+use pg::compat::{Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, CommonTableExpr, Node, Query, RangeTblEntry};
 
 use super::correlated::join_with_selects;
 use super::exchange::{Exchanged, Exchanging, beginning, is_forced, name_of};
+use super::gathered::Gathered;
 use super::lists::{IMPLIED, LONG};
 use super::private::{Cut, CutColumn};
-use super::rewrite::{is_joined_in, reaches_out};
+use super::query_checks::{is_joined_in, reaches_out};
 use super::selects::{Selects, read_nothing_for_exists};
 use super::source::{
     ask_more, is_one_of, is_read_by, order_conditions, put_entry_apart, read_each_once,
     values_of_column,
 };
 use super::tables::{Read, columns_of, distinct_values, estimate, tables_of};
-use crate::backend::cells;
 use crate::cluster_map;
-use crate::compat::{Clause, Clauses};
-use crate::error::Error;
 use crate::router::column_pins::{Column, ColumnPins};
 use crate::router::gather::FIRST;
 use crate::router::keys::same_hashing;
@@ -43,23 +43,6 @@ pub const MOST_ROWS: f64 = 200_000.0;
 const MOST_VALUES: f64 = 20_000.0;
 /// Naming them pays if there are so many times as many.
 const WORTH: f64 = 4.0;
-
-/// A query whose tables are kept together, and what stands in it as parameters.
-pub struct Gathered {
-    /// A copy.
-    pub query: *mut Query,
-    /// Each returns one row, whose columns are parameters from [`FIRST`] on, one after another. They may
-    /// use those of earlier ones.
-    pub sources: Vec<*mut Query>,
-    /// Which of their rows each go to one node.
-    pub cuts: Vec<Cut>,
-    /// Parameters that stand for sub-selects, and those.
-    pub selects: Vec<(i32, *mut Node)>,
-    /// How many rows all of them are thought to return.
-    pub rows: f64,
-    /// What stands in place of tables whose rows are exchanged, by some column.
-    pub exchange: Option<(Exchanging, Vec<Exchanged>)>,
-}
 
 /// What is to be read first.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,10 +10,9 @@ use std::collections::HashMap;
 use std::ffi::c_void;
 use std::rc::Rc;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CustomScan, PlannedStmt, RTEKind, RangeTblEntry};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, CustomScan, PlannedStmt, RTEKind, RangeTblEntry};
 
-use crate::backend::cells;
 use crate::router::memo::{LocalPlan, changes, version_of};
 
 /// Statements of one node that plans are kept of: limits that change make new ones.

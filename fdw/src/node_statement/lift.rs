@@ -7,12 +7,11 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Aggref, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
+use pg::lists::cells;
+use pg::{compat, strings};
+use pgrx::pg_sys::{self, Aggref, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
 use super::states::{COMBINED, mark_as_begun};
-use crate::backend::cells;
-use crate::compat;
 use crate::placement::Placement;
 use crate::router::column_ref::OwnColumn;
 use crate::router::hoist::Hoist;
@@ -112,7 +111,7 @@ impl Lift {
             for (list, expression) in [(&mut here, output.here), (&mut there, output.wanted)] {
                 // SAFETY: valid expressions; guarded calls that allocate.
                 unsafe {
-                    let name = crate::backend::string_node(name.as_bytes());
+                    let name = strings::string_node(name.as_bytes());
                     let name = (*name.cast::<pg_sys::String>()).sval;
                     let expression = pg_sys::copyObjectImpl(expression.cast()).cast();
                     let entry = pg_sys::makeTargetEntry(expression, number, name, false);

@@ -6,12 +6,12 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{List, Node, NodeTag, Query, ScalarArrayOpExpr};
+use pg::lists::{cells, list_of};
+use pg::strings::string_node;
+use pgrx::pg_sys::{self, List, Node, NodeTag, Query, ScalarArrayOpExpr};
 
 use super::arrays::length;
-use super::split::clause_for;
-use crate::backend::{cells, list_of, string_node};
+use super::grouping::clause_for;
 use crate::router::gather::{FROM_PARAMETERS, unnest};
 use crate::router::merge::conjuncts;
 use crate::router::rows::node;

@@ -4,10 +4,9 @@
 //! each look-up went through all partitions, and so prefers to read all of their rows.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{AppendPath, Node, NodeTag, OpExpr, Path, RelOptInfo, RestrictInfo};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, AppendPath, Node, NodeTag, OpExpr, Path, RelOptInfo, RestrictInfo};
 
-use crate::backend::cells;
 use crate::router::column_pins::equates;
 use crate::router::column_ref::OwnColumn;
 use crate::router::partition_key::{KeyColumn, hash_key};

@@ -1,15 +1,15 @@
 //! Where the rows of large tables meet that are not kept together: by which columns they are exchanged.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::Query;
+use pg::Error;
+use pgrx::pg_sys::{self, Query};
 
 use super::apart::leading;
 use super::exchange::is_forced;
-use super::gather::{Gathered, Meeting, bring_by};
+use super::gather::{Meeting, bring_by};
+use super::gathered::Gathered;
 use super::tables::{Read, columns_of, distinct_values, tables_of};
 use crate::cluster_map;
-use crate::error::Error;
 use crate::router::column_pins::{Column, ColumnPins};
 use crate::router::levels::Levels;
 use crate::router::partition_key::{KeyColumn, hash_key};

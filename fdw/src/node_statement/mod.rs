@@ -22,6 +22,8 @@ mod exchange;
 mod explain;
 mod flatten;
 mod gather;
+mod gathered;
+mod grouping;
 mod kept;
 mod lift;
 mod lists;
@@ -31,8 +33,10 @@ mod order;
 mod outer_joins;
 mod own_partitions;
 mod path;
+mod path_hook;
 mod private;
 mod push_down;
+mod query_checks;
 mod rewrite;
 mod running;
 mod selects;
@@ -58,7 +62,7 @@ pub use write::Write;
 /// Makes hooks and plan nodes known; once, at load.
 pub fn init() {
     own_partitions::init();
-    path::init();
+    path_hook::init();
     sorts::init();
     claim::init();
     exchange::init();

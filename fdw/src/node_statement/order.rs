@@ -4,9 +4,9 @@
 //! `array_agg`, `row_number() OVER ()` and a LIMIT over a sorted view. Each node can sort only its
 //! own rows, so such a subquery cannot be part of a larger fragment.
 
+use pg::compat::{Clause, Clauses};
 use pgrx::pg_sys;
 
-use crate::compat::{Clause, Clauses};
 use crate::router::column_pins::ColumnPins;
 use crate::router::levels::{Levels, Role};
 use crate::router::picking::aggregates_by_order;

@@ -9,16 +9,17 @@
 use std::ffi::{c_char, c_void};
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
+use pg::Error;
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
-use super::rewrite::{has_join_alias, reaches_out, refused};
+use super::query_checks::{
+    can_be_read_twice, entry, has_join_alias, is_repeatable, reaches_out, refused,
+};
 use super::source::columns_read;
 use super::split::{Place, split};
-use crate::backend::cells;
 use crate::cluster_map;
-use crate::compat::{self, Clause, Clauses};
-use crate::error::Error;
 use crate::router::column_ref::{OwnColumn, repointed};
 use crate::router::rows::{node, put_subquery, select_from};
 use crate::router::security::is_always_there;
@@ -85,11 +86,6 @@ pub unsafe fn read_apart(query: *mut Query) -> Result<bool, Error> {
         }
         Ok(has_changed)
     }
-}
-
-unsafe fn entry(query: *const Query, index: i32) -> *mut RangeTblEntry {
-    // SAFETY: an index of the query's own range table.
-    unsafe { pg_sys::list_nth((*query).rtable, index - 1).cast() }
 }
 
 /// Goes through a join tree.
@@ -173,35 +169,6 @@ pub unsafe fn is_of_tables(query: *const Query, at: *mut Node) -> bool {
             }
             _ => false,
         }
-    }
-}
-
-/// Whether a copy of an expression gives the same in another query. A sub-select in it may read a
-/// WITH query, which is not copied along.
-///
-/// SAFETY: `expression` is null, or a valid expression or list.
-unsafe fn is_repeatable(expression: *mut Node) -> bool {
-    // SAFETY: both functions only read the expression, and take null.
-    unsafe {
-        !pg_sys::checkExprHasSubLink(expression) && !pg_sys::contain_volatile_functions(expression)
-    }
-}
-
-/// Whether an entry has the same rows each time that it is read.
-///
-/// # Safety
-/// `index` is of the query's range table.
-pub unsafe fn can_be_read_twice(query: *const Query, index: i32) -> bool {
-    // SAFETY: the entry and its expressions belong to a valid query.
-    unsafe {
-        let entry = entry(query, index);
-        Clauses::of_entry(&*entry).all(|clause| match clause {
-            Clause::Table | Clause::Only => true,
-            Clause::Policy => is_repeatable((*entry).securityQuals.cast()),
-            Clause::Function => is_repeatable((*entry).functions.cast()),
-            Clause::Values => is_repeatable((*entry).values_lists.cast()),
-            _ => false,
-        })
     }
 }
 

@@ -6,14 +6,13 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query};
+use pg::lists::cells;
+use pg::nodes::has_parameter;
+use pg::{Error, callback, compat};
+use pgrx::pg_sys::{self, Node, NodeTag, Query};
 
 use super::apart::Apart;
-use crate::backend::{cells, has_parameter};
 use crate::cluster_map;
-use crate::compat;
-use crate::error::{Error, callback};
 use crate::router::column_pins::KeyValue;
 use crate::router::decision::Named;
 use crate::router::levels::Levels;

@@ -4,23 +4,20 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
+use pg::lists::cells;
+use pg::plan_dependencies::plan_expression;
+use pg::{Error, callback};
 use pgrx::pg_sys::{
-    CustomPath, CustomPathMethods, CustomScan, List, Node, NodeTag, Path, Plan, PlannerInfo,
-    RTEKind, RangeTblEntry, RelOptInfo, SubqueryScanPath,
+    self, CustomPath, CustomPathMethods, CustomScan, List, Node, NodeTag, Path, Plan, PlannerInfo,
+    RangeTblEntry, RelOptInfo, SubqueryScanPath,
 };
 
 use super::callbacks::SCAN_METHODS;
 use super::lift::shown;
-use super::lookups::count_one_partition;
 use super::private::Fragment;
 use super::states::stop_before_final_functions;
-use super::{callbacks, claim, exchange, own_partitions};
-use crate::backend::cells;
-use crate::backend::dependencies::plan_expression;
-use crate::cluster_map;
+use super::tables::partitions;
 use crate::custom_scan::Methods;
-use crate::error::{Error, Refusal, callback};
 use crate::router::rows::node;
 
 /// What it costs to have a node begin, in PostgreSQL's units: as much as to read some pages.
@@ -34,55 +31,7 @@ static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
     ReparameterizeCustomPathByChild: None,
 });
 
-static mut PREVIOUS: pg_sys::set_rel_pathlist_hook_type = None;
-
-pub fn init() {
-    callbacks::init();
-    // SAFETY: as for every hook, set before any backend exists.
-    unsafe {
-        PREVIOUS = pg_sys::set_rel_pathlist_hook;
-        pg_sys::set_rel_pathlist_hook = Some(add_nodes);
-    }
-}
-
-/// A plain-old frame.
-unsafe extern "C-unwind" fn add_nodes(
-    root: *mut PlannerInfo,
-    rel: *mut RelOptInfo,
-    index: pg_sys::Index,
-    entry: *mut RangeTblEntry,
-) {
-    // SAFETY: called by the planner with its own pointers; no destructor is live here.
-    unsafe {
-        if let Some(previous) = PREVIOUS {
-            previous(root, rel, index, entry);
-        }
-        if (*entry).rtekind == RTEKind::RTE_RELATION
-            && (*rel).nparts > 0
-            && own_partitions::is_planned_for(root)
-        {
-            callback(|| {
-                count_one_partition(rel, (*entry).relid);
-                Ok(())
-            });
-        }
-        if (*entry).rtekind == RTEKind::RTE_FUNCTION && own_partitions::is_planned_for(root) {
-            callback(|| exchange::add_path(root, rel, entry));
-        }
-        if Fragment::is_in(entry) {
-            callback(|| replace_paths(root, rel, entry));
-        }
-        // This one belongs to VALUES: rows of the subquery are claimed.
-        if (*entry).rtekind == RTEKind::RTE_SUBQUERY && !(*entry).values_lists.is_null() {
-            callback(|| {
-                claim::replace_paths(root, rel, entry);
-                Ok(())
-            });
-        }
-    }
-}
-
-unsafe fn replace_paths(
+pub unsafe fn replace_paths(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
     entry: *mut RangeTblEntry,
@@ -177,17 +126,6 @@ pub unsafe fn columns(index: i32, entry: *const RangeTblEntry) -> *mut List {
             pg_sys::lappend(columns, column.cast())
         })
     }
-}
-
-/// The number of partitions that are here, and of all.
-pub fn partitions(fragment: &Fragment) -> Result<(f64, f64), Error> {
-    let Some(map) = cluster_map::map() else {
-        return Err(Refusal::internal("a fragment is planned outside of a cluster").into());
-    };
-    let placement = map.placement(fragment.group)?;
-    let here = map.local_node();
-    let own = placement.iter().filter(|node| Some(**node) == here).count();
-    Ok((own as f64, placement.len() as f64))
 }
 
 impl Fragment {

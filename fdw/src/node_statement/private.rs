@@ -4,11 +4,11 @@
 use std::ptr::null_mut;
 
 use cluster::TableId;
-use pgrx::pg_sys;
-use pgrx::pg_sys::{List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
+use pg::lists::{cells, int_list, ints, list_of, oids};
+use pg::strings::{c_string_node, string_node};
+use pgrx::pg_sys::{self, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::spread::Spread;
-use crate::backend::{c_string_node, cells, int_list, ints, list_of, oids, string_node};
 use crate::router::routed::Key;
 
 /// What a statement does to the nodes' partitions.

@@ -6,12 +6,11 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, Query, RangeTblEntry};
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, Query, RangeTblEntry};
 
-use super::rewrite::uses_outer_queries;
-use crate::backend::cells;
-use crate::compat::{self, Clause, Clauses};
+use super::query_checks::uses_outer_queries;
 use crate::router::column_ref::OwnColumn;
 use crate::router::security::is_always_there;
 

@@ -3,21 +3,19 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLinkType};
+use pg::lists::cells;
+use pg::{Error, Refusal, compat};
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLinkType};
 
 use super::asked_once::ask_once;
 use super::gather::locks_rows;
 use super::outer_joins::read_apart;
 use super::private::Fragment;
 use super::push_down::push_down;
+use super::query_checks::{is_joined_in, no_limit, reaches_out, refused};
 use super::split::{Place, split};
 use super::write::{Write, write};
 use super::write_from::write_from;
-use crate::backend::cells;
-use crate::compat::{self, Clause, Clauses};
-use crate::error::{Error, Refusal, SqlState};
-use crate::router::column_ref::ColumnRef;
 use crate::router::levels::Levels;
 use crate::router::plan::{names_relation, row_marks};
 
@@ -140,22 +138,6 @@ pub unsafe fn depend_on(planned: *mut pg_sys::PlannedStmt, query: *mut Query) {
             (*planned).rowMarks = pg_sys::list_concat((*planned).rowMarks, marks);
         }
     }
-}
-
-/// A refusal to divide a query; other errors are errors.
-pub fn refused(error: Error) -> Result<Refusal, Error> {
-    match error {
-        Error::Refused(refusal) if refusal.sqlstate == SqlState::FEATURE_NOT_SUPPORTED => {
-            Ok(*refusal)
-        }
-        error => Err(error),
-    }
-}
-
-/// LIMIT ALL: PostgreSQL does not make the subquery part of the query around it.
-pub fn no_limit() -> *mut Node {
-    // SAFETY: guarded; makes a node.
-    unsafe { pg_sys::makeNullConst(pg_sys::INT8OID, -1, pg_sys::InvalidOid).cast() }
 }
 
 fn one_row() -> *mut Node {
@@ -282,80 +264,5 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
             return false;
         }
         pg_sys::expression_tree_walker(node, Some(visit), context)
-    }
-}
-
-/// Whether PostgreSQL makes a subquery part of the query around, where each of its tables can be
-/// asked for the rows that are needed.
-///
-/// # Safety
-/// `query` is valid.
-pub unsafe fn is_joined_in(query: *const Query) -> bool {
-    // SAFETY: a valid query.
-    Clauses::of_query(unsafe { &*query }).are_among(&[Clause::SubSelect, Clause::RowLocks])
-}
-
-/// Whether a query has a join with an alias, so that its conditions can be printed only where they stand.
-///
-/// # Safety
-/// `query` is valid.
-pub unsafe fn has_join_alias(query: *const Query) -> bool {
-    // SAFETY: the range table of a valid query holds valid entries.
-    unsafe {
-        cells::<RangeTblEntry>((*query).rtable)
-            .any(|entry| Clauses::of_entry(&*entry).has(Clause::JoinAlias))
-    }
-}
-
-/// Whether a query refers to those around it.
-///
-/// # Safety
-/// `query` is valid.
-pub unsafe fn reaches_out(query: *mut Query) -> bool {
-    let mut depth: u32 = 0;
-    // SAFETY: a valid query; the depth comes back as the context.
-    unsafe { refers_out(query.cast(), (&raw mut depth).cast()) }
-}
-
-/// Whether an expression refers to a query around the one that it stands in.
-///
-/// # Safety
-/// `expression` is null or valid.
-pub unsafe fn uses_outer_queries(expression: *mut Node) -> bool {
-    let mut depth: u32 = 1;
-    // SAFETY: the expression is valid, and the walker gets the depth back as its context.
-    unsafe { refers_out(expression, (&raw mut depth).cast()) }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn refers_out(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag; `context` is the number of queries around the node.
-    unsafe {
-        let depth: *mut u32 = context.cast();
-        match (*node).type_ {
-            NodeTag::T_Var => {
-                return ColumnRef::of(node).is_some_and(|it| it.levels_up() >= *depth);
-            }
-            NodeTag::T_Aggref if (*node.cast::<pg_sys::Aggref>()).agglevelsup >= *depth => {
-                return true;
-            }
-            NodeTag::T_RangeTblEntry => {
-                let entry: *mut RangeTblEntry = node.cast();
-                return (*entry).rtekind == RTEKind::RTE_CTE && (*entry).ctelevelsup >= *depth;
-            }
-            NodeTag::T_Query => {
-                *depth += 1;
-                let flags = pg_sys::QTW_EXAMINE_RTES_BEFORE as i32;
-                let found =
-                    pg_sys::query_tree_walker(node.cast(), Some(refers_out), context, flags);
-                *depth -= 1;
-                return found;
-            }
-            _ => {}
-        }
-        pg_sys::expression_tree_walker(node, Some(refers_out), context)
     }
 }

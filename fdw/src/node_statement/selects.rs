@@ -4,14 +4,14 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query, SubLink, SubLinkType};
+use pg::compat;
+use pg::lists::cells;
+use pg::nodes::{parameter, type_of};
+use pgrx::pg_sys::{self, Node, NodeTag, Query, SubLink, SubLinkType};
 
-use super::gather::Gathered;
+use super::gathered::Gathered;
 use super::lists::{LONG, OF_MANY};
-use super::rewrite::is_joined_in;
-use crate::backend::{cells, parameter, type_of};
-use crate::compat;
+use super::query_checks::is_joined_in;
 use crate::router::rows::node;
 
 /// Takes away what `EXISTS (SELECT …)` selects: nothing reads it.

@@ -6,14 +6,13 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
+use pg::callback;
+use pg::lists::{cells, list_of};
 use pgrx::pg_sys::{
-    AggPath, AggStrategy, NodeTag, Path, PlannerInfo, RelOptInfo, UpperRelationKind,
+    self, AggPath, AggStrategy, NodeTag, Path, PlannerInfo, RelOptInfo, UpperRelationKind,
 };
 
 use super::own_partitions;
-use crate::backend::{cells, list_of};
-use crate::error::callback;
 
 /// From so many groups on sorting is faster: by measurements with 1000 to 300,000 groups in 700,000 rows.
 const MANY: f64 = 50_000.0;

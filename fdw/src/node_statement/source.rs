@@ -4,15 +4,16 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::{cells, list_of};
+use pg::nodes;
+use pgrx::pg_sys::{
+    self, BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry,
+};
 
 use super::distinct::is_same_if_equal;
-use super::outer_joins::can_be_read_twice;
-use super::rewrite::{has_join_alias, reaches_out, uses_outer_queries};
-use super::split::clause_for;
-use crate::backend::{cells, list_of};
-use crate::compat::{self, Clause, Clauses};
+use super::grouping::clause_for;
+use super::query_checks::{can_be_read_twice, has_join_alias, reaches_out, uses_outer_queries};
 use crate::router::column_ref::{ColumnRef, OwnColumn};
 use crate::router::gather::put_apart;
 use crate::router::merge::conjuncts;
@@ -290,8 +291,7 @@ pub unsafe fn is_one_of(
         if array == pg_sys::InvalidOid {
             return None;
         }
-        let value =
-            crate::backend::parameter(parameter, (array, -1, pg_sys::get_typcollation(array)));
+        let value = nodes::parameter(parameter, (array, -1, pg_sys::get_typcollation(array)));
         let any: *mut pg_sys::ScalarArrayOpExpr = node(NodeTag::T_ScalarArrayOpExpr);
         (*any).opno = operator;
         (*any).opfuncid = pg_sys::get_opcode(operator);

@@ -5,9 +5,12 @@
 use std::ptr::null_mut;
 
 use cluster::TableId;
-use pgrx::pg_sys;
+use pg::Error;
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::cells;
+use pg::strings::string_node;
 use pgrx::pg_sys::{
-    Aggref, CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause,
+    self, Aggref, CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause,
 };
 
 use super::apart::{Apart, Divided};
@@ -15,21 +18,20 @@ use super::claim::claim;
 use super::distinct::return_once;
 use super::exchange::{Exchanged, is_cheaper, is_forced, is_open};
 use super::flatten::flatten;
-use super::gather::{Gathered, gather};
+use super::gather::gather;
+use super::gathered::Gathered;
+use super::grouping::{clause_for, has_equality};
 use super::lift::{Kind, Lift, shown};
 use super::lists::join_with_lists;
 use super::meeting::exchange;
 use super::own_partitions::mark;
 use super::private::{Cut, Fragment, Travelling, Writing};
-use super::rewrite::{has_join_alias, no_limit, reaches_out, refused};
+use super::query_checks::{has_join_alias, no_limit, reaches_out, refused};
 use super::spread::Spread;
 use super::states::mark_as_begun;
 use super::tables::check_copies_agree;
 use super::values::{from_sources, is_read_once, steady};
-use crate::backend::{cells, string_node};
-use crate::compat::{self, Clause, Clauses};
 use crate::deparse::{state_function, statement};
-use crate::error::Error;
 use crate::router::column_pins::KeyValue;
 use crate::router::decision::{Named, refuse};
 use crate::router::expressions::check_expressions;
@@ -41,7 +43,6 @@ use crate::router::routed::Key;
 use crate::router::rows::{from_first, node};
 use crate::router::security::Secured;
 use crate::router::shape::{check_level, check_range_table};
-use crate::types::equality_operator;
 
 /// The clauses of a query that can be cut in two. `whole` sends them all and repeats the last five
 /// here; `grouped` and `rows` keep here all but the first two.
@@ -416,37 +417,6 @@ unsafe fn grouped(query: *mut Query) -> Option<Parts> {
         let there: *mut Query = pg_sys::copyObjectImpl(here.cast()).cast();
         (*there).targetList = there_list;
         Some(Parts { here, there, outer, states: lift.states })
-    }
-}
-
-/// Whether the type of an expression has an equality operator, which `json` and `point` lack.
-///
-/// # Safety
-/// `expression` is valid.
-pub unsafe fn has_equality(expression: *mut Node) -> bool {
-    // SAFETY: the expression is valid, per the contract.
-    equality_operator(unsafe { pg_sys::exprType(expression) }).is_some()
-}
-
-/// How to tell values of an expression apart, and to sort by them.
-///
-/// # Safety
-/// A valid expression of a type with an equality operator.
-pub unsafe fn clause_for(expression: *mut Node) -> *mut SortGroupClause {
-    // SAFETY: a valid expression; a node made here; guarded.
-    unsafe {
-        let clause: *mut SortGroupClause = node(NodeTag::T_SortGroupClause);
-        pg_sys::get_sort_group_operators(
-            pg_sys::exprType(expression),
-            false,
-            true,
-            false,
-            &raw mut (*clause).sortop,
-            &raw mut (*clause).eqop,
-            null_mut(),
-            &raw mut (*clause).hashable,
-        );
-        clause
     }
 }
 

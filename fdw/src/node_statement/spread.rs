@@ -9,10 +9,10 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use cluster::NodeId;
-use pgrx::pg_sys;
-use pgrx::pg_sys::{ArrayExpr, Node, NodeTag, Query, ScalarArrayOpExpr};
+use pg::lists::{cells, list_of};
+use pg::nodes::{parameter, type_of};
+use pgrx::pg_sys::{self, ArrayExpr, Node, NodeTag, Query, ScalarArrayOpExpr};
 
-use crate::backend::{cells, list_of, parameter, type_of};
 use crate::deparse::typed;
 
 /// Of more values each costs more than what it saves.

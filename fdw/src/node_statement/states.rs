@@ -7,10 +7,9 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{AggSplit, Node, NodeTag, Plan};
-
-use crate::backend::{cells, for_each_plan_node};
+use pg::lists::cells;
+use pg::plans::for_each_plan_node;
+use pgrx::pg_sys::{self, AggSplit, Node, NodeTag, Plan};
 
 /// The "place in the text" of a call whose argument is a state.
 pub const COMBINED: i32 = -2;

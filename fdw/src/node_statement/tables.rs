@@ -4,14 +4,13 @@
 use std::cell::Cell;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind, RangeTblEntry};
+use pg::lists::cells;
+use pg::{Error, Refusal, compat};
+use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::exchange::Closed;
-use crate::backend::cells;
+use super::private::Fragment;
 use crate::cluster_map;
-use crate::compat;
-use crate::error::Error;
 use crate::router::column_ref::OwnColumn;
 use crate::router::decision::refuse;
 use crate::router::gather::ARRAY_AGG;
@@ -229,4 +228,15 @@ pub fn rows_of(relid: pg_sys::Oid) -> f64 {
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         f64::from(rows)
     }
+}
+
+/// The number of partitions that are here, and of all.
+pub fn partitions(fragment: &Fragment) -> Result<(f64, f64), Error> {
+    let Some(map) = cluster_map::map() else {
+        return Err(Refusal::internal("a fragment is planned outside of a cluster").into());
+    };
+    let placement = map.placement(fragment.group)?;
+    let here = map.local_node();
+    let own = placement.iter().filter(|node| Some(**node) == here).count();
+    Ok((own as f64, placement.len() as f64))
 }

@@ -6,11 +6,11 @@ use std::hash::{DefaultHasher, Hasher};
 use std::ptr::null_mut;
 
 use cluster::sharding::Steady;
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query};
+use pg::Error;
+use pg::nodes::{has_parameter, mentions_of};
+use pg::strings::bytes_of;
+use pgrx::pg_sys::{self, Node, NodeTag, Query};
 
-use crate::backend::{bytes_of, has_parameter, mentions_of};
-use crate::error::Error;
 use crate::router::decision::refuse;
 use crate::router::gather::FIRST;
 use crate::router::routed::Key;

@@ -6,22 +6,21 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
+use pg::Error;
+use pg::lists::cells;
 use pgrx::pg_sys::{
-    CmdType, CustomScan, ModifyTable, Node, NodeTag, Plan, PlannedStmt, Query, TargetEntry,
+    self, CmdType, CustomScan, ModifyTable, Node, NodeTag, Plan, PlannedStmt, Query, TargetEntry,
 };
 
 use super::apart::Apart;
 use super::callbacks::SCAN_METHODS;
-use super::gather::Gathered;
+use super::gathered::Gathered;
 use super::own_partitions::mark;
 use super::path::expressions_of;
 use super::private::{Fragment, Writing};
 use super::split::{for_this_node, sql_of};
 use super::tables::check_copies_agree;
 use super::values::{from_sources, steady};
-use crate::backend::cells;
-use crate::error::Error;
 use crate::router::column_pins::ColumnPins;
 use crate::router::decision::{Named, refuse, want_constants};
 use crate::router::expressions::check_expressions;

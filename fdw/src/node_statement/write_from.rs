@@ -3,17 +3,17 @@
 //! Those are read first, here, once, and sent to the nodes that have rows to change.
 #![allow(unsafe_code)]
 
+use pg::lists::cells;
+use pg::{Error, compat};
 use pgrx::pg_sys::{CmdType, PlannedStmt, Query, TargetEntry};
 
 use super::callbacks::SCAN_METHODS;
-use super::gather::{Gathered, MOST_ROWS, bring_to, locks_rows};
+use super::gather::{MOST_ROWS, bring_to, locks_rows};
+use super::gathered::Gathered;
 use super::path::expressions_of;
 use super::private::{Cut, CutColumn, Fragment, Writing};
 use super::tables::estimate;
 use super::write::{MANY_ROWS, fragment};
-use crate::backend::cells;
-use crate::compat;
-use crate::error::Error;
 use crate::router::column_pins::ColumnPins;
 use crate::router::decision::Named;
 use crate::router::gather::gather as merge_from_parameters;

@@ -4,11 +4,11 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use pg::strings::text_of;
+use pg::{Refusal, SqlState};
 use pgrx::pg_sys;
 
 use super::lookup::OptionList;
-use crate::backend::text_of;
-use crate::error::{Refusal, SqlState};
 
 /// A server and a mapping, resolved.
 pub struct ServerConnection {

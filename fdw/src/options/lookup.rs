@@ -1,10 +1,11 @@
 //! Options as the catalogues hold them.
 #![allow(unsafe_code)]
 
+use pg::lists::cells;
+use pg::strings::text_of;
 use pgrx::pg_sys;
 
 use super::validator::parse_bool;
-use crate::backend::{cells, text_of};
 
 /// Names and values, in catalogue order.
 #[derive(Clone, Debug, Default, Hash)]

@@ -2,10 +2,11 @@
 //! they may not.
 #![allow(unsafe_code)]
 
+use cluster::identifier;
+use pg::{Refusal, SqlState};
 use pgrx::pg_sys;
 
 use super::table::{ABSENT, Carrier, Kind, OPTIONS, OptionSpec};
-use crate::error::{Refusal, SqlState};
 
 /// The body of the wrapper's validator function. `options` are `name=value` as
 /// PostgreSQL passes them; `catalog` is the catalogue they go into.
@@ -84,7 +85,7 @@ fn check(spec: &OptionSpec, value: &str) -> Result<(), Refusal> {
             Some(_) => {}
         },
         Kind::Names => {
-            if cluster::sharding::parse_identifiers(value).is_err() {
+            if identifier::parse_identifiers(value).is_err() {
                 return refuse("It takes names separated by commas.".into());
             }
         }

@@ -4,13 +4,12 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CustomExecMethods, CustomScan, CustomScanMethods, EState};
+use pg::{Error, Refusal, callback};
+use pgrx::pg_sys::{self, CustomExecMethods, CustomScan, CustomScanMethods, EState};
 
 use super::running::{Running, Step};
 use super::{explain, memo, statement_triggers};
 use crate::custom_scan::{Calls, Methods, exec_methods, new_state, register, scan_methods};
-use crate::error::{Error, Refusal, callback};
 use crate::{modify, nested, session};
 
 /// The executor's node with what is ours behind it.

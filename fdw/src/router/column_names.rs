@@ -4,12 +4,14 @@
 //! an alias, is written without a table. Each name of each USING in that query is then made unique in the whole query,
 //! by a suffix like `_1` for all other columns.
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause, TargetEntry};
+use pg::lists::cells;
+use pg::strings::bytes_of;
+use pgrx::pg_sys::{
+    self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause, TargetEntry,
+};
 
 use super::column_ref::{ColumnRef, OwnColumn};
 use super::levels::Levels;
-use crate::backend::{bytes_of, cells};
 
 /// Why the text of the level `at` would have another meaning than the level, if it would.
 ///

@@ -4,18 +4,18 @@
 
 use std::cell::RefCell;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::Node;
+use pg::Refusal;
+use pg::compat::{Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node};
 
 use super::column_ref::OwnColumn;
-pub use super::equalities::{Column, Place, same_for_all_rows};
 use super::equalities::{Equalities, Pin, Reach, makes_rows_apart};
 use super::levels::{Levels, Role};
 use super::partition_key::KeyColumn;
 use super::security::is_always_there;
-use crate::backend::cells;
-use crate::compat::{Clause, Clauses};
-use crate::error::Refusal;
+
+pub use super::equalities::{Column, Place, same_for_all_rows};
 
 const EQUAL: i32 = pg_sys::HTEqualStrategyNumber as i32;
 

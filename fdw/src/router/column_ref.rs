@@ -5,10 +5,8 @@
 //! tables, so the numbers mean nothing without the level. The router and the node statements read
 //! them only through this file; `regress/src/column_levels.rs` checks that.
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Var};
-
-use crate::backend::cells;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, NodeTag, Var};
 
 /// A column as an expression names it: of its own query, or of one around that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,12 +7,13 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{AttrMap, CmdType, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
+use pg::compat;
+use pg::lists::{cells, int_list, ints};
+use pgrx::pg_sys::{
+    self, AttrMap, CmdType, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry,
+};
 
 use super::column_ref::ColumnRef;
-use crate::backend::{cells, int_list, ints};
-use crate::compat;
 
 /// Where each column of `parent` stands in `leaf`; `None` if where it stood.
 ///

@@ -4,8 +4,9 @@
 use std::ffi::c_char;
 
 use cluster::TableId;
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, NodeTag, RTEKind};
+use pg::lists::cells;
+use pg::{Error, Refusal, SqlState};
+use pgrx::pg_sys::{self, CmdType, NodeTag, RTEKind};
 
 use super::column_pins::{ColumnPins, same_for_all_rows};
 use super::expressions::check_expressions;
@@ -20,9 +21,7 @@ use super::rows;
 use super::security::Secured;
 use super::shape::{check_level, check_range_table, check_shape};
 use super::writes::check_writes;
-use crate::backend::cells;
 use crate::cluster_map;
-use crate::error::{Error, Refusal, SqlState};
 
 /// What to do with a statement.
 pub enum Decision {

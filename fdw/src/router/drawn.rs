@@ -7,13 +7,14 @@
 
 use std::ffi::{CStr, c_void};
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, FuncExpr, Node, NodeTag, Query, RangeTblEntry};
+use pg::compat;
+use pg::lists::cells;
+use pg::nodes::depends_on_rows;
+use pg::strings::string_node;
+use pgrx::pg_sys::{self, CmdType, FuncExpr, Node, NodeTag, Query, RangeTblEntry};
 
 use super::merge::{actions, add_columns_of, add_output, select_from_source};
 use super::rows::put_subquery;
-use crate::backend::{cells, depends_on_rows, string_node};
-use crate::compat;
 use crate::types::is_builtin;
 
 /// Functions that change nothing that a row could tell, but how many values were drawn.

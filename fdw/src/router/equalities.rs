@@ -7,15 +7,14 @@
 
 use std::rc::Rc;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::cells;
+use pg::{Refusal, nodes};
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::column_ref::ColumnRef;
 use super::levels::{Levels, Role};
 use super::security::may_change;
-use crate::backend::cells;
-use crate::compat::{self, Clause, Clauses};
-use crate::error::Refusal;
 
 /// A range table entry of one of the statement's queries.
 pub type Place = (usize, u32);
@@ -448,5 +447,5 @@ unsafe fn entries_of(node: *mut Node) -> Vec<u32> {
 /// `node` is a valid expression of an analysed query.
 pub unsafe fn same_for_all_rows(node: *mut Node) -> bool {
     // SAFETY: per the contract; guarded.
-    unsafe { !crate::backend::depends_on_rows(node) && !pg_sys::contain_volatile_functions(node) }
+    unsafe { !nodes::depends_on_rows(node) && !pg_sys::contain_volatile_functions(node) }
 }

@@ -4,13 +4,13 @@
 
 use std::ptr::null_mut;
 
+use pg::callback;
+use pg::compat::raw;
 use pgrx::pg_sys;
 
 use super::callbacks::{RouterScan, prepare};
 use super::running::{Place, Running};
 use crate::cluster_map;
-use crate::compat::raw;
-use crate::error::callback;
 use crate::explain::{integer, node as show_node, text};
 use crate::placement::Placement;
 

@@ -3,8 +3,10 @@
 
 use std::ffi::c_char;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag};
+use pg::lists::cells;
+use pg::nodes::has_parameter;
+use pg::{Error, Refusal, compat};
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
 use super::column_ref::ColumnRef;
 use super::decision::refuse;
@@ -13,9 +15,6 @@ use super::levels::Level;
 use super::merge::{actions, conjuncts};
 use super::rows::values_of;
 use super::security::behind_guard;
-use crate::backend::{cells, has_parameter};
-use crate::compat;
-use crate::error::{Error, Refusal};
 use crate::placement::Placement;
 use crate::shippable::{is_shippable_query, loses_collation, mixes_forms};
 use crate::types::is_builtin;

@@ -10,19 +10,19 @@
 use std::ffi::c_char;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
+use pg::functions::own_function;
+use pg::lists::{cells, list_of};
+use pg::nodes::parameter;
+use pg::plans::inherit_init_plan_parameters;
+use pg::strings::string_node;
+use pg::{Error, compat};
+use pgrx::pg_sys::{self, CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::column_ref::OwnColumn;
 use super::drawn::draw_with_source;
 use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
 use super::rows::{node, select_from};
-use crate::backend::{
-    cells, inherit_init_plan_parameters, list_of, own_function, parameter, string_node,
-};
-use crate::compat;
-use crate::error::Error;
 use crate::shippable::has_cast_function;
 use crate::types::{find_within, is_builtin};
 

@@ -5,11 +5,12 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat;
+use pg::functions::calls_any;
+use pg::lists::cells;
+use pg::nodes::{depends_on_rows, parameter, type_of};
+use pgrx::pg_sys::{self, Node, NodeTag};
 
-use crate::backend::{calls_any, cells, depends_on_rows, parameter, type_of};
-use crate::compat;
 use crate::deparse::{typed, without_domain_check};
 use crate::types::is_builtin;
 

@@ -3,8 +3,11 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, RTEKind};
+use pg::Error;
+use pg::functions::calls_any;
+use pg::lists::cells;
+use pg::nodes::depends_on_rows;
+use pgrx::pg_sys::{self, CmdType, Node, RTEKind};
 
 use super::column_pins::{ColumnPins, KeyValue, same_for_all_rows};
 use super::column_ref::OwnColumn;
@@ -16,8 +19,6 @@ use super::partition_key::{KeyColumn, hash_key};
 use super::routed::Table;
 use super::rows;
 use super::unique::Found;
-use crate::backend::{calls_any, cells, depends_on_rows};
-use crate::error::Error;
 use crate::shippable::sees_inserted_rows;
 
 /// Values in VALUES; beyond it rows travel better by COPY.

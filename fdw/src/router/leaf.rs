@@ -3,15 +3,14 @@
 
 use std::ffi::c_char;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, RTEKind};
+use pg::compat;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, CmdType, RTEKind};
 
 use super::column_pins::Place;
 use super::columns::{renumber, renumbering};
 use super::levels::Levels;
 use super::plan::has_subpartitions;
-use crate::backend::cells;
-use crate::compat;
 use crate::deparse::statement;
 
 /// A copy of the statement with leaves in place of the tables, in the order of

@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 use std::ffi::{CStr, c_void};
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Query, RTEKind};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind};
 
 use super::column_ref::ColumnRef;
-use crate::backend::cells;
 
 /// Where a query stands in its statement.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,12 +10,13 @@ use std::collections::HashMap;
 use std::ffi::c_void;
 use std::rc::Rc;
 
+use pg::memory::ContextGuard;
+use pg::plan_dependencies;
 use pgrx::pg_sys;
 
 use super::partition_key::hash_of_values;
 use super::private::RouterPrivate;
 use super::replicas::reads_only_columns;
-use crate::backend::{ContextGuard, dependencies};
 use crate::session::Statement;
 use crate::types::{ColumnReaders, ParameterWriter};
 
@@ -207,7 +208,7 @@ impl Memo {
     ) -> LocalPlan {
         // SAFETY: per the contract.
         unsafe {
-            dependencies::watch((*planned).invalItems);
+            plan_dependencies::watch((*planned).invalItems);
             let plan = LocalPlan::copy(planned, self.context, version);
             let known = Known::Local { leaves, plan: Some(plan.clone()) };
             let former = self.known.borrow_mut().insert(at, known);
@@ -261,7 +262,7 @@ unsafe extern "C-unwind" fn forget(plan: *mut c_void) {
 
 /// Has changes of what plans depend on noticed; once, at load.
 pub fn init() {
-    dependencies::init();
+    plan_dependencies::init();
     // SAFETY: guarded; a plain function that raises nothing.
     unsafe {
         pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0usize));

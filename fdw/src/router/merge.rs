@@ -11,8 +11,11 @@
 use std::ffi::CStr;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
+use pg::lists::{cells, list_of, oids};
+use pg::nodes::type_of;
+use pg::strings::string_node;
+use pg::{Error, compat};
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
 
 use super::column_pins::{ColumnPins, equates};
 use super::column_ref::OwnColumn;
@@ -25,9 +28,6 @@ use super::plan::{partitions, repeats_leaf};
 use super::routed::Table;
 use super::rows::{put_subquery, select_from};
 use super::security::is_always_there;
-use crate::backend::{cells, list_of, oids, string_node, type_of};
-use crate::compat;
-use crate::error::Error;
 use crate::types::is_builtin;
 
 /// A MERGE that is to be run for every partition.

@@ -3,9 +3,9 @@
 
 use std::ffi::CString;
 
+use pg::Refusal;
 use pgrx::pg_sys;
 
-use crate::error::Refusal;
 use crate::types::is_builtin;
 
 /// Columns of pg_partitioned_table, the same in 15 to 18.

@@ -5,12 +5,11 @@
 use std::ffi::{CStr, c_void};
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Aggref, Node, NodeTag};
+use pg::compat::Clauses;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Aggref, Node, NodeTag};
 
 use super::levels::{Level, Levels};
-use crate::backend::cells;
-use crate::compat::Clauses;
 use crate::shippable::is_extreme;
 use crate::types::is_builtin;
 

@@ -4,8 +4,10 @@
 use std::ffi::c_char;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
+use pg::lists::cells;
+use pg::plan_dependencies::plan_expression;
+use pg::{Error, Refusal, compat};
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
 use super::callbacks::SCAN_METHODS;
 use super::decision::{Decision, decide};
@@ -15,10 +17,6 @@ use super::private::RouterPrivate;
 use super::routed::{Repetition, Routed};
 use super::rows::node;
 use super::statement_triggers::StatementTriggers;
-use crate::backend::cells;
-use crate::backend::dependencies::plan_expression;
-use crate::compat;
-use crate::error::{Error, Refusal};
 use crate::scan::is_for_cursor;
 
 /// What became of a statement.

@@ -1,11 +1,12 @@
 //! What a router's plan carries in `custom_private`.
 #![allow(unsafe_code)]
 
+use pg::lists::{cells, int_list, ints, oids};
+use pg::strings::{string_node, text_of};
 use pgrx::pg_sys;
 
 use super::routed::{Key, Repetition, RowCheck, Violation};
 use super::statement_triggers::StatementTriggers;
-use crate::backend::{cells, int_list, ints, oids, string_node, text_of};
 
 /// [`Repetition`] without a parameter.
 const ONCE: i32 = -1;

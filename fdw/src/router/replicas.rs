@@ -3,11 +3,12 @@
 
 use std::rc::Rc;
 
+use pg::compat;
+use pg::lists::cells;
 use pgrx::pg_sys;
 
 use super::levels::Levels;
-use crate::backend::cells;
-use crate::{cluster_map, compat, session};
+use crate::{cluster_map, session};
 
 /// Snapshots that are older than so many transactions are no more.
 const OLDEST: u64 = 1 << 30;

@@ -8,12 +8,12 @@
 use std::ffi::CStr;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, List, Node, NodeTag, RTEKind, TargetEntry};
+use pg::lists::{cells, list_of};
+use pg::nodes::depends_on_rows;
+use pg::{Error, Refusal, strings};
+use pgrx::pg_sys::{self, CmdType, List, Node, NodeTag, RTEKind, TargetEntry};
 
 use super::column_ref::OwnColumn;
-use crate::backend::{cells, depends_on_rows, list_of};
-use crate::error::{Error, Refusal};
 
 /// The VALUES of an INSERT that takes its rows from there.
 ///
@@ -93,7 +93,7 @@ pub unsafe fn complete(query: *mut pg_sys::Query) -> Result<*mut pg_sys::Query, 
             types = pg_sys::lappend_oid(types, kind);
             modifiers = pg_sys::lappend_int(modifiers, modifier);
             collations = pg_sys::lappend_oid(collations, collation);
-            let name = crate::backend::string_node(format!("column{number}").as_bytes());
+            let name = strings::string_node(format!("column{number}").as_bytes());
             names = pg_sys::lappend(names, name.cast());
             (*target).expr = pg_sys::makeVar(index, number, kind, modifier, collation, 0).cast();
         }
@@ -142,7 +142,7 @@ unsafe fn around_select(query: *mut pg_sys::Query) -> *mut pg_sys::Query {
             let value = pg_sys::copyObjectImpl(old.cast()).cast();
             pg_sys::ChangeVarNodes(value, index, 1, 0);
             let name = format!("column{number}");
-            let name = crate::backend::string_node(name.as_bytes());
+            let name = strings::string_node(name.as_bytes());
             names = pg_sys::lappend(names, name.cast());
             let named = (*name.cast::<pg_sys::String>()).sval;
             let output = pg_sys::makeTargetEntry(value.cast(), number, named, false);

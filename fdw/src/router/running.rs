@@ -5,6 +5,10 @@
 use std::ptr::null_mut;
 use std::rc::Rc;
 
+use pg::attributes::{Attribute, attributes};
+use pg::lists::cells;
+use pg::nodes::mentions_of;
+use pg::{Error, Refusal, SqlState};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::callbacks::RouterScan;
@@ -14,8 +18,6 @@ use super::plan::{has_subpartitions, is_local, leaf_of, repeats_leaf};
 use super::replicas;
 use super::routed::{Repetition, Violation};
 use super::statement_triggers::StatementTriggers;
-use crate::backend::{Attribute, attributes, cells, mentions_of};
-use crate::error::{Error, Refusal, SqlState};
 use crate::nested::{self, Evaluation};
 use crate::placement::Placement;
 use crate::scan::{Effects, Evaluated, ScanState};

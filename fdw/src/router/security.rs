@@ -11,8 +11,12 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
+use pg::length_checks::spell_out_length_checks;
+use pg::lists::cells;
+use pg::nodes::{depends_on_rows, type_of};
+use pg::strings::{string_node, text_of};
+use pg::{Error, compat};
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
 use super::column_ref::{ColumnRef, OwnColumn, repointed};
 use super::decision::refuse;
@@ -20,12 +24,7 @@ use super::expressions::conditions;
 use super::levels::{Level, Levels, Role};
 use super::merge::actions;
 use super::routed::Violation;
-use crate::backend::{
-    cells, depends_on_rows, spell_out_length_checks, string_node, text_of, type_of,
-};
-use crate::compat;
 use crate::deparse::is_assigned_by_sub_select;
-use crate::error::Error;
 use crate::types::is_builtin;
 
 /// What must be true of an INSERT's values.

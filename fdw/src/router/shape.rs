@@ -5,8 +5,10 @@
 use std::ffi::c_char;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Node, NodeTag, RTEKind};
+use pg::Error;
+use pg::compat::{self, Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
 use super::column_names::{merges_generated_name, misprinted_name};
 use super::column_ref::OwnColumn;
@@ -15,10 +17,7 @@ use super::decision::refuse;
 use super::levels::{Level, Levels};
 use super::merge::actions;
 use super::routed::Table;
-use crate::backend::cells;
 use crate::cluster_map;
-use crate::compat::{self, Clause, Clauses};
-use crate::error::Error;
 use crate::row_triggers::fire_before;
 use crate::shippable::implied_operators;
 use crate::types::{find_within, is_builtin, names_an_object};

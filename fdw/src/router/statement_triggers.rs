@@ -2,12 +2,11 @@
 //! they are fired here, once, before and after what is run at the leaf.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, EState, ResultRelInfo};
+use pg::compat::raw;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, CmdType, EState, ResultRelInfo};
 
 use super::merge::actions;
-use crate::backend::cells;
-use crate::compat::raw;
 use crate::row_triggers::{fire_for, fire_for_columns};
 
 /// What a statement may do to its target, as far as triggers are there for it.

@@ -5,15 +5,14 @@
 //! partition, which is looked up when it runs.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Datum, Node, Oid};
+use pg::Refusal;
+use pgrx::pg_sys::{self, Datum, Node, Oid};
 
 use super::column_pins::{ColumnPins, constant};
 use super::keys::KeyPart;
 use super::partition_key::{KeyColumn, hash_key};
 use super::routed::Table;
 use crate::cluster_map::{self, UniqueKey};
-use crate::error::Refusal;
 
 /// The table of a statement whose row a unique key fixes, if there is one.
 pub struct Found(Option<(Table, Vec<KeyColumn>, Vec<KeyPart>)>);

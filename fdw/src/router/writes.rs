@@ -1,16 +1,15 @@
 //! What a statement may do to the rows of its target.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, NodeTag};
+use pg::Error;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, CmdType, NodeTag};
 
 use super::decision::refuse;
 use super::merge::actions;
 use super::partition_key::{KeyColumn, hash_key};
 use super::plan::partitions;
 use super::routed::Table;
-use crate::backend::cells;
-use crate::error::Error;
 
 /// Rows must not leave their partition, and conflicts must mean the same at the leaf.
 ///

@@ -12,29 +12,27 @@
 //! side have to see first (`report`, `reported`, `modify::reported`).
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
-use std::collections::HashMap;
-use std::ffi::{CStr, c_char};
-
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, Trigger, TriggerDesc};
-
 mod assigned;
 mod reach;
 mod report;
 mod reported;
 mod tables;
 
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::ffi::{CStr, c_char};
+
+use pg::attributes::attributes;
+use pg::{Error, compat};
+use pgrx::pg_sys::{self, CmdType, Trigger, TriggerDesc};
+
+use crate::cluster_map;
+use crate::types::is_builtin;
+
 pub use assigned::pass_assigned_columns;
 pub use reach::init;
 pub use report::{IS_ACTION, report, report_rows};
 pub use reported::{are_any, check_all_fired, forget, note, take};
-
-use crate::backend::attributes;
-use crate::cluster_map;
-use crate::compat;
-use crate::error::Error;
-use crate::types::is_builtin;
 
 /// The aliases of a leaf whose row triggers the sender of the statement fires.
 const BEFORE_FIRED: &CStr = c"before_fired_by_sender";

@@ -5,12 +5,12 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, c_void};
 
-use pgrx::pg_sys;
+use pg::functions::spell_out_defaults;
+use pg::strings::bytes_of;
 use pgrx::pg_sys::SysCacheIdentifier::{PROCNAMEARGSNSP, PROCOID};
-use pgrx::pg_sys::{Datum, Oid};
+use pgrx::pg_sys::{self, Datum, Oid};
 
 use super::tables::is_on_table_with_ranges;
-use crate::backend::{bytes_of, spell_out_defaults};
 use crate::cluster_map;
 use crate::types::is_builtin;
 

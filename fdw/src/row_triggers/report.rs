@@ -10,15 +10,14 @@
 
 use std::ffi::c_char;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{ResultRelInfo, Trigger, TriggerData};
+use pg::attributes::attributes;
+use pg::strings::bytes_of;
+use pg::{Error, Refusal, SqlState};
+use pgrx::pg_sys::{self, ResultRelInfo, Trigger, TriggerData};
 
 use super::{AFTER, BEFORE, FiredBySender, columns_of, is_disabled, is_users, parent_of};
-use crate::backend::{attributes, bytes_of};
-use crate::error::Error;
 use crate::images::ImageWriter;
 use crate::types::is_builtin;
-use crate::{Refusal, SqlState};
 
 /// In the first byte of a report: the action of a foreign key does it, and not the statement.
 pub const IS_ACTION: u32 = 0x10;

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
-use crate::error::{Error, Refusal};
+use pg::{Error, Refusal};
+
 use crate::transport::Changes;
 
 thread_local! {

@@ -7,6 +7,8 @@
 //! is not in user space: the socket would never announce that one again.
 #![allow(unsafe_code)]
 
+use pg::callback;
+use pg::compat::{Clauses, raw};
 use pgrx::pg_sys;
 
 use super::relation::RelationPlan;
@@ -14,8 +16,6 @@ use super::source::Source;
 use super::state::ScanState;
 use super::upper::upper_is_async;
 use super::waits::request_with_news;
-use crate::compat::{Clauses, raw};
-use crate::error::callback;
 use crate::placement::Placement;
 
 /// Whether scans of a relation may run at the same time as others: by default

@@ -6,10 +6,10 @@
 
 use std::ffi::c_char;
 
+use pg::callback;
 use pgrx::pg_sys;
 
 use crate::cluster_map;
-use crate::error::callback;
 
 static mut PREVIOUS: pg_sys::get_relation_stats_hook_type = None;
 

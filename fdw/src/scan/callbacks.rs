@@ -1,11 +1,11 @@
 //! The executor's calls, as plain-old frames.
 #![allow(unsafe_code)]
 
+use pg::callback;
+use pg::compat::raw;
 use pgrx::pg_sys;
 
 use super::state::{ScanState, Step};
-use crate::compat::raw;
-use crate::error::callback;
 use crate::nested;
 
 /// Makes the state; only statements that write send something now.

@@ -1,9 +1,9 @@
 //! Parameters of a scan's remote SQL.
 #![allow(unsafe_code)]
 
+use pg::lists::cells;
 use pgrx::pg_sys;
 
-use crate::backend::cells;
 use crate::nested::Evaluation;
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 

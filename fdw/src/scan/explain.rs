@@ -2,10 +2,10 @@
 //! and why, and after it ran what it has asked for and waited for.
 #![allow(unsafe_code)]
 
+use pg::callback;
 use pgrx::pg_sys;
 
 use super::{Effort, Notes, ScanPrivate, ScanState};
-use crate::error::callback;
 use crate::explain::{integer, node, text};
 use crate::placement::Placement;
 

@@ -11,12 +11,13 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use pg::Error;
+use pg::lists::oids;
+use pg::strings::{bytes_of, quote_literal};
 use pgrx::pg_sys;
 
 use crate::analyze::{SIZE_WITH_RANGES, ask};
-use crate::backend::{bytes_of, oids, quote_literal};
 use crate::cluster_map::{self, Family};
-use crate::error::Error;
 use crate::placement::{Placement, RemoteRelation};
 
 /// What was found out.

@@ -13,12 +13,11 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat::{Clause, Clauses};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::source::Source;
-use crate::backend::cells;
-use crate::compat::{Clause, Clauses};
 use crate::deparse::state_function;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, StateForm, is_comparable, is_shippable_grouped, state_form};

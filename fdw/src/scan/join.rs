@@ -17,8 +17,11 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys::JoinType;
-use pgrx::{PgMemoryContexts, pg_sys};
+use pg::compat::{self, ForeignPath};
+use pg::lists::cells;
+use pg::{Error, Refusal, callback};
+use pgrx::PgMemoryContexts;
+use pgrx::pg_sys::{self, JoinType};
 
 use super::ScanPrivate;
 use super::notes::{Notes, Reasons};
@@ -26,11 +29,7 @@ use super::path::{add_sorted_join_path, join_order};
 use super::plan::path_limit;
 use super::rescans::waits_in_vain;
 use super::source::Source;
-use crate::backend::cells;
-use crate::compat;
-use crate::compat::ForeignPath;
 use crate::deparse::{Condition, From, JoinKind, Parameters, RemoteQuery, query_statement};
-use crate::error::{Error, Refusal, callback};
 use crate::shippable::{NotShippable, is_shippable_grouped};
 
 fn no<T>(reason: &'static str) -> Result<T, NotShippable> {

@@ -3,12 +3,11 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::NodeTag;
+use pg::compat::{Clause, Clauses};
+use pg::nodes::depends_on_rows;
+use pgrx::pg_sys::{self, NodeTag};
 
 use super::rescans::plan_writes;
-use crate::backend::depends_on_rows;
-use crate::compat::{Clause, Clauses};
 use crate::deparse::Bound;
 
 /// More rows than there are; two of it still are a bigint.

@@ -6,10 +6,9 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::NodeTag;
-
-use crate::backend::{c_string_node, cells, string_node};
+use pg::lists::cells;
+use pg::strings::{c_string_node, string_node};
+use pgrx::pg_sys::{self, NodeTag};
 
 const MARK: &[u8] = b"not shipped";
 

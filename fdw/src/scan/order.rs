@@ -1,11 +1,10 @@
 //! Which orders of a relation's rows the other side can make: ORDER BY.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, NodeTag};
 
-use crate::backend::cells;
-use crate::compat;
 use crate::deparse::SortKey;
 use crate::types::is_builtin;
 

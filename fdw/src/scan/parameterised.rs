@@ -5,15 +5,13 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat::{self, ForeignPath};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::path::{row_cost, scan_cost, startup_cost};
 use super::relation::RelationPlan;
 use super::rescans::must_not_wait;
-use crate::backend::cells;
-use crate::compat;
-use crate::compat::ForeignPath;
 use crate::shippable::is_shippable_with_outer;
 
 /// What one more execution costs, as a part of the first one's start-up: the

@@ -3,6 +3,8 @@
 
 use std::ptr::null_mut;
 
+use pg::callback;
+use pg::compat::{self, ForeignPath};
 use pgrx::pg_sys;
 
 use super::limit::{Usable, usable_rows};
@@ -11,10 +13,7 @@ use super::parameterised::add_parameterised_paths;
 use super::relation::RelationPlan;
 use super::rescans::waits_in_vain;
 use super::source::Source;
-use crate::compat;
-use crate::compat::ForeignPath;
 use crate::deparse::SortKey;
-use crate::error::callback;
 use crate::shippable::is_comparable;
 
 const STARTUP_COST: f64 = 100.0;

@@ -3,6 +3,10 @@
 
 use std::ptr::null_mut;
 
+use pg::attributes::{Attribute, attributes};
+use pg::lists::{cells, ints};
+use pg::tuples::HEADER_COLUMNS;
+use pg::{Error, Refusal, callback, compat};
 use pgrx::pg_sys;
 
 use super::ScanPrivate;
@@ -14,10 +18,7 @@ use super::path::relation_order;
 use super::relation::RelationPlan;
 use super::rescans::waits_in_vain;
 use super::upper::plan_upper;
-use crate::backend::{Attribute, HEADER_COLUMNS, attributes, cells, ints};
-use crate::compat;
 use crate::deparse::{Bound, Parameters, RowLock, Select, limit_clause, select_statement};
-use crate::error::{Error, Refusal, callback};
 use crate::placement::Placement;
 use crate::row_triggers::want_rows_of_leaf;
 use crate::shippable::{NotShippable, is_shippable, may_run_sub_select};

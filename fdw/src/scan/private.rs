@@ -3,9 +3,9 @@
 
 use std::ptr::null_mut;
 
+use pg::lists::{cells, int_list, ints, oids};
+use pg::strings::{c_string_node, string_node};
 use pgrx::pg_sys;
-
-use crate::backend::{c_string_node, cells, int_list, ints, oids, string_node};
 
 /// The parts, in the list's order.
 pub struct ScanPrivate {

@@ -3,6 +3,9 @@
 
 use std::ptr::null_mut;
 
+use pg::attributes::{Attribute, attributes};
+use pg::lists::cells;
+use pg::{Error, Refusal, callback};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::asynchronous::{may_run_asynchronously, must_repeat_its_rows};
@@ -12,8 +15,6 @@ use super::plan::row_lock;
 use super::remote_estimate::{RemoteEstimate, remote_estimate};
 use super::rescans::{is_written_elsewhere, waits_in_vain};
 use super::row_marks::wants_its_order;
-use crate::backend::{Attribute, attributes, cells};
-use crate::error::{Error, Refusal, callback};
 use crate::options::{self, OptionList, column_name};
 use crate::placement::Placement;
 use crate::shippable::{is_shippable, may_run_sub_select};

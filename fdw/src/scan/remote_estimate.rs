@@ -4,12 +4,13 @@
 
 use std::ptr::null_mut;
 
+use pg::attributes::attributes;
+use pg::lists::cells;
+use pg::{Error, Refusal, SqlState};
 use pgrx::pg_sys;
 
 use crate::analyze::ask;
-use crate::backend::{attributes, cells};
 use crate::deparse::{Parameters, Select, select_statement};
-use crate::error::{Error, Refusal, SqlState};
 use crate::placement::Placement;
 
 /// What EXPLAIN says of the whole statement.

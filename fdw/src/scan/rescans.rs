@@ -6,10 +6,9 @@
 //! first pass, and only such a scan: the rows of a whole table are many.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::NodeTag;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, NodeTag};
 
-use crate::backend::cells;
 use crate::placement::Placement;
 use crate::shippable::may_run_sub_select;
 

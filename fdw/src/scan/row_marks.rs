@@ -11,12 +11,11 @@
 use std::cell::Cell;
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{LockClauseStrength, Node, NodeTag, RowMarkType};
+use pg::callback;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, LockClauseStrength, Node, NodeTag, RowMarkType};
 
 use super::plan::row_lock;
-use crate::backend::cells;
-use crate::error::callback;
 use crate::placement::Placement;
 use crate::types::is_builtin;
 

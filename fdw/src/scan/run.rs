@@ -3,8 +3,9 @@
 
 use std::rc::Rc;
 
+use pg::{Error, Refusal, SqlState};
+
 use super::effort::Effort;
-use crate::error::{Error, Refusal, SqlState};
 use crate::session::{self, Look, Slot, Statement, Waiting};
 use crate::transport::{RowBuffer, Ticket};
 

@@ -4,14 +4,14 @@
 
 use std::ptr::null_mut;
 
+use pg::compat;
+use pg::lists::cells;
 use pgrx::pg_sys;
 
 use super::notes::Reasons;
 use super::path::{row_cost, scan_cost, startup_cost};
 use super::plan::row_lock;
 use super::relation::RelationPlan;
-use crate::backend::cells;
-use crate::compat;
 use crate::deparse::{Condition, From, RowLock};
 use crate::placement::Placement;
 use crate::shippable::NotShippable;

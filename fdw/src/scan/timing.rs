@@ -4,10 +4,9 @@
 //! triggers have written, and what was committed while the statement waited for a lock elsewhere.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{CmdType, PlannedStmt};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, CmdType, PlannedStmt};
 
-use crate::backend::cells;
 use crate::session::calls_functions;
 
 /// The latest moment that will do.

@@ -10,11 +10,9 @@
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::NodeTag;
-
-use crate::backend::cells;
-use crate::compat;
+use pg::compat;
+use pg::lists::cells;
+use pgrx::pg_sys::{self, NodeTag};
 
 /// Scans below one MergeAppend of one running statement.
 pub struct Together {

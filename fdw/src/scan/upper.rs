@@ -4,6 +4,9 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
+use pg::compat::{self, Clause, Clauses, ForeignPath};
+use pg::lists::cells;
+use pg::{Error, callback};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::ScanPrivate;
@@ -13,11 +16,7 @@ use super::order::sort_keys_of_groups;
 use super::relation::RelationPlan;
 use super::rescans::waits_in_vain;
 use super::source::Source;
-use crate::backend::cells;
-use crate::compat;
-use crate::compat::{Clause, Clauses, ForeignPath};
 use crate::deparse::{Bound, Parameters, RemoteQuery, SortKey, query_statement};
-use crate::error::{Error, callback};
 use crate::shippable::{NotShippable, is_comparable};
 
 /// What planning has found out about grouped rows; the upper relation's

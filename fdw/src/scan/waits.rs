@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
+use pg::Error;
 use pgrx::pg_sys;
 
 use super::ScanState;
 use super::run::not_running;
-use crate::error::Error;
 use crate::session::{self, Slot, Waiting};
 
 #[allow(unsafe_code)]

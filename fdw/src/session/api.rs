@@ -5,10 +5,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
+use pg::error::ErrorFields;
+use pg::{Error, SqlState, emit, quietly};
 
 use super::exchange::collect_until;
 use super::{Request, Slot, Statement, Target, acquire, collect, idle, opening, registry};
-use crate::error::{Error, Report, SqlState, emit, quietly};
 
 /// The session with one node.
 pub struct Remote {
@@ -70,7 +71,7 @@ pub fn disconnect(name: Option<&str>) -> Result<bool, Error> {
         if session.depth > 0 || session.has_to_stay {
             let message = format!("the session with \"{}\" stays open: it is in use", session.name);
             drop(session);
-            emit(&Report::warning(SqlState::WRONG_STATE, message));
+            emit(&ErrorFields::warning(SqlState::WRONG_STATE, message));
             continue;
         }
         session.discard();

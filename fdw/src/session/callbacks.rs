@@ -4,11 +4,11 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{SubXactEvent, XactEvent};
+use pg::error::{self, ErrorFields};
+use pg::{Error, Refusal, SqlState, callback, emit, quietly};
+use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use super::{commit, definitions, flight, handing_on, idle, properties, registry, subtransaction};
-use crate::error::{Error, Refusal, Report, SqlState, callback, emit, quietly};
 use crate::row_triggers;
 
 /// Registers callbacks of the caches, and makes what all processes share; once, at load.
@@ -18,7 +18,7 @@ pub fn init() {
             SqlState::SYSTEM_ERROR,
             "backends cannot share their sessions with other nodes",
         );
-        emit(&Report::from(Error::from(refusal.with_detail(error.to_string()))).as_warning());
+        emit(&ErrorFields::from(Error::from(refusal.with_detail(error.to_string()))).as_warning());
     }
     definitions::init();
     properties::init();
@@ -116,7 +116,7 @@ fn before_commit() -> Result<(), Error> {
     commit::before_commit()
 }
 
-fn warn(report: &crate::error::Report) {
+fn warn(report: &error::ErrorFields) {
     let _ = quietly(|| {
         emit(&report.clone().as_warning());
         Ok(())

@@ -14,6 +14,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use cluster::txn::SECOND_PHASE_TIMEOUT;
+use pg::error::ErrorFields;
+use pg::strings::quote_literal;
+use pg::{Error, SqlState, emit};
 use pgrx::pg_sys;
 
 use super::exchange::{collect, collect_until};
@@ -22,9 +25,7 @@ use super::registry::participants;
 use super::session::Ending;
 use super::slot::Slot;
 use super::subtransaction::quiesce;
-use crate::backend::quote_literal;
 use crate::cluster_map::{self, Ended, PreparedParticipant};
-use crate::error::{Error, Report, SqlState, emit};
 
 /// The one participant's COMMIT: past this its outcome is unknown.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -184,7 +185,7 @@ fn let_readers_end(sent: Sent) -> Result<(), Error> {
         session.forget_failed_transaction();
         if let Err(error) = outcome {
             session.discard();
-            emit(&Report::from(error).as_warning());
+            emit(&ErrorFields::from(error).as_warning());
         }
     }
     Ok(())
@@ -264,7 +265,7 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
 
 fn not_ended(node: &str, sql: &str) -> Error {
     let command = sql.split_whitespace().next().unwrap_or(sql);
-    crate::error::Refusal::new(
+    pg::Refusal::new(
         SqlState::parse("40000").unwrap_or(SqlState::INTERNAL),
         format!("the transaction on node \"{node}\" was rolled back at {command}"),
     )
@@ -358,7 +359,7 @@ fn is_finished_by_others(answer: Option<SqlState>) -> bool {
 fn left_in_doubt(node: &str, gid: &str, error: Error) {
     let message =
         format!("transaction \"{gid}\" is committed but still prepared on node \"{node}\"");
-    let mut report = Report::warning(SqlState::TRANSACTION_RESOLUTION_UNKNOWN, message)
+    let mut report = ErrorFields::warning(SqlState::TRANSACTION_RESOLUTION_UNKNOWN, message)
         .with_hint("Recovery finishes it; until then its rows stay locked and unseen there.");
     if let Error::ConnectionLost { reason, .. } = error {
         report = report.with_detail(reason);
@@ -410,7 +411,7 @@ pub fn after_abort() -> Result<(), Error> {
                 session.name
             );
             emit(
-                &Report::warning(SqlState::TRANSACTION_RESOLUTION_UNKNOWN, message)
+                &ErrorFields::warning(SqlState::TRANSACTION_RESOLUTION_UNKNOWN, message)
                     .with_detail(reason.to_string()),
             );
         }

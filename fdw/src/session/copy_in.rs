@@ -5,11 +5,11 @@
 use std::io;
 
 use bytes::{BufMut, BytesMut};
+use pg::Error;
 use postgres_protocol::message::frontend;
 
 use super::Session;
 use super::session::length;
-use crate::error::Error;
 use crate::transport::Ticket;
 
 /// Longest CopyData message.

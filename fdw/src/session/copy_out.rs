@@ -3,10 +3,11 @@
 
 use std::rc::Rc;
 
+use pg::Error;
+use pg::interrupts::check_for_interrupts;
+
 use super::exchange::finish;
 use super::{Look, Remote, Slot};
-use crate::backend::check_for_interrupts;
-use crate::error::Error;
 use crate::transport::{Interrupts, Stop, Ticket};
 
 /// A COPY under way. Dropped, what is left of it is thrown away.

@@ -6,10 +6,10 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 
+use pg::lists::oids;
 use pgrx::pg_sys;
 
 use super::handing_on::now;
-use crate::backend::oids;
 
 thread_local! {
     static KNOWN: RefCell<HashSet<pg_sys::Oid>> = RefCell::default();

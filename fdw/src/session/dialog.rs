@@ -4,11 +4,12 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use pg::Error;
+use pg::interrupts::check_for_interrupts;
+
 use super::exchange::collect_within;
 use super::opening::{self, Login};
 use super::{Slot, Target};
-use crate::backend::check_for_interrupts;
-use crate::error::Error;
 use crate::transport::request_cancel;
 
 /// How long a cancel request may take.

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use cluster::txn::SnapshotName;
+use pg::Error;
 
 use super::exchange::collect_until;
 use super::{Request, Slot, Statement, StatementSnapshot, Target, acquire, collect, registry};
-use crate::error::Error;
 use crate::transport::Ticket;
 
 /// The bound of a ROLLBACK of remote transactions that did nothing.

@@ -6,17 +6,17 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use pg::error::ErrorFields;
+use pg::interrupts::check_for_interrupts;
+use pg::privileges::are_rows_hidden;
+use pg::{Error, RemoteError, SqlState, emit};
 use pgrx::pg_sys;
 
 use super::properties::{TriggerOrders, opening_statement};
-use super::registry;
 use super::slot::Lease;
-use super::{Look, Request, Session, Slot, Target};
-use crate::backend::{are_rows_hidden, check_for_interrupts};
-use crate::cluster_map;
-use crate::error::{Error, RemoteError, Report, SqlState, emit};
-use crate::row_triggers;
+use super::{Look, Request, Session, Slot, Target, registry};
 use crate::transport::{Interrupts, Reply, Stop, Ticket};
+use crate::{cluster_map, row_triggers};
 
 impl Slot {
     /// A lease with the remote transaction entered; what was appended for that
@@ -117,7 +117,7 @@ pub fn collect_within(
             (outcome, session.connection.take_notices(), session.name.clone())
         };
         for notice in notices {
-            emit(&Report::notice(&name, notice));
+            emit(&ErrorFields::notice(&name, notice));
         }
         match outcome {
             Err(Stop::Interrupted) => check_for_interrupts(),
@@ -147,7 +147,7 @@ pub fn collect_until(
     // Warnings of our own ROLLBACKs are no news.
     if result.is_ok() && !command.starts_with("ROLLBACK") {
         for notice in notices {
-            emit(&Report::notice(&name, notice));
+            emit(&ErrorFields::notice(&name, notice));
         }
     }
     result
@@ -185,7 +185,7 @@ pub(super) fn finish(
     }
     check_handshake(session)?;
     let Some(mut reply) = session.take(ticket) else {
-        return Err(crate::error::Refusal::internal("a reply was collected twice").into());
+        return Err(pg::Refusal::internal("a reply was collected twice").into());
     };
     if let Some(mut error) = reply.error.take() {
         session.told = None;

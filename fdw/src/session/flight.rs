@@ -25,17 +25,17 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::NodeTag;
+use pg::error::ErrorFields;
+use pg::interrupts::check_for_interrupts;
+use pg::lists::cells;
+use pg::{Error, SqlState, compat, emit};
+use pgrx::pg_sys::{self, NodeTag};
 
 use super::exchange::finish;
 use super::registry::{participants, slots};
 use super::session::portal_of_time;
 use super::{Request, Slot};
-use crate::backend::{cells, check_for_interrupts};
 use crate::cluster_map::{self, Ended};
-use crate::compat;
-use crate::error::{Error, Report, SqlState, emit};
 use crate::transport::{Interrupts, Reply, Stop, Ticket, cancel_until};
 
 /// A cancelled statement's answer; past this the outcome is unknown.
@@ -235,7 +235,7 @@ impl Slot {
             (notices, session.name.clone(), outcome)
         };
         for notice in notices {
-            emit(&Report::notice(&name, notice));
+            emit(&ErrorFields::notice(&name, notice));
         }
         match (&outcome, errand) {
             // Triggers of its rows fire here, which belongs to the same transaction.
@@ -288,7 +288,7 @@ impl Slot {
     /// Waits for the answer. A cancel is passed on and the answer waited for,
     /// because only that tells whether the transaction was committed.
     fn await_end(self: &Rc<Slot>, ticket: Ticket) -> Result<(), String> {
-        let gone = |e: Error| Report::from(e).message();
+        let gone = |e: Error| ErrorFields::from(e).message();
         let mut is_cancelled = false;
         loop {
             let stop = {

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut};
 use cluster::NodeId;
+use pg::{Error, Refusal};
 
 use super::Session;
 use super::opening::Destination;
 use super::statements::StatementCache;
 use crate::cluster_map;
-use crate::error::{Error, Refusal};
 use crate::transport::{
     Connection, Interrupts, LONGEST_NOTE, Patience, close_idle, init_pool, take_from_pool,
 };

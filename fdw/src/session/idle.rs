@@ -11,12 +11,11 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use pg::{Error, compat};
 use pgrx::GucSetting;
 use tls::Goodbye;
 
 use super::registry::slots;
-use crate::compat;
-use crate::error::Error;
 use crate::transport::{ConnectionsLeft, end_watch};
 
 /// `shardman.idle_connection_timeout`, in milliseconds; 0 for never.

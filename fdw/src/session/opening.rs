@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use cluster::environment::{self, OLDEST_MAJOR, Setting};
+use pg::strings::text_of;
+use pg::{Error, Refusal, SqlState};
 use pgrx::pg_sys;
 
 use super::{Session, Target};
-use crate::backend::text_of;
 use crate::cluster_map::{self, ClusterMap, Endpoint};
-use crate::error::{Error, Refusal, SqlState};
 use crate::options;
 use crate::transport::{
     Connection, Interrupts, Opening, OpeningError, Parameters, Readiness, SignsOfLife,

@@ -6,11 +6,11 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::ffi::CStr;
 use std::rc::Rc;
 
+use pg::Refusal;
+use pg::strings::{bytes_of, quote_literal};
 use pgrx::pg_sys;
 
 use super::variables::{self, Value, Variable};
-use crate::backend::{bytes_of, quote_literal};
-use crate::error::Refusal;
 
 /// The setting by which a node session learns that it is to fire no row triggers of users.
 pub const COORDINATOR_FIRES_TRIGGERS: &CStr = c"shardman.coordinator_fires_triggers";

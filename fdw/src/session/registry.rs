@@ -6,16 +6,13 @@ use std::mem::ManuallyDrop;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use pg::Error;
+use pg::interrupts::check_for_interrupts;
 use pgrx::pg_sys;
 
-use super::callbacks;
-use super::handing_on;
-use super::idle;
 use super::opening::{self, Destination};
 use super::slot::Slot;
-use super::{Session, Target};
-use crate::backend::check_for_interrupts;
-use crate::error::Error;
+use super::{Session, Target, callbacks, handing_on, idle};
 use crate::transport::{ConnectionsLeft, Interrupts, Patience, Stop, pause_for, wait_for_any};
 
 thread_local! {

@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use bytes::BufMut;
 use cluster::NodeId;
+use pg::{Error, Refusal, SqlState};
 use pgrx::pg_sys;
 use postgres_protocol::message::frontend;
 
 use super::statement_snapshot::SnapshotsThere;
 use super::statements::{Lookup, Statement, StatementCache};
 use super::waiting::Waiting;
-use crate::error::{Error, Refusal, SqlState};
 use crate::transport::{Connection, Reply, Ticket};
 
 /// What the chunks of all portals of a session aim at.

@@ -6,8 +6,9 @@ use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use pg::{Error, Refusal};
+
 use super::{Session, Statement, Target};
-use crate::error::{Error, Refusal};
 use crate::transport::ConnectionsLeft;
 
 enum Content {

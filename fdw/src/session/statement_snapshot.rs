@@ -18,12 +18,12 @@ use std::rc::{Rc, Weak};
 
 use cluster::NodeId;
 use cluster::txn::SnapshotName;
+use pg::Error;
+use pg::lists::cells;
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::{Everywhere, Session};
-use crate::backend::cells;
 use crate::cluster_map;
-use crate::error::Error;
 
 /// Shared by all scans that read with it. Each belongs to a running statement, which holds
 /// PostgreSQL's snapshot too: its address is nobody else's meanwhile.

@@ -4,12 +4,12 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use pg::Error;
 use pgrx::pg_sys;
 
 use super::exchange::collect_until;
 use super::registry::participants;
 use super::slot::Slot;
-use crate::error::Error;
 use crate::transport::{Interrupts, Ticket, cancel_until};
 
 /// How long a session that may only be sending rows gets to finish.

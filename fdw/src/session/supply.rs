@@ -7,11 +7,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
+use pg::Error;
+use pg::interrupts::check_for_interrupts;
 
 use super::copy_out::CopyOut;
 use super::{Session, Slot, Target, opening};
-use crate::backend::check_for_interrupts;
-use crate::error::Error;
 use crate::transport::pause_for;
 
 struct Supplier {

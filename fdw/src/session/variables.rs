@@ -10,11 +10,9 @@ use std::cell::OnceCell;
 use std::ffi::{CStr, CString};
 use std::ops::Range;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{GucContext, GucSource, config_generic, config_type};
-
-use crate::backend::bytes_of;
-use crate::compat;
+use pg::compat;
+use pg::strings::bytes_of;
+use pgrx::pg_sys::{self, GucContext, GucSource, config_generic, config_type};
 
 /// A variable's value.
 #[derive(Clone, Debug, PartialEq)]

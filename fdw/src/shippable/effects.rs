@@ -1,9 +1,10 @@
 //! What may read and write tables when it is evaluated, so that it matters whether and when that is.
 #![allow(unsafe_code)]
 
+use pg::functions::calls_any;
+use pg::lists::cells;
 use pgrx::pg_sys;
 
-use crate::backend::{calls_any, cells};
 use crate::cluster_map::{self, Reading};
 use crate::types::is_builtin;
 

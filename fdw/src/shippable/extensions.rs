@@ -4,11 +4,11 @@
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Oid};
+use cluster::identifier;
+use pg::compat;
+use pg::strings::text_of;
+use pgrx::pg_sys::{self, Node, NodeTag, Oid};
 
-use crate::backend::text_of;
-use crate::compat;
 use crate::options;
 use crate::placement::Placement;
 use crate::types::{base_type, is_builtin};
@@ -98,5 +98,5 @@ unsafe extern "C-unwind" fn add_types(node: *mut Node, context: *mut c_void) -> 
 /// The names in the option's value, separated by commas, quoted like identifiers
 /// if need be.
 pub fn extension_names(value: &str) -> impl Iterator<Item = String> {
-    cluster::sharding::parse_identifiers(value).unwrap_or_default().into_iter()
+    identifier::parse_identifiers(value).unwrap_or_default().into_iter()
 }

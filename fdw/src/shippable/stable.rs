@@ -5,10 +5,12 @@
 use std::ffi::{CStr, c_void};
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag, Oid};
+use pg::functions::calls_any;
+use pg::lists::cells;
+use pg::plan_dependencies;
+use pg::strings::text_of;
+use pgrx::pg_sys::{self, Node, NodeTag, Oid};
 
-use crate::backend::{calls_any, cells, dependencies, text_of};
 use crate::types::{Format, all_within, base_type, names_an_object, wire_format};
 
 /// Their results follow from TimeZone, or from what they are told to read.
@@ -225,7 +227,7 @@ unsafe fn has_cast_to_json(argument: *mut Node) -> bool {
         if pg_sys::get_typtype(value) as u8 == pg_sys::TYPTYPE_BASE {
             return false;
         }
-        dependencies::watch_cast(value, pg_sys::JSONOID);
+        plan_dependencies::watch_cast(value, pg_sys::JSONOID);
         pg_sys::get_cast_oid(value, pg_sys::JSONOID, true) != pg_sys::InvalidOid
     }
 }

@@ -2,10 +2,9 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::lists::cells;
+use pgrx::pg_sys::{self, Node, NodeTag};
 
-use crate::backend::cells;
 use crate::types::{base_type, find_within, is_builtin, names_an_object};
 
 /// Why the node itself, apart from its arguments, has to be computed here. `is_whole`: it is no

@@ -4,16 +4,18 @@
 use std::cell::Cell;
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pg::compat::{self, TEXT_SEARCH_CONFIGURATIONS};
+use pg::length_checks::has_length_check;
+use pg::lists::{cells, oids};
+use pg::nodes::read_as_base_type;
+use pg::plan_dependencies;
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::collation::{Collation, is_lost};
 use super::extensions::{comes_with_columns, is_known_there, may_name};
 use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
-use crate::backend::{cells, dependencies, has_length_check, oids, read_as_base_type};
 use crate::cluster_map;
-use crate::compat::{self, TEXT_SEARCH_CONFIGURATIONS};
 use crate::placement::Placement;
 use crate::types::{base_type, is_builtin};
 
@@ -522,7 +524,7 @@ pub fn has_cast_function(source: pg_sys::Oid, target: pg_sys::Oid) -> bool {
     if is_builtin(source) && is_builtin(target) {
         return false;
     }
-    dependencies::watch_cast(source, target);
+    plan_dependencies::watch_cast(source, target);
     let (explicit, mut function) = (pg_sys::CoercionContext::COERCION_EXPLICIT, pg_sys::InvalidOid);
     // SAFETY: a guarded catalogue look-up that writes to a local variable.
     let path =

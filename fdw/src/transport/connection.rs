@@ -5,6 +5,8 @@ use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
+use pg::RemoteError;
+use pg::interrupts::interrupts_would_be_processed;
 use postgres_protocol::message::backend::Message;
 use tls::Goodbye;
 
@@ -13,8 +15,6 @@ use super::pool::HandedOn;
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet, while_waiting};
 use super::{Address, CancelKey, Interrupts, Reply, RowBuffer, Stop, pool};
-use crate::backend::interrupts_would_be_processed;
-use crate::error::RemoteError;
 
 /// What a node reports, as servers report settings, when it has few connections left: with
 /// the value [`ConnectionsLeft::FEW`] the session is to be shared, with any other closed.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
 use fallible_iterator::FallibleIterator;
+use pg::{RemoteError, SqlState};
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{
     ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256,
@@ -19,7 +20,6 @@ use super::encryption::{Agreed, Agreement};
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Connection, Interrupts, Stop};
-use crate::error::{RemoteError, SqlState};
 
 /// Who logs in where.
 #[derive(Clone)]

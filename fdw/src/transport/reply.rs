@@ -1,7 +1,8 @@
 //! What came back for one request.
 
+use pg::RemoteError;
+
 use super::{Changes, RowBuffer};
-use crate::error::RemoteError;
 
 /// Everything between a request and its ReadyForQuery.
 #[derive(Default)]

@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::time::Duration;
 
 use cluster::NodeId;
+use pg::compat;
 
 use super::outage::{Outage, Peer};
-use crate::compat;
 
 /// More connections than that and the rest is left to the kernel.
 const MOST: usize = 64;

@@ -5,10 +5,9 @@
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
+use pg::compat;
+use pg::interrupts::{check_for_interrupts, interrupts_would_be_processed};
 use pgrx::pg_sys;
-
-use crate::backend::{check_for_interrupts, interrupts_would_be_processed};
-use crate::compat;
 
 /// Whether a wait ends when the user cancels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

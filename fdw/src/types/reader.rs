@@ -4,14 +4,12 @@
 use std::mem::MaybeUninit;
 
 use cluster::environment::{ARRAY_NULLS, Setting};
-use pgrx::pg_sys;
-use pgrx::pg_sys::Datum;
+use pg::{Error, Refusal, SqlState};
+use pgrx::pg_sys::{self, Datum};
 
-use super::TransmissionModes;
 use super::contents::{Audience, has_domain, settings_to_read};
 use super::format::{Format, base_type, has_inexact_binary_form, wire_format};
-use super::stored;
-use crate::error::{Error, Refusal, SqlState};
+use super::{TransmissionModes, stored};
 
 /// Reads the values of one column.
 pub struct ColumnReader {

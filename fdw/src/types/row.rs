@@ -1,11 +1,13 @@
 //! From one row on the wire to the arrays of a slot or tuple.
 #![allow(unsafe_code)]
 
+use pg::attributes::{Attribute, column_type};
+use pg::memory::{ContextGuard, tuple_context};
+use pg::tuples::SystemColumns;
+use pg::{Error, Refusal, SqlState};
 use pgrx::pg_sys;
 
 use super::{ColumnReader, EncodingGuard};
-use crate::backend::{Attribute, ContextGuard, SystemColumns, column_type, tuple_context};
-use crate::error::{Error, Refusal, SqlState};
 use crate::placement::Placement;
 use crate::transport::fields;
 

@@ -7,13 +7,13 @@
 use std::ffi::{CStr, CString};
 use std::ptr::null_mut;
 
+use pg::lists::list_of;
+use pg::{Error, Refusal, SqlState};
 use pgrx::PgTupleDesc;
 use pgrx::pg_sys::{self, Datum, Oid};
 
 use super::contents::has_domain;
 use super::format::base_type;
-use crate::backend::list_of;
-use crate::error::{Error, Refusal, SqlState};
 
 /// The value that an output function has printed as `text`, in the current memory context.
 pub(super) fn read(type_oid: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Error> {

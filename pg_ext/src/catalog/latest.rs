@@ -5,10 +5,10 @@
 
 use std::ffi::{CStr, CString};
 
+use pg::Report;
 use pgrx::prelude::*;
 
-use super::ActingAs;
-use crate::report::Report;
+use super::user_switch::ActingAs;
 
 /// The rows of a query on the catalogue `source`, every value as text. The
 /// query must use qualified names only: the user's search_path is in force.

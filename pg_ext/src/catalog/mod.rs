@@ -1,30 +1,41 @@
 //! This node's copy of the cluster's catalogues: reading and writing them.
 
-mod acting_as;
+pub mod constraints;
+pub mod database;
+pub mod distribution_key;
+pub mod event_triggers;
+pub mod generated;
+pub mod grantors;
+pub mod key_types;
 mod latest;
-pub mod plans;
+pub mod objects;
+pub mod own_work;
+pub mod partition_for_value;
 mod printable;
-mod registry;
-mod relation;
+pub mod printed;
+pub mod queries;
+pub mod ranges;
+pub mod registry;
+pub mod relation;
+pub mod replica_levels;
 mod sequences;
 mod sharded_tables;
 mod stored_types;
 mod table_definition;
+pub mod table_readers;
+pub mod tablespaces;
+pub mod used_objects;
+mod user_switch;
+pub mod value_hash;
 
-pub use acting_as::ActingAs;
 pub use latest::read_latest;
-pub use printable::{
-    check_printable, check_printable_table, check_printable_views, stored_expressions,
-};
+pub use printable::{check_printable, check_printable_table, check_printable_views};
 pub use registry::{
     ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,
     forget_shard_map, init, is_installed, last_move_if_known, loaded_registry, note_written,
     registry,
 };
-pub use relation::{
-    catalog, check_owner, find_catalog, no_such_table, owner_name, owner_of, printed_name,
-    qualified_name,
-};
+pub use relation::{catalog, find_catalog};
 pub use sequences::{
     begin_sequence_anew, definition_of_sequence, forget_dropped_sequences,
     future_definition_of_sequence, new_sequence_id, owned_sequences, register_new,
@@ -38,3 +49,4 @@ pub use stored_types::tables_storing;
 pub use table_definition::{
     check_literals, definition_of, definition_of_replicated, read_definition,
 };
+pub use user_switch::ActingAs;

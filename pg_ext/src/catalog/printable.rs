@@ -3,12 +3,14 @@
 use std::ffi::c_void;
 
 use fdw::router::{Levels, misprinted_name};
+use pg::lists::cells;
+use pg::relation::printed_name;
+use pg::strings::text_of;
+use pg::{OrRaise, Report, length_checks};
 use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-use super::{plans, printed_name};
-use crate::lists::{elements, text};
-use crate::report::{OrRaise, Report};
+use super::queries;
 
 /// Refuses a table that has one in a constraint, default, index, policy or trigger.
 #[allow(unsafe_code)]
@@ -20,14 +22,14 @@ pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
 #[pg_extern(sql = false)]
 fn view_definition(view: Oid) -> Option<String> {
     check_printable_views(vec![view]).or_raise();
-    plans::select_one("SELECT pg_catalog.pg_get_viewdef($1)", &[view.into()]).or_raise()
+    queries::select_one("SELECT pg_catalog.pg_get_viewdef($1)", &[view.into()]).or_raise()
 }
 
 /// Refuses views whose queries or rules have one.
 #[allow(unsafe_code)]
 pub fn check_printable_views(views: Vec<Oid>) -> Result<(), Report> {
     views.into_iter().try_for_each(|view| {
-        let trees = plans::look_up::<Vec<String>>(
+        let trees = queries::look_up::<Vec<String>>(
             "SELECT pg_catalog.array_agg(ev_action::pg_catalog.text) FROM pg_catalog.pg_rewrite
              WHERE ev_class OPERATOR(pg_catalog.=) $1",
             &[view.into()],
@@ -35,7 +37,7 @@ pub fn check_printable_views(views: Vec<Oid>) -> Result<(), Report> {
         // SAFETY: each text is a stored list of analysed queries.
         let check = |tree: String| unsafe {
             let queries = pg_sys::stringToNode(tree.as_pg_cstr());
-            elements(queries.cast()).for_each(|query| name_outputs(query, view));
+            cells(queries.cast()).for_each(|query| name_outputs(query, view));
             check_printable(queries.cast())
         };
         trees.into_iter().flatten().try_for_each(check).map_err(|mut report| {
@@ -53,11 +55,10 @@ unsafe fn name_outputs(query: *mut pg_sys::Query, view: Oid) {
     // SAFETY: the subqueries of a set operation are its branches; the guarded look-up gives a name or null.
     unsafe {
         if !(*query).setOperations.is_null() {
-            let branches =
-                elements::<pg_sys::RangeTblEntry>((*query).rtable).map(|it| (*it).subquery);
+            let branches = cells::<pg_sys::RangeTblEntry>((*query).rtable).map(|it| (*it).subquery);
             branches.filter(|it| !it.is_null()).for_each(|it| name_outputs(it, view));
         }
-        for output in elements::<pg_sys::TargetEntry>((*query).targetList) {
+        for output in cells::<pg_sys::TargetEntry>((*query).targetList) {
             let name = pg_sys::get_attname(view, (*output).resno, true);
             if !name.is_null() {
                 (*output).resname = name;
@@ -69,7 +70,7 @@ unsafe fn name_outputs(query: *mut pg_sys::Query, view: Oid) {
 /// The expressions of a table's constraints, defaults, indexes, policies and triggers, in the current memory context.
 #[allow(unsafe_code)]
 pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut Node>, Report> {
-    let trees = plans::read_latest(
+    let trees = queries::read_latest(
         pg_sys::RelationRelationId,
         "SELECT tree FROM (
              SELECT conbin FROM pg_catalog.pg_constraint WHERE conrelid OPERATOR(pg_catalog.=) $1
@@ -134,9 +135,7 @@ unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void)
             }
             // Records with nulls can be equal, which two row constructors beside an operator are not.
             Some(NodeTag::T_OpExpr) => {
-                elements((*node.cast::<pg_sys::OpExpr>()).args)
-                    .filter(|it| is_bare_row(*it))
-                    .count()
+                cells((*node.cast::<pg_sys::OpExpr>()).args).filter(|it| is_bare_row(*it)).count()
                     == 2
             }
             Some(NodeTag::T_RowExpr) if has_own_field_names(&*node.cast()) => {
@@ -144,8 +143,11 @@ unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void)
                     Some("it takes the whole row of an alias of USING");
                 true
             }
-            Some(NodeTag::T_RowExpr) => elements::<Node>((*node.cast::<pg_sys::RowExpr>()).args)
-                .any(|field| fdw::has_length_check(field) && pg_sys::contain_var_clause(field)),
+            Some(NodeTag::T_RowExpr) => {
+                cells::<Node>((*node.cast::<pg_sys::RowExpr>()).args).any(|field| {
+                    length_checks::has_length_check(field) && pg_sys::contain_var_clause(field)
+                })
+            }
             _ => false,
         };
         is_one || pg_sys::expression_tree_walker(node, Some(is_misprinted), context)
@@ -158,7 +160,7 @@ unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void)
 #[allow(unsafe_code)]
 unsafe fn has_own_field_names(row: &pg_sys::RowExpr) -> bool {
     // SAFETY: the names are a list of Strings.
-    let names = unsafe { elements::<pg_sys::String>(row.colnames).map(|it| text((*it).sval)) };
+    let names = unsafe { cells::<pg_sys::String>(row.colnames).map(|it| text_of((*it).sval)) };
     row.row_typeid == pg_sys::RECORDOID
         && (1..).zip(names).any(|(at, name)| name != format!("f{at}"))
 }

@@ -11,16 +11,14 @@ use std::ffi::CStr;
 use std::rc::Rc;
 use std::str::FromStr;
 
-use cluster::metadata::TokenId;
 use cluster::row_log::RowLogId;
 use cluster::sharding::{Bound, Layout};
-use cluster::{NodeId, SequenceId, SystemIdentifier, TableId};
+use cluster::{NodeId, SequenceId, SystemIdentifier, TableId, TokenId};
+use pg::{Report, compat};
 use pgrx::prelude::*;
 
-use super::find_catalog;
-use super::plans::read_latest;
-use crate::compat;
-use crate::report::Report;
+use super::queries::read_latest;
+use super::{database, find_catalog};
 
 /// What is invalidated when tables are written. Not the catalogue itself, but its index: the plans
 /// that read the catalogue stay as they are.
@@ -371,7 +369,7 @@ pub fn is_installed() -> bool {
 }
 
 fn sources() -> Option<[pg_sys::Oid; 4]> {
-    if !crate::in_cluster_database() {
+    if !database::in_cluster_database() {
         return None;
     }
     Some([

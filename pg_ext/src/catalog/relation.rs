@@ -1,15 +1,15 @@
 //! OIDs of our own catalogues, and names of relations.
 #![allow(unsafe_code)]
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 
 use cluster::TableId;
-use cluster::sharding::quote_identifier;
+use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, TableDefinition};
+use pg::Report;
+use pg::relation::printed_name;
+use pg::strings::text_of;
+use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
-
-use crate::compat;
-use crate::lists::text;
-use crate::report::Report;
 
 /// The table `shardman.<name>`; `None` before CREATE EXTENSION. Must be called
 /// in a transaction.
@@ -34,67 +34,73 @@ pub fn catalog(name: &CStr) -> Result<pg_sys::Oid, Report> {
     })
 }
 
-/// Who owns a table; it is locked against being dropped until the transaction ends.
-pub fn owner_of(rel: pg_sys::Oid) -> pg_sys::Oid {
-    // SAFETY: guarded; an OID that is no relation's raises.
-    unsafe {
-        let relation = pg_sys::relation_open(rel, pg_sys::AccessShareLock as i32);
-        let owner = (*(*relation).rd_rel).relowner;
-        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
-        owner
-    }
-}
-
-/// The name of its owner.
-pub fn owner_name(rel: pg_sys::Oid) -> String {
-    // SAFETY: a palloc'd name; an owner exists.
-    unsafe { text(pg_sys::GetUserNameFromId(owner_of(rel), false)) }
-}
-
-/// A relation's name for people: as PostgreSQL prints it, with its schema and quotes
-/// only where they are needed.
-pub fn printed_name(rel: pg_sys::Oid) -> String {
-    // SAFETY: syscache look-ups; palloc'd names or null.
-    unsafe {
-        let name = pg_sys::get_rel_name(rel);
-        if name.is_null() {
-            return rel.to_u32().to_string();
-        }
-        let schema = match pg_sys::RelationIsVisible(rel) {
-            true => std::ptr::null_mut(),
-            false => pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel)),
-        };
-        text(pg_sys::quote_qualified_identifier(schema, name))
-    }
-}
-
-/// A relation's name as SQL, qualified and quoted.
-pub fn qualified_name(rel: pg_sys::Oid) -> String {
-    // SAFETY: syscache look-ups; palloc'd names or null.
-    let (schema, name) = unsafe {
-        let namespace = pg_sys::get_rel_namespace(rel);
-        (text(pg_sys::get_namespace_name(namespace)), text(pg_sys::get_rel_name(rel)))
+/// The parent, or the replicated table itself, which exists.
+pub fn parent_of_definition(definition: &TableDefinition) -> Result<pg_sys::Oid, Report> {
+    let (schema, name) = (CString::new(&*definition.schema), CString::new(&*definition.name));
+    let rel = match (&schema, &name) {
+        // SAFETY: syscache look-ups by NUL-terminated names.
+        (Ok(schema), Ok(name)) => unsafe {
+            let namespace = pg_sys::get_namespace_oid(schema.as_ptr(), true);
+            pg_sys::get_relname_relid(name.as_ptr(), namespace)
+        },
+        _ => pg_sys::InvalidOid,
     };
-    format!("{}.{}", quote_identifier(&schema), quote_identifier(&name))
-}
-
-/// An error unless the current user owns a table.
-pub fn check_owner(rel: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: a syscache look-up, which takes any OID.
-    if unsafe { pg_sys::get_rel_relkind(rel) } == 0 {
-        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE;
+    if rel == pg_sys::InvalidOid {
+        let name = definition.qualified_name();
         return Err(Report::new(
-            code,
-            format!("relation with OID {} does not exist", rel.to_u32()),
+            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            format!("relation {name} does not exist"),
         ));
     }
-    if compat::owns_relation(rel) {
-        return Ok(());
+    Ok(rel)
+}
+
+/// The error of a statement that was prepared for something else than it has found after a wait.
+pub fn changed_concurrently(rel: Oid) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!(
+            "relation {} was changed or replaced while the statement waited",
+            printed_name(rel)
+        ),
+    )
+    .detail("The statement would not have reached the right tables on the right nodes.")
+    .hint("Retry the transaction.")
+}
+
+/// Whether a relation lies in a schema of leaves.
+pub fn is_leaf_schema(rel: pg_sys::Oid) -> bool {
+    is_leaf_namespace(unsafe {
+        // SAFETY: a syscache look-up.
+        pg_sys::get_rel_namespace(rel)
+    })
+}
+
+/// Whether a namespace is one of those that hold leaves.
+pub fn is_leaf_namespace(namespace: pg_sys::Oid) -> bool {
+    if namespace == pg_sys::InvalidOid {
+        return false;
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        format!("must be owner of table {}", printed_name(rel)),
-    ))
+    // SAFETY: syscache look-ups; the name is palloc'd or null.
+    let name = unsafe { text_of(pg_sys::get_namespace_name(namespace)) };
+    [LEAF_SCHEMA, REMOTE_SCHEMA, MOVING_SCHEMA].contains(&name.as_str())
+}
+
+/// The table of this name.
+pub fn find_relation(schema: &str, table: &str) -> Result<pg_sys::Oid, Report> {
+    let c_name = |name: &str| CString::new(name).unwrap_or_default();
+    // SAFETY: syscache look-ups by NUL-terminated names.
+    let rel = unsafe {
+        let namespace = pg_sys::get_namespace_oid(c_name(schema).as_ptr(), true);
+        pg_sys::get_relname_relid(c_name(table).as_ptr(), namespace)
+    };
+    if rel == pg_sys::InvalidOid {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            format!("relation \"{schema}.{table}\" does not exist"),
+        ));
+    }
+    Ok(rel)
 }
 
 /// The error for a table that another node means and this one lacks.

@@ -4,12 +4,13 @@
 use cluster::SequenceId;
 use cluster::metadata::SequenceBounds;
 use cluster::sharding::SequenceDefinition;
+use pg::{Report, relation};
 use pgrx::prelude::*;
 use serde::Deserialize;
 
-use super::{ActingAs, note_changed_tables, plans};
-use crate::ddl::grantors_of_relations;
-use crate::report::Report;
+use super::grantors::grantors_of_relations;
+use super::user_switch::ActingAs;
+use super::{note_changed_tables, queries};
 
 /// What `shardman.describe_sequence` returns of a sequence that may not be
 /// managed yet.
@@ -24,7 +25,7 @@ struct Described {
 }
 
 fn describe(rel: pg_sys::Oid) -> Result<String, Report> {
-    let json = plans::look_up::<String>(
+    let json = queries::look_up::<String>(
         "SELECT shardman.describe_sequence($1)::pg_catalog.text",
         &[rel.into()],
     )?;
@@ -69,13 +70,13 @@ fn next_value(rel: pg_sys::Oid, increment: i64) -> Result<Option<i64>, Report> {
     Ok(Spi::get_one(&format!(
         "SELECT CASE WHEN is_called THEN last_value OPERATOR(pg_catalog.+) {increment}
                      ELSE last_value END FROM {}",
-        super::qualified_name(rel)
+        relation::qualified_name(rel)
     ))?)
 }
 
 /// The sequences that belong to a table's columns.
 pub fn owned_sequences(table: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    let found = plans::look_up::<Vec<pg_sys::Oid>>(
+    let found = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT pg_catalog.array_agg(s) FROM shardman.owned_sequences($1) AS s",
         &[table.into()],
     )?;
@@ -134,7 +135,7 @@ pub fn register_sequence(
     first: i64,
     block_size: u32,
 ) -> Result<(), Report> {
-    plans::write(
+    queries::write(
         "INSERT INTO shardman.managed_sequence (sequence_id, rel, first_value, block_size)
          VALUES ($1, $2, $3, $4)
          ON CONFLICT (rel) DO UPDATE SET sequence_id = excluded.sequence_id,
@@ -142,7 +143,7 @@ pub fn register_sequence(
         &[(id.0 as i64).into(), rel.into(), first.into(), (block_size as i32).into()],
     )?;
     // PostgreSQL's own cache would keep values of a block that is over.
-    plans::write(
+    queries::write(
         "UPDATE pg_catalog.pg_sequence SET seqcache = 1
          WHERE seqrelid OPERATOR(pg_catalog.=) $1 AND seqcache OPERATOR(pg_catalog.<>) 1",
         &[rel.into()],
@@ -155,7 +156,7 @@ pub fn register_sequence(
 
 /// Removes the entry of a sequence that stays as one of this node.
 pub fn unregister_sequence(rel: pg_sys::Oid) -> Result<(), Report> {
-    plans::write(
+    queries::write(
         "DELETE FROM shardman.managed_sequence WHERE rel OPERATOR(pg_catalog.=) $1",
         &[rel.into()],
     )?;
@@ -180,7 +181,7 @@ pub fn begin_sequence_anew(
 
 /// The sequence of this node with this life.
 pub fn sequence_with_id(id: SequenceId) -> Result<Option<pg_sys::Oid>, Report> {
-    plans::look_up::<pg_sys::Oid>(
+    queries::look_up::<pg_sys::Oid>(
         "SELECT rel FROM shardman.managed_sequence WHERE sequence_id OPERATOR(pg_catalog.=) $1",
         &[(id.0 as i64).into()],
     )
@@ -188,7 +189,7 @@ pub fn sequence_with_id(id: SequenceId) -> Result<Option<pg_sys::Oid>, Report> {
 
 /// Removes the entries of sequences that are gone, and returns their lives.
 pub fn forget_dropped_sequences() -> Result<Vec<SequenceId>, Report> {
-    let gone = plans::look_up::<Vec<i64>>(
+    let gone = queries::look_up::<Vec<i64>>(
         "WITH gone AS (
              DELETE FROM shardman.managed_sequence AS m
              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_sequence AS s

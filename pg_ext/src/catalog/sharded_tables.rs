@@ -2,18 +2,16 @@
 //! all backends read it again.
 #![allow(unsafe_code)]
 
-use cluster::TableId;
-use cluster::metadata::TokenId;
 use cluster::rebalance::Relocation;
 use cluster::row_log::TableLog;
 use cluster::sharding::TableDefinition;
+use cluster::{TableId, TokenId};
+use pg::Report;
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
-use super::plans;
 use super::registry::{MOVES_SIGNAL, TABLES_SIGNAL};
-use crate::report::Report;
-use crate::subparts;
+use super::{queries, ranges};
 
 /// The next table id of the cluster. The caller holds the DDL lock, here and
 /// on the node with the lowest id.
@@ -23,13 +21,13 @@ pub fn next_table_id() -> Result<TableId, Report> {
 
 /// The last table id given, for a node that joins.
 pub fn last_table_id() -> Result<TableId, Report> {
-    let last = plans::look_up::<i64>("SELECT last_table_id FROM shardman.ddl_state", &[])?;
+    let last = queries::look_up::<i64>("SELECT last_table_id FROM shardman.ddl_state", &[])?;
     Ok(TableId(last.unwrap_or_default() as u64))
 }
 
 /// Takes note that ids up to `last` have been given.
 pub fn note_table_id(last: TableId) -> Result<(), Report> {
-    plans::write(
+    queries::write(
         "UPDATE shardman.ddl_state SET last_table_id = GREATEST(last_table_id, $1)",
         &[(last.0 as i64).into()],
     )
@@ -42,7 +40,7 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
     let number = |id: TableId| id.0 as i64;
     let placement: Vec<i32> = definition.placement.iter().map(|node| node.0 as i32).collect();
     note_table_id(definition.table_id)?;
-    plans::write(
+    queries::write(
         "INSERT INTO shardman.sharded_table (table_id, rel, num_parts, distribution_columns, group_id, leaf_options)
          VALUES ($1, $2, $3, $4::pg_catalog.name[], $5, $6)",
         &[
@@ -55,7 +53,7 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
         ],
     )?;
     if !definition.bounds.is_empty() {
-        plans::write(
+        queries::write(
             "UPDATE shardman.sharded_table SET bounds = $2::pg_catalog.jsonb WHERE rel OPERATOR(pg_catalog.=) $1",
             &[rel.into(), serde_json::json!(definition.bounds).to_string().into()],
         )?;
@@ -63,7 +61,7 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
     let group = [DatumWithOid::from(number(definition.group_id)), placement.into()];
     // Every table of the group carries it: on a node that joins later the table
     // that founded the group may be gone.
-    plans::write(
+    queries::write(
         "INSERT INTO shardman.placement (group_id, pnum, node_id)
          SELECT $1, (p.n - 1)::pg_catalog.int4, p.node_id
          FROM pg_catalog.unnest($2) WITH ORDINALITY AS p(node_id, n)
@@ -80,7 +78,7 @@ pub fn register_replicated(
     log: Option<TableLog>,
 ) -> Result<(), Report> {
     note_table_id(table)?;
-    plans::write(
+    queries::write(
         "INSERT INTO shardman.replicated_table (table_id, rel, log_id, shape)
          VALUES ($1, $2, $3, $4)",
         &[
@@ -95,7 +93,7 @@ pub fn register_replicated(
 
 /// Notes that a change of the schema gives a table with a log another shape.
 pub fn note_shape(table: TableId, shape: TokenId) -> Result<(), Report> {
-    plans::write(
+    queries::write(
         "UPDATE shardman.replicated_table SET shape = $2 WHERE table_id OPERATOR(pg_catalog.=) $1",
         &[(table.0 as i64).into(), (shape.0 as i64).into()],
     )?;
@@ -104,7 +102,7 @@ pub fn note_shape(table: TableId, shape: TokenId) -> Result<(), Report> {
 
 /// Removes a table, sharded or replicated, and its group's placement with the group's last table.
 pub fn unregister_table(table: TableId) -> Result<(), Report> {
-    plans::write(
+    queries::write(
         "WITH gone AS (
              DELETE FROM shardman.sharded_table WHERE table_id OPERATOR(pg_catalog.=) $1 RETURNING group_id)
          DELETE FROM shardman.placement AS p USING gone
@@ -114,11 +112,11 @@ pub fn unregister_table(table: TableId) -> Result<(), Report> {
                              AND t.table_id OPERATOR(pg_catalog.<>) $1)",
         &[(table.0 as i64).into()],
     )?;
-    plans::write(
+    queries::write(
         "DELETE FROM shardman.replicated_table WHERE table_id OPERATOR(pg_catalog.=) $1",
         &[(table.0 as i64).into()],
     )?;
-    subparts::forget(table)?;
+    ranges::forget(table)?;
     invalidate()
 }
 
@@ -130,7 +128,7 @@ pub fn note_changed_tables() -> Result<(), Report> {
 
 /// The shard map after a move: the partition is on another node.
 pub fn move_partition(relocation: &Relocation) -> Result<(), Report> {
-    let moved = plans::look_up::<bool>(
+    let moved = queries::look_up::<bool>(
         "WITH moved AS (
              UPDATE shardman.placement
              SET node_id = $4, version = version OPERATOR(pg_catalog.+) 1,

@@ -6,16 +6,15 @@ use cluster::sharding::{
     TableDefinition,
 };
 use cluster::{NodeId, TableId};
+use pg::Report;
 use pgrx::prelude::*;
 use serde::Deserialize;
 
-use super::plans;
+use super::grantors::grantors_of_relations;
 use super::printable::check_printable_table;
 use super::registry::{ReplicatedTable, ShardedTable, registry};
 use super::sequences::owned_sequences;
-use crate::ddl::grantors_of_relations;
-use crate::report::Report;
-use crate::subparts;
+use super::{queries, ranges};
 
 /// What `shardman.describe_table` returns.
 #[derive(Deserialize)]
@@ -101,7 +100,7 @@ pub fn definition_of(table: &ShardedTable) -> Result<TableDefinition, Report> {
         placement,
         table.leaf_options.clone(),
     )?;
-    Ok(TableDefinition { second_level: subparts::of(table.table_id)?, ..definition })
+    Ok(TableDefinition { second_level: ranges::of(table.table_id)?, ..definition })
 }
 
 /// The same of a replicated table.
@@ -120,7 +119,7 @@ pub fn definition_of_replicated(table: ReplicatedTable) -> Result<TableDefinitio
 
 /// The quoted name of the index that CLUSTER takes.
 fn clustered_index(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
-    plans::look_up(
+    queries::look_up(
         "SELECT pg_catalog.quote_ident(c.relname)
          FROM pg_catalog.pg_index AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
          WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisclustered",
@@ -130,7 +129,7 @@ fn clustered_index(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
 
 fn describe(rel: pg_sys::Oid) -> Result<Described, Report> {
     // Prints stored expressions, evaluates none of them.
-    let json = plans::look_up::<String>(
+    let json = queries::look_up::<String>(
         "SELECT shardman.describe_table($1)::pg_catalog.text",
         &[rel.into()],
     )?;

@@ -4,15 +4,15 @@
 //! Whoever asks for a table's rows need not know that it is one.
 #![allow(unsafe_code)]
 
+use pg::lists::list_of;
+use pg::relation::relation_of;
+use pg::{Report, compat};
 use pgrx::prelude::*;
 
-use super::fences::relation_of;
-use super::step::Step;
+use super::common::step::Step;
 use crate::catalog::registry;
-use crate::lists::list_of;
-use crate::node_session::is_node_session;
-use crate::report::Report;
-use crate::{compat, in_doubt};
+use crate::node::session_kind::is_node_session;
+use crate::txn::in_doubt;
 
 /// Looks at a COPY that PostgreSQL is about to run: `COPY t (a, b) TO` a sharded table
 /// becomes `COPY (SELECT a, b FROM t) TO`. That of another table waits for transactions in doubt, as a query does.

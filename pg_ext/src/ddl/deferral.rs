@@ -3,14 +3,16 @@
 #![allow(unsafe_code)]
 
 use cluster::ddl::NodeCommand;
+use pg::lists::cells;
+use pg::transaction::set_all;
+use pg::{Report, strings};
 use pgrx::prelude::*;
 
-use super::step::{Finish, Step};
-use crate::catalog::{is_installed, plans};
-use crate::lists::elements;
-use crate::peers;
-use crate::report::Report;
-use crate::{lists, membership, unique};
+use super::common::step::{Finish, Step};
+use crate::catalog::{is_installed, own_work, queries};
+use crate::node::identity;
+use crate::schema_change::send;
+use crate::tables::unique;
 
 /// What PostgreSQL is about to do here, for leaves here and elsewhere.
 pub struct Deferral {
@@ -24,20 +26,20 @@ pub struct Deferral {
 /// # Safety
 /// `pstmt` is a valid ConstraintsSetStmt.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
-    if !is_installed() || membership::my_identity().is_err() {
+    if !is_installed() || identity::my_identity().is_err() {
         return Ok(Step::Pass);
     }
     // SAFETY: the caller's; a list of RangeVar.
     let deferral = unsafe {
         let statement: *mut pg_sys::ConstraintsSetStmt = (*pstmt).utilityStmt.cast();
-        let names = elements::<pg_sys::RangeVar>((*statement).constraints)
-            .map(|range| lists::text((*range).relname));
+        let names = cells::<pg_sys::RangeVar>((*statement).constraints)
+            .map(|range| strings::text_of((*range).relname));
         Deferral {
             names: (!(*statement).constraints.is_null()).then(|| names.collect()),
             is_deferred: (*statement).deferred,
         }
     };
-    Ok(Step::Run { statement: std::ptr::null_mut(), finish: Some(Finish::Deferral(deferral)) })
+    Ok(Step::run_then(Finish::everywhere(move || deferral.finish())))
 }
 
 impl Deferral {
@@ -48,19 +50,19 @@ impl Deferral {
         if !has_deferrable()? {
             return Ok(());
         }
-        let _own_work = super::OwnWork::begin();
+        let _own_work = own_work::OwnWork::begin();
         self.names.as_ref().map_or(Ok(()), |names| set_named(names, self.is_deferred))?;
         let command = NodeCommand::SetConstraints {
             names: self.names.clone(),
             is_deferred: self.is_deferred,
         };
-        peers::tell_all(&command)
+        send::tell_all(&command)
     }
 }
 
 /// The same on a node that is told so.
 pub fn apply(names: Option<&[String]>, is_deferred: bool) -> Result<(), Report> {
-    let _own_work = super::OwnWork::begin();
+    let _own_work = own_work::OwnWork::begin();
     if let Some(names) = names {
         return set_named(names, is_deferred);
     }
@@ -68,34 +70,11 @@ pub fn apply(names: Option<&[String]>, is_deferred: bool) -> Result<(), Report> 
     Ok(())
 }
 
-/// All constraints that can be deferred are, until the transaction ends or
-/// [`check_deferred`].
-pub fn defer_constraints() {
-    set_all(true);
-}
-
-/// Checks what has been deferred, as the current user, and what follows at once.
-pub fn check_deferred() {
-    set_all(false);
-}
-
-fn set_all(is_deferred: bool) {
-    // SAFETY: guarded, in a transaction that is not aborted; the node stands for SET
-    // CONSTRAINTS ALL and lives through the call.
-    unsafe {
-        let mut all =
-            PgBox::<pg_sys::ConstraintsSetStmt>::alloc_node(pg_sys::NodeTag::T_ConstraintsSetStmt);
-        all.constraints = std::ptr::null_mut();
-        all.deferred = is_deferred;
-        pg_sys::AfterTriggerSetState(all.as_ptr());
-    }
-}
-
 /// Sets those constraints that have the names: of sharded tables, of which the keys of
 /// real leaves are parts; of real leaves, whose foreign keys stand alone; and of
 /// replicated tables.
 fn set_named(names: &[String], is_deferred: bool) -> Result<(), Report> {
-    let present = plans::look_up::<Vec<String>>(
+    let present = queries::look_up::<Vec<String>>(
         "SELECT pg_catalog.array_agg(DISTINCT pg_catalog.format('%I.%I', n.nspname, k.conname))
          FROM pg_catalog.pg_constraint AS k
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) k.connamespace
@@ -113,7 +92,7 @@ fn set_named(names: &[String], is_deferred: bool) -> Result<(), Report> {
 
 /// Whether there is a constraint that can be deferred and that other nodes check, too.
 fn has_deferrable() -> Result<bool, Report> {
-    let found = plans::look_up::<bool>(
+    let found = queries::look_up::<bool>(
         "SELECT EXISTS (
              SELECT FROM pg_catalog.pg_constraint
              WHERE condeferrable AND conrelid OPERATOR(pg_catalog.=) ANY (

@@ -4,18 +4,19 @@
 use std::ffi::CStr;
 
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA};
+use pg::Report;
+use pg::lists::{cells, list_of};
+use pg::relation::{printed_name, relation_of};
+use pg::strings::text_of;
 use pgrx::prelude::*;
 
-use super::relation_of;
+use super::common::target::relations_of;
 use super::tablespace::managed_tablespace;
-use super::target::relations_of;
-use crate::catalog::{printed_name, registry};
-use crate::lists::{elements, list_of, text};
-use crate::membership::let_nodes_in;
-use crate::node_session::{NODE_ROLE, is_node_session};
-use crate::replicated::own_triggers;
-use crate::report::Report;
+use crate::catalog::registry;
+use crate::node::role::let_nodes_in;
+use crate::node::session_kind::{NODE_ROLE, is_node_session};
 use crate::schema_change::is_replaying;
+use crate::tables::replicated::own_triggers;
 
 /// The extension's schema, server and wrapper.
 const OWN: &str = "shardman";
@@ -50,14 +51,14 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
         match tag {
             T_DropRoleStmt => {
                 let drop: *mut pg_sys::DropRoleStmt = statement.cast();
-                elements::<pg_sys::RoleSpec>((*drop).roles)
-                    .map(|role| text((*role).rolename))
+                cells::<pg_sys::RoleSpec>((*drop).roles)
+                    .map(|role| text_of((*role).rolename))
                     .find(|role| is_own_role(role))
                     .map_or(Ok(()), |role| Err(needed("drop", "role", &role)))
             }
             T_AlterForeignServerStmt => {
                 let alter: *mut pg_sys::AlterForeignServerStmt = statement.cast();
-                match text((*alter).servername) {
+                match text_of((*alter).servername) {
                     name if name == OWN => Err(needed("alter", "server", &name)),
                     _ => Ok(()),
                 }
@@ -66,7 +67,7 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                 let rename: *mut pg_sys::RenameStmt = statement.cast();
                 let object = || match (*rename).object {
                     object if !object.is_null() && (*object).type_ == T_String => {
-                        text((*object.cast::<pg_sys::String>()).sval)
+                        text_of((*object.cast::<pg_sys::String>()).sval)
                     }
                     _ => String::new(),
                 };
@@ -79,12 +80,12 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                         };
                     }
                     OBJECT_TRIGGER
-                        if is_own_trigger((*rename).relation, &text((*rename).subname))? =>
+                        if is_own_trigger((*rename).relation, &text_of((*rename).subname))? =>
                     {
-                        return Err(needed("rename", "trigger", &text((*rename).subname)));
+                        return Err(needed("rename", "trigger", &text_of((*rename).subname)));
                     }
-                    OBJECT_ROLE => ("role", text((*rename).subname)),
-                    OBJECT_SCHEMA => ("schema", text((*rename).subname)),
+                    OBJECT_ROLE => ("role", text_of((*rename).subname)),
+                    OBJECT_SCHEMA => ("schema", text_of((*rename).subname)),
                     OBJECT_FOREIGN_SERVER => ("server", object()),
                     OBJECT_FDW => ("foreign-data wrapper", object()),
                     _ => return check_relations(statement),
@@ -110,9 +111,9 @@ unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<(), Report> {
         if (*statement).removeType != pg_sys::ObjectType::OBJECT_TRIGGER {
             return Ok(());
         }
-        for names in elements::<pg_sys::List>((*statement).objects) {
-            let mut names: Vec<_> = elements::<pg_sys::String>(names).collect();
-            let Some(trigger) = names.pop().map(|name| text((*name).sval)) else { continue };
+        for names in cells::<pg_sys::List>((*statement).objects) {
+            let mut names: Vec<_> = cells::<pg_sys::String>(names).collect();
+            let Some(trigger) = names.pop().map(|name| text_of((*name).sval)) else { continue };
             if is_own_trigger(pg_sys::makeRangeVarFromNameList(list_of(names)), &trigger)? {
                 return Err(needed("drop", "trigger", &trigger));
             }
@@ -157,8 +158,8 @@ unsafe fn before_revoke(statement: *mut pg_sys::GrantStmt) -> Result<(), Report>
             return Ok(());
         }
         let node_role = NODE_ROLE.to_string_lossy();
-        let mut grantees = elements::<pg_sys::RoleSpec>((*statement).grantees);
-        if grantees.any(|role| text((*role).rolename) == node_role) {
+        let mut grantees = cells::<pg_sys::RoleSpec>((*statement).grantees);
+        if grantees.any(|role| text_of((*role).rolename) == node_role) {
             return Err(needed("revoke rights of", "role", &node_role));
         }
     }

@@ -7,15 +7,16 @@
 use std::cell::Cell;
 use std::ffi::CStr;
 
-use fdw::compat::raw;
 use fdw::session::{Call, Everywhere};
+use pg::compat::{self, raw};
+use pg::relation::printed_name;
+use pg::{Report, session, warn};
 use pgrx::prelude::*;
 
-use super::node_local::warn;
-use crate::catalog::{ActingAs, printed_name, registry, tables_storing};
-use crate::node_session::is_node_session;
-use crate::report::Report;
-use crate::{compat, peers, settings};
+use crate::catalog::{ActingAs, database, registry, tables_storing};
+use crate::node::session_kind::is_node_session;
+use crate::rpc::peers;
+use crate::settings;
 
 /// The OID of `pg_largeobject_metadata`, which the bindings lack.
 const METADATA: pg_sys::Oid = pg_sys::Oid::from_u32(2995);
@@ -38,7 +39,7 @@ thread_local! {
 /// Called when the large object `new` has been created.
 pub fn after_large_object(new: pg_sys::Oid) -> Result<(), Report> {
     let transaction = compat::local_transaction_id();
-    if super::is_major_upgrade()
+    if session::is_major_upgrade()
         || WARNED_IN.get() == transaction
         || registry()?.members().is_empty()
     {
@@ -105,7 +106,7 @@ pub unsafe fn explain_missing_large_object(report: &pg_sys::ErrorData) {
     unsafe {
         if !report.message_id.is_null()
             && CStr::from_ptr(report.message_id) == c"large object %u does not exist"
-            && crate::in_cluster_database()
+            && database::in_cluster_database()
         {
             raw::errdetail_internal(
                 c"A large object exists only on the node that created it.".as_ptr(),

@@ -9,23 +9,26 @@ use std::ptr::null_mut;
 
 use cluster::NodeId;
 use cluster::ddl::{Maintenance, NodeCommand, Subject};
-use cluster::sharding::{LEAF_SCHEMA, LeafName, quote_identifier};
+use cluster::identifier::quote_identifier;
+use cluster::sharding::{LEAF_SCHEMA, LeafName};
+use pg::guc::effective_search_path;
+use pg::json::to_json;
+use pg::lists::{cells, list_of};
+use pg::relation::{qualified_name, relation_of, table_of_index};
+use pg::strings::text_of;
+use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
-use super::OwnWork;
-use super::fences::{relation_of, table_of_index};
-use super::meaning::effective_search_path;
-use super::one_node::is_here;
-use super::step::{Finish, Step};
-use crate::catalog::{Registry, ReplicatedTable, ShardedTable, qualified_name, registry};
-use crate::compat;
-use crate::json::to_json;
-use crate::lists::{elements, list_of, text};
-use crate::membership::{Dialog, my_identity};
-use crate::node_session::{self, MAINTAIN, is_node_session};
-use crate::peers;
-use crate::report::{OrRaise, Report};
+use super::common::step::{Finish, Step};
+use super::common::target::is_here;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{Registry, ReplicatedTable, ShardedTable, registry};
+use crate::node::identity::my_identity;
+use crate::node::session_kind::is_node_session;
+use crate::rpc::autonomous::Dialog;
+use crate::rpc::node_session::{self, MAINTAIN};
+use crate::rpc::peers;
 use crate::schema_change;
 
 /// What is left to do when the statement has run here.
@@ -50,15 +53,15 @@ pub unsafe fn is_concurrent(statement: *mut pg_sys::Node) -> bool {
         match (*statement).type_ {
             pg_sys::NodeTag::T_IndexStmt => (*statement.cast::<pg_sys::IndexStmt>()).concurrent,
             pg_sys::NodeTag::T_DropStmt => (*statement.cast::<pg_sys::DropStmt>()).concurrent,
-            pg_sys::NodeTag::T_AlterTableStmt => elements::<pg_sys::AlterTableCmd>(
-                (*statement.cast::<pg_sys::AlterTableStmt>()).cmds,
-            )
-            .any(|command| {
-                let subtype = (*command).subtype;
-                subtype == AT_DetachPartitionFinalize
-                    || (subtype == AT_DetachPartition
-                        && (*(*command).def.cast::<pg_sys::PartitionCmd>()).concurrent)
-            }),
+            pg_sys::NodeTag::T_AlterTableStmt => {
+                cells::<pg_sys::AlterTableCmd>((*statement.cast::<pg_sys::AlterTableStmt>()).cmds)
+                    .any(|command| {
+                        let subtype = (*command).subtype;
+                        subtype == AT_DetachPartitionFinalize
+                            || (subtype == AT_DetachPartition
+                                && (*(*command).def.cast::<pg_sys::PartitionCmd>()).concurrent)
+                    })
+            }
             _ => false,
         }
     }
@@ -73,7 +76,7 @@ pub fn on_every_node(statement: String, subject: Subject) -> Result<Step, Report
     let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
     let elsewhere = others.map(|member| (member.id, statement.clone())).collect();
     let maintained = MaintainedHere { elsewhere, is_in_transaction: false, finally: None, subject };
-    Ok(Step::Run { statement: null_mut(), finish: Some(Finish::Maintain(maintained)) })
+    Ok(Step::run_then(Finish::local(move || maintained.finish())))
 }
 
 /// Looks at one of the four.
@@ -127,7 +130,7 @@ unsafe fn vacuum(
     let registry = registry()?;
     // SAFETY: the grammar makes lists of VacuumRelation and DefElem.
     unsafe {
-        let named: Vec<Named<'_>> = elements::<pg_sys::VacuumRelation>((*statement).rels)
+        let named: Vec<Named<'_>> = cells::<pg_sys::VacuumRelation>((*statement).rels)
             .map(|item| (item, managed(&registry, (*item).relation)))
             .collect();
         if named.iter().all(|(_, table)| table.is_none()) {
@@ -163,7 +166,7 @@ unsafe fn vacuum_alone(
         let options = (*local).options;
         let sql = format!("VACUUM {}{}", print_options(options, |_| true), print_managed(named));
         let elsewhere = on_owners(registry, named, &sql)?;
-        let analyzes = elements::<pg_sys::DefElem>(options)
+        let analyzes = cells::<pg_sys::DefElem>(options)
             .any(|option| name_of(option) == "analyze" && pg_sys::defGetBoolean(option));
         let finally = analyzes.then(|| {
             let for_both = print_options(options, |option| {
@@ -176,10 +179,10 @@ unsafe fn vacuum_alone(
             format!("ANALYZE {for_both}{}", all.collect::<Vec<_>>().join(", "))
         });
         only_local_leaves(local, registry)?;
-        for item in elements::<pg_sys::VacuumRelation>((*local).rels) {
+        for item in cells::<pg_sys::VacuumRelation>((*local).rels) {
             (*item).va_cols = null_mut();
         }
-        let others = elements::<pg_sys::DefElem>(options);
+        let others = cells::<pg_sys::DefElem>(options);
         (*local).options = list_of(others.filter(|option| name_of(*option) != "analyze"));
         if (*local).rels.is_null() {
             return Ok(Step::Only(finish(elsewhere, false, finally)));
@@ -226,7 +229,7 @@ unsafe fn analyze_within(
 /// SAFETY: a valid DefElem.
 unsafe fn name_of(option: *mut pg_sys::DefElem) -> String {
     // SAFETY: the caller's.
-    unsafe { text((*option).defname) }
+    unsafe { text_of((*option).defname) }
 }
 
 unsafe fn cluster(statement: *mut pg_sys::ClusterStmt) -> Result<Step, Report> {
@@ -240,7 +243,7 @@ unsafe fn cluster(statement: *mut pg_sys::ClusterStmt) -> Result<Step, Report> {
             qualified_name(table.rel())
         );
         if !(*statement).indexname.is_null() {
-            sql += &format!(" USING {}", quote_identifier(&text((*statement).indexname)));
+            sql += &format!(" USING {}", quote_identifier(&text_of((*statement).indexname)));
         }
         everywhere(&registry, table, &sql)
     }
@@ -287,7 +290,8 @@ fn finish(
     finally: Option<String>,
 ) -> Finish {
     let subject = Subject::default();
-    Finish::Maintain(MaintainedHere { elsewhere, is_in_transaction, finally, subject })
+    let maintained = MaintainedHere { elsewhere, is_in_transaction, finally, subject };
+    Finish::local(move || maintained.finish())
 }
 
 impl MaintainedHere {
@@ -324,7 +328,7 @@ impl Sent {
         subject: &Subject,
     ) -> Result<Sent, Report> {
         // SAFETY: a palloc'd name.
-        let user = unsafe { text(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false)) };
+        let user = unsafe { text_of(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false)) };
         let path = effective_search_path();
         let registry = registry()?;
         let open = |(node, statement): &(NodeId, String)| {
@@ -371,7 +375,7 @@ pub fn receive(value: &str) -> Result<Step, Report> {
     // context, as does any utility statement.
     unsafe {
         let statements = pg_sys::pg_parse_query(sql.as_ptr());
-        let Some(raw) = elements::<pg_sys::RawStmt>(statements).next() else {
+        let Some(raw) = cells::<pg_sys::RawStmt>(statements).next() else {
             return Ok(Step::Done);
         };
         let statement = (*raw).stmt;
@@ -408,7 +412,11 @@ pub fn receive(value: &str) -> Result<Step, Report> {
         if !pg_sys::ActiveSnapshotSet() {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         }
-        Ok(Step::Run { statement: planned.into_pg(), finish: Some(Finish::EndMaintenance) })
+        let finish = Finish::local(|| {
+            end_received();
+            Ok(())
+        });
+        Ok(Step::Run { statement: planned.into_pg(), finish: Some(finish) })
     }
 }
 
@@ -435,7 +443,7 @@ unsafe fn only_local_leaves(
     let mut list = null_mut();
     // SAFETY: the caller's; copies live in the current context.
     unsafe {
-        for item in elements::<pg_sys::VacuumRelation>((*statement).rels) {
+        for item in cells::<pg_sys::VacuumRelation>((*statement).rels) {
             let Some(table) = sharded(registry, (*item).relation) else {
                 list = pg_sys::lappend(list, item.cast());
                 continue;
@@ -532,8 +540,8 @@ unsafe fn print_managed(named: &[Named<'_>]) -> String {
 unsafe fn print_columns(columns: *mut pg_sys::List) -> String {
     // SAFETY: the caller's.
     let names: Vec<_> = unsafe {
-        elements::<pg_sys::String>(columns)
-            .map(|name| quote_identifier(&text((*name).sval)))
+        cells::<pg_sys::String>(columns)
+            .map(|name| quote_identifier(&text_of((*name).sval)))
             .collect()
     };
     if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) }
@@ -546,18 +554,18 @@ unsafe fn print_options(
 ) -> String {
     // SAFETY: the caller's; a DefElem with an argument has a string for it.
     let print = |option: *mut pg_sys::DefElem| unsafe {
-        let name = quote_identifier(&text((*option).defname));
+        let name = quote_identifier(&text_of((*option).defname));
         if (*option).arg.is_null() {
             return name;
         }
-        let value = text(pg_sys::defGetString(option));
+        let value = text_of(pg_sys::defGetString(option));
         let is_number = value.parse::<i64>().is_ok();
         let value = if is_number { value } else { quote_literal(&value) };
         format!("{name} {value}")
     };
     // SAFETY: the caller's.
     let printed: Vec<_> = unsafe {
-        elements::<pg_sys::DefElem>(options).filter(|option| is_meant(*option)).map(print).collect()
+        cells::<pg_sys::DefElem>(options).filter(|option| is_meant(*option)).map(print).collect()
     };
     if printed.is_empty() { String::new() } else { format!("({}) ", printed.join(", ")) }
 }

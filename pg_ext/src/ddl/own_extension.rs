@@ -1,13 +1,15 @@
 //! `DROP EXTENSION shardman` and `ALTER EXTENSION shardman`.
 #![allow(unsafe_code)]
 
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::printed_name;
+use pg::strings::text_of;
 use pgrx::prelude::*;
 
-use super::step::Step;
-use crate::catalog::{ActingAs, printed_name, registry};
-use crate::lists::{elements, text};
-use crate::membership::my_identity_if_any;
-use crate::report::Report;
+use super::common::step::Step;
+use crate::catalog::{ActingAs, registry};
+use crate::node::identity::my_identity_if_any;
 
 const NAME: &str = "shardman";
 
@@ -19,7 +21,7 @@ pub unsafe fn is_dropped(statement: *mut pg_sys::DropStmt) -> bool {
     // SAFETY: the caller's; extensions are named by strings.
     unsafe {
         (*statement).removeType == pg_sys::ObjectType::OBJECT_EXTENSION
-            && elements::<pg_sys::String>((*statement).objects).any(|it| text((*it).sval) == NAME)
+            && cells::<pg_sys::String>((*statement).objects).any(|it| text_of((*it).sval) == NAME)
     }
 }
 

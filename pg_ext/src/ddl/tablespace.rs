@@ -3,23 +3,23 @@
 
 use cluster::LogIndex;
 use cluster::jobs::JobKind;
-use cluster::sharding::quote_identifier;
+use pg::lists::cells;
+use pg::relation::{qualified_name, relation_of};
+use pg::session::current_user;
+use pg::strings::text_of;
+use pg::{Report, compat};
 use pgrx::prelude::*;
 
-use super::OwnWork;
-use super::concurrently::check_alone;
-use super::fences::relation_of;
-use super::generated::run_generated;
-use super::requested::print_parameter;
-use super::step::Step;
-use crate::catalog::{ActingAs, qualified_name};
-use crate::compat;
+use super::common::options::print_parameter;
+use super::common::step::Step;
+use super::common::target::check_alone;
+use crate::catalog::ActingAs;
+use crate::catalog::generated::run_generated;
+use crate::catalog::own_work::OwnWork;
 use crate::jobs::submit_and_wait;
-use crate::lists::{elements, text};
-use crate::membership::{current_user, my_identity_if_any};
-use crate::report::Report;
+use crate::node::identity::my_identity_if_any;
+use crate::node::log_client::ask_log;
 use crate::settings;
-use crate::worker::ask_log;
 
 /// In a location, where the node's id is to stand.
 const NODE: &str = "{rgid}";
@@ -41,9 +41,10 @@ pub unsafe fn before_create(
     // SAFETY: the caller's; the grammar makes a list of DefElem and a RoleSpec
     // or null.
     unsafe {
-        let (name, location) = (text((*statement).tablespacename), text((*statement).location));
-        let options: Vec<_> = elements::<pg_sys::DefElem>((*statement).options).collect();
-        let is_global = options.iter().any(|option| text((**option).defname) == GLOBAL);
+        let (name, location) =
+            (text_of((*statement).tablespacename), text_of((*statement).location));
+        let options: Vec<_> = cells::<pg_sys::DefElem>((*statement).options).collect();
+        let is_global = options.iter().any(|option| text_of((**option).defname) == GLOBAL);
         if !is_global && !location.contains(NODE) && !settings::broadcast_ddl() {
             return Ok(Step::Pass);
         }
@@ -59,15 +60,15 @@ pub unsafe fn before_create(
             true => current_user(),
             false => {
                 let owner = pg_sys::get_rolespec_oid((*statement).owner, false);
-                text(pg_sys::GetUserNameFromId(owner, false))
+                text_of(pg_sys::GetUserNameFromId(owner, false))
             }
         };
-        let options = options.into_iter().filter(|option| text((**option).defname) != GLOBAL);
+        let options = options.into_iter().filter(|option| text_of((**option).defname) != GLOBAL);
         let options = options.map(|option| {
             print_parameter(&cluster::sharding::StorageParameter {
                 namespace: None,
-                name: text((*option).defname),
-                value: (!(*option).arg.is_null()).then(|| text(pg_sys::defGetString(option))),
+                name: text_of((*option).defname),
+                value: (!(*option).arg.is_null()).then(|| text_of(pg_sys::defGetString(option))),
             })
         });
         let options = options.collect();
@@ -88,7 +89,7 @@ pub unsafe fn before_drop(
         return Ok(Step::Pass);
     }
     // SAFETY: the caller's.
-    let name = unsafe { text((*statement).tablespacename) };
+    let name = unsafe { text_of((*statement).tablespacename) };
     let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
     if !metadata.jobs().has_tablespace(&name) {
         return Ok(Step::Pass);
@@ -120,12 +121,12 @@ pub unsafe fn managed_tablespace(statement: *mut pg_sys::Node) -> Result<Option<
     // SAFETY: the tags name the structs; an object without arguments is named by a string.
     let name = unsafe {
         let named = |kind, object: *mut pg_sys::Node| {
-            (kind == OBJECT_TABLESPACE).then(|| text((*object.cast::<pg_sys::String>()).sval))
+            (kind == OBJECT_TABLESPACE).then(|| text_of((*object.cast::<pg_sys::String>()).sval))
         };
         match (*statement).type_ {
             NodeTag::T_AlterTableSpaceOptionsStmt => {
                 let alter: *mut pg_sys::AlterTableSpaceOptionsStmt = statement.cast();
-                Some(text((*alter).tablespacename))
+                Some(text_of((*alter).tablespacename))
             }
             NodeTag::T_AlterOwnerStmt => {
                 let alter: *mut pg_sys::AlterOwnerStmt = statement.cast();
@@ -137,7 +138,7 @@ pub unsafe fn managed_tablespace(statement: *mut pg_sys::Node) -> Result<Option<
             }
             NodeTag::T_RenameStmt => {
                 let rename: *mut pg_sys::RenameStmt = statement.cast();
-                ((*rename).renameType == OBJECT_TABLESPACE).then(|| text((*rename).subname))
+                ((*rename).renameType == OBJECT_TABLESPACE).then(|| text_of((*rename).subname))
             }
             _ => None,
         }
@@ -149,7 +150,7 @@ pub unsafe fn managed_tablespace(statement: *mut pg_sys::Node) -> Result<Option<
 /// The tablespace of a table, if it was made on every node.
 pub fn common_tablespace_of(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
     // SAFETY: syscache look-ups; a palloc'd name or null.
-    let name = unsafe { text(pg_sys::get_tablespace_name(pg_sys::get_rel_tablespace(rel))) };
+    let name = unsafe { text_of(pg_sys::get_tablespace_name(pg_sys::get_rel_tablespace(rel))) };
     Ok((!name.is_empty() && is_on_every_node(&name)?).then_some(name))
 }
 
@@ -169,7 +170,7 @@ pub fn is_on_every_node(name: &str) -> Result<bool, Report> {
 pub unsafe fn moved_by(statement: *mut pg_sys::AlterTableStmt) -> Option<String> {
     // SAFETY: the caller's; a list of AlterTableCmd.
     unsafe {
-        let mut commands = elements::<pg_sys::AlterTableCmd>((*statement).cmds);
+        let mut commands = cells::<pg_sys::AlterTableCmd>((*statement).cmds);
         let moves = |command: *mut pg_sys::AlterTableCmd| {
             (*command).subtype == pg_sys::AlterTableType::AT_SetTableSpace
         };
@@ -197,12 +198,4 @@ pub fn move_partitions(parent: &str) -> Result<(), Report> {
          WHERE p.oid OPERATOR(pg_catalog.=) {}::pg_catalog.regclass AND c.relkind OPERATOR(pg_catalog.<>) 'f'",
         pgrx::spi::quote_literal(parent)
     ))
-}
-
-/// What puts a new partition beside the others of its parent: a clause of CREATE TABLE, or
-/// nothing.
-pub fn clause_of(parent: pg_sys::Oid) -> String {
-    // SAFETY: syscache look-ups; a palloc'd name or null.
-    let name = unsafe { text(pg_sys::get_tablespace_name(pg_sys::get_rel_tablespace(parent))) };
-    if name.is_empty() { name } else { format!(" TABLESPACE {}", quote_identifier(&name)) }
 }

@@ -4,19 +4,20 @@
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
+use pg::lists::cells;
+use pg::relation::relation_of;
+use pg::strings::text_of;
+use pg::{Report, session};
 use pgrx::prelude::*;
 
-use super::fences::{is_leaf_schema, relation_of};
+use super::common::step::{Finish, Step};
 use super::foreign_keys::referencing_tables;
-use super::keep_off::keep_off_for_truncate;
-use super::recheck::changed_concurrently;
 use super::sequences::{SequenceChange, managed_sequences_of, restart_of};
-use super::step::{Finish, Step};
-use crate::catalog::{plans, registry};
-use crate::lists::{elements, text};
-use crate::node_session::is_node_session;
-use crate::report::Report;
-use crate::{triggers, unique};
+use crate::catalog::relation::{changed_concurrently, is_leaf_schema};
+use crate::catalog::{queries, registry};
+use crate::node::session_kind::is_node_session;
+use crate::schema_change::table_locks::keep_off_for_truncate;
+use crate::tables::unique;
 
 /// The work of a running TRUNCATE that is due before a user's AFTER trigger can insert rows.
 pub struct Truncation {
@@ -58,7 +59,7 @@ impl Truncation {
 
 /// A user's AFTER TRUNCATE trigger is about to be called.
 pub fn before_truncate_trigger() -> Result<(), Report> {
-    let is_its = |it: &Rc<Truncation>| it.depth + 1 == triggers::depth();
+    let is_its = |it: &Rc<Truncation>| it.depth + 1 == session::trigger_depth();
     let running = RUNNING.with_borrow(|all| all.iter().filter_map(Weak::upgrade).rfind(is_its));
     let Some(truncation) = running else { return Ok(()) };
     truncation.tables.take().into_iter().try_for_each(unique::rebuild_after_truncate)?;
@@ -86,7 +87,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         let restart = restart_of(&restarted)?;
         tables.retain(|table| registry.table_of(*table).is_some());
         let truncation = Truncation {
-            depth: triggers::depth(),
+            depth: session::trigger_depth(),
             tables: tables.into(),
             restart: restart.into(),
             unchecked: Some((statement, restarted)).into(),
@@ -96,7 +97,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
             all.retain(|it| it.strong_count() > 0);
             all.push(Rc::downgrade(&truncation));
         });
-        finish = Some(Finish::Truncate(truncation));
+        finish = Some(Finish::local(move || truncation.finish()));
     }
     Ok(Step::Run { statement: copy.unwrap_or(std::ptr::null_mut()), finish })
 }
@@ -121,7 +122,7 @@ unsafe fn lock_sharded_tables(statement: &pg_sys::TruncateStmt) -> Result<(), Re
 /// SAFETY: `statement` has a list of RangeVar.
 unsafe fn named_by(statement: &pg_sys::TruncateStmt) -> Vec<pg_sys::Oid> {
     // SAFETY: by this function's contract.
-    unsafe { elements(statement.relations).filter_map(|range| relation_of(range)).collect() }
+    unsafe { cells(statement.relations).filter_map(|range| relation_of(range)).collect() }
 }
 
 /// The managed sequences that a client's TRUNCATE restarts.
@@ -158,12 +159,12 @@ unsafe fn left_out_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oi
 unsafe fn emptied_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oid>, Report> {
     // SAFETY: by this function's contract.
     let (tables, with_children): (Vec<_>, Vec<_>) = unsafe {
-        elements(statement.relations)
+        cells(statement.relations)
             .filter_map(|range| Some((relation_of(range)?, (*range).inh)))
             .unzip()
     };
     let is_cascade = statement.behavior == pg_sys::DropBehavior::DROP_CASCADE;
-    let found = plans::look_up::<Vec<pg_sys::Oid>>(
+    let found = queries::look_up::<Vec<pg_sys::Oid>>(
         "WITH RECURSIVE emptied(rel, with_children) AS (
              SELECT pg_catalog.unnest($1), pg_catalog.unnest($2)
              UNION
@@ -195,7 +196,7 @@ unsafe fn with_referencing(
         for rel in more {
             let name = pg_sys::get_rel_name(rel);
             let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
-            pgrx::notice!("truncate cascades to table \"{}\"", text(name));
+            pgrx::notice!("truncate cascades to table \"{}\"", text_of(name));
             let range = pg_sys::makeRangeVar(schema, name, -1);
             (*statement).relations = pg_sys::lappend((*statement).relations, range.cast());
         }

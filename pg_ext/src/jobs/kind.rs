@@ -1,11 +1,12 @@
 //! What a kind of job is made of.
 
-use cluster::jobs::JobId;
+use cluster::identifier::quote_identifier;
+use cluster::jobs::{JobId, JobKind};
+use cluster::sharding::{LEAF_SCHEMA, REPLICA_SCHEMA};
+use pg::Report;
 
-use super::driving::Driving;
-use super::kinds::LooseIndex;
-pub use super::task::Tasking;
-use crate::report::Report;
+use super::driver::Driving;
+use super::task::Tasking;
 
 /// How a step ended.
 pub enum Next {
@@ -41,5 +42,31 @@ pub trait Kind {
     /// about it for people.
     fn task(&self, tasking: &Tasking) -> Result<String, Report> {
         Err(tasking.unknown())
+    }
+}
+
+/// Finds the code that carries out a job.
+pub type KindOf = fn(&JobKind) -> Box<dyn Kind>;
+
+/// An index of a leaf that is no part of an index of the parent, or any index of a
+/// copy.
+pub struct LooseIndex {
+    /// Its name, unquoted.
+    pub name: String,
+    /// Its schema, unquoted.
+    pub schema: String,
+    /// Whether its build ended.
+    pub is_valid: bool,
+}
+
+impl LooseIndex {
+    /// Its name, qualified and quoted.
+    pub fn qualified(&self) -> String {
+        format!("{}.{}", quote_identifier(&self.schema), quote_identifier(&self.name))
+    }
+
+    /// Whether it belongs to a leaf, where users have no indexes of their own.
+    pub fn is_of_leaf(&self) -> bool {
+        [LEAF_SCHEMA, REPLICA_SCHEMA].contains(&self.schema.as_str())
     }
 }

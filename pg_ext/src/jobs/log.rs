@@ -5,11 +5,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use cluster::LogIndex;
 use cluster::jobs::{JobAnswer, JobCommand, JobRefusal};
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
+use pg::Report;
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
-use crate::report::Report;
-use crate::worker;
+use crate::node::log_client;
 
 /// What came of a proposal.
 pub struct Proposed {
@@ -21,7 +21,7 @@ pub struct Proposed {
 
 /// Proposes a change and waits until the leader has applied it.
 pub fn propose(command: JobCommand) -> Result<Proposed, Report> {
-    match worker::ask(&Request::Propose(MetadataCommand::Job(command)))? {
+    match log_client::ask(&Request::Propose(MetadataCommand::Job(command)))? {
         Response::Proposed { index, outcome } => {
             let answer = match outcome {
                 Outcome::Job(answer) => Ok(Some(answer)),

@@ -11,28 +11,20 @@
 //! A new kind: a variant of [`cluster::jobs::JobKind`], a file in `kinds` that
 //! implements [`kind::Kind`], and a line in [`kinds::of`].
 
-mod driving;
-mod held_up;
+mod client_deadlock;
+mod cutover;
+pub mod driver;
+pub mod errors;
 pub mod kind;
-pub mod kinds;
-mod launcher;
-mod log;
-mod older;
+pub mod log;
+pub mod order;
 mod sql;
-mod statistics;
-mod submit;
-mod sweep;
-mod task;
-mod top_level;
-mod trouble;
-mod work;
-mod worker;
+pub mod submit;
+pub mod task;
+pub mod top_level;
 
-pub use kind::Tasking;
-pub use kinds::{give_up_locks_soon, role_of, run_as};
-pub use launcher::register;
+pub use cutover::{give_up_locks_soon, role_of, run_as};
+pub use errors::is_passing;
 pub use log::now;
-pub use sql::remove_node;
 pub use submit::{run, submit, submit_and_wait, submit_as, wait};
-pub use trouble::is_passing;
-pub use work::{end_orphans, in_transaction, outside, pause};
+pub use task::Tasking;

@@ -3,20 +3,19 @@
 
 use std::ffi::CString;
 
+use cluster::LogIndex;
 use cluster::jobs::{Job, JobCommand, JobId, JobKind, JobRefusal, Jobs, RebalanceGoal};
-use cluster::{LogIndex, NodeId};
+use pg::relation::printed_name;
+use pg::{OrRaise, Report, compat, session};
 use pgrx::prelude::*;
 use raft::Request;
 
-use super::held_up::{Holdings, LOOKS_APART};
-use super::kinds::check_empty;
-use super::older::{older_job, waits_for};
+use super::client_deadlock::{Holdings, LOOKS_APART};
+use super::order::{older_job, waits_for};
 use super::{log, submit};
-use crate::catalog::{printed_name, registry};
-use crate::compat;
-use crate::membership::{current_user, my_identity, my_identity_if_any, random_hex};
-use crate::report::{OrRaise, Report};
-use crate::worker::{self, ask_log};
+use crate::catalog::registry;
+use crate::node::identity::my_identity_if_any;
+use crate::node::log_client::{self, ask_log};
 
 /// All jobs as a JSON array; empty outside of a cluster.
 #[pg_extern(sql = false)]
@@ -80,9 +79,9 @@ fn message(job: &Job, jobs: &Jobs) -> Result<String, Report> {
 fn wait_cmd(id: i64) -> &'static str {
     // The job may have to wait for what this transaction holds: its snapshot,
     // at least, which a statement that is alone needs no more.
-    crate::membership::not_in_a_block("shardman.wait_cmd()").or_raise();
+    session::not_in_a_block("shardman.wait_cmd()").or_raise();
     // What another node was told before this call is known here after it.
-    worker::ask(&Request::Confirm).or_raise();
+    log_client::ask(&Request::Confirm).or_raise();
     let mut holdings = Holdings::find().or_raise();
     if !holdings.changes_tables {
         compat::let_index_builds_pass();
@@ -114,37 +113,6 @@ fn resume_cmd(id: i64) {
         submit::wait_until_applied(log::change(JobCommand::Resume { job: job.id })?)
     };
     change().or_raise()
-}
-
-/// Takes a node out of the cluster. Returns the job's id.
-#[pg_extern(sql = false)]
-fn rm_node(id: i32, force: bool) -> i64 {
-    remove_node(NodeId(u32::try_from(id).unwrap_or(0)), force).or_raise().0 as i64
-}
-
-/// The same for the extension itself.
-pub fn remove_node(node: NodeId, force: bool) -> Result<JobId, Report> {
-    let registry = registry()?;
-    let Some(member) = registry.member(node) else {
-        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
-        return Err(Report::new(code, format!("node {node} does not exist"))
-            .hint("Look at shardman.nodes."));
-    };
-    if !force {
-        // Now rather than by the job, which looks again.
-        check_empty(node, &member.name)?;
-    }
-    // The node that goes cannot see its job through.
-    let me = my_identity()?.node_id;
-    let others = registry.members().iter().filter(|it| it.is_active && it.id != node);
-    let mut others = others.map(|member| member.id);
-    let home = if me == node { others.next() } else { Some(me) };
-    let home = home.ok_or_else(|| {
-        let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
-        Report::new(code, format!("node {node} is the only node of the cluster"))
-    })?;
-    let kind = JobKind::RemoveNode { node, force };
-    submit::submit_as(kind, random_hex(16)?, current_user(), home)
 }
 
 fn job_id(id: i64) -> JobId {

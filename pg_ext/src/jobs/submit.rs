@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use cluster::jobs::{Job, JobAnswer, JobCommand, JobId, JobKind, JobRefusal, JobStatus, Jobs};
 use cluster::{LogIndex, NodeId};
+use pg::Report;
+use pg::session::current_user;
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 
-use super::{log, trouble};
-use crate::membership::{current_user, my_identity, random_hex};
-use crate::report::Report;
-use crate::worker::ask_log;
+use super::{errors, log};
+use crate::node::identity::my_identity;
+use crate::node::log_client::ask_log;
+use crate::node::role::random_hex;
 
 /// For one look at the log.
 const LOOK: Duration = Duration::from_secs(30);
@@ -147,7 +149,7 @@ fn see_through(id: JobId) -> Result<(), Report> {
             format!("job {id} was canceled"),
         )),
         _ => {
-            let (code, message) = trouble::from_line(&job.message);
+            let (code, message) = errors::from_line(&job.message);
             Err(Report::new(code, message)
                 .detail(format!("The statement ran as job {id}."))
                 .hint("Look at shardman.cmd_log."))

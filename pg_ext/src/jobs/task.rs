@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use cluster::jobs::{Job, JobCommand, JobId, TaskStatus};
 use cluster::{LogIndex, NodeId};
+use pg::{Report, transaction, wait};
 use pgrx::prelude::*;
 
-use super::{kinds, log, trouble, work};
-use crate::membership::my_identity;
-use crate::report::Report;
-use crate::worker::ask_log;
+use super::kind::KindOf;
+use super::{errors, log};
+use crate::node::identity::my_identity;
+use crate::node::log_client::ask_log;
 
 const LOOK: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
@@ -30,24 +31,24 @@ pub struct Tasking {
 }
 
 /// Does this node's task of a round, unless it is over.
-pub fn run(id: JobId, round: u64) -> Result<(), Report> {
+pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
     let me = my_identity()?.node_id;
     let Some(tasking) = Tasking::take(id, round, me)? else { return Ok(()) };
-    let kind = kinds::of(&tasking.job.kind);
+    let kind = kind_of(&tasking.job.kind);
     tasking.report(TaskStatus::InProgress, String::new())?;
     let mut pause = PAUSE;
     loop {
-        match work::outside(|| kind.task(&tasking)) {
+        match transaction::catching_errors(|| kind.task(&tasking)) {
             Ok(detail) => return tasking.report(TaskStatus::Done, detail),
-            Err(report) if trouble::is_passing(&report) => {
-                let line = trouble::line(&report);
+            Err(report) if errors::is_passing(&report) => {
+                let line = errors::line(&report);
                 log!("shardman: job {id}: {line}");
                 tasking.report(TaskStatus::InProgress, line)?;
-                work::pause(pause);
+                wait::pause(pause);
                 pause = (pause * 2).min(LONGEST_PAUSE);
             }
             Err(report) => {
-                let line = trouble::line(&report);
+                let line = errors::line(&report);
                 log!("shardman: job {id}: {line}");
                 return tasking.report(TaskStatus::Failed, line);
             }

@@ -4,11 +4,11 @@
 use std::ffi::CString;
 use std::ptr::null_mut;
 
+use pg::Report;
+use pg::transaction::catching_errors;
 use pgrx::prelude::*;
 
-use super::work::outside;
-use crate::ddl::OwnWork;
-use crate::report::Report;
+use crate::catalog::own_work::OwnWork;
 
 /// Runs one utility statement at top level, as this worker's user. In no
 /// transaction before and after.
@@ -16,7 +16,7 @@ pub fn run(sql: &str) -> Result<(), Report> {
     let text = CString::new(sql).map_err(|_| {
         Report::new(PgSqlErrorCode::ERRCODE_SYNTAX_ERROR, "the statement contains a zero byte")
     })?;
-    outside(|| {
+    catching_errors(|| {
         let _own_work = OwnWork::begin();
         // SAFETY: guarded calls, in the order that a client's command has them.
         // The statement lives in a context of its own, because it may commit

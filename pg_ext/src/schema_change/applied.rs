@@ -3,17 +3,18 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::metadata::{DdlPosition, DdlTail, TokenId};
+use cluster::TokenId;
+use cluster::ddl_log::{DdlPosition, DdlTail};
+use pg::{Report, compat};
 use pgrx::prelude::*;
 
-use crate::catalog::{catalog, forget_shard_map, plans};
-use crate::membership::my_identity;
-use crate::report::Report;
-use crate::{compat, worker};
+use crate::catalog::{catalog, forget_shard_map, queries};
+use crate::node::identity::my_identity;
+use crate::node::member_list;
 
 /// The last entry that is applied here, as of now.
 pub fn position() -> Result<DdlPosition, Report> {
-    let rows = plans::read_latest(
+    let rows = queries::read_latest(
         catalog(c"log_position")?,
         "SELECT applied_index FROM shardman.log_position WHERE queue OPERATOR(pg_catalog.=) 'ddl'",
         &[],
@@ -26,13 +27,13 @@ pub fn position() -> Result<DdlPosition, Report> {
 /// marker stands for each that it has not.
 pub fn done_here() -> Result<DdlPosition, Report> {
     let markers = "SELECT token FROM shardman.ddl_done";
-    let markers = plans::read_latest(catalog(c"ddl_done")?, markers, &[])?;
+    let markers = queries::read_latest(catalog(c"ddl_done")?, markers, &[])?;
     Ok(DdlPosition(position()?.0 + markers.len() as u64))
 }
 
 /// Notes what has been applied in the running transaction.
 pub fn note_position(position: DdlPosition) -> Result<(), Report> {
-    plans::write(
+    queries::write(
         "UPDATE shardman.log_position SET applied_index = $1
          WHERE queue OPERATOR(pg_catalog.=) 'ddl'",
         &[(position.0 as i64).into()],
@@ -51,7 +52,7 @@ pub fn has_applied(tail: DdlTail) -> Result<bool, Report> {
 
 /// Whether the transaction's snapshot shows everything up to `tail` as done.
 pub fn is_in_snapshot(tail: DdlTail) -> Result<bool, Report> {
-    let rows = plans::read_with(
+    let rows = queries::read_with(
         // SAFETY: a guarded call, right before the query runs.
         &|| unsafe { pg_sys::GetTransactionSnapshot() },
         "SELECT 1 FROM shardman.ddl_done WHERE token OPERATOR(pg_catalog.=) $1
@@ -81,7 +82,7 @@ pub fn wait_for(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
 
 fn wait_until_applied(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
     let begun = Instant::now();
-    worker::wait_until(
+    member_list::wait_until(
         || {
             if is_alone {
                 let_index_builds_go_on();
@@ -112,7 +113,7 @@ pub fn let_index_builds_go_on() {
 /// Refused while the queue stands at a change that fails.
 fn check_failure() -> Result<(), Report> {
     let failure = "SELECT log_position, message FROM shardman.ddl_failure";
-    let rows = plans::read_latest(catalog(c"ddl_failure")?, failure, &[])?;
+    let rows = queries::read_latest(catalog(c"ddl_failure")?, failure, &[])?;
     let Some([Some(position), Some(message)]) = rows.first().map(Vec::as_slice) else {
         return Ok(());
     };
@@ -127,7 +128,7 @@ fn check_failure() -> Result<(), Report> {
 
 /// Whether a transaction has done its part here and committed it.
 pub fn has_marker(token: TokenId) -> Result<bool, Report> {
-    let rows = plans::read_latest(
+    let rows = queries::read_latest(
         catalog(c"ddl_done")?,
         "SELECT 1 FROM shardman.ddl_done WHERE token OPERATOR(pg_catalog.=) $1",
         &[(token.0 as i64).into()],
@@ -176,7 +177,7 @@ pub fn was_committed(token: TokenId) -> Result<bool, Report> {
 }
 
 fn mark_if_nobody_has(token: TokenId) -> Result<bool, Report> {
-    let inserted = plans::look_up::<bool>(
+    let inserted = queries::look_up::<bool>(
         "WITH inserted AS (
              INSERT INTO shardman.ddl_done VALUES ($1) ON CONFLICT DO NOTHING RETURNING 1)
          SELECT EXISTS (SELECT FROM inserted)",
@@ -186,7 +187,7 @@ fn mark_if_nobody_has(token: TokenId) -> Result<bool, Report> {
 }
 
 fn unmark(token: TokenId) -> Result<(), Report> {
-    plans::write(
+    queries::write(
         "DELETE FROM shardman.ddl_done WHERE token OPERATOR(pg_catalog.=) $1",
         &[(token.0 as i64).into()],
     )

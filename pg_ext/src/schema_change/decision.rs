@@ -12,21 +12,20 @@ use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
-use cluster::metadata::{
-    DdlAnswer, DdlCommand, DdlEntry, DdlRefusal, EntryKind, MetadataCommand, Outcome, Refusal,
-    TokenId,
-};
+use cluster::TokenId;
+use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlEntry, DdlRefusal, EntryKind};
+use cluster::metadata::{MetadataCommand, Outcome, Refusal};
+use pg::wait::pause;
+use pg::{Report, session};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
 
 use super::transaction::{self, Change, Phase};
-use super::{other_work, tell, token};
-use crate::jobs::pause;
-use crate::membership::my_identity;
-use crate::report::Report;
-use crate::standby;
-use crate::worker;
+use super::{other_work, token};
+use crate::node::identity::my_identity;
+use crate::node::log_client;
+use crate::txn::sync_commit::wait;
 
 /// How long to ask again for an answer that was lost.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -55,7 +54,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
     match event {
         XACT_EVENT_PRE_COMMIT if prepared_under().is_some() => {
             // SAFETY: PRE_COMMIT may raise, and this frame has nothing to drop.
-            unsafe { fdw::callback(|| Ok(decide()?)) }
+            unsafe { pg::callback(|| Ok(decide()?)) }
         }
         XACT_EVENT_COMMIT | XACT_EVENT_ABORT => {
             let is_committed = event == XACT_EVENT_COMMIT;
@@ -67,7 +66,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
             token::leave_line();
             if let Some(change) = transaction::end() {
                 token::want_nothing();
-                let _ = fdw::quietly(|| {
+                let _ = pg::quietly(|| {
                     settle(&change, is_committed);
                     Ok(())
                 });
@@ -99,7 +98,7 @@ fn decide() -> Result<(), Report> {
     };
     let entry = transaction::with(|change| {
         change.phase = asked;
-        let now = tell::transaction_start();
+        let now = session::transaction_start();
         let ended = change.ended_sequences();
         DdlEntry { ended, ..DdlEntry::new(change.token, kind, now, change.steps()) }
     });
@@ -123,7 +122,7 @@ fn append(request: &Request, kind: EntryKind) -> Result<(), Report> {
     let deadline = Instant::now() + PATIENCE;
     let mut may_be_in = false;
     loop {
-        let error = match worker::try_ask(request) {
+        let error = match log_client::try_ask(request) {
             Ok(Ok(Response::Proposed { outcome, .. })) => match outcome {
                 Outcome::Ddl(DdlAnswer::Accepted { .. }) => return Ok(()),
                 Outcome::Refused(Refusal::Ddl(refusal)) => {
@@ -187,11 +186,11 @@ fn settle(change: &Change, is_committed: bool) {
         }
         // Accepted, the entry has ended the token; otherwise nobody wants it.
         Phase::Asked => return,
-        Phase::Intended if is_committed && standby::is_unsure() => return,
+        Phase::Intended if is_committed && wait::is_unsure() => return,
         Phase::Intended => {
             let Ok(identity) = my_identity() else { return };
             DdlCommand::Settle { token: change.token, by: identity.node_id, is_committed }
         }
     };
-    worker::tell(&Request::Propose(MetadataCommand::Ddl(command)));
+    log_client::tell(&Request::Propose(MetadataCommand::Ddl(command)));
 }

@@ -6,12 +6,11 @@
 
 use std::cell::Cell;
 
+use pg::compat;
 use pgrx::prelude::*;
 
-use crate::catalog::ActingAs;
-use crate::compat;
-use crate::ddl::OwnWork;
-use crate::row_log;
+use super::other_than_logs;
+use crate::catalog::own_work::is_own_work;
 
 thread_local! {
     /// The last transaction that has done such work.
@@ -36,11 +35,11 @@ pub unsafe fn note_query(statement: *mut pg_sys::QueryDesc) {
         let plan = (*statement).plannedstmt;
         (*plan).commandType == pg_sys::CmdType::CMD_SELECT && !(*plan).hasModifyingCTE
     };
-    if !changes_nothing && !is_ours() {
+    if !changes_nothing && !is_own_work() {
         DONE_IN.set(compat::local_transaction_id());
         // SAFETY: the caller's.
-        if !unsafe { row_log::writes_nothing_else(statement) } {
-            row_log::note_other_work();
+        if !unsafe { other_than_logs::writes_nothing_else(statement) } {
+            other_than_logs::note_other_work();
         }
     }
 }
@@ -55,7 +54,7 @@ pub unsafe fn note_utility(
 ) {
     use pg_sys::NodeTag::*;
     let is_part = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
-    if is_part || is_ours() {
+    if is_part || is_own_work() {
         return;
     }
     // SAFETY: the caller's.
@@ -81,21 +80,15 @@ pub unsafe fn note_utility(
             | T_CallStmt
     );
     // SAFETY: the caller's.
-    if unsafe { row_log::is_bulk_write(statement) } {
+    if unsafe { other_than_logs::is_bulk_write(statement) } {
         DONE_IN.set(compat::local_transaction_id());
     } else if !is_harmless {
-        note();
+        note_other_work();
     }
 }
 
-/// Whether what runs is the extension's own work.
-pub fn is_ours() -> bool {
-    // SAFETY: reads a variable of the backend.
-    OwnWork::is_going_on() || ActingAs::is_anyone() || unsafe { pg_sys::creating_extension }
-}
-
 /// The running transaction does what the log could not run again.
-pub fn note() {
+pub fn note_other_work() {
     DONE_IN.set(compat::local_transaction_id());
-    row_log::note_other_work();
+    other_than_logs::note_other_work();
 }

@@ -2,14 +2,15 @@
 
 use std::cell::Cell;
 
-use cluster::metadata::{DdlPosition, TokenId};
+use cluster::TokenId;
+use cluster::ddl_log::DdlPosition;
+use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::applied;
 use super::token::unexpected;
-use crate::report::{OrRaise, Report};
-use crate::worker;
+use crate::node::log_client;
 
 thread_local! {
     static IS_REPLAYING: Cell<bool> = const { Cell::new(false) };
@@ -36,7 +37,7 @@ fn schema_log() -> pgrx::JsonB {
 
 fn look() -> Result<pgrx::JsonB, Report> {
     let watch = Request::WatchDdl { after: cluster::LogIndex(0), limit_ms: 0 };
-    let view = match worker::ask(&watch)? {
+    let view = match log_client::ask(&watch)? {
         Response::Ddl(view) => view,
         other => return Err(unexpected(format!("{other:?}"))),
     };

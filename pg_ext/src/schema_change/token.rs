@@ -4,26 +4,24 @@
 //! says that it does, so that the deadlock detectors see it wait for the holder.
 #![allow(unsafe_code)]
 
+use crate::node::log_client::log_error;
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cluster::LogIndex;
-use cluster::metadata::{
-    DdlAnswer, DdlCommand, DdlRefusal, DdlTail, MetadataCommand, Outcome, Refusal, TokenHolder,
-    TokenId,
-};
+use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlRefusal, DdlTail, TokenHolder};
+use cluster::metadata::{MetadataCommand, Outcome, Refusal};
+use cluster::{LogIndex, TokenId};
+use pg::Report;
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
 
-use super::standing::next_request;
 use crate::catalog::registry;
-use crate::deadlock;
-use crate::membership::my_identity;
-use crate::recovery::present_life;
-use crate::report::Report;
-use crate::shared_memory::{my_place, places};
-use crate::worker;
+use crate::node::backend_slot::{self, my_place, places};
+use crate::node::identity::my_identity;
+use crate::node::incarnation::present_life;
+use crate::node::log_client;
+use crate::node::serving::next_request;
 
 /// A waiting backend asks again after this time: the log forgets the line of a node
 /// that was marked down, and without a majority there is no line.
@@ -48,7 +46,7 @@ pub fn take() -> Result<(TokenId, DdlTail), Report> {
     }
     let holder = TokenHolder { node, life: present_life(), request: next_request() };
     // Before anything is asked: what nobody wants is given up.
-    want(holder.request, deadlock::now());
+    want(holder.request, backend_slot::now());
     IN_LINE.set(Some(holder));
     // SAFETY: reads a setting, in milliseconds.
     let limit = u64::try_from(unsafe { pg_sys::LockTimeout }).unwrap_or(0);
@@ -71,7 +69,7 @@ fn ask(holder: TokenHolder) -> Result<Option<(TokenId, DdlTail)>, Report> {
     let request = Request::Propose(MetadataCommand::Ddl(DdlCommand::StandInLine { holder }));
     let mut unknown = 0;
     loop {
-        return match worker::try_ask(&request)? {
+        return match log_client::try_ask(&request)? {
             Ok(Response::Proposed { outcome, .. }) => match outcome {
                 Outcome::Ddl(DdlAnswer::Granted { token, after }) => Ok(Some((token, after))),
                 Outcome::Ddl(DdlAnswer::InLine) => Ok(None),
@@ -112,7 +110,7 @@ fn wait_in_line(
         }
         let until = deadline.map_or(again, |deadline| deadline.min(again));
         let limit_ms = until.saturating_duration_since(now).as_millis() as u64 + 1;
-        match worker::ask(&Request::WatchDdl { after: seen, limit_ms })? {
+        match log_client::ask(&Request::WatchDdl { after: seen, limit_ms })? {
             Response::Ddl(view) => {
                 if let Some(token) = view.token.filter(|token| token.holder == holder) {
                     return Ok(Some((token.id, view.tail)));
@@ -143,7 +141,7 @@ pub fn leave_line() {
         want_nothing();
         // If this is lost, the node gives back what nobody wants.
         let leave = DdlCommand::LeaveLine { holder };
-        worker::tell(&Request::Propose(MetadataCommand::Ddl(leave)));
+        log_client::tell(&Request::Propose(MetadataCommand::Ddl(leave)));
     }
 }
 
@@ -179,6 +177,6 @@ pub fn no_majority(error: RaftError) -> Report {
         )
         .detail(format!("The metadata log did not answer: {error}."))
         .hint("Retry when a majority of the voters is up and can be reached from this node."),
-        other => other.into(),
+        other => log_error(other),
     }
 }

@@ -3,11 +3,10 @@
 
 use std::cell::RefCell;
 
-use cluster::metadata::{DdlStep, DdlTail, TokenId};
-use cluster::{NodeId, SequenceId};
+use cluster::ddl_log::{DdlStep, DdlTail};
+use cluster::{NodeId, SequenceId, TokenId};
+use pg::compat;
 use pgrx::prelude::*;
-
-use crate::compat;
 
 /// How far the decision has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

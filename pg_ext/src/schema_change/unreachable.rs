@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use cluster::metadata::NodeState;
 use cluster::{LogIndex, NodeId};
+use pg::Report;
 use pgrx::prelude::*;
 
-use crate::report::Report;
+use crate::node::log_client::ask_log;
 use crate::settings;
-use crate::worker::ask_log;
 
 /// Added to `shardman.node_timeout`, which a new leader counts from its election.
 const ELECTION: Duration = Duration::from_secs(10);

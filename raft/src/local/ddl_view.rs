@@ -1,8 +1,9 @@
 //! What a backend or worker needs to know of managed DDL at every step: small,
 //! unlike the metadata.
 
-use cluster::metadata::{DdlPosition, DdlTail, Metadata, NodeState, Token, TokenHolder, TokenId};
-use cluster::{LogIndex, NodeId};
+use cluster::ddl_log::{DdlPosition, DdlTail, Token, TokenHolder};
+use cluster::metadata::{Metadata, NodeState};
+use cluster::{LogIndex, NodeId, TokenId};
 use serde::{Deserialize, Serialize};
 
 /// How managed DDL stands on a node.

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use cluster::copies::Claim;
+use cluster::ddl_log::{Accepted, DdlPosition, Fate};
 use cluster::metadata::{
-    Accepted, DdlPosition, Decided, Fate, LogVersion, Metadata, MetadataCommand, NodeRecord,
-    NodeState, Outcome, ReplicaHolders, Standby, TokenId,
+    Decided, LogVersion, Metadata, MetadataCommand, NodeRecord, NodeState, Outcome, ReplicaHolders,
+    Standby,
 };
+use cluster::restored_server::Claim;
 use cluster::row_log::{Accepted as AcceptedRows, RowLogId, RowLogPosition};
-use cluster::{ClusterId, Credential, Identity, LogIndex, NodeId};
+use cluster::{ClusterId, Credential, Identity, LogIndex, NodeId, TokenId};
 use serde::{Deserialize, Serialize};
 
 use super::{DdlView, RaftStatus, RowLogsView};

@@ -1,7 +1,7 @@
 //! What a frame between peers says, and to whom.
 
-use cluster::copies::Claim;
 use cluster::metadata::{Decided, LogVersion};
+use cluster::restored_server::Claim;
 use cluster::txn::Life;
 use cluster::{ClusterId, Identity, LogIndex, NodeId};
 use openraft::Vote;

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::copies::Claim;
+use cluster::restored_server::Claim;
 use cluster::txn::Life;
 use cluster::{Identity, NodeId};
 use openraft::{BasicNode, Membership};

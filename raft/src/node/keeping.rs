@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
 use cluster::NodeId;
-use cluster::metadata::{
-    DdlCommand, LogVersion, Metadata, MetadataCommand, NodeState, Outcome, Token,
-};
+use cluster::ddl_log::{DdlCommand, Token};
+use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState, Outcome};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::Member;

@@ -7,17 +7,16 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use cluster::copies::{Lack, WalPosition};
-use cluster::metadata::{Decided, LogLimits, LogVersion, MetadataCommand, NodeRecord, Outcome};
+use cluster::metadata::{Decided, LogVersion, MetadataCommand, NodeRecord, Outcome};
+use cluster::restored_server::{Lack, WalPosition};
 use cluster::txn::Life;
-use cluster::{ClusterId, Identity, NodeId, SystemIdentifier};
+use cluster::{ClusterId, Identity, LogLimits, NodeId, SystemIdentifier};
 use openraft::BasicNode;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::Member;
 use super::introduction::{Newcomer, Recognised};
-use super::restoring;
+use super::{Member, restoring};
 use crate::config::{Config, Limits};
 use crate::error::RaftError;
 use crate::event::{Announcer, Event, Level};

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::NodeId;
-use cluster::copies::Claim;
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Outcome, Refusal};
+use cluster::restored_server::Claim;
 
 use super::Member;
 use super::introduction::{Newcomer, life_at};

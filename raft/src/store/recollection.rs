@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use cluster::NodeId;
-use cluster::metadata::{DdlCommand, Decided, Metadata, MetadataCommand};
+use cluster::ddl_log::DdlCommand;
+use cluster::metadata::{Decided, Metadata, MetadataCommand};
 use cluster::txn::Life;
 use openraft::{EntryPayload, Vote};
 use redb::ReadableTable;

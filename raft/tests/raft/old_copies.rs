@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use cluster::NodeId;
-use cluster::copies::WalPosition;
 use cluster::metadata::{MetadataCommand, NodeState, Outcome};
+use cluster::restored_server::WalPosition;
 use raft::{RaftError, RaftState, Request};
 
 use crate::stage::{Node, Stage, cluster_id, eventually};

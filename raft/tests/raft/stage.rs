@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cluster::copies::WalPosition;
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
+use cluster::restored_server::WalPosition;
 use cluster::txn::Life;
 use cluster::{ClusterId, Credential, Identity, LogIndex, NodeId, SystemIdentifier};
 use crossbeam_channel::Receiver;

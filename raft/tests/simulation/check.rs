@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use cluster::metadata::{DdlAnswer, DdlCommand, DdlPosition, MetadataCommand, Outcome, TokenId};
+use cluster::TokenId;
+use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlPosition};
+use cluster::metadata::{MetadataCommand, Outcome};
 use openraft::EntryPayload;
 
 use crate::runtime::Entry;

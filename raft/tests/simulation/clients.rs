@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use cluster::NodeId;
+use cluster::TokenId;
+use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlEntry, DdlStep, EntryKind, TokenHolder};
 use cluster::jobs::{JobAnswer, JobCommand, JobId, JobKind};
-use cluster::metadata::{
-    DdlAnswer, DdlCommand, DdlEntry, DdlStep, EntryKind, MetadataCommand, Outcome, TokenHolder,
-    TokenId,
-};
+use cluster::metadata::{MetadataCommand, Outcome};
 use cluster::txn::Life;
 use tokio::time::sleep;
 

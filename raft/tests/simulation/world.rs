@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cluster::metadata::{
-    DdlCommand, LogLimits, Metadata, MetadataCommand, NodeRecord, NodeState, Outcome,
-};
+use cluster::LogLimits;
+use cluster::ddl_log::DdlCommand;
+use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
 use cluster::txn::Life as ServerLife;
 use cluster::{ClusterId, NodeId, SystemIdentifier};
 use openraft::{BasicNode, SnapshotPolicy};

@@ -15,8 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tokio_postgres::NoTls;
 
-use crate::run::number_after;
-use crate::sample::Sample;
+use crate::sample::{Sample, number_after};
 use crate::system::{Kind, System};
 use crate::tables::COPIED_ROWS;
 use crate::tools::{Tools, output};

@@ -1,21 +1,19 @@
 //! One run of one workload on one system.
 
-use std::fs;
 use std::path::Path;
 use std::process::Stdio;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Context, bail};
 
-use crate::copies;
-use crate::cpu;
 use crate::keys::{FIRST_NEW_H, NEW_H_PER_CLIENT};
-use crate::sample::Sample;
+use crate::sample::{Sample, number_after};
 use crate::system::{Kind, System};
 use crate::tables::CopyFiles;
 use crate::tools::{Tools, output};
 use crate::workload::{Work, Workload};
+use crate::{copies, cpu};
 
 /// Runs of a statement after one that warms up.
 const TIMED_RUNS: usize = 3;
@@ -233,13 +231,4 @@ fn sample(value: f64, cpu_seconds: f64, wal_syncs: Option<i64>, count: f64) -> S
 
 fn milliseconds(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
-}
-
-/// The number that follows `words` in what pgbench printed.
-pub fn number_after(report: &str, words: &str) -> anyhow::Result<f64> {
-    let rest = report.split(words).nth(1);
-    let number = rest.and_then(|rest| rest.split([' ', '\n', '/']).next());
-    number
-        .and_then(|number| number.parse().ok())
-        .with_context(|| format!("pgbench printed no \"{words}\":\n{report}"))
 }

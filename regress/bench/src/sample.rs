@@ -1,5 +1,7 @@
 //! What one run of a workload on one system gave.
 
+use anyhow::Context;
+
 /// One run.
 #[derive(Clone, Copy)]
 pub struct Sample {
@@ -56,6 +58,15 @@ impl Spread {
         let whole = |sample: &Sample| sample.client_us.map(|client| sample.cpu_us + client);
         Self::of(ours.iter().zip(theirs).filter_map(|(a, b)| Some(whole(b)? / whole(a)?)))
     }
+}
+
+/// The number that follows `words` in what pgbench printed.
+pub fn number_after(report: &str, words: &str) -> anyhow::Result<f64> {
+    let rest = report.split(words).nth(1);
+    let number = rest.and_then(|rest| rest.split([' ', '\n', '/']).next());
+    number
+        .and_then(|number| number.parse().ok())
+        .with_context(|| format!("pgbench printed no \"{words}\":\n{report}"))
 }
 
 #[cfg(test)]

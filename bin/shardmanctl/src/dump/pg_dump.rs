@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail};
 use cluster::conninfo::quoted;
 use cluster::environment;
-use cluster::sharding::quote_identifier;
+use cluster::identifier::quote_identifier;
 
 use super::snapshot::{LOCK_TIMEOUT, Snapshot};
 use crate::binaries::Binaries;

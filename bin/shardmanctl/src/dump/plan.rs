@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use cluster::sharding::quote_identifier;
+use cluster::identifier::quote_identifier;
 use cluster::sql_text::literal;
 
 use super::scope::Scope;

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use anyhow::bail;
-use cluster::sharding::{parse_qualified_name, quote_identifier};
+use cluster::identifier::{parse_qualified_name, quote_identifier};
 use cluster::sql_text::{Piece, pieces};
 
 /// The one form in which the dump compares and writes the names of tables.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::metadata::{DdlAnswer, DdlEntry, EntryKind, TokenHolder};
+use crate::ddl_log::{DdlAnswer, DdlEntry, EntryKind, TokenHolder};
 
 fn record(id: u32) -> NodeRecord {
     NodeRecord {

@@ -1,9 +1,9 @@
 //! The executor's calls, as plain-old frames: an error of what is run in between keeps all its fields.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys;
+use pg::callback;
 use pgrx::pg_sys::{
-    CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, EState, ScanState,
+    self, CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, EState, ScanState,
     TupleTableSlot,
 };
 
@@ -11,7 +11,6 @@ use super::running::{Running, Step};
 use crate::custom_scan::{
     Calls, Methods, begin_anew, exec_methods, new_state, next_row, register, scan_methods,
 };
-use crate::error::callback;
 use crate::explain::text;
 use crate::nested;
 

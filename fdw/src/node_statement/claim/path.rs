@@ -3,18 +3,17 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
+use pg::callback;
+use pg::lists::cells;
+use pg::plan_dependencies::plan_expression;
 use pgrx::pg_sys::{
-    CustomPath, CustomPathMethods, CustomScan, List, Node, NodeTag, Plan, PlannerInfo,
+    self, CustomPath, CustomPathMethods, CustomScan, List, Node, NodeTag, Plan, PlannerInfo,
     RangeTblEntry, RelOptInfo,
 };
 
 use super::super::path::columns;
 use super::callbacks::SCAN_METHODS;
-use crate::backend::cells;
-use crate::backend::dependencies::plan_expression;
 use crate::custom_scan::Methods;
-use crate::error::callback;
 use crate::router::rows::node;
 
 /// Of rows of another number than the statement says.

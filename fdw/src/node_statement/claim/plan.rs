@@ -3,14 +3,14 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{List, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
+use pg::Error;
+use pg::compat::{Clause, Clauses};
+use pg::lists::{cells, int_list, ints};
+use pg::nodes::parameter;
+use pgrx::pg_sys::{self, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
 
 use super::super::lift::shown;
-use super::super::rewrite::no_limit;
-use crate::backend::{cells, int_list, ints, parameter};
-use crate::compat::{Clause, Clauses};
-use crate::error::Error;
+use crate::node_statement::query_checks::no_limit;
 use crate::router::gather::FIRST;
 use crate::router::hoist::Hoist;
 use crate::router::routed::Table;

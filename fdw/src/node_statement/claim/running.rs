@@ -6,15 +6,17 @@ use std::ptr::null_mut;
 use std::rc::Rc;
 
 use cluster::NodeId;
+use pg::attributes::attributes;
+use pg::compat::copy_datum;
+use pg::lists::cells;
+use pg::strings::text_of;
+use pg::{Error, Refusal, SqlState};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::super::kept::{Plans, Ready};
 use super::callbacks::ClaimScan;
 use super::plan::Claim;
-use crate::backend::{attributes, cells, text_of};
 use crate::cluster_map;
-use crate::compat::copy_datum;
-use crate::error::{Error, Refusal, SqlState};
 use crate::nested::{self, Evaluation};
 use crate::scan::Evaluated;
 use crate::session::{self, Everywhere, StatementSnapshot};

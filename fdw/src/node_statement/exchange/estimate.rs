@@ -3,11 +3,10 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{HeapTuple, RangeTblEntry};
+use pg::callback;
+use pgrx::pg_sys::{self, HeapTuple, RangeTblEntry};
 
 use super::scan::estimate_in;
-use crate::error::callback;
 
 /// For one node.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -3,12 +3,12 @@
 
 use cluster::NodeId;
 use cluster::sharding::{Exchange, Kept};
+use pg::{Error, Refusal};
 use pgrx::pg_sys;
 
 use super::kept::Part;
 use super::rows::Rows;
 use crate::cluster_map;
-use crate::error::{Error, Refusal};
 use crate::session::{CopyOut, copy_from, hang_up};
 
 /// What binary COPY begins with, the length of an extension that it never has included.

@@ -3,9 +3,8 @@
 
 use std::ffi::CStr;
 
+use pg::functions::own_function;
 use pgrx::pg_sys;
-
-use crate::backend::own_function;
 
 /// `begin_exchange(group)`: an [`Exchange`](cluster::sharding::Exchange) as text.
 pub fn begin_exchange() -> Option<pg_sys::Oid> {

@@ -11,13 +11,11 @@ use std::sync::Once;
 
 use cluster::NodeId;
 use cluster::sharding::Exchange;
-use pgrx::pg_sys;
-use pgrx::pg_sys::{SubXactEvent, XactEvent};
+use pg::memory::ContextGuard;
+use pg::{Error, Refusal, quietly};
+use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
-use crate::backend::ContextGuard;
-use crate::cluster_map;
-use crate::error::{Error, Refusal, quietly};
-use crate::session;
+use crate::{cluster_map, session};
 
 /// No process has such a number: sets of PostgreSQL's own are called after their makers.
 const NO_PROCESS: u64 = 1 << 30;

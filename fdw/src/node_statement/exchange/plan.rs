@@ -5,12 +5,13 @@
 use std::ptr::null_mut;
 
 use cluster::TableId;
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Aggref, CmdType, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
+use pg::lists::{cells, int_list, list_of};
+use pg::nodes::{parameter, type_of};
+use pg::strings::{string_node, text_of};
+use pgrx::pg_sys::{self, Aggref, CmdType, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
 use super::estimate::Estimate;
 use super::functions;
-use crate::backend::{cells, int_list, list_of, parameter, string_node, text_of, type_of};
 use crate::cluster_map;
 use crate::router::gather::{AGGKIND_NORMAL, FROM_PARAMETERS};
 use crate::router::partition_key::KeyColumn;

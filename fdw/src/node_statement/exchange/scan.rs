@@ -4,10 +4,13 @@
 use std::ptr::null_mut;
 
 use cluster::sharding::{Exchange, Kept};
+use pg::compat::raw;
+use pg::lists::{self, cells, int_list, ints, list_of};
+use pg::strings::text_of;
+use pg::{Error, Refusal, callback};
 use pgrx::PgMemoryContexts;
-use pgrx::pg_sys;
 use pgrx::pg_sys::{
-    CustomExecMethods, CustomPath, CustomPathMethods, CustomScan, CustomScanMethods,
+    self, CustomExecMethods, CustomPath, CustomPathMethods, CustomScan, CustomScanMethods,
     CustomScanState, EState, ExprState, List, Node, NodeTag, Plan, PlannerInfo, RTEKind,
     RangeTblEntry, RangeTblFunction, RelOptInfo, ScanState, TupleTableSlot,
 };
@@ -15,15 +18,11 @@ use pgrx::pg_sys::{
 use super::estimate::{self, Estimate};
 use super::fetch::Incoming;
 use super::functions;
-use crate::backend::{cells, int_list, ints, list_of, text_of};
-use crate::cluster_map;
-use crate::compat::raw;
 use crate::custom_scan::{
     Calls, Methods, begin_anew, exec_methods, new_state, next_row, register, scan_methods,
 };
-use crate::error::{Error, Refusal, callback};
-use crate::nested;
 use crate::router::rows::node;
+use crate::{cluster_map, nested};
 
 /// What it costs to have another node send its part.
 const REQUEST_COST: f64 = 10.0;
@@ -170,8 +169,8 @@ unsafe fn make_plan(
         (*scan).flags = (*path).flags;
         (*scan).custom_exprs = list_of(exchange.into_iter().chain(arguments.next()));
         (*scan).custom_private = list_of([int_list(&[table as i32])]);
-        let types = crate::backend::oids((*item).funccoltypes);
-        let collations = crate::backend::oids((*item).funccolcollations);
+        let types = lists::oids((*item).funccoltypes);
+        let collations = lists::oids((*item).funccolcollations);
         let modifiers = ints((*item).funccoltypmods);
         let columns = (1i16..).zip(types).zip(collations).zip(modifiers);
         (*scan).custom_scan_tlist =

@@ -10,16 +10,16 @@ use std::ptr::null_mut;
 
 use cluster::NodeId;
 use cluster::sharding::{Exchange, Kept, MAX_PARTITIONS};
+use pg::compat::{self, raw};
+use pg::memory::ContextGuard;
+use pg::strings::text_of;
+use pg::{Error, Refusal, SqlState, callback};
 use pgrx::varlena::{varatt_is_1b_e, varatt_is_4b_c};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::kept;
 use super::rows::ALIGNMENT;
-use crate::backend::{ContextGuard, text_of};
 use crate::cluster_map;
-use crate::compat;
-use crate::compat::raw;
-use crate::error::{Error, Refusal, SqlState, callback};
 use crate::router::partition_key::{KeyColumn, is_hash_family};
 
 /// Arguments before the columns, the state among them.

@@ -9,21 +9,21 @@ use std::rc::Rc;
 
 use cluster::NodeId;
 use cluster::sharding::{Kept, Share, Steady};
-use pgrx::pg_sys::{Node, NodeTag};
-use pgrx::{PgMemoryContexts, pg_sys};
+use pg::Error;
+use pg::attributes::attributes;
+use pg::compat::{self, copy_datum};
+use pg::lists::cells;
+use pg::strings::text_of;
+use pgrx::PgMemoryContexts;
+use pgrx::pg_sys::{self, CustomScanState, Node, NodeTag, PlanState};
 
 use super::arrays::length;
-use super::callbacks::NodesScan;
 use super::exchange;
 use super::kept::{Plans, Ready};
 use super::lists::LONG;
-use super::path::partitions;
 use super::private::{Fragment, Writing};
-use crate::backend::{attributes, cells, text_of};
+use super::tables::partitions;
 use crate::cluster_map;
-use crate::compat;
-use crate::compat::copy_datum;
-use crate::error::Error;
 use crate::nested::{self, Evaluation};
 use crate::router::gather::FIRST;
 use crate::scan::{Effects, Effort, Evaluated, FIRST_ROWS, ScanState, statement_writes};
@@ -604,4 +604,19 @@ unsafe extern "C-unwind" fn put_in(node: *mut Node, context: *mut c_void) -> *mu
 
 fn counts(effort: &Effort) -> (u64, u64) {
     (effort.requests(), effort.rows())
+}
+
+/// The executor's node with what is ours behind it.
+#[repr(C)]
+pub struct NodesScan {
+    /// As PostgreSQL knows it.
+    pub scan: CustomScanState,
+    /// This node's share; null if it has none.
+    pub here: *mut PlanState,
+    /// It has returned its last row.
+    pub is_done_here: bool,
+    /// The same if it was planned when the fragment began; null otherwise.
+    pub nested: *mut pg_sys::QueryDesc,
+    /// Null until it has begun.
+    pub running: *mut Running,
 }

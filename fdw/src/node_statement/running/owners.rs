@@ -3,11 +3,11 @@
 
 use cluster::NodeId;
 use cluster::sharding::Share;
+use pg::{Error, Refusal};
 use pgrx::pg_sys;
 
 use super::Running;
 use crate::cluster_map;
-use crate::error::{Error, Refusal};
 use crate::node_statement::arrays::{Owners, elements, owners_of, part_of};
 use crate::node_statement::private::{Cut, Fragment, Writing};
 use crate::router::routed::Key;

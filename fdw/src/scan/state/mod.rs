@@ -7,6 +7,10 @@ mod sending;
 use std::rc::Rc;
 
 use cluster::NodeId;
+use pg::attributes::{Attribute, attributes};
+use pg::lists::cells;
+use pg::tuples::{SystemColumns, form_tuple};
+use pg::{Error, memory};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::ScanPrivate;
@@ -16,8 +20,6 @@ use super::rescans::may_be_rescanned;
 use super::run::{Run, not_running};
 use super::timing::{Timing, snapshot_timing};
 use super::together::Together;
-use crate::backend::{Attribute, SystemColumns, attributes, cells, form_tuple};
-use crate::error::Error;
 use crate::nested::Evaluation;
 use crate::placement::Placement;
 use crate::session::{self, Errand, Statement, StatementSnapshot, Target};
@@ -549,7 +551,7 @@ unsafe fn store(
     // lives in the rows' context like the values.
     unsafe {
         if as_heap_tuple {
-            let _context = crate::backend::ContextGuard::enter(rows.context());
+            let _context = memory::ContextGuard::enter(rows.context());
             let tuple = form_tuple(
                 (*slot).tts_tupleDescriptor,
                 (*slot).tts_values,

@@ -2,10 +2,10 @@
 #![allow(unsafe_code)]
 
 use cluster::txn::SnapshotName;
+use pg::Error;
 use pgrx::pg_sys;
 
 use super::ScanState;
-use crate::error::Error;
 use crate::scan::rescans::may_be_rescanned;
 use crate::scan::run::{FIRST_ROWS, Run};
 use crate::session::{self, Errand, Request, Target};

@@ -3,24 +3,26 @@
 
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
-use cluster::sharding::{ForeignKeyDefinition, NOT_VALID, quote_identifier};
+use cluster::identifier::quote_identifier;
+use cluster::sharding::{ForeignKeyDefinition, NOT_VALID};
+use pg::lists::list_of;
+use pg::relation::{qualified_name, relation_of};
+use pg::{Report, compat};
 use pgrx::prelude::*;
 
 use super::checks::{check_reference, refuse_moving_actions};
-use super::leaves::{enforce, set_validated};
+use super::leaves::enforce;
 use super::taken::Taken;
-use crate::catalog::{ActingAs, definition_of, no_such_table, qualified_name, registry};
-use crate::compat;
-use crate::ddl::OwnWork;
-use crate::ddl::fences::relation_of;
-use crate::ddl::hide::Hidden;
-use crate::ddl::keep_off;
-use crate::lists::list_of;
-use crate::peers;
-use crate::references;
-use crate::report::Report;
-use crate::statement_snapshot::LatestHere;
-use crate::subparts;
+use crate::catalog::constraints::set_validated;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::no_such_table;
+use crate::catalog::{ActingAs, definition_of, registry};
+use crate::ddl::common::range_limits;
+use crate::partitions::hide::Hidden;
+use crate::schema_change::send;
+use crate::schema_change::table_locks::keep_off;
+use crate::tables::references;
+use crate::txn::statement_snapshot::LatestHere;
 
 /// Adds what a user's statement asks for to the sharded table `rel`, which has
 /// its leaves, here and on all other nodes. The DDL lock is held.
@@ -55,7 +57,7 @@ pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
     let all = definition_of(table)?.foreign_keys;
     let new: Vec<_> = all.into_iter().filter(|key| !before.contains(&key.name)).collect();
     let names: Vec<_> = new.iter().map(|key| key.name.clone()).collect();
-    peers::tell_all(&NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys: new })?;
+    send::tell_all(&NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys: new })?;
     references::check_new(rel, &names)
 }
 
@@ -90,7 +92,7 @@ pub fn add_defined_everywhere(
     foreign_keys: &[ForeignKeyDefinition],
 ) -> Result<(), Report> {
     add_defined(table, foreign_keys)?;
-    peers::tell_all(&NodeCommand::AddForeignKeys { table, foreign_keys: foreign_keys.to_vec() })?;
+    send::tell_all(&NodeCommand::AddForeignKeys { table, foreign_keys: foreign_keys.to_vec() })?;
     let names: Vec<_> = foreign_keys.iter().map(|key| key.name.clone()).collect();
     references::check_new(rel_of(table)?, &names)
 }
@@ -144,7 +146,7 @@ fn add_to_parent(
     for constraint in constraint_oids(rel)?.into_iter().filter(|oid| !before.contains(oid)) {
         drop_triggers(constraint, rel, referenced)?;
         if !references::stays_on_a_node(constraint, rel, referenced)? {
-            subparts::refuse_reference_between_nodes(rel)?;
+            range_limits::refuse_reference_between_nodes(rel)?;
             references::keep(constraint)?;
         }
         if !is_valid {

@@ -7,13 +7,14 @@
 use cluster::TableId;
 use cluster::ddl::NodeCommand;
 use cluster::sharding::ForeignKeyDefinition;
+use pg::Report;
+use pg::lists::cells;
+use pg::strings::text_of;
 use pgrx::prelude::*;
 
 use super::add::drop_named;
 use crate::catalog::{ActingAs, definition_of, registry};
-use crate::lists::{elements, text};
-use crate::peers;
-use crate::report::Report;
+use crate::schema_change::send;
 
 /// Drops, on every node, the foreign keys over columns whose type the statement
 /// changes. Returns them by referencing table, to be added again afterwards.
@@ -27,10 +28,10 @@ pub unsafe fn drop_around_type_change(
     use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn, AT_DropConstraint};
     // SAFETY: the grammar makes a list of commands, which lives as long as the statement runs.
     let commands: Vec<_> =
-        unsafe { elements::<pg_sys::AlterTableCmd>((*statement).cmds).map(|it| &*it).collect() };
+        unsafe { cells::<pg_sys::AlterTableCmd>((*statement).cmds).map(|it| &*it).collect() };
     let of_kind = |kind| commands.iter().filter(move |it| it.subtype == kind);
     // SAFETY: commands of these three kinds have a name.
-    let named = |kind| of_kind(kind).map(|it| unsafe { text(it.name) }).collect::<Vec<_>>();
+    let named = |kind| of_kind(kind).map(|it| unsafe { text_of(it.name) }).collect::<Vec<_>>();
     let columns = named(AT_AlterColumnType);
     if columns.is_empty() {
         return Ok(Vec::new());
@@ -57,7 +58,7 @@ pub unsafe fn drop_around_type_change(
         let keys = definition_of(table)?.foreign_keys;
         let keys: Vec<_> = keys.into_iter().filter(|key| names.contains(&key.name)).collect();
         drop_named(table.table_id, &names)?;
-        peers::tell_all(&NodeCommand::DropForeignKeys { table: table.table_id, names })?;
+        send::tell_all(&NodeCommand::DropForeignKeys { table: table.table_id, names })?;
         dropped.push((table.table_id, keys));
     }
     Ok(dropped)

@@ -2,15 +2,20 @@
 //! done.
 #![allow(unsafe_code)]
 
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::{self, printed_name, relation_of};
+use pg::strings::text_of;
 use pgrx::prelude::*;
 
 use super::taken::referenced_name;
-use crate::catalog::{ActingAs, plans, registry};
-use crate::ddl::fences::{is_leaf_schema, leaf_by_hand, relation_of};
-use crate::ddl::keyless::is_whole_table;
-use crate::lists::{elements, text};
-use crate::report::Report;
-use crate::{replicated, row_log, subparts};
+use crate::catalog::relation::is_leaf_schema;
+use crate::catalog::{ActingAs, queries, registry};
+use crate::ddl::common::keyless::is_whole_table;
+use crate::ddl::common::partition_guard::leaf_by_hand;
+use crate::ddl::common::range_limits;
+use crate::tables::replicated::{self, Key, root_of};
+use crate::tables::row_log;
 
 /// Refuses a reference to a table that is neither replicated nor sharded.
 ///
@@ -21,11 +26,11 @@ pub unsafe fn check_reference(
     rel: pg_sys::Oid,
     referenced: pg_sys::Oid,
 ) -> Result<(), Report> {
-    subparts::refuse_reference(referenced)?;
+    range_limits::refuse_reference(referenced)?;
     let registry = registry()?;
     // SAFETY: the caller's; a syscache look-up.
     let (name, own_name) =
-        unsafe { (referenced_name(constraint), text(pg_sys::get_rel_name(rel))) };
+        unsafe { (referenced_name(constraint), text_of(pg_sys::get_rel_name(rel))) };
     let refused =
         |message: String| Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, message);
     if registry.table_of(rel).is_none() {
@@ -33,7 +38,7 @@ pub unsafe fn check_reference(
     }
     // It has every row on every node.
     if registry.triggered_of(referenced).is_some() {
-        return replicated::check_referenced(referenced);
+        return check_referenced(referenced);
     }
     if registry.logged_of(referenced).is_some() {
         return Err(refused(format!(
@@ -99,8 +104,7 @@ pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Res
             return Err(leaf_by_hand(referenced));
         }
         if registry()?.table_of(referenced).is_none() {
-            replicated::root_of(referenced)
-                .map_or(Ok(()), |_| replicated::check_referenced(referenced))?;
+            replicated::root_of(referenced).map_or(Ok(()), |_| check_referenced(referenced))?;
             continue;
         }
         // SAFETY: a valid foreign-key Constraint.
@@ -123,7 +127,7 @@ pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Re
     // SAFETY: the caller's.
     for (_, referenced) in unsafe { references_in(statement) } {
         if registry()?.logged_of(referenced).is_some() {
-            let name = crate::catalog::printed_name(referenced);
+            let name = relation::printed_name(referenced);
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
                 format!("cannot reference table {name}, which has a log, from an ordinary table"),
@@ -131,7 +135,7 @@ pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Re
             .detail("Other nodes would delete referenced rows without a look at this node's table.")
             .hint("Create both tables with the same log."));
         }
-        replicated::check_referenced(referenced)?;
+        check_referenced(referenced)?;
     }
     // SAFETY: the caller's.
     unsafe { refuse_reference_from_outside(statement) }
@@ -162,7 +166,7 @@ unsafe fn references_in(
         let mut definitions: Vec<*mut pg_sys::Node> = Vec::new();
         match (*statement).type_ {
             NodeTag::T_CreateStmt => {
-                definitions.extend(elements::<pg_sys::Node>(
+                definitions.extend(cells::<pg_sys::Node>(
                     (*statement.cast::<pg_sys::CreateStmt>()).tableElts,
                 ));
             }
@@ -172,7 +176,7 @@ unsafe fn references_in(
                     return Vec::new();
                 }
                 definitions.extend(
-                    elements::<pg_sys::AlterTableCmd>((*alter).cmds)
+                    cells::<pg_sys::AlterTableCmd>((*alter).cmds)
                         .map(|command| (*command).def)
                         .filter(|definition| !definition.is_null()),
                 );
@@ -182,7 +186,7 @@ unsafe fn references_in(
         for definition in definitions {
             match (*definition).type_ {
                 NodeTag::T_Constraint => constraints.push(definition.cast()),
-                NodeTag::T_ColumnDef => constraints.extend(elements::<pg_sys::Constraint>(
+                NodeTag::T_ColumnDef => constraints.extend(cells::<pg_sys::Constraint>(
                     (*definition.cast::<pg_sys::ColumnDef>()).constraints,
                 )),
                 _ => {}
@@ -197,7 +201,7 @@ unsafe fn references_in(
 /// The sharded tables that reference one of `rels`, directly or by way of
 /// other sharded or replicated ones, without `rels` themselves.
 pub fn referencing_tables(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
-    let found = plans::look_up::<Vec<pg_sys::Oid>>(
+    let found = queries::look_up::<Vec<pg_sys::Oid>>(
         "WITH RECURSIVE reached(rel) AS (
              SELECT pg_catalog.unnest($1)
              UNION
@@ -212,4 +216,29 @@ pub fn referencing_tables(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Repo
         &[rels.to_vec().into()],
     )?;
     Ok(found.unwrap_or_default())
+}
+
+/// Refuses foreign keys to a replicated table without a primary key: whether a row has gone or
+/// has other values now cannot be told where it is found by its content.
+pub fn check_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
+    if registry()?.replicated_of(rel).is_none() {
+        return Ok(());
+    }
+    let table = printed_name(rel);
+    if root_of(rel).is_some() {
+        return Err(refused_for_replicated(&format!(
+            "reference replicated table {table}, which has partitions or is one"
+        ))
+        .detail("Other nodes delete and insert a row that goes to another partition."));
+    }
+    if Key::of_table(rel).index.is_some() {
+        return Ok(());
+    }
+    Err(refused_for_replicated(&format!("reference replicated table {table}, which has no primary key"))
+        .detail("Rows are found on other nodes by the primary key, or by all their values if there is none.")
+        .hint("Declare a PRIMARY KEY that is not DEFERRABLE."))
+}
+
+pub fn refused_for_replicated(what: &str) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, format!("cannot {what}"))
 }

@@ -1,13 +1,13 @@
 //! Leaves' foreign keys follow changes of their parents'.
 
+use pg::Report;
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
-use crate::ddl::OwnWork;
-use crate::ddl::generated::run_generated;
-use crate::references;
-use crate::report::Report;
-use crate::statement_snapshot::LatestHere;
+use crate::catalog::generated::run_generated;
+use crate::catalog::own_work::OwnWork;
+use crate::tables::references;
+use crate::txn::statement_snapshot::LatestHere;
 
 /// After a statement changed parents: gives the foreign keys of real leaves the
 /// names and the deferrability of their parents', and checks the rows of those

@@ -2,12 +2,13 @@
 #![allow(unsafe_code)]
 
 use cluster::sharding::NOT_VALID;
+use pg::Report;
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
-use crate::ddl::OwnWork;
-use crate::references;
-use crate::report::Report;
+use crate::catalog::constraints::set_validated;
+use crate::catalog::own_work::OwnWork;
+use crate::tables::references;
 
 /// The OID of pg_catalog.pg_constraint, the same in every database.
 const PG_CONSTRAINT: u32 = 2606;
@@ -188,23 +189,4 @@ pub fn join_leaves_with_parents(rel: pg_sys::Oid) -> Result<(), Report> {
                              AND d.classid OPERATOR(pg_catalog.=) l.tableoid AND d.refclassid OPERATOR(pg_catalog.=) p.tableoid)",
         &[rel.into()],
     )?)
-}
-
-/// Says of a constraint of `rel` whether all rows are known to obey it.
-pub fn set_validated(
-    constraint: pg_sys::Oid,
-    rel: pg_sys::Oid,
-    is_validated: bool,
-) -> Result<(), Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_constraint SET convalidated = $2 WHERE oid OPERATOR(pg_catalog.=) $1",
-        &[constraint.into(), is_validated.into()],
-    )?;
-    // SAFETY: the table exists.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(rel);
-        pg_sys::CommandCounterIncrement();
-    }
-    Ok(())
 }

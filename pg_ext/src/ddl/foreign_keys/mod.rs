@@ -13,7 +13,7 @@
 
 mod add;
 mod around_type;
-mod checks;
+pub mod checks;
 mod follow;
 mod leaves;
 mod taken;
@@ -25,5 +25,5 @@ pub use checks::{
     refuse_reference_from_outside,
 };
 pub use follow::follow;
-pub use leaves::{enforce, enforce_from_now_on, join_leaves_with_parents, set_validated};
+pub use leaves::{enforce, enforce_from_now_on, join_leaves_with_parents};
 pub use taken::{LeftOut, Taken, are_left_out, is_skipped, take_from_alter, take_from_create};

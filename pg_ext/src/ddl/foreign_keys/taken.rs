@@ -3,12 +3,11 @@
 
 use std::cell::Cell;
 
+use pg::lists::{cells, list_of};
+use pg::relation::relation_of;
+use pg::strings::text_of;
+use pg::{Report, compat};
 use pgrx::prelude::*;
-
-use crate::compat;
-use crate::ddl::fences::relation_of;
-use crate::lists::{elements, list_of, text};
-use crate::report::Report;
 
 /// The clauses, in order, as table constraints. The nodes live as long as the
 /// statement's copy.
@@ -35,7 +34,7 @@ pub unsafe fn take_from_create(statement: *mut pg_sys::CreateStmt) -> Result<Tak
     // SAFETY: the caller's; the grammar's node types.
     unsafe {
         let mut kept = Vec::new();
-        for element in elements::<pg_sys::Node>((*statement).tableElts) {
+        for element in cells::<pg_sys::Node>((*statement).tableElts) {
             match (*element).type_ {
                 pg_sys::NodeTag::T_ColumnDef => take_from_column(element.cast(), &mut taken)?,
                 pg_sys::NodeTag::T_Constraint if is_foreign_key(element.cast()) => {
@@ -65,7 +64,7 @@ pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<
     // SAFETY: the caller's; the grammar's node types.
     unsafe {
         let mut kept = Vec::new();
-        for command in elements::<pg_sys::AlterTableCmd>((*statement).cmds) {
+        for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             match (*command).subtype {
                 Alter::AT_AddColumn if is_skipped(statement, command) => {
                     take_from_column((*command).def.cast(), &mut Taken::default())?;
@@ -84,10 +83,10 @@ pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<
             if (**command).subtype != Alter::AT_ValidateConstraint {
                 return true;
             }
-            let name = text((**command).name);
+            let name = text_of((**command).name);
             let mut added = taken.constraints.iter().copied();
             let added =
-                added.find(|key| text((**key).conname) == name && compat::is_enforced(*key));
+                added.find(|key| text_of((**key).conname) == name && compat::is_enforced(*key));
             match added {
                 Some(key) => ((*key).initially_valid, (*key).skip_validation) = (true, false),
                 None => taken.validated.push(name),
@@ -115,16 +114,16 @@ pub unsafe fn is_skipped(
         let added = |command: *mut pg_sys::AlterTableCmd| {
             (*(*command).def.cast::<pg_sys::ColumnDef>()).colname
         };
-        let commands = || elements::<pg_sys::AlterTableCmd>((*statement).cmds);
-        let name = text(added(add));
+        let commands = || cells::<pg_sys::AlterTableCmd>((*statement).cmds);
+        let name = text_of(added(add));
         // Columns are dropped before any is added, wherever that stands.
         let is_dropped =
-            commands().any(|it| (*it).subtype == AT_DropColumn && text((*it).name) == name);
+            commands().any(|it| (*it).subtype == AT_DropColumn && text_of((*it).name) == name);
         let is_there = relation_of((*statement).relation)
             .is_some_and(|rel| pg_sys::get_attnum(rel, added(add)) != 0);
         let is_added = commands()
             .take_while(|it| *it != add)
-            .any(|it| (*it).subtype == AT_AddColumn && text(added(it)) == name);
+            .any(|it| (*it).subtype == AT_AddColumn && text_of(added(it)) == name);
         (*add).missing_ok && (is_there && !is_dropped || is_added)
     }
 }
@@ -151,7 +150,7 @@ unsafe fn take_from_column(
         let mut open: Option<*mut pg_sys::Constraint> = None;
         let mut is_deferrable: Option<bool> = None;
         let had = taken.constraints.len();
-        for constraint in elements::<pg_sys::Constraint>((*column).constraints) {
+        for constraint in cells::<pg_sys::Constraint>((*column).constraints) {
             match ((*constraint).contype, open) {
                 (CONSTR_FOREIGN, _) => {
                     let name = pg_sys::makeString((*column).colname);
@@ -240,19 +239,16 @@ unsafe fn has_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
     use pg_sys::AlterTableType as Alter;
     // SAFETY: the caller's; the grammar's node types.
     unsafe {
-        elements::<pg_sys::AlterTableCmd>((*statement).cmds).any(|command| {
-            match (*command).subtype {
-                Alter::AT_AddConstraint => is_foreign_key((*command).def.cast()),
-                Alter::AT_AddColumn => {
-                    let column: *mut pg_sys::ColumnDef = (*command).def.cast();
-                    elements::<pg_sys::Constraint>((*column).constraints).any(|constraint| {
-                        use pg_sys::ConstrType::{CONSTR_FOREIGN, CONSTR_PRIMARY, CONSTR_UNIQUE};
-                        [CONSTR_FOREIGN, CONSTR_PRIMARY, CONSTR_UNIQUE]
-                            .contains(&(*constraint).contype)
-                    })
-                }
-                _ => false,
+        cells::<pg_sys::AlterTableCmd>((*statement).cmds).any(|command| match (*command).subtype {
+            Alter::AT_AddConstraint => is_foreign_key((*command).def.cast()),
+            Alter::AT_AddColumn => {
+                let column: *mut pg_sys::ColumnDef = (*command).def.cast();
+                cells::<pg_sys::Constraint>((*column).constraints).any(|constraint| {
+                    use pg_sys::ConstrType::{CONSTR_FOREIGN, CONSTR_PRIMARY, CONSTR_UNIQUE};
+                    [CONSTR_FOREIGN, CONSTR_PRIMARY, CONSTR_UNIQUE].contains(&(*constraint).contype)
+                })
             }
+            _ => false,
         })
     }
 }
@@ -263,5 +259,5 @@ unsafe fn has_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
 /// A valid foreign-key Constraint.
 pub(super) unsafe fn referenced_name(constraint: *mut pg_sys::Constraint) -> String {
     // SAFETY: the caller's; the grammar sets pktable.
-    unsafe { text((*(*constraint).pktable).relname) }
+    unsafe { text_of((*(*constraint).pktable).relname) }
 }

@@ -3,10 +3,10 @@
 
 use std::ffi::CString;
 
+use pg::Report;
 use pgrx::prelude::*;
 
-use crate::report::Report;
-use crate::unique;
+use crate::tables::unique;
 
 fn type_of(rel: pg_sys::Oid, column: &str) -> pg_sys::Oid {
     let name = CString::new(column).unwrap_or_default();

@@ -2,12 +2,12 @@
 
 use std::fmt;
 
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{ActingAs, plans};
+use crate::catalog::{ActingAs, queries};
 use crate::jobs;
-use crate::report::Report;
 
 /// One that was valid before its table was made anew; quoted.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ impl ForeignKey {
     pub fn validate(&self) -> Result<(), Report> {
         const GONE: [PgSqlErrorCode; 2] =
             [PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT, PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE];
-        let validated = jobs::in_transaction(|| {
-            let owner = plans::look_up::<String>(
+        let validated = transaction::in_transaction(|| {
+            let owner = queries::look_up::<String>(
                 "SELECT pg_catalog.pg_get_userbyid(relowner)::pg_catalog.text FROM pg_catalog.pg_class
                  WHERE oid OPERATOR(pg_catalog.=) pg_catalog.to_regclass($1)",
                 &[self.table.as_str().into()],

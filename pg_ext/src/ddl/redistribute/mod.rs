@@ -4,33 +4,39 @@
 //! the present one is used (`online`). Within a transaction block, and where nothing tells rows apart, the
 //! user's transaction does it and keeps others from writing.
 
+mod capture;
+mod capture_trigger;
+mod columns;
+mod eligibility;
+mod foreign_keys;
+mod goal;
+mod online;
+mod rebuild;
+mod throttle;
+
 use cluster::jobs::{Goal, IndexBuild, JobKind, Present, Redistribution};
 use cluster::redistribution::schema_of;
 use cluster::sharding::{LeafName, StorageParameter};
+use pg::relation::{check_owner, printed_name, qualified_name};
+use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
 
-use super::distribute::check_session;
-use super::{dependents, lock_ddl, needs_upgrade};
-use crate::catalog::{ActingAs, check_owner, plans, printed_name, qualified_name, registry};
-use crate::copies::partition_of;
-use crate::membership::{my_identity, random_hex};
-use crate::report::{OrRaise, Report};
-use crate::{compat, jobs, peers, replicas, schema_change};
+use super::common::conversion::check_session;
+use super::common::dependents;
+use crate::catalog::{ActingAs, queries, registry, replica_levels};
+use crate::ha::replicas;
+use crate::jobs;
+use crate::node::identity::my_identity;
+use crate::node::role::random_hex;
+use crate::node::serving::needs_upgrade;
+use crate::partitions::lookup::partition_of;
+use crate::rpc::peers;
+use crate::schema_change::{self, lock_ddl};
+use rebuild::{Anew, run};
 
-mod anew;
-mod columns;
-mod foreign_keys;
-mod noting;
-mod online;
-mod pacing;
-mod possible;
-mod wanted;
-mod watching;
-
-use anew::{Anew, run};
+pub use capture::watch_here;
 pub use foreign_keys::ForeignKey;
 pub use online::Online;
-pub use watching::{is_redistributing, watch_here};
 
 /// `shardman.redistribute_table(regclass, text, integer, text)`.
 #[pg_extern(sql = false)]
@@ -90,7 +96,7 @@ fn redistribute(
 
 /// A table by the name that it has for the user, as it is called under any search path.
 fn qualified(name: &str) -> Result<String, Report> {
-    let found = plans::look_up::<pg_sys::Oid>(
+    let found = queries::look_up::<pg_sys::Oid>(
         "SELECT pg_catalog.to_regclass($1)::pg_catalog.oid",
         &[name.into()],
     )?;
@@ -132,7 +138,7 @@ pub fn with_index(rel: pg_sys::Oid, index: IndexBuild) -> Result<JobKind, Report
     needs_upgrade("a unique key without the distribution columns")?;
     let colocate_with = Some(qualified_name(rel));
     let wanted = Redistribution { colocate_with, ..of_sharded(rel, Goal::Indexed(index))? };
-    if let Some(why) = possible::obstacle(rel)? {
+    if let Some(why) = eligibility::obstacle(rel)? {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
             format!(
@@ -154,7 +160,7 @@ pub fn try_online(
     goal: Goal,
     options: impl FnOnce(&mut Redistribution),
 ) -> Result<bool, Report> {
-    if !possible::is_for_a_job(rel)? {
+    if !eligibility::is_for_a_job(rel)? {
         return Ok(false);
     }
     dependents::warn_of_stored_oids(rel)?;
@@ -181,7 +187,7 @@ fn of_sharded(rel: pg_sys::Oid, goal: Goal) -> Result<Redistribution, Report> {
 fn make_anew(wanted: Redistribution) -> Result<(), Report> {
     check_session()?;
     let schema = schema_of(&random_hex(4)?);
-    if possible::is_online(&Anew::of(&wanted, schema.clone())?.rels)? {
+    if eligibility::is_online(&Anew::of(&wanted, schema.clone())?.rels)? {
         return submit(wanted);
     }
     lock_ddl()?;
@@ -198,7 +204,7 @@ fn make_anew(wanted: Redistribution) -> Result<(), Report> {
     }
     tables.take_views_along()?;
     tables.take_places(&made, &[])?;
-    let levels = replicas::levels()?;
+    let levels = replica_levels::levels()?;
     if tables.groups()?.iter().any(|group| levels.get(group).is_some_and(|level| *level > 0)) {
         ereport!(
             PgLogLevel::WARNING,

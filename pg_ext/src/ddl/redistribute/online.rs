@@ -13,23 +13,28 @@ use cluster::jobs::{Job, JobId, Present, Redistribution};
 use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
 use cluster::{NodeId, TableId};
+use pg::guc::with_settings;
+use pg::strings::text_of;
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 
-use super::anew::{Anew, definition, drop_schema, run};
+use super::capture::{key_of, watch_ordinary};
 use super::columns::equality_of;
+use super::eligibility::obstacle;
 use super::foreign_keys::{self, ForeignKey};
-use super::pacing::Pacing;
-use super::possible::obstacle;
-use super::wanted::{concerned, layout, sharded};
-use super::watching::{Ours, changes_in, key_of, watch_ordinary};
-use crate::catalog::{ActingAs, ShardedTable, plans, registry};
-use crate::ddl::create_index::find;
-use crate::ddl::keyless::is_whole;
-use crate::ddl::{OwnWork, lock_ddl, with_settings};
-use crate::lists::text;
-use crate::membership::my_identity;
-use crate::report::Report;
-use crate::{jobs, replicas, schema_change, snapshot, unique};
+use super::goal::{concerned, layout, sharded};
+use super::rebuild::{Anew, definition, drop_schema, run};
+use super::throttle::Pacing;
+use crate::catalog::distribution_key::is_whole;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::find_relation;
+use crate::catalog::{ActingAs, ShardedTable, queries, registry, replica_levels};
+use crate::ddl::common::in_use::{Ours, changes_in};
+use crate::jobs;
+use crate::node::identity::my_identity;
+use crate::schema_change::{self, lock_ddl};
+use crate::tables::unique;
+use crate::txn::snapshot;
 
 /// A job's tables.
 pub struct Online<'a> {
@@ -86,7 +91,7 @@ impl<'a> Online<'a> {
         let (_own_work, _acting) = (OwnWork::begin(), ActingAs::restricted(tables.owner));
         tables.rels.iter().try_for_each(|rel| {
             let present = definition(*rel)?;
-            let new = definition(find(&self.schema, &present.name)?)?;
+            let new = definition(find_relation(&self.schema, &present.name)?)?;
             let _pacing = Pacing::begin(*rel);
             copy_locally(&present, &new, my_identity()?.node_id).iter().try_for_each(|sql| run(sql))
         })
@@ -167,14 +172,16 @@ impl<'a> Online<'a> {
 
     fn is_in_schema(&self, rel: pg_sys::Oid) -> bool {
         // SAFETY: syscache look-ups; a palloc'd name or null.
-        unsafe { text(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) == self.schema }
+        unsafe {
+            text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) == self.schema
+        }
     }
 
     /// How many replicas in sync the new tables and the tables of their unique keys lack, of those
     /// that the active nodes can hold.
     pub fn missing_replicas(&self, is_switched: bool) -> Result<u64, Report> {
         let registry = registry()?;
-        let named = plans::look_up::<pg_sys::Oid>(
+        let named = queries::look_up::<pg_sys::Oid>(
             "SELECT pg_catalog.to_regclass($1)::pg_catalog.oid",
             &[self.wanted.relation.as_str().into()],
         )?;
@@ -185,12 +192,12 @@ impl<'a> Online<'a> {
         let Some(group) = registry.tables().iter().find(is_new).map(|table| table.group_id) else {
             return Ok(0);
         };
-        if replicas::levels()?.get(&group).is_none_or(|level| *level == 0) {
+        if replica_levels::levels()?.get(&group).is_none_or(|level| *level == 0) {
             return Ok(0);
         }
         let active = registry.members().iter().filter(|it| it.is_active && !it.is_witness);
         let active: Vec<_> = active.map(|member| member.id.0 as i32).collect();
-        let missing = plans::look_up::<i64>(
+        let missing = queries::look_up::<i64>(
             include_str!("missing_replicas.sql"),
             &[(group.0 as i64).into(), active.into()],
         )?;
@@ -247,7 +254,7 @@ impl<'a> Online<'a> {
 
     fn options(&self) -> Result<String, Report> {
         let tables = [concerned(self.wanted)?.into()];
-        let read = || plans::look_up::<String>(include_str!("options.sql"), &tables);
+        let read = || queries::look_up::<String>(include_str!("options.sql"), &tables);
         let options: String = with_settings(&[SEARCH_PATH], read)?.into_iter().collect();
         Ok(match self.wanted.table {
             // A lost partition of the new table may have been recreated, without the rows that were copied.
@@ -282,7 +289,7 @@ impl<'a> Online<'a> {
             // Also of the new ones: a node fills those that it has at the time.
             return Ok(serde_json::json!(self.placements()?).to_string());
         };
-        let versions = plans::look_up::<String>(
+        let versions = queries::look_up::<String>(
             "SELECT pg_catalog.string_agg(v.xmin::pg_catalog.text, ' ' ORDER BY v.xmin::pg_catalog.text) FROM (
                  SELECT xmin, attrelid FROM pg_catalog.pg_attribute UNION ALL SELECT xmin, indrelid FROM pg_catalog.pg_index
                  UNION ALL SELECT xmin, conrelid FROM pg_catalog.pg_constraint
@@ -356,7 +363,7 @@ fn copy_changed(changes: &Changes<'_>) -> Result<usize, Report> {
 
 /// A transaction that sees all nodes at one instant.
 fn at_one_instant<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    jobs::outside(|| {
+    transaction::catching_errors(|| {
         // SAFETY: guarded calls in a worker that is in no transaction; an error in between ends in
         // `outside`.
         unsafe {

@@ -3,7 +3,7 @@
 use std::thread::JoinHandle;
 
 use anyhow::{Context, ensure};
-use cluster::sharding::quote_identifier;
+use cluster::identifier::quote_identifier;
 use regress::{PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node};
 
 use super::bank::BOUND;

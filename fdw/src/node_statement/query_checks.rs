@@ -1,0 +1,144 @@
+//! Properties of a query that decide whether a rewrite may move it or send it to the nodes.
+
+use std::ffi::c_void;
+
+use pg::compat::{Clause, Clauses};
+use pg::lists::cells;
+use pg::{Error, Refusal, SqlState};
+use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
+
+use crate::router::column_ref::ColumnRef;
+
+/// A refusal to divide a query; other errors are errors.
+pub fn refused(error: Error) -> Result<Refusal, Error> {
+    match error {
+        Error::Refused(refusal) if refusal.sqlstate == SqlState::FEATURE_NOT_SUPPORTED => {
+            Ok(*refusal)
+        }
+        error => Err(error),
+    }
+}
+
+/// LIMIT ALL: PostgreSQL does not make the subquery part of the query around it.
+#[allow(unsafe_code)]
+pub fn no_limit() -> *mut Node {
+    // SAFETY: guarded; makes a node.
+    unsafe { pg_sys::makeNullConst(pg_sys::INT8OID, -1, pg_sys::InvalidOid).cast() }
+}
+
+/// Whether PostgreSQL makes a subquery part of the query around, where each of its tables can be
+/// asked for the rows that are needed.
+///
+/// # Safety
+/// `query` is valid.
+#[allow(unsafe_code)]
+pub unsafe fn is_joined_in(query: *const Query) -> bool {
+    // SAFETY: a valid query.
+    Clauses::of_query(unsafe { &*query }).are_among(&[Clause::SubSelect, Clause::RowLocks])
+}
+
+/// Whether a query has a join with an alias, so that its conditions can be printed only where they stand.
+///
+/// # Safety
+/// `query` is valid.
+#[allow(unsafe_code)]
+pub unsafe fn has_join_alias(query: *const Query) -> bool {
+    // SAFETY: the range table of a valid query holds valid entries.
+    unsafe {
+        cells::<RangeTblEntry>((*query).rtable)
+            .any(|entry| Clauses::of_entry(&*entry).has(Clause::JoinAlias))
+    }
+}
+
+/// Whether a query refers to those around it.
+///
+/// # Safety
+/// `query` is valid.
+#[allow(unsafe_code)]
+pub unsafe fn reaches_out(query: *mut Query) -> bool {
+    let mut depth: u32 = 0;
+    // SAFETY: a valid query; the depth comes back as the context.
+    unsafe { refers_out(query.cast(), (&raw mut depth).cast()) }
+}
+
+/// Whether an expression refers to a query around the one that it stands in.
+///
+/// # Safety
+/// `expression` is null or valid.
+#[allow(unsafe_code)]
+pub unsafe fn uses_outer_queries(expression: *mut Node) -> bool {
+    let mut depth: u32 = 1;
+    // SAFETY: the expression is valid, and the walker gets the depth back as its context.
+    unsafe { refers_out(expression, (&raw mut depth).cast()) }
+}
+
+#[allow(unsafe_code)]
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn refers_out(node: *mut Node, context: *mut c_void) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: casts follow the tag; `context` is the number of queries around the node.
+    unsafe {
+        let depth: *mut u32 = context.cast();
+        match (*node).type_ {
+            NodeTag::T_Var => {
+                return ColumnRef::of(node).is_some_and(|it| it.levels_up() >= *depth);
+            }
+            NodeTag::T_Aggref if (*node.cast::<pg_sys::Aggref>()).agglevelsup >= *depth => {
+                return true;
+            }
+            NodeTag::T_RangeTblEntry => {
+                let entry: *mut RangeTblEntry = node.cast();
+                return (*entry).rtekind == RTEKind::RTE_CTE && (*entry).ctelevelsup >= *depth;
+            }
+            NodeTag::T_Query => {
+                *depth += 1;
+                let flags = pg_sys::QTW_EXAMINE_RTES_BEFORE as i32;
+                let found =
+                    pg_sys::query_tree_walker(node.cast(), Some(refers_out), context, flags);
+                *depth -= 1;
+                return found;
+            }
+            _ => {}
+        }
+        pg_sys::expression_tree_walker(node, Some(refers_out), context)
+    }
+}
+
+#[allow(unsafe_code)]
+pub unsafe fn entry(query: *const Query, index: i32) -> *mut RangeTblEntry {
+    // SAFETY: an index of the query's own range table.
+    unsafe { pg_sys::list_nth((*query).rtable, index - 1).cast() }
+}
+
+/// Whether a copy of an expression gives the same in another query. A sub-select in it may read a
+/// WITH query, which is not copied along.
+///
+/// SAFETY: `expression` is null, or a valid expression or list.
+#[allow(unsafe_code)]
+pub unsafe fn is_repeatable(expression: *mut Node) -> bool {
+    // SAFETY: both functions only read the expression, and take null.
+    unsafe {
+        !pg_sys::checkExprHasSubLink(expression) && !pg_sys::contain_volatile_functions(expression)
+    }
+}
+
+/// Whether an entry has the same rows each time that it is read.
+///
+/// # Safety
+/// `index` is of the query's range table.
+#[allow(unsafe_code)]
+pub unsafe fn can_be_read_twice(query: *const Query, index: i32) -> bool {
+    // SAFETY: the entry and its expressions belong to a valid query.
+    unsafe {
+        let entry = entry(query, index);
+        Clauses::of_entry(&*entry).all(|clause| match clause {
+            Clause::Table | Clause::Only => true,
+            Clause::Policy => is_repeatable((*entry).securityQuals.cast()),
+            Clause::Function => is_repeatable((*entry).functions.cast()),
+            Clause::Values => is_repeatable((*entry).values_lists.cast()),
+            _ => false,
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! Paths of foreign scans.
+#![allow(unsafe_code)]
+
+use std::ptr::null_mut;
+
+use pgrx::pg_sys::{self, List, Path, PlannerInfo, RelOptInfo};
+
+/// What the planner is told of a foreign scan.
+pub struct ForeignPath {
+    /// Rows that it returns.
+    pub rows: f64,
+    /// Cost before the first of them.
+    pub startup: f64,
+    /// Cost of all.
+    pub total: f64,
+    /// Their order.
+    pub pathkeys: *mut List,
+}
+
+/// From 17 on PostgreSQL wants to know which conditions a join checks: those that concern no row are checked above it.
+macro_rules! create {
+    ($function:ident, $path:expr, $root:expr, $rel:expr, $target:expr, $conditions:expr, $($rest:expr),*) => {{
+        let _: *mut List = $conditions;
+        let ForeignPath { rows, startup, total, pathkeys } = $path;
+        pg_sys::$function(
+            $root,
+            $rel,
+            $target,
+            rows,
+            #[cfg(feature = "pg18")]
+            0,
+            startup,
+            total,
+            pathkeys,
+            $($rest,)*
+            #[cfg(any(feature = "pg17", feature = "pg18"))]
+            $conditions,
+            null_mut(),
+        )
+        .cast()
+    }};
+}
+
+/// A path that scans a relation; `outer` are the relations that it takes parameters from.
+///
+/// # Safety
+/// The planner's pointers.
+pub unsafe fn scan_path(
+    root: *mut PlannerInfo,
+    rel: *mut RelOptInfo,
+    path: ForeignPath,
+    outer: *mut pg_sys::Bitmapset,
+) -> *mut Path {
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        create!(create_foreignscan_path, path, root, rel, null_mut(), null_mut(), outer, null_mut())
+    }
+}
+
+/// A path that joins relations on the other side by `conditions`; `local` joins them here, to
+/// look at a row again.
+///
+/// # Safety
+/// The planner's pointers.
+pub unsafe fn join_path(
+    root: *mut PlannerInfo,
+    rel: *mut RelOptInfo,
+    path: ForeignPath,
+    conditions: *mut List,
+    local: *mut Path,
+) -> *mut Path {
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        create!(
+            create_foreign_join_path,
+            path,
+            root,
+            rel,
+            null_mut(),
+            conditions,
+            null_mut(),
+            local
+        )
+    }
+}
+
+/// A path that groups on the other side.
+///
+/// # Safety
+/// The planner's pointers.
+pub unsafe fn upper_path(
+    root: *mut PlannerInfo,
+    rel: *mut RelOptInfo,
+    target: *mut pg_sys::PathTarget,
+    path: ForeignPath,
+) -> *mut Path {
+    // SAFETY: per the contract; guarded.
+    unsafe { create!(create_foreign_upper_path, path, root, rel, target, null_mut(), null_mut()) }
+}
+
+/// What an equivalence class says to be equal, of these relations and maybe of others. 18 keeps that of
+/// partitions apart.
+///
+/// # Safety
+/// The planner's pointers.
+pub unsafe fn members(
+    class: *mut pg_sys::EquivalenceClass,
+    relations: pg_sys::Relids,
+) -> Vec<*mut pg_sys::EquivalenceMember> {
+    // SAFETY: per the contract; guarded. The iterator is set up before it is asked.
+    unsafe {
+        #[cfg(not(feature = "pg18"))]
+        {
+            let _ = relations;
+            super::elements((*class).ec_members).collect()
+        }
+        #[cfg(feature = "pg18")]
+        {
+            let mut iterator = std::mem::zeroed();
+            pg_sys::setup_eclass_member_iterator(&raw mut iterator, class, relations);
+            let next = || {
+                let member = pg_sys::eclass_member_iterator_next(&raw mut iterator);
+                (!member.is_null()).then_some(member)
+            };
+            std::iter::from_fn(next).collect()
+        }
+    }
+}
+
+/// The number of a path key's order in a btree operator family.
+///
+/// # Safety
+/// `key` is valid.
+pub unsafe fn strategy(key: *const pg_sys::PathKey) -> i32 {
+    // SAFETY: per the contract. 18 has the order by its meaning, in the numbers of btree.
+    unsafe {
+        #[cfg(feature = "pg18")]
+        {
+            (*key).pk_cmptype as i32
+        }
+        #[cfg(not(feature = "pg18"))]
+        {
+            (*key).pk_strategy
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! Trees of queries and expressions.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+
+use pgrx::pg_sys::{self, List, Node, Query, RangeTblEntry};
+
+/// What PostgreSQL calls for each node of a tree.
+pub type Mutator = unsafe extern "C-unwind" fn(*mut Node, *mut c_void) -> *mut Node;
+
+/// A mutator as 15's prototypes want it, which leave the arguments open.
+#[cfg(feature = "pg15")]
+fn open(mutator: Mutator) -> unsafe extern "C-unwind" fn() -> *mut Node {
+    // SAFETY: PostgreSQL calls it with the two arguments that it has.
+    unsafe { std::mem::transmute(mutator) }
+}
+
+/// A copy of an expression whose parts `mutator` has made.
+///
+/// # Safety
+/// `node` is valid, and `context` what `mutator` takes.
+pub unsafe fn mutate_expression(
+    node: *mut Node,
+    mutator: Mutator,
+    context: *mut c_void,
+) -> *mut Node {
+    #[cfg(feature = "pg15")]
+    let mutator = open(mutator);
+    #[cfg(feature = "pg15")]
+    use pg_sys::expression_tree_mutator;
+    #[cfg(not(feature = "pg15"))]
+    use pg_sys::expression_tree_mutator_impl as expression_tree_mutator;
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        #[cfg(not(feature = "pg15"))]
+        if let Some(copy) = mutate_json(node, mutator, context) {
+            return copy;
+        }
+        expression_tree_mutator(node, Some(mutator), context)
+    }
+}
+
+/// PostgreSQL also calls mutators, and no walkers, for what a JSON expression says of its form, which is
+/// no expression. They are not to see it. `None` for all other nodes.
+///
+/// SAFETY: as for `mutate_expression`.
+#[cfg(not(feature = "pg15"))]
+unsafe fn mutate_json(
+    node: *mut Node,
+    mutator: Mutator,
+    context: *mut c_void,
+) -> Option<*mut Node> {
+    use pg_sys::{JsonConstructorExpr, JsonIsPredicate, JsonValueExpr, NodeTag};
+    macro_rules! without {
+        ($kind:ty, $form:ident) => {{
+            let mut bare = *node.cast::<$kind>();
+            let form = std::mem::replace(&mut bare.$form, std::ptr::null_mut());
+            let copy = (&raw mut bare).cast();
+            let copy = pg_sys::expression_tree_mutator_impl(copy, Some(mutator), context);
+            (*copy.cast::<$kind>()).$form = pg_sys::copyObjectImpl(form.cast()).cast();
+            Some(copy)
+        }};
+    }
+    // SAFETY: the caller's; casts follow the tag; guarded. Both copies are flat, and PostgreSQL makes
+    // its own of the one on the stack.
+    unsafe {
+        match node.as_ref()?.type_ {
+            NodeTag::T_JsonConstructorExpr => without!(JsonConstructorExpr, returning),
+            NodeTag::T_JsonValueExpr => without!(JsonValueExpr, format),
+            NodeTag::T_JsonIsPredicate => without!(JsonIsPredicate, format),
+            _ => None,
+        }
+    }
+}
+
+/// The same for a query.
+///
+/// # Safety
+/// `query` is valid, and `context` what `mutator` takes.
+pub unsafe fn mutate_query(
+    query: *mut Query,
+    mutator: Mutator,
+    context: *mut c_void,
+    flags: i32,
+) -> *mut Query {
+    #[cfg(feature = "pg15")]
+    let mutator = open(mutator);
+    #[cfg(feature = "pg15")]
+    use pg_sys::query_tree_mutator;
+    #[cfg(not(feature = "pg15"))]
+    use pg_sys::query_tree_mutator_impl as query_tree_mutator;
+    // SAFETY: per the contract; guarded.
+    unsafe { query_tree_mutator(query, Some(mutator), context, flags) }
+}
+
+/// A copy of a tree in which the columns of the range table entry `index` are what `targets`
+/// computes; all that it names has to be there. `has_sub_links` may be null if the tree is an
+/// expression.
+///
+/// # Safety
+/// All are valid; `entry` is what the tree calls `index`.
+pub unsafe fn replace_columns(
+    tree: *mut Node,
+    index: i32,
+    entry: *mut RangeTblEntry,
+    targets: *mut List,
+    has_sub_links: *mut bool,
+) -> *mut Node {
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        pg_sys::ReplaceVarsFromTargetList(
+            tree,
+            index,
+            0,
+            entry,
+            targets,
+            #[cfg(feature = "pg18")]
+            0,
+            pg_sys::ReplaceVarsNoMatchOption::REPLACEVARS_REPORT_ERROR,
+            0,
+            has_sub_links,
+        )
+    }
+}
+
+/// An expression over the tables of a query instead of its joins.
+///
+/// # Safety
+/// Both are valid, and the expression is the query's.
+pub unsafe fn without_joins(query: *mut Query, expression: *mut Node) -> *mut Node {
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        pg_sys::flatten_join_alias_vars(
+            #[cfg(not(feature = "pg15"))]
+            std::ptr::null_mut(),
+            query,
+            expression,
+        )
+    }
+}
+
+/// Notes that a column is NULL where the outer join with this range table entry finds nothing.
+///
+/// # Safety
+/// A valid Var of the nullable side.
+pub unsafe fn may_be_null(variable: *mut pg_sys::Var, join: i32) {
+    #[cfg(feature = "pg15")]
+    let _ = (variable, join);
+    #[cfg(not(feature = "pg15"))]
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        (*variable).varnullingrels = pg_sys::bms_add_member((*variable).varnullingrels, join);
+    }
+}
+
+/// Names and Vars of the columns of a range table entry, which is number 1.
+///
+/// # Safety
+/// `entry` is valid.
+pub unsafe fn columns_of(entry: *mut RangeTblEntry, with_dropped: bool) -> (*mut List, *mut List) {
+    let (mut names, mut values) = (std::ptr::null_mut(), std::ptr::null_mut());
+    // SAFETY: per the contract; guarded.
+    unsafe {
+        pg_sys::expandRTE(
+            entry,
+            1,
+            0,
+            #[cfg(feature = "pg18")]
+            pg_sys::VarReturningType::VAR_RETURNING_DEFAULT,
+            -1,
+            with_dropped,
+            &raw mut names,
+            &raw mut values,
+        );
+    }
+    (names, values)
+}
+
+/// The user whose rights a planned relation is read with; `InvalidOid` for the current one.
+///
+/// # Safety
+/// `rel` is a base relation or partition of `root`.
+pub unsafe fn user_of(
+    root: *const pg_sys::PlannerInfo,
+    rel: *const pg_sys::RelOptInfo,
+) -> pg_sys::Oid {
+    // SAFETY: per the contract.
+    unsafe {
+        #[cfg(feature = "pg15")]
+        {
+            (**(*root).simple_rte_array.add((*rel).relid as usize)).checkAsUser
+        }
+        #[cfg(not(feature = "pg15"))]
+        {
+            let _ = root;
+            (*rel).userid
+        }
+    }
+}
+
+/// The columns that a running UPDATE assigns, by the numbers of a target of it.
+///
+/// # Safety
+/// `info` is a target of `estate`.
+pub unsafe fn updated_by_statement(
+    estate: *mut pg_sys::EState,
+    info: *mut pg_sys::ResultRelInfo,
+) -> *mut pg_sys::Bitmapset {
+    // SAFETY: per the contract; guarded.
+    unsafe { pg_sys::ExecGetUpdatedCols(info, estate) }
+}
+
+/// What a MERGE compares its source and its target with. Null for other commands from 17 on, which
+/// keeps it apart from the join tree.
+///
+/// # Safety
+/// `query` is a valid MERGE, or any query from 17 on.
+pub unsafe fn merge_condition(query: *const Query) -> *mut Node {
+    // SAFETY: per the contract; only read.
+    unsafe { *merge_condition_place(query.cast_mut()) }
+}
+
+/// Where that stands.
+///
+/// # Safety
+/// As [`merge_condition`].
+pub unsafe fn merge_condition_place(query: *mut Query) -> *mut *mut Node {
+    // SAFETY: per the contract.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16"))]
+        {
+            &raw mut (*(*query).jointree).quals
+        }
+        #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+        {
+            &raw mut (*query).mergeJoinCondition
+        }
+    }
+}
+
+/// Whether a MERGE also acts on rows of its source that meet no row of the target.
+///
+/// # Safety
+/// `query` is valid.
+pub unsafe fn inserts_unmatched(query: *const Query) -> bool {
+    // SAFETY: per the contract; a list of MergeActions.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16"))]
+        {
+            (*query).mergeUseOuterJoin
+        }
+        #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+        {
+            has_action(query, pg_sys::MergeMatchKind::MERGE_WHEN_NOT_MATCHED_BY_TARGET)
+        }
+    }
+}
+
+/// Whether a MERGE also acts on rows of its target that meet no row of the source.
+///
+/// # Safety
+/// `query` is valid.
+pub unsafe fn acts_without_source(query: *const Query) -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16"))]
+    {
+        let _ = query;
+        false
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    // SAFETY: per the contract.
+    unsafe {
+        has_action(query, pg_sys::MergeMatchKind::MERGE_WHEN_NOT_MATCHED_BY_SOURCE)
+    }
+}
+
+/// Whether an expression is `merge_action()`, which 17 has for RETURNING.
+///
+/// # Safety
+/// `node` is valid.
+pub unsafe fn is_merge_action(node: *const Node) -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16"))]
+    {
+        let _ = node;
+        false
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    // SAFETY: per the contract.
+    unsafe {
+        (*node).type_ == pg_sys::NodeTag::T_MergeSupportFunc
+    }
+}
+
+/// Whether an action of a MERGE is for rows of its target that meet no row of the source.
+///
+/// # Safety
+/// `action` is valid.
+pub unsafe fn is_without_source(action: *const pg_sys::MergeAction) -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16"))]
+    {
+        let _ = action;
+        false
+    }
+    #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+    // SAFETY: per the contract.
+    unsafe {
+        (*action).matchKind == pg_sys::MergeMatchKind::MERGE_WHEN_NOT_MATCHED_BY_SOURCE
+    }
+}
+
+/// SAFETY: `query` is valid.
+#[cfg(not(any(feature = "pg15", feature = "pg16")))]
+unsafe fn has_action(query: *const Query, kind: pg_sys::MergeMatchKind::Type) -> bool {
+    // SAFETY: the caller's; a list of MergeActions.
+    unsafe {
+        super::elements::<pg_sys::MergeAction>((*query).mergeActionList)
+            .any(|action| (*action).matchKind == kind)
+    }
+}

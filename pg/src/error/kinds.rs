@@ -1,0 +1,58 @@
+//! What can go wrong between a callback and the other server.
+
+use super::refusal::Refusal;
+use super::remote::RemoteError;
+use super::sqlstate::SqlState;
+
+/// A failure on its way to the border.
+#[derive(Clone, Debug)]
+pub enum Error {
+    /// Refused here, before anything was sent.
+    Refused(Box<Refusal>),
+    /// The remote server answered with an error.
+    Remote {
+        /// Node or server name.
+        node: String,
+        /// What was run there.
+        command: String,
+        /// What it answered.
+        error: Box<RemoteError>,
+    },
+    /// No session could be opened.
+    CouldNotConnect {
+        /// Node or server name.
+        node: String,
+        /// Why, without any secret.
+        reason: String,
+        /// What the server answered, if it got that far.
+        error: Option<Box<RemoteError>>,
+    },
+    /// An established session is gone.
+    ConnectionLost {
+        /// Node or server name.
+        node: String,
+        /// What ended it.
+        reason: String,
+    },
+    /// The one participant's COMMIT was sent and its answer never came.
+    OutcomeUnknown {
+        /// Node or server name.
+        node: String,
+        /// What ended the wait.
+        reason: String,
+    },
+}
+
+impl Error {
+    /// Whether a server has refused a connection because it has none left.
+    pub fn is_of_crowded_server(&self) -> bool {
+        matches!(self, Error::CouldNotConnect { error: Some(error), .. }
+            if error.sqlstate == Some(SqlState::TOO_MANY_CONNECTIONS))
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Error {
+        Error::Refused(Box::new(refusal))
+    }
+}

@@ -1,0 +1,94 @@
+//! Finding the extension's own functions, and calls of functions in trees.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_void};
+
+use pgrx::pg_sys;
+
+use crate::lists::{cells, list_of};
+
+/// A function of the schema `shardman`; `None` if the extension in this database is missing or too old.
+pub fn own_function(name: &CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oid> {
+    // SAFETY: guarded look-ups; the list and its strings are made here.
+    let oid = unsafe {
+        if pg_sys::get_namespace_oid(c"shardman".as_ptr(), true) == pg_sys::InvalidOid {
+            return None;
+        }
+        let string = |part: &CStr| pg_sys::makeString(pg_sys::pstrdup(part.as_ptr()));
+        let name = list_of([string(c"shardman"), string(name)]);
+        pg_sys::LookupFuncName(name, arguments.len() as i32, arguments.as_ptr(), true)
+    };
+    (oid != pg_sys::InvalidOid).then_some(oid)
+}
+
+/// Whether an expression or a query, with its sub-selects, calls a function for which `is_one` is true.
+///
+/// # Safety
+/// `tree` is null or valid.
+pub unsafe fn calls_any(tree: *mut pg_sys::Node, mut is_one: fn(pg_sys::Oid) -> bool) -> bool {
+    // SAFETY: the context points to `is_one`, which outlives the walk.
+    unsafe { visit(tree, (&raw mut is_one).cast()) }
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn visit(node: *mut pg_sys::Node, is_one: *mut c_void) -> bool {
+    // SAFETY: the walkers pass null or valid nodes; the cast follows the tag.
+    unsafe {
+        match node.as_ref().map(|node| node.type_) {
+            None => false,
+            Some(pg_sys::NodeTag::T_Query) => {
+                pg_sys::query_tree_walker(node.cast(), Some(visit), is_one, 0)
+            }
+            Some(_) => {
+                pg_sys::check_functions_in_node(node, Some(check), is_one)
+                    || pg_sys::expression_tree_walker(node, Some(visit), is_one)
+            }
+        }
+    }
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn check(function: pg_sys::Oid, is_one: *mut c_void) -> bool {
+    // SAFETY: `calls_any` has put this function into the context.
+    unsafe { (*is_one.cast::<fn(pg_sys::Oid) -> bool>())(function) }
+}
+
+/// Gives the calls of users' functions in an expression or a query all their arguments, as the planner does later.
+/// A default may be volatile, read tables or depend on the session, whatever its function is declared to be.
+/// Returns `tree`.
+///
+/// # Safety
+/// `tree` is null or analysed, and the caller may change it.
+pub unsafe fn spell_out_defaults(tree: *mut pg_sys::Node) -> *mut pg_sys::Node {
+    // SAFETY: the tree is valid, and the walker needs no context.
+    unsafe { add_defaults(tree, std::ptr::null_mut()) };
+    tree
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn add_defaults(node: *mut pg_sys::Node, context: *mut c_void) -> bool {
+    // SAFETY: the walkers pass null or valid nodes; casts follow the tags; `get_func_nargs` has found the function.
+    unsafe {
+        if pgrx::is_a(node, pg_sys::NodeTag::T_Query) {
+            return pg_sys::query_tree_walker(node.cast(), Some(add_defaults), context, 0);
+        }
+        if pgrx::is_a(node, pg_sys::NodeTag::T_FuncExpr)
+            && let call = &mut *node.cast::<pg_sys::FuncExpr>()
+            && call.funcid.to_u32() >= pg_sys::FirstNormalObjectId
+            && cells::<pg_sys::Node>(call.args).count()
+                < pg_sys::get_func_nargs(call.funcid) as usize
+        {
+            let function = pg_sys::SearchSysCache1(
+                pg_sys::SysCacheIdentifier::PROCOID as i32,
+                call.funcid.into(),
+            );
+            let declared = &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(function);
+            // The default of a variadic argument is the whole array.
+            call.funcvariadic |= declared.provariadic != pg_sys::InvalidOid;
+            call.args =
+                pg_sys::expand_function_arguments(call.args, false, call.funcresulttype, function);
+            pg_sys::ReleaseSysCache(function);
+        }
+        pg_sys::expression_tree_walker(node, Some(add_defaults), context)
+    }
+}

@@ -1,0 +1,73 @@
+//! Conversions to `varchar(n)`, `char(n)` and `bit(n)` that fail for a value which does not fit.
+//!
+//! SQL has no cast for them. PostgreSQL's printer leaves one out at the top of an assignment, where the other
+//! node's parser puts it in again. Anywhere else it writes `::varchar(n)`, which cuts the value instead.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+use std::ptr::null_mut;
+
+use pgrx::pg_sys::{self, FuncExpr, Node, NodeTag};
+
+use crate::lists::cells;
+
+/// Whether an expression has one, outside of its sub-selects.
+///
+/// # Safety
+/// `expression` is null or valid.
+pub unsafe fn has_length_check(expression: *mut Node) -> bool {
+    // SAFETY: the expression is valid.
+    unsafe { !all_in(expression).is_empty() }
+}
+
+/// Has them printed as calls of their functions. Those for the elements of an array have no such form, and stay.
+///
+/// # Safety
+/// `expression` is null or the caller's own copy.
+pub unsafe fn spell_out_length_checks(expression: *mut Node) {
+    // SAFETY: the calls are parts of that copy.
+    unsafe {
+        for call in all_in(expression) {
+            let value = pg_sys::strip_implicit_coercions(call.cast());
+            if !pgrx::is_a(value, NodeTag::T_CaseTestExpr) {
+                (*call).funcformat = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
+            }
+        }
+    }
+}
+
+/// SAFETY: `expression` is null or valid.
+unsafe fn all_in(expression: *mut Node) -> Vec<*mut FuncExpr> {
+    let mut found = Vec::new();
+    // SAFETY: the walker gets the vector back as its context.
+    unsafe { collect(expression, (&raw mut found).cast()) };
+    found
+}
+
+/// Whether the node itself is one.
+///
+/// # Safety
+/// `node` is null or valid.
+pub unsafe fn is_length_check(node: *mut Node) -> bool {
+    // SAFETY: a length coercion is a FuncExpr or an ArrayCoerceExpr, and the third argument of the former, if it has
+    // one, says whether the cast is explicit.
+    unsafe {
+        pgrx::is_a(node, NodeTag::T_FuncExpr)
+            && pg_sys::exprIsLengthCoercion(node, null_mut())
+            && cells::<Node>((*node.cast::<FuncExpr>()).args).nth(2).is_some_and(|is_explicit| {
+                pgrx::is_a(is_explicit, NodeTag::T_Const)
+                    && (*is_explicit.cast::<pg_sys::Const>()).constvalue.value() == 0
+            })
+    }
+}
+
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> bool {
+    // SAFETY: the walker passes null or a valid node; `context` is the vector of `all_in`.
+    unsafe {
+        if is_length_check(node) {
+            (*context.cast::<Vec<*mut FuncExpr>>()).push(node.cast());
+        }
+        pg_sys::expression_tree_walker(node, Some(collect), context)
+    }
+}

@@ -1,0 +1,37 @@
+//! Wrappers around PostgreSQL's C interface, for the crates `fdw` and `pg_ext`.
+//!
+//! Nothing here knows of shards or of the metadata log. Differences between PostgreSQL's major versions are
+//! in [`compat`].
+
+pub mod attributes;
+pub mod clock;
+pub mod compat;
+pub mod copy_progress;
+pub mod error;
+pub mod error_context;
+pub mod functions;
+pub mod guc;
+pub mod interrupts;
+pub mod json;
+pub mod length_checks;
+pub mod lists;
+pub mod memory;
+pub mod nodes;
+pub mod plan_dependencies;
+pub mod plans;
+pub mod privileges;
+pub mod relation;
+mod report;
+pub mod session;
+pub mod shared_memory;
+pub mod strings;
+pub mod transaction;
+pub mod tuples;
+pub mod wait;
+
+// The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.
+#[allow(unused_imports)]
+use pgrx::pg_sys::ffi;
+
+pub use error::{Error, Refusal, RemoteError, SqlState, callback, emit, quietly, raise};
+pub use report::{OrRaise, Report, warn};

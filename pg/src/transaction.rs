@@ -1,0 +1,75 @@
+//! Runs the transactions of background workers, and controls the current transaction.
+#![allow(unsafe_code)]
+
+use std::panic::AssertUnwindSafe;
+
+use pgrx::PgTryBuilder;
+use pgrx::prelude::*;
+
+use crate::report::Report;
+
+/// Runs `work` in a transaction of its own with a snapshot. An error, returned
+/// or raised, rolls it back and is returned.
+pub fn in_transaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    catching_errors(|| {
+        // SAFETY: guarded calls in a worker that is in no transaction; an error
+        // in between ends in `outside`.
+        unsafe {
+            pg_sys::SetCurrentStatementStartTimestamp();
+            pg_sys::StartTransactionCommand();
+            pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+        }
+        let value = work()?;
+        // SAFETY: as above.
+        unsafe {
+            pg_sys::PopActiveSnapshot();
+            pg_sys::CommitTransactionCommand();
+        }
+        Ok(value)
+    })
+}
+
+/// Runs `work`, which begins and ends its transactions itself. An error rolls
+/// back the one that is going on and is returned.
+pub fn catching_errors<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    let done = PgTryBuilder::new(AssertUnwindSafe(work))
+        .catch_others(|error| Err(Report::from(error)))
+        .catch_rust_panic(|error| Err(Report::from(error)))
+        .execute();
+    if done.is_err() {
+        // SAFETY: guarded; the error was taken off PostgreSQL's stack. Nothing
+        // happens if there is no transaction.
+        unsafe { pg_sys::AbortCurrentTransaction() };
+    }
+    done
+}
+
+/// The running transaction's isolation level.
+pub fn isolation() -> u32 {
+    // SAFETY: reads a variable of the backend.
+    unsafe { pg_sys::XactIsoLevel as u32 }
+}
+
+/// All constraints that can be deferred are, until the transaction ends or
+/// [`check_deferred`].
+pub fn defer_constraints() {
+    set_all(true);
+}
+
+/// Checks what has been deferred, as the current user, and what follows at once.
+pub fn check_deferred() {
+    set_all(false);
+}
+
+/// Runs `SET CONSTRAINTS ALL DEFERRED` or `IMMEDIATE` on this server alone.
+pub fn set_all(is_deferred: bool) {
+    // SAFETY: guarded, in a transaction that is not aborted; the node stands for SET
+    // CONSTRAINTS ALL and lives through the call.
+    unsafe {
+        let mut all =
+            PgBox::<pg_sys::ConstraintsSetStmt>::alloc_node(pg_sys::NodeTag::T_ConstraintsSetStmt);
+        all.constraints = std::ptr::null_mut();
+        all.deferred = is_deferred;
+        pg_sys::AfterTriggerSetState(all.as_ptr());
+    }
+}

@@ -1,0 +1,38 @@
+//! The grantors of rights. The copy of an object gets all rights from its owner first; a last
+//! attachment then puts the grantors in, or `REVOKE … CASCADE` would miss what was passed on.
+
+use cluster::ddl::ObjectAddress;
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::objects::{addresses, query_json_array, relation_address, with_names_of_the_system};
+use super::user_switch::ActingAs;
+
+/// No other attachment begins so, whatever names users have chosen.
+const BEGINNING: &str = "DO /* grantors */ ";
+
+/// Those attachments, each with its object. Most objects need none.
+pub fn grantors_of(objects: &[ObjectAddress]) -> Result<Vec<(ObjectAddress, String)>, Report> {
+    let blocks: Vec<(u32, u32, String)> =
+        query_json_array(include_str!("grantors.sql"), &addresses(objects))?;
+    let attachment = |(catalog, id, block)| ((catalog, id), format!("{BEGINNING}{block}"));
+    Ok(blocks.into_iter().map(attachment).collect())
+}
+
+/// The same of tables and sequences.
+pub fn grantors_of_relations(rels: &[pg_sys::Oid]) -> Result<Vec<String>, Report> {
+    let objects: Vec<_> = rels.iter().copied().map(relation_address).collect();
+    let found = with_names_of_the_system(|| grantors_of(&objects))?;
+    Ok(found.into_iter().map(|(_, attachment)| attachment).collect())
+}
+
+/// Whether an attachment is one of them.
+pub fn sets_grantors(attachment: &str) -> bool {
+    attachment.starts_with(BEGINNING)
+}
+
+/// Runs any attachment on this node. Only the owner of the catalogues may set grantors.
+pub fn run_attachment(attachment: &str) -> Result<(), Report> {
+    let _acting = sets_grantors(attachment).then(ActingAs::owner_of_the_catalogs);
+    Ok(Spi::run(attachment)?)
+}

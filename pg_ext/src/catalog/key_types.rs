@@ -1,0 +1,40 @@
+//! Which types can be distributed by: every node must hash a value alike.
+#![allow(unsafe_code)]
+
+use pg::Report;
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+/// Refuses a type that has no hash, or whose hash is that of an OID: OIDs of
+/// the same thing differ between nodes. Looks inside containers.
+pub fn check_key_type(column: &str, type_oid: pg_sys::Oid) -> Result<(), Report> {
+    if let Some(culprit) = fdw::find_within(type_oid, &fdw::is_stored_as_oid) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("column \"{column}\" cannot be a distribution column"),
+        )
+        .detail(format!(
+            "Values of type {} are hashed by OID, and OIDs differ between nodes.",
+            type_name(culprit)
+        ))
+        .hint("Distribute by a column of another type, such as text."));
+    }
+    // SAFETY: the type cache raises only for types that do not exist.
+    let entry = unsafe {
+        &*pg_sys::lookup_type_cache(type_oid, pg_sys::TYPECACHE_HASH_EXTENDED_PROC as i32)
+    };
+    if entry.hash_extended_proc == pg_sys::InvalidOid {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_FUNCTION,
+            format!("column \"{column}\" cannot be a distribution column"),
+        )
+        .detail(format!("Type {} cannot be hashed.", type_name(type_oid)))
+        .hint("Distribute by a column whose type has a hash operator class."));
+    }
+    Ok(())
+}
+
+fn type_name(type_oid: pg_sys::Oid) -> String {
+    // SAFETY: returns a palloc'd string.
+    unsafe { text_of(pg_sys::format_type_be(type_oid)) }
+}

@@ -1,0 +1,226 @@
+//! Which partition a key belongs to, and `shardman.get_partition_for_value`, which also says where
+//! that is.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::num::NonZeroUsize;
+
+use cluster::PartitionNumber;
+use pg::Report;
+use pg::relation::printed_name;
+use pg::strings::text_of;
+use pgrx::heap_tuple::PgHeapTuple;
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+
+use super::distribution_key::type_of_key_expression;
+use super::registry::{ShardedTable, registry};
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_get_partition_for_value_wrapper()
+-> &'static pg_sys::Pg_finfo_record {
+    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1
+}
+
+/// A function of (regclass, VARIADIC "any"): no Rust type stands for values of
+/// any type.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn get_partition_for_value_wrapper(
+    call: pg_sys::FunctionCallInfo,
+) -> pg_sys::Datum {
+    // SAFETY: PostgreSQL calls it as such; no destructor is live here.
+    unsafe { pg::callback(|| Ok(answer(call)?)) }
+}
+
+unsafe fn answer(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: the caller's; as many arguments as the call says.
+    unsafe {
+        let count = usize::try_from((*call).nargs).unwrap_or(0);
+        let arguments = (*call).args.as_slice(count);
+        (*call).isnull = true;
+        if count == 0 || arguments[0].isnull {
+            return Ok(pg_sys::Datum::from(0));
+        }
+        if pg_sys::get_fn_expr_variadic((*call).flinfo) {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                "VARIADIC arguments are not supported here",
+            )
+            .hint("Give the values one by one."));
+        }
+        let rel = pg_sys::Oid::from(arguments[0].value.value() as u32);
+        let known = registry()?;
+        let Some(table) = known.table_of(rel) else { return Ok(pg_sys::Datum::from(0)) };
+        let printed = (1..count).map(|at| match arguments[at].isnull {
+            true => Ok(None),
+            false => print(type_of_argument(call, at)?, arguments[at].value).map(Some),
+        });
+        let values = typed(table, &printed.collect::<Result<Vec<_>, Report>>()?)?;
+        let bounds = bounds_of(table)?;
+        let query = format!(
+            "SELECT ROW(m.node_id, n.nspname, c.relname,
+                        CASE WHEN c.relkind OPERATOR(pg_catalog.=) 'f' THEN 'shardman_data' END,
+                        CASE WHEN c.relkind OPERATOR(pg_catalog.=) 'f' THEN c.relname END)
+                    ::shardman.get_partition_for_value_type
+             FROM {bounds}
+                  JOIN shardman.placement AS m ON m.group_id OPERATOR(pg_catalog.=) {group}
+                       AND m.pnum OPERATOR(pg_catalog.=) p.pnum
+                  JOIN pg_catalog.pg_inherits AS i ON i.inhparent OPERATOR(pg_catalog.=) {rel}
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+                       AND pg_catalog.right(c.relname, pg_catalog.length(p.pnum::pg_catalog.text) + 1)
+                           OPERATOR(pg_catalog.=) ('_' OPERATOR(pg_catalog.||) p.pnum::pg_catalog.text)
+                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+             WHERE pg_catalog.satisfies_hash_partition({rel}, p.modulus, p.remainder{values})",
+            group = table.group_id,
+            rel = rel.to_u32(),
+        );
+        let found = one_value(&query)?;
+        (*call).isnull = found.is_none();
+        Ok(found.unwrap_or(pg_sys::Datum::from(0)))
+    }
+}
+
+/// The partition of a table to which a key belongs: a value, or a row of them if there are several
+/// distribution columns.
+///
+/// # Safety
+/// `call` has an argument at this place, which is not null.
+pub unsafe fn partition_of_key(
+    table: &ShardedTable,
+    call: pg_sys::FunctionCallInfo,
+    at: usize,
+) -> Result<PartitionNumber, Report> {
+    // SAFETY: the caller's; a composite value has its type in it.
+    let printed = unsafe {
+        let (key, type_oid) =
+            ((*call).args.as_slice(at + 1)[at].value, type_of_argument(call, at)?);
+        let is_row = pg_sys::type_is_rowtype(type_oid) && table.distribution_columns.len() > 1;
+        match is_row {
+            false => vec![Some(print(type_oid, key)?)],
+            true => {
+                let header = pg_sys::pg_detoast_datum(key.cast_mut_ptr());
+                let field = |(at, column): (NonZeroUsize, &pg_sys::FormData_pg_attribute)| {
+                    let mut is_null = false;
+                    let at = at.get() as i16;
+                    let value = pg_sys::GetAttributeByNum(header.cast(), at, &mut is_null);
+                    (!is_null).then(|| print(column.atttypid, value)).transpose()
+                };
+                let row = PgHeapTuple::from_composite_datum(key);
+                row.attributes().map(field).collect::<Result<_, Report>>()?
+            }
+        }
+    };
+    let values = typed(table, &printed)?;
+    let bounds = bounds_of(table)?;
+    let sql = format!(
+        "SELECT p.pnum FROM {bounds}
+         WHERE pg_catalog.satisfies_hash_partition({rel}, p.modulus, p.remainder{values})",
+        rel = table.rel.to_u32(),
+    );
+    // Without a transaction id, for which moves would wait.
+    let found = Spi::connect(|client| client.select(&sql, Some(1), &[])?.first().get_one::<i32>())?;
+    // It has locked the table once, and whoever waits for a move of it must not.
+    // SAFETY: the lock belongs to the present resource owner, under which SPI has run the query.
+    unsafe { pg_sys::UnlockRelationOid(table.rel, pg_sys::AccessShareLock as i32) };
+    let number = found.and_then(|number| u16::try_from(number).ok());
+    number.map(PartitionNumber).ok_or_else(|| {
+        let code = PgSqlErrorCode::ERRCODE_INTERNAL_ERROR;
+        Report::new(code, format!("table {} has no partition for the key", printed_name(table.rel)))
+    })
+}
+
+/// The table's partitions as an item of FROM.
+fn bounds_of(table: &ShardedTable) -> Result<String, Report> {
+    let layout = registry()?.layout(table.group_id);
+    let rows = layout
+        .partitions()
+        .map(|(number, it, _)| format!("({number}, {}, {})", it.modulus, it.remainder));
+    Ok(format!("(VALUES {}) AS p(pnum, modulus, remainder)", rows.collect::<Vec<_>>().join(", ")))
+}
+
+/// Values of the distribution columns as more arguments of `satisfies_hash_partition()`.
+fn typed(table: &ShardedTable, printed: &[Option<String>]) -> Result<String, Report> {
+    let columns = &table.distribution_columns;
+    let types = match type_of_key_expression(table.rel)? {
+        Some(own) => vec![own],
+        None => columns.iter().map(|column| type_of(table.rel, column)).collect(),
+    };
+    if types.len() != printed.len() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!(
+                "table {} has {} distribution columns, not {}",
+                printed_name(table.rel),
+                types.len(),
+                printed.len()
+            ),
+        )
+        .detail(format!("They are: {}.", columns.join(", "))));
+    }
+    let value = |(type_oid, printed): (pg_sys::Oid, &Option<String>)| {
+        let printed = printed.as_ref().map_or("NULL".to_owned(), quote_literal);
+        // A cast to "character" or "bit" without a length would cut the value to one.
+        let flags = (pg_sys::FORMAT_TYPE_TYPEMOD_GIVEN | pg_sys::FORMAT_TYPE_FORCE_QUALIFY) as u16;
+        // SAFETY: a palloc'd name, qualified, of a type that exists.
+        format!(", {printed}::{}", unsafe {
+            text_of(pg_sys::format_type_extended(type_oid, -1, flags))
+        })
+    };
+    Ok(types.into_iter().zip(printed).map(value).collect())
+}
+
+unsafe fn type_of_argument(
+    call: pg_sys::FunctionCallInfo,
+    at: usize,
+) -> Result<pg_sys::Oid, Report> {
+    // SAFETY: the caller's.
+    match unsafe { pg_sys::get_fn_expr_argtype((*call).flinfo, at as i32) } {
+        pg_sys::InvalidOid => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INDETERMINATE_DATATYPE,
+            "could not determine the type of a value",
+        )),
+        type_oid => Ok(type_oid),
+    }
+}
+
+/// A value as its type prints it: it is read as the column's type.
+unsafe fn print(type_oid: pg_sys::Oid, value: pg_sys::Datum) -> Result<String, Report> {
+    // SAFETY: the caller's; an output function of the value's own type.
+    unsafe {
+        let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+        pg_sys::getTypeOutputInfo(type_oid, &mut output, &mut is_varlena);
+        Ok(text_of(pg_sys::OidOutputFunctionCall(output, value)))
+    }
+}
+
+fn type_of(rel: pg_sys::Oid, column: &str) -> pg_sys::Oid {
+    let column = CString::new(column).unwrap_or_default();
+    // SAFETY: syscache look-ups.
+    unsafe { pg_sys::get_atttype(rel, pg_sys::get_attnum(rel, column.as_ptr())) }
+}
+
+/// The one value of a query, in the memory of the caller.
+unsafe fn one_value(query: &str) -> Result<Option<pg_sys::Datum>, Report> {
+    let query = CString::new(query).unwrap_or_default();
+    // Casts to the column's type run as the user: only the catalogues are ours,
+    // and everybody may read those.
+    // SAFETY: guarded calls in the order that SPI asks for.
+    unsafe {
+        pg_sys::SPI_connect();
+        let done = pg_sys::SPI_execute(query.as_ptr(), true, 1);
+        let mut value = None;
+        if done == pg_sys::SPI_OK_SELECT as i32 && (*pg_sys::SPI_tuptable).numvals > 0 {
+            let table = &*pg_sys::SPI_tuptable;
+            let mut is_null = false;
+            let found = pg_sys::SPI_getbinval(*table.vals, table.tupdesc, 1, &mut is_null);
+            if !is_null {
+                value = Some(pg_sys::SPI_datumTransfer(found, false, -1));
+            }
+        }
+        pg_sys::SPI_finish();
+        Ok(value)
+    }
+}

@@ -1,0 +1,27 @@
+//! Running definitions that PostgreSQL has printed, so that they mean what they meant.
+//!
+//! Their names have schemas, but the operator of IS DISTINCT FROM, NULLIF, a simple CASE or USING has no name in the
+//! text. Without its schema in the search path, that of `text` would be taken for that of `citext`.
+#![allow(unsafe_code)]
+
+use cluster::environment::{ARRAY_NULLS, NO_BROADCAST, OPERATOR_SCHEMAS};
+use pg::Report;
+use pg::guc::with_settings;
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::event_triggers::EventTriggers;
+use super::queries;
+
+/// Runs `work`, which executes such definitions here or sends them to other nodes with the search path.
+pub fn as_printed<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    let path = queries::look_up::<String>(OPERATOR_SCHEMAS, &[])?.map(|schemas| {
+        // SAFETY: the setting's variable is a C string.
+        let own = unsafe { text_of(pg_sys::namespace_search_path) };
+        format!("{}, {schemas}", if own.trim().is_empty() { "pg_catalog" } else { &own })
+    });
+    let mut settings = vec![ARRAY_NULLS, NO_BROADCAST, ("xmloption", "content")];
+    settings.extend(path.as_deref().map(|path| ("search_path", path)));
+    let _event_triggers = EventTriggers::pass_over();
+    with_settings(&settings, work)
+}

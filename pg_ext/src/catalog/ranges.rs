@@ -1,0 +1,324 @@
+//! What is known of second levels on this node.
+
+use std::cmp::Ordering;
+use std::ffi::{CStr, CString};
+
+use cluster::TableId;
+use cluster::sharding::{Retention, SecondLevel, Subpart};
+use cluster::sql_text::literal;
+use fdw::TransmissionModes;
+use pg::Report;
+use pg::relation::printed_name;
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::database::is_upgraded;
+use super::generated::run_generated;
+use super::own_work::OwnWork;
+use super::queries;
+use super::registry::registry;
+use super::user_switch::ActingAs;
+
+/// The second level of a sharded table, if it has one.
+pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
+    if !is_upgraded() {
+        return Ok(None);
+    }
+    let found = queries::look_up::<String>(
+        "SELECT pg_catalog.json_build_object(
+                    'column', a.attname,
+                    'subparts', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object(
+                                            'number', s.snum, 'name', s.name, 'is_detached', s.is_detached,
+                                            'range', pg_catalog.json_build_object('lower', s.lower, 'upper', s.upper)) ORDER BY s.snum), '[]')
+                                 FROM shardman.subpart AS s WHERE s.table_id OPERATOR(pg_catalog.=) l.table_id),
+                    'retention', CASE WHEN l.step IS NOT NULL THEN pg_catalog.json_build_object(
+                                     'step', shardman.print_bound(l.step), 'ahead', l.ahead, 'keep', shardman.print_bound(l.keep)) END)::pg_catalog.text
+         FROM shardman.second_level AS l
+              JOIN shardman.sharded_table AS t ON t.table_id OPERATOR(pg_catalog.=) l.table_id
+              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) t.rel AND a.attnum OPERATOR(pg_catalog.=) l.attnum
+         WHERE l.table_id OPERATOR(pg_catalog.=) $1",
+        &[(table.0 as i64).into()],
+    )?;
+    let read = |json: String| {
+        serde_json::from_str(&json).map_err(|error| {
+            Report::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, "the shardman catalogs are damaged")
+                .detail(error.to_string())
+        })
+    };
+    found.map(read).transpose()
+}
+
+/// The column by which the partitions of a sharded table are divided into ranges, if they are.
+pub fn range_column(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
+    let registry = registry()?;
+    let Some(table) = registry.table_of(rel) else { return Ok(None) };
+    Ok(of(table.table_id)?.map(|level| level.column))
+}
+
+/// A sharded table with ranges, and the base type of their column.
+pub fn range_type(rel: pg_sys::Oid) -> Result<Option<(TableId, pg_sys::Oid)>, Report> {
+    let (Some(column), Some(table)) = (range_column(rel)?, registry()?.managed_id(rel)) else {
+        return Ok(None);
+    };
+    Ok(Some((table, base_type_of(rel, &column)?)))
+}
+
+/// The statements that give the bounds `old` of a table's ranges the text `new`.
+pub fn renaming_bound(table: TableId, old: &str, new: &str) -> [String; 2] {
+    let (old, new) = (literal(old), literal(new));
+    ["lower", "upper"].map(|bound| {
+        format!("UPDATE shardman.subpart SET {bound} = {new} WHERE table_id = {table} AND {bound} = {old}")
+    })
+}
+
+/// Enters the second level of a table that is registered as `rel`.
+pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
+    queries::write(
+        "INSERT INTO shardman.second_level (table_id, attnum)
+         SELECT $1, attnum FROM pg_catalog.pg_attribute
+         WHERE attrelid OPERATOR(pg_catalog.=) $2 AND attname OPERATOR(pg_catalog.=) $3::pg_catalog.name",
+        &[(table.0 as i64).into(), rel.into(), level.column.as_str().into()],
+    )?;
+    retain(table, level.retention.as_ref())?;
+    level.subparts.iter().try_for_each(|subpart| enter(table, subpart))
+}
+
+/// Enters a range, or how it is from now on.
+pub fn enter(table: TableId, subpart: &Subpart) -> Result<(), Report> {
+    queries::write(
+        "INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached, name) VALUES ($1, $2, $3, $4, $5, $6)
+         ON CONFLICT (table_id, snum) DO UPDATE
+         SET lower = excluded.lower, upper = excluded.upper, is_detached = excluded.is_detached",
+        &[
+            (table.0 as i64).into(),
+            i64::from(subpart.number).into(),
+            subpart.range.lower.clone().into(),
+            subpart.range.upper.clone().into(),
+            subpart.is_detached.into(),
+subpart.name.clone().into(),
+        ],
+    )
+}
+
+/// Notes that a range is no part of the table.
+pub fn detach(table: TableId, number: u32) -> Result<(), Report> {
+    queries::write(
+        "UPDATE shardman.subpart SET is_detached = true
+         WHERE table_id OPERATOR(pg_catalog.=) $1 AND snum OPERATOR(pg_catalog.=) $2",
+        &[(table.0 as i64).into(), i64::from(number).into()],
+    )
+}
+
+/// Enters by which rule ranges come and go.
+pub fn retain(table: TableId, retention: Option<&Retention>) -> Result<(), Report> {
+    queries::write(
+        "UPDATE shardman.second_level
+         SET step = $2::pg_catalog.interval, ahead = $3, keep = $4::pg_catalog.interval
+         WHERE table_id OPERATOR(pg_catalog.=) $1",
+        &[
+            (table.0 as i64).into(),
+            retention.map(|it| it.step.clone()).into(),
+            retention.map(|it| it.ahead as i32).into(),
+            retention.and_then(|it| it.keep.clone()).into(),
+        ],
+    )
+}
+
+/// Forgets a range.
+pub fn remove(table: TableId, number: u32) -> Result<(), Report> {
+    queries::write(
+        "DELETE FROM shardman.subpart
+         WHERE table_id OPERATOR(pg_catalog.=) $1 AND snum OPERATOR(pg_catalog.=) $2",
+        &[(table.0 as i64).into(), i64::from(number).into()],
+    )
+}
+
+/// Forgets all of a table that is gone.
+pub fn forget(table: TableId) -> Result<(), Report> {
+    if !is_upgraded() {
+        return Ok(());
+    }
+    let table = table.0 as i64;
+    drop_detached(table)?;
+    queries::write(
+        "DELETE FROM shardman.subpart WHERE table_id OPERATOR(pg_catalog.=) $1",
+        &[table.into()],
+    )?;
+    queries::write(
+        "DELETE FROM shardman.second_level WHERE table_id OPERATOR(pg_catalog.=) $1",
+        &[table.into()],
+    )
+}
+
+/// Gives the ranges of each partition to the partition's owner.
+pub fn align_owners() -> Result<(), Report> {
+    if !is_upgraded() {
+        return Ok(());
+    }
+    let _own_work = OwnWork::begin();
+    let _acting = ActingAs::owner_of_the_catalogs();
+    run_generated(
+        "SELECT pg_catalog.format('ALTER TABLE %I.%I OWNER TO %I', n.nspname, c.relname,
+                                  pg_catalog.pg_get_userbyid(p.relowner))
+         FROM pg_catalog.pg_class AS c
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+              JOIN pg_catalog.pg_inherits AS i ON i.inhrelid OPERATOR(pg_catalog.=) c.oid
+              JOIN pg_catalog.pg_class AS p ON p.oid OPERATOR(pg_catalog.=) i.inhparent
+         WHERE n.nspname OPERATOR(pg_catalog.=) 'shardman_data'
+           AND p.relnamespace OPERATOR(pg_catalog.=) ANY (ARRAY[n.oid, 'shardman_moving'::pg_catalog.regnamespace])
+           AND c.relowner OPERATOR(pg_catalog.<>) p.relowner",
+    )
+}
+
+/// They do not go with the table by themselves.
+fn drop_detached(table: i64) -> Result<(), Report> {
+    let is_detached = queries::look_up::<bool>(
+        "SELECT true FROM shardman.subpart WHERE table_id OPERATOR(pg_catalog.=) $1 AND is_detached LIMIT 1",
+        &[table.into()],
+    )?;
+    if is_detached != Some(true) {
+        return Ok(());
+    }
+    let _own_work = OwnWork::begin();
+    let _acting = ActingAs::owner_of_the_catalogs();
+    run_generated(&format!(
+        "SELECT pg_catalog.format('DROP TABLE shardman_data.%I', relname) FROM pg_catalog.pg_class
+         WHERE relnamespace OPERATOR(pg_catalog.=) 'shardman_data'::pg_catalog.regnamespace
+           AND relkind OPERATOR(pg_catalog.=) 'r' AND NOT relispartition
+           AND relname OPERATOR(pg_catalog.~) '^shard_{table}_.*_s[0-9]+$'"
+    ))
+}
+
+/// The column of the ranges.
+pub struct RangeColumn {
+    pub type_oid: pg_sys::Oid,
+    pub typmod: i32,
+    collation: pg_sys::Oid,
+    compare: pg_sys::Oid,
+}
+
+/// The text of a value by its output function, as every session reads it.
+///
+/// SAFETY: `value` is of type `kind`.
+#[allow(unsafe_code)]
+pub unsafe fn print(kind: pg_sys::Oid, value: pg_sys::Datum) -> String {
+    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+    // SAFETY: guarded calls of the type's own function.
+    unsafe {
+        pg_sys::getTypeOutputInfo(kind, &mut output, &mut is_varlena);
+        let modes = TransmissionModes::enter(None);
+        let printed = text_of(pg_sys::OidOutputFunctionCall(output, value));
+        modes.leave();
+        printed
+    }
+}
+
+/// The type of the column `name`, or the one below its domains.
+pub fn base_type_of(rel: pg_sys::Oid, name: &str) -> Result<pg_sys::Oid, Report> {
+    Ok(fdw::base_type(RangeColumn::of(rel, name)?.type_oid, -1).0)
+}
+
+#[allow(unsafe_code)]
+impl RangeColumn {
+    pub fn of(rel: pg_sys::Oid, name: &str) -> Result<RangeColumn, Report> {
+        let c_name = CString::new(name).unwrap_or_default();
+        let mut column = RangeColumn {
+            type_oid: pg_sys::InvalidOid,
+            typmod: -1,
+            collation: pg_sys::InvalidOid,
+            compare: pg_sys::InvalidOid,
+        };
+        // SAFETY: syscache look-ups by a NUL-terminated name; the type's entry is cached for good.
+        unsafe {
+            let number = pg_sys::get_attnum(rel, c_name.as_ptr());
+            if number <= 0 {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_UNDEFINED_COLUMN,
+                    format!("column \"{name}\" named in option \"partition_by\" does not exist"),
+                ));
+            }
+            pg_sys::get_atttypetypmodcoll(
+                rel,
+                number,
+                &mut column.type_oid,
+                &mut column.typmod,
+                &mut column.collation,
+            );
+            let wanted = pg_sys::TYPECACHE_CMP_PROC as i32;
+            column.compare = (*pg_sys::lookup_type_cache(column.type_oid, wanted)).cmp_proc;
+        }
+        if column.compare == pg_sys::InvalidOid {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+                format!("column \"{name}\" cannot be partitioned by ranges"),
+            )
+            .detail("Its type has no order."));
+        }
+        Ok(column)
+    }
+
+    /// As every session reads it.
+    pub fn printed(&self, value: &str) -> Result<String, Report> {
+        // Casts between text and a user's type may be a user's functions.
+        if fdw::base_type(self.type_oid, -1).0.to_u32() >= pg_sys::FirstNormalObjectId {
+            // SAFETY: the value has just been read as that type.
+            return Ok(unsafe { print(self.type_oid, self.read(value)) });
+        }
+        // SAFETY: a palloc'd, qualified name of a type that exists.
+        let type_name = unsafe {
+            let flags = pg_sys::FORMAT_TYPE_TYPEMOD_GIVEN | pg_sys::FORMAT_TYPE_FORCE_QUALIFY;
+            let name = pg_sys::format_type_extended(self.type_oid, self.typmod, flags as u16);
+            CStr::from_ptr(name).to_string_lossy().into_owned()
+        };
+        let printed = Spi::get_one_with_args::<String>(
+            &format!("SELECT shardman.print_bound(CAST($1 AS {type_name}))"),
+            &[value.into()],
+        )?;
+        Ok(printed.unwrap_or_default())
+    }
+
+    /// The value of a text, by the type's input function.
+    fn read(&self, value: &str) -> pg_sys::Datum {
+        let (mut input, mut parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
+        let value = CString::new(value).unwrap_or_default();
+        // SAFETY: guarded calls on a copy of the C string.
+        unsafe {
+            pg_sys::getTypeInputInfo(self.type_oid, &mut input, &mut parameter);
+            pg_sys::OidInputFunctionCall(
+                input,
+                pg_sys::pstrdup(value.as_ptr()),
+                parameter,
+                self.typmod,
+            )
+        }
+    }
+
+    /// Compares printed values as an index does.
+    pub fn compare(&self, one: &str, other: &str) -> Ordering {
+        let (one, other) = (self.read(one), self.read(other));
+        // SAFETY: a guarded call of the type's btree support function, with two of its values.
+        let order =
+            unsafe { pg_sys::OidFunctionCall2Coll(self.compare, self.collation, one, other) };
+        (order.value() as i32).cmp(&0)
+    }
+}
+
+/// Refuses replicas of a colocation group that has a table with a second level.
+pub fn refuse_replicas(group: TableId) -> Result<(), Report> {
+    let registry = registry()?;
+    for table in registry.tables().iter().filter(|table| table.group_id == group) {
+        if of(table.table_id)?.is_some() {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!("partitions of {} cannot have replicas", printed_name(table.rel)),
+            )
+            .detail("They are partitioned by ranges."));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a relation is a sharded table with a second level.
+pub fn has_ranges(rel: pg_sys::Oid) -> Result<bool, Report> {
+    registry()?.table_of(rel).map_or(Ok(false), |table| Ok(of(table.table_id)?.is_some()))
+}

@@ -1,0 +1,43 @@
+//! What distributing a table and redistributing one have in common.
+
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::broadcast_state::is_broadcasting;
+use crate::catalog::ActingAs;
+use crate::node::identity;
+use crate::node::session_kind::is_node_session;
+
+/// Whether this session may turn tables into sharded ones.
+#[allow(unsafe_code)]
+pub fn check_session() -> Result<(), Report> {
+    identity::my_identity()?;
+    // SAFETY: a variable of the backend.
+    let level = unsafe { pg_sys::XactIsoLevel } as u32;
+    if is_node_session() || is_broadcasting() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot distribute a table in a statement that runs on another node or in a broadcast",
+        ));
+    }
+    if level >= pg_sys::XACT_REPEATABLE_READ {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
+            "cannot distribute a table under REPEATABLE READ or SERIALIZABLE",
+        )
+        .detail("Rows that were committed since the transaction began would be left behind.")
+        .hint("Use READ COMMITTED."));
+    }
+    Ok(())
+}
+
+/// Its storage parameters, as elements of a WITH list.
+pub fn storage_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::get_one_with_args::<Vec<String>>(
+        "SELECT ARRAY(SELECT pg_catalog.jsonb_array_elements_text(
+                          shardman.describe_table($1) OPERATOR(pg_catalog.->) 'storage'))",
+        &[rel.into()],
+    )?;
+    Ok(found.unwrap_or_default())
+}

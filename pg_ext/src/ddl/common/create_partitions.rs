@@ -1,0 +1,75 @@
+//! Making the leaves of a parent on this node.
+
+use cluster::sharding::TableDefinition;
+use pg::Report;
+use pgrx::prelude::*;
+
+use crate::catalog::grantors::run_attachment;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::parent_of_definition;
+use crate::catalog::{ActingAs, ranges, register_table};
+use crate::ha::replicas;
+use crate::node::identity;
+use crate::partitions::created_leaf::take_default_rights;
+use crate::partitions::flip::Flip;
+use crate::partitions::hide::Hidden;
+use crate::partitions::schema_rights::SchemaRights;
+use crate::tables::replicated;
+
+/// Gives the parent, which exists and belongs to the current user, its leaves
+/// and registers it. The DDL lock is held. Leaves belong to the same user and
+/// are made with that user's rights: their indexes may hold the user's
+/// expressions.
+pub fn create_from_definition(definition: &TableDefinition) -> Result<(), Report> {
+    let me = identity::my_identity()?.node_id;
+    let _own_work = OwnWork::begin();
+    let rel = parent_of_definition(definition)?;
+    if definition.is_replicated() {
+        return replicated::register(definition.table_id, rel, definition.log);
+    }
+    let borrowed = SchemaRights::borrow()?;
+    for statement in definition.local_leaf_statements(me) {
+        Spi::run(&statement)?;
+    }
+    make_foreign_leaves(definition, rel)?;
+    borrowed.give_back()?;
+    register_table(definition, rel)?;
+    match &definition.second_level {
+        Some(level) => ranges::register(definition.table_id, rel, level),
+        None => replicas::add_table(definition.table_id),
+    }
+}
+
+/// Gives the parent `rel` its foreign leaves. The caller has CREATE on their
+/// schema.
+pub fn make_foreign_leaves(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<(), Report> {
+    let me = identity::my_identity()?.node_id;
+    // They cannot be attached while the parent has unique indexes.
+    let flip = Flip::over(rel)?;
+    for statement in definition.foreign_leaf_statements(me) {
+        Spi::run(&statement)?;
+    }
+    flip.back()
+}
+
+/// What hangs on the parent besides columns, keys and indexes. For a copy: on
+/// the node where the table was created it is there already. The copy gets the rights of the
+/// definition, whatever default privileges this node has.
+pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    take_default_rights(&definition.qualified_name())?;
+    definition.column_settings.iter().try_for_each(|sql| Spi::run(sql))?;
+    let of_sequences = definition.sequences.iter().flat_map(|sequence| &sequence.attachments);
+    of_sequences.into_iter().try_for_each(|sql| run_attachment(sql))?;
+    let (checks, attachments) = definition.checks_and_attachments();
+    checks.iter().try_for_each(|sql| Spi::run(sql))?;
+    if attachments.is_empty() || definition.is_replicated() {
+        return attachments.iter().try_for_each(|sql| run_attachment(sql));
+    }
+    let hidden = Hidden::hide(parent_of_definition(definition)?)?;
+    for sql in attachments {
+        let _acting = TableDefinition::keeps_unique_key(sql).then(ActingAs::owner_of_the_catalogs);
+        run_attachment(sql)?;
+    }
+    hidden.show()
+}

@@ -1,0 +1,245 @@
+//! What refers to a table that another one is about to take the place of.
+#![allow(unsafe_code)]
+
+use cluster::sql_text::literal;
+use pg::guc::with_settings;
+use pg::relation::{printed_name, qualified_name};
+use pg::{Report, warn};
+use pgrx::prelude::*;
+
+use crate::catalog::{self, ActingAs, check_printable_views, queries};
+use crate::schema_change::dependencies::{always, provide_elsewhere};
+
+/// A foreign key of a table that stays.
+pub struct Referencing {
+    /// Takes it off.
+    pub drop: String,
+    /// Puts it back.
+    pub add: Vec<String>,
+}
+
+/// Waits for transactions that change the rights on tables, their sequences or the views over them, and keeps others
+/// from it. These take no lock on the table that a conversion would wait for, and it would copy the old definitions.
+pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    // Nobody sets a sequence or draws from it once its position is read.
+    for rel in rels {
+        for sequence in catalog::owned_sequences(*rel)? {
+            // SAFETY: a guarded call, which takes any OID; the lock is that of ALTER SEQUENCE.
+            unsafe { pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) };
+        }
+    }
+    queries::write(
+        "WITH rules AS (
+             SELECT ev_class FROM pg_catalog.pg_rewrite WHERE oid OPERATOR(pg_catalog.=) ANY (
+                 SELECT objid FROM pg_catalog.pg_depend
+                 WHERE classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
+                   AND refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+                   AND refobjid OPERATOR(pg_catalog.=) ANY ($1))
+             FOR SHARE),
+         relations AS (
+             SELECT FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) ANY (ARRAY(
+                 SELECT pg_catalog.unnest($1) UNION ALL TABLE rules
+                 UNION ALL SELECT shardman.owned_sequences(rel) FROM pg_catalog.unnest($1) AS rel))
+             FOR SHARE),
+         columns AS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) FOR SHARE)
+         TABLE relations UNION ALL TABLE columns",
+        &[rels.to_vec().into()],
+    )?;
+    // SAFETY: takes in what those transactions have committed.
+    unsafe { pg_sys::AcceptInvalidationMessages() };
+    Ok(())
+}
+
+/// The same for the rights on a schema and on its functions, and for transactions that create relations in it.
+pub fn hold_schema(schema: pg_sys::Oid) -> Result<(), Report> {
+    let (class, mode) = (pg_sys::NamespaceRelationId, pg_sys::AccessExclusiveLock as i32);
+    // SAFETY: a guarded call in a transaction; the OIDs only form the lock's tag.
+    unsafe { pg_sys::LockDatabaseObject(class, schema, 0, mode) };
+    queries::write(
+        "WITH itself AS (SELECT FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1 FOR SHARE),
+         functions AS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace OPERATOR(pg_catalog.=) $1 FOR SHARE)
+         TABLE itself UNION ALL TABLE functions",
+        &[schema.into()],
+    )?;
+    // SAFETY: a guarded call in a transaction; waiting for a row reads no invalidation messages.
+    unsafe { pg_sys::AcceptInvalidationMessages() };
+    Ok(())
+}
+
+/// Refuses tables that something refers to which would be lost. Views may be taken along to other tables, if
+/// they can be replaced: they are no session's own, and no type of a column goes with the table.
+pub fn refuse_dependents(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
+    rels.iter().copied().try_for_each(refuse_subscribed)?;
+    let _acting = ActingAs::owner_of_the_catalogs();
+    // The transaction gets no id: others would wait for its end.
+    let obstacle = queries::look_up::<String>(
+        "SELECT pg_catalog.min(o.what) FROM (
+             SELECT pg_catalog.format(
+                        CASE WHEN r.rulename OPERATOR(pg_catalog.<>) '_RETURN' THEN 'Rule %3$I of %2$s refers to table %1$s.'
+                             WHEN v.relkind OPERATOR(pg_catalog.=) 'm' THEN 'Materialized view %2$s reads table %1$s.'
+                             WHEN v.relpersistence OPERATOR(pg_catalog.=) 't' THEN 'Temporary view %2$s reads table %1$s.'
+                             WHEN $2 THEN 'View %2$s has a column with whole rows of table %1$s.'
+                             ELSE 'View %2$s reads table %1$s.' END,
+                        d.refobjid::pg_catalog.regclass, r.ev_class::pg_catalog.regclass, r.rulename) AS what
+             FROM pg_catalog.pg_depend AS d JOIN pg_catalog.pg_rewrite AS r ON r.oid OPERATOR(pg_catalog.=) d.objid
+                  JOIN pg_catalog.pg_class AS v ON v.oid OPERATOR(pg_catalog.=) r.ev_class
+             WHERE NOT ($2 AND v.relkind OPERATOR(pg_catalog.=) 'v' AND r.rulename OPERATOR(pg_catalog.=) '_RETURN'
+                        AND v.relpersistence OPERATOR(pg_catalog.=) 'p'
+                        AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute AS a
+                                             JOIN pg_catalog.pg_type AS t ON a.atttypid OPERATOR(pg_catalog.=) ANY (ARRAY[t.oid, t.typarray])
+                                        WHERE a.attrelid OPERATOR(pg_catalog.=) v.oid AND t.typrelid OPERATOR(pg_catalog.=) ANY ($1)))
+               AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
+               AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+               AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1)
+             UNION ALL
+             SELECT pg_catalog.format('Publication %I has table %s.', p.pubname, r.prrelid::pg_catalog.regclass)
+             FROM pg_catalog.pg_publication_rel AS r JOIN pg_catalog.pg_publication AS p ON p.oid OPERATOR(pg_catalog.=) r.prpubid
+             WHERE r.prrelid OPERATOR(pg_catalog.=) ANY ($1)
+             UNION ALL
+             SELECT pg_catalog.format('Constraint trigger %I on table %s is declared FROM table %s.', g.tgname,
+                                      g.tgrelid::pg_catalog.regclass, g.tgconstrrelid::pg_catalog.regclass)
+             FROM pg_catalog.pg_trigger AS g
+             WHERE g.tgconstrrelid OPERATOR(pg_catalog.=) ANY ($1) AND g.tgrelid OPERATOR(pg_catalog.<>) ALL ($1)
+               AND NOT g.tgisinternal AND g.tgparentid OPERATOR(pg_catalog.=) 0::pg_catalog.oid) AS o",
+        &[rels.clone().into(), takes_views.into()],
+    )?;
+    match obstacle {
+        Some(what) => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            "cannot change how a table is distributed that other objects depend on",
+        )
+        .detail(what)
+        .hint("Drop what depends on it, and make it again afterwards.")),
+        None => check_printable_views(views_that_read(rels)?),
+    }
+}
+
+/// Publications and ordinary tables are each node's own, so [`refuse`] does not see those of others.
+pub fn refuse_on_other_nodes(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    check_on_other_nodes(include_str!("dropped_along.sql"), rels)
+}
+
+/// Has the other nodes run the body of a DO block, with the names of the tables in place of `{tables}`.
+pub fn check_on_other_nodes(block: &str, rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    let names: Vec<_> = rels.iter().map(|rel| literal(&qualified_name(*rel))).collect();
+    let block = block.replace("{tables}", &format!("ARRAY[{}]", names.join(", ")));
+    provide_elsewhere(vec![always(
+        "dependents of the tables",
+        vec![format!("DO {}", literal(&block))],
+    )])
+}
+
+fn views_that_read(rels: Vec<pg_sys::Oid>) -> Result<Vec<pg_sys::Oid>, Report> {
+    let views = queries::look_up(
+        "SELECT pg_catalog.array_agg(DISTINCT r.ev_class)
+         FROM pg_catalog.pg_depend AS d JOIN pg_catalog.pg_rewrite AS r ON r.oid OPERATOR(pg_catalog.=) d.objid
+         WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
+           AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+           AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1)",
+        &[rels.into()],
+    )?;
+    Ok(views.unwrap_or_default())
+}
+
+/// Warns if a column may hold the OID of a table that is about to be rebuilt. No dependency records such values.
+pub fn warn_of_stored_oids(rel: pg_sys::Oid) -> Result<(), Report> {
+    let column = queries::look_up::<String>(
+        "SELECT pg_catalog.min(pg_catalog.format('%I of table %I.%I', a.attname, n.nspname, c.relname))
+         FROM pg_catalog.pg_attribute AS a
+              JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) a.attrelid
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE 'pg_catalog.regclass'::pg_catalog.regtype OPERATOR(pg_catalog.=) ANY (ARRAY[t.oid, t.typbasetype, t.typelem])
+           AND c.relkind OPERATOR(pg_catalog.=) ANY ('{r,p}') AND n.nspname OPERATOR(pg_catalog.!~) '^(pg_|shardman(_|$))'",
+        &[],
+    )?;
+    if let Some(column) = column {
+        warn(
+            format!(
+                "table {} gets a new OID, so stored regclass values will no longer refer to it",
+                printed_name(rel)
+            ),
+            &format!(
+                "Column {column} may hold such values. The same goes for tables that are rebuilt together with this one."
+            ),
+            "Assign these values again afterwards, or store table names as text.",
+        );
+    }
+    Ok(())
+}
+
+/// What ties an ordinary table to others than those that are distributed `together` with it.
+pub fn tie_to_this_node(
+    rel: pg_sys::Oid,
+    together: &[pg_sys::Oid],
+) -> Result<Option<String>, Report> {
+    queries::look_up(
+        "SELECT 'It inherits from a table, or another inherits from it.' FROM pg_catalog.pg_inherits
+         WHERE $1 OPERATOR(pg_catalog.=) inhrelid OR $1 OPERATOR(pg_catalog.=) inhparent
+         UNION ALL
+         SELECT pg_catalog.format('Table %s references it.', conrelid::pg_catalog.regclass) FROM pg_catalog.pg_constraint
+         WHERE confrelid OPERATOR(pg_catalog.=) $1 AND conrelid OPERATOR(pg_catalog.<>) ALL ($2)
+         UNION ALL
+         SELECT pg_catalog.format('It references table %s, which is on this node alone.', confrelid::pg_catalog.regclass)
+         FROM pg_catalog.pg_constraint
+         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f' AND confrelid OPERATOR(pg_catalog.<>) ALL ($2)
+           AND confrelid OPERATOR(pg_catalog.<>) ALL (SELECT rel FROM shardman.replicated_table)
+         ORDER BY 1",
+        &[rel.into(), together.to_vec().into()],
+    )
+}
+
+/// Foreign keys from other tables.
+pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let read = || {
+        Spi::connect(|client| {
+            let rows = client.select(
+            "SELECT k.conrelid::pg_catalog.regclass::pg_catalog.text, pg_catalog.quote_ident(k.conname),
+                    pg_catalog.pg_get_constraintdef(k.oid),
+                    pg_catalog.quote_literal(pg_catalog.obj_description(k.oid, 'pg_constraint'))
+             FROM pg_catalog.pg_constraint AS k
+             WHERE k.confrelid OPERATOR(pg_catalog.=) ANY ($1) AND k.contype OPERATOR(pg_catalog.=) 'f'
+               AND k.conrelid OPERATOR(pg_catalog.<>) ALL ($1)
+               AND k.conrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table)
+             ORDER BY k.oid",
+            None,
+            &[rels.into()],
+        )?;
+            let mut found = Vec::new();
+            for row in rows {
+                let text = |at| Ok::<_, Report>(row.get::<String>(at)?.unwrap_or_default());
+                let (table, name, definition) = (text(1)?, text(2)?, text(3)?);
+                let add = format!("ALTER TABLE {table} ADD CONSTRAINT {name} {definition}");
+                let comment = row.get::<String>(4)?;
+                let comment =
+                    comment.map(|it| format!("COMMENT ON CONSTRAINT {name} ON {table} IS {it}"));
+                found.push(Referencing {
+                    drop: format!("ALTER TABLE {table} DROP CONSTRAINT {name}"),
+                    add: [add].into_iter().chain(comment).collect(),
+                });
+            }
+            Ok::<_, Report>(found)
+        })
+    };
+    // Names are printed with their schemas.
+    with_settings(&[("search_path", "pg_catalog")], read)
+}
+
+/// Refuses to convert a table that a subscription writes.
+pub fn refuse_subscribed(rel: pg_sys::Oid) -> Result<(), Report> {
+    let subscription = queries::look_up::<String>(
+        "SELECT pg_catalog.min(s.subname::pg_catalog.text)
+         FROM pg_catalog.pg_subscription_rel AS r
+              JOIN pg_catalog.pg_subscription AS s ON s.oid OPERATOR(pg_catalog.=) r.srsubid
+         WHERE r.srrelid OPERATOR(pg_catalog.=) $1",
+        &[rel.into()],
+    )?;
+    let Some(subscription) = subscription else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+        format!("cannot change how table {} is distributed while a subscription writes it", printed_name(rel)),
+    )
+    .detail(format!("Later changes from subscription \"{subscription}\" would be lost, or reach this node only."))
+    .hint("Let the subscription catch up, then drop it or take the table out of its publication and refresh it."))
+}

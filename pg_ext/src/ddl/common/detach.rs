@@ -1,0 +1,62 @@
+//! Foreign leaves out of the way of a statement that PostgreSQL refuses over
+//! them, or that replicas follow in their places.
+
+use cluster::ddl::ForeignLeaves;
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::create_partitions::make_foreign_leaves;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{definition_of, registry};
+use crate::ha::replicas::Following;
+use crate::partitions::hide::Hidden;
+use crate::partitions::row_triggers::RowTriggers;
+use crate::partitions::schema_rights::SchemaRights;
+
+/// The foreign leaves of a parent, set aside until [`Aside::put_back`].
+#[must_use]
+pub struct Aside {
+    parent: pg_sys::Oid,
+    hidden: Hidden,
+    rights: SchemaRights,
+    /// There if the foreign leaves are made anew.
+    replicas: Option<Following>,
+}
+
+impl Aside {
+    /// Sets them aside if `how` says so. Locks the parent ACCESS EXCLUSIVE.
+    pub fn set(parent: pg_sys::Oid, how: ForeignLeaves) -> Result<Option<Self>, Report> {
+        if how == ForeignLeaves::Reach {
+            return Ok(None);
+        }
+        let replicas = (how == ForeignLeaves::Remake).then(|| Following::of(parent)).transpose()?;
+        let hidden = Hidden::hide(parent)?;
+        if let Some(replicas) = &replicas {
+            hidden.release_defaults()?;
+            replicas.attach()?;
+        }
+        let rights = SchemaRights::borrow()?;
+        Ok(Some(Aside { parent, hidden, rights, replicas }))
+    }
+
+    /// Brings them back, with the parent's present columns if they are made
+    /// anew.
+    pub fn put_back(&self) -> Result<(), Report> {
+        self.replicas.as_ref().map_or(Ok(()), Following::detach)?;
+        // Shown in any case: PostgreSQL looks for the parent of a leaf to drop.
+        self.hidden.show()?;
+        if self.replicas.is_some() {
+            let _own_work = OwnWork::begin();
+            // Read while there are leaves: it says what they are called.
+            let registry = registry()?;
+            let definition = registry.table_of(self.parent).map(definition_of).transpose()?;
+            self.hidden.drop_leaves()?;
+            if let Some(definition) = definition {
+                let triggers = RowTriggers::hide(self.parent)?;
+                make_foreign_leaves(&definition, self.parent)?;
+                triggers.back()?;
+            }
+        }
+        self.rights.give_back()
+    }
+}

@@ -1,0 +1,193 @@
+//! Which schemas are distributed, and where each is.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+
+use cluster::ddl::ObjectAddress;
+use cluster::schemas::choose_node;
+use cluster::{NodeId, TableId};
+use pg::Report;
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+
+use super::placement::nodes_for_new_partitions;
+use crate::catalog::{find_catalog, next_table_id, queries, registry};
+use crate::schema_change;
+use crate::schema_change::dependencies::{note_everywhere, schema_everywhere};
+
+/// Where the tables of a distributed schema are.
+#[derive(Clone, Copy, Debug)]
+pub struct Home {
+    /// Their colocation group.
+    pub group: TableId,
+    /// Its only partition's; as long as there is no table, that of the first.
+    pub node: NodeId,
+}
+
+/// The home of a schema; `None` if it is not distributed.
+pub fn find_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
+    // The catalogue of an earlier release has no such table.
+    if find_catalog(c"distributed_schema").is_none() {
+        return Ok(None);
+    }
+    let found = queries::look_up::<Vec<i64>>(
+        "SELECT ARRAY[s.group_id, coalesce(p.node_id, s.node_id)]
+         FROM shardman.distributed_schema AS s
+              JOIN pg_catalog.pg_namespace AS n ON n.nspname OPERATOR(pg_catalog.=) s.schema
+              LEFT JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) s.group_id
+         WHERE n.oid OPERATOR(pg_catalog.=) $1",
+        &[schema.into()],
+    )?;
+    Ok(match found.as_deref() {
+        Some([group, node]) => {
+            Some(Home { group: TableId(*group as u64), node: NodeId(*node as u32) })
+        }
+        _ => None,
+    })
+}
+
+/// Where a new table of the distributed schema with that name goes.
+pub fn home_of(schema: &str) -> Result<Home, Report> {
+    let name = CString::new(schema).unwrap_or_default();
+    // SAFETY: a syscache look-up, which raises if there is none.
+    let oid = unsafe { pg_sys::get_namespace_oid(name.as_ptr(), false) };
+    let home = find_home(oid)?.ok_or_else(|| not_distributed(schema))?;
+    let registry = registry()?;
+    // A schema without tables does not keep its node from being removed.
+    if registry.placement(home.group).is_none() && registry.member(home.node).is_none() {
+        return Ok(Home { node: choose(home.group)?, ..home });
+    }
+    Ok(home)
+}
+
+/// The refusal of a schema that is none.
+pub fn not_distributed(schema: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("schema \"{schema}\" is not distributed"),
+    )
+    .hint("Look at shardman.distributed_schemas; shardman.distribute_schema() makes it one.")
+}
+
+/// Makes a schema a distributed one on every node, without regard to its tables of one node. The right
+/// to change the schema is held.
+pub fn found(schema: pg_sys::Oid, name: &str, node: Option<NodeId>) -> Result<(), Report> {
+    if let Some(home) = present_home(schema)?.filter(|home| node.is_none_or(|it| it == home.node)) {
+        return note(name, home);
+    }
+    let group = next_table_id()?;
+    let node = match node {
+        Some(node) => node,
+        None => choose(group)?,
+    };
+    schema_everywhere(schema)?;
+    note(name, Home { group, node })
+}
+
+/// Where the tables of a schema are that are sharded already with one partition, if they are
+/// together: a restored dump has such.
+fn present_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
+    let found = queries::look_up::<Vec<i64>>(
+        "SELECT ARRAY[pg_catalog.min(t.group_id), pg_catalog.min(p.node_id)]
+         FROM shardman.sharded_table AS t
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
+              JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) t.group_id
+         WHERE c.relnamespace OPERATOR(pg_catalog.=) $1 AND t.num_parts OPERATOR(pg_catalog.=) 1
+           AND NOT EXISTS (SELECT FROM shardman.distributed_schema AS s WHERE s.group_id OPERATOR(pg_catalog.=) t.group_id)
+         HAVING pg_catalog.count(DISTINCT t.group_id) OPERATOR(pg_catalog.=) 1",
+        &[schema.into()],
+    )?;
+    Ok(match found.as_deref() {
+        Some([group, node]) => {
+            Some(Home { group: TableId(*group as u64), node: NodeId(*node as u32) })
+        }
+        _ => None,
+    })
+}
+
+/// Notes on every node where a schema without tables is to be.
+pub fn note(name: &str, home: Home) -> Result<(), Report> {
+    note_everywhere(&format!("distributed schema {name}"), vec![statement(name, home)])
+}
+
+fn statement(name: &str, Home { group, node }: Home) -> String {
+    format!("SELECT shardman.note_schema({}, {group}, {node})", quote_literal(name))
+}
+
+/// Notes on every node that a schema is called otherwise now.
+pub fn note_new_name(old: &str, new: &str) -> Result<(), Report> {
+    let (old, new) = (quote_literal(old), quote_literal(new));
+    let statement =
+        format!("UPDATE shardman.distributed_schema SET schema = {new} WHERE schema = {old}");
+    note_everywhere("distributed schemas", vec![statement])
+}
+
+/// Notes on every node that a schema is an ordinary one.
+pub fn forget(name: &str) -> Result<(), Report> {
+    let name = quote_literal(name);
+    let statement = format!("DELETE FROM shardman.distributed_schema WHERE schema = {name}");
+    note_everywhere("distributed schemas", vec![statement])
+}
+
+/// Notes on every node that some are no more.
+pub fn note_dropped() -> Result<(), Report> {
+    let statement = "SELECT shardman.forget_dropped_schemas()".to_owned();
+    note_everywhere("distributed schemas", vec![statement])
+}
+
+/// What a node that joins is told once it has the schemas.
+pub fn statements_for_newcomer() -> Result<Vec<String>, Report> {
+    if find_catalog(c"distributed_schema").is_none() {
+        return Ok(Vec::new());
+    }
+    let statements = queries::look_up::<Vec<String>>(
+        "SELECT ARRAY(
+             SELECT pg_catalog.format('SELECT shardman.note_schema(%L, %s, %s)', s.schema, s.group_id, s.node_id)
+             FROM shardman.distributed_schema AS s
+             ORDER BY s.group_id)",
+        &[],
+    )?;
+    Ok(statements.unwrap_or_default())
+}
+
+/// The distributed schemas of this node.
+pub fn all() -> Result<Vec<pg_sys::Oid>, Report> {
+    if find_catalog(c"distributed_schema").is_none() {
+        return Ok(Vec::new());
+    }
+    let all = queries::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(SELECT n.oid FROM shardman.distributed_schema AS s
+                           JOIN pg_catalog.pg_namespace AS n ON n.nspname OPERATOR(pg_catalog.=) s.schema)",
+        &[],
+    )?;
+    Ok(all.unwrap_or_default())
+}
+
+/// The same as objects of the catalogue pg_namespace.
+pub fn distributed_schemas() -> Result<Vec<ObjectAddress>, Report> {
+    let address = |schema: pg_sys::Oid| (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
+    Ok(all()?.into_iter().map(address).collect())
+}
+
+fn choose(group: TableId) -> Result<NodeId, Report> {
+    let missing = schema_change::missing_members()?;
+    let registry = registry()?;
+    let members = registry.members().iter();
+    let nodes = members.filter(|it| it.is_active && !missing.contains(&it.id)).map(|it| it.id);
+    let homes = queries::look_up::<Vec<i32>>(
+        "SELECT ARRAY(
+             SELECT coalesce(p.node_id, s.node_id) FROM shardman.distributed_schema AS s
+                  LEFT JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) s.group_id)",
+        &[],
+    )?;
+    let homes = homes.unwrap_or_default().into_iter().map(|node| NodeId(node as u32));
+    let homes: Vec<_> = homes.collect();
+    let nodes = nodes_for_new_partitions(nodes.collect())?;
+    choose_node(group, &homes, &nodes).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "the cluster has no active node",
+        )
+        .hint("Look at shardman.nodes and at the server log.")
+    })
+}

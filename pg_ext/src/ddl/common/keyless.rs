@@ -1,0 +1,454 @@
+//! Statements that run over a parent without its partition key.
+//!
+//! PostgreSQL wants the columns of the partition key in every unique key, since it checks each
+//! partition by itself, and keeps these columns as they are. But `crate::unique` keeps other keys, and with one
+//! partition there is nothing to keep apart: there any column can change or go, too. So the parent has no
+//! partition key while such a statement runs, and gets one back in the same transaction: the same columns, or
+//! another if they are gone.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
+use pg::lists::cells;
+use pg::relation::{printed_name, relation_of};
+use pg::strings::text_of;
+use pg::{Report, session};
+use pgrx::prelude::*;
+
+use super::step::{Finish, NewTable, Step};
+use crate::catalog::distribution_key::is_whole;
+use crate::catalog::key_types::check_key_type;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{ShardedTable, queries, registry};
+use crate::settings;
+use crate::tables::unique;
+
+/// The collation of a database, which every table may rely on.
+const DEFAULT_COLLATION: pg_sys::Oid = pg_sys::Oid::from_u32(100);
+
+thread_local! {
+    /// Whether a table is being created that can have any key.
+    static IS_MAKING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The same of a relation that may be no sharded table.
+pub fn is_whole_table(rel: pg_sys::Oid) -> Result<bool, Report> {
+    registry()?.table_of(rel).map_or(Ok(false), is_whole)
+}
+
+/// The numbers of the columns of a partition key; 0 for an expression.
+fn key_of(parent: pg_sys::Oid) -> Result<Vec<i16>, Report> {
+    let key = queries::look_up(
+        "SELECT ARRAY(SELECT pg_catalog.unnest(partattrs::pg_catalog.int2[]))
+         FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
+        &[parent.into()],
+    )?;
+    Ok(key.unwrap_or_default())
+}
+
+/// Whether other columns may take the place of a table's distribution columns.
+fn can_change_key(parent: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(is_whole_table(parent)? && !key_of(parent)?.contains(&0))
+}
+
+/// A parent without partition key, until [`Keyless::back`].
+#[must_use]
+pub struct Keyless {
+    parent: pg_sys::Oid,
+    key: Vec<i16>,
+    /// Whether its columns can change meanwhile.
+    is_whole: bool,
+}
+
+impl Keyless {
+    fn begin(parent: pg_sys::Oid) -> Result<Self, Report> {
+        let is_whole = can_change_key(parent)?;
+        let lock = if is_whole { pg_sys::AccessExclusiveLock } else { pg_sys::ShareLock };
+        // SAFETY: takes a lock, answering to cancel.
+        unsafe { pg_sys::LockRelationOid(parent, lock as i32) };
+        let key = key_of(parent)?;
+        if is_whole { write_key(parent, &[]) } else { write_width(parent, 0) }?;
+        Ok(Keyless { parent, key, is_whole })
+    }
+
+    /// Gives it a key again.
+    pub fn back(&self) -> Result<(), Report> {
+        // SAFETY: makes visible what the statement did.
+        unsafe { pg_sys::CommandCounterIncrement() };
+        if !self.is_whole {
+            return write_width(self.parent, self.key.len() as i16);
+        }
+        let columns = possible_keys(self.parent)?;
+        let kept = self.key.iter().filter_map(|old| columns.iter().find(|it| it.number == *old));
+        let mut key: Vec<_> = kept.copied().collect();
+        if key.is_empty() {
+            key.extend(columns.first());
+        }
+        if key.is_empty() {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!(
+                    "table {} must keep a column that can be hashed",
+                    printed_name(self.parent)
+                ),
+            )
+            .hint("Add one first, such as an identity column."));
+        }
+        write_key(self.parent, &key)
+    }
+}
+
+/// Columns that can be distribution columns, the first one of the primary key first.
+pub fn possible_columns(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
+    // SAFETY: a guarded look-up of a column that exists.
+    let name =
+        |column: &KeyColumn| unsafe { text_of(pg_sys::get_attname(rel, column.number, false)) };
+    Ok(possible_keys(rel)?.iter().map(name).collect())
+}
+
+fn possible_keys(rel: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
+    let columns = queries::look_up::<Vec<i16>>(
+        "SELECT ARRAY(
+             SELECT a.attnum FROM pg_catalog.pg_attribute AS a
+                  LEFT JOIN pg_catalog.pg_index AS i
+                       ON i.indrelid OPERATOR(pg_catalog.=) a.attrelid AND i.indisprimary
+             WHERE a.attrelid OPERATOR(pg_catalog.=) $1 AND a.attnum OPERATOR(pg_catalog.>) 0
+               AND NOT a.attisdropped AND a.attgenerated OPERATOR(pg_catalog.=) ''
+             ORDER BY coalesce(a.attnum OPERATOR(pg_catalog.=) i.indkey[0], false) DESC, a.attnum)",
+        &[rel.into()],
+    )?;
+    let columns = columns.unwrap_or_default().into_iter();
+    Ok(columns.filter_map(|number| KeyColumn::of(rel, number)).collect())
+}
+
+/// A column of a partition key, with what hashes it.
+#[derive(Clone, Copy)]
+struct KeyColumn {
+    number: i16,
+    class: pg_sys::Oid,
+    collation: pg_sys::Oid,
+}
+
+impl KeyColumn {
+    /// `None` if it cannot be hashed.
+    fn of(rel: pg_sys::Oid, number: i16) -> Option<Self> {
+        let (mut type_oid, mut typmod, mut collation) = (pg_sys::InvalidOid, 0, pg_sys::InvalidOid);
+        // SAFETY: catalogue look-ups of a column that exists.
+        let class = unsafe {
+            pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
+            pg_sys::GetDefaultOpClass(type_oid, pg_sys::HASH_AM_OID)
+        };
+        check_key_type("", type_oid).ok()?;
+        (class != pg_sys::InvalidOid).then_some(KeyColumn { number, class, collation })
+    }
+}
+
+/// Has PostgreSQL look at so many columns of a partition key.
+fn write_width(parent: pg_sys::Oid, width: i16) -> Result<(), Report> {
+    queries::write(
+        "UPDATE pg_catalog.pg_partitioned_table SET partnatts = $2 WHERE partrelid OPERATOR(pg_catalog.=) $1",
+        &[parent.into(), width.into()],
+    )?;
+    forget_key(parent)
+}
+
+/// Writes a partition key as PostgreSQL does when it creates the table.
+fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
+    let list = |of: fn(&KeyColumn) -> u32| {
+        key.iter().map(|column| of(column).to_string()).collect::<Vec<_>>().join(" ")
+    };
+    queries::write(
+        "UPDATE pg_catalog.pg_partitioned_table
+         SET partnatts = $2, partattrs = $3::pg_catalog.int2vector,
+             partclass = $4::pg_catalog.oidvector, partcollation = $5::pg_catalog.oidvector
+         WHERE partrelid OPERATOR(pg_catalog.=) $1",
+        &[
+            parent.into(),
+            (key.len() as i16).into(),
+            list(|column| u32::from(column.number.unsigned_abs())).into(),
+            list(|column| column.class.to_u32()).into(),
+            list(|column| column.collation.to_u32()).into(),
+        ],
+    )?;
+    if key.is_empty() {
+        // Its columns depend on the table, and the table on what hashes them.
+        queries::write(
+            "DELETE FROM pg_catalog.pg_depend
+             WHERE classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+               AND objid OPERATOR(pg_catalog.=) $1
+               AND (objsubid OPERATOR(pg_catalog.>) 0 AND deptype OPERATOR(pg_catalog.=) 'i'
+                    AND refclassid OPERATOR(pg_catalog.=) classid AND refobjid OPERATOR(pg_catalog.=) objid
+                    AND refobjsubid OPERATOR(pg_catalog.=) 0
+                    OR objsubid OPERATOR(pg_catalog.=) 0
+                       AND refclassid OPERATOR(pg_catalog.=) ANY (ARRAY['pg_catalog.pg_opclass', 'pg_catalog.pg_collation']::pg_catalog.regclass[]))",
+            &[parent.into()],
+        )?;
+    }
+    let address = |class, object, column| pg_sys::ObjectAddress {
+        classId: class,
+        objectId: object,
+        objectSubId: column,
+    };
+    let table = address(pg_sys::RelationRelationId, parent, 0);
+    for column in key {
+        let own = address(pg_sys::RelationRelationId, parent, column.number.into());
+        let class = address(pg_sys::OperatorClassRelationId, column.class, 0);
+        let collation = address(pg_sys::CollationRelationId, column.collation, 0);
+        let has_own_collation =
+            ![pg_sys::InvalidOid, DEFAULT_COLLATION].contains(&column.collation);
+        // SAFETY: all of them exist.
+        unsafe {
+            use pg_sys::DependencyType::{DEPENDENCY_INTERNAL, DEPENDENCY_NORMAL};
+            pg_sys::recordDependencyOn(&own, &table, DEPENDENCY_INTERNAL);
+            pg_sys::recordDependencyOn(&table, &class, DEPENDENCY_NORMAL);
+            if has_own_collation {
+                pg_sys::recordDependencyOn(&table, &collation, DEPENDENCY_NORMAL);
+            }
+        }
+    }
+    forget_key(parent)
+}
+
+/// PostgreSQL takes partition keys for unchangeable and keeps them in memory, those of tables that
+/// are in use or new through every invalidation. What its partitions are held to follows from it.
+fn forget_key(parent: pg_sys::Oid) -> Result<(), Report> {
+    let partitions = queries::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) $1)",
+        &[parent.into()],
+    )?;
+    // SAFETY: the table exists and is locked. The key lives in a context of its own, and only this
+    // transaction can still hold it: the context goes with it.
+    unsafe {
+        let relation = pg_sys::relation_open(parent, pg_sys::NoLock as i32);
+        if !(*relation).rd_partkeycxt.is_null() {
+            pg_sys::MemoryContextSetParent(
+                (*relation).rd_partkeycxt,
+                pg_sys::TopTransactionContext,
+            );
+        }
+        (*relation).rd_partkey = std::ptr::null_mut();
+        (*relation).rd_partkeycxt = std::ptr::null_mut();
+        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
+        for rel in partitions.unwrap_or_default().into_iter().chain([parent]) {
+            pg_sys::CacheInvalidateRelcacheByRelid(rel);
+        }
+        pg_sys::CommandCounterIncrement();
+    }
+    Ok(())
+}
+
+/// What `pg_upgrade` has made of a statement of pg_dump, over a parent without partition key if the
+/// statement needs that. To be asked before leaves are hidden.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement.
+pub unsafe fn around_restored(
+    pstmt: *mut pg_sys::PlannedStmt,
+    decide: impl FnOnce() -> Result<Step, Report>,
+) -> Result<Step, Report> {
+    // SAFETY: the caller's.
+    let parent = unsafe { parent_of_key((*pstmt).utilityStmt) }?;
+    let step = decide()?;
+    match parent {
+        Some(parent) => keyless(parent, step),
+        None => Ok(step),
+    }
+}
+
+fn keyless(parent: pg_sys::Oid, step: Step) -> Result<Step, Report> {
+    let (statement, finish) = match step {
+        Step::Pass => (std::ptr::null_mut(), None),
+        Step::Run { statement, finish } => (statement, finish),
+        other => return Ok(other),
+    };
+    let parent = Keyless::begin(parent)?;
+    let finish =
+        Some(Finish::around(finish, move |inner| parent.back().and_then(|()| inner.run())));
+    Ok(Step::Run { statement, finish })
+}
+
+/// Has a statement run over a parent without partition key, if it needs that and may.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement, and `step` what was decided about it.
+pub unsafe fn around(
+    pstmt: *mut pg_sys::PlannedStmt,
+    context: pg_sys::ProcessUtilityContext::Type,
+    step: Step,
+) -> Result<Step, Report> {
+    if !OwnWork::is_going_on()
+        && context != pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND
+    {
+        let new_table = match &step {
+            Step::Run { finish: Some(finish), .. } => finish.new_table,
+            _ => None,
+        };
+        IS_MAKING
+            .set(new_table.is_some_and(|it| it == NewTable::OnePartition || unique::can_be_kept()));
+    }
+    if !matches!(step, Step::Pass | Step::Run { .. }) {
+        return Ok(step);
+    }
+    // SAFETY: the caller's.
+    match unsafe { parent_of_key((*pstmt).utilityStmt) }? {
+        Some(parent) => keyless(parent, step),
+        None => Ok(step),
+    }
+}
+
+/// The table that a statement gives a key without its distribution columns, or the table with one partition of
+/// which it may take or change such a column.
+///
+/// SAFETY: a valid utility statement.
+unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::Oid>, Report> {
+    use pg_sys::AlterTableType::{
+        AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_DropColumn,
+    };
+    use pg_sys::NodeTag::{T_AlterTableStmt, T_IndexStmt};
+    // SAFETY: the caller's; the tags name the structs, lists are the grammar's.
+    unsafe {
+        match (*statement).type_ {
+            T_IndexStmt => {
+                let index: *mut pg_sys::IndexStmt = statement.cast();
+                if !(*index).unique && !(*index).primary {
+                    return Ok(None);
+                }
+                let Some(rel) = relation_of((*index).relation) else { return Ok(None) };
+                if pg_sys::get_rel_relkind(rel) as u8 != pg_sys::RELKIND_PARTITIONED_TABLE {
+                    return Ok(None);
+                }
+                // One that is being made has its keys checked where the statement is taken.
+                let is_new = || OwnWork::is_going_on() || IS_MAKING.get();
+                let may = match registry()?.table_of(rel) {
+                    Some(table) => is_whole(table)? || can_have_any_key(),
+                    None => is_new() || is_restored(rel)?,
+                };
+                let names = cells::<pg_sys::IndexElem>((*index).indexParams);
+                let names: Vec<_> = names.map(|column| text_of((*column).name)).collect();
+                Ok(if may && lacks_key(rel, names)? { Some(rel) } else { None })
+            }
+            T_AlterTableStmt => {
+                let alter: *mut pg_sys::AlterTableStmt = statement.cast();
+                let concerns_key = cells::<pg_sys::AlterTableCmd>((*alter).cmds).any(|it| {
+                    [AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_DropColumn]
+                        .contains(&(*it).subtype)
+                });
+                if !concerns_key || (*alter).objtype != pg_sys::ObjectType::OBJECT_TABLE {
+                    return Ok(None);
+                }
+                let Some(rel) = relation_of((*alter).relation) else { return Ok(None) };
+                let may = match registry()?.table_of(rel) {
+                    Some(table) => {
+                        can_change_key(rel)?
+                            || can_have_any_key() && makes_other_keys(alter, table)?
+                    }
+                    None => {
+                        is_restored(rel)? || OwnWork::is_going_on() && adds_other_key(alter, rel)?
+                    }
+                };
+                Ok(may.then_some(rel))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+/// Whether an ALTER TABLE only adds a key that lacks a part of the partition key, as a table's
+/// definition does for keys on the same columns.
+///
+/// SAFETY: a valid AlterTableStmt of the table.
+unsafe fn adds_other_key(
+    alter: *mut pg_sys::AlterTableStmt,
+    rel: pg_sys::Oid,
+) -> Result<bool, Report> {
+    use pg_sys::ConstrType::{CONSTR_PRIMARY, CONSTR_UNIQUE};
+    // SAFETY: `cmds` is a list of AlterTableCmd, `def` of AT_AddConstraint is a Constraint, and its `keys` are strings.
+    unsafe {
+        let commands: Vec<_> = cells::<pg_sys::AlterTableCmd>((*alter).cmds).collect();
+        let [command] = commands[..] else { return Ok(false) };
+        if (*command).subtype != pg_sys::AlterTableType::AT_AddConstraint {
+            return Ok(false);
+        }
+        let key: *mut pg_sys::Constraint = (*command).def.cast();
+        let columns = cells::<pg_sys::String>((*key).keys).map(|it| text_of((*it).sval));
+        Ok([CONSTR_PRIMARY, CONSTR_UNIQUE].contains(&(*key).contype)
+            && lacks_key(rel, columns.collect())?)
+    }
+}
+
+/// This session has the key kept, or the session of another node that it works for.
+fn can_have_any_key() -> bool {
+    OwnWork::is_going_on() || unique::can_be_kept()
+}
+
+/// Whether an ALTER TABLE builds unique indexes without the distribution columns, and does nothing that
+/// PostgreSQL needs the partition key to refuse.
+///
+/// SAFETY: a valid AlterTableStmt of the table.
+unsafe fn makes_other_keys(
+    alter: *mut pg_sys::AlterTableStmt,
+    table: &ShardedTable,
+) -> Result<bool, Report> {
+    use pg_sys::{AlterTableType as Alter, ConstrType};
+    let (mut makes, mut constraints) = (false, Vec::new());
+    // SAFETY: the caller's; the grammar's node types.
+    unsafe {
+        for command in cells::<pg_sys::AlterTableCmd>((*alter).cmds) {
+            let is_placing = table.distribution_columns.contains(&text_of((*command).name));
+            match (*command).subtype {
+                Alter::AT_DropColumn | Alter::AT_AlterColumnType if is_placing => return Ok(false),
+                Alter::AT_AlterColumnType => makes |= unique::has_keys(table.rel)?,
+                Alter::AT_AddConstraint => {
+                    constraints.push((*command).def.cast::<pg_sys::Constraint>())
+                }
+                Alter::AT_AddColumn => {
+                    constraints.extend(cells::<pg_sys::Constraint>(
+                        (*(*command).def.cast::<pg_sys::ColumnDef>()).constraints,
+                    ));
+                }
+                _ => {}
+            }
+        }
+        for constraint in constraints {
+            let columns = cells::<pg_sys::String>((*constraint).keys).map(|it| text_of((*it).sval));
+            match (*constraint).contype {
+                ConstrType::CONSTR_EXCLUSION => return Ok(false),
+                ConstrType::CONSTR_PRIMARY | ConstrType::CONSTR_UNIQUE => {
+                    makes |= lacks_key(table.rel, columns.collect())?
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(makes)
+}
+
+/// Whether a table that is unknown to the cluster is a sharded one that pg_dump took from a node:
+/// `pg_upgrade` makes it anew, or a user restores a dump.
+fn is_restored(rel: pg_sys::Oid) -> Result<bool, Report> {
+    if !session::is_major_upgrade() && !settings::restoring() {
+        return Ok(false);
+    }
+    let found = queries::look_up::<bool>(
+        "SELECT pg_catalog.bool_and(c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))
+         FROM pg_catalog.pg_inherits AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+         WHERE i.inhparent OPERATOR(pg_catalog.=) $1",
+        &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
+    )?;
+    Ok(found.unwrap_or_default())
+}
+
+/// Whether a part of the partition key is not among these columns.
+pub fn lacks_key(rel: pg_sys::Oid, columns: Vec<String>) -> Result<bool, Report> {
+    let lacks = queries::look_up::<bool>(
+        "SELECT EXISTS (
+             SELECT FROM pg_catalog.pg_partitioned_table AS p
+                  LEFT JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) p.partrelid
+                       AND a.attnum OPERATOR(pg_catalog.=) ANY (p.partattrs::pg_catalog.int2[])
+             WHERE p.partrelid OPERATOR(pg_catalog.=) $1
+               AND (p.partexprs IS NOT NULL OR a.attname::pg_catalog.text OPERATOR(pg_catalog.<>) ALL ($2)))",
+        &[rel.into(), columns.into()],
+    )?;
+    Ok(lacks.unwrap_or_default())
+}

@@ -1,0 +1,105 @@
+//! What is refused: statements about leaves, and new relations beside them.
+#![allow(unsafe_code)]
+
+use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::relation_of;
+use pg::session::is_background_worker;
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use crate::catalog::registry;
+use crate::catalog::relation::is_leaf_schema;
+use crate::node::session_kind::is_node_session;
+use crate::tables::replicated;
+
+/// Whether this session must not change a relation by its name: a leaf, or a replica, which belongs to its table's owner.
+pub fn is_off_limits(rel: pg_sys::Oid) -> bool {
+    // SAFETY: syscache look-ups; the name is palloc'd or null.
+    let is_replica_of_user = || unsafe {
+        text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) == REPLICA_SCHEMA
+            && !pg_sys::superuser_arg(pg_sys::GetOuterUserId())
+    };
+    is_leaf_schema(rel) || !is_background_worker() && !is_node_session() && is_replica_of_user()
+}
+
+/// The refusal of DDL or DML on a leaf.
+pub fn leaf_by_hand(rel: pg_sys::Oid) -> Report {
+    // SAFETY: a syscache look-up; the name is palloc'd or null.
+    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    let parent = LeafName::parse(&name).and_then(|leaf| {
+        let registry = registry().ok()?;
+        let parent = registry.table(leaf.table)?.rel;
+        // SAFETY: as above.
+        Some(unsafe { text_of(pg_sys::get_rel_name(parent)) })
+    });
+    let report = Report::new(
+        PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+        format!("cannot change \"{name}\" directly"),
+    )
+    .detail("It is a partition of a sharded table.");
+    match parent {
+        Some(parent) => report.hint(format!("Use the table \"{parent}\" instead.")),
+        None => report.hint("Use the sharded table instead."),
+    }
+}
+
+/// Refuses statements about leaves; lets everything else pass.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
+    use pg_sys::NodeTag;
+    // SAFETY: each arm casts to the struct that the tag names.
+    unsafe {
+        match (*statement).type_ {
+            NodeTag::T_TruncateStmt => {
+                let truncate: *mut pg_sys::TruncateStmt = statement.cast();
+                cells((*truncate).relations).try_for_each(|range| not_a_leaf(range))
+            }
+            NodeTag::T_CopyStmt => {
+                let copy: *mut pg_sys::CopyStmt = statement.cast();
+                if (*copy).is_from { not_a_leaf((*copy).relation) } else { Ok(()) }
+            }
+            NodeTag::T_CreateForeignTableStmt => {
+                let create: *mut pg_sys::CreateForeignTableStmt = statement.cast();
+                if replicated::parent_in(&raw mut (*create).base)?.is_some() {
+                    return Err(Report::new(
+                        PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+                        "a foreign table cannot be a partition of a replicated table",
+                    ));
+                }
+                not_in_leaf_schemas((*create).base.relation)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Refuses a relation in the schemas of leaves. A node session's own statement
+/// (TRUNCATE of a leaf) is no statement by hand.
+unsafe fn not_a_leaf(range: *mut pg_sys::RangeVar) -> Result<(), Report> {
+    // SAFETY: the caller's.
+    match unsafe { relation_of(range) } {
+        Some(rel) if is_off_limits(rel) && !is_node_session() => Err(leaf_by_hand(rel)),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses new relations in the schemas of leaves.
+pub unsafe fn not_in_leaf_schemas(range: *mut pg_sys::RangeVar) -> Result<(), Report> {
+    // SAFETY: the caller's valid RangeVar.
+    unsafe {
+        let schema = text_of((*range).schemaname);
+        if ![LEAF_SCHEMA, REMOTE_SCHEMA, MOVING_SCHEMA].contains(&schema.as_str()) {
+            return Ok(());
+        }
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            format!("cannot create \"{}\" in schema \"{schema}\"", text_of((*range).relname)),
+        )
+        .detail("The schema holds partitions of sharded tables only.")
+        .hint("Choose another schema."))
+    }
+}

@@ -1,0 +1,100 @@
+//! What tables with a second level cannot have.
+
+use cluster::TableId;
+use cluster::sharding::SecondLevel;
+use pg::Report;
+use pg::relation::printed_name;
+use pgrx::prelude::*;
+
+use crate::catalog::ranges::{has_ranges, of};
+use crate::catalog::{queries, registry};
+
+/// Refuses keys of the new table `rel` that lack the column: PostgreSQL checks each range by itself.
+pub fn missing_in_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
+    let found = queries::look_up::<String>(
+        "SELECT c.relname::pg_catalog.text
+         FROM pg_catalog.pg_index AS i
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
+              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) i.indrelid
+         WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisunique
+           AND a.attname OPERATOR(pg_catalog.=) $2::pg_catalog.name
+           AND a.attnum OPERATOR(pg_catalog.<>) ALL (i.indkey::pg_catalog.int2[])
+         LIMIT 1",
+        &[rel.into(), level.column.as_str().into()],
+    )?;
+    let Some(key) = found else { return Ok(()) };
+    let column = &level.column;
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("unique constraint \"{key}\" must include column \"{column}\""),
+    )
+    .detail("The table is partitioned by ranges of the column, and PostgreSQL checks each range by itself.")
+    .hint("Add the column to the constraint."))
+}
+
+/// Refuses a foreign key to a table with a second level.
+pub fn refuse_reference(referenced: pg_sys::Oid) -> Result<(), Report> {
+    if !has_ranges(referenced)? {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot reference {} in a foreign key", printed_name(referenced)),
+    )
+    .detail("Its partitions are partitioned by ranges."))
+}
+
+/// Refuses a foreign key of the table `rel` that triggers of ours would have to keep: ranges that are made
+/// later would lack them.
+pub fn refuse_reference_between_nodes(rel: pg_sys::Oid) -> Result<(), Report> {
+    if !has_ranges(rel)? {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot reference rows of other nodes from {}", printed_name(rel)),
+    )
+    .detail("Its partitions are partitioned by ranges.")
+    .hint(
+        "Reference a replicated table, or a colocated one by a key with the distribution columns.",
+    ))
+}
+
+/// Refuses to move a partition some ranges of which are detached: their tables would stay behind.
+pub fn refuse_move(group: TableId) -> Result<(), Report> {
+    let registry = registry()?;
+    for table in registry.tables().iter().filter(|table| table.group_id == group) {
+        let level = of(table.table_id)?;
+        let detached = level.iter().flat_map(|it| &it.subparts).find(|it| it.is_detached);
+        if let Some(subpart) = detached {
+            let name = printed_name(table.rel);
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("cannot move partitions of {name} while a subpartition is detached"),
+            )
+            .detail(format!("The rows of subpartition {} would stay behind.", subpart.number))
+            .hint("Use shardman.attach_subpart() or shardman.drop_subpart() first."));
+        }
+    }
+    Ok(())
+}
+
+/// Detached ranges go with their table, unlike PostgreSQL's detached partitions. So dropping it takes CASCADE.
+pub fn check_drop(rel: pg_sys::Oid, is_cascade: bool) -> Result<(), Report> {
+    let Some(table) = registry()?.table_of(rel).map(|it| it.table_id) else { return Ok(()) };
+    for range in of(table)?.iter().flat_map(|it| &it.subparts).filter(|it| it.is_detached) {
+        let (name, number) = (printed_name(rel), range.number);
+        if !is_cascade {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+                format!("cannot drop table {name} while a subpartition is detached"),
+            )
+            .detail(format!("The rows of subpartition {number} would be dropped with it."))
+            .hint(
+                "Copy the rows that you need, and then use shardman.drop_subpart() or CASCADE.",
+            ));
+        }
+        notice!("drop cascades to detached subpartition {number} of table {name}");
+    }
+    Ok(())
+}

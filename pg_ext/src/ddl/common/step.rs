@@ -1,0 +1,109 @@
+//! What `before` decides about a statement.
+
+use pg::Report;
+use pgrx::pg_sys;
+
+/// How the hook goes on.
+pub enum Step {
+    /// Not ours: PostgreSQL runs it as it is.
+    Pass,
+    /// Ours entirely: nothing is left to run.
+    Done,
+    /// A VACUUM with nothing to run here but what comes afterwards.
+    Only(Finish),
+    /// The same, to be announced under this command tag.
+    DoneAs(pg_sys::CommandTag::Type),
+    /// Another node's statement on leaves: see `hooks::copy`, `hooks::truncate`.
+    Receive(Received),
+    /// PostgreSQL runs the statement, then we finish.
+    Run {
+        /// A rewritten copy; null for the statement as it is.
+        statement: *mut pg_sys::PlannedStmt,
+        /// What comes afterwards.
+        finish: Option<Finish>,
+    },
+}
+
+/// Statements of another node on leaves that run without a check of rights.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Received {
+    /// COPY of rows into one.
+    Copy,
+    /// TRUNCATE of some.
+    Truncate,
+}
+
+/// The work that follows PostgreSQL's own execution of a statement.
+pub struct Finish {
+    /// Where the statement takes effect.
+    reach: Reach,
+    work: Box<dyn Fn() -> Result<(), Report>>,
+    /// The number of partitions, if the statement creates a sharded table.
+    pub new_table: Option<NewTable>,
+}
+
+/// How many partitions a sharded table has that is being created.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum NewTable {
+    /// PostgreSQL can enforce any unique key.
+    OnePartition,
+    /// A unique key without the distribution columns needs a table of its own.
+    SeveralPartitions,
+}
+
+impl Step {
+    /// PostgreSQL runs the statement unchanged, and then `finish` is run.
+    pub fn run_then(finish: Finish) -> Step {
+        Step::Run { statement: std::ptr::null_mut(), finish: Some(finish) }
+    }
+
+    /// Where the statement that PostgreSQL runs now takes effect.
+    pub fn reach(&self) -> Reach {
+        match self {
+            Step::Run { finish: Some(finish), .. } => finish.reach,
+            _ => Reach::ThisNode,
+        }
+    }
+}
+
+impl Finish {
+    /// The work of a statement that takes effect on the nodes of `reach`.
+    pub fn new(reach: Reach, work: impl Fn() -> Result<(), Report> + 'static) -> Finish {
+        Finish { reach, work: Box::new(work), new_table: None }
+    }
+
+    /// The work of a statement that changes the schema on no other node.
+    pub fn local(work: impl Fn() -> Result<(), Report> + 'static) -> Finish {
+        Finish::new(Reach::ThisNode, work)
+    }
+
+    /// The work of a statement that changes the schema on every node.
+    pub fn everywhere(work: impl Fn() -> Result<(), Report> + 'static) -> Finish {
+        Finish::new(Reach::EveryNode, work)
+    }
+
+    /// Adds work before or after `inner`, which `work` has to run. The reach stays that of `inner`.
+    pub fn around(
+        inner: Option<Finish>,
+        work: impl Fn(&Finish) -> Result<(), Report> + 'static,
+    ) -> Finish {
+        let inner = inner.unwrap_or_else(|| Finish::local(|| Ok(())));
+        Finish::new(inner.reach, move || work(&inner))
+    }
+
+    /// Does the work.
+    pub fn run(&self) -> Result<(), Report> {
+        (self.work)()
+    }
+}
+
+/// Where the running utility statement takes effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// On this node.
+    ThisNode,
+    /// The other nodes run the same.
+    EveryNode,
+    /// They do, and the tables that store this type are prepared for a change of it.
+    StoredType(pg_sys::Oid),
+}

@@ -1,0 +1,295 @@
+//! Which sharded or replicated table a statement is about.
+#![allow(unsafe_code)]
+
+use cluster::ddl::Subject;
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::{relation_of, table_of_index};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::partition_guard::{is_off_limits, leaf_by_hand};
+use crate::catalog::{self, ActingAs, registry};
+use crate::node::session_kind::is_node_session;
+
+/// A sharded or replicated table that the statement changes: itself, or its columns, indexes,
+/// constraints, triggers, policies, rules or statistics objects. One of them if
+/// there are several. An error if it would change a leaf.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn sharded_target(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::Oid>, Report> {
+    // SAFETY: the caller's.
+    let named = unsafe { relations_of(statement) }?;
+    // SAFETY: the caller's.
+    let only_locks = unsafe { (*statement).type_ == pg_sys::NodeTag::T_LockStmt };
+    if let Some(leaf) = named.iter().find(|rel| is_off_limits(**rel))
+        && !only_locks
+    {
+        return Err(leaf_by_hand(*leaf));
+    }
+    let registry = registry()?;
+    let tables = named.into_iter().map(table_of_index);
+    Ok(tables.into_iter().find(|rel| registry.managed_id(*rel).is_some()))
+}
+
+/// The relations that a statement names, as far as it can be about tables.
+pub unsafe fn relations_of(statement: *mut pg_sys::Node) -> Result<Vec<pg_sys::Oid>, Report> {
+    use pg_sys::NodeTag;
+    // SAFETY: each arm casts to the struct that the tag names.
+    let ranges: Vec<*mut pg_sys::RangeVar> = unsafe {
+        match (*statement).type_ {
+            NodeTag::T_IndexStmt => vec![(*statement.cast::<pg_sys::IndexStmt>()).relation],
+            NodeTag::T_AlterTableStmt => {
+                vec![(*statement.cast::<pg_sys::AlterTableStmt>()).relation]
+            }
+            NodeTag::T_RenameStmt => {
+                let rename: *mut pg_sys::RenameStmt = statement.cast();
+                if (*rename).renameType == pg_sys::ObjectType::OBJECT_SCHEMA {
+                    return in_schema(&text_of((*rename).subname));
+                }
+                if (*rename).renameType == pg_sys::ObjectType::OBJECT_STATISTIC_EXT {
+                    return statistics_table((*rename).object.cast());
+                }
+                vec![(*rename).relation]
+            }
+            NodeTag::T_AlterObjectSchemaStmt => {
+                vec![(*statement.cast::<pg_sys::AlterObjectSchemaStmt>()).relation]
+            }
+            NodeTag::T_AlterObjectDependsStmt => {
+                vec![(*statement.cast::<pg_sys::AlterObjectDependsStmt>()).relation]
+            }
+            NodeTag::T_AlterOwnerStmt => {
+                let alter: *mut pg_sys::AlterOwnerStmt = statement.cast();
+                if (*alter).objectType == pg_sys::ObjectType::OBJECT_SCHEMA {
+                    return in_schema(&text_of((*(*alter).object.cast::<pg_sys::String>()).sval));
+                }
+                if (*alter).objectType == pg_sys::ObjectType::OBJECT_STATISTIC_EXT {
+                    return statistics_table((*alter).object.cast());
+                }
+                return Ok(Vec::new());
+            }
+            NodeTag::T_AlterStatsStmt => {
+                return statistics_table((*statement.cast::<pg_sys::AlterStatsStmt>()).defnames);
+            }
+            NodeTag::T_AlterSeqStmt => vec![(*statement.cast::<pg_sys::AlterSeqStmt>()).sequence],
+            NodeTag::T_CreateTrigStmt => {
+                vec![(*statement.cast::<pg_sys::CreateTrigStmt>()).relation]
+            }
+            NodeTag::T_RuleStmt => vec![(*statement.cast::<pg_sys::RuleStmt>()).relation],
+            NodeTag::T_CreatePolicyStmt => {
+                vec![(*statement.cast::<pg_sys::CreatePolicyStmt>()).table]
+            }
+            NodeTag::T_AlterPolicyStmt => {
+                vec![(*statement.cast::<pg_sys::AlterPolicyStmt>()).table]
+            }
+            NodeTag::T_CreateStatsStmt => {
+                cells((*statement.cast::<pg_sys::CreateStatsStmt>()).relations).collect()
+            }
+            NodeTag::T_LockStmt => {
+                cells((*statement.cast::<pg_sys::LockStmt>()).relations).collect()
+            }
+            NodeTag::T_GrantStmt => {
+                let grant: *mut pg_sys::GrantStmt = statement.cast();
+                if (*grant).objtype == pg_sys::ObjectType::OBJECT_SEQUENCE {
+                    if (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_OBJECT {
+                        let sequences = cells::<pg_sys::RangeVar>((*grant).objects);
+                        return Ok(sequences.filter_map(|range| relation_of(range)).collect());
+                    }
+                    let schemas = cells::<pg_sys::String>((*grant).objects);
+                    return sequences_in(schemas.map(|schema| text_of((*schema).sval)).collect());
+                }
+                // A role that may not use a schema may not use its tables.
+                let is_schema = (*grant).objtype == pg_sys::ObjectType::OBJECT_SCHEMA;
+                if (*grant).objtype != pg_sys::ObjectType::OBJECT_TABLE && !is_schema {
+                    return Ok(Vec::new());
+                }
+                if is_schema
+                    || (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA
+                {
+                    let schemas = cells::<pg_sys::String>((*grant).objects);
+                    let tables = schemas.map(|schema| in_schema(&text_of((*schema).sval)));
+                    return Ok(tables.collect::<Result<Vec<_>, _>>()?.concat());
+                }
+                cells((*grant).objects).collect()
+            }
+            NodeTag::T_CommentStmt => {
+                let comment: *mut pg_sys::CommentStmt = statement.cast();
+                return object_table((*comment).objtype, (*comment).object);
+            }
+            NodeTag::T_SecLabelStmt => {
+                let label: *mut pg_sys::SecLabelStmt = statement.cast();
+                return object_table((*label).objtype, (*label).object);
+            }
+            NodeTag::T_DropStmt => {
+                let drop: *mut pg_sys::DropStmt = statement.cast();
+                let objects = cells::<pg_sys::Node>((*drop).objects);
+                let tables = objects.map(|object| object_table((*drop).removeType, object));
+                return Ok(tables.collect::<Result<Vec<_>, _>>()?.concat());
+            }
+            NodeTag::T_ReassignOwnedStmt => {
+                let reassign: *mut pg_sys::ReassignOwnedStmt = statement.cast();
+                return owned_by((*reassign).roles);
+            }
+            _ => Vec::new(),
+        }
+    };
+    // SAFETY: RangeVars of the statement.
+    Ok(ranges.into_iter().filter_map(|range| unsafe { relation_of(range) }).collect())
+}
+
+/// The relation that an object name of COMMENT, SECURITY LABEL or DROP is about.
+unsafe fn object_table(
+    kind: pg_sys::ObjectType::Type,
+    object: *mut pg_sys::Node,
+) -> Result<Vec<pg_sys::Oid>, Report> {
+    use pg_sys::ObjectType::*;
+    // SAFETY: for these kinds the grammar makes a list of name strings, the
+    // object's own name last where it has one beside its table's.
+    unsafe {
+        let names: *mut pg_sys::List = object.cast();
+        let relation = match kind {
+            OBJECT_TABLE | OBJECT_INDEX | OBJECT_SEQUENCE | OBJECT_VIEW | OBJECT_MATVIEW
+            | OBJECT_FOREIGN_TABLE => names,
+            OBJECT_COLUMN | OBJECT_TABCONSTRAINT | OBJECT_TRIGGER | OBJECT_POLICY | OBJECT_RULE => {
+                if names.is_null() || (*names).length < 2 {
+                    return Ok(Vec::new());
+                }
+                pg_sys::list_truncate(pg_sys::list_copy(names), (*names).length - 1)
+            }
+            OBJECT_STATISTIC_EXT => return statistics_table(names),
+            _ => return Ok(Vec::new()),
+        };
+        let range = pg_sys::makeRangeVarFromNameList(relation);
+        Ok(relation_of(range).into_iter().collect())
+    }
+}
+
+unsafe fn statistics_table(names: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Report> {
+    // SAFETY: the caller's list of name strings; missing_ok.
+    let oid = unsafe { pg_sys::get_statistics_object_oid(names, true) };
+    if oid == pg_sys::InvalidOid {
+        return Ok(Vec::new());
+    }
+    relations(
+        "SELECT stxrelid FROM pg_catalog.pg_statistic_ext WHERE oid OPERATOR(pg_catalog.=) $1",
+        oid.into(),
+    )
+}
+
+/// The managed tables in a schema.
+pub fn in_schema(schema: &str) -> Result<Vec<pg_sys::Oid>, Report> {
+    relations(
+        "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE n.nspname OPERATOR(pg_catalog.=) $1::pg_catalog.name",
+        schema.into(),
+    )
+}
+
+/// The managed sequences in some schemas.
+fn sequences_in(schemas: Vec<String>) -> Result<Vec<pg_sys::Oid>, Report> {
+    relations(
+        "SELECT s.rel FROM shardman.managed_sequence AS s
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) s.rel
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE n.nspname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[])",
+        schemas.into(),
+    )
+}
+
+/// The managed tables of some roles.
+pub unsafe fn owned_by(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Report> {
+    // SAFETY: the caller's list of RoleSpecs.
+    let owners = unsafe { oids_of(roles) };
+    relations(
+        "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
+         WHERE c.relowner OPERATOR(pg_catalog.=) ANY ($1)",
+        owners.into(),
+    )
+}
+
+/// The managed tables that some roles have rights on, or policies of.
+pub unsafe fn granted_to(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Report> {
+    // SAFETY: the caller's list of RoleSpecs.
+    let roles = unsafe { oids_of(roles) };
+    relations(
+        "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
+         WHERE EXISTS (SELECT FROM pg_catalog.pg_shdepend AS d
+                       WHERE d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_authid'::pg_catalog.regclass
+                         AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1)
+                         AND d.dbid OPERATOR(pg_catalog.=) (SELECT oid FROM pg_catalog.pg_database WHERE datname OPERATOR(pg_catalog.=) pg_catalog.current_database())
+                         AND (d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objid OPERATOR(pg_catalog.=) t.rel
+                              OR d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_policy'::pg_catalog.regclass
+                                 AND d.objid OPERATOR(pg_catalog.=) ANY (SELECT oid FROM pg_catalog.pg_policy WHERE polrelid OPERATOR(pg_catalog.=) t.rel)))",
+        roles.into(),
+    )
+}
+
+/// The OIDs of a list of RoleSpecs.
+pub unsafe fn oids_of(roles: *mut pg_sys::List) -> Vec<pg_sys::Oid> {
+    // SAFETY: the caller's list of RoleSpecs.
+    unsafe {
+        cells::<pg_sys::RoleSpec>(roles).map(|role| pg_sys::get_rolespec_oid(role, true)).collect()
+    }
+}
+
+fn relations(
+    query: &str,
+    argument: pgrx::datum::DatumWithOid<'_>,
+) -> Result<Vec<pg_sys::Oid>, Report> {
+    if !catalog::is_installed() {
+        return Ok(Vec::new());
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Spi::connect(|client| {
+        let rows = client.select(query, None, &[argument])?;
+        let oids = rows.map(|row| row.get::<pg_sys::Oid>(1));
+        Ok(oids.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
+    })
+}
+
+/// Whether this node has what a statement is about.
+pub fn is_here(subject: &Subject) -> Result<bool, Report> {
+    if subject.is_everywhere() {
+        return Ok(true);
+    }
+    let Subject { relations, schemas, roles, is_list, replaced } = subject.clone();
+    if is_list {
+        return Ok(true);
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::get_one_with_args::<bool>(
+        "SELECT NOT EXISTS (SELECT FROM pg_catalog.unnest($1) AS r(name) WHERE pg_catalog.to_regclass(name) IS NULL)
+            AND (pg_catalog.cardinality($2) OPERATOR(pg_catalog.=) 0
+                 OR EXISTS (SELECT FROM pg_catalog.unnest($2) AS s(name) WHERE pg_catalog.to_regnamespace(name) IS NOT NULL))
+            AND (pg_catalog.cardinality($3) OPERATOR(pg_catalog.=) 0
+                 OR EXISTS (SELECT FROM pg_catalog.unnest($3) AS r(name) WHERE pg_catalog.to_regrole(name) IS NOT NULL))
+             OR pg_catalog.to_regclass($4) IS NOT NULL",
+        &[relations.into(), schemas.into(), roles.into(), replaced.into()],
+    )?;
+    Ok(found == Some(true))
+}
+
+/// Raises unless a statement is alone: its job must not wait for what its
+/// transaction holds.
+///
+/// # Safety
+/// Called for a utility statement, in its context.
+pub unsafe fn check_alone(
+    context: pg_sys::ProcessUtilityContext::Type,
+    tag: &'static std::ffi::CStr,
+) -> Result<(), Report> {
+    if is_node_session() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("cannot run {} from another node's session", tag.to_string_lossy()),
+        ));
+    }
+    let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
+    // SAFETY: guarded; a NUL-terminated constant.
+    unsafe { pg_sys::PreventInTransactionBlock(at_top, tag.as_ptr()) };
+    Ok(())
+}

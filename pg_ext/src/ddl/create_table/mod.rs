@@ -1,0 +1,605 @@
+//! `CREATE TABLE … WITH (distributed_by = …)`.
+#![allow(unsafe_code)]
+
+pub mod in_distributed_schema;
+pub mod polarx;
+
+use std::ffi::CString;
+
+use cluster::ddl::NodeCommand;
+use cluster::sharding::{
+    RequestedDistribution, RequestedRanges, SecondLevel, TableDefinition, place,
+};
+use cluster::{NodeId, TableId};
+use pg::lists::{cells, list_of};
+use pg::relation::relation_of;
+use pg::strings::text_of;
+use pg::{Report, compat};
+use pgrx::prelude::*;
+
+use super::alter_table::add_serial::is_serial;
+use super::common::create_partitions::create_from_definition;
+use super::common::in_use::not_while_moving;
+use super::common::key_expression::{self, KeyExpression};
+use super::common::next_layout::NextLayout;
+use super::common::options::{print_parameter, read_options, read_parameter};
+use super::common::partition_guard::{self, not_in_leaf_schemas};
+use super::common::placement::nodes_for_new_partitions;
+use super::common::step::{Finish, NewTable, Step};
+use super::common::table_kind::SHARDED;
+use super::common::unique_keys::check_unique_key;
+use super::common::{distributed_schemas, range_limits};
+use super::foreign_keys::{self, Taken};
+use super::replicated::create;
+use super::sequences::options::share_used_sequences;
+use super::{ranges, sequences};
+use crate::catalog::key_types::check_key_type;
+use crate::catalog::{next_table_id, read_definition, registry, relation, replica_levels};
+use crate::ha::replicas;
+use crate::node::identity;
+use crate::schema_change::{self, lock_ddl, send};
+use crate::settings;
+use crate::tables::replicated;
+
+/// A parent that PostgreSQL has just created, without leaves.
+pub struct CreatedTable {
+    namespace: pg_sys::Oid,
+    name: CString,
+    columns: Vec<String>,
+    /// Instead of columns.
+    expression: Option<String>,
+    num_parts: u16,
+    /// The table whose group it enters.
+    root: Option<Root>,
+    leaf_options: Vec<String>,
+    foreign_keys: Taken,
+    /// Asked for, of each partition.
+    replicas: Option<u16>,
+    ranges: Option<RequestedRanges>,
+}
+
+/// The table named by `colocate_with`, or the distributed schema.
+struct Root {
+    group_id: TableId,
+    /// Of the group's partitions.
+    placement: Vec<NodeId>,
+    /// Whether it has no table yet.
+    is_new: bool,
+    rel: pg_sys::Oid,
+    columns: Vec<String>,
+    name: String,
+}
+
+/// Looks at a CREATE TABLE.
+///
+/// # Safety
+/// `pstmt` is valid and `statement` its CreateStmt.
+pub unsafe fn before(
+    pstmt: *mut pg_sys::PlannedStmt,
+    statement: *mut pg_sys::CreateStmt,
+) -> Result<Step, Report> {
+    // SAFETY: the caller's.
+    unsafe {
+        not_in_leaf_schemas((*statement).relation)?;
+        let requested = read_options((*statement).options)?;
+        if polarx::is_temporary((*statement).relation, (*statement).options) {
+            return Ok(Step::Pass);
+        }
+        if ranges::create_partition(statement)? {
+            return Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_CREATE_TABLE));
+        }
+        if requested.is_replicated
+            || requested.distribution.is_none() && replicated::parent_in(statement)?.is_some()
+        {
+            return create::before_create(pstmt, statement, requested.log.as_deref());
+        }
+        let stays = requested.is_local || polarx::is_bound(statement);
+        let by_default = || polarx::by_default((*statement).relation, stays);
+        let distribution = match requested.distribution {
+            None if !requested.is_local => in_distributed_schema::by_default(statement)?,
+            asked => asked,
+        };
+        let Some(mut distribution) = distribution.or_else(by_default) else {
+            refuse_partition_by_hand(statement)?;
+            foreign_keys::refuse_reference_from_ordinary(statement.cast())?;
+            return Ok(Step::Pass);
+        };
+        if distribution.lacks_key() {
+            distribution.columns.push(polarx::own_key(statement)?);
+        }
+        take_partition_key((*statement).partspec, &mut distribution)?;
+        check_shape(statement, &distribution)?;
+        identity::my_identity()?;
+
+        let mut existing = pg_sys::InvalidOid;
+        let namespace = pg_sys::RangeVarGetAndCheckCreationNamespace(
+            (*statement).relation,
+            pg_sys::NoLock as i32,
+            &mut existing,
+        );
+        if pg_sys::isAnyTempNamespace(namespace) {
+            return Err(SHARDED.not_permanent("a temporary"));
+        }
+        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
+        let create: *mut pg_sys::CreateStmt = (*copy).utilityStmt.cast();
+        (*create).options = std::ptr::null_mut();
+        if existing == pg_sys::InvalidOid {
+            lock_ddl()?;
+            // Another transaction may have taken the name meanwhile.
+            existing = pg_sys::get_relname_relid((*(*statement).relation).relname, namespace);
+        }
+        if existing != pg_sys::InvalidOid {
+            // PostgreSQL says so: an error, or a notice under IF NOT EXISTS.
+            return Ok(Step::Run { statement: copy, finish: None });
+        }
+
+        let foreign_keys = foreign_keys::take_from_create(create)?;
+        let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
+        root.as_ref().map_or(Ok(()), Root::make_room)?;
+        let num_parts = num_parts(&distribution, root.as_ref())?;
+        (*create).partspec = match &distribution.expression {
+            Some(written) => key_expression::parse(written)?,
+            None => compat::hash_partition_spec(&c_strings(&distribution.columns)),
+        };
+        let created = CreatedTable {
+            namespace,
+            name: std::ffi::CStr::from_ptr((*(*statement).relation).relname).to_owned(),
+            columns: distribution.columns,
+            expression: distribution.expression,
+            num_parts,
+            root,
+            leaf_options: requested.storage.iter().map(print_parameter).collect(),
+            foreign_keys,
+            replicas: distribution.replicas,
+            ranges: distribution.ranges,
+        };
+        let new_table =
+            if created.is_whole() { NewTable::OnePartition } else { NewTable::SeveralPartitions };
+        let mut finish = Finish::everywhere(move || created.finish());
+        finish.new_table = Some(new_table);
+        Ok(Step::Run { statement: copy, finish: Some(finish) })
+    }
+}
+
+/// An ordinary table may be created with options that say that it is one. PostgreSQL does not
+/// know them: `step` runs the statement without.
+///
+/// # Safety
+/// `pstmt` is a valid CREATE TABLE.
+pub unsafe fn leave_out_options(pstmt: *mut pg_sys::PlannedStmt, step: Step) -> Step {
+    let finish = match step {
+        Step::Pass => None,
+        Step::Run { statement, finish } if statement.is_null() => finish,
+        other => return other,
+    };
+    // SAFETY: the caller's.
+    match unsafe { without_options(pstmt) } {
+        Some(statement) => {
+            if finish.is_none() {
+                schema_change::note_other_work();
+            }
+            Step::Run { statement, finish }
+        }
+        None if finish.is_none() => Step::Pass,
+        None => Step::Run { statement: std::ptr::null_mut(), finish },
+    }
+}
+
+/// A copy of a CREATE TABLE without such options; `None` if it has none.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement.
+pub unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Option<*mut pg_sys::PlannedStmt> {
+    // SAFETY: the caller's; the tag names the struct; a list of DefElem; the copy lives as long as
+    // the statement runs.
+    unsafe {
+        if (*(*pstmt).utilityStmt).type_ != pg_sys::NodeTag::T_CreateStmt {
+            return None;
+        }
+        let own = |option: &*mut pg_sys::DefElem| read_parameter(*option).is_of_creation();
+        let options = |pstmt: *mut pg_sys::PlannedStmt| {
+            let create: *mut pg_sys::CreateStmt = (*pstmt).utilityStmt.cast();
+            cells::<pg_sys::DefElem>((*create).options)
+        };
+        if !options(pstmt).any(|option| own(&option)) {
+            return None;
+        }
+        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
+        let create: *mut pg_sys::CreateStmt = (*copy).utilityStmt.cast();
+        (*create).options = list_of(options(copy).filter(|option| !own(option)));
+        Some(copy)
+    }
+}
+
+impl CreatedTable {
+    /// Whether it has one partition.
+    pub fn is_whole(&self) -> bool {
+        self.num_parts == 1
+    }
+
+    /// What a table that exists already is to become.
+    pub fn from_table(
+        rel: pg_sys::Oid,
+        distribution: RequestedDistribution,
+        leaf_options: Vec<String>,
+    ) -> Result<Self, Report> {
+        let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
+        root.as_ref().map_or(Ok(()), Root::make_room)?;
+        let num_parts = num_parts(&distribution, root.as_ref())?;
+        // SAFETY: a syscache look-up.
+        let namespace = unsafe { pg_sys::get_rel_namespace(rel) };
+        let (name, foreign_keys) = (CString::default(), Taken::default());
+        let RequestedDistribution { columns, expression, replicas, ranges, .. } = distribution;
+        Ok(CreatedTable {
+            namespace,
+            name,
+            columns,
+            expression,
+            num_parts,
+            root,
+            leaf_options,
+            foreign_keys,
+            replicas,
+            ranges,
+        })
+    }
+
+    fn check_key(&self, rel: pg_sys::Oid, columns: &[String]) -> Result<(), Report> {
+        let key = columns.iter().map(|column| key_column(rel, column));
+        let key = key.collect::<Result<Vec<_>, _>>()?;
+        for (column, (type_oid, _)) in columns.iter().zip(&key) {
+            check_key_type(column, *type_oid)?;
+        }
+        self.root.as_ref().map_or(Ok(()), |root| root.check_key(&key))
+    }
+
+    /// Gives the parent its leaves here and makes the same table everywhere
+    /// else. The DDL lock is held.
+    pub fn finish(&self) -> Result<(), Report> {
+        // SAFETY: makes the parent visible; a syscache look-up by name.
+        let rel = unsafe {
+            pg_sys::CommandCounterIncrement();
+            pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
+        };
+        sequences::register_owned_sequences(rel)?;
+        share_used_sequences(rel)?;
+        let definition = self.definition(rel)?;
+        let command = NodeCommand::CreateTable(definition.clone());
+        send::tell_all_beside(&command, || create_from_definition(&definition))?;
+        self.keep_replicas(definition.group_id)?;
+        foreign_keys::add(rel, &self.foreign_keys)
+    }
+
+    /// Has the partitions of the table's group have as many replicas as were asked for.
+    pub fn keep_replicas(&self, group: TableId) -> Result<(), Report> {
+        let is_new = self.root.as_ref().is_none_or(|root| root.is_new);
+        let by_default = || Some(settings::replicas()).filter(|it| *it > 0 && is_new);
+        match self.replicas {
+            Some(0) | None if self.ranges.is_some() => {
+                match replica_levels::levels()?.get(&group) {
+                    Some(_) => crate::catalog::ranges::refuse_replicas(group),
+                    None => Ok(()),
+                }
+            }
+            Some(count) => {
+                crate::catalog::ranges::refuse_replicas(group)?;
+                replicas::keep(group, count)
+            }
+            None => by_default().map_or(Ok(()), |count| replicas::keep(group, count)),
+        }
+    }
+
+    /// The definition of the table `rel`, sharded so.
+    pub fn definition(&self, rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
+        let (columns, partition_key) = match &self.expression {
+            Some(written) => {
+                KeyExpression::of(rel, written).map(|it| (it.columns, Some(it.partition_key)))?
+            }
+            None => (self.columns.clone(), None),
+        };
+        self.check_key(rel, &columns)?;
+        let table_id = next_table_id()?;
+        let registry = registry()?;
+        let (group_id, (placement, bounds)) = match &self.root {
+            Some(root) => {
+                (root.group_id, (root.placement.clone(), registry.bounds(root.group_id).to_vec()))
+            }
+            None if let Some(layout) = NextLayout::take() => (table_id, layout.into_parts()),
+            None => {
+                let missing = schema_change::missing_members()?;
+                let active = registry.members().iter();
+                let active = active.filter(|it| it.is_active && !missing.contains(&it.id));
+                let active = active.map(|member| member.id).collect();
+                let open = nodes_for_new_partitions(active)?;
+                (table_id, (place(table_id, self.num_parts, &open), Vec::new()))
+            }
+        };
+        if placement.len() != usize::from(self.num_parts) {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "the cluster has no active node",
+            )
+            .hint("Look at shardman.nodes and at the server log."));
+        }
+        let options = self.leaf_options.clone();
+        let definition = read_definition(rel, table_id, group_id, columns, placement, options)?;
+        Ok(TableDefinition {
+            partition_key,
+            bounds,
+            second_level: self.second_level(rel)?,
+            ..definition
+        })
+    }
+
+    fn second_level(&self, rel: pg_sys::Oid) -> Result<Option<SecondLevel>, Report> {
+        let Some(asked) = &self.ranges else { return Ok(None) };
+        let level = ranges::requested(rel, asked)?;
+        range_limits::missing_in_keys(rel, &level)?;
+        Ok(Some(level))
+    }
+}
+
+impl Root {
+    /// Before the group gets another table: copies that are being made of its partitions would lack it.
+    fn make_room(&self) -> Result<(), Report> {
+        not_while_moving(self.group_id, &format!("cannot colocate with table \"{}\"", self.name))?;
+        replicas::settle_group(self.group_id).map(drop)
+    }
+
+    /// Colocated tables must hash alike, if there is a choice of partitions: the same types and
+    /// collations.
+    fn check_key(&self, key: &[(pg_sys::Oid, pg_sys::Oid)]) -> Result<(), Report> {
+        if self.placement.len() == 1 {
+            return Ok(());
+        }
+        let own = self.columns.iter().map(|column| key_column(self.rel, column));
+        let own = own.collect::<Result<Vec<_>, _>>()?;
+        if own == key {
+            return Ok(());
+        }
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DATATYPE_MISMATCH,
+            format!("cannot colocate with table \"{}\"", self.name),
+        )
+        .detail("The distribution columns differ in number, type or collation.")
+        .hint("Give the distribution columns the types that the other table has."))
+    }
+}
+
+/// Type and collation of a distribution column that exists: PostgreSQL has
+/// just made it part of the partition key.
+fn key_column(rel: pg_sys::Oid, column: &str) -> Result<(pg_sys::Oid, pg_sys::Oid), Report> {
+    let missing = || unknown_column(column);
+    let name = CString::new(column).map_err(|_| missing())?;
+    // SAFETY: syscache look-ups.
+    unsafe {
+        let number = pg_sys::get_attnum(rel, name.as_ptr());
+        if number == 0 {
+            return Err(missing());
+        }
+        let (mut type_oid, mut typmod, mut collation) = (pg_sys::InvalidOid, 0, pg_sys::InvalidOid);
+        pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
+        Ok((type_oid, collation))
+    }
+}
+
+fn unknown_column(column: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_UNDEFINED_COLUMN,
+        format!("column \"{column}\" named in option \"distributed_by\" does not exist"),
+    )
+    .hint("The option names columns of the table itself; names are folded to lower case unless quoted.")
+}
+
+fn find_root((schema, name): &(Option<String>, String)) -> Result<Root, Report> {
+    if let (Some(schema), true) = (schema, name.is_empty()) {
+        let home = distributed_schemas::home_of(schema)?;
+        return Ok(Root {
+            group_id: home.group,
+            placement: vec![home.node],
+            is_new: registry()?.placement(home.group).is_none(),
+            rel: pg_sys::InvalidOid,
+            columns: Vec::new(),
+            name: schema.clone(),
+        });
+    }
+    let printed = schema.iter().chain([name]).cloned().collect::<Vec<_>>().join(".");
+    let c_name = |text: &String| CString::new(text.as_str()).ok();
+    // SAFETY: the RangeVar and its strings live in the current memory context.
+    let rel = unsafe {
+        let schema = schema.as_ref().and_then(c_name);
+        let schema = schema.map_or(std::ptr::null_mut(), |s| pg_sys::pstrdup(s.as_ptr()));
+        let name = pg_sys::pstrdup(c_name(name).unwrap_or_default().as_ptr());
+        relation_of(pg_sys::makeRangeVar(schema, name, -1))
+    };
+    let Some(rel) = rel else {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            format!("table \"{printed}\" named in option \"colocate_with\" does not exist"),
+        ));
+    };
+    let registry = registry()?;
+    let Some(table) = registry.table_of(rel) else {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("table \"{printed}\" named in option \"colocate_with\" is not sharded"),
+        )
+        .hint("Look at shardman.sharded_tables."));
+    };
+    Ok(Root {
+        group_id: table.group_id,
+        placement: registry.placement(table.group_id).unwrap_or_default().to_vec(),
+        is_new: false,
+        rel,
+        columns: table.distribution_columns.clone(),
+        name: printed,
+    })
+}
+
+fn num_parts(distribution: &RequestedDistribution, root: Option<&Root>) -> Result<u16, Report> {
+    let Some(root) = root else {
+        return Ok(distribution.num_parts.unwrap_or_else(settings::num_parts));
+    };
+    let group = u16::try_from(root.placement.len()).unwrap_or_default();
+    match distribution.num_parts {
+        Some(asked) if asked != group => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("cannot colocate with table \"{}\"", root.name),
+        )
+        .detail(format!("That table has {group} partitions, this one would have {asked}."))
+        .hint("Leave out num_parts: it is that of the other table.")),
+        _ => Ok(group),
+    }
+}
+
+/// What can be told from the statement alone.
+///
+/// SAFETY: `statement` is a valid CreateStmt.
+unsafe fn check_shape(
+    statement: *mut pg_sys::CreateStmt,
+    distribution: &RequestedDistribution,
+) -> Result<(), Report> {
+    // SAFETY: the caller's; the grammar's node types.
+    unsafe {
+        SHARDED.check(statement, false)?;
+        let has_all_columns = cells::<pg_sys::Node>((*statement).tableElts).all(|element| {
+            matches!((*element).type_, pg_sys::NodeTag::T_ColumnDef | pg_sys::NodeTag::T_Constraint)
+        });
+        if has_all_columns && (*statement).ofTypename.is_null() {
+            distribution.columns.iter().try_for_each(|column| check_column(statement, column))?;
+        }
+        let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
+        // With one partition PostgreSQL sees all rows.
+        match num_parts(distribution, root.as_ref())? {
+            1 => check_unique_keys(statement, &[]),
+            _ => check_unique_keys(statement, &distribution.columns),
+        }
+    }
+}
+
+unsafe fn check_column(statement: *mut pg_sys::CreateStmt, column: &str) -> Result<(), Report> {
+    // SAFETY: as in check_shape; typenameTypeId raises for an unknown type what
+    // CREATE TABLE itself would.
+    unsafe {
+        let definition = cells::<pg_sys::ColumnDef>((*statement).tableElts).find(|element| {
+            (*element.cast::<pg_sys::Node>()).type_ == pg_sys::NodeTag::T_ColumnDef
+                && text_of((**element).colname) == column
+        });
+        let definition = definition.ok_or_else(|| unknown_column(column))?;
+        let type_name = (*definition).typeName;
+        if is_serial(definition) {
+            return Ok(());
+        }
+        check_key_type(column, pg_sys::typenameTypeId(std::ptr::null_mut(), type_name))
+    }
+}
+
+/// PRIMARY KEY and UNIQUE, at columns and at the table, must contain the
+/// distribution columns: uniqueness is enforced leaf by leaf.
+unsafe fn check_unique_keys(
+    statement: *mut pg_sys::CreateStmt,
+    distribution: &[String],
+) -> Result<(), Report> {
+    // SAFETY: as in check_shape.
+    unsafe {
+        for element in cells::<pg_sys::Node>((*statement).tableElts) {
+            match (*element).type_ {
+                pg_sys::NodeTag::T_ColumnDef => {
+                    let column: *mut pg_sys::ColumnDef = element.cast();
+                    let own = [text_of((*column).colname)];
+                    for constraint in cells::<pg_sys::Constraint>((*column).constraints) {
+                        check_unique_key(constraint, &own, distribution)?;
+                    }
+                }
+                pg_sys::NodeTag::T_Constraint => {
+                    let constraint: *mut pg_sys::Constraint = element.cast();
+                    let keys = cells::<pg_sys::String>((*constraint).keys);
+                    let keys: Vec<_> = keys.map(|key| text_of((*key).sval)).collect();
+                    check_unique_key(constraint, &keys, distribution)?;
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// `CREATE TABLE … PARTITION OF` or INHERITS of a sharded or replicated table.
+///
+/// # Safety
+/// `statement` is a valid CreateStmt.
+pub unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Result<(), Report> {
+    // SAFETY: inhRelations holds RangeVars.
+    let parents = unsafe { cells::<pg_sys::RangeVar>((*statement).inhRelations) };
+    for parent in parents {
+        // SAFETY: as above.
+        let Some(rel) = (unsafe { relation_of(parent) }) else { continue };
+        if relation::is_leaf_schema(rel) {
+            return Err(partition_guard::leaf_by_hand(rel));
+        }
+        if registry()?.replicated_of(rel).is_some() {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+                "cannot inherit from a replicated table",
+            )
+            .hint("Use LIKE to take over columns."));
+        }
+        // SAFETY: the caller's.
+        if registry()?.table_of(rel).is_some() && unsafe { (*statement).partbound.is_null() } {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+                "cannot inherit from a sharded table",
+            )
+            .hint("Use LIKE to take over columns."));
+        }
+        if registry()?.table_of(rel).is_some() {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+                "cannot create a partition of a sharded table directly",
+            )
+            .hint("A sharded table has all its partitions from the start."));
+        }
+    }
+    Ok(())
+}
+
+/// PARTITION BY may repeat the distribution columns, or ask for ranges as the option `partition_by` does.
+///
+/// SAFETY: null or a valid PartitionSpec.
+unsafe fn take_partition_key(
+    spec: *mut pg_sys::PartitionSpec,
+    distribution: &mut RequestedDistribution,
+) -> Result<(), Report> {
+    if spec.is_null() {
+        return Ok(());
+    }
+    // SAFETY: the caller's; partParams holds PartitionElems.
+    let (strategy, columns) = unsafe {
+        let column = |it: *mut pg_sys::PartitionElem| {
+            let is_plain =
+                (*it).expr.is_null() && (*it).opclass.is_null() && (*it).collation.is_null();
+            is_plain.then(|| text_of((*it).name))
+        };
+        (
+            compat::strategy_of(spec),
+            cells((*spec).partParams).map(column).collect::<Option<Vec<_>>>(),
+        )
+    };
+    match (strategy.as_str(), columns.as_deref()) {
+        ("hash", Some(columns)) if columns == distribution.columns => Ok(()),
+        ("range", Some([column])) if distribution.ranges.is_none() => {
+            distribution.ranges = Some(RequestedRanges { column: column.clone(), ranges: Vec::new() });
+            Ok(())
+        }
+        _ => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "PARTITION BY of a sharded table must be RANGE of one column, or HASH of its distribution columns",
+        )
+        .hint("Take ranges, or leave out PARTITION BY.")),
+    }
+}
+
+fn c_strings(texts: &[String]) -> Vec<CString> {
+    // PostgreSQL's parser never hands out a name with a NUL in it.
+    texts.iter().filter_map(|text| CString::new(text.as_str()).ok()).collect()
+}

@@ -1,0 +1,311 @@
+//! Tables of this node that become sharded ones in the user's transaction.
+//!
+//! A table is locked against writing, and put out of the way by changes of its catalogue rows, which other
+//! sessions do not see before the end: they go on reading it. Then a sharded table is made from its definition
+//! on all nodes, the rows are copied, and what would act on them (triggers, policies, foreign keys) comes last.
+#![allow(unsafe_code)]
+
+use std::collections::BTreeMap;
+
+use cluster::ddl::NodeCommand;
+use cluster::sharding::{ForeignKeyDefinition, RequestedDistribution, TableDefinition};
+use pg::Report;
+use pg::copy_progress::CopyProgress;
+use pg::relation::printed_name;
+use pgrx::PgRelation;
+use pgrx::prelude::*;
+
+use crate::catalog::database::is_upgraded;
+use crate::catalog::objects::with_system_names;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::printed::as_printed;
+use crate::catalog::relation::parent_of_definition;
+use crate::catalog::{
+    ActingAs, future_definition_of_sequence, note_table_id, owned_sequences, queries,
+};
+use crate::ddl::common::create_partitions::{attach, create_from_definition};
+use crate::ddl::common::dependents::refuse_subscribed;
+use crate::ddl::create_table::CreatedTable;
+use crate::ddl::sequences::options::share_used_sequences;
+use crate::ddl::{foreign_keys, sequences};
+use crate::schema_change::send;
+use crate::schema_change::switched::note_switch;
+use crate::tables::unique;
+
+/// Pages that one statement copies.
+const STEP: i64 = 1024;
+/// Pages that are copied between two notices.
+const NOTICE: i64 = 8192;
+
+/// What `shardman.schema_foreign_keys` has of one: the OIDs of both tables, name, definition, comment.
+type Described = (u32, u32, String, String, Option<String>);
+
+/// Converts tables at the same time: then the foreign keys among them come along. `views` have those over
+/// them read the new ones.
+pub fn convert_together(mut changes: Vec<Change>, views: &[String]) -> Result<(), Report> {
+    if is_upgraded() {
+        add_keys_among(&mut changes)?;
+    }
+    changes.iter_mut().try_for_each(Change::put_aside)?;
+    changes.iter().try_for_each(Change::make)?;
+    replace_old(views, changes.iter().map(|change| change.old.as_str()))?;
+    changes.iter().try_for_each(Change::attach)?;
+    changes
+        .iter()
+        .try_for_each(|it| unique::keep_new_keys(parent_of_definition(&it.definition)?))?;
+    changes.iter().try_for_each(Change::add_foreign_keys)
+}
+
+/// Definitions lack foreign keys to tables that are not managed yet.
+fn add_keys_among(changes: &mut [Change]) -> Result<(), Report> {
+    let tables: Vec<_> = changes.iter().map(|change| change.rel).collect();
+    let keys = queries::look_up::<String>(
+        "SELECT shardman.schema_foreign_keys($1)::pg_catalog.text",
+        &[tables.into()],
+    )?;
+    let keys: Vec<Described> =
+        serde_json::from_str(&keys.unwrap_or_default()).map_err(|error| {
+            Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read foreign keys")
+                .detail(error.to_string())
+        })?;
+
+    let ids = changes.iter().map(|it| (it.rel.to_u32(), it.definition.table_id));
+    let ids: BTreeMap<_, _> = ids.collect();
+    for (from, to, name, definition, comment) in keys {
+        let (Some(from), Some(references)) = (ids.get(&from), ids.get(&to).copied()) else {
+            continue;
+        };
+        let key = ForeignKeyDefinition { name, definition, references, comment };
+        let change = changes.iter_mut().find(|it| it.definition.table_id == *from);
+        change.into_iter().for_each(|it| it.definition.foreign_keys.push(key.clone()));
+    }
+    Ok(())
+}
+
+/// Has views read the new tables, and drops the old ones.
+pub fn replace_old<'a>(views: &[String], old: impl Iterator<Item = &'a str>) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    with_system_names(|| {
+        as_printed(|| Ok(views.iter().try_for_each(|view| Spi::run(view))?))?;
+        // Together, since they may reference each other.
+        Ok(Spi::run(&format!("DROP TABLE {}", old.collect::<Vec<_>>().join(", ")))?)
+    })
+}
+
+/// Makes a locked table of this node a sharded one: an ordinary table, or one whose
+/// rows and foreign keys are in the `leaves`, which go with it. The right to change the schema is held.
+pub fn make_sharded(
+    rel: pg_sys::Oid,
+    owner: pg_sys::Oid,
+    distribution: RequestedDistribution,
+    leaf_options: Vec<String>,
+    leaves: &[pg_sys::Oid],
+) -> Result<(), Report> {
+    let mut change = Change::prepare(rel, owner, distribution, leaf_options, leaves)?;
+    change.put_aside()?;
+    change.make()?;
+    // Leaves that another node's dump has brought are not attached.
+    let leaves = change.sources.iter().filter(|rows| **rows != change.old);
+    replace_old(&[], leaves.chain([&change.old]).map(String::as_str))?;
+    change.attach()?;
+    change.add_foreign_keys()
+}
+
+/// A table of this node that becomes a sharded one, in steps that several tables can take together.
+pub struct Change {
+    rel: pg_sys::Oid,
+    owner: pg_sys::Oid,
+    created: CreatedTable,
+    /// What it will be.
+    pub definition: TableDefinition,
+    owned: Vec<pg_sys::Oid>,
+    /// The name that the old table gets.
+    pub old: String,
+    /// The tables with its rows.
+    sources: Vec<String>,
+}
+
+impl Change {
+    /// Reads what the table is. Its leaves are put aside.
+    pub fn prepare(
+        rel: pg_sys::Oid,
+        owner: pg_sys::Oid,
+        distribution: RequestedDistribution,
+        leaf_options: Vec<String>,
+        leaves: &[pg_sys::Oid],
+    ) -> Result<Self, Report> {
+        let _acting = ActingAs::user(owner);
+        let put_aside_leaves = leaves.iter().map(|leaf| put_aside(*leaf, &[]));
+        let sources = put_aside_leaves.collect::<Result<Vec<_>, _>>()?;
+        share_used_sequences(rel)?;
+        let created = CreatedTable::from_table(rel, distribution, leaf_options)?;
+        let mut definition = created.definition(rel)?;
+        check_keys(rel, &definition)?;
+        // The next one gets another.
+        note_table_id(definition.table_id)?;
+        let owned = owned_sequences(rel)?;
+        let described = owned.iter().map(|sequence| future_definition_of_sequence(*sequence));
+        definition.sequences = described.collect::<Result<Vec<_>, _>>()?;
+        if !leaves.is_empty() {
+            // Those of the leaves are more, and the caller adds them.
+            definition.foreign_keys.clear();
+        }
+        Ok(Change { rel, owner, created, definition, owned, old: String::new(), sources })
+    }
+
+    /// Makes room for the new table.
+    pub fn put_aside(&mut self) -> Result<(), Report> {
+        self.old = put_aside(self.rel, &self.owned)?;
+        if self.sources.is_empty() {
+            self.sources.push(self.old.clone());
+        }
+        Ok(())
+    }
+
+    /// Makes the new table on every node, with the rows and nothing that acts on them.
+    pub fn make(&self) -> Result<(), Report> {
+        let _acting = ActingAs::user(self.owner);
+        let bare = bare(&self.definition);
+        as_printed(|| {
+            let _own_work = OwnWork::begin();
+            bare.parent_statements().iter().try_for_each(|sql| Spi::run(sql))?;
+            bare.sequences.iter().try_for_each(sequences::register_definition)?;
+            create_from_definition(&bare)?;
+            attach(&bare)
+        })?;
+        send::tell_all(&NodeCommand::CreateTable(bare))?;
+        // SAFETY: the transaction has locked the old table.
+        if unsafe { PgRelation::open(self.rel) }.rd_createSubid == 0 {
+            note_switch(&self.definition.qualified_name())?;
+        }
+        self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))
+    }
+
+    /// Gives it what hung on the old table, which is gone.
+    pub fn attach(&self) -> Result<(), Report> {
+        let _acting = ActingAs::user(self.owner);
+        as_printed(|| attach(&self.definition))?;
+        send::tell_all(&NodeCommand::Attach(self.definition.clone()))?;
+        self.created.keep_replicas(self.definition.group_id)
+    }
+
+    /// The last step: the tables that it references have their rows.
+    pub fn add_foreign_keys(&self) -> Result<(), Report> {
+        let _acting = ActingAs::user(self.owner);
+        let keys = &self.definition.foreign_keys;
+        if keys.is_empty() {
+            return Ok(());
+        }
+        foreign_keys::add_defined_everywhere(self.definition.table_id, keys)
+    }
+}
+
+/// Each partition checks its own rows, so unique keys must have the distribution columns, unless
+/// there is one partition or `crate::unique` keeps them.
+fn check_keys(rel: pg_sys::Oid, definition: &TableDefinition) -> Result<(), Report> {
+    if definition.placement.len() == 1 || unique::can_be_kept() {
+        return Ok(());
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let lacking = Spi::get_one_with_args::<Vec<String>>(
+        "SELECT ARRAY[i.indexrelid::pg_catalog.regclass::pg_catalog.text, a.attname::pg_catalog.text]
+         FROM pg_catalog.pg_index AS i
+              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) i.indrelid
+                   AND a.attname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2)
+         WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisunique
+           AND a.attnum OPERATOR(pg_catalog.<>) ALL (
+                   (pg_catalog.string_to_array(i.indkey::pg_catalog.text, ' ')::pg_catalog.int2[])[1:i.indnkeyatts])
+         UNION ALL SELECT NULL LIMIT 1",
+        &[rel.into(), definition.distribution_columns.clone().into()],
+    )?;
+    let Some([index, column]) = lacking.as_deref() else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot distribute table {} by column \"{column}\"", printed_name(rel)),
+    )
+    .detail(format!(
+        "Its unique index {index} lacks the column, and each partition can check its own rows only."
+    ))
+    .hint("Distribute the table by a column that all its unique keys have, or drop the index."))
+}
+
+/// What the table is while nothing acts on its rows.
+fn bare(definition: &TableDefinition) -> TableDefinition {
+    let mut bare = definition.clone();
+    bare.attachments.clear();
+    bare.foreign_keys.clear();
+    bare.sequences.iter_mut().for_each(|sequence| sequence.attachments.clear());
+    bare
+}
+
+/// Gives the table, its indexes, types, constraints and sequences names out of
+/// the way. Returns the table's.
+pub fn put_aside(rel: pg_sys::Oid, sequences: &[pg_sys::Oid]) -> Result<String, Report> {
+    // The table will be dropped, which takes it out of its subscriptions without a message.
+    refuse_subscribed(rel)?;
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let arguments = [rel.into(), sequences.to_vec().into()];
+    Spi::run_with_args(
+        "UPDATE pg_catalog.pg_type AS t
+         SET typname = ('old_' OPERATOR(pg_catalog.||) t.oid::pg_catalog.text)::pg_catalog.name,
+             typnamespace = 'shardman'::pg_catalog.regnamespace
+         FROM pg_catalog.pg_class AS c
+              JOIN pg_catalog.pg_type AS y ON y.oid OPERATOR(pg_catalog.=) c.reltype
+         WHERE c.oid OPERATOR(pg_catalog.=) $1
+           AND (t.oid OPERATOR(pg_catalog.=) c.reltype OR t.oid OPERATOR(pg_catalog.=) y.typarray)",
+        &arguments[..1],
+    )?;
+    Spi::run_with_args(
+        "UPDATE pg_catalog.pg_constraint SET connamespace = 'shardman'::pg_catalog.regnamespace
+         WHERE conrelid OPERATOR(pg_catalog.=) $1",
+        &arguments[..1],
+    )?;
+    // Nothing of row security applies to a table that is only copied.
+    Spi::run_with_args(
+        "UPDATE pg_catalog.pg_class AS c
+         SET relname = ('old_' OPERATOR(pg_catalog.||) c.oid::pg_catalog.text)::pg_catalog.name,
+             relnamespace = 'shardman'::pg_catalog.regnamespace,
+             relrowsecurity = false, relforcerowsecurity = false
+         WHERE c.oid OPERATOR(pg_catalog.=) $1 OR c.oid OPERATOR(pg_catalog.=) ANY ($2)
+            OR c.oid OPERATOR(pg_catalog.=) ANY (
+                   SELECT indexrelid FROM pg_catalog.pg_index
+                   WHERE indrelid OPERATOR(pg_catalog.=) $1)",
+        &arguments,
+    )?;
+    Ok(format!("shardman.old_{}", rel.to_u32()))
+}
+
+/// Copies all rows; says how far it is.
+fn copy_rows(old: &str, definition: &TableDefinition) -> Result<(), Report> {
+    let columns = definition.stored_columns();
+    let (old_oid, pages) = Spi::get_two::<pg_sys::Oid, i64>(&format!(
+        "SELECT '{old}'::pg_catalog.regclass::pg_catalog.oid,
+                pg_catalog.pg_relation_size('{old}') OPERATOR(pg_catalog./)
+                pg_catalog.current_setting('block_size')::pg_catalog.int8"
+    ))?;
+    let pages = pages.unwrap_or_default();
+    let mut progress = CopyProgress::begin(old_oid.unwrap_or(pg_sys::InvalidOid), pages);
+    let table = definition.qualified_name();
+    let into = match columns.is_empty() {
+        true => table.clone(),
+        false => format!("{table} ({columns}) OVERRIDING SYSTEM VALUE"),
+    };
+    let mut from = 0;
+    while from < pages {
+        let to = from + STEP;
+        let statement = format!(
+            "INSERT INTO {into} SELECT {columns} FROM {old}
+             WHERE ctid OPERATOR(pg_catalog.>=) '({from},0)' AND ctid OPERATOR(pg_catalog.<) '({to},0)'"
+        );
+        let rows = Spi::connect_mut(|client| -> Result<usize, Report> {
+            Ok(client.update(&statement, None, &[])?.len())
+        })?;
+        progress.advance(rows as i64, to.min(pages));
+        from = to;
+        if from < pages && from % NOTICE == 0 {
+            pgrx::notice!("copied {from} of {pages} pages of table {table}");
+        }
+    }
+    progress.end();
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! What a statement drops together with what it names.
+//!
+//! PostgreSQL tells of every object that is about to go, however far CASCADE has
+//! reached. What belongs to a managed table goes on every node or not at all: a
+//! column that one node alone has lost takes its values with it.
+#![allow(unsafe_code)]
+
+use std::cell::{Cell, RefCell};
+
+use cluster::sharding::LeafName;
+use pg::Report;
+use pg::relation::{printed_name, table_of_index};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::is_leaf_schema;
+use crate::catalog::{ActingAs, queries, read_latest, registry};
+use crate::ddl::common::broadcast_state::{is_broadcast_to_all, is_broadcasting};
+use crate::ddl::common::drop_permit::is_permitted;
+use crate::ddl::common::in_use::{
+    table_not_on_the_move, tables_not_while_moving, with_log_or_replicas,
+};
+use crate::ddl::common::step::Reach;
+use crate::ddl::replicated::alter;
+use crate::ddl::sequences;
+use crate::node::identity::my_identity_if_any;
+use crate::schema_change::is_replaying;
+use crate::settings;
+use crate::tables::row_log;
+
+thread_local! {
+    static REACH: Cell<Reach> = const { Cell::new(Reach::ThisNode) };
+    /// Managed tables that the statement has taken something off, and whether a column or an index is among it.
+    static REACHED: RefCell<Vec<(pg_sys::Oid, bool)>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Catalogues whose rows belong to a table, and the column that says to which.
+const PARTS: [(u32, &str, &str); 6] = [
+    (2604, "pg_attrdef", "adrelid"),
+    (2606, "pg_constraint", "conrelid"),
+    (2618, "pg_rewrite", "ev_class"),
+    (2620, "pg_trigger", "tgrelid"),
+    (3256, "pg_policy", "polrelid"),
+    (3381, "pg_statistic_ext", "stxrelid"),
+];
+
+/// A statement begins. Returns what was in force: statements nest. Raises nothing.
+pub fn enter(reach: Reach) -> Reach {
+    REACH.replace(reach)
+}
+
+/// Whether other nodes would miss the running statement, without the user having asked for that.
+pub fn leaves_nodes_out() -> Result<bool, Report> {
+    let is_local = REACH.get() == Reach::ThisNode && !is_broadcast_to_all();
+    Ok(is_local && settings::sync_schema() && registry()?.members().len() > 1)
+}
+
+/// Whether the tables that store a type are prepared for the running statement to change it.
+pub fn is_prepared_for(type_id: pg_sys::Oid) -> bool {
+    REACH.get() == Reach::StoredType(type_id)
+}
+
+/// Called for every object that is about to disappear. `is_internal`: another takes its place,
+/// as REINDEX CONCURRENTLY and CLUSTER do it.
+pub fn before_drop(
+    class: pg_sys::Oid,
+    object: pg_sys::Oid,
+    column: i32,
+    is_internal: bool,
+) -> Result<(), Report> {
+    if OwnWork::is_going_on() || ActingAs::is_anyone() {
+        return Ok(());
+    }
+    let is_relation = class == pg_sys::RelationRelationId;
+    let part = PARTS.iter().find(|(oid, ..)| *oid == class.to_u32());
+    if (!is_relation && part.is_none()) || registry()?.members().is_empty() {
+        return Ok(());
+    }
+    let table = match part {
+        Some((_, catalog, owner)) => read_latest(
+            class,
+            &format!("SELECT {owner} FROM pg_catalog.{catalog} WHERE oid OPERATOR(pg_catalog.=) '{object}'", object = object.to_u32()),
+        )?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next()
+        .and_then(|oid| oid.parse::<u32>().ok())
+        .map_or(pg_sys::InvalidOid, pg_sys::Oid::from),
+        None => table_of_index(object),
+    };
+    let Some(managed) = managed_table(table)? else { return Ok(()) };
+    let is_whole =
+        is_relation && column == 0 && registry()?.sequence(object).is_none() && table == object;
+    if is_internal && !is_whole
+        || class == pg_sys::TriggerRelationId && is_for_ordinary_table(object)?
+    {
+        return Ok(());
+    }
+    // A server that has left its cluster is nobody's concern.
+    if is_permitted(managed) || my_identity_if_any()?.is_none() {
+        return Ok(());
+    }
+    if is_whole {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            format!("cannot drop table {} together with another object", printed_name(managed)),
+        )
+        .detail("It exists on every node, and the statement would drop it on this one only.")
+        .hint("Drop it with DROP TABLE first."));
+    }
+    if is_broadcasting() && !is_replaying() {
+        check_in_broadcast(managed, is_relation)?;
+    }
+    if !leaves_nodes_out()? {
+        REACHED.with_borrow_mut(|reached| {
+            if !reached.contains(&(managed, is_relation)) {
+                reached.push((managed, is_relation));
+            }
+        });
+        return Ok(());
+    }
+    let name = printed_name(managed);
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+        format!("cannot drop {} on this node only", describe(class, object, column, table, &name)),
+    )
+    .detail("It is the same on every node, and the statement runs on this one.")
+    .hint("Set shardman.broadcast_ddl to on: then the statement runs on every node."))
+}
+
+/// A broadcast runs on each node by itself, so it cannot wait for a table's rows that are on their way, and
+/// [`check_reached`] does not follow it.
+fn check_in_broadcast(table: pg_sys::Oid, is_column_or_index: bool) -> Result<(), Report> {
+    table_not_on_the_move(table)?;
+    let may_lose_needed_key = is_column_or_index
+        && registry()?.replicated_of(table).is_some()
+        && alter::is_referenced(table)?;
+    if !may_lose_needed_key && !with_log_or_replicas()?.contains(&table) {
+        return Ok(());
+    }
+    let name = printed_name(table);
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot drop a part of table {name} in a broadcast"),
+    )
+    .detail("The table has replicas or a log, or it is a replicated table that a foreign key references.")
+    .hint(format!("Drop that part of {name} by a statement of its own first.")))
+}
+
+/// Whether a trigger serves the foreign key of a table that is on this node alone.
+fn is_for_ordinary_table(trigger: pg_sys::Oid) -> Result<bool, Report> {
+    let other = queries::look_up::<pg_sys::Oid>(
+        "SELECT tgconstrrelid FROM pg_catalog.pg_trigger
+         WHERE oid OPERATOR(pg_catalog.=) $1 AND tgisinternal AND tgconstrrelid OPERATOR(pg_catalog.<>) 0",
+        &[trigger.into()],
+    )?;
+    other.map_or(Ok(false), |other| Ok(managed_table(other)?.is_none()))
+}
+
+/// The sharded or replicated table that a relation is, or is a partition of, or whose
+/// columns draw from it; a managed sequence without a table is its own.
+fn managed_table(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
+    let registry = registry()?;
+    if registry.managed_id(rel).is_some() {
+        return Ok(Some(rel));
+    }
+    if registry.sequence(rel).is_some() {
+        return Ok(Some(sequences::owner_of(rel).map_or(rel, |(table, _)| table)));
+    }
+    if !is_leaf_schema(rel) {
+        return Ok(None);
+    }
+    // SAFETY: a syscache look-up; a palloc'd name or null.
+    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    Ok(LeafName::parse(&name).and_then(|leaf| Some(registry.table(leaf.table)?.rel)))
+}
+
+/// The object in words, with the table's name in place of a partition's.
+fn describe(
+    class: pg_sys::Oid,
+    object: pg_sys::Oid,
+    column: i32,
+    table: pg_sys::Oid,
+    name: &str,
+) -> String {
+    // SAFETY: catalogue look-ups of what still exists; palloc'd texts or null.
+    unsafe {
+        if class == pg_sys::RelationRelationId && column != 0 {
+            let column = text_of(pg_sys::get_attname(object, column as i16, true));
+            return format!("column {column} of table {name}");
+        }
+        if is_leaf_schema(table) {
+            return format!("a part of table {name}");
+        }
+        let address =
+            pg_sys::ObjectAddress { classId: class, objectId: object, objectSubId: column };
+        text_of(pg_sys::getObjectDescription(&raw const address, true))
+    }
+}
+
+/// After a statement that the other nodes will run, too: the tables that it has reached
+/// must be such as nodes can have. `named` are those that it is about, which have their own way.
+pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
+    for (rel, has_other_shape) in REACHED.take().into_iter().filter(|it| !named.contains(&it.0)) {
+        match has_other_shape {
+            true => tables_not_while_moving(&[rel])?,
+            false => table_not_on_the_move(rel)?,
+        }
+        let registry = registry()?;
+        if registry.logged_of(rel).is_some_and(|(table, _)| !row_log::is_ready_for_change(table)) {
+            let name = printed_name(rel);
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                format!(
+                    "cannot change table {name}, which has a log, together with another object"
+                ),
+            )
+            .detail("All nodes must change it at the same entry of the log.")
+            .hint(format!("Change {name} with ALTER TABLE first.")));
+        }
+        if let Some(table) = registry.replicated_of(rel) {
+            alter::check_result(table)?;
+        }
+    }
+    Ok(())
+}
+
+/// Forgets what an earlier statement has reached, which may have failed.
+pub fn forget_reached() {
+    REACHED.take();
+}

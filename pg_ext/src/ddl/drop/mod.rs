@@ -1,0 +1,282 @@
+//! `DROP TABLE` of managed tables and `DROP INDEX` of their indexes; `DROP SCHEMA` and `DROP OWNED`
+//! that take some with them.
+#![allow(unsafe_code)]
+
+pub mod cascade;
+
+use cluster::TableId;
+use cluster::ddl::{NodeCommand, TableLock};
+use cluster::identifier::quote_identifier;
+use pg::Report;
+use pg::guc::set_setting;
+use pg::lists::cells;
+use pg::relation::{is_temporary_relation, qualified_name, relation_of, table_of_index};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::common::broadcast_state::is_broadcasting;
+use super::common::drop_permit::{end_permit, permit};
+use super::common::in_use::{table_not_on_the_move, tables_not_while_moving};
+use super::common::partition_guard::{is_off_limits, leaf_by_hand};
+use super::common::range_limits;
+use super::common::step::{Finish, Reach, Step};
+use super::common::stored_names::before_name_ends;
+use super::common::target::{granted_to, in_schema, owned_by};
+use super::sequences;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{note_changed_placement, registry, unregister_table};
+use crate::ha::replicas;
+use crate::node::session_kind::is_node_session;
+use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::{self, lock_ddl, send};
+use crate::settings;
+use crate::tables::{replicated, row_log};
+
+/// What a DROP is about to remove.
+pub struct DroppedObjects {
+    /// Sharded tables among it.
+    tables: Vec<TableId>,
+    /// The same for the other nodes, without what is local to this one.
+    statement: String,
+    /// Whether nothing is.
+    is_whole: bool,
+    /// Whether the other nodes keep what they have. Of indexes alone: a table is on all nodes or
+    /// on none.
+    is_of_this_node: bool,
+    /// Tables whose replicas lose the same indexes.
+    followed: Vec<pg_sys::Oid>,
+}
+
+/// Looks at a DROP.
+///
+/// # Safety
+/// `statement` is a valid DropStmt.
+pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
+    use pg_sys::ObjectType::*;
+    // SAFETY: the caller's.
+    let (kind, is_cascade) = unsafe {
+        let cascade = (*statement).behavior == pg_sys::DropBehavior::DROP_CASCADE;
+        ((*statement).removeType, cascade)
+    };
+    let noun = match kind {
+        OBJECT_TABLE => "TABLE",
+        OBJECT_FOREIGN_TABLE => "FOREIGN TABLE",
+        OBJECT_VIEW => "VIEW",
+        OBJECT_INDEX => "INDEX",
+        // Without CASCADE PostgreSQL refuses a schema that is not empty.
+        // SAFETY: the caller's.
+        OBJECT_SCHEMA if is_cascade => return unsafe { before_schemas(&*statement) },
+        _ => return Ok(Step::Pass),
+    };
+    // SAFETY: for relations the objects are lists of name strings.
+    let named = || unsafe {
+        cells::<pg_sys::List>((*statement).objects)
+            .filter_map(|names| relation_of(pg_sys::makeRangeVarFromNameList(names)))
+            .collect::<Vec<_>>()
+    };
+    if let Some(leaf) = named().iter().find(|rel| is_off_limits(**rel)) {
+        return Err(leaf_by_hand(*leaf));
+    }
+    let goes_along = |rel: &pg_sys::Oid| is_broadcast() && !is_temporary_relation(*rel);
+    // SAFETY: the caller's. A name that is not found may be one elsewhere.
+    let is_known = named().len() == unsafe { cells::<pg_sys::List>((*statement).objects).count() };
+    if managed(&named())?.is_empty() && !(is_known && named().iter().any(goes_along)) {
+        return Ok(Step::Pass);
+    }
+    lock_ddl()?;
+    let named = named();
+    let managed = managed(&with_partitions(&named)?)?;
+    let tables: Vec<_> = managed.iter().map(|(rel, _)| table_of_index(*rel)).collect();
+    tables.iter().try_for_each(|rel| table_not_on_the_move(*rel))?;
+    managed.iter().try_for_each(|(rel, _)| range_limits::check_drop(*rel, is_cascade))?;
+    before_name_ends(&tables)?;
+    managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
+    managed.iter().try_for_each(|(rel, _)| row_log::before_drop(*rel))?;
+    tables.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
+    tables.iter().try_for_each(|rel| replicated::before_change(*rel))?;
+    let mut followed = Vec::new();
+    if kind == OBJECT_INDEX {
+        for rel in tables {
+            followed.extend(replicas::settle(rel)?.then_some(rel));
+        }
+    } else {
+        drop_replicas(&tables)?;
+    }
+    // What is not managed goes along where everything does; a node may not have it.
+    let goes =
+        |rel: &&pg_sys::Oid| managed.iter().any(|(managed, _)| managed == *rel) || goes_along(rel);
+    let names: Vec<_> = named.iter().filter(goes).map(|rel| qualified_name(*rel)).collect();
+    let behavior = if is_cascade { "CASCADE" } else { "RESTRICT" };
+    let statement = format!("DROP {noun} IF EXISTS {} {behavior}", names.join(", "));
+    let is_whole = names.len() == named.len();
+    let tables: Vec<_> = match noun {
+        "TABLE" => managed.iter().map(|(_, table)| *table).collect(),
+        _ => Vec::new(),
+    };
+    permit(managed.iter().map(|(rel, _)| *rel).collect());
+    let is_of_this_node = noun == "INDEX" && !settings::sync_schema();
+    let dropped = DroppedObjects { tables, statement, is_whole, is_of_this_node, followed };
+    let finish = Some(Finish::new(dropped.reach(), move || dropped.finish()));
+    Ok(Step::Run { statement: std::ptr::null_mut(), finish })
+}
+
+/// Before tables go. The replicas of others in their colocation groups stay.
+fn drop_replicas(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+    let registry = registry()?;
+    rels.iter().filter_map(|rel| registry.table_of(*rel)).try_for_each(|table| {
+        let mut group = registry.tables().iter().filter(|it| it.group_id == table.group_id);
+        if group.all(|it| rels.contains(&it.rel)) {
+            return replicas::before_change(table.group_id);
+        }
+        replicas::settle_group(table.group_id)?;
+        replicas::drop_table(table.table_id)
+    })
+}
+
+/// Whether what is not managed is to go on every node, too.
+fn is_broadcast() -> bool {
+    // SAFETY: reads a variable of the backend.
+    let is_script = unsafe { pg_sys::creating_extension };
+    settings::broadcast_ddl()
+        && !is_script
+        && !is_broadcasting()
+        && !is_node_session()
+        && registry().is_ok_and(|registry| !registry.members().is_empty())
+}
+
+/// Schemas that hold managed tables are on every node, and go on every node.
+///
+/// SAFETY: the objects of the statement are strings.
+unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
+    // SAFETY: the caller's.
+    let names: Vec<_> = unsafe {
+        cells::<pg_sys::String>(statement.objects).map(|name| text_of((*name).sval)).collect()
+    };
+    let tables = || names.iter().map(|name| in_schema(name)).collect::<Result<Vec<_>, _>>();
+    if tables()?.iter().all(Vec::is_empty) {
+        return Ok(Step::Pass);
+    }
+    lock_ddl()?;
+    let tables = tables()?;
+    let everywhere = names.iter().zip(&tables).filter(|(_, tables)| !tables.is_empty());
+    let everywhere: Vec<_> = match settings::broadcast_ddl() {
+        true => names.iter().map(|name| quote_identifier(name)).collect(),
+        false => everywhere.map(|(name, _)| quote_identifier(name)).collect(),
+    };
+    let is_whole = everywhere.len() == names.len();
+    let if_exists = if statement.missing_ok { "IF EXISTS " } else { "" };
+    together(
+        tables.concat(),
+        format!("DROP SCHEMA {if_exists}{} CASCADE", everywhere.join(", ")),
+        is_whole,
+    )
+}
+
+/// Looks at `DROP OWNED`, which also takes back rights. What the roles have is the same on every
+/// node if any of it is managed.
+///
+/// # Safety
+/// `statement` is a valid DropOwnedStmt.
+pub unsafe fn before_owned(statement: *mut pg_sys::DropOwnedStmt) -> Result<Step, Report> {
+    // SAFETY: the caller's; a list of RoleSpec; unknown roles raise what PostgreSQL would.
+    unsafe {
+        let roles = (*statement).roles;
+        if owned_by(roles)?.is_empty() && granted_to(roles)?.is_empty() {
+            return Ok(Step::Pass);
+        }
+        lock_ddl()?;
+        let names = cells::<pg_sys::RoleSpec>(roles).map(|role| {
+            let role = pg_sys::get_rolespec_oid(role, false);
+            quote_identifier(&text_of(pg_sys::GetUserNameFromId(role, false)))
+        });
+        let names = names.collect::<Vec<_>>().join(", ");
+        let is_cascade = (*statement).behavior == pg_sys::DropBehavior::DROP_CASCADE;
+        let behavior = if is_cascade { "CASCADE" } else { "RESTRICT" };
+        together(owned_by(roles)?, format!("DROP OWNED BY {names} {behavior}"), true)
+    }
+}
+
+/// PostgreSQL drops these tables with other things here, and `statement` does so elsewhere.
+fn together(rels: Vec<pg_sys::Oid>, statement: String, is_whole: bool) -> Result<Step, Report> {
+    let rels = with_partitions(&rels)?;
+    tables_not_while_moving(&rels)?;
+    before_name_ends(&rels)?;
+    rels.iter().try_for_each(|rel| row_log::before_change(*rel))?;
+    rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
+    let registry = registry()?;
+    let tables = rels.iter().filter_map(|rel| registry.managed_id(*rel)).collect();
+    permit(rels);
+    let dropped = DroppedObjects {
+        tables,
+        statement,
+        is_whole,
+        is_of_this_node: false,
+        followed: Vec::new(),
+    };
+    let finish = Some(Finish::new(dropped.reach(), move || dropped.finish()));
+    Ok(Step::Run { statement: std::ptr::null_mut(), finish })
+}
+
+/// The partitions of a replicated table are managed tables, too, and go with it.
+fn with_partitions(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
+    let (registry, mut all) = (registry()?, rels.to_vec());
+    for table in rels.iter().filter_map(|rel| registry.replicated_of(*rel)) {
+        let mut partitions = replicated::with_partitions(table.rel)?;
+        partitions.retain(|rel| !all.contains(rel));
+        all.extend(partitions);
+    }
+    Ok(all)
+}
+
+/// Those that are sharded or replicated tables, or indexes of such tables.
+fn managed(rels: &[pg_sys::Oid]) -> Result<Vec<(pg_sys::Oid, TableId)>, Report> {
+    let registry = registry()?;
+    let table_of = |rel: &pg_sys::Oid| {
+        // SAFETY: a syscache look-up.
+        let table = unsafe { pg_sys::IndexGetRelation(*rel, true) };
+        let table = if table == pg_sys::InvalidOid { *rel } else { table };
+        registry.managed_id(table).map(|table| (*rel, table))
+    };
+    Ok(rels.iter().filter_map(table_of).collect())
+}
+
+impl DroppedObjects {
+    /// Where CASCADE may reach other managed tables.
+    pub fn reach(&self) -> Reach {
+        if self.is_whole { Reach::EveryNode } else { Reach::ThisNode }
+    }
+
+    /// Removes the tables from the shard map and drops the same elsewhere.
+    pub fn finish(&self) -> Result<(), Report> {
+        end_permit();
+        cascade::check_reached(&self.followed)?;
+        if self.is_of_this_node {
+            schema_change::note_other_work();
+            return Ok(());
+        }
+        self.tables.iter().try_for_each(|table| unregister_table(*table))?;
+        sequences::forget_dropped_sequences()?;
+        let (tables, statement) = (self.tables.clone(), self.statement.clone());
+        send::tell_all(&NodeCommand::Drop { tables, statement })?;
+        self.followed.iter().copied().try_for_each(replicas::align_everywhere)
+    }
+}
+
+/// The same on a node that is told so.
+pub fn apply(tables: &[TableId], statement: &str) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    // The client has had the notices of a cascade from its own node.
+    // SAFETY: a nest level that is left below; an abort leaves it too.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    set_setting("client_min_messages", "warning")?;
+    tables.iter().try_for_each(|table| replicas::drop_table(*table))?;
+    Spi::run(statement)?;
+    // SAFETY: the level of above.
+    unsafe { pg_sys::AtEOXact_GUC(true, level) };
+    tables.iter().try_for_each(|table| unregister_table(*table))?;
+    if tables.is_empty() {
+        // The schema of tables that were made anew: the shard map says since when they have their rows.
+        note_changed_placement()?;
+    }
+    sequences::forget_dropped_sequences()
+}

@@ -1,0 +1,166 @@
+//! `CREATE INDEX` on a sharded table.
+#![allow(unsafe_code)]
+
+use cluster::ddl::{NodeCommand, TableLock};
+use pg::Report;
+use pg::relation::relation_of;
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::concurrently;
+use crate::catalog::distribution_key::key_columns;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::find_relation;
+use crate::catalog::{self, ActingAs, registry};
+use crate::ddl::common::in_use::table_not_on_the_move;
+use crate::ddl::common::partition_guard::{is_off_limits, leaf_by_hand};
+use crate::ddl::common::step::{Finish, Step};
+use crate::ddl::common::unique_keys::check_unique_index;
+use crate::ha::replicas;
+use crate::partitions::hide::Hidden;
+use crate::partitions::schema_rights::SchemaRights;
+use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::{self, lock_ddl, send};
+use crate::settings;
+use crate::tables::{replicated, row_log};
+
+/// An index that PostgreSQL is about to create on a parent and its local leaves.
+pub struct CreatedIndex {
+    parent: pg_sys::Oid,
+    is_unique: bool,
+    /// ON ONLY of a replicated table: its partitions get theirs by statements of their own.
+    is_only: bool,
+    hidden: Option<Hidden>,
+    rights: SchemaRights,
+    indexes_before: Vec<pg_sys::Oid>,
+    replicas_follow: bool,
+}
+
+/// Looks at a CREATE INDEX.
+///
+/// # Safety
+/// `statement` is a valid IndexStmt.
+pub unsafe fn before(
+    statement: *mut pg_sys::IndexStmt,
+    context: pg_sys::ProcessUtilityContext::Type,
+) -> Result<Step, Report> {
+    // SAFETY: the caller's.
+    let (parent, is_unique, is_concurrent) = unsafe {
+        let Some(parent) = relation_of((*statement).relation) else { return Ok(Step::Pass) };
+        (parent, (*statement).unique, (*statement).concurrent)
+    };
+    if is_off_limits(parent) {
+        return Err(leaf_by_hand(parent));
+    }
+    let registry = registry()?;
+    if registry.managed_id(parent).is_none() {
+        return Ok(Step::Pass);
+    }
+    if let Some(table) = registry.table_of(parent) {
+        // SAFETY: the caller's.
+        unsafe { check_unique_index(statement, &key_columns(table)?) }?;
+    }
+    if is_concurrent {
+        // SAFETY: the caller's.
+        return unsafe { concurrently::create_index(statement, parent, context) };
+    }
+    lock_ddl()?;
+    table_not_on_the_move(parent)?;
+    row_log::before_addition(parent)?;
+    keep_off(parent, TableLock::Share)?;
+    replicated::before_change(parent)?;
+    let replicas_follow = replicas::settle(parent)?;
+    let hides = is_unique && registry.table_of(parent).is_some();
+    let hidden = hides.then(|| Hidden::hide(parent)).transpose()?;
+    let indexes_before = indexes_of(parent)?;
+    let rights = SchemaRights::borrow()?;
+    // SAFETY: the caller's.
+    let is_only =
+        unsafe { !(*(*statement).relation).inh } && registry.replicated_of(parent).is_some();
+    let created = CreatedIndex {
+        parent,
+        is_unique,
+        is_only,
+        hidden,
+        rights,
+        indexes_before,
+        replicas_follow,
+    };
+    Ok(Step::run_then(Finish::everywhere(move || created.finish())))
+}
+
+impl CreatedIndex {
+    /// Shows what was hidden and makes the index on the other nodes, under the
+    /// name it got here.
+    pub fn finish(&self) -> Result<(), Report> {
+        // SAFETY: makes the new index visible.
+        unsafe { pg_sys::CommandCounterIncrement() };
+        self.rights.give_back()?;
+        if let Some(hidden) = &self.hidden {
+            hidden.show()?;
+        }
+        if !settings::sync_schema() {
+            schema_change::note_other_work();
+            return Ok(());
+        }
+        let indexes = indexes_of(self.parent)?;
+        let new = indexes.into_iter().find(|index| !self.indexes_before.contains(index));
+        // None under IF NOT EXISTS.
+        let Some(index) = new else { return Ok(()) };
+        let mut statement = describe_index(index)?;
+        if self.is_only {
+            // The name is then quoted as in the statement, whatever `quote_all_identifiers` says.
+            let _acting = ActingAs::owner_of_the_catalogs();
+            // SAFETY: a syscache look-up; a palloc'd name.
+            let name = pgrx::spi::quote_identifier(unsafe { text_of(pg_sys::get_rel_name(index)) });
+            statement = statement.replacen(
+                &format!("INDEX {name} ON "),
+                &format!("INDEX {name} ON ONLY "),
+                1,
+            );
+        }
+        // SAFETY: syscache look-ups; palloc'd names or null.
+        let (schema, table) = unsafe {
+            let namespace = pg_sys::get_rel_namespace(self.parent);
+            (
+                text_of(pg_sys::get_namespace_name(namespace)),
+                text_of(pg_sys::get_rel_name(self.parent)),
+            )
+        };
+        let is_unique = self.is_unique;
+        send::tell_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
+        if self.replicas_follow { replicas::align_everywhere(self.parent) } else { Ok(()) }
+    }
+}
+
+/// The same on a node that is told so.
+pub fn apply(schema: &str, table: &str, is_unique: bool, statement: &str) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    let rel = find_relation(schema, table)?;
+    let hides = is_unique && registry()?.table_of(rel).is_some();
+    let hidden = hides.then(|| Hidden::hide(rel)).transpose()?;
+    let rights = SchemaRights::borrow()?;
+    Spi::run(statement)?;
+    rights.give_back()?;
+    hidden.map_or(Ok(()), |hidden| hidden.show())
+}
+
+fn indexes_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let indexes = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+        "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
+         WHERE indrelid OPERATOR(pg_catalog.=) $1",
+        &[parent.into()],
+    )?;
+    Ok(indexes.unwrap_or_default())
+}
+
+fn describe_index(index: pg_sys::Oid) -> Result<String, Report> {
+    // SAFETY: a guarded syscache look-up.
+    catalog::check_printable_table(unsafe { pg_sys::IndexGetRelation(index, false) })?;
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let described =
+        Spi::get_one_with_args::<String>("SELECT shardman.describe_index($1)", &[index.into()])?;
+    described.as_deref().map_or(Ok(()), catalog::check_literals)?;
+    Ok(described.unwrap_or_default())
+}

@@ -1,0 +1,69 @@
+//! LOCK TABLE does not reach a node that is down. If that node returns, its clients can write its partitions, so the
+//! transaction that holds the lock must not use them.
+
+use std::cell::RefCell;
+
+use cluster::NodeId;
+use pg::Report;
+use pg::compat::local_transaction_id;
+use pg::relation::printed_name;
+use pg::session::is_background_worker;
+use pgrx::prelude::*;
+
+use crate::catalog::registry;
+use crate::ddl::common::target::relations_of;
+
+/// A table that a transaction has locked without the partitions of one node.
+#[derive(Clone, Copy, PartialEq)]
+struct Missed {
+    transaction: pg_sys::LocalTransactionId,
+    table: pg_sys::Oid,
+    node: NodeId,
+}
+
+thread_local! {
+    static MISSED: RefCell<Vec<Missed>> = const { RefCell::new(Vec::new()) };
+}
+
+/// # Safety
+/// `lock` is a valid statement that is about to run.
+#[allow(unsafe_code)]
+pub unsafe fn note(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
+    // SAFETY: the statement is valid.
+    let (tables, mode) = unsafe { (relations_of(lock.cast())?, (*lock).mode) };
+    // Weaker locks keep no writer out, and a job knows which nodes it needs.
+    if mode < pg_sys::ShareLock as i32 || is_background_worker() {
+        return Ok(());
+    }
+    let (registry, transaction) = (registry()?, local_transaction_id());
+    for table in tables {
+        let nodes = registry.table_of(table).and_then(|it| registry.placement(it.group_id));
+        for &node in nodes.into_iter().flatten() {
+            if registry.member(node).is_some_and(|it| it.is_down) {
+                let missed = Missed { transaction, table, node };
+                MISSED.with_borrow_mut(|all| {
+                    all.retain(|it| it.transaction == transaction && *it != missed);
+                    all.push(missed);
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Refuses the use of a node that lacks a lock of this transaction.
+pub fn check_missed_locks(node: NodeId) -> Result<(), Report> {
+    let is_its = |it: &Missed| it.node == node && it.transaction == local_transaction_id();
+    match MISSED.with_borrow(|all| all.iter().copied().find(is_its)) {
+        Some(missed) => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            format!(
+                "the lock on table {} does not hold on node {node}",
+                printed_name(missed.table)
+            ),
+        )
+        .detail("The node was down when the table was locked.")
+        .hint("Run the transaction again when the node is back.")),
+        None => Ok(()),
+    }
+}

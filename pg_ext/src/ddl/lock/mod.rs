@@ -1,0 +1,4 @@
+//! LOCK TABLE.
+
+pub mod missed;
+pub mod views;

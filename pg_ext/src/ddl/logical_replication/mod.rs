@@ -1,0 +1,4 @@
+//! CREATE and ALTER of publications and subscriptions.
+
+pub mod publications;
+pub mod subscriptions;

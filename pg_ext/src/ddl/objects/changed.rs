@@ -1,0 +1,487 @@
+//! Changes of what managed tables need: they reach every node, as the tables' own do. An enum with
+//! another value on one node only would give rows that the others cannot read.
+
+use std::ptr::null_mut;
+
+use cluster::ddl::ObjectAddress;
+use pg::Report;
+use pg::lists::{cells, list_of};
+use pg::relation::relation_of;
+use pgrx::prelude::*;
+
+use crate::catalog::objects::{
+    addresses, query_json_array, relation_address, with_names_of_the_system,
+};
+use crate::catalog::{find_catalog, queries};
+use crate::ddl::common::distributed_schemas;
+use crate::ddl::common::target::{oids_of, relations_of};
+use crate::schema_change::dependencies::rights_tag;
+
+/// The catalogues pg_ts_config and pg_ts_dict.
+const TEXT_SEARCH_CONFIGURATIONS: pg_sys::Oid = pg_sys::Oid::from_u32(3602);
+const TEXT_SEARCH_DICTIONARIES: pg_sys::Oid = pg_sys::Oid::from_u32(3600);
+
+/// Whether a statement changes a type, a function or the like that a managed table needs.
+///
+/// What none needs is left to this node, and then nothing that would need it is made on any node
+/// before this transaction has ended: each would compare what is there now.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
+pub unsafe fn changes_needed(statement: *mut pg_sys::Node) -> Result<bool, Report> {
+    // SAFETY: the caller's; the tag names the struct.
+    let (object, several) =
+        unsafe { (changed_object(statement), objects_named_together(statement)?) };
+    let Some(object) = object else {
+        return if several.is_empty() { Ok(false) } else { is_any_needed(&several) };
+    };
+    if is_needed(&[object])? {
+        return Ok(true);
+    }
+    let (catalog, id, lock) =
+        (object.0.into(), object.1.into(), pg_sys::AccessExclusiveLock as i32);
+    // SAFETY: guarded; the lock is that of DROP, and goes with the transaction.
+    unsafe { pg_sys::LockDatabaseObject(catalog, id, 0, lock) };
+    // A table may have been made that we have waited for.
+    let is_needed = is_needed(&[object])?;
+    // SAFETY: the statement is as valid as above.
+    let is_replaced = unsafe { changed_object(statement) } != Some(object);
+    if is_needed || is_replaced {
+        // SAFETY: taken above. The session with the right to change the schema may want it.
+        unsafe { pg_sys::UnlockDatabaseObject(catalog, id, 0, lock) };
+    }
+    // SAFETY: likewise. Each repetition follows a commit that has given the name to another object.
+    if is_replaced { unsafe { changes_needed(statement) } } else { Ok(is_needed) }
+}
+
+/// Whether one of these is needed. If none is, none comes along before this transaction has ended: the
+/// copy would get the rights of before.
+#[allow(unsafe_code)]
+fn is_any_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
+    if is_needed(objects)? {
+        return Ok(true);
+    }
+    // Changes of rights do not wait for each other.
+    let lock = pg_sys::RowExclusiveLock as i32;
+    let tags = || objects.iter().copied().map(rights_tag);
+    // SAFETY: guarded; the numbers only form a tag, and the lock goes with the transaction.
+    tags()
+        .for_each(|(class, id, part)| unsafe { pg_sys::LockDatabaseObject(class, id, part, lock) });
+    // A table may have been made that we have waited for.
+    let is_needed = is_needed(objects)?;
+    if is_needed {
+        // SAFETY: taken above. The session with the right to change the schema may want them.
+        tags().for_each(|(class, id, part)| unsafe {
+            pg_sys::UnlockDatabaseObject(class, id, part, lock)
+        });
+    }
+    Ok(is_needed)
+}
+
+/// The needed object that a statement changes, if it may use other objects afterwards than before.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
+pub unsafe fn redefined(statement: *mut pg_sys::Node) -> Result<Option<ObjectAddress>, Report> {
+    use pg_sys::NodeTag::{T_AlterExtensionStmt, T_AlterOwnerStmt, T_RenameStmt};
+    // SAFETY: the caller's.
+    let (tag, object) = unsafe { ((*statement).type_, changed_object(statement)) };
+    match object {
+        _ if matches!(tag, T_AlterExtensionStmt | T_AlterOwnerStmt | T_RenameStmt) => Ok(None),
+        Some(object) if is_needed(&[object])? => Ok(Some(object)),
+        _ => Ok(None),
+    }
+}
+
+/// What a statement changes that can be about several objects.
+///
+/// SAFETY: `statement` is a valid utility statement.
+#[allow(unsafe_code)]
+unsafe fn objects_named_together(
+    statement: *mut pg_sys::Node,
+) -> Result<Vec<ObjectAddress>, Report> {
+    use pg_sys::NodeTag::*;
+    // SAFETY: the caller's; the tags name the structs.
+    unsafe {
+        match (*statement).type_ {
+            T_GrantStmt => Ok([
+                granted_objects(statement.cast())?,
+                granted_views_and_schemas(statement.cast())?,
+            ]
+            .concat()),
+            T_DropOwnedStmt => of_roles((*statement.cast::<pg_sys::DropOwnedStmt>()).roles, "{a}"),
+            T_ReassignOwnedStmt => {
+                of_roles((*statement.cast::<pg_sys::ReassignOwnedStmt>()).roles, "{o}")
+            }
+            T_DropStmt => {
+                use pg_sys::ObjectType::{OBJECT_RULE, OBJECT_TRIGGER};
+                let kind = (*statement.cast::<pg_sys::DropStmt>()).removeType;
+                if !matches!(kind, OBJECT_RULE | OBJECT_TRIGGER) {
+                    return Ok(Vec::new());
+                }
+                Ok(relations_of(statement)?
+                    .into_iter()
+                    .filter(is_view)
+                    .map(relation_address)
+                    .collect())
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+}
+
+/// The objects of this database that roles own (`{o}`) or have rights on (`{a}`).
+///
+/// SAFETY: `roles` is a list of RoleSpecs.
+#[allow(unsafe_code)]
+unsafe fn of_roles(roles: *mut pg_sys::List, kinds: &str) -> Result<Vec<ObjectAddress>, Report> {
+    // SAFETY: the caller's.
+    let roles = unsafe { oids_of(roles) };
+    with_names_of_the_system(|| {
+        query_json_array(
+            "SELECT json_agg(json_build_array(d.classid::bigint, d.objid::bigint))::text
+             FROM pg_shdepend AS d JOIN pg_database AS b ON b.oid = d.dbid
+             WHERE b.datname = current_database() AND d.refobjid = ANY ($1) AND d.deptype = ANY ($2::\"char\"[])",
+            &[roles.into(), kinds.into()],
+        )
+    })
+}
+
+#[allow(unsafe_code)]
+fn is_view(rel: &pg_sys::Oid) -> bool {
+    // SAFETY: a syscache look-up.
+    unsafe { pg_sys::get_rel_relkind(*rel) as u8 == pg_sys::RELKIND_VIEW }
+}
+
+/// Whether a managed table or an object of a distributed schema needs a view.
+pub fn is_needed_view(rel: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(is_view(&rel) && is_needed(&[relation_address(rel)])?)
+}
+
+/// Whether a managed table or an object of a distributed schema needs one of these, as of now.
+fn is_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
+    // Before CREATE EXTENSION no table is managed.
+    let Some(source) = find_catalog(c"sharded_table") else { return Ok(false) };
+    let [catalogs, ids] = addresses(objects);
+    let arguments = [catalogs, ids, distributed_schemas::all()?.into()];
+    with_names_of_the_system(|| {
+        let found = queries::read_latest(source, include_str!("users.sql"), &arguments)?;
+        Ok(found == [[Some("t".to_owned())]])
+    })
+}
+
+/// The functions and types that GRANT or REVOKE names.
+///
+/// SAFETY: as above.
+#[allow(unsafe_code)]
+pub(super) unsafe fn granted_objects(
+    grant: *mut pg_sys::GrantStmt,
+) -> Result<Vec<ObjectAddress>, Report> {
+    use pg_sys::ObjectType::*;
+    // SAFETY: the grammar makes lists of names, of functions with arguments, or of schemas.
+    unsafe {
+        let kind = (*grant).objtype;
+        if !matches!(
+            kind,
+            OBJECT_FUNCTION | OBJECT_PROCEDURE | OBJECT_ROUTINE | OBJECT_TYPE | OBJECT_DOMAIN
+        ) {
+            return Ok(Vec::new());
+        }
+        if (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA {
+            let functions = queries::look_up::<Vec<pg_sys::Oid>>(
+                "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_proc
+                 WHERE pronamespace OPERATOR(pg_catalog.=) ANY ($1)",
+                &[granted_schemas(grant).into()],
+            )?;
+            let functions = functions.unwrap_or_default().into_iter();
+            return Ok(functions
+                .map(|id| (pg_sys::ProcedureRelationId.to_u32(), id.to_u32()))
+                .collect());
+        }
+        let objects = cells::<pg_sys::Node>((*grant).objects);
+        Ok(objects.filter_map(|object| address(named(kind, object)?)).collect())
+    }
+}
+
+/// The views and schemas that GRANT or REVOKE names.
+///
+/// SAFETY: as above.
+#[allow(unsafe_code)]
+unsafe fn granted_views_and_schemas(
+    grant: *mut pg_sys::GrantStmt,
+) -> Result<Vec<ObjectAddress>, Report> {
+    // SAFETY: the grammar makes a list of relations or of schemas.
+    unsafe {
+        if (*grant).objtype == pg_sys::ObjectType::OBJECT_SCHEMA {
+            let schemas = granted_schemas(grant).into_iter();
+            return Ok(schemas
+                .filter_map(|id| address((pg_sys::NamespaceRelationId, id)))
+                .collect());
+        }
+        if (*grant).objtype != pg_sys::ObjectType::OBJECT_TABLE {
+            return Ok(Vec::new());
+        }
+        if (*grant).targtype != pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA {
+            let named = cells((*grant).objects);
+            return Ok(named.filter_map(|range| address(view_or_type(range)?)).collect());
+        }
+        let views = queries::look_up::<Vec<pg_sys::Oid>>(
+            "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_class
+             WHERE relnamespace OPERATOR(pg_catalog.=) ANY ($1) AND relkind OPERATOR(pg_catalog.=) 'v'",
+            &[granted_schemas(grant).into()],
+        )?;
+        Ok(views.into_iter().flatten().map(relation_address).collect())
+    }
+}
+
+/// SAFETY: a valid GRANT or REVOKE on schemas, or on ALL … IN SCHEMA.
+#[allow(unsafe_code)]
+unsafe fn granted_schemas(grant: *mut pg_sys::GrantStmt) -> Vec<pg_sys::Oid> {
+    // SAFETY: the grammar makes a list of names.
+    unsafe {
+        let names = cells::<pg_sys::String>((*grant).objects);
+        names.map(|name| pg_sys::get_namespace_oid((*name).sval, true)).collect()
+    }
+}
+
+/// While alive, the client gets no NOTICE.
+struct Quiet {
+    level: i32,
+}
+
+impl Quiet {
+    #[allow(unsafe_code)]
+    fn begin() -> Quiet {
+        // SAFETY: the backend's own variable on its main thread.
+        unsafe {
+            let level = pg_sys::client_min_messages;
+            pg_sys::client_min_messages = level.max(pg_sys::WARNING as i32);
+            Quiet { level }
+        }
+    }
+}
+
+impl Drop for Quiet {
+    #[allow(unsafe_code)]
+    fn drop(&mut self) {
+        // SAFETY: as above.
+        unsafe { pg_sys::client_min_messages = self.level };
+    }
+}
+
+pub(super) fn address((catalog, id): (pg_sys::Oid, pg_sys::Oid)) -> Option<ObjectAddress> {
+    (id != pg_sys::InvalidOid).then_some((catalog.to_u32(), id.to_u32()))
+}
+
+/// The object that is there already and that the statement changes.
+///
+/// SAFETY: as above.
+#[allow(unsafe_code)]
+pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<ObjectAddress> {
+    use pg_sys::NodeTag::*;
+    use pg_sys::ObjectType::OBJECT_SCHEMA;
+    // SAFETY: each arm casts to the struct that the tag names; look-ups find nothing where there is
+    // nothing.
+    address(unsafe {
+        match (*statement).type_ {
+            T_AlterEnumStmt => type_named((*statement.cast::<pg_sys::AlterEnumStmt>()).typeName),
+            T_AlterDomainStmt => {
+                type_named((*statement.cast::<pg_sys::AlterDomainStmt>()).typeName)
+            }
+            T_AlterTableStmt => {
+                view_or_type((*statement.cast::<pg_sys::AlterTableStmt>()).relation)?
+            }
+            T_ViewStmt => {
+                let create: *mut pg_sys::ViewStmt = statement.cast();
+                let found = relation_of((*create).view).filter(|_| (*create).replace)?;
+                // A view further down the search path is not replaced.
+                if pg_sys::get_rel_namespace(found)
+                    != pg_sys::RangeVarGetCreationNamespace((*create).view)
+                {
+                    return None;
+                }
+                view_or_type((*create).view)?
+            }
+            T_AlterFunctionStmt => {
+                let alter: *mut pg_sys::AlterFunctionStmt = statement.cast();
+                function((*alter).objtype, (*alter).func.cast())
+            }
+            T_RuleStmt => view_or_type((*statement.cast::<pg_sys::RuleStmt>()).relation)?,
+            T_CreateTrigStmt => {
+                view_or_type((*statement.cast::<pg_sys::CreateTrigStmt>()).relation)?
+            }
+            T_CreateFunctionStmt => {
+                let create = &*statement.cast::<pg_sys::CreateFunctionStmt>();
+                create.replace.then(|| function_taking(create.funcname, create.parameters))?
+            }
+            T_DefineStmt => replaced_aggregate(&*statement.cast())?,
+            T_AlterOperatorStmt => {
+                let name = (*statement.cast::<pg_sys::AlterOperatorStmt>()).opername;
+                named(pg_sys::ObjectType::OBJECT_OPERATOR, name.cast())?
+            }
+            T_AlterExtensionStmt => {
+                extension((*statement.cast::<pg_sys::AlterExtensionStmt>()).extname)
+            }
+            T_AlterTSConfigurationStmt => {
+                let alter: *mut pg_sys::AlterTSConfigurationStmt = statement.cast();
+                let id = pg_sys::get_ts_config_oid((*alter).cfgname, true);
+                (TEXT_SEARCH_CONFIGURATIONS, id)
+            }
+            T_AlterTSDictionaryStmt => {
+                let alter: *mut pg_sys::AlterTSDictionaryStmt = statement.cast();
+                let id = pg_sys::get_ts_dict_oid((*alter).dictname, true);
+                (TEXT_SEARCH_DICTIONARIES, id)
+            }
+            T_RenameStmt => {
+                let rename: *mut pg_sys::RenameStmt = statement.cast();
+                match (*rename).renameType {
+                    OBJECT_SCHEMA => schema((*rename).subname),
+                    _ if !(*rename).relation.is_null() => view_or_type((*rename).relation)?,
+                    kind => named(kind, (*rename).object)?,
+                }
+            }
+            T_AlterObjectSchemaStmt => {
+                let alter: *mut pg_sys::AlterObjectSchemaStmt = statement.cast();
+                match (*alter).relation.is_null() {
+                    true => named((*alter).objectType, (*alter).object)?,
+                    false => view_or_type((*alter).relation)?,
+                }
+            }
+            T_AlterOwnerStmt => {
+                let alter: *mut pg_sys::AlterOwnerStmt = statement.cast();
+                named((*alter).objectType, (*alter).object)?
+            }
+            _ => return None,
+        }
+    })
+}
+
+/// What a statement that takes objects of several kinds names.
+#[allow(unsafe_code)]
+pub(super) unsafe fn named(
+    kind: pg_sys::ObjectType::Type,
+    object: *mut pg_sys::Node,
+) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    use pg_sys::ObjectType::*;
+    // SAFETY: the caller's; the grammar makes a name, a list of names, or functions with arguments.
+    unsafe {
+        Some(match kind {
+            OBJECT_SCHEMA => schema((*object.cast::<pg_sys::String>()).sval),
+            OBJECT_EXTENSION => extension((*object.cast::<pg_sys::String>()).sval),
+            OBJECT_TYPE | OBJECT_DOMAIN | OBJECT_DOMCONSTRAINT => type_named(object.cast()),
+            OBJECT_FUNCTION | OBJECT_PROCEDURE | OBJECT_ROUTINE | OBJECT_AGGREGATE => {
+                function(kind, object)
+            }
+            OBJECT_OPERATOR => {
+                (pg_sys::OperatorRelationId, pg_sys::LookupOperWithArgs(object.cast(), true))
+            }
+            OBJECT_COLLATION => {
+                (pg_sys::CollationRelationId, pg_sys::get_collation_oid(object.cast(), true))
+            }
+            OBJECT_TSCONFIGURATION => {
+                (TEXT_SEARCH_CONFIGURATIONS, pg_sys::get_ts_config_oid(object.cast(), true))
+            }
+            OBJECT_TSDICTIONARY => {
+                (TEXT_SEARCH_DICTIONARIES, pg_sys::get_ts_dict_oid(object.cast(), true))
+            }
+            _ => return None,
+        })
+    }
+}
+
+#[allow(unsafe_code)]
+unsafe fn schema(name: *const std::ffi::c_char) -> (pg_sys::Oid, pg_sys::Oid) {
+    // SAFETY: the caller's name.
+    (pg_sys::NamespaceRelationId, unsafe { pg_sys::get_namespace_oid(name, true) })
+}
+
+#[allow(unsafe_code)]
+unsafe fn extension(name: *const std::ffi::c_char) -> (pg_sys::Oid, pg_sys::Oid) {
+    // SAFETY: the caller's name.
+    (pg_sys::ExtensionRelationId, unsafe { pg_sys::get_extension_oid(name, true) })
+}
+
+/// The view or composite type of that name. The statement's own word does not tell: ALTER TABLE takes both.
+#[allow(unsafe_code)]
+unsafe fn view_or_type(range: *mut pg_sys::RangeVar) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    // SAFETY: the caller's RangeVar; syscache look-ups.
+    unsafe {
+        let rel = relation_of(range)?;
+        match pg_sys::get_rel_relkind(rel) as u8 {
+            pg_sys::RELKIND_VIEW => Some((pg_sys::RelationRelationId, rel)),
+            pg_sys::RELKIND_COMPOSITE_TYPE => {
+                Some((pg_sys::TypeRelationId, pg_sys::get_rel_type_id(rel)))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[allow(unsafe_code)]
+unsafe fn type_named(names: *mut pg_sys::List) -> (pg_sys::Oid, pg_sys::Oid) {
+    // SAFETY: the caller's list of name strings.
+    let id = unsafe {
+        pg_sys::LookupTypeNameOid(null_mut(), pg_sys::makeTypeNameFromNameList(names), true)
+    };
+    (pg_sys::TypeRelationId, id)
+}
+
+#[allow(unsafe_code)]
+unsafe fn function(
+    kind: pg_sys::ObjectType::Type,
+    named: *mut pg_sys::Node,
+) -> (pg_sys::Oid, pg_sys::Oid) {
+    // SAFETY: the caller's ObjectWithArgs.
+    (pg_sys::ProcedureRelationId, unsafe { pg_sys::LookupFuncWithArgs(kind, named.cast(), true) })
+}
+
+/// The aggregate that CREATE OR REPLACE would replace.
+#[allow(unsafe_code)]
+unsafe fn replaced_aggregate(define: &pg_sys::DefineStmt) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
+    // SAFETY: the caller's; the first of `args` is a list of FunctionParameter, or null for a star. The old
+    // syntax has none, and then the name has to be unique.
+    define.replace.then(|| unsafe {
+        match define.oldstyle {
+            true => {
+                let id =
+                    pg_sys::LookupFuncName(as_created(define.defnames), -1, std::ptr::null(), true);
+                (pg_sys::ProcedureRelationId, id)
+            }
+            false => function_taking(define.defnames, pg_sys::list_nth(define.args, 0).cast()),
+        }
+    })
+}
+
+/// A name with the schema in which CREATE puts its object. Objects further down the search path are not replaced.
+#[allow(unsafe_code)]
+unsafe fn as_created(names: *mut pg_sys::List) -> *mut pg_sys::List {
+    let mut name = null_mut();
+    // SAFETY: the caller's list of name strings, of which the guarded call points `name` to the last.
+    unsafe {
+        let schema = pg_sys::QualifiedNameGetCreationNamespace(names, &mut name);
+        list_of([pg_sys::get_namespace_name_or_temp(schema), name].map(|it| pg_sys::makeString(it)))
+    }
+}
+
+/// The function that CREATE OR REPLACE with a name and a list of FunctionParameter would replace.
+#[allow(unsafe_code)]
+unsafe fn function_taking(
+    name: *mut pg_sys::List,
+    parameters: *mut pg_sys::List,
+) -> (pg_sys::Oid, pg_sys::Oid) {
+    use pg_sys::FunctionParameterMode::{FUNC_PARAM_OUT, FUNC_PARAM_TABLE};
+    // SAFETY: the caller's lists.
+    unsafe {
+        let taken = cells::<pg_sys::FunctionParameter>(parameters)
+            .filter(|parameter| !matches!((**parameter).mode, FUNC_PARAM_OUT | FUNC_PARAM_TABLE));
+        // PostgreSQL says itself what becomes of %TYPE.
+        let _quiet = Quiet::begin();
+        let types: Vec<_> = taken
+            .map(|parameter| pg_sys::LookupTypeNameOid(null_mut(), (*parameter).argType, true))
+            .collect();
+        let id = pg_sys::LookupFuncName(as_created(name), types.len() as i32, types.as_ptr(), true);
+        (pg_sys::ProcedureRelationId, id)
+    }
+}

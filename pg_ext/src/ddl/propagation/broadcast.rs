@@ -1,0 +1,246 @@
+//! `shardman.broadcast_all_sql`, `broadcast_sql` and `broadcast_query`: a text
+//! that runs on every node, as the user who asks and in the user's transaction.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::ptr::null_mut;
+
+use cluster::NodeId;
+use cluster::ddl::NodeCommand;
+use fdw::session;
+use pg::guc::set_setting;
+use pg::json::to_json;
+use pg::strings::text_of;
+use pg::{OrRaise, Report};
+use pgrx::prelude::*;
+
+use crate::catalog::registry;
+use crate::ddl::common::broadcast_state::Broadcasting;
+use crate::ddl::common::statement_settings::current_settings;
+use crate::node::identity::my_identity;
+use crate::rpc::peers;
+use crate::schema_change::send;
+
+#[pg_extern(sql = false)]
+fn broadcast_all_sql(statement: &str) {
+    run_everywhere(statement, true).or_raise()
+}
+
+#[pg_extern(sql = false)]
+fn broadcast_sql(statement: &str) {
+    run_everywhere(statement, false).or_raise()
+}
+
+fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
+    let _broadcasting = Broadcasting::begin()?;
+    my_identity()?;
+    if let Some(down) = registry()?.members().iter().find(|it| it.is_down) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("cannot broadcast a statement while node \"{}\" is down", down.name),
+        )
+        .detail("The node would not run it when it returns.")
+        .hint("Retry when the node is back, or use shardman.broadcast_ddl for a schema change."));
+    }
+    if also_here {
+        run_here(statement)?;
+    }
+    peers::others()?.into_iter().try_for_each(pass_on_read_only)?;
+    let settings = current_settings();
+    send::tell_all(&NodeCommand::Run {
+        statement: statement.to_owned(),
+        settings,
+        is_partial: !also_here,
+    })
+}
+
+/// Makes the transaction read-only on a node if it is here. Other statements need none of this, since this node's
+/// executor sees them before they are sent.
+fn pass_on_read_only(node: NodeId) -> Result<(), Report> {
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::XactReadOnly } {
+        let remote = session::for_node(node)?;
+        remote.mark_writer()?;
+        remote.query("SET TRANSACTION READ ONLY", &[])?;
+    }
+    Ok(())
+}
+
+/// Runs a statement that another node has broadcast: below the top level, so that nothing is
+/// trusted that the user could not do in a session of this node.
+pub fn apply(
+    statement: &str,
+    settings: &[(String, String)],
+    is_partial: bool,
+) -> Result<(), Report> {
+    // SAFETY: a nest level that is left below; an abort leaves it too.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    settings.iter().try_for_each(|(name, value)| set_setting(name, value))?;
+    let broadcasting = Broadcasting::received(is_partial);
+    run_here(statement)?;
+    drop(broadcasting);
+    // SAFETY: the level of above.
+    unsafe { pg_sys::AtEOXact_GUC(true, level) };
+    Ok(())
+}
+
+/// PostgreSQL raises what is wrong with it; what is left are statements that no function
+/// may run.
+fn run_here(statement: &str) -> Result<(), Report> {
+    Spi::run(statement).map_err(|_| not_in_a_function())
+}
+
+pub fn not_in_a_function() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot run this statement on other nodes",
+    )
+    .hint("Transaction control and COPY are not possible here.")
+}
+
+/// The rows of a statement, each as a JSON array of texts and nulls.
+#[pg_extern(sql = false)]
+fn query_rows(statement: &str) -> SetOfIterator<'static, String> {
+    let rows = rows_here(statement).or_raise();
+    SetOfIterator::new(rows.iter().map(to_json).collect::<Result<Vec<_>, _>>().or_raise())
+}
+
+pub(super) type Row = Vec<Option<String>>;
+
+/// The rows of a statement on this node, each value as text.
+pub fn rows_here(statement: &str) -> Result<Vec<Row>, Report> {
+    let query = CString::new(statement).map_err(|_| {
+        Report::new(PgSqlErrorCode::ERRCODE_SYNTAX_ERROR, "the statement contains a zero byte")
+    })?;
+    // SAFETY: guarded calls; the table and its descriptor live until SPI_finish,
+    // values are copied before.
+    unsafe {
+        pg_sys::SPI_connect();
+        let code = pg_sys::SPI_execute(query.as_ptr(), false, 0);
+        let mut rows = Vec::new();
+        if code > 0 && !pg_sys::SPI_tuptable.is_null() {
+            let table = &*pg_sys::SPI_tuptable;
+            let columns = (*table.tupdesc).natts;
+            for at in 0..table.numvals as usize {
+                let tuple = *table.vals.add(at);
+                let value = |column| {
+                    let value = pg_sys::SPI_getvalue(tuple, table.tupdesc, column);
+                    (!value.is_null()).then(|| text_of(value))
+                };
+                rows.push((1..=columns).map(value).collect());
+            }
+        }
+        pg_sys::SPI_finish();
+        if code < 0 {
+            return Err(not_in_a_function());
+        }
+        Ok(rows)
+    }
+}
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_broadcast_query_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1
+}
+
+/// `shardman.broadcast_query(statement, include_rgid)`: no Rust type stands for
+/// rows whose columns the caller names.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn broadcast_query_wrapper(
+    call: pg_sys::FunctionCallInfo,
+) -> pg_sys::Datum {
+    // SAFETY: PostgreSQL calls it as a function of (text, boolean), strict; no
+    // destructor is live here.
+    unsafe { pg::callback(|| Ok(broadcast_query(call)?)) }
+}
+
+unsafe fn broadcast_query(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: the caller's; a strict function's arguments are not null, and the
+    // result info is set up by InitMaterializedSRF.
+    unsafe {
+        let arguments = (*call).args.as_slice(2);
+        let statement = String::from_datum(arguments[0].value, false).unwrap_or_default();
+        let include_node = bool::from_datum(arguments[1].value, false).unwrap_or_default();
+        fill(call, rows_everywhere(&statement, include_node)?)
+    }
+}
+
+/// Returns rows from a function that returns a set of records.
+///
+/// # Safety
+/// `call` is that of such a function.
+pub unsafe fn fill(
+    call: pg_sys::FunctionCallInfo,
+    rows: Vec<Row>,
+) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: the caller's; the result info is set up by InitMaterializedSRF.
+    unsafe {
+        pg_sys::InitMaterializedSRF(call, pg_sys::MAT_SRF_USE_EXPECTED_DESC);
+        let result: *mut pg_sys::ReturnSetInfo = (*call).resultinfo.cast();
+        let descriptor = (*result).setDesc;
+        let wanted = (*descriptor).natts as usize;
+        let input = pg_sys::TupleDescGetAttInMetadata(descriptor);
+        for row in rows {
+            if row.len() != wanted {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_DATATYPE_MISMATCH,
+                    "the column definition list does not fit the rows of the query",
+                )
+                .detail(format!("It names {wanted} columns; the rows have {}.", row.len())));
+            }
+            let texts: Vec<_> = row
+                .into_iter()
+                .map(|value| value.map(|value| CString::new(value).unwrap_or_default()))
+                .collect();
+            let mut pointers: Vec<_> = texts
+                .iter()
+                .map(|text| text.as_ref().map_or(null_mut(), |t| t.as_ptr().cast_mut()))
+                .collect();
+            let tuple = pg_sys::BuildTupleFromCStrings(input, pointers.as_mut_ptr());
+            pg_sys::tuplestore_puttuple((*result).setResult, tuple);
+        }
+        (*call).isnull = true;
+        Ok(pg_sys::Datum::from(0))
+    }
+}
+
+fn rows_everywhere(statement: &str, include_node: bool) -> Result<Vec<Row>, Report> {
+    let _broadcasting = Broadcasting::begin()?;
+    let registry = registry()?;
+    for down in registry.members().iter().filter(|it| it.is_down) {
+        warning!("node \"{}\" is down, and does not run the query", down.name);
+    }
+    let mut all = Vec::new();
+    for member in registry.members().iter().filter(|member| member.is_active) {
+        let node = include_node.then(|| Some(member.id.to_string()));
+        let rows = rows_of(member.id, statement)?;
+        all.extend(rows.into_iter().map(|row| node.iter().cloned().chain(row).collect::<Row>()));
+    }
+    Ok(all)
+}
+
+/// The rows of a statement on one node alone.
+pub fn rows_on(node: NodeId, statement: &str) -> Result<Vec<Row>, Report> {
+    let _broadcasting = Broadcasting::begin()?.partial();
+    rows_of(node, statement)
+}
+
+fn rows_of(node: NodeId, statement: &str) -> Result<Vec<Row>, Report> {
+    if node == my_identity()?.node_id {
+        return rows_here(statement);
+    }
+    pass_on_read_only(node)?;
+    let remote = session::for_node(node)?;
+    remote.mark_writer()?;
+    let rows = remote.query("SELECT shardman.query_rows($1)", &[Some(statement)])?;
+    let rows = rows.into_iter().filter_map(|row| row.into_iter().next().flatten());
+    rows.map(|row| serde_json::from_str::<Row>(&row).map_err(unreadable)).collect()
+}
+
+fn unreadable(error: serde_json::Error) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, "could not read rows of another node")
+        .detail(error.to_string())
+}

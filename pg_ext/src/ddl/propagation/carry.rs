@@ -1,0 +1,626 @@
+//! A user's statement that runs on every node as it was written.
+#![allow(unsafe_code)]
+
+use std::ffi::CStr;
+
+use cluster::TableId;
+use cluster::ddl::{
+    CarriedStatement, Coverage, Elsewhere, ForeignLeaves, NodeCommand, ObjectAddress, OnSharded,
+    ResolvedName, coverage_of,
+};
+use cluster::identifier::quote_identifier;
+use cluster::sharding::ForeignKeyDefinition;
+use pg::Report;
+use pg::guc::set_setting;
+use pg::relation::{printed_name, qualified_name, relation_of};
+use pgrx::prelude::*;
+
+use super::named_together::KeptTo;
+use super::node_local::{after_ordinary_tables, new_ordinary_tables};
+use super::one_node::{is_of_this_node, read_by_view, subject_of};
+use super::row_dependence::{
+    ForCopies, for_copies, may_drop_keys, needs_every_node, takes_present_rows,
+};
+use super::{overloads, schema_elements, shadowed};
+use crate::catalog::event_triggers::EventTriggers;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::no_such_table;
+use crate::catalog::{ActingAs, definition_of, registry};
+use crate::ddl::alter_table::add_serial::{self, AddedSerials};
+use crate::ddl::alter_table::one_value::{self, Received, Values};
+use crate::ddl::common::align::align;
+use crate::ddl::common::broadcast_state::is_broadcasting;
+use crate::ddl::common::detach::Aside;
+use crate::ddl::common::in_use::{table_not_on_the_move, tables_not_while_moving};
+use crate::ddl::common::statement_settings::settings_for;
+use crate::ddl::common::step::{self, Finish, Step};
+use crate::ddl::common::stored_names::{before_name_ends, ends_a_name};
+use crate::ddl::common::target::{is_here, sharded_target};
+use crate::ddl::drop::cascade;
+use crate::ddl::foreign_keys::{self, LeftOut, Taken};
+use crate::ddl::maintenance::{self, is_concurrent};
+use crate::ddl::objects::changed::{changes_needed, redefined};
+use crate::ddl::objects::grants::check_grantor;
+use crate::ddl::objects::stored_values::TypeChange;
+use crate::ddl::replicated::alter;
+use crate::ddl::roles::managed::{concerns_managed_role, unmanaged_members, warn_of_differences};
+use crate::ddl::roles::password::{Password, password_of};
+use crate::ddl::roles::session_user;
+use crate::ddl::sequences::options::share_used_sequences;
+use crate::ddl::sequences::{self, SequenceChange};
+use crate::ddl::{alter_table, tablespace};
+use crate::ha::replicas;
+use crate::node::session_kind::is_node_session;
+use crate::schema_change::dependencies::{bring_along, bring_needs_of, bring_objects};
+use crate::schema_change::table_locks::{keep_off, lock_of};
+use crate::schema_change::{self, lock_ddl, send};
+use crate::settings;
+use crate::tables::{replicated, row_log};
+
+/// A statement that PostgreSQL is about to run here.
+pub struct CarriedHere {
+    /// Where it takes effect.
+    pub reach: step::Reach,
+    carried: CarriedStatement,
+    table: Option<pg_sys::Oid>,
+    aside: Option<Aside>,
+    constraints_before: Vec<pg_sys::Oid>,
+    password: Option<Password>,
+    /// The roles that the statement may make managed.
+    unmanaged_members: Vec<pg_sys::Oid>,
+    sequence: Option<SequenceChange>,
+    serials: Option<AddedSerials>,
+    /// Those that the statement adds.
+    foreign_keys: Taken,
+    /// Nothing is left of the statement without them.
+    is_foreign_keys_only: bool,
+    /// Those that are away while it runs.
+    dropped: Vec<(TableId, Vec<ForeignKeyDefinition>)>,
+    /// It may need something that it did not need before.
+    may_need_more: bool,
+    /// An object that tables need, and that may need others from now on.
+    redefined: Option<ObjectAddress>,
+    /// Nodes may have come to other values for the rows of a replicated table.
+    sends_rows: bool,
+    /// What is known of those values.
+    values: Values,
+    /// The table has replicas that change with it.
+    replicas_follow: bool,
+    /// The name of a view that is made; null for anything else.
+    view: *mut pg_sys::RangeVar,
+    /// The ordinary tables that are made.
+    ordinary_tables: Vec<String>,
+}
+
+/// Looks at a statement that no other part of managed DDL has taken.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement of `query`, NUL-terminated.
+pub unsafe fn before(
+    pstmt: *mut pg_sys::PlannedStmt,
+    query: *const std::ffi::c_char,
+    context: pg_sys::ProcessUtilityContext::Type,
+) -> Result<Step, Report> {
+    // SAFETY: the caller's; `creating_extension` is a backend variable.
+    unsafe {
+        let statement = (*pstmt).utilityStmt;
+        let is_part = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
+        schema_elements::check(statement, is_part)?;
+        if is_part || pg_sys::creating_extension {
+            return Ok(Step::Pass);
+        }
+        let tag = pg_sys::GetCommandTagName(pg_sys::CreateCommandTag(statement));
+        let tag = CStr::from_ptr(tag).to_string_lossy();
+        let Some(coverage) = coverage_of(&tag) else { return Ok(Step::Pass) };
+        let table = sharded_target(statement)?;
+        let is_broadcast = settings::broadcast_ddl() && !is_of_this_node(statement)?;
+        if is_lock_for_reading(statement) {
+            return Ok(Step::Pass);
+        }
+        if table.is_none() {
+            foreign_keys::refuse_reference_from_ordinary(statement)?;
+        }
+        match (table, coverage.on_sharded, coverage.elsewhere) {
+            (Some(_), OnSharded::EveryNode, _) if !settings::sync_schema() => Ok(Step::Pass),
+            (Some(_), OnSharded::EveryNode, _) => carry(pstmt, query, table, coverage),
+            (Some(_), OnSharded::Refused, _) => Err(not_on_sharded(&tag, coverage.note)),
+            // PostgreSQL lets ALTER VIEW and ALTER TYPE rename a table's column.
+            (Some(_), _, _) if (*statement).type_ == pg_sys::NodeTag::T_RenameStmt => {
+                Err(not_on_sharded(&tag, "it is for another kind of object")
+                    .hint("Use ALTER TABLE."))
+            }
+            (Some(_), _, _) => Ok(Step::Pass),
+            (None, OnSharded::EveryNode, _)
+                if settings::sync_schema() && sequences::named_sequences(statement)? =>
+            {
+                carry(pstmt, query, None, coverage)
+            }
+            (None, _, Elsewhere::Broadcast) if is_broadcast && is_concurrent(statement) => {
+                if is_node_session() || is_broadcasting() || registry()?.members().is_empty() {
+                    return Ok(Step::Pass);
+                }
+                let text = statement_text(pstmt, query);
+                maintenance::on_every_node(text, subject_of(statement)?)
+            }
+            (None, _, Elsewhere::Broadcast)
+                if is_broadcast
+                    || settings::sync_schema()
+                        && (concerns_managed_role(statement)
+                            || concerns_new_objects(statement)
+                            || tablespace::managed_tablespace(statement)?.is_some()
+                            || changes_needed(statement)?) =>
+            {
+                carry(pstmt, query, None, coverage)
+            }
+            (None, _, _) => Ok(Step::Pass),
+        }
+    }
+}
+
+/// Rights that objects get when they are made are to be the same wherever that is.
+unsafe fn concerns_new_objects(statement: *mut pg_sys::Node) -> bool {
+    // SAFETY: every node has a tag.
+    unsafe { (*statement).type_ == pg_sys::NodeTag::T_AlterDefaultPrivilegesStmt }
+}
+
+/// LOCK TABLE in the mode that SELECT takes keeps off only what needs this
+/// node's copy of the table, too. pg_dump does so, in a read-only transaction.
+unsafe fn is_lock_for_reading(statement: *mut pg_sys::Node) -> bool {
+    // SAFETY: the tag names the struct.
+    unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_LockStmt
+            && (*statement.cast::<pg_sys::LockStmt>()).mode == pg_sys::AccessShareLock as i32
+    }
+}
+
+/// LOCK TABLE … NOWAIT.
+unsafe fn is_lock_at_once(statement: *mut pg_sys::Node) -> bool {
+    // SAFETY: the tag names the struct.
+    unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_LockStmt
+            && (*statement.cast::<pg_sys::LockStmt>()).nowait
+    }
+}
+
+/// SAFETY: as for `before`.
+unsafe fn carry(
+    pstmt: *mut pg_sys::PlannedStmt,
+    query: *const std::ffi::c_char,
+    table: Option<pg_sys::Oid>,
+    coverage: &Coverage,
+) -> Result<Step, Report> {
+    let tag = coverage.tag;
+    // SAFETY: `pstmt` is a valid utility statement, by this function's contract.
+    let type_change = || unsafe { TypeChange::of((*pstmt).utilityStmt) };
+    // SAFETY: as above.
+    let check_grantor = || unsafe { check_grantor((*pstmt).utilityStmt) };
+    if is_broadcasting() && table.is_none() {
+        if !schema_change::is_replaying() {
+            type_change()?.as_ref().map_or(Ok(()), TypeChange::check_in_broadcast)?;
+            // SAFETY: as above.
+            unsafe { sequences::check_in_broadcast((*pstmt).utilityStmt) }?;
+            check_grantor()?;
+        }
+        return Ok(Step::Pass);
+    }
+    if is_node_session() || is_broadcasting() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            format!("cannot run {tag} on a sharded table inside a statement that runs on another node or in a broadcast"),
+        )
+        .detail("It would have to reach every node from here.")
+        .hint("Run it from the session that the client is connected to."));
+    }
+    if registry()?.members().is_empty() {
+        return Ok(Step::Pass);
+    }
+    // SAFETY: the caller's.
+    let (statement, node) = unsafe { (statement_text(pstmt, query), (*pstmt).utilityStmt) };
+    let mut reach = step::Reach::EveryNode;
+    if coverage.is_schema_change() {
+        shadowed::check(&statement)?;
+        // SAFETY: `node` is the utility statement of `pstmt`.
+        unsafe { session_user::check(node) }?;
+        lock_ddl()?;
+        if let Some(change) = type_change()? {
+            change.prepare()?;
+            reach = step::Reach::StoredType(change.id);
+        }
+        // SAFETY: as above.
+        if unsafe { ends_a_name(node) } {
+            before_name_ends(&[])?;
+        }
+        check_grantor()?;
+    }
+    let mut here = CarriedHere {
+        reach,
+        carried: CarriedStatement {
+            statement,
+            // SAFETY: the caller's.
+            settings: unsafe { settings_for(node) },
+            table: None,
+            // SAFETY: the caller's.
+            is_about_several: unsafe { (*node).type_ == pg_sys::NodeTag::T_ReassignOwnedStmt },
+            foreign_leaves: ForeignLeaves::Reach,
+            is_schema_change: coverage.is_schema_change(),
+            // SAFETY: the caller's.
+            needs_every_node: unsafe { needs_every_node(node, coverage) },
+            // SAFETY: `node` is the utility statement of `pstmt`.
+            is_about_managed_role: unsafe { concerns_managed_role(node) },
+            new_constraints: Vec::new(),
+            moved: None,
+            computed: Vec::new(),
+            names_before: Vec::new(),
+            names_after: Vec::new(),
+            overloads: None,
+            // SAFETY: the caller's.
+            subject: unsafe { subject_of(node) }?,
+        },
+        // SAFETY: the tag names the struct.
+        view: unsafe {
+            match (*node).type_ {
+                pg_sys::NodeTag::T_ViewStmt => (*node.cast::<pg_sys::ViewStmt>()).view,
+                _ => std::ptr::null_mut(),
+            }
+        },
+        // SAFETY: `node` is the utility statement of `pstmt`, which is valid.
+        ordinary_tables: unsafe { new_ordinary_tables(node) }?,
+        table,
+        aside: None,
+        constraints_before: Vec::new(),
+        // SAFETY: the caller's.
+        password: unsafe { password_of(node, pstmt) },
+        // SAFETY: `node` is the utility statement of `pstmt`.
+        unmanaged_members: unsafe { unmanaged_members(node) },
+        // SAFETY: the tag names the struct.
+        sequence: unsafe {
+            match (*node).type_ {
+                pg_sys::NodeTag::T_AlterSeqStmt => sequences::before_alter(node.cast(), false)?,
+                _ => None,
+            }
+        },
+        serials: None,
+        foreign_keys: Taken::default(),
+        is_foreign_keys_only: false,
+        dropped: Vec::new(),
+        may_need_more: coverage.may_need_more(),
+        // SAFETY: the caller's.
+        redefined: if table.is_none() { unsafe { redefined(node) }? } else { None },
+        sends_rows: false,
+        values: Values::default(),
+        replicas_follow: false,
+    };
+    here.carried.names_before = here.resolve_names();
+    let mut rest = std::ptr::null_mut();
+    if let Some(rel) = table {
+        // SAFETY: the caller's.
+        let lock = unsafe { lock_of(node, coverage) };
+        if let Some(lock) = lock.filter(|_| coverage.is_schema_change()) {
+            keep_off(rel, lock)?;
+        }
+        if tag == "ALTER TABLE" {
+            // SAFETY: the caller's.
+            here.replicas_follow = before_alter_table(rel, unsafe { for_copies(node) })?;
+            // SAFETY: `node` is the utility statement of `pstmt`.
+            match unsafe { takes_present_rows(node) } {
+                true => row_log::before_addition(rel)?,
+                false => row_log::before_change(rel)?,
+            }
+        }
+        if lock.is_some() {
+            // SAFETY: the caller's.
+            if unsafe { is_lock_at_once(node) } {
+                replicated::lock_at_once(rel)?;
+            } else {
+                replicated::before_change(rel)?;
+            }
+        }
+        let registry = registry()?;
+        here.carried.table = registry.managed_id(rel);
+        let is_replicated = registry.replicated_of(rel).is_some();
+        // SAFETY: the tags name the structs.
+        unsafe {
+            match (*node).type_ {
+                pg_sys::NodeTag::T_AlterTableStmt if is_replicated => {
+                    foreign_keys::refuse_reference_from_outside(node)?;
+                    if registry.logged_of(rel).is_some() {
+                        foreign_keys::fence_referenced(node)?;
+                        if may_drop_keys(node.cast()) {
+                            row_log::before_drop(rel)?;
+                        }
+                    }
+                    let values = one_value::compute(node.cast(), query, rel)?;
+                    here.sends_rows = alter::check_alter(node.cast(), &values)?;
+                    here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
+                    if one_value::is_to_change(node.cast(), &values.computed) {
+                        rest = pg_sys::copyObjectImpl(pstmt.cast()).cast::<pg_sys::PlannedStmt>();
+                        one_value::put_in((*rest).utilityStmt.cast(), &values.computed)?;
+                    }
+                    here.carried.computed.clone_from(&values.computed);
+                    here.values = values;
+                }
+                pg_sys::NodeTag::T_AlterTableStmt => {
+                    here.carried.foreign_leaves = alter_table::check(node.cast(), rel)?;
+                    let values = one_value::compute(node.cast(), query, rel)?;
+                    values.of_each_node.first().map_or(Ok(()), |it| Err(it.refusal()))?;
+                    here.carried.computed = values.computed;
+                    here.values.used = values.used;
+                    here.carried.moved = tablespace::moved_by(node.cast());
+                    let start = usize::try_from((*pstmt).stmt_location).unwrap_or(0);
+                    let text = &here.carried.statement;
+                    here.serials = add_serial::write_out(node.cast(), rel, text, start)?;
+                    here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
+                    let copy: *mut pg_sys::PlannedStmt =
+                        pg_sys::copyObjectImpl(pstmt.cast()).cast();
+                    if let Some(serials) = &here.serials {
+                        here.carried.statement.clone_from(&serials.text);
+                        (*copy).utilityStmt = serials.statement;
+                    }
+                    let alter: *mut pg_sys::AlterTableStmt = (*copy).utilityStmt.cast();
+                    one_value::put_in(alter, &here.carried.computed)?;
+                    here.foreign_keys = foreign_keys::take_from_alter(alter)?;
+                    if !here.foreign_keys.is_empty() {
+                        here.is_foreign_keys_only = (*alter).cmds.is_null();
+                    }
+                    if !here.foreign_keys.is_empty()
+                        || here.serials.is_some()
+                        || one_value::is_to_change(node.cast(), &here.carried.computed)
+                    {
+                        rest = copy;
+                    }
+                }
+                // A row trigger belongs to the table that holds the row: with a
+                // copy on the foreign leaf it would fire twice.
+                pg_sys::NodeTag::T_CreateTrigStmt if !is_replicated => {
+                    here.carried.foreign_leaves = ForeignLeaves::Hide;
+                }
+                _ => {}
+            }
+        }
+        if here.replicas_follow {
+            here.carried.foreign_leaves = ForeignLeaves::Remake;
+        }
+        here.constraints_before = constraints_of(rel)?;
+        here.aside = Aside::set(rel, here.carried.foreign_leaves)?;
+    }
+    Ok(Step::Run { statement: rest, finish: Some(Finish::new(here.reach, move || here.finish())) })
+}
+
+/// Returns whether the table has replicas that follow the statement.
+fn before_alter_table(rel: pg_sys::Oid, for_copies: ForCopies) -> Result<bool, Report> {
+    table_not_on_the_move(rel)?;
+    match for_copies {
+        ForCopies::Nothing => Ok(false),
+        ForCopies::TheSame if replicas::can_follow(rel)? => replicas::settle(rel),
+        _ => tables_not_while_moving(&[rel]).map(|()| false),
+    }
+}
+
+impl CarriedHere {
+    fn resolve_names(&self) -> Vec<ResolvedName> {
+        // A password could pass for a name, and must not reach the metadata log.
+        if self.password.is_some() {
+            Vec::new()
+        } else {
+            shadowed::resolve(&self.carried.statement)
+        }
+    }
+
+    /// Brings the leaves in line and runs the same on the other nodes.
+    pub fn finish(&self) -> Result<(), Report> {
+        // SAFETY: makes visible what the statement did.
+        unsafe { pg_sys::CommandCounterIncrement() };
+        if let Some(rel) = self.table {
+            one_value::take_defaults_back(rel, &self.carried.computed)?;
+        }
+        let is_new = self.table.map_or(Ok(false), sequences::register_owned_sequences)?;
+        self.aside.as_ref().map_or(Ok(()), Aside::put_back)?;
+        self.carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
+        let mut carried = self.carried.clone();
+        carried.names_after = self.resolve_names();
+        // SAFETY: null or the statement's own; it lives as long as the statement runs.
+        if let Some(view) = unsafe { relation_of(self.view) } {
+            match read_by_view(view)? {
+                Some(read) => carried.subject.relations = read,
+                None => return Ok(()),
+            }
+        }
+        if let Some(rel) = self.table {
+            alter::check_key_values(rel, &self.values)?;
+            carried.new_constraints = new_constraints(rel, &self.constraints_before)?;
+            align(Some(rel).filter(|_| !carried.is_about_several))?;
+            foreign_keys::follow()?;
+            share_used_sequences(rel)?;
+            check_result(rel)?;
+            if self.may_need_more {
+                bring_along(rel)?;
+            }
+            bring_objects(&self.values.used)?;
+        }
+        self.redefined.map_or(Ok(()), bring_needs_of)?;
+        cascade::check_reached(self.table.as_slice())?;
+        if let Some(password) = &self.password {
+            carried.statement = password.hide(carried.statement)?;
+        } else if carried.is_schema_change {
+            carried.overloads =
+                Some(overloads::known(&carried.statement, !self.values.used.is_empty())?);
+        }
+        if !self.is_foreign_keys_only {
+            send::tell_all(&NodeCommand::Carry(carried))?;
+        }
+        warn_of_differences(&self.unmanaged_members)?;
+        after_ordinary_tables(&self.ordinary_tables);
+        sequences::forget_dropped_sequences()?;
+        self.serials.as_ref().map_or(Ok(()), AddedSerials::finish)?;
+        if let (true, Some(rel), Some(table)) = (is_new, self.table, self.carried.table) {
+            sequences::align_everywhere(rel, table)?;
+        }
+        for (table, keys) in &self.dropped {
+            foreign_keys::add_defined_everywhere(*table, keys)?;
+        }
+        if let Some(rel) = self.table {
+            foreign_keys::add(rel, &self.foreign_keys)?;
+            if self.replicas_follow && !replicas::can_follow(rel)? {
+                tables_not_while_moving(&[rel])?;
+            }
+            if self.sends_rows {
+                replicated::send_again(rel)?;
+            }
+        }
+        self.sequence.as_ref().map_or(Ok(()), SequenceChange::finish)
+    }
+}
+
+/// The same on a node that is told so, as the statement's user.
+pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    if !is_here(&carried.subject)? {
+        return Ok(());
+    }
+    // SAFETY: a nest level that is left below; an abort leaves it too.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    carried.settings.iter().try_for_each(|(name, value)| set_setting(name, value))?;
+    shadowed::check_resolved(&carried.names_before)?;
+    let rel = match carried.table {
+        Some(table) => Some(registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))?),
+        None => None,
+    };
+    let before = rel.map(constraints_of).transpose()?.unwrap_or_default();
+    let aside = rel.map(|rel| Aside::set(rel, carried.foreign_leaves)).transpose()?.flatten();
+    {
+        // Those of sharded tables come as definitions.
+        let is_sharded = match carried.table {
+            Some(table) => registry()?.replicated(table).is_none(),
+            None => false,
+        };
+        let _left_out = is_sharded.then(LeftOut::begin);
+        let _kept_to = carried.subject.is_list.then(|| KeptTo::begin(&carried.subject));
+        let _received = Received::begin(&carried.computed);
+        // Each node has such an object for itself.
+        let _event_triggers = carried.table.is_none().then(EventTriggers::fire);
+        let run = || Ok(Spi::run(&carried.statement)?);
+        overloads::keep_to(carried.overloads.as_ref(), &carried.statement, run)?;
+    }
+    rel.map_or(Ok(()), |rel| one_value::take_defaults_back(rel, &carried.computed))?;
+    // SAFETY: makes visible what the statement did.
+    unsafe { pg_sys::CommandCounterIncrement() };
+    shadowed::check_resolved(&carried.names_after)?;
+    // While replicas are attached.
+    rel.map_or(Ok(()), |rel| name_alike(rel, &before, &carried.new_constraints))?;
+    aside.as_ref().map_or(Ok(()), Aside::put_back)?;
+    carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
+    if let Some(rel) = rel {
+        align(Some(rel).filter(|_| !carried.is_about_several))?;
+        foreign_keys::follow()?;
+        // The coordinator does not know the keys of this node's ordinary tables.
+        if !schema_change::is_replaying() {
+            alter::check_if_referenced(rel)?;
+        }
+    }
+    sequences::forget_dropped_sequences()?;
+    // SAFETY: the level of above.
+    unsafe { pg_sys::AtEOXact_GUC(true, level) };
+    Ok(())
+}
+
+/// Changes the ALTER TABLE that [`apply`] runs as the coordinator has changed its own.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement.
+pub unsafe fn as_on_coordinator(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
+    // SAFETY: the caller's; the tag names the struct; the copy is ours.
+    unsafe {
+        if (*(*pstmt).utilityStmt).type_ != pg_sys::NodeTag::T_AlterTableStmt {
+            return Ok(None);
+        }
+        let computed = Received::take();
+        let has_keys = foreign_keys::are_left_out((*pstmt).utilityStmt);
+        if !one_value::is_to_change((*pstmt).utilityStmt.cast(), &computed) && !has_keys {
+            return Ok(None);
+        }
+        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
+        one_value::put_in((*copy).utilityStmt.cast(), &computed)?;
+        if has_keys {
+            foreign_keys::take_from_alter((*copy).utilityStmt.cast())?;
+        }
+        Ok(Some(Step::Run { statement: copy, finish: None }))
+    }
+}
+
+/// Gives the constraints that a statement added the names that they have on the
+/// coordinator.
+fn name_alike(rel: pg_sys::Oid, before: &[pg_sys::Oid], wanted: &[String]) -> Result<(), Report> {
+    let got = new_constraints(rel, before)?;
+    if got.len() != wanted.len() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("table {} differs between the nodes", printed_name(rel)),
+        )
+        .detail(format!(
+            "The statement made {} constraints on the node that took it and {} on this one.",
+            wanted.len(),
+            got.len()
+        )));
+    }
+    let table = qualified_name(rel);
+    for (got, wanted) in got.iter().zip(wanted).filter(|(got, wanted)| got != wanted) {
+        let (got, wanted) = (quote_identifier(got), quote_identifier(wanted));
+        Spi::run(&format!("ALTER TABLE {table} RENAME CONSTRAINT {got} TO {wanted}"))?;
+    }
+    Ok(())
+}
+
+/// Refuses a table that other nodes could not be given.
+fn check_result(rel: pg_sys::Oid) -> Result<(), Report> {
+    let registry = registry()?;
+    if let Some(table) = registry.replicated_of(rel) {
+        return alter::check_result(table);
+    }
+    let Some(table) = registry.table_of(rel) else { return Ok(()) };
+    definition_of(table).map(drop)
+}
+
+fn constraints_of(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+        "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_constraint
+         WHERE conrelid OPERATOR(pg_catalog.=) $1",
+        &[rel.into()],
+    )?;
+    Ok(found.unwrap_or_default())
+}
+
+fn new_constraints(rel: pg_sys::Oid, before: &[pg_sys::Oid]) -> Result<Vec<String>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::get_one_with_args::<Vec<String>>(
+        "SELECT pg_catalog.array_agg(conname::pg_catalog.text ORDER BY oid)
+         FROM pg_catalog.pg_constraint
+         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND oid OPERATOR(pg_catalog.<>) ALL ($2)",
+        &[rel.into(), before.to_vec().into()],
+    )?;
+    Ok(found.unwrap_or_default())
+}
+
+/// The statement's own part of the query string.
+unsafe fn statement_text(
+    pstmt: *mut pg_sys::PlannedStmt,
+    query: *const std::ffi::c_char,
+) -> String {
+    // SAFETY: the caller's; location and length are bytes of the query string,
+    // -1 for unknown and 0 for the rest.
+    unsafe {
+        let whole = CStr::from_ptr(query).to_bytes();
+        let start = usize::try_from((*pstmt).stmt_location).unwrap_or(0).min(whole.len());
+        let length = usize::try_from((*pstmt).stmt_len).unwrap_or(0);
+        let end = if length == 0 { whole.len() } else { (start + length).min(whole.len()) };
+        String::from_utf8_lossy(&whole[start..end]).into_owned()
+    }
+}
+
+fn not_on_sharded(tag: &str, why: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("{tag} is not supported on sharded tables"),
+    )
+    .detail(format!("Reason: {why}."))
+}

@@ -1,0 +1,168 @@
+//! What is on one node by design, and what a statement is about that other nodes may lack.
+#![allow(unsafe_code)]
+
+use cluster::ddl::Subject;
+use cluster::identifier::quote_identifier;
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::{is_temporary_relation, qualified_name, relation_of};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::named_together::has_list;
+use crate::catalog::{ActingAs, registry};
+use crate::ddl::common::target::relations_of;
+use crate::ddl::objects::changed::is_needed_view;
+use crate::settings;
+
+/// Whether a statement is about temporary objects or large ones: always this node's.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn is_of_this_node(statement: *mut pg_sys::Node) -> Result<bool, Report> {
+    use pg_sys::NodeTag;
+    use pg_sys::ObjectType::OBJECT_LARGEOBJECT;
+    let is_in = |names: *mut pg_sys::List| {
+        // SAFETY: a list of name strings, as the grammar makes it for what can be created.
+        let first = unsafe { cells::<pg_sys::String>(names).next().map(|it| text_of((*it).sval)) };
+        first.is_some_and(|schema| schema.starts_with("pg_temp"))
+    };
+    // SAFETY: the tags name the structs.
+    let is_new_here = unsafe {
+        match (*statement).type_ {
+            NodeTag::T_CreateStmt => {
+                makes_temporary((*statement.cast::<pg_sys::CreateStmt>()).relation)
+            }
+            NodeTag::T_CreateSeqStmt => {
+                makes_temporary((*statement.cast::<pg_sys::CreateSeqStmt>()).sequence)
+            }
+            NodeTag::T_ViewStmt => makes_temporary((*statement.cast::<pg_sys::ViewStmt>()).view),
+            NodeTag::T_CompositeTypeStmt => {
+                makes_temporary((*statement.cast::<pg_sys::CompositeTypeStmt>()).typevar)
+            }
+            NodeTag::T_CreateFunctionStmt => {
+                is_in((*statement.cast::<pg_sys::CreateFunctionStmt>()).funcname)
+            }
+            NodeTag::T_DefineStmt => is_in((*statement.cast::<pg_sys::DefineStmt>()).defnames),
+            NodeTag::T_CreateDomainStmt => {
+                is_in((*statement.cast::<pg_sys::CreateDomainStmt>()).domainname)
+            }
+            NodeTag::T_CreateEnumStmt => {
+                is_in((*statement.cast::<pg_sys::CreateEnumStmt>()).typeName)
+            }
+            NodeTag::T_GrantStmt => {
+                (*statement.cast::<pg_sys::GrantStmt>()).objtype == OBJECT_LARGEOBJECT
+            }
+            NodeTag::T_CommentStmt => {
+                (*statement.cast::<pg_sys::CommentStmt>()).objtype == OBJECT_LARGEOBJECT
+            }
+            _ => false,
+        }
+    };
+    // SAFETY: the caller's.
+    let (relations, is_list) = unsafe { (relations_of(statement)?, has_list(statement)) };
+    let temporary = relations.iter().filter(|rel| is_temporary_relation(**rel)).count();
+    // Other nodes take from a list what they have.
+    Ok(is_new_here || temporary > 0 && (temporary == relations.len() || !is_list))
+}
+
+unsafe fn makes_temporary(range: *mut pg_sys::RangeVar) -> bool {
+    // SAFETY: null or a valid RangeVar.
+    unsafe {
+        !range.is_null()
+            && ((*range).relpersistence as u8 == pg_sys::RELPERSISTENCE_TEMP
+                || text_of((*range).schemaname).starts_with("pg_temp"))
+    }
+}
+
+/// What a statement names that is not managed.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn subject_of(statement: *mut pg_sys::Node) -> Result<Subject, Report> {
+    use pg_sys::NodeTag;
+    use pg_sys::ObjectType::{OBJECT_SEQUENCE, OBJECT_TABLE};
+    let registry = registry()?;
+    let mut subject = Subject::default();
+    // SAFETY: the caller's; the tags name the structs, lists are the grammar's.
+    unsafe {
+        let relations = relations_of(statement)?.into_iter();
+        let relations: Vec<_> =
+            relations.filter(|rel| registry.managed_id(*rel).is_none()).collect();
+        subject.is_list = !relations.is_empty() && has_list(statement);
+        // LOCK TABLE is broadcast never.
+        let is_broadcast = settings::broadcast_ddl() && (*statement).type_ != NodeTag::T_LockStmt;
+        let is_grant = (*statement).type_ == NodeTag::T_GrantStmt;
+        for rel in relations {
+            if !subject.is_list || is_broadcast || is_grant && is_needed_view(rel)? {
+                subject.relations.push(qualified_name(rel));
+            }
+        }
+        match (*statement).type_ {
+            NodeTag::T_ViewStmt => {
+                let create: *mut pg_sys::ViewStmt = statement.cast();
+                let replaced = relation_of((*create).view).filter(|_| (*create).replace);
+                subject.replaced = replaced.map(qualified_name);
+            }
+            NodeTag::T_GrantStmt => {
+                let grant: *mut pg_sys::GrantStmt = statement.cast();
+                if !matches!((*grant).objtype, OBJECT_TABLE | OBJECT_SEQUENCE) {
+                    subject.roles = role_names((*grant).grantees);
+                }
+            }
+            NodeTag::T_DropOwnedStmt => {
+                subject.roles = role_names((*statement.cast::<pg_sys::DropOwnedStmt>()).roles);
+            }
+            NodeTag::T_AlterDefaultPrivilegesStmt => {
+                let alter: *mut pg_sys::AlterDefaultPrivilegesStmt = statement.cast();
+                let mut roles = role_names((*(*alter).action).grantees);
+                for option in cells::<pg_sys::DefElem>((*alter).options) {
+                    match text_of((*option).defname).as_str() {
+                        "schemas" => {
+                            let names = cells::<pg_sys::String>((*option).arg.cast());
+                            let names = names.map(|name| quote_identifier(&text_of((*name).sval)));
+                            subject.schemas = names.collect();
+                        }
+                        _ => roles.extend(role_names((*option).arg.cast())),
+                    }
+                }
+                subject.roles = roles;
+            }
+            _ => {}
+        }
+    }
+    Ok(subject)
+}
+
+/// Roles by name; none if PUBLIC or the current one is among them, which are everywhere.
+unsafe fn role_names(roles: *mut pg_sys::List) -> Vec<String> {
+    // SAFETY: the caller's list of RoleSpecs.
+    let names = unsafe { cells::<pg_sys::RoleSpec>(roles).map(|role| text_of((*role).rolename)) };
+    let names: Vec<_> = names.collect();
+    if names.iter().any(String::is_empty) {
+        return Vec::new();
+    }
+    names.iter().map(|name| quote_identifier(name)).collect()
+}
+
+/// The relations that a view reads, besides the system's. `None` for a temporary view.
+pub fn read_by_view(view: pg_sys::Oid) -> Result<Option<Vec<String>>, Report> {
+    if is_temporary_relation(view) {
+        return Ok(None);
+    }
+    let registry = registry()?;
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let read = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+        "SELECT pg_catalog.array_agg(DISTINCT d.refobjid)
+         FROM pg_catalog.pg_rewrite AS r
+              JOIN pg_catalog.pg_depend AS d
+                   ON d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
+                  AND d.objid OPERATOR(pg_catalog.=) r.oid
+                  AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+         WHERE r.ev_class OPERATOR(pg_catalog.=) $1 AND d.refobjid OPERATOR(pg_catalog.<>) $1",
+        &[view.into()],
+    )?;
+    let read = read.unwrap_or_default().into_iter();
+    let read = read.filter(|rel| registry.managed_id(*rel).is_none());
+    Ok(Some(read.map(qualified_name).collect()))
+}

@@ -1,0 +1,107 @@
+//! What a change of ranges does on each node.
+
+use cluster::TableId;
+use cluster::ddl::SubpartChange;
+use cluster::identifier::quote_identifier;
+use cluster::sharding::{LEAF_SCHEMA, LeafName, Subpart};
+use pg::Report;
+use pg::relation::{owner_name, owner_of};
+use pgrx::prelude::*;
+
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::tablespaces::tablespace_clause;
+use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
+use crate::ddl::foreign_keys::{enforce, enforce_from_now_on};
+use crate::partitions::schema_rights::SchemaRights;
+use crate::txn::statement_snapshot::LatestHere;
+
+/// Changes the partitions that are here, and what the node knows of them.
+pub fn apply(table: TableId, change: &SubpartChange) -> Result<(), Report> {
+    let registry = registry()?;
+    let Some(table) = registry.table(table) else { return Ok(()) };
+    leaves_here(table)?.iter().try_for_each(|leaf| change_leaf(table, leaf, change))?;
+    match change {
+        SubpartChange::Create(subpart) | SubpartChange::Attach(subpart) => {
+            ranges::enter(table.table_id, subpart)
+        }
+        SubpartChange::Detach { number } => ranges::detach(table.table_id, *number),
+        SubpartChange::Drop { number } => ranges::remove(table.table_id, *number),
+        SubpartChange::Retain(retention) => ranges::retain(table.table_id, retention.as_ref()),
+    }
+}
+
+fn change_leaf(
+    table: &ShardedTable,
+    leaf: &LeafName,
+    change: &SubpartChange,
+) -> Result<(), Report> {
+    let parent = format!("{LEAF_SCHEMA}.{}", quote_identifier(leaf.as_str()));
+    let name = |number| format!("{LEAF_SCHEMA}.{}", quote_identifier(&leaf.subpart(number)));
+    let attach = |subpart: &Subpart| {
+        let (name, range) = (name(subpart.number), subpart.range.clause());
+        format!("ALTER TABLE {parent} ATTACH PARTITION {name} {range}")
+    };
+    let statements = match change {
+        SubpartChange::Create(subpart) => {
+            vec![create_statement(table, &parent, &name(subpart.number)), attach(subpart)]
+        }
+        SubpartChange::Attach(subpart) => {
+            give_to_owner(table, &name(subpart.number))?;
+            vec![attach(subpart)]
+        }
+        SubpartChange::Detach { number } => {
+            vec![format!("ALTER TABLE {parent} DETACH PARTITION {}", name(*number))]
+        }
+        SubpartChange::Drop { number } => vec![format!("DROP TABLE {}", name(*number))],
+        SubpartChange::Retain(_) => return Ok(()),
+    };
+    let _own_work = OwnWork::begin();
+    // Indexes may hold the owner's expressions.
+    let _acting = ActingAs::user(owner_of(table.rel));
+    let rights = SchemaRights::borrow()?;
+    statements.iter().try_for_each(|sql| Spi::run(sql))?;
+    rights.give_back()?;
+    match change {
+        SubpartChange::Create(_) => enforce_from_now_on(table.rel, leaf.partition.0),
+        // A detached range lacks the foreign keys that were added meanwhile, which may be newer than
+        // the transaction's snapshot.
+        SubpartChange::Attach(_) => {
+            let _latest = LatestHere::begin();
+            enforce(table.rel, Some(leaf.partition.0))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// By itself, to be attached: CREATE TABLE … PARTITION OF would keep readers and writers off.
+fn create_statement(table: &ShardedTable, parent: &str, name: &str) -> String {
+    let with = match table.leaf_options.as_slice() {
+        [] => String::new(),
+        options => format!(" WITH ({})", options.join(", ")),
+    };
+    format!(
+        "CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING GENERATED
+             INCLUDING CONSTRAINTS INCLUDING STORAGE INCLUDING COMPRESSION){with}{}",
+        tablespace_clause(table.rel)
+    )
+}
+
+/// The sharded table may have changed hands since the range was detached.
+fn give_to_owner(table: &ShardedTable, name: &str) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let owner = quote_identifier(&owner_name(table.rel));
+    Ok(Spi::run(&format!("ALTER TABLE {name} OWNER TO {owner}"))?)
+}
+
+fn leaves_here(table: &ShardedTable) -> Result<Vec<LeafName>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let names = Spi::get_one_with_args::<Vec<String>>(
+        "SELECT pg_catalog.array_agg(c.relname::pg_catalog.text ORDER BY c.relname)
+         FROM pg_catalog.pg_inherits AS i
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+         WHERE i.inhparent OPERATOR(pg_catalog.=) $1 AND c.relkind OPERATOR(pg_catalog.=) 'p'",
+        &[table.rel.into()],
+    )?;
+    Ok(names.unwrap_or_default().iter().filter_map(|name| LeafName::parse(name)).collect())
+}

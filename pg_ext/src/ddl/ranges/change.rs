@@ -1,0 +1,142 @@
+//! Ranges that a user, or a rule, adds and takes away.
+
+use cluster::TableId;
+use cluster::ddl::{NodeCommand, SubpartChange, TableLock};
+use cluster::sharding::{Range, SecondLevel, Subpart};
+use pg::relation::{check_owner, printed_name};
+use pg::{OrRaise, Report};
+use pgrx::prelude::*;
+
+use super::apply::apply;
+use super::bounds::one_more;
+use crate::catalog::{ranges, registry};
+use crate::ddl::common::in_use::tables_not_while_moving;
+use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::{lock_ddl, send};
+
+#[pg_extern(sql = false)]
+fn create_subpart(relid: pg_sys::Oid, snum: i32, partition_bound: Vec<Option<String>>) {
+    create(relid, snum, &partition_bound).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn drop_subpart(relid: pg_sys::Oid, snum: i32) {
+    remove(relid, snum).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn detach_subpart(relid: pg_sys::Oid, snum: i32) {
+    detach(relid, snum).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn attach_subpart(relid: pg_sys::Oid, snum: i32, partition_bound: Option<Vec<Option<String>>>) {
+    attach(relid, snum, partition_bound.as_deref().map(range).transpose().or_raise()).or_raise();
+}
+
+/// Makes an empty range.
+pub fn create(rel: pg_sys::Oid, number: i32, bounds: &[Option<String>]) -> Result<(), Report> {
+    let range = range(bounds)?;
+    let (table, level) = begin(rel)?;
+    let number = u32::try_from(number).map_err(|_| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("{number} is not the number of a subpartition"),
+        )
+        .hint("Numbers begin with 0.")
+    })?;
+    if level.subparts.iter().any(|subpart| subpart.number == number) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DUPLICATE_OBJECT,
+            format!("subpartition {number} of {} exists already", printed_name(rel)),
+        )
+        .hint("Look at shardman.subparts."));
+    }
+    everywhere(table, SubpartChange::Create(one_more(rel, &level, number, &range)?))
+}
+
+/// Drops a range with its rows.
+pub fn remove(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
+    let (table, level) = begin(rel)?;
+    let subpart = existing(rel, &level, number)?;
+    if !subpart.is_detached {
+        keep_off(rel, TableLock::AccessExclusive)?;
+    }
+    everywhere(table, SubpartChange::Drop { number: subpart.number })
+}
+
+/// Takes a range out of the table.
+pub fn detach(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
+    let (table, level) = begin(rel)?;
+    let subpart = existing(rel, &level, number)?;
+    if subpart.is_detached {
+        return Err(wrong_state(rel, number, "is detached already"));
+    }
+    keep_off(rel, TableLock::AccessExclusive)?;
+    everywhere(table, SubpartChange::Detach { number: subpart.number })
+}
+
+/// Brings it back, as it was or with other bounds.
+pub fn attach(rel: pg_sys::Oid, number: i32, range: Option<Range>) -> Result<(), Report> {
+    let (table, level) = begin(rel)?;
+    let subpart = existing(rel, &level, number)?;
+    if !subpart.is_detached {
+        return Err(wrong_state(rel, number, "is not detached"));
+    }
+    let range = range.unwrap_or_else(|| subpart.range.clone());
+    everywhere(table, SubpartChange::Attach(one_more(rel, &level, subpart.number, &range)?))
+}
+
+fn range(bounds: &[Option<String>]) -> Result<Range, Report> {
+    Range::requested(bounds).ok_or_else(|| {
+        Report::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, "a range has two bounds")
+            .hint("Write ARRAY['2026-01-01', '2026-02-01']; minvalue and maxvalue are bounds, too.")
+    })
+}
+
+fn wrong_state(rel: pg_sys::Oid, number: i32, state: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("subpartition {number} of {} {state}", printed_name(rel)),
+    )
+}
+
+/// Takes the right to change the schema, and looks whether the table can be changed.
+pub fn begin(rel: pg_sys::Oid) -> Result<(TableId, SecondLevel), Report> {
+    lock_ddl()?;
+    let name = printed_name(rel);
+    let Some(table) = registry()?.table_of(rel).map(|table| table.table_id) else {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("{name} is not a sharded table"),
+        ));
+    };
+    check_owner(rel)?;
+    let level = ranges::of(table)?.ok_or_else(|| has_no_ranges(rel))?;
+    tables_not_while_moving(&[rel])?;
+    Ok((table, level))
+}
+
+/// The error for a sharded table without a second level.
+pub fn has_no_ranges(rel: pg_sys::Oid) -> Report {
+    let name = printed_name(rel);
+    Report::new(PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE, format!("{name} has no subpartitions"))
+        .detail("It was created without the option \"partition_by\".")
+}
+
+fn existing(rel: pg_sys::Oid, level: &SecondLevel, number: i32) -> Result<&Subpart, Report> {
+    let is_it = |subpart: &&Subpart| i64::from(subpart.number) == i64::from(number);
+    level.subparts.iter().find(is_it).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+            format!("subpartition {number} of {} does not exist", printed_name(rel)),
+        )
+        .hint("Look at shardman.subparts.")
+    })
+}
+
+/// Has all nodes do it.
+pub fn everywhere(table: TableId, change: SubpartChange) -> Result<(), Report> {
+    let command = NodeCommand::ChangeSubpart { table, change: change.clone() };
+    send::tell_all_beside(&command, || apply(table, &change))
+}

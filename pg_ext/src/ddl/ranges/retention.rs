@@ -1,0 +1,212 @@
+//! Ranges that come and go by themselves.
+//!
+//! `shardman.subparts_due()` says what is due at a time. One node has a worker do it, each range in a
+//! transaction of its own.
+#![allow(unsafe_code)]
+
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use cluster::ddl::SubpartChange;
+use cluster::metadata::{Metadata, NodeState};
+use cluster::sharding::{Retention, SecondLevel};
+use pg::relation::printed_name;
+use pg::transaction::in_transaction;
+use pg::{OrRaise, Report};
+use pgrx::bgworkers::DynamicBackgroundWorker;
+use pgrx::datum::Interval;
+use pgrx::prelude::*;
+
+use super::change::{begin, create, everywhere, remove};
+use crate::catalog::database::is_upgraded;
+use crate::node::worker::{self, LastTrouble};
+
+/// As `pg_stat_activity.backend_type` shows it.
+const TYPE: &str = "shardman retention worker";
+/// Between two looks.
+const LOOK: Duration = Duration::from_secs(10);
+/// Ranges after the present one.
+const MOST_AHEAD: i32 = 1000;
+/// Of a step.
+const SHORTEST_MICROS: i64 = 1_000_000;
+/// Others wait behind a change that waits for a lock.
+const PATIENCE: &str = "SET LOCAL lock_timeout = '5s'";
+
+#[pg_extern(sql = false)]
+fn retention(
+    relid: pg_sys::Oid,
+    step: Option<Interval>,
+    ahead: Option<i32>,
+    keep: Option<Interval>,
+) {
+    let set = || {
+        let (table, level) = begin(relid)?;
+        let rule =
+            step.map(|step| rule(relid, &level, step, ahead.unwrap_or(0), keep)).transpose()?;
+        everywhere(table, SubpartChange::Retain(rule))?;
+        // A rule that cannot be followed from the table's last range raises its error here.
+        due_of(relid).map(drop)
+    };
+    set().or_raise();
+}
+
+fn rule(
+    rel: pg_sys::Oid,
+    level: &SecondLevel,
+    step: Interval,
+    ahead: i32,
+    keep: Option<Interval>,
+) -> Result<Retention, Report> {
+    let refused = |detail: String| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("subpartitions of {} cannot come and go so", printed_name(rel)),
+        )
+        .detail(detail)
+    };
+    let wrong = Spi::get_one_with_args::<String>(
+        "SELECT CASE
+                WHEN a.atttypid OPERATOR(pg_catalog.<>) ALL ('{date,timestamp,timestamptz}'::pg_catalog.regtype[])
+                    THEN 'Column \"' || a.attname || '\" has no time.'
+                WHEN $3 OPERATOR(pg_catalog.<=) '0'::pg_catalog.interval THEN 'A range cannot end before it begins.'
+                WHEN $4 OPERATOR(pg_catalog.<) '0'::pg_catalog.interval THEN 'A range cannot be dropped before it ends.'
+                WHEN a.atttypid OPERATOR(pg_catalog.=) 'date'::pg_catalog.regtype
+                     AND pg_catalog.date_trunc('day', $3) OPERATOR(pg_catalog.<>) $3 THEN 'Ranges of dates are whole days.' END
+         FROM pg_catalog.pg_attribute AS a
+         WHERE a.attrelid OPERATOR(pg_catalog.=) $1 AND a.attname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
+        &[rel.into(), level.column.as_str().into(), step.into(), keep.into()],
+    )?;
+    if let Some(wrong) = wrong {
+        return Err(refused(wrong));
+    }
+    // Months and days differ in length, so such a step may not advance.
+    if step.months() < 0 || step.days() < 0 || step.micros() < 0 {
+        return Err(refused("No part of a step can be negative.".to_owned()));
+    }
+    if step.months() == 0 && step.days() == 0 && step.micros() < SHORTEST_MICROS {
+        return Err(refused("A step is at least a second.".to_owned()));
+    }
+    let ahead = u32::try_from(ahead).ok().filter(|_| ahead <= MOST_AHEAD);
+    let ahead = ahead.ok_or_else(|| refused(format!("There can be 0 to {MOST_AHEAD} ahead.")))?;
+    if let Some(last) = level.attached().find(|subpart| subpart.range.upper.is_none()) {
+        return Err(refused(format!("Subpartition {} has no end.", last.number)));
+    }
+    let print = |interval: Interval| {
+        Spi::get_one_with_args::<String>("SELECT shardman.print_bound($1)", &[interval.into()])
+    };
+    let keep = keep.map(print).transpose()?.flatten();
+    Ok(Retention { step: print(step)?.unwrap_or_default(), ahead, keep })
+}
+
+/// Has a worker do what is due, now and then.
+#[derive(Default)]
+pub struct Keeper {
+    looked: Option<Instant>,
+    worker: Option<DynamicBackgroundWorker>,
+    trouble: LastTrouble,
+}
+
+impl Keeper {
+    /// Called outside of transactions, on each node.
+    pub fn look(&mut self, metadata: &Metadata, me: NodeId) {
+        let is_working = self.worker.as_ref().is_some_and(|worker| worker.pid().is_ok());
+        if is_working || self.looked.is_some_and(|looked| looked.elapsed() < LOOK) {
+            return;
+        }
+        self.looked = Some(Instant::now());
+        let mut active = metadata.nodes().filter(|node| node.state == NodeState::Active);
+        if active.next().map(|node| node.id) != Some(me) {
+            return;
+        }
+        let (due, outcome) = due();
+        self.trouble.note("could not look for subpartitions", outcome);
+        if !due.is_empty() {
+            // Without a free worker it is tried again next time.
+            self.worker = worker::start(TYPE, TYPE, "shardman_retention_main", "");
+        }
+    }
+}
+
+/// One range that is to come or to go.
+#[derive(PartialEq)]
+struct Due {
+    rel: pg_sys::Oid,
+    is_new: bool,
+    number: i32,
+    bounds: Vec<Option<String>>,
+}
+
+#[allow(missing_docs)]
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
+    worker::begin_as_backend();
+    let (all, outcome) = due();
+    if let Err(report) = outcome {
+        log!("shardman: could not look for subpartitions that are due: {}", report.message);
+    }
+    for due in all {
+        let Due { rel, is_new, number, .. } = due;
+        let done = in_transaction(|| {
+            Spi::run(PATIENCE)?;
+            if is_new {
+                return create(rel, number, &due.bounds);
+            }
+            begin(rel)?;
+            // That may have waited for a change of the rule or of the range.
+            // SAFETY: replaces the snapshot that `in_transaction` has pushed and will pop.
+            unsafe {
+                pg_sys::PopActiveSnapshot();
+                pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+            }
+            if due_of(rel)?.contains(&due) { remove(rel, number) } else { Ok(()) }
+        });
+        if let Err(report) = done {
+            let what = if is_new { "create" } else { "drop" };
+            warning!("shardman: could not {what} subpartition {number}: {}", report.message);
+        }
+    }
+}
+
+/// What is due, and the first error. Each table has a transaction of its own, so that one whose
+/// rule cannot be followed does not hold up the others.
+fn due() -> (Vec<Due>, Result<(), Report>) {
+    let tables = match in_transaction(tables_with_rules) {
+        Ok(tables) => tables,
+        Err(report) => return (Vec::new(), Err(report)),
+    };
+    let (mut all, mut outcome) = (Vec::new(), Ok(()));
+    for rel in tables {
+        outcome = outcome.and(in_transaction(|| due_of(rel)).map(|due| all.extend(due)));
+    }
+    (all, outcome)
+}
+
+fn tables_with_rules() -> Result<Vec<pg_sys::Oid>, Report> {
+    if !is_upgraded() {
+        return Ok(Vec::new());
+    }
+    let tables = "SELECT ARRAY(SELECT rel::pg_catalog.oid FROM shardman.retention ORDER BY 1)";
+    let found = Spi::connect(|client| client.select(tables, None, &[])?.first().get_one())?;
+    Ok(found.unwrap_or_default())
+}
+
+fn due_of(rel: pg_sys::Oid) -> Result<Vec<Due>, Report> {
+    Spi::connect(|client| {
+        let rows = client.select(
+            "SELECT action OPERATOR(pg_catalog.=) 'create', snum, partition_bound
+             FROM shardman.subparts_due($1::pg_catalog.regclass)",
+            None,
+            &[rel.into()],
+        )?;
+        let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
+            Ok(Due {
+                rel,
+                is_new: row.get(1)?.unwrap_or_default(),
+                number: row.get(2)?.unwrap_or_default(),
+                bounds: row.get(3)?.unwrap_or_default(),
+            })
+        };
+        rows.map(read).collect()
+    })
+}

@@ -1,0 +1,167 @@
+//! What changes in tables that are made anew: triggers on their partitions write it down, each on the
+//! node of its partition and in the transaction that makes the change. The coordinator of that transaction
+//! knows nothing of them.
+#![allow(unsafe_code)]
+
+use cluster::jobs::JobId;
+use cluster::redistribution::{name_of_changes, schema_of_job, watch, watching_function};
+use cluster::sharding::LeafName;
+use cluster::{PartitionNumber, TableId};
+use pg::Report;
+use pg::relation::qualified_name;
+use pg::transaction::in_transaction;
+use pgrx::prelude::*;
+
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::find_relation;
+use crate::catalog::{ActingAs, queries, registry};
+use crate::ddl::common::in_use::changes_in;
+use crate::jobs::Tasking;
+
+/// Writers that come later wait as long.
+const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
+
+/// The columns of a key that tells the rows of a table apart, if it has one.
+pub fn key_of(rel: pg_sys::Oid) -> Result<Option<Vec<String>>, Report> {
+    queries::look_up::<Vec<String>>(
+        "SELECT (SELECT k.columns
+                 FROM (SELECT NOT i.indisprimary AS is_other,
+                              ARRAY(SELECT a.attname::pg_catalog.text
+                                    FROM pg_catalog.unnest(i.indkey::pg_catalog.int2[]) WITH ORDINALITY AS c(number, place)
+                                         JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) i.indrelid
+                                              AND a.attnum OPERATOR(pg_catalog.=) c.number
+                                    WHERE c.place OPERATOR(pg_catalog.<=) i.indnkeyatts) AS columns
+                       FROM pg_catalog.pg_index AS i
+                       WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisunique AND i.indimmediate
+                         AND i.indpred IS NULL AND i.indexprs IS NULL) AS k
+                 WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_attribute AS a
+                                   WHERE a.attrelid OPERATOR(pg_catalog.=) $1 AND NOT a.attnotnull
+                                     AND a.attname::pg_catalog.text OPERATOR(pg_catalog.=) ANY (k.columns))
+                 ORDER BY k.is_other, pg_catalog.cardinality(k.columns), k.columns LIMIT 1)",
+        &[rel.into()],
+    )
+}
+
+/// A partition of this node whose changes are not written down yet.
+struct Unwatched {
+    name: String,
+    /// For the trigger.
+    arguments: Vec<u32>,
+}
+
+/// Has the changes of this node's partitions written down from now on. Transactions that have changed
+/// rows before are over then.
+pub fn watch_here(tasking: &Tasking) -> Result<String, Report> {
+    let schema = schema_of_job(tasking.job.id);
+    let alone = |work: &dyn Fn() -> Result<(), Report>| {
+        in_transaction(|| {
+            let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+            work()
+        })
+    };
+    alone(&|| Ok(watching_function(&schema).iter().try_for_each(|sql| Spi::run(sql))?))?;
+    let unwatched = in_transaction(|| unwatched(tasking.job.id))?;
+    for (done, partition) in unwatched.iter().enumerate() {
+        tasking.note(|| format!("{done} of {} partitions", unwatched.len()))?;
+        alone(&|| {
+            Spi::run(LOCK_TIMEOUT)?;
+            partition.watch(&schema, "")
+        })?;
+    }
+    Ok(format!("{0} of {0} partitions", unwatched.len()))
+}
+
+/// The same for an ordinary table, in the running transaction.
+pub fn watch_ordinary(schema: &str, rel: pg_sys::Oid) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    watching_function(schema).iter().try_for_each(|sql| Spi::run(sql))?;
+    let changes = find_relation(schema, &name_of_changes(TableId(0)))?;
+    let arguments = [vec![rel.to_u32(), changes.to_u32()], noted_columns(rel, changes)?].concat();
+    let all = queries::look_up::<String>(
+        "SELECT pg_catalog.string_agg(pg_catalog.quote_ident(attname), ', ') FROM pg_catalog.pg_attribute
+         WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
+        &[rel.into()],
+    )?;
+    Unwatched { name: qualified_name(rel), arguments }.watch(schema, &all.unwrap_or_default())
+}
+
+impl Unwatched {
+    fn watch(&self, schema: &str, guarded: &str) -> Result<(), Report> {
+        watch(schema, &self.name, &self.arguments, guarded)
+            .iter()
+            .try_for_each(|sql| Spi::run(sql))?;
+        // SAFETY: the table exists and is locked by us.
+        unsafe { pg_sys::CacheInvalidateRelcacheByRelid(self.arguments[0].into()) };
+        Ok(())
+    }
+}
+
+fn unwatched(job: JobId) -> Result<Vec<Unwatched>, Report> {
+    let registry = registry()?;
+    let mut found = Vec::new();
+    for changes in registry.tables() {
+        let Some((_, table)) = changes_in(changes).filter(|(of, _)| *of == job) else { continue };
+        let Some(table) = registry.table(table) else { continue };
+        found.extend(unwatched_of(table.rel, changes.rel)?);
+    }
+    Ok(found)
+}
+
+/// The partitions of a table that lack the trigger, each with the one of the same number that is for its
+/// changes.
+fn unwatched_of(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<Unwatched>, Report> {
+    let held = leaves_here(changes)?;
+    let columns = noted_columns(table, changes)?;
+    let leaves = leaves_here(table)?.into_iter().filter(|leaf| !leaf.is_watched);
+    let unwatched = leaves.filter_map(|leaf| {
+        let changes = held.iter().find(|it| it.number == leaf.number)?;
+        let arguments = [leaf.rel.to_u32(), changes.rel.to_u32()];
+        let arguments = arguments.into_iter().chain(columns.iter().copied()).collect();
+        Some(Unwatched { name: qualified_name(leaf.rel), arguments })
+    });
+    Ok(unwatched.collect())
+}
+
+/// The columns of the table for changes, by their numbers in the other one.
+fn noted_columns(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<u32>, Report> {
+    let columns = Spi::get_one_with_args::<Vec<i32>>(
+        "SELECT pg_catalog.array_agg(t.attnum::pg_catalog.int4 ORDER BY c.attnum)
+         FROM pg_catalog.pg_attribute AS c JOIN pg_catalog.pg_attribute AS t ON t.attname OPERATOR(pg_catalog.=) c.attname
+         WHERE c.attrelid OPERATOR(pg_catalog.=) $1 AND c.attnum OPERATOR(pg_catalog.>) 0::pg_catalog.int2
+           AND t.attrelid OPERATOR(pg_catalog.=) $2",
+        &[changes.into(), table.into()],
+    )?;
+    Ok(columns.unwrap_or_default().into_iter().map(i32::cast_unsigned).collect())
+}
+
+/// A partition on this node.
+struct Leaf {
+    rel: pg_sys::Oid,
+    number: PartitionNumber,
+    is_watched: bool,
+}
+
+fn leaves_here(table: pg_sys::Oid) -> Result<Vec<Leaf>, Report> {
+    Spi::connect(|client| {
+        let rows = client.select(
+            "SELECT c.oid, c.relname::pg_catalog.text,
+                    EXISTS (SELECT FROM pg_catalog.pg_trigger AS g
+                            WHERE g.tgrelid OPERATOR(pg_catalog.=) c.oid
+                              AND g.tgname OPERATOR(pg_catalog.=) 'shardman_changed')
+             FROM pg_catalog.pg_partition_tree($1) AS i
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.relid
+             WHERE c.relkind OPERATOR(pg_catalog.=) 'r' ORDER BY c.oid",
+            None,
+            &[table.into()],
+        )?;
+        let mut leaves = Vec::new();
+        for row in rows {
+            let name = row.get::<String>(2)?.unwrap_or_default();
+            let Some(name) = LeafName::parse(&name) else { continue };
+            let rel = row.get(1)?.unwrap_or_default();
+            let is_watched = row.get(3)?.unwrap_or_default();
+            leaves.push(Leaf { rel, number: name.partition, is_watched });
+        }
+        Ok(leaves)
+    })
+}

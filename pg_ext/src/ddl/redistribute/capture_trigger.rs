@@ -1,0 +1,195 @@
+//! The trigger that writes down which rows of a partition change.
+//!
+//! It costs each of them no more than a row more: no statement is planned, and no node is asked.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+
+use cluster::identifier::quote_identifier;
+use pg::relation::qualified_name;
+use pg::strings::text_of;
+use pg::{Report, compat};
+use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
+use pgrx::prelude::*;
+
+use crate::catalog::ActingAs;
+use crate::catalog::own_work::OwnWork;
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_note_changed_row_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1
+}
+
+/// AFTER each row that changes, and BEFORE TRUNCATE. Its arguments are the OIDs of the partition and of the
+/// table for its changes, then the columns of that one, by their numbers in the sharded table: functions of
+/// triggers see that one and its rows in the place of the partition's (`triggers`).
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn note_changed_row_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
+    // SAFETY: PostgreSQL calls it; no destructor is live here.
+    unsafe { pg::callback(|| Ok(note(call)?)) }
+    Datum::null()
+}
+
+/// SAFETY: a call by the function manager.
+unsafe fn note(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
+    // SAFETY: the caller's; the context of a trigger's call is its TriggerData, whose trigger has as many
+    // arguments as it says.
+    let (data, arguments) = unsafe {
+        let context = (*call).context;
+        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
+            return Err(misused());
+        }
+        let data = &*context.cast::<TriggerData>();
+        let trigger = &*data.tg_trigger;
+        // It writes where its arguments say. Only `watch` marks triggers so, and the function may belong to
+        // the owner of the schema.
+        if !trigger.tgisinternal {
+            return Err(misused());
+        }
+        let arguments = (0..trigger.tgnargs as usize).map(|at| text_of(*trigger.tgargs.add(at)));
+        (data, arguments.map(|it| it.parse()).collect::<Result<Vec<u32>, _>>())
+    };
+    let arguments = arguments.map_err(|_| misused())?;
+    let [partition, changes, columns @ ..] = arguments.as_slice() else { return Err(misused()) };
+    let changes = pg_sys::Oid::from(*changes);
+    let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
+    if event == pg_sys::TRIGGER_EVENT_TRUNCATE {
+        // SAFETY: an open relation.
+        let table = unsafe { (*data.tg_relation).rd_id };
+        let names = columns.iter().map(|number| column_name(table, *number));
+        let names = names.collect::<Vec<_>>().join(", ");
+        return note_all(pg_sys::Oid::from(*partition), changes, &names);
+    }
+    // SAFETY: the rows are of the table; the other one is there as long as the trigger.
+    unsafe {
+        let old = values_of(data.tg_relation, data.tg_trigtuple, columns);
+        write(changes, &old);
+        if event == pg_sys::TRIGGER_EVENT_UPDATE {
+            let new = values_of(data.tg_relation, data.tg_newtuple, columns);
+            if !are_same(data.tg_relation, columns, &old, &new) {
+                write(changes, &new);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn misused() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
+        "this function is for tables that get other partitions only",
+    )
+}
+
+/// Not by a query: the transaction's snapshot may be older than the table for changes.
+fn column_name(table: pg_sys::Oid, number: u32) -> String {
+    // SAFETY: a syscache look-up; a palloc'd name or an error.
+    let name = unsafe { text_of(pg_sys::get_attname(table, number as i16, false)) };
+    quote_identifier(&name)
+}
+
+/// Every row of a partition is about to be gone.
+fn note_all(partition: pg_sys::Oid, changes: pg_sys::Oid, columns: &str) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    let (changes, partition) = (qualified_name(changes), qualified_name(partition));
+    run_with_latest_snapshot(&format!("INSERT INTO {changes} SELECT {columns} FROM {partition}"))
+}
+
+/// TRUNCATE removes rows that the transaction's snapshot does not see, too. Nothing can come after this one:
+/// the partition is locked.
+fn run_with_latest_snapshot(statement: &str) -> Result<(), Report> {
+    let failed = || {
+        let message = "could not write down which rows are truncated";
+        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, message)
+    };
+    let statement = CString::new(statement).map_err(|_| failed())?;
+    // SAFETY: guarded calls in the order that SPI asks for; an error on the way unwinds, and the
+    // transaction's end cleans SPI up.
+    unsafe {
+        if pg_sys::SPI_connect() != pg_sys::SPI_OK_CONNECT as i32 {
+            return Err(failed());
+        }
+        let plan = pg_sys::SPI_prepare(statement.as_ptr(), 0, std::ptr::null_mut());
+        if plan.is_null() {
+            return Err(failed());
+        }
+        let done = pg_sys::SPI_execute_snapshot(
+            plan,
+            std::ptr::null_mut(),
+            std::ptr::null(),
+            pg_sys::GetLatestSnapshot(),
+            std::ptr::null_mut(),
+            false,
+            true,
+            0,
+        );
+        pg_sys::SPI_finish();
+        if done == pg_sys::SPI_OK_INSERT as i32 { Ok(()) } else { Err(failed()) }
+    }
+}
+
+/// Each with whether it is null.
+type Values = Vec<(Datum, bool)>;
+
+/// SAFETY: an open relation, a row of it, and numbers of its columns.
+unsafe fn values_of(table: pg_sys::Relation, row: HeapTuple, columns: &[u32]) -> Values {
+    // SAFETY: the caller's; guarded; room for all columns.
+    unsafe {
+        let descriptor = (*table).rd_att;
+        let count = (*descriptor).natts as usize;
+        let (mut values, mut nulls) = (vec![Datum::null(); count], vec![true; count]);
+        pg_sys::heap_deform_tuple(row, descriptor, values.as_mut_ptr(), nulls.as_mut_ptr());
+        columns
+            .iter()
+            .map(|number| *number as usize - 1)
+            .map(|at| (values[at], nulls[at]))
+            .collect()
+    }
+}
+
+/// Byte for byte: what only looks different is written down twice, which does no harm.
+///
+/// SAFETY: an open relation, and values of these columns of it.
+unsafe fn are_same(table: pg_sys::Relation, columns: &[u32], old: &Values, new: &Values) -> bool {
+    // SAFETY: the caller's; a value by reference has as many bytes as its type or itself says.
+    unsafe {
+        let all = compat::attributes((*table).rd_att);
+        columns.iter().zip(old.iter().zip(new)).all(|(number, (old, new))| {
+            let column = &all[*number as usize - 1];
+            let bytes = |value: Datum| {
+                let start = value.cast_mut_ptr::<u8>();
+                let length = match column.attlen {
+                    -1 => pgrx::varlena::varsize_any(start.cast()),
+                    length => usize::try_from(length).unwrap_or(0),
+                };
+                std::slice::from_raw_parts(start, length)
+            };
+            match (old.1, new.1) {
+                (false, false) if column.attbyval => old.0 == new.0,
+                (false, false) => column.attlen != -2 && bytes(old.0) == bytes(new.0),
+                (old, new) => old == new,
+            }
+        })
+    }
+}
+
+/// SAFETY: a table with columns of these values' types.
+unsafe fn write(changes: pg_sys::Oid, values: &Values) {
+    // SAFETY: the caller's; guarded calls; the slot has room for its columns.
+    unsafe {
+        let relation = pg_sys::table_open(changes, pg_sys::RowExclusiveLock as pg_sys::LOCKMODE);
+        let slot =
+            pg_sys::MakeSingleTupleTableSlot((*relation).rd_att, &raw const pg_sys::TTSOpsVirtual);
+        for (at, (value, is_null)) in values.iter().enumerate() {
+            *(*slot).tts_values.add(at) = *value;
+            *(*slot).tts_isnull.add(at) = *is_null;
+        }
+        pg_sys::ExecStoreVirtualTuple(slot);
+        pg_sys::simple_table_tuple_insert(relation, slot);
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        pg_sys::table_close(relation, pg_sys::NoLock as pg_sys::LOCKMODE);
+    }
+}

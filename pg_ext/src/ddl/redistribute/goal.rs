@@ -1,0 +1,157 @@
+//! Which tables are made anew, and with which options and partitions.
+#![allow(unsafe_code)]
+
+use cluster::identifier::quote_identifier;
+use cluster::jobs::{Goal, Present, Redistribution};
+use cluster::redistribution::Wanted;
+use cluster::sharding::{
+    LEAF_SCHEMA, Layout, MAX_PARTITIONS, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,
+    TableDefinition,
+};
+use pg::Report;
+use pg::relation::{owner_of, printed_name};
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+
+use crate::catalog::{ShardedTable, queries, registry, replica_levels};
+use crate::ddl::common::distributed_schemas;
+use crate::ddl::common::in_use::changes_in;
+use crate::ddl::common::placement::{check_place, pins};
+use crate::node::identity::my_identity;
+use crate::partitions::lookup::role_name;
+
+/// The table that is named, if it is a sharded one that is still there.
+pub fn sharded(wanted: &Redistribution) -> Result<Option<ShardedTable>, Report> {
+    let Present::Sharded(table) = wanted.table else { return Ok(None) };
+    Ok(registry()?.table(table).cloned())
+}
+
+/// That table, and those that get other partitions with it.
+pub fn concerned(wanted: &Redistribution) -> Result<Vec<pg_sys::Oid>, Report> {
+    if let Present::Ordinary(node, rel) = wanted.table {
+        return Ok((node == my_identity()?.node_id).then_some(rel.into()).into_iter().collect());
+    }
+    let Some(table) = sharded(wanted)? else { return Ok(Vec::new()) };
+    // Tables of a group have as many partitions as each other.
+    let is_along = |it: &&ShardedTable| {
+        it.rel == table.rel
+            || wanted.is_of_group() && it.group_id == table.group_id && changes_in(it).is_none()
+    };
+    let all: Vec<_> = registry()?.tables().iter().filter(is_along).map(|it| it.rel).collect();
+    // A distributed schema keeps its own.
+    let schemas =
+        all.iter().map(|rel| is_in_distributed_schema(*rel)).collect::<Result<Vec<_>, _>>()?;
+    Ok(if schemas.contains(&true) { vec![table.rel] } else { all })
+}
+
+/// Whether a table is in one.
+pub fn is_in_distributed_schema(rel: pg_sys::Oid) -> Result<bool, Report> {
+    // SAFETY: a syscache look-up.
+    Ok(distributed_schemas::find_home(unsafe { pg_sys::get_rel_namespace(rel) })?.is_some())
+}
+
+/// The new partitions, if they come of the present ones by splitting or merging.
+pub fn layout(wanted: &Redistribution) -> Result<Option<Layout>, Report> {
+    let Some(table) = sharded(wanted)?.filter(|_| wanted.is_of_group()) else { return Ok(None) };
+    let present = registry()?.layout(table.group_id);
+    let (changed, why) = match wanted.goal {
+        Goal::Split(partition, node) => (
+            present.split(partition, node),
+            format!(
+                "The halves of partition {partition} would have a modulus of more than {MAX_PARTITIONS}."
+            ),
+        ),
+        Goal::Merged(partition) => (
+            present.merge(partition),
+            format!("No partition is the other half of partition {partition}."),
+        ),
+        _ => {
+            return Ok(wanted
+                .num_parts
+                .and_then(|count| present.with_count(count.try_into().ok()?)));
+        }
+    };
+    if pins()?.iter().any(|pin| pin.group == table.group_id) {
+        return Err(refused(
+            table.rel,
+            "Some of its partitions are pinned.",
+            "Let them go with shardman.unpin(), and pin their keys again afterwards.",
+        ));
+    }
+    if let Goal::Split(partition, Some(node)) = wanted.goal {
+        if registry()?.member(node).is_none() {
+            return Err(refused(
+                table.rel,
+                &format!("Node {node} was removed."),
+                "Choose one of shardman.nodes.",
+            ));
+        }
+        check_place(table.group_id, partition, node)?;
+    }
+    changed.map(Some).ok_or_else(|| refused(table.rel, &why, "Look at shardman.part_bounds."))
+}
+
+/// What the WITH lists of new tables have to say, one after the other.
+pub fn options<'a>(
+    wanted: &'a Redistribution,
+    schema: &'a str,
+) -> impl FnMut(pg_sys::Oid, &TableDefinition) -> Result<Wanted, Report> + use<'a> {
+    let mut first = wanted.colocate_with.clone();
+    move |rel, definition| {
+        match wanted.goal {
+            Goal::Ordinary(_) => {
+                let (owner, shared_sequences) = (role_name(owner_of(rel)), shared_sequences(rel)?);
+                return Ok(Wanted::Ordinary { owner, shared_sequences });
+            }
+            Goal::Replicated => return Ok(Wanted::Managed(vec!["replicated".to_owned()])),
+            _ => {}
+        }
+        let keys = wanted.distributed_by.clone().unwrap_or_else(|| definition.distributed_by());
+        let mut options = vec![format!("distributed_by = {}", quote_literal(keys))];
+        match &first {
+            Some(first) => options.push(format!("colocate_with = {}", quote_literal(first))),
+            None => {
+                let count = layout(wanted)?
+                    .map_or(definition.placement.len(), |it| it.partitions().count());
+                options.push(format!("num_parts = {}", wanted.num_parts.unwrap_or(count as i32)));
+                let level = replica_levels::levels()?.get(&definition.group_id).copied();
+                let level = wanted.replicas.or(level.map(i32::from));
+                options.extend(level.map(|level| format!("replicas = {level}")));
+                first = Some(format!("{schema}.{}", quote_identifier(&definition.name)));
+            }
+        }
+        Ok(Wanted::Managed(options))
+    }
+}
+
+/// The names of a table's sequences on which more depends than the default of their own column. That
+/// default is repeated in partitions and their copies.
+fn shared_sequences(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
+    let names = queries::look_up::<Vec<String>>(
+        "SELECT ARRAY(
+             SELECT DISTINCT s.relname::pg_catalog.text
+             FROM shardman.owned_sequences($1) AS o(id)
+                  JOIN pg_catalog.pg_class AS s ON s.oid OPERATOR(pg_catalog.=) o.id
+                  JOIN pg_catalog.pg_depend AS own ON own.objid OPERATOR(pg_catalog.=) s.oid
+                       AND own.classid OPERATOR(pg_catalog.=) s.tableoid AND own.refobjsubid OPERATOR(pg_catalog.>) 0
+                  JOIN pg_catalog.pg_depend AS d ON d.refobjid OPERATOR(pg_catalog.=) s.oid
+                       AND d.refclassid OPERATOR(pg_catalog.=) s.tableoid
+             WHERE NOT EXISTS (
+                 SELECT FROM pg_catalog.pg_attrdef AS a JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) a.adrelid
+                 WHERE d.classid OPERATOR(pg_catalog.=) a.tableoid AND d.objid OPERATOR(pg_catalog.=) a.oid
+                   AND (c.oid OPERATOR(pg_catalog.=) $1 AND a.adnum OPERATOR(pg_catalog.=) own.refobjsubid
+                        OR c.relnamespace::pg_catalog.regnamespace::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2))))",
+        &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA].into()],
+    )?;
+    Ok(names.into_iter().flatten().collect())
+}
+
+/// Why a table stays as it is.
+pub fn refused(rel: pg_sys::Oid, why: &str, hint: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot redistribute table {}", printed_name(rel)),
+    )
+    .detail(why.to_owned())
+    .hint(hint.to_owned())
+}

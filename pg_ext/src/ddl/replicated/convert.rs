@@ -1,0 +1,278 @@
+//! Turning a local table into a replicated one, and back.
+#![allow(unsafe_code)]
+
+use cluster::TokenId;
+use cluster::ddl::NodeCommand;
+use cluster::identifier::quote_identifier;
+use cluster::jobs::Goal;
+use cluster::row_log::{RowLogId, TableLog};
+use cluster::sharding::SequenceDefinition;
+use pg::relation::{self, check_owner, printed_name, qualified_name};
+use pg::{OrRaise, Report};
+use pgrx::prelude::*;
+
+use super::create::{all_nodes_present, check_partitions, make_elsewhere};
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::is_leaf_schema;
+use crate::catalog::{
+    ActingAs, ReplicatedTable, future_definition_of_sequence, next_table_id, owned_sequences,
+    queries, register_sequence, registry, unregister_table,
+};
+use crate::ddl::common::dependents::{self, refuse_on_other_nodes};
+use crate::ddl::redistribute::try_online;
+use crate::ddl::sequences::options::share_used_sequences;
+use crate::ddl::sequences::unregister_owned_sequences;
+use crate::node::identity;
+use crate::schema_change::{self, lock_ddl, send, switched};
+use crate::tables::replicated::partitions::{ancestors, is_partitioned, with_partitions};
+use crate::tables::replicated::ship::{Outgoing, all_rows};
+use crate::tables::replicated::{Key, lock_table, overlap, own_triggers, register};
+use crate::tables::row_log::{self, id_of};
+
+#[pg_extern(sql = false)]
+fn replicate_table(rel: pg_sys::Oid) {
+    if !try_online(rel, Goal::Replicated, |_| ()).or_raise() {
+        replicate(rel).or_raise();
+    }
+}
+
+#[pg_extern(sql = false)]
+fn unreplicate_table(rel: pg_sys::Oid) {
+    unreplicate(rel).or_raise()
+}
+
+/// Makes a table of this node a replicated one, with its rows.
+pub fn replicate(rel: pg_sys::Oid) -> Result<(), Report> {
+    replicate_under(rel, None)
+}
+
+/// The same, with changes carried by a log if one is given.
+pub fn replicate_under(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> {
+    check_owner(rel)?;
+    identity::my_identity()?;
+    lock_ddl()?;
+    // The rows, and what the table was here.
+    schema_change::note_other_work();
+    if log.is_some() {
+        row_log::before_reference(rel)?;
+    }
+    refuse_partition(rel)?;
+    if is_partitioned(rel) {
+        check_partitions(log.is_some())?;
+    }
+    // SAFETY: waits, answering to cancel.
+    unsafe { pg_sys::LockRelationOid(rel, pg_sys::AccessExclusiveLock as i32) };
+    let tables = with_partitions(rel)?;
+    dependents::hold_definitions(&tables)?;
+    tables.into_iter().try_for_each(|rel| replicate_one(rel, log))
+}
+
+/// A partition is what its parent is.
+fn refuse_partition(rel: pg_sys::Oid) -> Result<(), Report> {
+    let Some(root) = ancestors(rel).last() else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+        format!("{} is a partition of table {}", printed_name(rel), printed_name(root)),
+    )
+    .hint("Name that table instead."))
+}
+
+fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> {
+    check_owner(rel)?;
+    // SAFETY: the lock waits, answering to cancel; what is opened is closed below
+    // or by the transaction's end.
+    unsafe {
+        let relation = pg_sys::table_open(rel, pg_sys::AccessExclusiveLock as i32);
+        check_kind(relation)?;
+        // A statement that has the table open would not fire the new triggers.
+        if (*relation).rd_refcnt > 1 {
+            return Err(overlap::in_use(rel));
+        }
+        dependents::refuse_subscribed(rel)?;
+        // The other copies are to have the same owner.
+        let _acting = ActingAs::user((*(*relation).rd_rel).relowner);
+        let shape = TokenId::default();
+        let table = ReplicatedTable { table_id: next_table_id()?, rel, log, shape };
+        register(table.table_id, rel, log.map(|log| TableLog { log, shape }))?;
+        if log.is_some() {
+            row_log::check_table(rel)?;
+            row_log::record_creation(table.table_id);
+            all_nodes_present("replicate a table with rows")?;
+        }
+        share_sequences(rel)?;
+        share_used_sequences(rel)?;
+        make_elsewhere(table)?;
+        if (*relation).rd_createSubid == 0 {
+            switched::note_switch(&relation::qualified_name(rel))?;
+        }
+        if !is_partitioned(rel) {
+            let mut outgoing = Outgoing::to_others(table.table_id)?;
+            pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot());
+            all_rows(relation, &Key::of(relation), &mut |bytes| outgoing.send(bytes))?;
+            pg_sys::PopActiveSnapshot();
+            outgoing.wait()?;
+        }
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+    }
+    Ok(())
+}
+
+/// What the table's columns draw from is from now on drawn from on all nodes, and
+/// goes on where it stands here.
+fn share_sequences(rel: pg_sys::Oid) -> Result<(), Report> {
+    let known = registry()?;
+    for sequence in owned_sequences(rel)? {
+        if known.sequence(sequence).is_some() {
+            continue;
+        }
+        // SAFETY: a guarded call. nextval() takes a lock that waits for this one.
+        unsafe { pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) };
+        let definition = future_definition_of_sequence(sequence)?;
+        let SequenceDefinition { sequence_id, first, block_size, .. } = definition;
+        register_sequence(sequence, sequence_id, first, block_size)?;
+    }
+    Ok(())
+}
+
+/// SAFETY: an open relation.
+unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
+    // SAFETY: the caller's.
+    let (form, rel) = unsafe { (&*(*relation).rd_rel, (*relation).rd_id) };
+    let refused = |why: &str| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("cannot replicate table {}", printed_name(rel)),
+        )
+        .detail(why)
+    };
+    if registry()?.managed_id(rel).is_some() || is_leaf_schema(rel) {
+        return Err(refused("It is sharded or replicated already."));
+    }
+    if form.relkind as u8 != pg_sys::RELKIND_RELATION && !is_partitioned(rel)
+        || form.relpersistence as u8 != pg_sys::RELPERSISTENCE_PERMANENT
+    {
+        return Err(refused("It is not an ordinary permanent table."));
+    }
+    // SAFETY: the caller's.
+    if unsafe { !(*relation).rd_rules.is_null() } {
+        return Err(refused("It has a rule, which the other nodes would not have.")
+            .hint("Replace the rule by a trigger."));
+    }
+    let disabled = queries::look_up::<pg_sys::Oid>(
+        "SELECT oid FROM pg_catalog.pg_trigger
+         WHERE tgrelid OPERATOR(pg_catalog.=) $1 AND tgisinternal AND tgenabled OPERATOR(pg_catalog.<>) 'O'",
+        &[rel.into()],
+    )?;
+    if disabled.is_some() {
+        return Err(refused(
+            "The triggers of its constraints are disabled, and would not be on the other nodes.",
+        )
+        .hint("Run ALTER TABLE … ENABLE TRIGGER ALL first."));
+    }
+    let inherits = {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        Spi::get_one_with_args::<bool>(
+            "SELECT EXISTS (SELECT FROM pg_catalog.pg_inherits
+                            WHERE inhrelid OPERATOR(pg_catalog.=) $1 OR inhparent OPERATOR(pg_catalog.=) $1)",
+            &[rel.into()],
+        )? == Some(true)
+    };
+    if inherits && !form.relispartition && !is_partitioned(rel) {
+        return Err(refused("It has part in inheritance."));
+    }
+    Ok(())
+}
+
+fn unreplicate(rel: pg_sys::Oid) -> Result<(), Report> {
+    let not_replicated = || {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("{} is not a replicated table", printed_name(rel)),
+        )
+        .hint("Look at shardman.global_tables.")
+    };
+    let owned_table = || {
+        let table = registry()?.replicated_of(rel).ok_or_else(not_replicated)?;
+        check_owner(rel).map(|()| table)
+    };
+    owned_table()?;
+    lock_ddl()?;
+    // The transaction that held the lock may have changed the table.
+    let table = owned_table()?;
+    // What the table becomes here.
+    schema_change::note_other_work();
+    match table.log {
+        Some(log) => row_log::fence(table, log)?,
+        None => lock_table(table.table_id)?,
+    }
+    refuse_partition(rel)?;
+    refuse_referrers(rel)?;
+    if table.log.is_some() {
+        refuse_references(rel)?;
+    }
+    refuse_on_other_nodes(&with_partitions(rel)?)?;
+    let name = qualified_name(rel);
+    let statement = format!("DROP TABLE {name} RESTRICT");
+    let registry = registry()?;
+    let all: Vec<_> =
+        with_partitions(rel)?.into_iter().filter_map(|rel| registry.replicated_of(rel)).collect();
+    let tables = all.iter().map(|table| table.table_id).collect();
+    send::tell_all(&NodeCommand::Drop { tables, statement })?;
+    all.into_iter().try_for_each(unregister)
+}
+
+fn unregister(table: ReplicatedTable) -> Result<(), Report> {
+    let name = qualified_name(table.rel);
+    let _own_work = OwnWork::begin();
+    let _acting = ActingAs::owner_of_the_catalogs();
+    for trigger in own_triggers() {
+        let trigger = quote_identifier(&trigger);
+        Spi::run(&format!("DROP TRIGGER {trigger} ON {name}"))?;
+    }
+    unregister_owned_sequences(table.rel)?;
+    unregister_table(table.table_id)
+}
+
+/// Tables that exist on every node cannot refer to one that does not.
+fn refuse_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+        "SELECT pg_catalog.array_agg(conrelid) FROM pg_catalog.pg_constraint
+         WHERE confrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'
+           AND conrelid OPERATOR(pg_catalog.<>) confrelid",
+        &[rel.into()],
+    )?;
+    let registry = registry()?;
+    let managed = found.unwrap_or_default().into_iter();
+    match managed.into_iter().find(|other| registry.managed_id(*other).is_some()) {
+        None => Ok(()),
+        Some(other) => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            format!("cannot make table {} a local one", printed_name(rel)),
+        )
+        .detail(format!("Table {} references it on every node.", printed_name(other)))
+        .hint("Drop the foreign key first.")),
+    }
+}
+
+/// A table with a log references only others with that log, which would take no notice of an ordinary table's key.
+fn refuse_references(rel: pg_sys::Oid) -> Result<(), Report> {
+    let referenced = queries::look_up::<pg_sys::Oid>(
+        "SELECT confrelid FROM pg_catalog.pg_constraint
+         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'
+           AND conrelid OPERATOR(pg_catalog.<>) confrelid",
+        &[rel.into()],
+    )?;
+    let Some(referenced) = referenced.map(printed_name) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot make table {} a local one", printed_name(rel)),
+    )
+    .detail(format!("It references table {referenced}, which has a log."))
+    .hint("Drop the foreign key first."))
+}
+
+#[pg_extern(sql = false)]
+fn replicate_table_in_log(log: &str, rel: pg_sys::Oid) {
+    id_of(log).and_then(|log| replicate_under(rel, Some(log))).or_raise()
+}

@@ -1,0 +1,158 @@
+//! Making a table a replicated one.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+
+use cluster::TokenId;
+use cluster::ddl::{NodeCommand, TableLock};
+use cluster::row_log::{RowLogId, TableLog};
+use cluster::sharding::TableDefinition;
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::alter::check_result;
+use crate::catalog::{ReplicatedTable, definition_of_replicated, next_table_id};
+use crate::ddl::common::options::without_ours;
+use crate::ddl::common::partition_key;
+use crate::ddl::common::step::{Finish, Step};
+use crate::ddl::common::table_kind::REPLICATED;
+use crate::ddl::foreign_keys::{fence_referenced, refuse_reference_from_outside};
+use crate::ddl::sequences::options::share_used_sequences;
+use crate::ddl::sequences::register_owned_sequences;
+use crate::ddl::tablespace::common_tablespace_of;
+use crate::node::identity;
+use crate::node::serving::needs_upgrade;
+use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::{self, lock_ddl, send};
+use crate::tables::replicated::partitions::{has_default, parent_in};
+use crate::tables::replicated::{before_change, register};
+use crate::tables::row_log;
+
+/// A table that PostgreSQL has just created from `WITH (replicated)`.
+pub struct CreatedReplicated {
+    namespace: pg_sys::Oid,
+    name: CString,
+    log: Option<RowLogId>,
+}
+
+/// Looks at a CREATE TABLE that asks for a replicated table.
+///
+/// # Safety
+/// `pstmt` is valid and `statement` its CreateStmt.
+pub unsafe fn before_create(
+    pstmt: *mut pg_sys::PlannedStmt,
+    statement: *mut pg_sys::CreateStmt,
+    log: Option<&str>,
+) -> Result<Step, Report> {
+    // SAFETY: the caller's.
+    unsafe {
+        let parent = parent_in(statement)?;
+        if parent.is_some() || !(*statement).partspec.is_null() {
+            check_partitions(log.is_some())?;
+        }
+        REPLICATED.check(statement, parent.is_some())?;
+        refuse_reference_from_outside(statement.cast())?;
+        identity::my_identity()?;
+        let mut existing = pg_sys::InvalidOid;
+        let namespace = pg_sys::RangeVarGetAndCheckCreationNamespace(
+            (*statement).relation,
+            pg_sys::NoLock as i32,
+            &mut existing,
+        );
+        if pg_sys::isAnyTempNamespace(namespace) {
+            return Err(REPLICATED.not_permanent("a temporary"));
+        }
+        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
+        let create: *mut pg_sys::CreateStmt = (*copy).utilityStmt.cast();
+        (*create).options = without_ours((*create).options);
+        if existing == pg_sys::InvalidOid {
+            lock_ddl()?;
+            // Another transaction may have taken the name meanwhile.
+            existing = pg_sys::get_relname_relid((*(*statement).relation).relname, namespace);
+        }
+        if existing != pg_sys::InvalidOid {
+            // PostgreSQL says so: an error, or a notice under IF NOT EXISTS.
+            return Ok(Step::Run { statement: copy, finish: None });
+        }
+        let log = log.map(row_log::id_of).transpose()?;
+        if let Some(parent) = parent {
+            if has_default(parent)? {
+                all_nodes_present("create a partition beside a default one")?;
+            }
+            keep_off(parent, TableLock::AccessExclusive)?;
+            before_change(parent)?;
+        }
+        if log.is_some() {
+            fence_referenced(statement.cast())?;
+        }
+        let name = std::ffi::CStr::from_ptr((*(*statement).relation).relname).to_owned();
+        let created = CreatedReplicated { namespace, name, log };
+        Ok(Step::Run {
+            statement: copy,
+            finish: Some(Finish::everywhere(move || created.finish())),
+        })
+    }
+}
+
+impl CreatedReplicated {
+    /// Registers it and makes the same everywhere else. The DDL lock is held.
+    pub fn finish(&self) -> Result<(), Report> {
+        // SAFETY: makes the table visible; a syscache look-up by name.
+        let rel = unsafe {
+            pg_sys::CommandCounterIncrement();
+            pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
+        };
+        let shape = TokenId::default();
+        let table = ReplicatedTable { table_id: next_table_id()?, rel, log: self.log, shape };
+        register(table.table_id, rel, self.log.map(|log| TableLog { log, shape }))?;
+        if self.log.is_some() {
+            row_log::check_table(rel)?;
+            row_log::record_creation(table.table_id);
+        }
+        register_owned_sequences(rel)?;
+        share_used_sequences(rel)?;
+        make_elsewhere(table)
+    }
+}
+
+/// How another node makes its copy. A tablespace of this server alone is no part of it.
+pub fn definition_for_others(table: ReplicatedTable) -> Result<TableDefinition, Report> {
+    let tablespace = common_tablespace_of(table.rel)?;
+    Ok(TableDefinition { tablespace, ..definition_of_replicated(table)? })
+}
+
+/// Makes a table that is registered here on all other nodes, without rows.
+pub fn make_elsewhere(table: ReplicatedTable) -> Result<(), Report> {
+    check_result(table)?;
+    partition_key::check_partition_key(table.rel)?;
+    let definition = definition_for_others(table)?;
+    let foreign_keys = definition.foreign_keys.clone();
+    send::tell_all(&NodeCommand::CreateTable(definition))?;
+    if foreign_keys.is_empty() {
+        return Ok(());
+    }
+    send::tell_all(&NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys })
+}
+
+/// Refuses partitions where they cannot be kept.
+pub fn check_partitions(has_log: bool) -> Result<(), Report> {
+    if has_log {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "a table with a log cannot be partitioned",
+        )
+        .hint("Leave out PARTITION BY, or the log."));
+    }
+    needs_upgrade("a replicated table with partitions")
+}
+
+/// Refuses what a node that is away could not do later: it needs the rows.
+pub fn all_nodes_present(what: &str) -> Result<(), Report> {
+    let missing = schema_change::missing_members()?;
+    let Some(node) = missing.first() else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("cannot {what} while node {node} is away"),
+    )
+    .hint("Retry when the node is back; shardman.nodes shows the state of all nodes."))
+}

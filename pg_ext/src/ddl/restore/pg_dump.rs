@@ -1,0 +1,211 @@
+//! Restoring what pg_dump took from a node (`shardman.restoring`): partitions are
+//! made as it wrote them, on this node alone, and `shardman.repair()` makes
+//! sharded tables of them.
+#![allow(unsafe_code)]
+
+use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::{check_owner, relation_of, table_of_index};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use crate::catalog::relation::is_leaf_schema;
+use crate::catalog::{ActingAs, find_catalog, queries, registry};
+use crate::ddl::common::options::read_options;
+use crate::ddl::common::step::Step;
+use crate::ddl::common::target::relations_of;
+
+/// How a statement runs while a dump is restored: on this node, by PostgreSQL
+/// alone, if it is about relations that are not managed. `None` for all others.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement.
+pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
+    use pg_sys::NodeTag;
+    // SAFETY: the caller's; each arm casts to the struct that the tag names.
+    unsafe {
+        let statement = (*pstmt).utilityStmt;
+        let (about, must_be_leaf) = match (*statement).type_ {
+            NodeTag::T_CreateForeignTableStmt => {
+                let create: *mut pg_sys::CreateForeignTableStmt = statement.cast();
+                let schema = text_of((*(*create).base.relation).schemaname);
+                return Ok((schema == REMOTE_SCHEMA).then(|| as_table(pstmt)));
+            }
+            NodeTag::T_CreateStmt => {
+                let create: *mut pg_sys::CreateStmt = statement.cast();
+                // What asks for a sharded or replicated table gets one.
+                let requested = read_options((*create).options)?;
+                let is_ours = requested.distribution.is_some() || requested.is_replicated;
+                return Ok((!is_ours).then_some(Step::Pass));
+            }
+            NodeTag::T_CreateSeqStmt | NodeTag::T_ViewStmt => return Ok(Some(Step::Pass)),
+            NodeTag::T_AlterTableStmt if postpone_foreign_key(statement.cast())? => {
+                return Ok(Some(Step::Done));
+            }
+            NodeTag::T_AlterTableStmt => {
+                ((*statement.cast::<pg_sys::AlterTableStmt>()).relation, false)
+            }
+            NodeTag::T_IndexStmt => ((*statement.cast::<pg_sys::IndexStmt>()).relation, false),
+            NodeTag::T_AlterSeqStmt => {
+                ((*statement.cast::<pg_sys::AlterSeqStmt>()).sequence, false)
+            }
+            NodeTag::T_CreateTrigStmt => {
+                ((*statement.cast::<pg_sys::CreateTrigStmt>()).relation, false)
+            }
+            NodeTag::T_CreatePolicyStmt => {
+                ((*statement.cast::<pg_sys::CreatePolicyStmt>()).table, false)
+            }
+            NodeTag::T_CopyStmt => ((*statement.cast::<pg_sys::CopyStmt>()).relation, true),
+            NodeTag::T_GrantStmt | NodeTag::T_CommentStmt | NodeTag::T_CreateStatsStmt => {
+                let named = relations_of(statement)?;
+                let known = registry()?;
+                let is_local = |rel: &pg_sys::Oid| {
+                    known.managed_id(table_of_index(*rel)).is_none()
+                        && known.sequence(*rel).is_none()
+                };
+                let is_ours = !named.is_empty() && named.iter().all(is_local);
+                return Ok(is_ours.then_some(Step::Pass));
+            }
+            _ => return Ok(None),
+        };
+        let Some(rel) = relation_of(about) else { return Ok(None) };
+        let known = registry()?;
+        let is_known =
+            known.managed_id(table_of_index(rel)).is_some() || known.sequence(rel).is_some();
+        if is_known || (must_be_leaf && !is_leaf_schema(rel)) || is_attached(rel)? {
+            return Ok(None);
+        }
+        Ok(Some(alter_as_table(pstmt)))
+    }
+}
+
+/// Keeps pg_dump's statement that adds a foreign key between two restored tables for
+/// `shardman.repair()`, and says whether it did. PostgreSQL would refuse the statement: the
+/// referenced key is not valid, since the partitions of other nodes come without indexes.
+///
+/// # Safety
+/// `alter` is the valid statement that is about to run.
+unsafe fn postpone_foreign_key(alter: *mut pg_sys::AlterTableStmt) -> Result<bool, Report> {
+    // SAFETY: `cmds` is a list of AlterTableCmd, and `def` of AT_AddConstraint is a Constraint.
+    let (name, ends) = unsafe {
+        let commands: Vec<_> = cells::<pg_sys::AlterTableCmd>((*alter).cmds).collect();
+        let [command] = commands[..] else { return Ok(false) };
+        if (*command).subtype != pg_sys::AlterTableType::AT_AddConstraint {
+            return Ok(false);
+        }
+        let key: *mut pg_sys::Constraint = (*command).def.cast();
+        if (*key).contype != pg_sys::ConstrType::CONSTR_FOREIGN || (*key).conname.is_null() {
+            return Ok(false);
+        }
+        // With qualified names the statement means the same under any search path.
+        let find = |range: *mut pg_sys::RangeVar| {
+            relation_of(range).filter(|_| !(*range).schemaname.is_null())
+        };
+        (text_of((*key).conname), [(*alter).relation, (*key).pktable].map(find))
+    };
+    let [Some(rel), Some(referenced)] = ends else { return Ok(false) };
+    // The catalogue of an earlier release has no place for it.
+    if find_catalog(c"restored_foreign_key").is_none()
+        || !awaits_repair(rel)?
+        || !awaits_repair(referenced)?
+    {
+        return Ok(false);
+    }
+    // SAFETY: `alter` is a valid node.
+    let Some(statement) = (unsafe { text_from_client(alter.cast()) }) else { return Ok(false) };
+    check_owner(rel)?;
+    check_owner(referenced)?;
+    queries::write(
+        "INSERT INTO shardman.restored_foreign_key VALUES ($1, $2, $3)
+         ON CONFLICT (rel, name) DO UPDATE SET statement = excluded.statement",
+        &[rel.into(), name.into(), statement.into()],
+    )?;
+    Ok(true)
+}
+
+/// The client's query, if it is this statement alone, as psql sends the statements of a dump.
+///
+/// # Safety
+/// `statement` is a valid node.
+unsafe fn text_from_client(statement: *mut pg_sys::Node) -> Option<String> {
+    // SAFETY: `debug_query_string` is null or the client's query, which PostgreSQL has parsed
+    // before; the parser returns a list of RawStmt.
+    unsafe {
+        let query = pg_sys::debug_query_string;
+        if query.is_null() {
+            return None;
+        }
+        let parsed: Vec<_> = cells::<pg_sys::RawStmt>(pg_sys::pg_parse_query(query)).collect();
+        let [only] = parsed[..] else { return None };
+        pg_sys::equal((*only).stmt.cast(), statement.cast()).then(|| text_of(query))
+    }
+}
+
+/// Whether a table is the parent of a sharded table of another cluster, which `shardman.repair()`
+/// will shard again.
+fn awaits_repair(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let has_leaves = queries::look_up::<bool>(
+        "SELECT EXISTS (
+             SELECT FROM pg_catalog.pg_partitioned_table AS p
+                  JOIN pg_catalog.pg_inherits AS i ON i.inhparent OPERATOR(pg_catalog.=) p.partrelid
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+             WHERE p.partrelid OPERATOR(pg_catalog.=) $1
+               AND p.partstrat OPERATOR(pg_catalog.=) 'h'
+               AND c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))",
+        &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
+    )?;
+    Ok(has_leaves == Some(true) && registry()?.managed_id(rel).is_none())
+}
+
+/// Whether it is a partition of a table of this cluster.
+fn is_attached(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let table = table_of_index(rel);
+    if !is_leaf_schema(table) {
+        return Ok(false);
+    }
+    let parent = {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        Spi::get_one_with_args::<pg_sys::Oid>(
+            "SELECT pg_catalog.max(inhparent) FROM pg_catalog.pg_inherits
+             WHERE inhrelid OPERATOR(pg_catalog.=) $1",
+            &[table.into()],
+        )?
+    };
+    let Some(parent) = parent else { return Ok(false) };
+    Ok(registry()?.managed_id(parent).is_some())
+}
+
+/// CREATE FOREIGN TABLE of a leaf that lay on another node: a table, which can take
+/// the rows that pg_dump has read there.
+///
+/// SAFETY: a valid CREATE FOREIGN TABLE.
+unsafe fn as_table(pstmt: *mut pg_sys::PlannedStmt) -> Step {
+    // SAFETY: the caller's; the statement begins with a CreateStmt, so the copy may
+    // be taken for one.
+    unsafe {
+        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
+        (*(*copy).utilityStmt).type_ = pg_sys::NodeTag::T_CreateStmt;
+        Step::Run { statement: copy, finish: None }
+    }
+}
+
+/// ALTER FOREIGN TABLE of such a leaf is ALTER TABLE.
+///
+/// SAFETY: a valid utility statement.
+unsafe fn alter_as_table(pstmt: *mut pg_sys::PlannedStmt) -> Step {
+    // SAFETY: the caller's; casts follow the tag.
+    unsafe {
+        let statement = (*pstmt).utilityStmt;
+        let is_foreign = (*statement).type_ == pg_sys::NodeTag::T_AlterTableStmt
+            && (*statement.cast::<pg_sys::AlterTableStmt>()).objtype
+                == pg_sys::ObjectType::OBJECT_FOREIGN_TABLE;
+        if !is_foreign {
+            return Step::Pass;
+        }
+        let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
+        let alter: *mut pg_sys::AlterTableStmt = (*copy).utilityStmt.cast();
+        (*alter).objtype = pg_sys::ObjectType::OBJECT_TABLE;
+        Step::Run { statement: copy, finish: None }
+    }
+}

@@ -1,0 +1,163 @@
+//! What `pg_upgrade` does to a node's tables.
+//!
+//! It makes them anew, by the statements of pg_dump, on a server of the new version in which
+//! nothing of shardman runs but this; then their files take their places. What sharded tables
+//! have that PostgreSQL's own do not has to come back: keys and indexes of parents with
+//! foreign leaves, row triggers that those leaves lack, foreign keys that are there to be seen,
+//! and the planner support functions of `nextval` and the advisory locks.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::{relation_of, table_of_index};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use crate::catalog::ActingAs;
+use crate::ddl::common::step::{Finish, Step};
+use crate::ddl::foreign_keys;
+use crate::partitions::hide::Hidden;
+
+/// As `catalog_sql` does it, once both are there.
+const SUPPORT: &str = "
+    UPDATE pg_catalog.pg_proc SET prosupport = pg_catalog.to_regprocedure('shardman.sequence_support(internal)')
+    WHERE oid OPERATOR(pg_catalog.=) ANY (ARRAY[
+              'pg_catalog.nextval(regclass)', 'pg_catalog.setval(regclass,bigint)',
+              'pg_catalog.setval(regclass,bigint,boolean)']::pg_catalog.regprocedure[])
+      AND pg_catalog.to_regprocedure('shardman.sequence_support(internal)') IS NOT NULL;
+    UPDATE pg_catalog.pg_proc SET prosupport = pg_catalog.to_regprocedure('shardman.advisory_support(internal)')
+    WHERE proname OPERATOR(pg_catalog.~) '^pg_(try_)?advisory_'
+      AND pronamespace OPERATOR(pg_catalog.=) 'pg_catalog'::pg_catalog.regnamespace
+      AND pg_catalog.to_regprocedure('shardman.advisory_support(internal)') IS NOT NULL";
+
+/// What comes after one of pg_dump's statements.
+pub enum Restored {
+    /// A part of a sharded table, over which its leaves were hidden.
+    Part(Cell<Option<Hidden>>),
+    /// A foreign key of a sharded table, or of one of its leaves.
+    ForeignKey {
+        /// The table.
+        rel: pg_sys::Oid,
+        /// What was hidden, if it is a parent.
+        hidden: Cell<Option<(Hidden, Hidden)>>,
+    },
+    /// A planner support function.
+    Support,
+}
+
+/// Decides how one of them runs.
+///
+/// # Safety
+/// `pstmt` is a valid utility statement.
+pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
+    use pg_sys::NodeTag;
+    // SAFETY: the caller's; each arm casts to the struct that the tag names.
+    unsafe {
+        let statement = (*pstmt).utilityStmt;
+        let (about, added) = match (*statement).type_ {
+            NodeTag::T_IndexStmt => ((*statement.cast::<pg_sys::IndexStmt>()).relation, None),
+            NodeTag::T_CreateTrigStmt => {
+                ((*statement.cast::<pg_sys::CreateTrigStmt>()).relation, None)
+            }
+            NodeTag::T_AlterTableStmt => {
+                let alter: *mut pg_sys::AlterTableStmt = statement.cast();
+                let Some(command) = cells::<pg_sys::AlterTableCmd>((*alter).cmds).next() else {
+                    return Ok(Step::Pass);
+                };
+                match (*command).subtype {
+                    pg_sys::AlterTableType::AT_AddConstraint => {
+                        ((*alter).relation, Some((*command).def.cast::<pg_sys::Constraint>()))
+                    }
+                    // Of an index to that of the parent.
+                    pg_sys::AlterTableType::AT_AttachPartition
+                        if (*alter).objtype == pg_sys::ObjectType::OBJECT_INDEX =>
+                    {
+                        ((*alter).relation, None)
+                    }
+                    _ => return Ok(Step::Pass),
+                }
+            }
+            NodeTag::T_ViewStmt => {
+                let view = (*statement.cast::<pg_sys::ViewStmt>()).view;
+                // The extension has moved some there. This server does nothing else than to take in
+                // what pg_dump wrote.
+                if text_of((*view).schemaname) == "pg_catalog" {
+                    pg_sys::allowSystemTableMods = true;
+                }
+                return Ok(Step::Pass);
+            }
+            NodeTag::T_CreateFunctionStmt => {
+                let create: *mut pg_sys::CreateFunctionStmt = statement.cast();
+                let names = cells::<pg_sys::String>((*create).funcname);
+                let name: Vec<_> = names.map(|part| text_of((*part).sval)).collect();
+                let is_support = name.first().is_some_and(|schema| schema == "shardman")
+                    && name.last().is_some_and(|name| name.ends_with("_support"));
+                return Ok(if is_support { then(Restored::Support) } else { Step::Pass });
+            }
+            _ => return Ok(Step::Pass),
+        };
+        let Some(rel) = relation_of(about).map(table_of_index) else { return Ok(Step::Pass) };
+        let foreign_key =
+            added.filter(|constraint| (**constraint).contype == pg_sys::ConstrType::CONSTR_FOREIGN);
+        if let Some(constraint) = foreign_key {
+            let hidden = match relation_of((*constraint).pktable) {
+                Some(referenced) if is_sharded(rel)? => {
+                    Some((Hidden::hide_all(rel)?, Hidden::hide_all(referenced)?))
+                }
+                _ => None,
+            };
+            return Ok(then(Restored::ForeignKey { rel, hidden: Cell::new(hidden) }));
+        }
+        // Attaching the last index of a range validates the indexes above it.
+        let root = "SELECT pg_catalog.pg_partition_root($1)::pg_catalog.oid";
+        let rel = Spi::get_one_with_args(root, &[rel.into()])?.unwrap_or(rel);
+        if !is_sharded(rel)? {
+            return Ok(Step::Pass);
+        }
+        Ok(then(Restored::Part(Cell::new(Some(Hidden::hide(rel)?)))))
+    }
+}
+
+fn then(restored: Restored) -> Step {
+    Step::run_then(Finish::local(move || restored.finish()))
+}
+
+impl Restored {
+    /// Does it.
+    pub fn finish(&self) -> Result<(), Report> {
+        match self {
+            Restored::Part(hidden) => hidden.take().map_or(Ok(()), |hidden| hidden.show()),
+            Restored::ForeignKey { rel, hidden } => {
+                if let Some((own, referenced)) = hidden.take() {
+                    own.show()?;
+                    referenced.show()?;
+                    foreign_keys::take_triggers(*rel)?;
+                }
+                foreign_keys::join_leaves_with_parents(*rel)
+            }
+            Restored::Support => {
+                let _acting = ActingAs::owner_of_the_catalogs();
+                Ok(Spi::run(SUPPORT)?)
+            }
+        }
+    }
+}
+
+/// Whether it has leaves of ours: our own tables are empty yet.
+fn is_sharded(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::get_one_with_args::<bool>(
+        "SELECT EXISTS (
+             SELECT FROM pg_catalog.pg_inherits AS i
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+             WHERE i.inhparent OPERATOR(pg_catalog.=) $1
+               AND c.relkind OPERATOR(pg_catalog.=) ANY ('{r,f,p}')
+               AND n.nspname OPERATOR(pg_catalog.=) ANY ($2))",
+        &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
+    )?;
+    Ok(found.unwrap_or(false))
+}

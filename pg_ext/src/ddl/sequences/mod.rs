@@ -1,0 +1,449 @@
+//! Managed sequences in DDL: columns that draw from them, and statements about
+//! sequences themselves.
+#![allow(unsafe_code)]
+
+pub mod options;
+
+use cluster::ddl::NodeCommand;
+use cluster::identifier::{self, quote_identifier};
+use cluster::metadata::SequenceBounds;
+use cluster::sharding::SequenceDefinition;
+use cluster::{SequenceId, TableId};
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::{self, qualified_name, relation_of};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::common::broadcast_state::is_broadcasting;
+use super::common::step::{Finish, Step};
+use super::common::{partition_guard, target};
+use crate::catalog::grantors::run_attachment;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{
+    self, definition_of_sequence, new_sequence_id, owned_sequences, register_new,
+    register_sequence, registry, sequence_with_id,
+};
+use crate::node::session_kind::is_node_session;
+use crate::partitions::created_leaf::take_default_rights;
+use crate::schema_change::{lock_ddl, send};
+use crate::tables::sequence::{bounds_of, take_value};
+use crate::{schema_change, settings};
+
+/// Larger blocks are somebody's choice.
+const LARGEST_DEFAULT: u32 = 65_536;
+
+/// What becomes of a managed sequence when PostgreSQL's part is done.
+pub enum SequenceChange {
+    /// It was made: by CREATE SEQUENCE.
+    Created {
+        /// Its schema.
+        namespace: pg_sys::Oid,
+        /// Its name.
+        name: std::ffi::CString,
+    },
+    /// They begin anew, each at the value given, or go on with other
+    /// parameters.
+    Anew(Vec<(pg_sys::Oid, NextValue)>),
+}
+
+/// Registers the sequences of a table's columns that are new here. Returns
+/// whether there are any.
+pub fn register_owned_sequences(table: pg_sys::Oid) -> Result<bool, Report> {
+    let mut any = false;
+    for sequence in owned_sequences(table)? {
+        any |= register(sequence)?.is_some();
+    }
+    Ok(any)
+}
+
+/// Makes a table's managed sequences ordinary ones, which go on after all values that any node has given. The other nodes
+/// have dropped theirs.
+pub fn unregister_owned_sequences(table: pg_sys::Oid) -> Result<(), Report> {
+    for rel in managed_sequences_of(&[table])? {
+        let definition = definition_of_sequence(rel)?;
+        lock(definition.sequence_id)?;
+        let unused = Spi::get_one_with_args("SELECT shardman.unused_value($1)", &[rel.into()])?;
+        catalog::unregister_sequence(rel)?;
+        schema_change::end_sequences(&[definition.sequence_id]);
+        // RESTART gives the sequence a new file, so that a rollback undoes setval(), too.
+        Spi::run(&format!("ALTER SEQUENCE {} RESTART", definition.qualified_name()))?;
+        Spi::run(&definition.position_statement(unused.unwrap_or(definition.first)))?;
+    }
+    Ok(())
+}
+
+/// Enters a sequence of this node that is not managed yet, as a new one.
+pub fn register(sequence: pg_sys::Oid) -> Result<Option<SequenceDefinition>, Report> {
+    let definition = register_new(sequence)?;
+    if let Some(definition) = &definition {
+        schema_change::begin_sequence(definition.sequence_id);
+    }
+    Ok(definition)
+}
+
+/// After a statement about a sharded table: its sequences are the same
+/// everywhere.
+pub fn align_everywhere(rel: pg_sys::Oid, table: TableId) -> Result<(), Report> {
+    let sequences = owned_sequences(rel)?.into_iter().map(definition_of_sequence);
+    let sequences = sequences.collect::<Result<Vec<_>, _>>()?;
+    send::tell_all(&NodeCommand::AlignSequences { table, sequences })
+}
+
+/// The same on a node that is told so: PostgreSQL may have chosen other names
+/// here.
+pub fn align(table: TableId, sequences: &[SequenceDefinition]) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    let known = registry()?;
+    let Some(rel) = known.managed_rel(table) else { return Ok(()) };
+    let here = owned_sequences(rel)?;
+    for definition in sequences {
+        let wanted = definition.column.as_deref().unwrap_or_default();
+        // A column may have two: a serial one becomes an identity column.
+        let is_other = |sequence: &pg_sys::Oid| {
+            let name = qualified_name(*sequence);
+            sequences.iter().any(|other| other.qualified_name() == name)
+        };
+        let of_column = |sequence: &&pg_sys::Oid| column_of(**sequence).as_deref() == Some(wanted);
+        let found = here
+            .iter()
+            .find(|sequence| qualified_name(**sequence) == definition.qualified_name())
+            .or_else(|| here.iter().filter(of_column).find(|sequence| !is_other(sequence)));
+        let Some(sequence) = found else {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                format!("column \"{wanted}\" has no sequence on this node"),
+            ));
+        };
+        let name = quote_identifier(&definition.name);
+        if qualified_name(*sequence) != definition.qualified_name() {
+            let old = qualified_name(*sequence);
+            Spi::run(&format!("ALTER SEQUENCE {old} RENAME TO {name}"))?;
+        }
+        let SequenceDefinition { sequence_id, first, block_size, .. } = *definition;
+        register_sequence(*sequence, sequence_id, first, block_size)?;
+    }
+    Ok(())
+}
+
+fn column_of(sequence: pg_sys::Oid) -> Option<String> {
+    let (table, column) = owner_of(sequence)?;
+    // SAFETY: a catalogue look-up; a palloc'd name.
+    Some(unsafe { text_of(pg_sys::get_attname(table, column as i16, true)) })
+}
+
+/// The table and the number of the column that a sequence belongs to.
+pub fn owner_of(sequence: pg_sys::Oid) -> Option<(pg_sys::Oid, i32)> {
+    let (mut table, mut column) = (pg_sys::InvalidOid, 0);
+    // SAFETY: catalogue look-ups.
+    unsafe {
+        let is_owned =
+            [pg_sys::DependencyType::DEPENDENCY_AUTO, pg_sys::DependencyType::DEPENDENCY_INTERNAL]
+                .iter()
+                .any(|kind| {
+                    pg_sys::sequenceIsOwned(
+                        sequence,
+                        *kind as std::ffi::c_char,
+                        &mut table,
+                        &mut column,
+                    )
+                });
+        is_owned.then_some((table, column))
+    }
+}
+
+/// Makes a sequence that another node has, with what belongs to it.
+pub fn create(definition: &SequenceDefinition) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    Spi::run(&definition.create_statement())?;
+    take_default_rights(&definition.qualified_name())?;
+    if let Some(owned_by) = definition.owned_by_statement() {
+        Spi::run(&owned_by)?;
+    }
+    register_definition(definition)?;
+    definition.attachments.iter().try_for_each(|sql| run_attachment(sql))
+}
+
+/// Has the other nodes create a sequence of this one, for the same owner. They act as the current
+/// user, which may be a superuser or a member of the owner.
+pub fn create_elsewhere(
+    rel: pg_sys::Oid,
+    mut definition: SequenceDefinition,
+) -> Result<(), Report> {
+    definition.attachments.insert(0, owner_statement(&definition.qualified_name(), rel));
+    send::tell_all(&NodeCommand::CreateSequence(definition))
+}
+
+/// Gives the sequence with a qualified name to the owner of `like`.
+pub fn owner_statement(sequence: &str, like: pg_sys::Oid) -> String {
+    let owner = identifier::quote_identifier(&relation::owner_name(like));
+    format!("ALTER SEQUENCE {sequence} OWNER TO {owner}")
+}
+
+/// Registers a sequence that exists by its definition.
+pub fn register_definition(definition: &SequenceDefinition) -> Result<(), Report> {
+    let name = definition.qualified_name();
+    let rel = Spi::get_one_with_args::<pg_sys::Oid>(
+        "SELECT $1::pg_catalog.regclass::pg_catalog.oid",
+        &[name.into()],
+    )?;
+    let rel = rel.unwrap_or(pg_sys::InvalidOid);
+    let SequenceDefinition { sequence_id, first, block_size, .. } = *definition;
+    register_sequence(rel, sequence_id, first, block_size)
+}
+
+/// Keeps everybody from drawing until the transaction ends.
+pub fn lock(sequence: SequenceId) -> Result<(), Report> {
+    if let Some(rel) = sequence_with_id(sequence)? {
+        // SAFETY: a guarded call; the lock that ALTER SEQUENCE takes.
+        unsafe { pg_sys::LockRelationOid(rel, pg_sys::ShareRowExclusiveLock as i32) };
+    }
+    Ok(())
+}
+
+/// Looks at `CREATE SEQUENCE`.
+///
+/// # Safety
+/// `statement` is a valid CreateSeqStmt.
+pub unsafe fn before_create(
+    statement: *mut pg_sys::CreateSeqStmt,
+    is_part: bool,
+) -> Result<Step, Report> {
+    // SAFETY: the caller's; the checks raise what CREATE SEQUENCE itself would.
+    unsafe {
+        // A part of CREATE TABLE or ALTER TABLE, which see to it.
+        if is_part || pg_sys::creating_extension {
+            return Ok(Step::Pass);
+        }
+        partition_guard::not_in_leaf_schemas((*statement).sequence)?;
+        let is_managed = settings::broadcast_ddl() || gives_to_sharded((*statement).options)?;
+        if !is_managed
+            || is_node_session()
+            || is_broadcasting()
+            || registry()?.members().is_empty()
+            || (*(*statement).sequence).relpersistence as u8 != pg_sys::RELPERSISTENCE_PERMANENT
+        {
+            return Ok(Step::Pass);
+        }
+        let mut existing = pg_sys::InvalidOid;
+        let namespace = pg_sys::RangeVarGetAndCheckCreationNamespace(
+            (*statement).sequence,
+            pg_sys::NoLock as i32,
+            &mut existing,
+        );
+        if existing != pg_sys::InvalidOid || pg_sys::isAnyTempNamespace(namespace) {
+            return Ok(Step::Pass);
+        }
+        lock_ddl()?;
+        let name = std::ffi::CStr::from_ptr((*(*statement).sequence).relname).to_owned();
+        Ok(changing(SequenceChange::Created { namespace, name }))
+    }
+}
+
+/// Whether options say OWNED BY a column of a sharded table.
+unsafe fn gives_to_sharded(options: *mut pg_sys::List) -> Result<bool, Report> {
+    // SAFETY: a list of DefElem; the argument of owned_by is a list of names.
+    unsafe {
+        let Some(option) = cells::<pg_sys::DefElem>(options)
+            .find(|option| text_of((**option).defname) == "owned_by")
+        else {
+            return Ok(false);
+        };
+        let names: *mut pg_sys::List = (*option).arg.cast();
+        if names.is_null() || (*names).length < 2 {
+            return Ok(false);
+        }
+        let table = pg_sys::list_truncate(pg_sys::list_copy(names), (*names).length - 1);
+        let table = relation_of(pg_sys::makeRangeVarFromNameList(table));
+        Ok(match table {
+            Some(table) => registry()?.managed_id(table).is_some(),
+            None => false,
+        })
+    }
+}
+
+/// Looks at `ALTER SEQUENCE`, also as a part of ALTER TABLE. Returns what is to
+/// be done afterwards, if the sequence is managed.
+///
+/// # Safety
+/// `statement` is a valid AlterSeqStmt.
+pub unsafe fn before_alter(
+    statement: *mut pg_sys::AlterSeqStmt,
+    is_part: bool,
+) -> Result<Option<SequenceChange>, Report> {
+    // SAFETY: the caller's; a list of DefElem.
+    unsafe {
+        let Some(rel) = relation_of((*statement).sequence) else { return Ok(None) };
+        let known = registry()?;
+        let Some(sequence) = known.sequence(rel) else {
+            if !is_part && gives_to_sharded((*statement).options)? {
+                return Err(not_managed(rel));
+            }
+            return Ok(None);
+        };
+        let mut restart = None;
+        let mut changes = false;
+        for option in cells::<pg_sys::DefElem>((*statement).options) {
+            match text_of((*option).defname).as_str() {
+                "owned_by" => {}
+                "restart" => {
+                    changes = true;
+                    restart = Some(match (*option).arg.is_null() {
+                        true => NextValue::Start,
+                        false => NextValue::Given(pg_sys::defGetInt64(option)),
+                    });
+                }
+                _ => changes = true,
+            }
+        }
+        if !changes {
+            return Ok(None);
+        }
+        let first = restart.unwrap_or(NextValue::Unused(bounds_of(sequence)?));
+        Ok(Some(SequenceChange::Anew(vec![(rel, first)])))
+    }
+}
+
+/// Refuses to change the values of a managed sequence within a broadcast, where each node would go on by itself.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn check_in_broadcast(statement: *mut pg_sys::Node) -> Result<(), Report> {
+    // SAFETY: the tag names the struct.
+    let changes_values = unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_AlterSeqStmt
+            && before_alter(statement.cast(), false)?.is_some()
+    };
+    if !changes_values {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot alter a managed sequence in a broadcast",
+    )
+    .detail("Several nodes would give the same values.")
+    .hint("Run the statement directly. It reaches every node by itself."))
+}
+
+/// The managed sequences that these tables own.
+pub fn managed_sequences_of(tables: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
+    let (known, mut managed) = (registry()?, Vec::new());
+    for table in tables {
+        managed.extend(
+            owned_sequences(*table)?.into_iter().filter(|it| known.sequence(*it).is_some()),
+        );
+    }
+    Ok(managed)
+}
+
+/// What `TRUNCATE … RESTART IDENTITY` does to these managed sequences, if there are any.
+pub fn restart_of(sequences: &[pg_sys::Oid]) -> Result<Option<SequenceChange>, Report> {
+    if sequences.is_empty() {
+        return Ok(None);
+    }
+    lock_ddl()?;
+    Ok(Some(SequenceChange::Anew(sequences.iter().map(|it| (*it, NextValue::Start)).collect())))
+}
+
+fn changing(change: SequenceChange) -> Step {
+    Step::run_then(Finish::everywhere(move || change.finish()))
+}
+
+/// The managed sequences that a statement names.
+///
+/// # Safety
+/// As for `sharded_target`.
+pub unsafe fn named_sequences(statement: *mut pg_sys::Node) -> Result<bool, Report> {
+    let known = registry()?;
+    if known.has_no_sequences() {
+        return Ok(false);
+    }
+    // SAFETY: the caller's.
+    let named = unsafe { target::relations_of(statement) }?;
+    Ok(named.iter().any(|rel| known.sequence(*rel).is_some()))
+}
+
+impl SequenceChange {
+    /// On this node and all others. The DDL lock is held.
+    pub fn finish(&self) -> Result<(), Report> {
+        // SAFETY: makes visible what the statement did.
+        unsafe { pg_sys::CommandCounterIncrement() };
+        match self {
+            SequenceChange::Created { namespace, name } => {
+                // SAFETY: a syscache look-up.
+                let rel = unsafe { pg_sys::get_relname_relid(name.as_ptr(), *namespace) };
+                match register(rel)? {
+                    Some(definition) => create_elsewhere(rel, definition),
+                    None => Ok(()),
+                }
+            }
+            SequenceChange::Anew(sequences) => {
+                sequences.iter().try_for_each(|(rel, first)| begin_anew(*rel, *first, None))
+            }
+        }
+    }
+}
+
+/// Has a managed sequence go on with blocks of another size. The DDL lock is held.
+pub fn change_block_size(rel: pg_sys::Oid, size: u32) -> Result<(), Report> {
+    let known = registry()?;
+    let Some(sequence) = known.sequence(rel) else { return Ok(()) };
+    begin_anew(rel, NextValue::Unused(bounds_of(sequence)?), Some(size))
+}
+
+/// The value with which a sequence goes on after a change.
+#[derive(Clone, Copy)]
+pub enum NextValue {
+    /// Its START, which the same statement may change.
+    Start,
+    /// That of RESTART WITH.
+    Given(i64),
+    /// The one after all that were given under these bounds, which it had before the change.
+    Unused(SequenceBounds),
+}
+
+/// A new life for a sequence, on all nodes.
+fn begin_anew(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Result<(), Report> {
+    let known = registry()?;
+    let Some(sequence) = known.sequence(rel) else { return Ok(()) };
+    lock(sequence.id)?;
+    send::tell_all(&NodeCommand::LockSequence { sequence: sequence.id })?;
+    // Nobody takes a block of the old life any more.
+    let definition = definition_of_sequence(rel)?;
+    let bounds = bounds_of(sequence)?;
+    let first = match first {
+        NextValue::Start => definition.start,
+        NextValue::Given(first) => first,
+        NextValue::Unused(before) => take_value(sequence, &before)?,
+    };
+    let new = new_sequence_id()?;
+    schema_change::begin_sequence(new);
+    // One that was the default follows the bounds.
+    let default = bounds.default_block_size();
+    let block_size = block_size.unwrap_or(match sequence.block_size {
+        size if size < default || size > LARGEST_DEFAULT => size,
+        _ => default,
+    });
+    catalog::begin_sequence_anew(sequence.id, new, first, block_size)?;
+    let sequence = sequence.id;
+    schema_change::end_sequences(&[sequence]);
+    send::tell_all(&NodeCommand::BeginSequenceAnew { sequence, new, first, block_size })
+}
+
+/// At the end of every statement that may have dropped sequences.
+pub fn forget_dropped_sequences() -> Result<(), Report> {
+    if !registry()?.has_no_sequences() {
+        schema_change::end_sequences(&crate::catalog::forget_dropped_sequences()?);
+    }
+    Ok(())
+}
+
+fn not_managed(rel: pg_sys::Oid) -> Report {
+    let name = qualified_name(rel);
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("sequence {name} cannot belong to a sharded table"),
+    )
+    .detail("It exists on this node only.")
+    .hint("Create it while shardman.broadcast_ddl is on.")
+}

@@ -1,0 +1,164 @@
+//! `ALTER SEQUENCE … SET (global)` and `SET (block_size = n)`: PostgreSQL's grammar has room for
+//! them, and sequences have no storage parameters of its own.
+#![allow(unsafe_code)]
+
+use pg::lists::cells;
+use pg::relation::{self, is_temporary_relation, qualified_name, relation_of};
+use pg::strings::text_of;
+use pg::{Report, compat};
+use pgrx::prelude::*;
+
+use super::{change_block_size, owner_of};
+use crate::catalog::{ActingAs, future_definition_of_sequence, registry};
+use crate::ddl::common::broadcast_state::is_broadcasting;
+use crate::ddl::common::step::Step;
+use crate::node::session_kind::is_node_session;
+use crate::schema_change::lock_ddl;
+
+/// What a statement asks for.
+#[derive(Default)]
+struct Wanted {
+    is_global: Option<bool>,
+    block_size: Option<u32>,
+}
+
+/// Looks at an ALTER TABLE and its like.
+///
+/// # Safety
+/// `statement` is a valid AlterTableStmt.
+pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Report> {
+    // SAFETY: the caller's; ownership is a catalogue look-up, and the lock that of ALTER SEQUENCE.
+    unsafe {
+        let concerns_us = (*statement).objtype == pg_sys::ObjectType::OBJECT_SEQUENCE
+            && !is_node_session()
+            && !is_broadcasting();
+        if !concerns_us || registry()?.members().is_empty() {
+            return Ok(Step::Pass);
+        }
+        let Some(wanted) = read(statement)? else { return Ok(Step::Pass) };
+        let Some(rel) = relation_of((*statement).relation) else { return Ok(Step::Pass) };
+        if pg_sys::get_rel_relkind(rel) as u8 != pg_sys::RELKIND_SEQUENCE {
+            return Ok(Step::Pass);
+        }
+        if !compat::owns_relation(rel) {
+            let denied = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
+            let name = text_of(pg_sys::get_rel_name(rel));
+            return Err(Report::new(denied, format!("must be owner of sequence {name}")));
+        }
+        lock_ddl()?;
+        pg_sys::LockRelationOid(rel, pg_sys::ShareRowExclusiveLock as i32);
+        match (registry()?.sequence(rel).is_some(), wanted) {
+            (true, Wanted { is_global: Some(false), .. }) => {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+                    format!("sequence {} cannot become one of this node", qualified_name(rel)),
+                )
+                .detail("It exists on every node.")
+                .hint("Create another sequence."));
+            }
+            (true, Wanted { block_size, .. }) => {
+                block_size.map_or(Ok(()), |size| change_block_size(rel, size))?;
+            }
+            (false, Wanted { is_global: Some(true), block_size }) => manage(rel, block_size)?,
+            (false, Wanted { block_size: None, .. }) => {}
+            (false, _) => {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                    format!("sequence {} has no blocks", qualified_name(rel)),
+                )
+                .detail("It belongs to this node alone.")
+                .hint("SET (global) makes it one of all nodes."));
+            }
+        }
+    }
+    Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_ALTER_SEQUENCE))
+}
+
+/// `None` if the statement says anything else, too: PostgreSQL refuses it.
+///
+/// SAFETY: as for `before`.
+unsafe fn read(statement: *mut pg_sys::AlterTableStmt) -> Result<Option<Wanted>, Report> {
+    let mut wanted = Wanted::default();
+    // SAFETY: the caller's; SET has a list of DefElem, whose values raise what is wrong with them.
+    unsafe {
+        for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
+            if (*command).subtype != pg_sys::AlterTableType::AT_SetRelOptions {
+                return Ok(None);
+            }
+            for option in cells::<pg_sys::DefElem>((*command).def.cast()) {
+                match text_of((*option).defname).as_str() {
+                    "global" => wanted.is_global = Some(pg_sys::defGetBoolean(option)),
+                    "block_size" => {
+                        let size = pg_sys::defGetInt64(option);
+                        wanted.block_size = Some(block_size(size)?);
+                    }
+                    _ => return Ok(None),
+                }
+            }
+        }
+    }
+    Ok(Some(wanted))
+}
+
+fn block_size(size: i64) -> Result<u32, Report> {
+    let fits = i32::try_from(size).ok().filter(|size| *size > 0).map(i32::unsigned_abs);
+    fits.ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("value {size} out of bounds for option \"block_size\""),
+        )
+        .detail(format!("Valid values are between \"1\" and \"{}\".", i32::MAX))
+    })
+}
+
+/// Sequences of this node that a table's defaults draw from become those of all nodes. Others than
+/// the user's own, and those of other tables, stay what they are. The right to change the schema is
+/// held.
+pub fn share_used_sequences(table: pg_sys::Oid) -> Result<(), Report> {
+    let used = {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+            "SELECT pg_catalog.array_agg(DISTINCT s.seqrelid)
+             FROM pg_catalog.pg_attrdef AS d
+                  JOIN pg_catalog.pg_depend AS p
+                       ON p.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_attrdef'::pg_catalog.regclass
+                      AND p.objid OPERATOR(pg_catalog.=) d.oid
+                      AND p.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+                  JOIN pg_catalog.pg_sequence AS s ON s.seqrelid OPERATOR(pg_catalog.=) p.refobjid
+             WHERE d.adrelid OPERATOR(pg_catalog.=) $1
+               AND s.seqrelid OPERATOR(pg_catalog.<>) ALL (ARRAY(SELECT rel FROM shardman.managed_sequence))",
+            &[table.into()],
+        )?
+    };
+    for sequence in used.unwrap_or_default() {
+        // SAFETY: catalogue look-ups, and a guarded call: nextval() takes a lock that waits for this one.
+        unsafe {
+            if owner_of(sequence).is_some()
+                || is_temporary_relation(sequence)
+                || !compat::owns_relation(sequence)
+            {
+                continue;
+            }
+            pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32);
+        }
+        let _acting = ActingAs::user(relation::owner_of(sequence));
+        manage(sequence, None)?;
+    }
+    Ok(())
+}
+
+/// Makes a sequence of this node one of all, which goes on where it stands. Nobody draws from it
+/// meanwhile.
+fn manage(rel: pg_sys::Oid, block_size: Option<u32>) -> Result<(), Report> {
+    let mut definition = future_definition_of_sequence(rel)?;
+    if definition.column.is_some() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("sequence {} belongs to a table of this node", qualified_name(rel)),
+        )
+        .hint("Distribute the table by shardman.distribute_table(), or ALTER SEQUENCE … OWNED BY NONE first."));
+    }
+    definition.block_size = block_size.unwrap_or(definition.block_size);
+    super::register_definition(&definition)?;
+    super::create_elsewhere(rel, definition)
+}

@@ -1,0 +1,308 @@
+//! What the wrapper asks of the cluster, answered from this node's catalogues.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use cluster::metadata::LogVersion;
+use cluster::sharding::{LEAF_SCHEMA, LeafName, REMOTE_SCHEMA};
+use cluster::txn::{Gid, SECOND_PHASE_TIMEOUT, TransactionName, WAIT_BESIDE_REPLICAS};
+use cluster::{Credential, NodeId, PartitionNumber, TableId};
+use fdw::{ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey};
+use pg::strings::text_of;
+use pg::{OrRaise, Refusal};
+use pgrx::prelude::*;
+
+use crate::catalog::{ActingAs, loaded_registry, ranges, registry, table_readers};
+use crate::ddl::check_missed_locks;
+use crate::ha::replicas;
+use crate::node::address::Address;
+use crate::node::session_kind::{NODE_ROLE, is_node_session};
+use crate::node::{backend_slot, credential, identity, incarnation, serving};
+use crate::operations::moves;
+use crate::rpc::node_session::{SERVE, is_maintaining};
+use crate::rpc::{agreement, peers};
+use crate::schema_change::{self, other_than_logs};
+use crate::settings;
+use crate::tables::triggers::postponed::coordinator;
+use crate::tables::triggers::{self, row_moves};
+use crate::tables::{range_ctids, replicated, unique};
+use crate::txn::sync_commit::wait;
+use crate::txn::{counters, gate, recovery, snapshot, table_locks};
+
+/// The cluster as this node knows it.
+pub struct Catalogs;
+
+/// A session that works for another node opens none itself: what it did there
+/// would be a transaction of its own, which neither sees what the distributed
+/// transaction has done nor ends with it, and would wait for its locks.
+fn reach_from_a_participant(node: NodeId) -> Refusal {
+    Refusal::not_supported(format!(
+        "cannot reach node {node} from a function that another node's statement runs here"
+    ))
+    .with_detail("A function in a constraint, index, generated column or trigger runs on the node of the row. So does MERGE, which meets this if a distribution column rounds or cuts an inserted value.")
+    .with_hint("Let the function use only tables of which the rows are on that node, or call it in a statement of its own. In MERGE, cast the source's column to the type of the distribution column.")
+}
+
+impl ClusterMap for Catalogs {
+    fn node_of_leaf(&self, relid: pg_sys::Oid) -> Result<Option<NodeId>, Refusal> {
+        if let Some(node) = loaded_registry().and_then(|registry| registry.foreign_leaf(relid)) {
+            return Ok(Some(node));
+        }
+        // SAFETY: syscache look-ups in a transaction; palloc'd names or null.
+        let (schema, name) = unsafe {
+            let namespace = pg_sys::get_rel_namespace(relid);
+            (text_of(pg_sys::get_namespace_name(namespace)), text_of(pg_sys::get_rel_name(relid)))
+        };
+        if schema != REMOTE_SCHEMA {
+            return Ok(None);
+        }
+        let Some(leaf) = LeafName::parse(&name) else { return Ok(None) };
+        let registry = registry().map_err(Refusal::from)?;
+        let node = registry.table(leaf.table).and_then(|table| {
+            let placement = registry.placement(table.group_id)?;
+            placement.get(usize::from(leaf.partition.0)).copied()
+        });
+        if let Some(node) = node {
+            registry.note_foreign_leaf(relid, node);
+        }
+        Ok(node)
+    }
+
+    fn family_of_leaf(&self, relid: pg_sys::Oid) -> Option<Family> {
+        self.node_of_leaf(relid).ok()??;
+        // SAFETY: syscache look-ups in a transaction; a palloc'd name or null.
+        let name = unsafe { text_of(pg_sys::get_rel_name(relid)) };
+        let leaf = LeafName::parse(&name)?;
+        let registry = registry().ok()?;
+        let table = registry.table(leaf.table)?;
+        let own = self.local_node()?;
+        let placement = registry.placement(table.group_id)?;
+        let here = placement.iter().position(|node| *node == own).and_then(|number| {
+            // SAFETY: as above.
+            let table_name = unsafe { text_of(pg_sys::get_rel_name(table.rel)) };
+            let number = PartitionNumber(u16::try_from(number).ok()?);
+            let sibling = LeafName::new(leaf.table, &table_name, number);
+            let name = CString::new(sibling.as_str()).ok()?;
+            let schema = CString::new(LEAF_SCHEMA).ok()?;
+            // SAFETY: guarded look-ups; both strings live during the calls.
+            let oid = unsafe {
+                let schema = pg_sys::get_namespace_oid(schema.as_ptr(), true);
+                pg_sys::get_relname_relid(name.as_ptr(), schema)
+            };
+            (oid != pg_sys::InvalidOid).then_some(oid)
+        });
+        Some(Family { table: table.table_id.0, here })
+    }
+
+    fn colocation_group(&self, parent: pg_sys::Oid) -> Result<Option<TableId>, Refusal> {
+        let registry = registry().map_err(Refusal::from)?;
+        Ok(registry.table_of(parent).map(|table| table.group_id))
+    }
+
+    fn looks_at_inserted_rows(&self) -> bool {
+        unique::is_arbitrating()
+    }
+
+    fn wait_for_tables(
+        &self,
+        node: NodeId,
+        tables: &[(pg_sys::Oid, pg_sys::LOCKMODE)],
+    ) -> Result<Option<String>, Refusal> {
+        Ok(table_locks::ask_to_wait(node, tables)?)
+    }
+
+    fn unique_keys(&self, parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Refusal> {
+        unique::to_look_up(parent).map_err(Refusal::from)
+    }
+
+    fn placement(&self, group: TableId) -> Result<Rc<[NodeId]>, Refusal> {
+        let registry = registry().map_err(Refusal::from)?;
+        Ok(registry.nodes_by_remainder(group))
+    }
+
+    unsafe fn note_started(&self, part: *mut pg_sys::QueryDesc) -> Result<(), Refusal> {
+        // SAFETY: the caller has started the executor.
+        unsafe { row_moves::watch(part) }.map_err(Refusal::from)
+    }
+
+    fn has_ranges(&self, parent: pg_sys::Oid) -> bool {
+        ranges::range_column(parent).or_raise().is_some()
+    }
+
+    fn range_column(&self, parent: pg_sys::Oid) -> Result<Option<String>, Refusal> {
+        ranges::range_column(parent).map_err(Refusal::from)
+    }
+
+    fn are_in_one_range(&self, rows: [pg_sys::ItemPointerData; 2]) -> bool {
+        range_ctids::are_in_one_range(rows)
+    }
+
+    fn is_replicated(&self, relid: pg_sys::Oid) -> Result<bool, Refusal> {
+        let registry = registry().map_err(Refusal::from)?;
+        // A statement that reads one with a log is to roll it forward first, here.
+        Ok(registry.triggered_of(relid).is_some() && replicated::may_read_elsewhere(relid))
+    }
+
+    fn reads_replicas(&self) -> bool {
+        // The extension's own queries, such as those for unique keys, also serve statements that write.
+        settings::read_replicas() && !is_node_session() && !ActingAs::is_anyone()
+    }
+
+    fn replicas(
+        &self,
+        leaves: &[pg_sys::Oid],
+        sees: &dyn Fn(u64) -> bool,
+    ) -> Option<Rc<[pg_sys::Oid]>> {
+        // The partition's node is asked instead, and says what is wrong.
+        replicas::replicas(leaves, sees).ok().flatten()
+    }
+
+    fn reading_of(&self, function: pg_sys::Oid) -> fdw::Reading {
+        table_readers::reading_of(function).or_raise()
+    }
+
+    fn is_agreed_on(&self, class: pg_sys::Oid, object: pg_sys::Oid) -> bool {
+        !is_node_session() && agreement::is_agreed_on(class, object)
+    }
+
+    fn coordinator_fires_all_triggers(&self) -> bool {
+        triggers::coordinator_fires_all()
+    }
+
+    fn postponing_statement(&self, node: NodeId) -> Option<u32> {
+        coordinator::number_for(node)
+    }
+
+    fn generation(&self, node: NodeId) -> Result<u64, Refusal> {
+        check_missed_locks(node)?;
+        let registry = registry().map_err(Refusal::from)?;
+        if let Some(known) = registry.generation(node) {
+            return Ok(known);
+        }
+        let generation = self.endpoint(node)?.generation;
+        registry.note_generation(node, generation);
+        Ok(generation)
+    }
+
+    fn endpoint(&self, node: NodeId) -> Result<Endpoint, Refusal> {
+        if is_node_session() && !moves::is_mover() && !is_maintaining() {
+            return Err(reach_from_a_participant(node));
+        }
+        check_missed_locks(node)?;
+        serving::wait_until_confirmed().map_err(Refusal::from)?;
+        self.supplier(node)
+    }
+
+    fn supplier(&self, node: NodeId) -> Result<Endpoint, Refusal> {
+        let identity = identity::my_identity().map_err(Refusal::from)?;
+        let registry = registry().map_err(Refusal::from)?;
+        let Some(member) = registry.member(node) else {
+            return Err(peers::no_such_node(node).into());
+        };
+        let address = Address::parse(&member.connstr).map_err(Refusal::from)?;
+        let mut generation = DefaultHasher::new();
+        (&member.connstr, member.system_identifier, &identity.cluster_id.0).hash(&mut generation);
+        Ok(Endpoint {
+            node,
+            name: member.name.clone(),
+            host: address.host,
+            port: address.port,
+            tls: address.tls,
+            dbname: address.dbname,
+            user: NODE_ROLE.to_string_lossy().into_owned(),
+            passwords: credential::credentials().map_err(Refusal::from)?,
+            generation: generation.finish(),
+        })
+    }
+
+    fn latest_credentials(&self) -> Result<Vec<Credential>, Refusal> {
+        // SAFETY: guarded; takes in what others have committed.
+        unsafe { pg_sys::AcceptInvalidationMessages() };
+        credential::credentials().map_err(Refusal::from)
+    }
+
+    fn local_node(&self) -> Option<NodeId> {
+        identity::my_identity_if_any().ok().flatten().map(|identity| identity.node_id)
+    }
+
+    fn longest_silence(&self) -> Option<Duration> {
+        Some(settings::node_timeout()).filter(|timeout| !timeout.is_zero())
+    }
+
+    fn note_use(&self, node: NodeId) {
+        backend_slot::coordinate(node);
+    }
+
+    fn note_end(&self, how: Ended) {
+        counters::note_end(how);
+    }
+
+    fn gid(&self, xid: u64, number: u32, participants: &[Option<NodeId>]) -> String {
+        let coordinator = self.local_node().unwrap_or(NodeId(0));
+        let transaction = TransactionName { coordinator, life: incarnation::present_life(), xid };
+        let nodes: Vec<_> = participants.iter().flatten().copied().collect();
+        let gid = Gid::new(transaction, number, &nodes);
+        match schema_change::prepared_under() {
+            Some(token) => gid.under(token).to_string(),
+            None => gid.to_string(),
+        }
+    }
+
+    fn record_decision(&self, participants: &[PreparedParticipant]) -> Result<(), Refusal> {
+        replicated::check_before_decision()?;
+        wait::wait_for_standby();
+        let gid = participants.first().and_then(|first| Gid::parse(&first.gid));
+        let nodes: Vec<_> =
+            participants.iter().filter_map(|participant| participant.node).collect();
+        // The changes of tables with logs depend on more than their log.
+        other_than_logs::note_other_work();
+        match gid {
+            // The metadata log decides, with the marker for its decision row.
+            Some(gid) if gid.token.is_some() => Ok(()),
+            // Servers that a user created by hand are not recovered.
+            Some(gid) if !nodes.is_empty() => Ok(recovery::record_commit(gid.transaction, &nodes)?),
+            _ => Ok(()),
+        }
+    }
+
+    fn may_roll_back_prepared(&self) -> bool {
+        schema_change::may_roll_back_prepared()
+    }
+
+    fn check_isolation(&self, node: NodeId, others: &dyn Fn() -> usize) -> Result<(), Refusal> {
+        Ok(snapshot::check_access(node, others)?)
+    }
+
+    fn leave_to_recovery(&self, deadline: Instant) -> bool {
+        let sooner = match replicas::are_received() {
+            true => SECOND_PHASE_TIMEOUT - WAIT_BESIDE_REPLICAS,
+            false => Duration::ZERO,
+        };
+        gate::await_settlement(gate::note_incident(), deadline - sooner)
+    }
+
+    fn greeting(&self, _node: NodeId) -> Option<String> {
+        let (node, pid, start) =
+            (self.local_node()?, backend_slot::my_pid(), backend_slot::my_start());
+        Some(match serving::all_have(LogVersion(2)) {
+            true => format!("SET {SERVE} TO '{node}', '{pid}', '{start}'"),
+            false => format!("SELECT shardman.serve({node}, {pid}, {start})"),
+        })
+    }
+
+    fn handshake(&self, node: NodeId) -> Option<String> {
+        let identity = identity::my_identity().ok()?;
+        let system_identifier = registry().ok()?.member(node)?.system_identifier;
+        Some(format!(
+            "SELECT shardman.check_member('{}', {node}, {}), shardman.serve({}, {}, {})",
+            identity.cluster_id,
+            system_identifier.0 as i64,
+            identity.node_id,
+            backend_slot::my_pid(),
+            backend_slot::my_start(),
+        ))
+    }
+}

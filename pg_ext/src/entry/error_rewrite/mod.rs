@@ -1,0 +1,26 @@
+//! Rewrites errors while they are raised, so that they have the user's names and the real cause.
+#![allow(unsafe_code)]
+
+mod names;
+
+use pg::error_context::set_observer;
+
+use super::coming_from;
+use crate::txn::deadlock;
+use crate::txn::sync_commit::catalog_locks;
+
+/// Has every error of a backend pass through [`on_error`]. Called while the library is preloaded.
+pub fn install() {
+    set_observer(on_error);
+}
+
+/// A plain-old frame.
+unsafe fn on_error() {
+    // SAFETY: called by errfinish with a report open.
+    unsafe {
+        deadlock::pass_verdict();
+        catalog_locks::explain_timeout();
+        names::speak_the_users();
+        coming_from::lead_on();
+    }
+}

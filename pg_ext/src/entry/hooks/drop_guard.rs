@@ -1,0 +1,121 @@
+//! object_access_hook: managed tables, and what belongs to them, disappear on every
+//! node; never through a cascade from something local. The hook also reports new and dropped columns, new large objects,
+//! and functions that are about to be called.
+#![allow(unsafe_code)]
+
+use std::ffi::{c_int, c_void};
+
+use pg::strings;
+use pgrx::prelude::*;
+
+use super::users_functions;
+use crate::catalog::{ActingAs, database};
+use crate::ddl;
+use crate::node::serving;
+use crate::rpc::effective_user;
+use crate::tables::sequence;
+
+/// The OID of `pg_largeobject`, which the bindings lack.
+const LARGE_OBJECTS: pg_sys::Oid = pg_sys::Oid::from_u32(2613);
+
+static mut PREVIOUS: pg_sys::object_access_hook_type = None;
+
+pub fn install() {
+    // SAFETY: as for every hook, set before any backend exists.
+    unsafe {
+        PREVIOUS = pg_sys::object_access_hook;
+        pg_sys::object_access_hook = Some(object_access);
+    }
+}
+
+unsafe extern "C-unwind" fn object_access(
+    access: pg_sys::ObjectAccessType::Type,
+    class: pg_sys::Oid,
+    object: pg_sys::Oid,
+    sub_object: c_int,
+    argument: *mut c_void,
+) {
+    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    unsafe {
+        if let Some(previous) = PREVIOUS {
+            previous(access, class, object, sub_object, argument);
+        }
+        if access == pg_sys::ObjectAccessType::OAT_NAMESPACE_SEARCH {
+            before_names();
+        }
+        if access == pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE {
+            if ActingAs::has_rights_of_extension() {
+                pg::callback(|| Ok(users_functions::before_lookup(object)?));
+            } else if effective_user::is_to_be_resumed() {
+                // Domains of parameters and constants are checked before a statement is planned.
+                pg::callback(|| Ok(effective_user::resume()?));
+            }
+        }
+        if access == pg_sys::ObjectAccessType::OAT_POST_CREATE && class == LARGE_OBJECTS {
+            pg::callback(|| {
+                if database::in_cluster_database() {
+                    Ok(ddl::after_large_object(object)?)
+                } else {
+                    Ok(())
+                }
+            });
+        }
+        if access == pg_sys::ObjectAccessType::OAT_DROP {
+            let flags = (*argument.cast::<pg_sys::ObjectAccessDrop>()).dropflags;
+            let is_internal = flags & pg_sys::PERFORM_DELETION_INTERNAL as c_int != 0;
+            on_drop(class, object, sub_object, is_internal);
+            if class == pg_sys::ExtensionRelationId {
+                on_drop_of_extension(object);
+            }
+        }
+        let comes_or_goes = matches!(
+            access,
+            pg_sys::ObjectAccessType::OAT_POST_CREATE | pg_sys::ObjectAccessType::OAT_DROP
+        );
+        if comes_or_goes && class == pg_sys::RelationRelationId && sub_object > 0 {
+            pg::callback(|| {
+                if database::in_cluster_database() {
+                    ddl::check_field_change(object)?;
+                }
+                Ok(())
+            });
+        }
+    }
+}
+
+/// A schema is about to be searched: the first thing that a session's statement does.
+unsafe fn before_names() {
+    // SAFETY: no destructor is live here or in the caller.
+    unsafe {
+        pg::callback(|| {
+            serving::wait_for_names();
+            Ok(())
+        })
+    }
+}
+
+/// A plain-old frame.
+unsafe fn on_drop(class: pg_sys::Oid, object: pg_sys::Oid, column: c_int, is_internal: bool) {
+    // SAFETY: no destructor is live here or in the caller.
+    unsafe {
+        pg::callback(|| {
+            if database::in_cluster_database() {
+                ddl::before_drop(class, object, column, is_internal)?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// A plain-old frame.
+unsafe fn on_drop_of_extension(extension: pg_sys::Oid) {
+    // SAFETY: as above; a palloc'd name or null.
+    unsafe {
+        pg::callback(|| {
+            if strings::text_of(pg_sys::get_extension_name(extension)) == "shardman" {
+                sequence::restore_functions()?;
+            }
+            Ok(())
+        })
+    }
+}

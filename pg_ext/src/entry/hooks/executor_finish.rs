@@ -1,0 +1,52 @@
+//! ExecutorFinish_hook: the triggers of a statement have fired, and what they have noted for
+//! unique keys is written down, and that for foreign keys settled.
+#![allow(unsafe_code)]
+
+use pg::compat::raw;
+use pgrx::prelude::*;
+
+use crate::tables::triggers::postponed::participant;
+use crate::tables::triggers::{self, actions};
+use crate::tables::{references, unique};
+
+static mut PREVIOUS: pg_sys::ExecutorFinish_hook_type = None;
+
+pub fn install() {
+    // SAFETY: as for every hook, set before any backend exists.
+    unsafe {
+        PREVIOUS = pg_sys::ExecutorFinish_hook;
+        pg_sys::ExecutorFinish_hook = Some(finish);
+    }
+}
+
+unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
+    // SAFETY: plain-old frame; the argument is PostgreSQL's own.
+    unsafe {
+        if actions::concerns(statement) {
+            pg::callback(|| Ok(actions::check_statement(statement)?));
+        }
+        participant::postpone(statement);
+        // As in PostgreSQL, forced row security applies again when the AFTER triggers of an action fire.
+        let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+        let is_action = references::is_acting();
+        if is_action {
+            pg_sys::GetUserIdAndSecContext(&raw mut user, &raw mut context);
+            pg_sys::SetUserIdAndSecContext(user, context & !(pg_sys::SECURITY_NOFORCE_RLS as i32));
+        }
+        match PREVIOUS {
+            Some(previous) => previous(statement),
+            None => raw::standard_ExecutorFinish(statement),
+        }
+        if is_action {
+            pg_sys::SetUserIdAndSecContext(user, context);
+        }
+        triggers::end_statement();
+        unique::end_statement((*(*statement).estate).es_query_cxt);
+        if unique::are_noted() {
+            pg::callback(|| Ok(unique::write_down()?));
+        }
+        if references::are_noted() {
+            pg::callback(|| Ok(references::settle()?));
+        }
+    }
+}

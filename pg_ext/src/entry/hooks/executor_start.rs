@@ -1,0 +1,147 @@
+//! ExecutorStart_hook: a statement sees what it is to see. It does not pass over what is in
+//! doubt, reads a node at one moment, and queues up at the home of a replicated table that
+//! it writes.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+
+use fdw::session;
+use pg::compat::raw;
+use pgrx::prelude::*;
+
+use super::{action_depth, fired_elsewhere, leaving_delete, partition_check};
+use crate::node::serving;
+use crate::rpc::{effective_user, forwarded_time};
+use crate::schema_change;
+use crate::tables::replicated::{self, late_actions};
+use crate::tables::row_log;
+use crate::tables::triggers::postponed::{coordinator, participant};
+use crate::tables::triggers::row_moves;
+use crate::txn::old_snapshots::{check_snapshot, may_be_old};
+use crate::txn::{advisory, in_doubt, snapshot, statement_snapshot};
+
+static mut PREVIOUS: pg_sys::ExecutorStart_hook_type = None;
+
+pub fn install() {
+    // SAFETY: as for every hook, set before any backend exists.
+    unsafe {
+        PREVIOUS = pg_sys::ExecutorStart_hook;
+        pg_sys::ExecutorStart_hook = Some(start);
+    }
+}
+
+unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_int) {
+    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    unsafe {
+        if effective_user::is_to_be_resumed() {
+            pg::callback(|| Ok(effective_user::resume()?));
+        }
+        if forwarded_time::is_told() {
+            pg::callback(|| {
+                forwarded_time::take_over();
+                Ok(())
+            });
+        }
+        if advisory::are_to_be_looked_after() {
+            pg::callback(|| Ok(advisory::look_after()?));
+        }
+        let is_run = flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0;
+        // Before anything waits: the statement has its snapshot.
+        let was_serving = serving::serves_clients();
+        let has_named_snapshot = statement_snapshot::concerns(statement);
+        if has_named_snapshot {
+            pg::callback(|| Ok(statement_snapshot::before_checks(statement)?));
+        }
+        if is_run && pg_sys::ParallelWorkerNumber < 0 && in_doubt::may_be_any() {
+            pg::callback(|| Ok(in_doubt::before_reading(statement)?));
+        }
+        if is_run && pg_sys::ParallelWorkerNumber < 0 && may_be_old(statement) {
+            pg::callback(|| Ok(check_snapshot(statement)?));
+        }
+        let mut taken = None;
+        // A query's WITH takes its writer lock later, in the table's trigger.
+        if is_run
+            && (replicated::concerns(statement) || (*(*statement).plannedstmt).hasModifyingCTE)
+        {
+            taken = pg::callback(|| match replicated::needs_writer_lock(statement)? {
+                true => Ok(snapshot::before_waiting(statement)?),
+                false => Ok(None),
+            });
+        }
+        if is_run && replicated::concerns(statement) {
+            pg::callback(|| Ok(replicated::before_statement(statement)?));
+        }
+        if !(was_serving && serving::serves_clients()) && is_run && pg_sys::ParallelWorkerNumber < 0
+        {
+            pg::callback(|| {
+                serving::check_query(statement)?;
+                Ok(replicated::see_what_was_missed(statement)?)
+            });
+        }
+        if is_run && row_log::concerns(statement) {
+            pg::callback(|| Ok(row_log::before_statement(statement)?));
+        }
+        if is_run && pg_sys::ParallelWorkerNumber < 0 && snapshot::may_concern(statement) {
+            taken = pg::callback(|| {
+                Ok(snapshot::before_statement(statement, &|| row_log::is_up_to_date(statement))?)
+            })
+            .or(taken);
+        }
+        if statement_snapshot::is_latest_wanted() {
+            pg::callback(|| {
+                statement_snapshot::take_latest(statement);
+                Ok(())
+            });
+        }
+        if has_named_snapshot {
+            pg::callback(|| Ok(statement_snapshot::after_checks(statement)?));
+        }
+        // Plain code that raises nothing.
+        schema_change::note_query(statement);
+        if let Some(taken) = taken {
+            taken.before_start(statement);
+        }
+        match PREVIOUS {
+            Some(previous) => previous(statement, flags),
+            None => raw::standard_ExecutorStart(statement, flags),
+        }
+        if let Some(taken) = taken {
+            pg::callback(|| {
+                taken.after_start((*statement).estate);
+                Ok(())
+            });
+        }
+        if has_named_snapshot {
+            pg::callback(|| Ok(statement_snapshot::after_start(statement)?));
+        }
+        if is_run && session::calls_functions((*statement).plannedstmt) {
+            pg::callback(|| {
+                session::share_snapshot_with_functions((*statement).estate);
+                Ok(())
+            });
+        }
+        if session::are_snapshots_wanted_first() {
+            pg::callback(|| session::take_snapshots_first((*statement).estate));
+        }
+        replicated::pass_over_locked(statement);
+        if is_run && replicated::locks_for_update(statement) {
+            pg::callback(|| Ok(replicated::lock_in_all_copies(statement)?));
+        }
+        if is_run && late_actions::are_possible() {
+            pg::callback(|| Ok(late_actions::after_start(statement)?));
+        }
+        fired_elsewhere::leave_out(statement);
+        participant::fire_if_asked(statement);
+        leaving_delete::mark_as_moved(statement);
+        action_depth::run_within_trigger(statement);
+        if row_moves::concerns(statement) {
+            pg::callback(|| Ok(row_moves::watch(statement)?));
+        }
+        if is_run && coordinator::concerns(statement) {
+            pg::callback(|| Ok(coordinator::begin(statement)?));
+        }
+        if partition_check::concerns(statement) {
+            pg::callback(|| Ok(partition_check::leave_out(statement)?));
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Where PostgreSQL calls us.
+//!
+//! Rule one: a hook is a *plain-old frame*. Our part runs first, guarded; the
+//! standard function is called raw, with nothing alive that has a destructor.
+//! A guard around the standard function would turn every error of the database
+//! into a Rust panic and back, and lose its constraint name, table name and
+//! PL/pgSQL context on the way.
+//!
+//! Rule two: nothing raises where it must not: not in Drop, not in COMMIT
+//! callbacks, not across a live RefCell borrow.
+
+mod action_depth;
+mod analyze;
+mod builtin_names;
+mod changed_names;
+mod copy;
+mod ctid;
+mod drop_guard;
+mod exact_results;
+mod executor_finish;
+mod executor_start;
+mod explain;
+mod fired_elsewhere;
+mod leaving_delete;
+mod merge;
+mod null_rows;
+mod only;
+mod parallel;
+mod partial_state;
+mod partition_check;
+mod partitionwise;
+mod planner;
+mod steady;
+pub mod trigger_calls;
+mod truncate;
+mod users_functions;
+mod utility;
+
+pub use partitionwise::{at_subtransaction, at_transaction};
+
+/// Installs all hooks. Called once, at load.
+pub fn install() {
+    analyze::install();
+    drop_guard::install();
+    executor_finish::install();
+    executor_start::install();
+    explain::install();
+    only::install();
+    partitionwise::install();
+    planner::install();
+    users_functions::install();
+    utility::install();
+}
+
+/// The one that `pg_upgrade` needs: nothing else of shardman runs meanwhile.
+pub fn install_for_major_upgrade() {
+    utility::install();
+}

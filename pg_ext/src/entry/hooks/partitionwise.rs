@@ -1,0 +1,150 @@
+//! `enable_partitionwise_aggregate` and `enable_partitionwise_join`, on for the
+//! length of one planning.
+//!
+//! The variables behind the settings are written directly: a nest level of
+//! settings costs every statement several walks over all of them. What an error
+//! in planning leaves behind is put right when its (sub)transaction aborts,
+//! which is before anything else is planned.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::ffi::c_void;
+
+use fdw::router::under_relabelling;
+use pg::lists::cells;
+use pgrx::prelude::*;
+
+static mut PREVIOUS: pg_sys::set_rel_pathlist_hook_type = None;
+
+/// What was in force before a planning began.
+#[derive(Clone, Copy)]
+struct Before {
+    /// Of transactions, when it began.
+    nest_level: i32,
+    aggregate: bool,
+    join: bool,
+}
+
+thread_local! {
+    /// Plannings under way, the outermost first: one may run another.
+    static UNDER_WAY: RefCell<Vec<Before>> = const { RefCell::new(Vec::new()) };
+}
+
+pub fn install() {
+    // SAFETY: as for every hook, set before any backend exists.
+    unsafe {
+        PREVIOUS = pg_sys::set_rel_pathlist_hook;
+        pg_sys::set_rel_pathlist_hook = Some(check_key);
+    }
+}
+
+/// Keeps PostgreSQL from partitionwise plans that it gets wrong. This runs when subqueries and functions are inlined.
+/// A plain-old frame.
+unsafe extern "C-unwind" fn check_key(
+    root: *mut pg_sys::PlannerInfo,
+    rel: *mut pg_sys::RelOptInfo,
+    index: pg_sys::Index,
+    entry: *mut pg_sys::RangeTblEntry,
+) {
+    // SAFETY: the planner's own pointers; `switch_back` restores the variable.
+    unsafe {
+        if let Some(previous) = PREVIOUS {
+            previous(root, rel, index, entry);
+        }
+        if (*rel).nparts <= 0 || UNDER_WAY.with_borrow(Vec::is_empty) {
+            return;
+        }
+        if pg::callback(|| Ok(groups_by_another_equality(&*(*root).parse))) {
+            pg_sys::enable_partitionwise_aggregate = false;
+        }
+        if !(*root).join_info_list.is_null() && pg::callback(|| Ok(has_nonstrict_key(&*rel))) {
+            (*rel).consider_partitionwise_join = false;
+        }
+    }
+}
+
+/// PostgreSQL assumes that the key of a row which an outer join fills with nulls is null, and matches nothing in a further join.
+///
+/// SAFETY: `rel` is a partitioned table that is being planned.
+unsafe fn has_nonstrict_key(rel: &pg_sys::RelOptInfo) -> bool {
+    // SAFETY: such a table has a list of expressions for each column of its key; guarded.
+    unsafe {
+        let keys = std::slice::from_raw_parts(rel.partexprs, (*rel.part_scheme).partnatts as usize);
+        keys.iter().any(|key| pg_sys::contain_nonstrict_functions(key.cast()))
+    }
+}
+
+/// PostgreSQL finishes groups in each partition if they have its key, also under a cast like that of `text` to `citext`,
+/// which makes keys of different partitions equal.
+///
+/// SAFETY: `query` is being planned.
+unsafe fn groups_by_another_equality(query: &pg_sys::Query) -> bool {
+    // SAFETY: each clause refers to an entry of the target list; guarded.
+    unsafe {
+        cells::<pg_sys::SortGroupClause>(query.groupClause).any(|clause| {
+            let key = pg_sys::get_sortgroupclause_expr(clause, query.targetList);
+            let source = under_relabelling(key);
+            source != key
+                && fdw::equality_operator(pg_sys::exprType(source)) != Some((*clause).eqop)
+        })
+    }
+}
+
+/// Switches both on; to be followed by [`switch_back`].
+pub fn switch_on() {
+    // SAFETY: the backend's own variables; guarded.
+    unsafe {
+        let before = Before {
+            nest_level: pg_sys::GetCurrentTransactionNestLevel(),
+            aggregate: pg_sys::enable_partitionwise_aggregate,
+            join: pg_sys::enable_partitionwise_join,
+        };
+        UNDER_WAY.with_borrow_mut(|plannings| plannings.push(before));
+        pg_sys::enable_partitionwise_aggregate = true;
+        pg_sys::enable_partitionwise_join = true;
+    }
+}
+
+/// Ends what the last [`switch_on`] began. Raises nothing.
+pub fn switch_back() {
+    restore(UNDER_WAY.with_borrow_mut(Vec::pop));
+}
+
+fn restore(before: Option<Before>) {
+    if let Some(before) = before {
+        // SAFETY: the backend's own variables.
+        unsafe {
+            pg_sys::enable_partitionwise_aggregate = before.aggregate;
+            pg_sys::enable_partitionwise_join = before.join;
+        }
+    }
+}
+
+/// Ends all plannings that began at this nest level of transactions or deeper.
+fn give_up(nest_level: i32) {
+    restore(UNDER_WAY.with_borrow_mut(|plannings| {
+        let first = plannings.iter().position(|planning| planning.nest_level >= nest_level)?;
+        plannings.drain(first..).next()
+    }));
+}
+
+pub unsafe extern "C-unwind" fn at_transaction(
+    event: pg_sys::XactEvent::Type,
+    _argument: *mut c_void,
+) {
+    if event == pg_sys::XactEvent::XACT_EVENT_ABORT {
+        give_up(0);
+    }
+}
+
+pub unsafe extern "C-unwind" fn at_subtransaction(
+    event: pg_sys::SubXactEvent::Type,
+    _mine: pg_sys::SubTransactionId,
+    _parent: pg_sys::SubTransactionId,
+    _argument: *mut c_void,
+) {
+    if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
+        // SAFETY: reads the backend's transaction state; raises nothing.
+        give_up(unsafe { pg_sys::GetCurrentTransactionNestLevel() });
+    }
+}

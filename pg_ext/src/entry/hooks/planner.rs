@@ -1,0 +1,384 @@
+//! planner_hook: the router's plans, partitionwise plans for sharded tables, and
+//! transition states for other nodes.
+//!
+//! `enable_partitionwise_aggregate` and `enable_partitionwise_join` are off by
+//! default because they cost planning time and save little where all partitions
+//! are local. Here they decide whether rows or results travel, so they are on
+//! while a statement is planned that touches a sharded table.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+
+use cluster::metadata::LogVersion;
+use cluster::sharding::Share;
+use fdw::node_statement::{self, Rewritten, Write};
+use fdw::router::{self, Planned};
+use pg::compat::{self, raw};
+use pg::lists::cells;
+use pg::{Report, functions, plans};
+use pgrx::PgMemoryContexts;
+use pgrx::prelude::*;
+
+use super::{ctid, explain, merge, only, parallel, partial_state, partitionwise, steady};
+use crate::catalog::{database, registry};
+use crate::node::session_kind::is_node_session;
+use crate::node::{identity, serving};
+use crate::rpc::effective_user;
+use crate::rpc::node_session::wait_in_recv;
+use crate::settings;
+use crate::tables::{replicated, sequence, unique};
+
+static mut PREVIOUS: pg_sys::planner_hook_type = None;
+
+/// What the guarded part decided, as plain data.
+#[derive(Clone, Copy)]
+struct Planning {
+    /// Partitionwise plans are switched on, to be switched back afterwards.
+    is_partitionwise: bool,
+    /// The aggregates' states are wanted, not their results.
+    returns_states: bool,
+    /// It is a MERGE into a sharded table.
+    merges: bool,
+    /// Why the router left that one alone: a C string, or null.
+    reason: *const c_char,
+    /// The plan, if it is complete: PostgreSQL's planner has nothing to do. Null otherwise.
+    routed: *mut pg_sys::PlannedStmt,
+    /// What is to be planned: the query, or one that has the nodes run parts of it.
+    query: *mut pg_sys::Query,
+    /// The nodes return states of aggregates, which are combined here.
+    combines: bool,
+    /// Each node writes its own partitions; null otherwise.
+    write: *mut Option<Write>,
+    /// What a plan for any values costs, in times one for the values at hand: partitions that are
+    /// found when the statement runs.
+    excess: f64,
+    /// Values to plan for, or to estimate by.
+    parameters: pg_sys::ParamListInfo,
+}
+
+pub fn install() {
+    // SAFETY: as for every hook, set before any backend exists.
+    unsafe {
+        PREVIOUS = pg_sys::planner_hook;
+        pg_sys::planner_hook = Some(plan);
+    }
+}
+
+unsafe extern "C-unwind" fn plan(
+    query: *mut pg_sys::Query,
+    query_string: *const c_char,
+    cursor_options: c_int,
+    parameters: pg_sys::ParamListInfo,
+) -> *mut pg_sys::PlannedStmt {
+    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    unsafe {
+        if effective_user::is_to_be_resumed() {
+            pg::callback(|| Ok(effective_user::resume()?));
+        }
+        let query = pg::callback(|| prepare(query, query_string));
+        let planning = pg::callback(|| before(query, query_string, cursor_options, parameters));
+        if !planning.routed.is_null() {
+            return planning.routed;
+        }
+        if compat::GROUPS_ARE_ENTRIES {
+            pg::callback(|| {
+                if database::in_cluster_database() {
+                    compat::name_groups(planning.query);
+                }
+                Ok(())
+            });
+        }
+        let next = match PREVIOUS {
+            Some(previous) => previous,
+            None => raw::standard_planner,
+        };
+        let readers = pg::callback(|| Ok(fdw::Readers::of(planning.query)));
+        let row_locks = pg::callback(|| Ok(fdw::choose_row_locks(query, cursor_options)));
+        let mut context = merge::context(planning.reason);
+        if planning.merges {
+            pg_sys::error_context_stack = &raw mut context;
+        }
+        let planned = next(planning.query, query_string, cursor_options, planning.parameters);
+        if planning.merges {
+            pg_sys::error_context_stack = context.previous;
+        }
+        fdw::restore_row_locks(row_locks);
+        if planning.is_partitionwise {
+            partitionwise::switch_back();
+        }
+        (*(*planned).planTree).total_cost /= planning.excess;
+        if !(*planned).subplans.is_null() {
+            pg::callback(|| {
+                plans::inherit_init_plan_parameters(planned);
+                Ok(())
+            });
+        }
+        if planning.returns_states {
+            pg::callback(|| Ok(partial_state::stop_before_final_functions(planned)?));
+        }
+        if !planning.write.is_null() {
+            pg::callback(|| {
+                if let Some(write) = (*planning.write).take() {
+                    write.add_nodes(planned);
+                }
+                Ok(())
+            });
+        }
+        if readers.are_any() {
+            pg::callback(|| {
+                readers.note(planned);
+                Ok(())
+            });
+        }
+        if planning.query != query {
+            pg::callback(|| {
+                node_statement::depend_on(planned, query);
+                Ok(())
+            });
+        }
+        if planning.combines {
+            pg::callback(|| {
+                node_statement::combine(planned);
+                Ok(())
+            });
+        }
+        if parallel::concerns(planned) {
+            pg::callback(|| Ok(parallel::keep_in_leader(planned)?));
+        }
+        planned
+    }
+}
+
+/// SAFETY: `query` is valid, `source` null or its text.
+unsafe fn prepare(
+    query: *mut pg_sys::Query,
+    source: *const c_char,
+) -> Result<*mut pg_sys::Query, pg::Error> {
+    if !database::in_cluster_database() {
+        return Ok(query);
+    }
+    // SAFETY: the caller's; the planner may change what it is given.
+    unsafe {
+        only::include_partitions(query)?;
+        if reads_sharded(query)? {
+            functions::spell_out_defaults(query.cast());
+            if compat::GROUPS_ARE_ENTRIES {
+                compat::spell_groups_out(query);
+            }
+        }
+        let query = sequence::replace_identity_values(query)?;
+        if !is_node_session() {
+            let outer = unique::begin_planning(source);
+            unique::arbitrate_inserts(query)?;
+            unique::end_planning(outer);
+        }
+        Ok(query)
+    }
+}
+
+/// SAFETY: `query` is valid.
+unsafe fn before(
+    query: *mut pg_sys::Query,
+    source: *const c_char,
+    cursor_options: c_int,
+    parameters: pg_sys::ParamListInfo,
+) -> Result<Planning, pg::Error> {
+    let mut planning = Planning {
+        is_partitionwise: false,
+        returns_states: false,
+        merges: false,
+        reason: std::ptr::null(),
+        routed: std::ptr::null_mut(),
+        query,
+        combines: false,
+        write: std::ptr::null_mut(),
+        excess: 1.0,
+        parameters,
+    };
+    if !database::in_cluster_database() {
+        return Ok(planning);
+    }
+    // SAFETY: the caller's.
+    unsafe {
+        if is_node_session() {
+            planning.returns_states = partial_state::is_wanted(query);
+            if let Some((share, text)) = own_share(source) {
+                check_share(share)?;
+                planning.parameters = steady::estimate_by(text, parameters);
+                if parameters.is_null() {
+                    planning.excess = node_statement::parts_of_list(query)?;
+                }
+                node_statement::mark(query);
+            }
+            return Ok(planning);
+        }
+        replicated::note_planning(source.is_null() || source != pg_sys::debug_query_string);
+        planning.merges = merge::is_into_sharded(query)?;
+        let mut by_partition = std::ptr::null_mut();
+        if settings::enable_router() {
+            let outer = unique::begin_planning(source);
+            let planned = router::plan(query, source, cursor_options, parameters)?;
+            unique::end_planning(outer);
+            match planned {
+                Planned::Statement(routed) => {
+                    // The source of a MERGE may be read from all partitions.
+                    ctid::check_comparisons(query, !planning.merges)?;
+                    wait_in_recv();
+                    planning.routed = routed;
+                    return Ok(planning);
+                }
+                Planned::EachPartition(routed) => by_partition = routed,
+                Planned::Refused(refusal, is_point) => {
+                    let reason = refusal.message;
+                    if planning.merges {
+                        planning.reason = PgMemoryContexts::CurrentMemoryContext.pstrdup(&reason);
+                    }
+                    if is_point {
+                        explain::note_not_routed(query, &reason);
+                    }
+                    pgrx::debug1!("not routed: {reason}");
+                }
+                Planned::NotOurs => {}
+            }
+        }
+        if reads_sharded(query)? {
+            ctid::check_comparisons(query, false)?;
+            // Nodes of release 0.1.0 cannot take them.
+            let can_be_sent =
+                settings::enable_node_statements() && serving::all_have(LogVersion(2));
+            if can_be_sent && (!planning.merges || !by_partition.is_null()) {
+                match node_statement::rewrite(query)? {
+                    Rewritten::Yes(rewritten) => {
+                        planning.query = rewritten;
+                        planning.combines = node_statement::has_states(rewritten);
+                    }
+                    Rewritten::Write(write) => {
+                        planning.query = write.query;
+                        let write = PgMemoryContexts::CurrentMemoryContext
+                            .leak_and_drop_on_delete(Some(write));
+                        planning.write = write;
+                    }
+                    Rewritten::Planned(planned) => {
+                        planning.routed = planned;
+                        return Ok(planning);
+                    }
+                    Rewritten::No(Some(refusal)) => {
+                        explain::note_not_divided(query, &refusal.message);
+                        pgrx::debug1!("not divided: {}", refusal.message);
+                    }
+                    Rewritten::No(None) => {}
+                }
+            }
+            if !by_partition.is_null() && planning.write.is_null() {
+                wait_in_recv();
+                planning.routed = by_partition;
+                return Ok(planning);
+            }
+            let reason = merge::reason_in_with(query)?;
+            if !reason.is_null() {
+                planning.merges = true;
+                planning.reason = reason;
+            }
+            planning.is_partitionwise = true;
+            partitionwise::switch_on();
+        }
+    }
+    Ok(planning)
+}
+
+/// Which partitions the sender of a statement thinks that this node has, if the statement is to be
+/// run over those, and its text.
+///
+/// SAFETY: null or a C string.
+unsafe fn own_share<'a>(source: *const c_char) -> Option<(Share, &'a str)> {
+    // SAFETY: the caller's.
+    let text = unsafe {
+        // What functions run is planned like any other statement.
+        if source.is_null() || source != pg_sys::debug_query_string {
+            return None;
+        }
+        CStr::from_ptr(source)
+    };
+    let text = text.to_str().ok()?;
+    Some((Share::begins(text)?, text))
+}
+
+/// Refuses to run a statement over other partitions than its sender counts on.
+fn check_share(share: Share) -> Result<(), Report> {
+    let placement = registry()?.nodes_by_remainder(share.group);
+    let here = identity::my_identity()?.node_id;
+    if Share::of(share.group, &placement, here) == share {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "a partition has moved while the statement began",
+    )
+    .hint("Run the statement again."))
+}
+
+/// Whether a sharded table is read anywhere in the query. Views and subqueries
+/// are already in its range tables. The registry is asked only about partitioned
+/// tables: it reads plain ones itself when it is loaded, and planning that must
+/// not lead back to it.
+unsafe fn reads_sharded(query: *mut pg_sys::Query) -> Result<bool, Report> {
+    let mut partitioned: Vec<pg_sys::Oid> = Vec::new();
+    // SAFETY: a valid query; the walker gets the vector back as its context.
+    unsafe {
+        if (*query).commandType == pg_sys::CmdType::CMD_UTILITY {
+            return Ok(false);
+        }
+        if is_flat(query) {
+            partitioned.extend(partitioned_tables(query));
+        } else {
+            visit(query.cast(), (&raw mut partitioned).cast());
+        }
+    }
+    if partitioned.is_empty() {
+        return Ok(false);
+    }
+    let registry = registry()?;
+    Ok(partitioned.iter().any(|rel| registry.table_of(*rel).is_some()))
+}
+
+/// Whether there is no other query in this one.
+unsafe fn is_flat(query: *mut pg_sys::Query) -> bool {
+    // SAFETY: a valid query.
+    unsafe {
+        !(*query).hasSubLinks
+            && (*query).cteList.is_null()
+            && cells::<pg_sys::RangeTblEntry>((*query).rtable)
+                .all(|entry| (*entry).rtekind != pg_sys::RTEKind::RTE_SUBQUERY)
+    }
+}
+
+/// Those in the query's own range table.
+unsafe fn partitioned_tables(query: *mut pg_sys::Query) -> impl Iterator<Item = pg_sys::Oid> {
+    // SAFETY: a valid query.
+    unsafe {
+        cells::<pg_sys::RangeTblEntry>((*query).rtable)
+            .filter(|entry| {
+                (**entry).rtekind == pg_sys::RTEKind::RTE_RELATION
+                    && (**entry).relkind == pg_sys::RELKIND_PARTITIONED_TABLE as c_char
+            })
+            .map(|entry| (*entry).relid)
+    }
+}
+
+/// Collects the partitioned tables.
+#[pg_guard]
+unsafe extern "C-unwind" fn visit(node: *mut pg_sys::Node, context: *mut c_void) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: casts follow the tag; `context` is the vector of `reads_sharded`.
+    unsafe {
+        if (*node).type_ != pg_sys::NodeTag::T_Query {
+            return pg_sys::expression_tree_walker(node, Some(visit), context);
+        }
+        let query: *mut pg_sys::Query = node.cast();
+        let partitioned = &mut *context.cast::<Vec<pg_sys::Oid>>();
+        partitioned.extend(partitioned_tables(query));
+        pg_sys::query_tree_walker(query, Some(visit), context, 0)
+    }
+}

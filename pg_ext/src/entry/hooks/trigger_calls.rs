@@ -1,0 +1,206 @@
+//! Trigger functions see the user's table.
+//!
+//! A row trigger of a sharded table fires at a partition, whose name and OID mean nothing to
+//! who wrote the function. PostgreSQL's hook around function calls puts ours between the
+//! two: there the partition's parent takes its place in what the function is told.
+//!
+//! All of it is plain-old frames: what the function raises jumps over them.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use pg::compat::raw;
+use pg::{Refusal, functions};
+use pgrx::pg_sys::{self, Datum, FmgrHookEventType, FmgrInfo, FunctionCallInfo, Oid, TriggerData};
+
+use crate::ddl;
+use crate::node::session_kind::is_node_session;
+use crate::rpc::forwarded_settings::use_clients_styles;
+use crate::tables::triggers::actions::parent_of;
+use crate::tables::triggers::deferred::{self, Change};
+use crate::tables::triggers::{ranges, reports};
+
+type Function = unsafe extern "C-unwind" fn(FunctionCallInfo) -> Datum;
+
+/// What a trigger function returns that returns NULL.
+const NO_ROW: Datum = Datum::null();
+
+static mut PREVIOUS_CHOICE: pg_sys::needs_fmgr_hook_type = None;
+static mut PREVIOUS: pg_sys::fmgr_hook_type = None;
+
+thread_local! {
+    /// What trigger functions are run by.
+    static HANDLERS: RefCell<HashMap<Oid, Function>> = RefCell::default();
+}
+
+/// Sets the hooks; once, at load.
+pub fn init() {
+    // SAFETY: set while the postmaster loads libraries, before any backend exists.
+    unsafe {
+        PREVIOUS_CHOICE = pg_sys::needs_fmgr_hook;
+        pg_sys::needs_fmgr_hook = Some(is_to_be_watched);
+        PREVIOUS = pg_sys::fmgr_hook;
+        pg_sys::fmgr_hook = Some(around);
+    }
+}
+
+/// SAFETY: called by the function manager, in a transaction.
+unsafe extern "C-unwind" fn is_to_be_watched(function: Oid) -> bool {
+    // SAFETY: the caller's; a syscache look-up.
+    unsafe {
+        PREVIOUS_CHOICE.is_some_and(|previous| previous(function))
+            || raw::get_func_rettype(function) == pg_sys::TRIGGEROID
+    }
+}
+
+/// SAFETY: called by the function manager around each call of a function that it watches.
+unsafe extern "C-unwind" fn around(
+    event: FmgrHookEventType::Type,
+    function: *mut FmgrInfo,
+    argument: *mut Datum,
+) {
+    // SAFETY: the caller's; the address is read by the call that follows.
+    unsafe {
+        if let Some(previous) = PREVIOUS {
+            previous(event, function, argument);
+        }
+        let ours: Function = call;
+        if event != FmgrHookEventType::FHET_START
+            || raw::get_func_rettype((*function).fn_oid) != pg_sys::TRIGGEROID
+        {
+            return;
+        }
+        if let Some(handler) = (*function).fn_addr
+            && !std::ptr::fn_addr_eq(handler, ours)
+        {
+            HANDLERS.with_borrow_mut(|handlers| handlers.insert((*function).fn_oid, handler));
+            (*function).fn_addr = Some(ours);
+        }
+    }
+}
+
+/// Runs a trigger function, which finds the table in the place of its partition.
+///
+/// SAFETY: called by the function manager.
+unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
+    // SAFETY: the caller's. The parent is kept open by its reference; its columns do not
+    // change while the partition is locked.
+    unsafe {
+        let function = (*(*info).flinfo).fn_oid;
+        let handler = HANDLERS.with_borrow(|handlers| handlers.get(&function).copied());
+        // Entered before the address was changed.
+        let Some(handler) = handler else { return Datum::from(0usize) };
+        let context = (*info).context;
+        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
+            return handler(info);
+        }
+        let data: *mut TriggerData = context.cast();
+        let partition = (*data).tg_relation;
+        if (*data).tg_event == pg_sys::TRIGGER_EVENT_TRUNCATE | pg_sys::TRIGGER_EVENT_AFTER {
+            pg::callback(|| match functions::own_function(c"keep_unique", &[]) == Some(function) {
+                true => Ok(()),
+                false => Ok(ddl::before_truncate_trigger()?),
+            });
+        }
+        if deferred::is_due(&*data) {
+            return call_deferred(info, data, handler);
+        }
+        let Some(parent) = parent_of(partition) else { return handler(info) };
+        if let Some(row) = ranges::passed_over(&*data) {
+            return row.into();
+        }
+        if reports::is_report(&*data) {
+            pg::callback(|| reports::send(&*data));
+            return NO_ROW;
+        }
+        let table = raw::RelationIdGetRelation(parent);
+        if table.is_null() {
+            return handler(info);
+        }
+        let mut seen = *data;
+        seen.tg_relation = table;
+        let to_table = raw::convert_tuples_by_name((*partition).rd_att, (*table).rd_att);
+        if !to_table.is_null() {
+            for row in [&mut seen.tg_trigtuple, &mut seen.tg_newtuple] {
+                if !row.is_null() {
+                    *row = raw::execute_attr_map_tuple(*row, to_table);
+                }
+            }
+        }
+        let place = seen.tg_event & (pg_sys::TRIGGER_EVENT_TIMINGMASK | pg_sys::TRIGGER_EVENT_ROW);
+        if place == pg_sys::TRIGGER_EVENT_AFTER | pg_sys::TRIGGER_EVENT_ROW {
+            // A stored row names its partition, as in PostgreSQL. One that was converted or fetched has lost that.
+            for row in [seen.tg_trigtuple, seen.tg_newtuple] {
+                if !row.is_null() {
+                    (*row).t_tableOid = (*partition).rd_id;
+                }
+            }
+        }
+        let trigger = deferred::deferrable(table, (*(*data).tg_trigger).tgoid);
+        if !trigger.is_null() {
+            let (event, row, new) = (seen.tg_event, seen.tg_trigtuple, seen.tg_newtuple);
+            deferred::put_off(table, trigger, Change { event, row, new });
+            raw::RelationClose(table);
+            return NO_ROW;
+        }
+        (*info).context = (&raw mut seen).cast();
+        let styles =
+            if is_node_session() { pg::callback(|| Ok(use_clients_styles()?)) } else { None };
+        let result = handler(info);
+        if let Some(level) = styles {
+            pg::callback(|| {
+                pg_sys::AtEOXact_GUC(true, level);
+                Ok(())
+            });
+        }
+        (*info).context = context;
+        let row: pg_sys::HeapTuple = result.cast_mut_ptr();
+        let result = if to_table.is_null() || (*info).isnull || row.is_null() {
+            result
+        } else if row == seen.tg_trigtuple {
+            (*data).tg_trigtuple.into()
+        } else if row == seen.tg_newtuple {
+            (*data).tg_newtuple.into()
+        } else {
+            let back = raw::convert_tuples_by_name((*table).rd_att, (*partition).rd_att);
+            // Rows from before a column was added are filled up on their way to the table only.
+            match back.is_null() {
+                true => result,
+                false => raw::execute_attr_map_tuple(row, back).into(),
+            }
+        };
+        raw::RelationClose(table);
+        result
+    }
+}
+
+/// Runs a trigger that was put off, for the row that has waited for it.
+///
+/// SAFETY: as for `call`, whose parts these are.
+unsafe fn call_deferred(
+    info: FunctionCallInfo,
+    data: *mut TriggerData,
+    handler: Function,
+) -> Datum {
+    // SAFETY: the caller's; no destructor in this frame.
+    unsafe {
+        let (change, is_over) = pg::callback(|| {
+            let missing = || Refusal::internal("a trigger was put off for a row that is not known");
+            Ok(deferred::take((*(*data).tg_trigger).tgoid).ok_or_else(missing)?)
+        });
+        let mut seen = *data;
+        seen.tg_event = change.event;
+        seen.tg_trigtuple = change.row;
+        seen.tg_newtuple = change.new;
+        let context = (*info).context;
+        (*info).context = (&raw mut seen).cast();
+        handler(info);
+        (*info).context = context;
+        if is_over {
+            deferred::free(change);
+        }
+        // Nobody looks at what a trigger AFTER the change returns.
+        NO_ROW
+    }
+}

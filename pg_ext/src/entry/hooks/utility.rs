@@ -1,0 +1,258 @@
+//! ProcessUtility_hook: managed DDL, and what nodes tell each other.
+#![allow(unsafe_code)]
+
+use std::ffi::c_char;
+use std::ptr;
+
+use fdw::node_statement;
+use pg::compat::raw;
+use pgrx::PgMemoryContexts;
+use pgrx::prelude::*;
+
+use super::{changed_names, copy, truncate};
+use crate::catalog::event_triggers::EventTriggers;
+use crate::ddl::{self, Finish, Reach, Received, Step};
+use crate::entry::utility;
+use crate::tables::references;
+use crate::tables::unique::{self, Later};
+use crate::txn::advisory;
+use crate::txn::statement_snapshot::CopySnapshot;
+use crate::txn::sync_commit::wait;
+
+/// The hook that was there before us.
+static mut PREVIOUS: pg_sys::ProcessUtility_hook_type = None;
+
+/// While alive, PostgreSQL compiles no queries. Ours read the catalogues, where the planner expects
+/// many rows of functions that return one: to compile them takes seconds, to run them none.
+struct Uncompiled {
+    was_enabled: bool,
+}
+
+impl Uncompiled {
+    fn begin() -> Uncompiled {
+        // SAFETY: the backend's own variable on its main thread.
+        unsafe {
+            let was_enabled = pg_sys::jit_enabled;
+            pg_sys::jit_enabled = false;
+            Uncompiled { was_enabled }
+        }
+    }
+}
+
+impl Drop for Uncompiled {
+    fn drop(&mut self) {
+        // SAFETY: as above.
+        unsafe { pg_sys::jit_enabled = self.was_enabled };
+    }
+}
+
+/// What the guarded part decided, as plain data.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Decision {
+    /// The statement to run; null if there is nothing left to run.
+    statement: *mut pg_sys::PlannedStmt,
+    /// Whether it is the caller's own tree.
+    is_original: bool,
+    /// How a statement of which nothing is left is announced.
+    tag: pg_sys::CommandTag::Type,
+    /// It is another node's, on leaves.
+    received: Option<Received>,
+    /// Where it takes effect.
+    reach: Reach,
+    /// What to do afterwards; null for nothing. Freed with its memory context.
+    finish: *mut Finish,
+    /// What to do for unique keys after that; null for nothing. Freed likewise.
+    later: *mut Later,
+}
+
+pub fn install() {
+    // SAFETY: hooks are set while the postmaster loads libraries, before any
+    // backend exists.
+    unsafe {
+        PREVIOUS = pg_sys::ProcessUtility_hook;
+        pg_sys::ProcessUtility_hook = Some(process_utility);
+    }
+}
+
+#[allow(clippy::too_many_arguments)]
+unsafe extern "C-unwind" fn process_utility(
+    pstmt: *mut pg_sys::PlannedStmt,
+    query_string: *const c_char,
+    read_only_tree: bool,
+    context: pg_sys::ProcessUtilityContext::Type,
+    params: pg_sys::ParamListInfo,
+    query_env: *mut pg_sys::QueryEnvironment,
+    dest: *mut pg_sys::DestReceiver,
+    completion: *mut pg_sys::QueryCompletion,
+) {
+    // SAFETY: the arguments are PostgreSQL's own; the frame holds plain data
+    // only, so an error may jump over it.
+    unsafe {
+        let decision = before(pstmt, query_string, context);
+        if let Some(received) = decision.received {
+            let statement = (*pstmt).utilityStmt;
+            match received {
+                Received::Copy => copy::receive(statement.cast(), query_string, completion),
+                Received::Truncate => truncate::receive(statement.cast(), completion),
+            }
+        } else if !decision.statement.is_null() {
+            let read_only = read_only_tree && decision.is_original;
+            let next = match PREVIOUS {
+                Some(previous) => previous,
+                None => raw::standard_ProcessUtility,
+            };
+            // A ROLLBACK may free its own statement.
+            let outdates_plans = changed_names::outdates_plans((*decision.statement).utilityStmt);
+            // An error leaves this as it is: the next statement sets it anew.
+            let outer = ddl::enter(decision.reach);
+            let copied = fdw::begin_counting();
+            let snapshot =
+                pg::callback(|| Ok(CopySnapshot::begin((*decision.statement).utilityStmt)));
+            next(
+                decision.statement,
+                query_string,
+                read_only,
+                EventTriggers::context_for(context),
+                params,
+                query_env,
+                dest,
+                completion,
+            );
+            if let Some(snapshot) = snapshot {
+                pg::callback(|| {
+                    snapshot.end();
+                    Ok(())
+                });
+            }
+            if outdates_plans {
+                pg::callback(|| {
+                    changed_names::invalidate_plans();
+                    Ok(())
+                });
+            }
+            // COPY fires triggers by itself.
+            if unique::are_noted() {
+                pg::callback(|| Ok(unique::write_down()?));
+            }
+            if references::are_noted() {
+                pg::callback(|| Ok(references::settle()?));
+            }
+            ddl::enter(outer);
+            let copied = fdw::end_counting(copied);
+            if !completion.is_null() {
+                (*completion).nprocessed += copied;
+            }
+        } else if !completion.is_null() {
+            (*completion).commandTag = decision.tag;
+            (*completion).nprocessed = 0;
+        }
+        if !decision.finish.is_null() {
+            after(decision.finish);
+        }
+        if !decision.later.is_null() {
+            pg::callback(|| {
+                let _uncompiled = Uncompiled::begin();
+                Ok((*decision.later).run()?)
+            });
+        }
+    }
+}
+
+/// A plain-old frame: what fails inside keeps all its fields.
+unsafe fn before(
+    pstmt: *mut pg_sys::PlannedStmt,
+    query_string: *const c_char,
+    context: pg_sys::ProcessUtilityContext::Type,
+) -> Decision {
+    let untouched = Decision {
+        statement: pstmt,
+        is_original: true,
+        tag: pg_sys::CommandTag::CMDTAG_SET,
+        received: None,
+        reach: Reach::ThisNode,
+        finish: ptr::null_mut(),
+        later: ptr::null_mut(),
+    };
+    let decide = || {
+        // SAFETY: pstmt is a valid utility statement for the duration of the call.
+        unsafe { wait::before_utility((*pstmt).utilityStmt) };
+        // SAFETY: as below.
+        if unsafe { discards_all((*pstmt).utilityStmt) } {
+            let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
+            // SAFETY: a guarded call. It raises what the statement would, which must leave the locks held.
+            unsafe { pg_sys::PreventInTransactionBlock(at_top, c"DISCARD ALL".as_ptr()) };
+            advisory::release_all()?;
+        }
+        // SAFETY: as below.
+        if unsafe { rolls_back((*pstmt).utilityStmt) } {
+            node_statement::roll_back();
+        }
+        // SAFETY: as below.
+        let later = unsafe { unique::before((*pstmt).utilityStmt) }?;
+        let later = later.map_or(ptr::null_mut(), |later| {
+            PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(later)
+        });
+        // SAFETY: pstmt is a valid utility statement for the duration of the call.
+        let step = unsafe { utility::before_utility(pstmt, query_string, context) }?;
+        let untouched = Decision { reach: step.reach(), later, ..untouched };
+        Ok(match step {
+            Step::Pass => untouched,
+            Step::Receive(received) => Decision { received: Some(received), ..untouched },
+            Step::Done => Decision { statement: ptr::null_mut(), ..untouched },
+            Step::Only(finish) => {
+                let finish = PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(finish);
+                let tag = pg_sys::CommandTag::CMDTAG_VACUUM;
+                Decision { statement: ptr::null_mut(), tag, finish, ..untouched }
+            }
+            Step::DoneAs(tag) => Decision { statement: ptr::null_mut(), tag, ..untouched },
+            Step::Run { statement, finish } => {
+                let is_original = statement.is_null();
+                let statement = if statement.is_null() { pstmt } else { statement };
+                let finish = finish.map_or(ptr::null_mut(), |finish| {
+                    PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(finish)
+                });
+                Decision { statement, is_original, finish, ..untouched }
+            }
+        })
+    };
+    // SAFETY: this frame and its callers hold nothing that has a destructor.
+    unsafe { pg::callback(decide) }
+}
+
+/// ROLLBACK, of a transaction or to a savepoint.
+///
+/// SAFETY: a valid statement.
+unsafe fn rolls_back(statement: *const pg_sys::Node) -> bool {
+    use pg_sys::TransactionStmtKind::{TRANS_STMT_ROLLBACK, TRANS_STMT_ROLLBACK_TO};
+    // SAFETY: the cast follows the tag.
+    unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_TransactionStmt
+            && matches!(
+                (*statement.cast::<pg_sys::TransactionStmt>()).kind,
+                TRANS_STMT_ROLLBACK | TRANS_STMT_ROLLBACK_TO
+            )
+    }
+}
+
+/// DISCARD ALL.
+///
+/// SAFETY: a valid statement.
+unsafe fn discards_all(statement: *const pg_sys::Node) -> bool {
+    // SAFETY: the cast follows the tag.
+    unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_DiscardStmt
+            && (*statement.cast::<pg_sys::DiscardStmt>()).target == pg_sys::DiscardMode::DISCARD_ALL
+    }
+}
+
+/// A plain-old frame.
+unsafe fn after(finish: *mut Finish) {
+    // SAFETY: `before` leaked it into a context that outlives the statement.
+    unsafe {
+        pg::callback(|| {
+            let _uncompiled = Uncompiled::begin();
+            Ok((*finish).run()?)
+        })
+    }
+}

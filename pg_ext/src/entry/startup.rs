@@ -1,0 +1,27 @@
+//! The extension's areas of shared memory.
+
+use pg::shared_memory::Area;
+
+use crate::ha::replicas;
+use crate::node::backend_slot::PLACES;
+use crate::node::serving::STANDING;
+use crate::node::{outages, unconfirmed_commits};
+use crate::tables::row_log::progress::ROW_LOGS;
+use crate::tables::sequence;
+use crate::txn::counters::COUNTERS;
+use crate::txn::gate;
+
+/// Everything of ours in shared memory.
+pub static AREAS: [&(dyn Area + Sync); 11] = [
+    &PLACES,
+    &COUNTERS,
+    &STANDING,
+    &ROW_LOGS,
+    &gate::GATE,
+    &sequence::SLOTS,
+    &sequence::LOCK,
+    &replicas::PROGRESS,
+    &replicas::LEASES,
+    &outages::OUTAGES,
+    &unconfirmed_commits::UNCONFIRMED,
+];

@@ -1,0 +1,115 @@
+//! What happens when transactions end, and when parts of them do: here it stands in order.
+//!
+//! PostgreSQL calls one function of ours for each, at PRE_COMMIT, COMMIT, ABORT and so on. At PRE_COMMIT
+//! an error ends the transaction, and what comes later is not called; afterwards nothing may fail.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+use std::ptr::null_mut;
+
+use fdw::node_statement;
+use pg::error_context;
+use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
+
+use super::hooks;
+use crate::ha::replicas;
+use crate::rpc::{effective_user, node_session};
+use crate::schema_change;
+use crate::tables::triggers::postponed::participant;
+use crate::tables::{references, replicated, row_log, sequence, triggers, unique};
+use crate::txn::sync_commit::{catalog_locks, wait};
+use crate::txn::{advisory, gate, postmaster_death, snapshot, statement_snapshot};
+
+type Step = unsafe extern "C-unwind" fn(XactEvent::Type, *mut c_void);
+type PartStep = unsafe extern "C-unwind" fn(
+    SubXactEvent::Type,
+    SubTransactionId,
+    SubTransactionId,
+    *mut c_void,
+);
+
+const AT_TRANSACTION: [Step; 23] = [
+    // Writes what deferred triggers have left to be written, before anything else looks.
+    unique::at_transaction,
+    // Likewise; then it looks at other nodes for what deferred foreign keys need.
+    references::at_transaction,
+    participant::at_transaction,
+    // May add steps to a schema change; all rows are written by now.
+    row_log::before_commit,
+    hooks::at_transaction,
+    sequence::at_transaction,
+    statement_snapshot::at_transaction,
+    // Refuses what the isolation level does not allow, before anything is prepared.
+    snapshot::at_transaction,
+    // Refuses a user's PREPARE TRANSACTION that a failover would lose.
+    replicas::check_prepare,
+    // Refuses a commit whose advisory lock is lost. All writes are done, and nothing is prepared.
+    advisory::at_transaction,
+    // After the commit: what others are told next must outlive this server.
+    wait::at_transaction,
+    // Prepares the parts on other nodes; after the commit, the second phase.
+    fdw::at_transaction,
+    node_statement::at_transaction,
+    // Is passed when all is prepared, and left when the second phase is over.
+    gate::at_transaction,
+    // It is known by now whether other nodes depend on this commit.
+    catalog_locks::at_transaction,
+    // The answer of the metadata log decides: from here on nothing may fail.
+    schema_change::at_transaction,
+    row_log::at_transaction,
+    triggers::at_transaction,
+    error_context::at_transaction,
+    // The user whose work it was goes last.
+    node_session::at_transaction,
+    effective_user::at_transaction,
+    postmaster_death::at_transaction,
+    // Defers cancels, so nothing that waits may come behind it.
+    wait::before_record,
+];
+
+const AT_PART: [PartStep; 14] = [
+    snapshot::at_subtransaction,
+    advisory::at_subtransaction,
+    hooks::at_subtransaction,
+    replicated::at_subtransaction,
+    sequence::at_subtransaction,
+    fdw::at_subtransaction,
+    node_statement::at_subtransaction,
+    schema_change::at_subtransaction,
+    row_log::at_subtransaction,
+    triggers::at_subtransaction,
+    participant::at_subtransaction,
+    unique::at_subtransaction,
+    references::at_subtransaction,
+    error_context::at_subtransaction,
+];
+
+/// Registers the two. Called once, while the library is preloaded.
+pub fn init() {
+    // SAFETY: plain functions that live as long as the process.
+    unsafe {
+        pg_sys::RegisterXactCallback(Some(at_transaction), null_mut());
+        pg_sys::RegisterSubXactCallback(Some(at_subtransaction), null_mut());
+    }
+}
+
+/// A plain-old frame.
+unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, argument: *mut c_void) {
+    for step in &AT_TRANSACTION {
+        // SAFETY: each is such a function; an error may jump over this frame.
+        unsafe { step(event, argument) }
+    }
+}
+
+/// A plain-old frame.
+unsafe extern "C-unwind" fn at_subtransaction(
+    event: SubXactEvent::Type,
+    mine: SubTransactionId,
+    parent: SubTransactionId,
+    argument: *mut c_void,
+) {
+    for step in &AT_PART {
+        // SAFETY: as above.
+        unsafe { step(event, mine, parent, argument) }
+    }
+}

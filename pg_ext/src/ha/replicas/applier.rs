@@ -1,0 +1,416 @@
+//! Bringing what has been received into the replicas.
+#![allow(unsafe_code)]
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+
+use cluster::NodeId;
+use cluster::rebalance::{
+    Change, ChangesAsSql, Lsn, Malformed, Piece, Relation, Statement, decode, messages,
+};
+use cluster::sharding::REPLICA_SCHEMA;
+use cluster::txn::Gid;
+use pg::Report;
+use pg::transaction::check_deferred;
+use pgrx::prelude::*;
+
+use super::journal::{self, Journal};
+use super::local::{self, Held};
+use super::rows::Rows;
+use super::schema::wait_for_shape;
+use crate::catalog::{ActingAs, queries};
+use crate::partitions::lookup::{find, owner_of};
+use crate::transfer::{execute, mark_generated, set_up};
+
+/// Where decisions of distributed transactions are.
+const DECISIONS: &str = "commit_decision";
+
+/// Where changes of a relation go.
+#[derive(Clone, Copy)]
+struct Target {
+    owner: pg_sys::Oid,
+    /// Earlier ones are in the copy already.
+    since: Lsn,
+    /// The replica that the relation belongs to; none for decisions.
+    replica: Option<Held>,
+}
+
+/// How far the replicas of a node's partitions are.
+pub struct Applier {
+    source: NodeId,
+    /// The next piece.
+    next: u64,
+    /// The transaction that has brought those before it into the replicas.
+    last_transaction: u64,
+    /// Pieces of transactions that are prepared over there.
+    prepared: HashMap<String, Vec<u64>>,
+    /// By the names of the partitions.
+    targets: HashMap<String, Target>,
+    /// As they were described last, and with what is computed here.
+    relations: HashMap<u32, (Relation, Relation)>,
+    /// Tables that are being written in the present transaction.
+    rows: HashMap<u32, Rows>,
+    /// Relations whose shape stays as it is in the present transaction.
+    steady: HashSet<u32>,
+    /// For tables without a primary key.
+    converter: ChangesAsSql,
+    /// The replica to which a row is being written.
+    writing: Option<Held>,
+}
+
+impl Applier {
+    /// Goes on where the last one was. In a transaction.
+    pub fn begin(source: NodeId, journal: &Journal) -> Result<Applier, Report> {
+        let (applied, xid) = {
+            let _acting = ActingAs::owner_of_the_catalogs();
+            Spi::get_two_with_args::<i64, i64>(
+                "SELECT pg_catalog.max(applied), pg_catalog.max(xmin::pg_catalog.text::pg_catalog.int8)
+                 FROM shardman.replica_source WHERE node_id OPERATOR(pg_catalog.=) $1",
+                &[(source.0 as i32).into()],
+            )?
+        };
+        let mut applier = Applier {
+            source,
+            next: 1,
+            last_transaction: local::in_full(xid.unwrap_or_default() as u32),
+            prepared: HashMap::new(),
+            targets: HashMap::new(),
+            relations: HashMap::new(),
+            rows: HashMap::new(),
+            steady: HashSet::new(),
+            converter: ChangesAsSql::within(REPLICA_SCHEMA),
+            writing: None,
+        };
+        applier.next = journal.first();
+        // Of what is in the replicas, the transactions are of interest that are still prepared.
+        let behind = applied.unwrap_or_default() as u64 + 1;
+        if behind > journal.complete() {
+            return Err(journal::damaged(format!(
+                "{} records of node {source} were applied, but it ends after {}.",
+                behind - 1,
+                journal.complete() - 1
+            )));
+        }
+        while applier.next < behind {
+            let Some(unit) = applier.unit(journal)? else { break };
+            applier.note_prepared(&unit);
+        }
+        applier.next = applier.next.max(behind);
+        Ok(applier)
+    }
+
+    /// Whether something is to be done.
+    pub fn has_work(&self, journal: &Journal) -> bool {
+        self.next < journal.complete()
+    }
+
+    /// Pieces before this one have been dealt with. They may belong to transactions that have not ended.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// The transaction of this node in which the last ones were.
+    pub fn last_transaction(&self) -> u64 {
+        self.last_transaction
+    }
+
+    /// Pieces before this one are in the replicas.
+    pub fn done(&self) -> u64 {
+        self.prepared.values().flatten().copied().min().map_or(self.next, |it| it.min(self.next))
+    }
+
+    /// Brings complete units into the replicas, until there are no more or `is_enough` says so. In a
+    /// transaction. What comes in the meantime is taken in `between`.
+    pub fn apply(
+        &mut self,
+        journal: &mut Journal,
+        is_enough: impl Fn() -> bool,
+        between: &mut dyn FnMut(&mut Journal) -> Result<(), Report>,
+    ) -> Result<(), Report> {
+        self.begin_transaction()?;
+        self.lock_position()?;
+        while self.has_work(journal) && !is_enough() {
+            let Some(unit) = self.unit(journal)? else { break };
+            match self.note_prepared(&unit) {
+                Ended::Otherwise => {}
+                Ended::Committed { at, pieces } => self.change(journal, &pieces, at, between)?,
+            }
+            between(journal)?;
+        }
+        self.rows.drain().for_each(|(_, rows)| rows.end());
+        // SAFETY: reads a variable of the backend, which writes below.
+        self.last_transaction = unsafe { pg_sys::GetTopFullTransactionId().value };
+        queries::write(
+            "INSERT INTO shardman.replica_source AS s (node_id, applied) VALUES ($1, $2)
+             ON CONFLICT (node_id) DO UPDATE SET applied = excluded.applied",
+            &[(self.source.0 as i32).into(), (self.next as i64 - 1).into()],
+        )
+    }
+
+    /// Locks the record of what is applied, and fails if that has passed this applier. A promotion
+    /// closes the journal before its commit is visible, and a worker may read the record in between.
+    fn lock_position(&self) -> Result<(), Report> {
+        // ON CONFLICT locks the row also where its condition does not hold.
+        let is_passed = queries::look_up::<bool>(
+            "INSERT INTO shardman.replica_source AS s (node_id, applied) VALUES ($1, 0)
+             ON CONFLICT (node_id) DO UPDATE SET applied = s.applied
+                 WHERE s.applied OPERATOR(pg_catalog.>=) $2
+             RETURNING applied OPERATOR(pg_catalog.>=) $2",
+            &[(self.source.0 as i32).into(), (self.next as i64).into()],
+        )?;
+        match is_passed {
+            Some(true) => Err(Report::new(
+                PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+                format!("another process has applied changes of node {}", self.source),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// After an error: the replica that has refused a row, if that was the cause.
+    pub fn failed_replica(&self) -> Option<Held> {
+        self.writing
+    }
+
+    /// Transactions that were prepared over there and have not ended.
+    pub fn prepared(&self) -> Vec<String> {
+        self.prepared.keys().cloned().collect()
+    }
+
+    /// Whether a part of a distributed transaction is prepared on the source.
+    pub fn has_prepared_part(&self) -> bool {
+        self.prepared.keys().any(|gid| Gid::parse(gid).is_some())
+    }
+
+    /// Ends one as its coordinator has. In a transaction.
+    pub fn end_prepared(
+        &mut self,
+        journal: &mut Journal,
+        gid: &str,
+        is_committed: bool,
+    ) -> Result<(), Report> {
+        let pieces = self.prepared.remove(gid).unwrap_or_default();
+        if is_committed {
+            self.begin_transaction()?;
+            self.change(journal, &pieces, Lsn(u64::MAX), &mut |_| Ok(()))?;
+            self.rows.drain().for_each(|(_, rows)| rows.end());
+        }
+        Ok(())
+    }
+
+    /// The pieces of the next unit, and its first and last message.
+    fn unit(&mut self, journal: &Journal) -> Result<Option<Unit>, Report> {
+        let (mut pieces, mut first) = (Vec::new(), None);
+        while self.next < journal.complete() {
+            let number = self.next;
+            self.next += 1;
+            let piece = journal.piece(number)?;
+            if first.is_none() {
+                first = messages(&piece.bytes).next().transpose().map_err(damaged)?.map(decode);
+            }
+            pieces.push(number);
+            if piece.end.is_some() {
+                let last = messages(&piece.bytes).last().transpose().map_err(damaged)?;
+                let last = decode(last.unwrap_or_default()).map_err(damaged)?;
+                let first = first.unwrap_or(Err(Malformed)).map_err(damaged)?;
+                return Ok(Some(Unit { pieces, first, last }));
+            }
+        }
+        Ok(None)
+    }
+
+    fn note_prepared(&mut self, unit: &Unit) -> Ended {
+        match (&unit.first, &unit.last) {
+            (_, Change::Prepare { gid, .. }) => {
+                self.prepared.insert(gid.clone(), unit.pieces.clone());
+                Ended::Otherwise
+            }
+            (_, Change::RollbackPrepared { gid, .. }) => {
+                self.prepared.remove(gid);
+                Ended::Otherwise
+            }
+            (_, Change::CommitPrepared { gid, at, .. }) => {
+                let pieces = self.prepared.remove(gid).unwrap_or_default();
+                Ended::Committed { at: *at, pieces }
+            }
+            (Change::Begin { at, .. }, _) => {
+                Ended::Committed { at: *at, pieces: unit.pieces.clone() }
+            }
+            _ => Ended::Otherwise,
+        }
+    }
+
+    /// Makes the changes of a transaction that was committed at a position.
+    fn change(
+        &mut self,
+        journal: &mut Journal,
+        pieces: &[u64],
+        at: Lsn,
+        between: &mut dyn FnMut(&mut Journal) -> Result<(), Report>,
+    ) -> Result<(), Report> {
+        for number in pieces {
+            let Piece { bytes, .. } = journal.piece(*number)?;
+            for message in messages(&bytes) {
+                let change = decode(message.map_err(damaged)?).map_err(damaged)?;
+                self.take(change, at)?;
+            }
+            between(journal)?;
+        }
+        match self.converter.finish() {
+            Some(statement) => self.execute(&statement),
+            None => Ok(()),
+        }
+    }
+
+    fn take(&mut self, change: Change, at: Lsn) -> Result<(), Report> {
+        let change = match change {
+            Change::Relation(relation) => return self.describe(relation),
+            Change::Truncate { relations } => {
+                let relations = relations.into_iter().filter(|id| self.is_wanted(*id, at));
+                let relations: Vec<_> = relations.collect();
+                // PostgreSQL empties no table that is in use.
+                relations.iter().filter_map(|id| self.rows.remove(id)).for_each(Rows::end);
+                Change::Truncate { relations }
+            }
+            Change::Insert { relation, .. }
+            | Change::Update { relation, .. }
+            | Change::Delete { relation, .. } => {
+                if !self.is_wanted(relation, at) {
+                    return Ok(());
+                }
+                if self.relations.get(&relation).is_some_and(|(it, _)| !it.is_full) {
+                    return self.write(relation, &change);
+                }
+                change
+            }
+            _ => return Ok(()),
+        };
+        for statement in self.converter.take(change).map_err(damaged)? {
+            self.execute(&statement)?;
+        }
+        Ok(())
+    }
+
+    fn describe(&mut self, relation: Relation) -> Result<(), Report> {
+        if self.steady.insert(relation.id) {
+            wait_for_shape(&relation.name)?;
+        }
+        let known = self.relations.get(&relation.id);
+        if known.is_some_and(|(known, _)| *known == relation) {
+            return Ok(());
+        }
+        let (id, mut marked) = (relation.id, relation.clone());
+        mark_generated(REPLICA_SCHEMA, &mut marked)?;
+        if let Some(rows) = self.rows.remove(&id) {
+            rows.end();
+        }
+        self.relations.insert(id, (relation, marked.clone()));
+        for statement in self.converter.take(Change::Relation(marked)).map_err(damaged)? {
+            self.execute(&statement)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a change at this position is missing in the replica.
+    fn is_wanted(&self, relation: u32, at: Lsn) -> bool {
+        let target = self.relations.get(&relation).and_then(|(it, _)| self.targets.get(&it.name));
+        target.is_some_and(|target| target.since <= at)
+    }
+
+    fn write(&mut self, id: u32, change: &Change) -> Result<(), Report> {
+        let Some((_, relation)) = self.relations.get(&id) else { return Ok(()) };
+        let rows = match self.rows.entry(id) {
+            Entry::Occupied(rows) => rows.into_mut(),
+            Entry::Vacant(none) => {
+                let target = self.targets.get(&relation.name);
+                let table = find(REPLICA_SCHEMA, &relation.name);
+                // The worker connects again, and drops the replica if its table is still missing.
+                let (target, table) = target.zip(table).ok_or_else(replaced)?;
+                let rows = Rows::begin(table, relation, target.owner).ok_or_else(replaced)?;
+                if !rows.fits(relation) {
+                    let message =
+                        format!("the replica of partition {} has other columns", relation.name);
+                    return Err(Report::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, message));
+                }
+                none.insert(rows)
+            }
+        };
+        let is_decision = relation.name == DECISIONS;
+        // Decisions that are older than the stream were brought by other means, if they are there.
+        if is_decision && matches!(change, Change::Insert { new, .. } if rows.has(new)) {
+            return Ok(());
+        }
+        self.writing = self.targets.get(&relation.name).and_then(|target| target.replica);
+        if rows.write(change) || is_decision {
+            self.writing = None;
+            return Ok(());
+        }
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
+            format!("the replica of partition {} lacks a row", relation.name),
+        ))
+    }
+
+    fn execute(&mut self, statement: &Statement) -> Result<(), Report> {
+        let Some(target) = self.targets.get(&statement.relation) else { return Ok(()) };
+        let _restricted = ActingAs::restricted(target.owner);
+        self.writing = target.replica;
+        execute(statement, target.owner)?;
+        self.writing = None;
+        Ok(())
+    }
+
+    /// Where rows go is looked up when that has changed.
+    fn begin_transaction(&mut self) -> Result<(), Report> {
+        // Keys that the source checks late are checked when all rows of a table are written, and not
+        // at COMMIT: that is no place for code of the table's owner. A change of the schema has
+        // tables for as long as it takes.
+        check_deferred();
+        Spi::run("SET LOCAL lock_timeout = '300ms'")?;
+        self.steady.clear();
+        if !local::have_changed() && !self.targets.is_empty() {
+            return Ok(());
+        }
+        // New tables may compute other columns.
+        self.relations.clear();
+        self.targets.clear();
+        let mut leaves = Vec::new();
+        for held in local::all()?.iter().filter(|held| held.source == self.source) {
+            for leaf in local::tables_of(held)? {
+                let (owner, since) = (owner_of(leaf.parent)?, held.since);
+                self.targets
+                    .insert(leaf.name.clone(), Target { owner, since, replica: Some(*held) });
+                leaves.push(leaf);
+            }
+        }
+        let owner = pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID);
+        self.targets.insert(DECISIONS.into(), Target { owner, since: Lsn(0), replica: None });
+        set_up(REPLICA_SCHEMA, &leaves, false)
+    }
+}
+
+struct Unit {
+    pieces: Vec<u64>,
+    first: Change,
+    last: Change,
+}
+
+enum Ended {
+    Committed { at: Lsn, pieces: Vec<u64> },
+    Otherwise,
+}
+
+fn replaced() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "a replica was replaced while changes were brought into it",
+    )
+}
+
+fn damaged(error: Malformed) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
+        "could not read the changes that a replica has received",
+    )
+    .detail(error.to_string())
+}

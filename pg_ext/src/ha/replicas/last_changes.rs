@@ -1,0 +1,140 @@
+//! The last changes of a node that is lost.
+
+use std::time::{Duration, Instant};
+
+use cluster::metadata::Metadata;
+use cluster::txn::{Gid, Life};
+use cluster::{NodeId, PartitionNumber, TableId};
+use pg::{OrRaise, Report, wait};
+use pgrx::prelude::*;
+
+use super::applier::Applier;
+use super::journal::Journal;
+use super::{local, receiver};
+use crate::catalog::{ActingAs, registry};
+use crate::node::log_client::confirmed_metadata;
+use crate::txn::recovery::{decided_elsewhere, mark_finishing, record_outcome};
+
+/// For the worker that receives changes to end.
+const ENDS_WITHIN: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Applies everything that was received of a node, and returns which replicas are complete. `lost_life`
+/// is the incarnation in which the source has failed, or 0 for a planned switchover. After a failure its
+/// transactions are resolved, too.
+#[pg_extern(sql = false)]
+fn finish_replicas(source: i32, lost_life: i64) -> String {
+    let lost = (lost_life != 0).then_some(Life(lost_life as u64));
+    let finished = finish(NodeId(source as u32), lost).or_raise();
+    let held = finished.into_iter().map(|(group, partition)| (group.0, partition.0));
+    serde_json::json!(held.collect::<Vec<_>>()).to_string()
+}
+
+fn finish(source: NodeId, lost: Option<Life>) -> Result<Vec<(TableId, PartitionNumber)>, Report> {
+    mark_finishing(source)?;
+    let failure = lost.map(|life| fenced(source).map(|metadata| (metadata, life))).transpose()?;
+    receiver::end(source)?;
+    local::watch();
+    let opened = open_journal(source).and_then(|it| Ok((Applier::begin(source, &it)?, it)));
+    let (mut applier, mut journal) = match opened {
+        // None of these replicas is complete. Their tables stay: they may be all that is left.
+        Err(report) if report.code == PgSqlErrorCode::ERRCODE_DATA_CORRUPTED => {
+            warning!("shardman: replicas of node {source} are not promoted: {}", report.message);
+            return Ok(Vec::new());
+        }
+        opened => opened?,
+    };
+    applier.apply(&mut journal, || false, &mut |_| {
+        pgrx::check_for_interrupts!();
+        Ok(())
+    })?;
+    let held = local::all()?.into_iter().filter(|held| held.source == source && held.is_complete);
+    let held: Vec<_> = held.map(|held| (held.group, held.partition)).collect();
+    // A node that has given its replicas up has lost the source's decisions with them.
+    if let Some((metadata, life)) = failure.filter(|_| !held.is_empty()) {
+        // The source may have been restarted since an earlier attempt.
+        let life = metadata.failover_outcome(source).map_or(life, |outcome| outcome.life);
+        record_outcome(&metadata, source, life)?;
+        if !has_ended(source, life.0 as i64)? {
+            end_prepared(source, &mut applier, &mut journal)?;
+            note_end(source, life.0 as i64)?;
+        }
+    }
+    Ok(held)
+}
+
+/// The current metadata, once it is certain that nothing more is received from `source`: the node cannot
+/// return, and this node starts no worker for it.
+fn fenced(source: NodeId) -> Result<Metadata, Report> {
+    let metadata = confirmed_metadata()?;
+    let is_active = registry()?.member(source).is_some_and(|member| member.is_active);
+    if metadata.is_failing_over(source) && !is_active {
+        return Ok(metadata);
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!("node {source} is not fenced for a failover"),
+    )
+    .hint("This is tried again while the node is down."))
+}
+
+/// What is still prepared over there ends as its coordinator has decided, and so does what the node
+/// itself has coordinated.
+fn end_prepared(
+    source: NodeId,
+    applier: &mut Applier,
+    journal: &mut Journal,
+) -> Result<(), Report> {
+    for text in applier.prepared() {
+        let is_committed = match Gid::parse(&text) {
+            Some(gid) => decided_elsewhere(&gid, source)?.ok_or_else(|| undecided(&text))?,
+            // Not of the cluster: nobody can say.
+            None => false,
+        };
+        applier.end_prepared(journal, &text, is_committed)?;
+    }
+    Ok(())
+}
+
+/// Whether an earlier attempt has ended all transactions of the node's life.
+fn has_ended(source: NodeId, lost_life: i64) -> Result<bool, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let has_ended = Spi::get_one_with_args::<bool>(
+        "SELECT EXISTS (SELECT FROM shardman.replica_source
+                        WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.=) $2)",
+        &[(source.0 as i32).into(), lost_life.into()],
+    )?;
+    Ok(has_ended == Some(true))
+}
+
+fn note_end(source: NodeId, lost_life: i64) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run_with_args(
+        "UPDATE shardman.replica_source SET lost_life = $2 WHERE node_id OPERATOR(pg_catalog.=) $1",
+        &[(source.0 as i32).into(), lost_life.into()],
+    )?)
+}
+
+/// Waits for the worker that has the journal open to end.
+fn open_journal(source: NodeId) -> Result<Journal, Report> {
+    let begun = Instant::now();
+    loop {
+        match Journal::open(source) {
+            Err(report)
+                if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE
+                    && begun.elapsed() < ENDS_WITHIN =>
+            {
+                wait::pause(PAUSE);
+            }
+            other => return other,
+        }
+    }
+}
+
+fn undecided(gid: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!("transaction \"{gid}\" is not decided yet"),
+    )
+    .detail("It has written to a partition that is failing over, and its coordinator is down or still at work.")
+}

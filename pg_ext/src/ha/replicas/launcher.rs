@@ -1,0 +1,128 @@
+//! Starts a worker for each node whose partitions have replicas here.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use pg::Report;
+use pg::transaction::{catching_errors, in_transaction};
+use pgrx::bgworkers::DynamicBackgroundWorker;
+use pgrx::prelude::*;
+
+use super::{journal, local, publisher, receiver};
+use crate::catalog::{is_installed, registry};
+use crate::node::identity::my_identity_if_any;
+use crate::node::serving;
+use crate::node::worker::{LastTrouble, end_orphans, has_ended};
+use crate::settings;
+use crate::txn::recovery::Unblocker;
+
+/// Between two looks at what replicas there are.
+const LOOK: Duration = Duration::from_millis(500);
+/// Between two looks at tables of replicas that are none any more.
+const SWEPT_EVERY: Duration = Duration::from_secs(10);
+
+/// What one look leaves to the next.
+#[derive(Default)]
+pub struct Launcher {
+    workers: HashMap<NodeId, DynamicBackgroundWorker>,
+    looked: Option<Instant>,
+    swept: Option<Instant>,
+    /// Since when nobody receives from a stream of this node.
+    idle: HashMap<String, Instant>,
+    unblocker: Unblocker,
+    trouble: LastTrouble,
+    trouble_of_unblocking: LastTrouble,
+    trouble_of_sweeping: LastTrouble,
+}
+
+impl Launcher {
+    /// Without workers of a launcher that was lost.
+    pub fn begin() -> Launcher {
+        end_orphans(receiver::TYPE);
+        Launcher::default()
+    }
+
+    /// Does what is due, and says when something may be due again.
+    pub fn look_after(&mut self) -> Duration {
+        if self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
+            self.looked = Some(Instant::now());
+            let done = self.look();
+            self.trouble.note("could not look after replicas", done);
+        }
+        let due = catching_errors(|| match my_identity_if_any()? {
+            Some(_) => self.unblocker.look(),
+            None => Ok(None),
+        });
+        let due = self.trouble_of_unblocking.note("could not look after failovers", due);
+        due.flatten().unwrap_or(LOOK)
+    }
+
+    fn look(&mut self) -> Result<(), Report> {
+        let is_member = my_identity_if_any()?.is_some();
+        let (sources, others) =
+            if is_member { in_transaction(sources)? } else { Default::default() };
+        self.workers.retain(|_, worker| !has_ended(worker));
+        for other in others {
+            if !self.workers.contains_key(&other) && journal::is_there(other) {
+                // In this order: a journal that is gone while something of it was applied is a loss.
+                in_transaction(|| local::count_anew(other))?;
+                journal::remove(other)?;
+            }
+        }
+        // A copy of this server would take changes out of the original's slots.
+        for source in sources.into_iter().filter(|_| serving::is_confirmed()) {
+            if self.workers.contains_key(&source) {
+                continue;
+            }
+            match receiver::start(source) {
+                Some(worker) => drop(self.workers.insert(source, worker)),
+                None => {
+                    return Err(Report::new(
+                        PgSqlErrorCode::ERRCODE_INSUFFICIENT_RESOURCES,
+                        "no background worker is free for replicas; raise max_worker_processes",
+                    ));
+                }
+            }
+        }
+        if self.swept.is_none_or(|swept| swept.elapsed() >= SWEPT_EVERY) {
+            self.swept = Some(Instant::now());
+            let swept = in_transaction(local::sweep);
+            self.trouble_of_sweeping.note("could not drop tables of former replicas", swept);
+            self.close_idle_streams()?;
+        }
+        Ok(())
+    }
+
+    /// Changes are not kept for ever: those that nobody wants, and those for a node that is gone, whose
+    /// replicas are made anew.
+    fn close_idle_streams(&mut self) -> Result<(), Report> {
+        let idle = in_transaction(publisher::idle)?;
+        self.idle.retain(|name, _| idle.iter().any(|(it, _)| it == name));
+        for (name, brings_rows) in idle {
+            let since = self.idle.entry(name.clone()).or_insert_with(Instant::now).elapsed();
+            let patience = if brings_rows { settings::replica_timeout() } else { LET_BE_FOR };
+            if since > patience {
+                log!("shardman: nobody receives changes by \"{name}\": they are not kept any more");
+                in_transaction(|| publisher::close(&name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A stream that brings nothing may be about to bring something.
+const LET_BE_FOR: Duration = Duration::from_secs(30);
+
+/// Active nodes whose partitions have replicas here, and nodes that have none here.
+fn sources() -> Result<(BTreeSet<NodeId>, Vec<NodeId>), Report> {
+    if !is_installed() {
+        return Ok(Default::default());
+    }
+    let registry = registry()?;
+    let held: BTreeSet<_> = local::all()?.into_iter().map(|held| held.source).collect();
+    let members = registry.members().iter();
+    let others = members.map(|member| member.id).filter(|it| !held.contains(it)).collect();
+    let is_active = |node: &NodeId| registry.member(*node).is_some_and(|member| member.is_active);
+    Ok((held.into_iter().filter(is_active).collect(), others))
+}

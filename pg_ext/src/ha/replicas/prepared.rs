@@ -1,0 +1,75 @@
+//! A user's PREPARE TRANSACTION is refused if the transaction has used a table with replicas.
+//!
+//! Replicas get a transaction when it commits, and a failover finishes only those that nodes have prepared. A user's
+//! would be committed later into partitions that the failover has replaced, and its locks would keep the node from returning.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+
+use cluster::TableId;
+use pg::Report;
+use pg::compat::{holds_lock, relation_tag};
+use pg::relation::printed_name;
+use pgrx::prelude::*;
+
+use super::publisher::holders_of;
+use crate::catalog::replica_levels::levels;
+use crate::catalog::{database, is_installed, registry};
+use crate::node::session_kind::is_node_session;
+use crate::partitions::lookup::{leaves_of, partitions_here};
+
+/// A plain-old frame.
+pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+    if event == pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE {
+        // SAFETY: this event may raise, and this frame has nothing to drop.
+        unsafe { pg::callback(|| Ok(check()?)) }
+    }
+}
+
+fn check() -> Result<(), Report> {
+    if !database::in_cluster_database() || is_node_session() || !is_installed() {
+        return Ok(());
+    }
+    // SAFETY: guarded; the snapshot is popped below, or by the abort.
+    unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot()) };
+    let used = used_table_with_replicas()?;
+    // SAFETY: the one pushed above.
+    unsafe { pg_sys::PopActiveSnapshot() };
+    let Some(used) = used else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot PREPARE a transaction that has used table {}", printed_name(used)),
+    )
+    .detail("The table has replicas, and a failover would lose the prepared transaction.")
+    .hint("Use COMMIT instead."))
+}
+
+fn used_table_with_replicas() -> Result<Option<pg_sys::Oid>, Report> {
+    let (registry, levels) = (registry()?, levels()?);
+    for table in registry.tables().iter().filter(|it| is_locked(it.rel)) {
+        let Some(level) = levels.get(&table.group_id) else { continue };
+        if *level > 0 || is_published(table.group_id)? {
+            return Ok(Some(table.rel));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a partition of this node has a replica, as `create_replica()` makes them for any group.
+fn is_published(group: TableId) -> Result<bool, Report> {
+    for partition in partitions_here(group)? {
+        for leaf in leaves_of(group, partition)? {
+            if !holders_of(&leaf.name)?.is_empty() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Whether this transaction has a lock of any mode on a table.
+fn is_locked(rel: pg_sys::Oid) -> bool {
+    let tag = relation_tag(rel);
+    (pg_sys::AccessShareLock..=pg_sys::AccessExclusiveLock)
+        .any(|mode| holds_lock(&tag, mode as i32))
+}

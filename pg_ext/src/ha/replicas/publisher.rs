@@ -1,0 +1,298 @@
+//! The side of the node that writes a partition: what it sends to nodes with replicas.
+
+use std::time::{Duration, Instant};
+
+use cluster::ddl::DroppedReplicas;
+use cluster::rebalance::{Lsn, Relocation};
+use cluster::sharding::{LEAF_SCHEMA, LeafName};
+use cluster::{NodeId, TableId};
+use pg::{Report, compat};
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+
+use super::output;
+use super::reconciler::may_have_replicas;
+use crate::catalog::generated::run_generated;
+use crate::catalog::{ActingAs, Member, queries, registry};
+use crate::node::identity::my_identity;
+use crate::partitions::lookup::{
+    Leaf, find, leaves, leaves_here, leaves_of, lock_leaves, part_name, partitions_here,
+};
+use crate::rpc::autonomous::Dialog;
+use crate::transfer::{create_slot, drop_slot, flush_all, sleep, tell_rows_apart};
+
+/// What names of publications and slots for replicas begin with.
+pub const PREFIX: &str = "shardman_replica_";
+
+/// Of the publication, the slot and the connection for one holder of replicas. One that was
+/// restored or promoted has a timeline of its own, and may lack what its predecessor has confirmed.
+pub fn name_of(holder: NodeId, timeline: u32) -> String {
+    format!("{PREFIX}{holder}_{timeline}")
+}
+
+/// The holder that a stream is for.
+pub fn holder_of(name: &str) -> Option<NodeId> {
+    let (holder, _) = name.strip_prefix(PREFIX)?.split_once('_')?;
+    holder.parse().ok().map(NodeId)
+}
+
+/// What a node sends by a stream.
+#[derive(serde::Deserialize)]
+pub struct Sent {
+    /// The leaves whose changes it brings.
+    pub leaves: Vec<String>,
+    /// Of its slot.
+    pub plugin: String,
+}
+
+/// What a node sends by the stream of this name; none if it does not keep changes for it any more.
+pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
+    let mut session = Dialog::open_bounded_member_session(member, Duration::from_secs(3))?
+        .if_recognised(member)?;
+    let sent = session.value(&format!(
+        "SELECT pg_catalog.json_build_object('plugin', plugin, 'leaves',
+                    (SELECT coalesce(pg_catalog.json_agg(tablename), '[]')
+                     FROM pg_catalog.pg_publication_tables
+                     WHERE pubname OPERATOR(pg_catalog.=) slot_name))::pg_catalog.text
+         FROM pg_catalog.pg_replication_slots
+         WHERE slot_name OPERATOR(pg_catalog.=) {0} AND wal_status OPERATOR(pg_catalog.<>) 'lost'
+         UNION ALL SELECT '' LIMIT 1",
+        quote_literal(name)
+    ))?;
+    Ok(serde_json::from_str(&sent).ok())
+}
+
+/// What this node has decided as a coordinator, as JSON.
+pub fn decisions() -> Result<String, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let decisions = Spi::get_one_with_args::<String>(
+        "SELECT coalesce(pg_catalog.jsonb_agg(pg_catalog.to_jsonb(d)), '[]')::pg_catalog.text
+         FROM shardman.commit_decision AS d WHERE coordinator OPERATOR(pg_catalog.=) $1",
+        &[(my_identity()?.node_id.0 as i32).into()],
+    )?;
+    Ok(decisions.unwrap_or_default())
+}
+
+/// Waits until nodes with replicas have received all that is written here by now.
+pub fn wait_for_holders(holders: &[NodeId]) -> Result<(), Report> {
+    match late_holders(holders)?.is_empty() {
+        true => Ok(()),
+        false => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+            "nodes with replicas have not received the last changes in time",
+        )),
+    }
+}
+
+/// The same; returns those that have not in time.
+pub fn late_holders(holders: &[NodeId]) -> Result<Vec<NodeId>, Report> {
+    const BOUND: Duration = Duration::from_secs(10);
+    const PAUSE_MS: i64 = 5;
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let (begun, written, mut late) = (Instant::now(), flush_all().to_string(), holders.to_vec());
+    loop {
+        // A holder may connect meanwhile, and a transaction keeps the list of processes that it has seen first.
+        Spi::run("SELECT pg_catalog.pg_stat_clear_snapshot()")?;
+        let done = Spi::get_one_with_args::<Vec<String>>(
+            "SELECT ARRAY(SELECT application_name FROM pg_catalog.pg_stat_replication
+                          WHERE flush_lsn OPERATOR(pg_catalog.>=) $1::pg_catalog.pg_lsn)",
+            &[written.as_str().into()],
+        )?;
+        let done: Vec<_> = done.iter().flatten().filter_map(|name| holder_of(name)).collect();
+        late.retain(|holder| !done.contains(holder));
+        if late.is_empty() || begun.elapsed() > BOUND {
+            return Ok(late);
+        }
+        sleep(PAUSE_MS);
+    }
+}
+
+/// Jobs for several partitions open the same stream: one at a time, until its transaction ends.
+#[allow(unsafe_code)]
+fn take_turn() {
+    let (class, mode) = (pg_sys::PublicationRelationId, pg_sys::ExclusiveLock as i32);
+    // SAFETY: a guarded call that answers to cancel; any OID can be locked.
+    unsafe { pg_sys::LockDatabaseObject(class, pg_sys::InvalidOid, 0, mode) }
+}
+
+/// Makes the publication, with nothing but what this node decides. The slot comes in a transaction
+/// of its own.
+pub fn publish(name: &str) -> Result<(), Report> {
+    take_turn();
+    let _acting = ActingAs::owner_of_the_catalogs();
+    if exists(name)? && !has_gap(name)? {
+        return Ok(());
+    }
+    if let Some(holder) = holder_of(name) {
+        // Those of earlier timelines of the replica node, and one whose slot is lost. The replica node
+        // drops the replicas whose partitions the new publication lacks.
+        run_generated(&format!(
+            "SELECT pg_catalog.format('DROP PUBLICATION %I', pubname) FROM pg_catalog.pg_publication
+             WHERE pg_catalog.starts_with(pubname::pg_catalog.text, '{PREFIX}{holder}_')"
+        ))?;
+    }
+    let (me, options) = (my_identity()?.node_id, compat::PUBLISHES_GENERATED);
+    Ok(Spi::run(&format!(
+        "CREATE PUBLICATION {name} FOR TABLE shardman.commit_decision
+             WHERE (coordinator OPERATOR(pg_catalog.=) {me}){options}"
+    ))?)
+}
+
+/// Whether a publication has partitions but no usable slot, so that their replicas have missed changes.
+fn has_gap(name: &str) -> Result<bool, Report> {
+    if streams()?.iter().any(|(slot, _)| slot == name) {
+        return Ok(false);
+    }
+    let partitions = queries::read_latest(
+        pg_sys::PublicationRelationId,
+        "SELECT 1 FROM pg_catalog.pg_publication_tables
+         WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name LIMIT 1",
+        &[name.into(), LEAF_SCHEMA.into()],
+    )?;
+    Ok(!partitions.is_empty())
+}
+
+/// Makes the slot, if there is no usable one. Slots of the same replica node that are invalidated or
+/// belong to an earlier timeline are dropped.
+pub fn keep_changes(name: &str) -> Result<(), Report> {
+    take_turn();
+    let _acting = ActingAs::owner_of_the_catalogs();
+    if streams()?.iter().any(|(slot, _)| slot == name) {
+        return Ok(());
+    }
+    if has_gap(name)? {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            format!("replication slot \"{name}\" was lost while a replica was being made"),
+        )
+        .hint("This is tried again. Raise max_slot_wal_keep_size if it happens often."));
+    }
+    for (slot, _) in read_streams("true")? {
+        if holder_of(&slot) == holder_of(name) {
+            drop_slot(&slot)?;
+        }
+    }
+    create_slot(name, output::plugin(), true)
+}
+
+/// All streams, and whether they are to bring rows of partitions. The transaction stays one that
+/// has not written.
+pub fn streams() -> Result<Vec<(String, bool)>, Report> {
+    read_streams("wal_status OPERATOR(pg_catalog.<>) 'lost'")
+}
+
+/// The same of those from which nobody receives.
+pub fn idle() -> Result<Vec<(String, bool)>, Report> {
+    read_streams("NOT active")
+}
+
+fn read_streams(condition: &str) -> Result<Vec<(String, bool)>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Spi::connect(|client| {
+        let rows = client.select(
+            &format!(
+                "SELECT s.slot_name::pg_catalog.text,
+                    EXISTS (SELECT FROM pg_catalog.pg_publication_tables AS t
+                            WHERE t.pubname OPERATOR(pg_catalog.=) s.slot_name
+                              AND t.schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name)
+             FROM pg_catalog.pg_replication_slots AS s
+             WHERE pg_catalog.starts_with(s.slot_name::pg_catalog.text, $1) AND {condition}
+             ORDER BY s.slot_name"
+            ),
+            None,
+            &[PREFIX.into(), LEAF_SCHEMA.into()],
+        )?;
+        rows.map(|row| Ok((row.get::<String>(1)?.unwrap_or_default(), row.get(2)? == Some(true))))
+            .collect()
+    })
+}
+
+/// Keeps no more changes for a stream.
+pub fn close(name: &str) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    drop_slot(name)?;
+    match exists(name)? {
+        true => Ok(Spi::run(&format!("DROP PUBLICATION {name}"))?),
+        false => Ok(()),
+    }
+}
+
+fn exists(name: &str) -> Result<bool, Report> {
+    let found = Spi::get_one_with_args::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name)",
+        &[name.into()],
+    )?;
+    Ok(found == Some(true))
+}
+
+/// Keeps writers off a partition until the transaction ends. Returns a position: everything that
+/// was committed there is before it, and whatever will be is behind it.
+pub fn hold(relocation: &Relocation, timeout_ms: u32) -> Result<Lsn, Report> {
+    lock_leaves(relocation, timeout_ms, pg_sys::ShareRowExclusiveLock)?;
+    let at =
+        Spi::get_one::<String>("SELECT pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text")?;
+    Ok(at.and_then(|at| at.parse().ok()).unwrap_or_default())
+}
+
+/// Has a stream bring the changes of a partition from the end of this transaction on.
+pub fn add(relocation: &Relocation, name: &str) -> Result<(), Report> {
+    leaves(relocation)?.iter().try_for_each(|leaf| add_leaf(leaf, name))
+}
+
+/// Has the leaves of a new table be sent like those that they are colocated with.
+pub fn add_table(table: TableId) -> Result<(), Report> {
+    let Some(group) = registry()?.table(table).map(|table| table.group_id) else { return Ok(()) };
+    if !may_have_replicas(group)? {
+        return Ok(());
+    }
+    for leaf in leaves_here(table)? {
+        let Some(own) = LeafName::parse(&leaf.name) else { continue };
+        for name in streams_of(&part_name(group, own.partition)?)? {
+            tell_rows_apart(&leaf)?;
+            add_leaf(&leaf, &name)?;
+        }
+    }
+    Ok(())
+}
+
+fn add_leaf(leaf: &Leaf, name: &str) -> Result<(), Report> {
+    if streams_of(&leaf.name)?.iter().any(|stream| stream == name) {
+        return Ok(());
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run(&format!("ALTER PUBLICATION {name} ADD TABLE {}", leaf.within(LEAF_SCHEMA)))?)
+}
+
+/// The streams that bring the changes of a leaf.
+fn streams_of(leaf: &str) -> Result<Vec<String>, Report> {
+    let rows = queries::read_latest(
+        pg_sys::PublicationRelationId,
+        "SELECT p.pubname FROM pg_catalog.pg_publication_rel AS r
+              JOIN pg_catalog.pg_publication AS p ON p.oid OPERATOR(pg_catalog.=) r.prpubid
+         WHERE r.prrelid OPERATOR(pg_catalog.=) $1 AND pg_catalog.starts_with(p.pubname::pg_catalog.text, $2)",
+        &[find(LEAF_SCHEMA, leaf).into(), PREFIX.into()],
+    )?;
+    Ok(rows.into_iter().flatten().flatten().collect())
+}
+
+/// The nodes that are sent the changes of a leaf.
+pub fn holders_of(leaf: &str) -> Result<Vec<NodeId>, Report> {
+    Ok(streams_of(leaf)?.iter().filter_map(|name| holder_of(name)).collect())
+}
+
+/// Sends changes of these partitions no more.
+pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let is_dropped = |name: &String| dropped.node.is_none_or(|node| holder_of(name) == Some(node));
+    let here = partitions_here(dropped.group)?.into_iter();
+    for partition in here.filter(|it| dropped.partition.is_none_or(|partition| partition == *it)) {
+        for leaf in leaves_of(dropped.group, partition)? {
+            for name in streams_of(&leaf.name)?.into_iter().filter(is_dropped) {
+                let table = leaf.within(LEAF_SCHEMA);
+                Spi::run(&format!("ALTER PUBLICATION {name} DROP TABLE {table}"))?;
+            }
+        }
+    }
+    Ok(())
+}

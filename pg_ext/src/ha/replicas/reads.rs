@@ -1,0 +1,88 @@
+//! Replicas on this node that statements read instead of partitions on others.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use cluster::NodeId;
+use cluster::sharding::REPLICA_SCHEMA;
+use fdw::session;
+use pg::Report;
+use pg::clock::now;
+use pgrx::prelude::*;
+
+use super::progress::{self, Progress};
+use super::{leases, local};
+use crate::node::identity::my_identity;
+use crate::partitions::lookup::find;
+
+/// One of them.
+struct Replica {
+    source: NodeId,
+    table: pg_sys::Oid,
+    /// A snapshot that does not see what this transaction has done does not see its rows.
+    made_by: u64,
+}
+
+thread_local! {
+    /// Those of this node, by the foreign leaves that they can stand for.
+    static REPLICAS: RefCell<HashMap<pg_sys::Oid, Replica>> = RefCell::default();
+}
+
+/// See `fdw::ClusterMap::replicas`.
+pub fn replicas(
+    leaves: &[pg_sys::Oid],
+    sees: &dyn Fn(u64) -> bool,
+) -> Result<Option<Rc<[pg_sys::Oid]>>, Report> {
+    let Some((source, replicas)) = find_replicas(leaves, sees)? else { return Ok(None) };
+    let Some(progress) = progress::of(source) else { return Ok(None) };
+    if progress.is_to_be_renewed(leases::LENGTH / 2) {
+        renew(source, progress)?;
+    }
+    // Everything that was committed before is received by now if the lease still runs afterwards.
+    let is_complete = progress.complete_since().is_some_and(sees) && progress.is_leased();
+    Ok(is_complete.then_some(replicas))
+}
+
+/// The replicas of one partition, and the node that writes it.
+type Replicas = (NodeId, Rc<[pg_sys::Oid]>);
+
+fn find_replicas(
+    leaves: &[pg_sys::Oid],
+    sees: &dyn Fn(u64) -> bool,
+) -> Result<Option<Replicas>, Report> {
+    local::watch();
+    if local::have_changed() {
+        REPLICAS.take();
+        REPLICAS.set(look().inspect_err(|_| local::note_missed())?);
+    }
+    REPLICAS.with_borrow(|known| {
+        let found = leaves.iter().map(|leaf| known.get(leaf).filter(|it| sees(it.made_by)));
+        let Some(found) = found.collect::<Option<Vec<_>>>() else { return Ok(None) };
+        let replicas = found.iter().map(|replica| replica.table).collect();
+        Ok(found.first().map(|replica| (replica.source, replicas)))
+    })
+}
+
+fn look() -> Result<HashMap<pg_sys::Oid, Replica>, Report> {
+    let mut replicas = HashMap::new();
+    for held in local::all()?.iter().filter(|held| held.is_complete) {
+        for leaf in local::tables_of(held)? {
+            if let Some(table) = find(REPLICA_SCHEMA, &leaf.name) {
+                let replica = Replica { source: held.source, table, made_by: held.changed_by };
+                replicas.insert(leaf.oid, replica);
+            }
+        }
+    }
+    Ok(replicas)
+}
+
+fn renew(source: NodeId, progress: &Progress) -> Result<(), Report> {
+    let (asked, me) = (now(), my_identity()?.node_id);
+    let session = session::for_node(source)?;
+    let granted = session.query(&format!("SELECT shardman.lease_replicas({me})"), &[])?;
+    if granted.first().and_then(|row| row[0].as_deref()) == Some("t") {
+        progress.note_lease(asked, leases::LENGTH);
+    }
+    Ok(())
+}

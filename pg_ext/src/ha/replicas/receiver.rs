@@ -1,0 +1,322 @@
+//! The worker that receives the changes of one node and brings them into the replicas.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use cluster::ddl::DroppedReplicas;
+use cluster::rebalance::{Cutter, Malformed, messages};
+use pg::Report;
+use pg::transaction::{catching_errors, in_transaction};
+use pg::wait::pause;
+use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
+use pgrx::prelude::*;
+
+use super::applier::Applier;
+use super::journal::{self, Journal};
+use super::local::{self, Held};
+use super::progress::{self, Progress};
+use super::publisher::{name_of, sent_by};
+use super::stream::{Message, Stream};
+use crate::catalog::{ActingAs, Member, queries, registry};
+use crate::jobs::is_passing;
+use crate::node::identity::my_identity;
+use crate::node::origin::timeline;
+use crate::node::worker;
+use crate::txn::gate;
+
+/// As `pg_stat_activity.backend_type` shows it.
+pub const TYPE: &str = "shardman replica worker";
+/// Between two looks at whether there are replicas of that node's partitions.
+const LOOK: Duration = Duration::from_secs(1);
+/// Without any, the worker goes on for a while: the node may wait for it with its commits, and new
+/// ones may come.
+const LINGERS: Duration = Duration::from_secs(30);
+/// What comes in waits at most so long for what is being applied.
+const SLICE: Duration = Duration::from_millis(5);
+/// Changes are brought into the replicas after this time, many transactions in one.
+const LEISURE: Duration = Duration::from_millis(30);
+/// Before trying again what has failed.
+const AGAIN: Duration = Duration::from_millis(300);
+/// What is in the replicas is taken out of the journal so often.
+const FORGOTTEN_EVERY: Duration = Duration::from_secs(1);
+
+/// Starts the worker; `None` if the server has none to spare.
+pub fn start(source: NodeId) -> Option<DynamicBackgroundWorker> {
+    let name = format!("shardman replicas of node {source}");
+    worker::start(&name, TYPE, "shardman_replica_main", &source.to_string())
+}
+
+/// Ends the worker of a node, which is started again after a moment.
+pub fn end(source: NodeId) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run_with_args(
+        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
+         WHERE backend_type OPERATOR(pg_catalog.=) $1 AND application_name OPERATOR(pg_catalog.=) $2",
+        &[TYPE.into(), name_for(source).into()],
+    )?)
+}
+
+/// Whether the worker of a node waits for a lock that this session has.
+pub fn waits_for_this_session(source: NodeId) -> Result<bool, Report> {
+    let waits = queries::look_up::<bool>(
+        "SELECT pg_catalog.pg_backend_pid() OPERATOR(pg_catalog.=) ANY (pg_catalog.pg_blocking_pids(pid))
+         FROM pg_catalog.pg_stat_activity
+         WHERE backend_type OPERATOR(pg_catalog.=) $1 AND application_name OPERATOR(pg_catalog.=) $2",
+        &[TYPE.into(), name_for(source).into()],
+    )?;
+    Ok(waits == Some(true))
+}
+
+/// As `pg_stat_activity.application_name` shows it.
+fn name_for(source: NodeId) -> String {
+    format!("replicas of node {source}")
+}
+
+#[allow(missing_docs)]
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
+    worker::begin_as_backend();
+    // A snapshot of the cluster is not about what was committed elsewhere.
+    gate::pass_freely();
+    // SAFETY: the worker's own variable: the journal has everything that a crash would lose.
+    unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
+    let Ok(source) = BackgroundWorker::get_extra().parse().map(NodeId) else { return };
+    let name = CString::new(name_for(source)).unwrap_or_default();
+    // SAFETY: guarded; copies the name.
+    unsafe { pg_sys::pgstat_report_appname(name.as_ptr()) };
+    local::watch();
+    let mut trouble = worker::LastTrouble::default();
+    loop {
+        let received = catching_errors(|| {
+            let received = receive(source);
+            if let Err(report) = &received
+                && journal::is_loss(report)
+            {
+                give_up(source, report)?;
+            }
+            received
+        });
+        match trouble.note(&format!("could not keep replicas of node {source}"), received) {
+            Some(()) => return,
+            None => drop(catching_errors(|| {
+                pause(AGAIN);
+                Ok(())
+            })),
+        }
+    }
+}
+
+/// Drops the replicas of a node's partitions after an error that leaves them incomplete.
+fn give_up(source: NodeId, reason: &Report) -> Result<(), Report> {
+    let Report { message, detail, .. } = reason;
+    let detail = detail.as_deref().map(|detail| format!(". {detail}")).unwrap_or_default();
+    warning!("shardman: replicas of node {source} are rebuilt: {message}{detail}");
+    in_transaction(|| local::let_go_all_of(source))?;
+    // The launcher removes the journal next, and a crash must not bring the replicas back without it.
+    flush_commits();
+    Ok(())
+}
+
+/// Flushes this worker's commits, which are asynchronous.
+fn flush_commits() {
+    // SAFETY: `XactLastCommitEnd` is the end of a record that this process has inserted, or 0.
+    unsafe { pg_sys::XLogFlush(pg_sys::XactLastCommitEnd) };
+}
+
+/// Ends when there is nothing to receive any more, or with an error.
+fn receive(source: NodeId) -> Result<(), Report> {
+    let Some((member, name)) = in_transaction(|| look(source))? else { return Ok(()) };
+    let sent = in_transaction(|| sent_by(&member, &name))?;
+    let mut journal = Journal::open(source)?;
+    let is_journal_lost = journal.is_new() && in_transaction(|| local::has_applied(source))?;
+    let is_ahead = in_transaction(|| local::has_returned_from_failover(source))?;
+    let Some(sent) = sent.filter(|_| !is_journal_lost && !is_ahead) else {
+        warning!("shardman: replicas of node {source} have missed changes and are made anew");
+        return in_transaction(|| local::let_go_all_of(source));
+    };
+    in_transaction(|| local::let_go_broken(source, &sent.leaves))?;
+    let mut applier = in_transaction(|| Applier::begin(source, &journal))?;
+    let received = journal.received();
+    let mut receiver = Receiver {
+        stream: in_transaction(|| Stream::open(&member, &name, &sent.plugin, received))?,
+        cutter: Cutter::default(),
+        is_idle: false,
+        progress: progress::begin(source),
+    };
+    receiver.note_received(&journal);
+    receiver.note_applied(&applier);
+    // Since when there is something to be applied.
+    let mut idle = None;
+    let (mut looked, mut forgotten, mut wanted) = (Instant::now(), Instant::now(), Instant::now());
+    loop {
+        receiver.take(&mut journal)?;
+        let rest = match applier.has_work(&journal) {
+            true if receiver.progress.is_some_and(Progress::is_awaited) => Duration::ZERO,
+            true => LEISURE.saturating_sub(idle.get_or_insert_with(Instant::now).elapsed()),
+            false => LOOK,
+        };
+        if rest.is_zero() {
+            match apply(source, &mut applier, &mut journal, &mut receiver) {
+                Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => {
+                    applier = in_transaction(|| Applier::begin(source, &journal))?;
+                    receiver.note_applied(&applier);
+                    idle = None;
+                }
+                applied => {
+                    applied?;
+                    idle = idle.filter(|_| applier.has_work(&journal));
+                }
+            }
+        } else if std::mem::take(&mut receiver.is_idle) {
+            receiver.stream.wait(rest);
+        }
+        if forgotten.elapsed() >= FORGOTTEN_EVERY {
+            forgotten = Instant::now();
+            forget(&applier, &mut journal)?;
+        }
+        if looked.elapsed() >= LOOK {
+            looked = Instant::now();
+            match in_transaction(|| Ok((look(source)?, is_active(source)?)))? {
+                // The new address may ask for encryption.
+                (Some((now, _)), _) if now.connstr != member.connstr => {
+                    let code = PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE;
+                    return Err(Report::new(code, "the address of the node has changed"));
+                }
+                (Some(_), _) => wanted = Instant::now(),
+                (None, true) if wanted.elapsed() < LINGERS => {}
+                _ => return Ok(()),
+            }
+        }
+    }
+}
+
+/// The node and the name of the stream; none if it is not to be received from.
+fn look(source: NodeId) -> Result<Option<(Member, String)>, Report> {
+    if !local::all()?.iter().any(|held| held.source == source) {
+        return Ok(None);
+    }
+    let me = my_identity()?.node_id;
+    let member = registry()?.member(source).filter(|member| member.is_active).cloned();
+    Ok(member.map(|member| (member, name_of(me, timeline()))))
+}
+
+fn is_active(source: NodeId) -> Result<bool, Report> {
+    Ok(registry()?.member(source).is_some_and(|member| member.is_active))
+}
+
+/// What is applied is on disk before the journal forgets it.
+fn forget(applier: &Applier, journal: &mut Journal) -> Result<(), Report> {
+    flush_commits();
+    journal.forget_before(applier.done())
+}
+
+fn apply(
+    source: NodeId,
+    applier: &mut Applier,
+    journal: &mut Journal,
+    receiver: &mut Receiver,
+) -> Result<(), Report> {
+    let begun = Instant::now();
+    let mut taken = Instant::now();
+    let done = in_transaction(|| {
+        applier.apply(journal, || begun.elapsed() > SLICE, &mut |journal| {
+            if taken.elapsed() > SLICE {
+                taken = Instant::now();
+                receiver.take(journal)?;
+            }
+            Ok(())
+        })
+    });
+    if done.is_ok() {
+        receiver.note_applied(applier);
+    }
+    if let Err(report) = &done
+        && !is_passing(report)
+        && report.code != PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE
+        // The main function gives the replicas up for those.
+        && !journal::is_loss(report)
+    {
+        if let Some(Held { group, partition, .. }) = applier.failed_replica() {
+            // One table's function or constraint must not cost the other tables their replicas.
+            warning!(
+                "shardman: the replica of partition {partition} of colocation group {group} is rebuilt: {}",
+                report.message
+            );
+            let dropped = DroppedReplicas { group, partition: Some(partition), node: None };
+            in_transaction(|| local::let_go(&dropped))?;
+            *applier = in_transaction(|| Applier::begin(source, journal))?;
+            return Ok(());
+        }
+        give_up(source, report)?;
+    }
+    done
+}
+
+struct Receiver {
+    stream: Stream,
+    cutter: Cutter,
+    /// Nothing was there at the last look.
+    is_idle: bool,
+    /// For backends that read the replicas.
+    progress: Option<&'static Progress>,
+}
+
+impl Receiver {
+    fn note_received(&self, journal: &Journal) {
+        if let Some(progress) = self.progress {
+            progress.note_received(journal.complete());
+        }
+    }
+
+    fn note_applied(&self, applier: &Applier) {
+        if let Some(progress) = self.progress {
+            progress.note_prepared(applier.has_prepared_part());
+            progress.note_applied(applier.next(), applier.last_transaction());
+        }
+    }
+
+    /// Brings what has come to disk, and tells the node.
+    fn take(&mut self, journal: &mut Journal) -> Result<(), Report> {
+        const TOGETHER: usize = 8 * 1024 * 1024;
+        let (mut pieces, mut size, mut reached) = (Vec::new(), 0, None);
+        let received = journal.received();
+        while size < TOGETHER {
+            let mut cut = |message: Result<&[u8], Malformed>| {
+                let piece = message.and_then(|message| self.cutter.take(message))?;
+                // The end of one that came before the connection was lost is sent again.
+                let piece = piece.filter(|it| it.end.is_none_or(|end| end > received));
+                size += piece.as_ref().map_or(0, |it| it.bytes.len());
+                pieces.extend(piece);
+                Ok(())
+            };
+            match self.stream.receive()? {
+                Message::Change(change) => cut(Ok(change)).map_err(unreadable)?,
+                Message::Changes(all) => messages(all).try_for_each(cut).map_err(unreadable)?,
+                Message::Reached(until) => reached = Some(until),
+                Message::None => {
+                    self.is_idle = true;
+                    break;
+                }
+            }
+        }
+        let is_more = !pieces.is_empty();
+        if is_more {
+            journal.append(pieces)?;
+            self.note_received(journal);
+        }
+        // The node ends a stream that says nothing for long.
+        if is_more || reached.is_some() {
+            let reached = reached.filter(|_| !self.cutter.is_open()).unwrap_or_default();
+            self.stream.confirm(journal.received().max(reached));
+        }
+        Ok(())
+    }
+}
+
+fn unreadable(error: Malformed) -> Report {
+    let code = PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION;
+    Report::new(code, "could not read a change").detail(error.to_string())
+}

@@ -1,0 +1,209 @@
+//! Replicas on this node change with their tables, in the transaction that changes these. They are
+//! settled by then: see `settling`.
+#![allow(unsafe_code)]
+
+use std::time::{Duration, Instant};
+
+use cluster::ddl::{DroppedReplicas, NodeCommand};
+use cluster::sharding::{LeafName, REPLICA_SCHEMA};
+use cluster::{NodeId, TableId};
+use pg::Report;
+use pg::relation::qualified_name;
+use pgrx::prelude::*;
+
+use super::local::{self, Held};
+use super::{progress, publisher, receiver};
+use crate::catalog::generated::run_generated;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{ActingAs, find_catalog, queries, registry, replica_levels};
+use crate::partitions::lookup::{Leaf, find, leaf_of, owner_of};
+use crate::partitions::row_triggers::RowTriggers;
+use crate::partitions::schema_rights::SchemaRights;
+use crate::schema_change::{self, send};
+use crate::transfer::{Bound, drop_refusing_checks, has_key, make_finder, make_like_parent, sleep};
+
+/// For what has been received to be in the replicas, while the table is locked.
+const APPLIED_WITHIN: Duration = Duration::from_secs(10);
+const PAUSE_MS: i64 = 2;
+
+/// The replicas of a table, which are its partitions while an ALTER TABLE runs: PostgreSQL does to them
+/// what it does to the others.
+pub struct Following {
+    parent: pg_sys::Oid,
+    replicas: Vec<(pg_sys::Oid, Bound)>,
+}
+
+/// Whether replicas of a table can follow an ALTER TABLE. Without a primary key rows are found by all their
+/// columns, and ATTACH builds another index for each exclusion constraint.
+pub fn can_follow(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let excludes = queries::look_up::<bool>(
+        "SELECT true FROM pg_catalog.pg_index WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisexclusion",
+        &[rel.into()],
+    )?;
+    Ok(excludes.is_none() && has_key(rel)?)
+}
+
+impl Following {
+    /// Finds them, before the foreign leaves are hidden.
+    pub fn of(parent: pg_sys::Oid) -> Result<Following, Report> {
+        let table = registry()?.table_of(parent).map(|table| table.table_id);
+        let replicas = table.map(up_to_date).transpose()?.unwrap_or_default().into_iter();
+        let replicas = replicas.map(|(replica, leaf)| Ok((replica, Bound::of(&leaf)?)));
+        Ok(Following { parent, replicas: replicas.collect::<Result<_, Report>>()? })
+    }
+
+    /// Puts them into the places of the foreign leaves, which are hidden.
+    pub fn attach(&self) -> Result<(), Report> {
+        if self.replicas.is_empty() {
+            return Ok(());
+        }
+        let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+        let triggers = RowTriggers::hide(self.parent)?;
+        self.replicas.iter().try_for_each(|(replica, bound)| bound.attach(*replica))?;
+        triggers.back()
+    }
+
+    /// Makes them tables of their own again.
+    pub fn detach(&self) -> Result<(), Report> {
+        let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+        self.replicas.iter().try_for_each(|(replica, _)| {
+            let (parent, name) = (qualified_name(self.parent), qualified_name(*replica));
+            Spi::run(&format!("ALTER TABLE {parent} DETACH PARTITION {name}"))?;
+            drop_refusing_checks(self.parent, *replica)
+        })
+    }
+}
+
+/// A new table of a colocation group is sent like the others, and has empty replicas where these have some.
+pub fn add_table(table: TableId) -> Result<(), Report> {
+    if !replica_levels::are_possible() {
+        return Ok(());
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    publisher::add_table(table)?;
+    let_go_if_late(table)?;
+    for held in held_of(table)? {
+        lock_shape(table, pg_sys::ExclusiveLock);
+        let leaf = leaf_of(table, held.partition)?;
+        make_like_parent(&leaf, REPLICA_SCHEMA, "INCLUDING INDEXES")?;
+        if !has_key(leaf.parent)? {
+            make_finder(&leaf, REPLICA_SCHEMA)?;
+        }
+        local::note_change();
+    }
+    Ok(())
+}
+
+/// Before a table is dropped: its replicas may draw from its sequences.
+pub fn drop_table(table: TableId) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    replicas_of(table)?.iter().try_for_each(|(replica, _)| {
+        local::note_change();
+        Ok(Spi::run(&format!("DROP TABLE {}", qualified_name(*replica)))?)
+    })
+}
+
+/// After an index of a table was made or dropped on all nodes.
+pub fn align_everywhere(rel: pg_sys::Oid) -> Result<(), Report> {
+    let Some(table) = registry()?.managed_id(rel) else { return Ok(()) };
+    send::tell_all_beside(&NodeCommand::AlignReplicas { table }, || align(table))
+}
+
+/// This node's part in it.
+pub fn align(table: TableId) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    let Some(parent) = registry()?.table(table).map(|table| table.rel) else { return Ok(()) };
+    let replicas = up_to_date(table)?;
+    // Indexes may have expressions of the owner's.
+    let _acting = ActingAs::user(owner_of(parent)?);
+    let rights = SchemaRights::borrow()?;
+    for (replica, leaf) in replicas {
+        let (parent, replica, finder) = (parent.to_u32(), replica.to_u32(), leaf.finder());
+        run_generated(&format!(
+            "SELECT shardman.index_differences({parent}, {replica}, '{finder}')"
+        ))?;
+    }
+    rights.give_back()
+}
+
+/// The replicas of a table that are here, and the leaves that they stand for.
+pub fn replicas_of(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
+    let mut replicas = Vec::new();
+    for held in held_of(table)? {
+        let leaf = leaf_of(table, held.partition)?;
+        replicas.extend(find(REPLICA_SCHEMA, &leaf.name).map(|replica| (replica, leaf)));
+    }
+    Ok(replicas)
+}
+
+/// The same when they have all that was received. Later changes wait for the end of this transaction.
+fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
+    let_go_if_late(table)?;
+    let deadline = Instant::now() + APPLIED_WITHIN;
+    let mut sources: Vec<(NodeId, bool)> = Vec::new();
+    for Held { group, partition, source, is_complete, .. } in held_of(table)? {
+        if sources.iter().all(|(node, _)| *node != source) {
+            sources.push((source, wait_until_applied(source, deadline)?));
+        }
+        if !is_complete || sources.contains(&(source, false)) {
+            log!("shardman: a replica of node {source} is behind, and is made anew");
+            local::let_go(&DroppedReplicas { group, partition: Some(partition), node: None })?;
+        }
+    }
+    if !sources.is_empty() {
+        lock_shape(table, pg_sys::ExclusiveLock);
+        local::note_change();
+    }
+    replicas_of(table)
+}
+
+/// A change that this node makes after the others: rows of the new shape may have come already.
+fn let_go_if_late(table: TableId) -> Result<(), Report> {
+    match held_of(table)?.first().filter(|_| schema_change::is_replaying()) {
+        Some(held) => {
+            local::let_go(&DroppedReplicas { group: held.group, partition: None, node: None })
+        }
+        None => Ok(()),
+    }
+}
+
+/// False if what has been received of a node by now is not in the replicas in time.
+pub fn wait_until_applied(source: NodeId, deadline: Instant) -> Result<bool, Report> {
+    let Some(progress) = progress::of(source) else { return Ok(false) };
+    let received = progress.received();
+    while !progress.has_applied(received) {
+        // An earlier statement may have dropped replicas that are still written.
+        if Instant::now() > deadline || receiver::waits_for_this_session(source)? {
+            return Ok(false);
+        }
+        sleep(PAUSE_MS);
+    }
+    Ok(true)
+}
+
+fn held_of(table: TableId) -> Result<Vec<Held>, Report> {
+    let group = registry()?.table(table).map(|table| table.group_id);
+    Ok(local::all()?.into_iter().filter(|held| Some(held.group) == group).collect())
+}
+
+/// Before changes of a leaf are brought into its replica. They may be of a shape that this node has
+/// prepared and not committed yet, and are applied anew then.
+pub fn wait_for_shape(leaf: &str) -> Result<(), Report> {
+    if let Some(leaf) = LeafName::parse(leaf) {
+        lock_shape(leaf.table, pg_sys::ShareLock);
+    }
+    match local::have_changed() {
+        false => Ok(()),
+        true => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+            "replicas have changed while rows were brought into them",
+        )),
+    }
+}
+
+/// Until the transaction ends. It stands for tables that other transactions cannot see yet, too.
+fn lock_shape(table: TableId, mode: u32) {
+    let class = find_catalog(c"held_replica").unwrap_or_default();
+    // SAFETY: a guarded call that answers to cancel and to `lock_timeout`; any OID can be locked.
+    unsafe { pg_sys::LockDatabaseObject(class, (table.0 as u32).into(), 0, mode as i32) }
+}

@@ -1,0 +1,96 @@
+//! Clients are not served while another server may have this node's place.
+//!
+//! One that names several hosts (`target_session_attrs=read-write`) goes on to the next where
+//! new sessions are said to be read-only; so this is said at the login, and taken back for
+//! sessions that may stay.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::{CStr, c_int};
+
+use pg::Report;
+use pgrx::prelude::*;
+
+use crate::node::serving::{is_shut, wait_for_return};
+use crate::node::session_kind::is_node_session;
+
+type LoginHook = Option<unsafe extern "C-unwind" fn(port: *mut pg_sys::Port, status: c_int)>;
+
+unsafe extern "C" {
+    /// PostgreSQL's, called when a client has logged in.
+    static mut ClientAuthentication_hook: LoginHook;
+}
+
+/// The hook that was there before us.
+static mut PREVIOUS: LoginHook = None;
+
+thread_local! {
+    /// Whether this session was reported as read-only at its login.
+    static IS_REPORTED_READ_ONLY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Looks at all logins.
+pub fn watch_logins() {
+    // SAFETY: hooks are set while the postmaster loads libraries.
+    unsafe {
+        PREVIOUS = ClientAuthentication_hook;
+        ClientAuthentication_hook = Some(at_login);
+    }
+}
+
+/// A plain-old frame.
+unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
+    // SAFETY: the arguments are PostgreSQL's own; the variable is this backend's, and is sent to
+    // the client when the login is over.
+    unsafe {
+        if let Some(previous) = PREVIOUS {
+            previous(port, status);
+        }
+        if is_shut() {
+            IS_REPORTED_READ_ONLY.set(true);
+            pg_sys::DefaultXactReadOnly = true;
+        }
+    }
+}
+
+/// Whether a statement has to be looked at. Raises nothing.
+pub fn is_watched() -> bool {
+    is_shut() || IS_REPORTED_READ_ONLY.get()
+}
+
+/// Refuses a statement of a client. Other nodes are served, for they decide who has the
+/// place, and so are superusers, who may want to know.
+pub fn refuse_clients() -> Result<(), Report> {
+    // SAFETY: reads of backend variables, and a look-up in a transaction.
+    let is_client =
+        unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND && !pg_sys::superuser() };
+    // SAFETY: reads a backend variable. A transaction's own snapshot would be older than the return.
+    let takes_new_snapshot =
+        unsafe { pg_sys::XactIsoLevel < pg_sys::XACT_REPEATABLE_READ as c_int };
+    if is_client && takes_new_snapshot && !is_node_session() {
+        wait_for_return();
+    }
+    if !is_client || is_node_session() || !is_shut() {
+        if IS_REPORTED_READ_ONLY.take() {
+            take_back_read_only();
+        }
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "this server does not serve clients: another one may have its node's place",
+    )
+    .hint("Connect to another node; shardman.nodes shows where each is reached."))
+}
+
+/// Gives the session the default that its server, database, role and client have chosen. At the login only the
+/// server's was known.
+fn take_back_read_only() {
+    // SAFETY: a guarded call, which returns a static string for a boolean setting; variables of this backend, before its
+    // first statement runs.
+    unsafe {
+        let default = pg_sys::GetConfigOptionResetString(c"default_transaction_read_only".as_ptr());
+        pg_sys::DefaultXactReadOnly = CStr::from_ptr(default) == c"on";
+        pg_sys::XactReadOnly = pg_sys::DefaultXactReadOnly || pg_sys::RecoveryInProgress();
+    }
+}

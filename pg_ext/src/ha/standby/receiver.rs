@@ -1,0 +1,36 @@
+//! The name under which a standby receives WAL.
+#![allow(unsafe_code)]
+
+use std::ffi::CStr;
+
+use cluster::conninfo;
+use pg::Report;
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+/// As PostgreSQL's own receiver chooses it.
+pub fn name() -> Result<String, Report> {
+    let conninfo = setting(c"primary_conninfo");
+    let named = if conninfo.starts_with("postgres") && conninfo.contains("://") {
+        let parsed = conninfo.parse::<tokio_postgres::Config>();
+        parsed.map(|it| it.get_application_name().map(str::to_owned)).map_err(|it| it.to_string())
+    } else {
+        conninfo::value(&conninfo, "application_name")
+    };
+    let named = named.map_err(|problem| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("primary_conninfo cannot be read: {problem}"),
+        )
+    })?;
+    let default = || Some(setting(c"cluster_name")).filter(|name| !name.is_empty());
+    Ok(named.or_else(default).unwrap_or_else(|| "walreceiver".into()))
+}
+
+fn setting(name: &CStr) -> String {
+    // SAFETY: the value of a setting that exists, copied at once.
+    unsafe {
+        let value = pg_sys::GetConfigOption(name.as_ptr(), true, false);
+        if value.is_null() { String::new() } else { text_of(value) }
+    }
+}

@@ -1,0 +1,178 @@
+//! The SQL-callable functions.
+
+use std::time::Duration;
+
+use cluster::NodeId;
+use cluster::metadata::{MetadataCommand, NodeState, Outcome, Standby, StandbyCommand};
+use cluster::standby_sync::is_ours;
+use cluster::txn::Life;
+use pg::session::{is_standby, not_in_a_block};
+use pg::{OrRaise, Report};
+use pgrx::prelude::*;
+use raft::{Request, Response};
+
+use super::{receiver, switchover};
+use crate::catalog::{Member, registry};
+use crate::node::address::Address;
+use crate::node::incarnation;
+use crate::node::log_client::{self, propose};
+use crate::rpc::autonomous::Dialog;
+
+/// For logging in to a server, and for its answers.
+const BOUND: Duration = Duration::from_secs(3);
+
+#[pg_extern(sql = false)]
+fn add_standby(node: i32, connstr: &str) {
+    not_in_a_block("shardman.add_standby()").or_raise();
+    add(node_id(node), connstr).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn rm_standby(node: i32) {
+    let (node, command) = (node_id(node), StandbyCommand::Remove);
+    propose(MetadataCommand::Standby { node, command }).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn switch_over(node: i32) {
+    not_in_a_block("shardman.switch_over()").or_raise();
+    switchover::switch_over(node_id(node)).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn fail_over(node: i32) {
+    not_in_a_block("shardman.fail_over()").or_raise();
+    switchover::fail_over(node_id(node)).or_raise();
+}
+
+#[pg_extern(sql = false)]
+fn list_standbys() -> TableIterator<
+    'static,
+    (name!(node_id, i32), name!(name, String), name!(connstr, String), name!(in_sync, bool)),
+> {
+    let standbys = all().or_raise().into_iter();
+    TableIterator::new(
+        standbys.map(|(node, _, it)| (node.0 as i32, it.name, it.connstr, it.is_in_sync)),
+    )
+}
+
+/// The name under which this standby receives WAL.
+#[pg_extern(sql = false)]
+fn receiver_name() -> String {
+    if !is_standby() {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "the server is not a standby",
+        )
+        .hint("Make one with \"shardmanctl standby add\", or with pg_basebackup --write-recovery-conf.")
+        .raise()
+    }
+    receiver::name().or_raise()
+}
+
+/// Whether the node is down and this standby has all that it has acknowledged, as far as
+/// this node knows.
+#[pg_extern(sql = false)]
+fn may_take_place(node: i32, name: &str) -> bool {
+    all().or_raise().iter().any(|(of, state, standby)| {
+        *of == node_id(node)
+            && *state == NodeState::Down
+            && standby.is_in_sync
+            && standby.name == name
+    })
+}
+
+/// Has the log give the node's place to the standby that asks, which will live this life.
+/// False if the log refuses.
+#[pg_extern(sql = false)]
+fn take_place(node: i32, name: &str, life: i64) -> bool {
+    if !is_asking(node_id(node), name, life).or_raise() {
+        log!("shardman: another server than the standby of node {node} asks for its place");
+        return false;
+    }
+    let (life, name) = (Life(life as u64), name.to_owned());
+    let command = StandbyCommand::TakePlace { life, name };
+    let command = MetadataCommand::Standby { node: node_id(node), command };
+    match log_client::ask(&Request::Propose(command)).or_raise() {
+        Response::Proposed { outcome: Outcome::Refused(refusal), .. } => {
+            log!("shardman: the standby of node {node} does not get its place: {refusal}");
+            false
+        }
+        _ => true,
+    }
+}
+
+/// Whether this server has drawn that life.
+#[pg_extern(sql = false)]
+fn has_drawn(life: i64) -> bool {
+    incarnation::drawn_life().is_ok_and(|drawn| drawn == Some(Life(life as u64)))
+}
+
+/// Has this node's server let go of its clients, or take them back. Returns where its WAL
+/// ends then.
+#[pg_extern(sql = false)]
+fn step_down(steps_down: bool) -> i64 {
+    switchover::step_down(steps_down).or_raise() as i64
+}
+
+/// Whether the server at the standby's address has drawn this life: another one may go by the
+/// same name. Of one that has got the place nothing is registered any more.
+fn is_asking(node: NodeId, name: &str, life: i64) -> Result<bool, Report> {
+    let standby = all()?.into_iter().find(|(of, _, standby)| *of == node && standby.name == name);
+    let Some((.., standby)) = standby else { return Ok(true) };
+    let mut session = Dialog::open_bounded_session(&standby.connstr, "the standby", BOUND)?;
+    Ok(session.value(&format!("SELECT shardman.has_drawn({life})"))? == "t")
+}
+
+/// Registers a standby, if it is one of that node.
+fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
+    let registry = registry()?;
+    let member = registry.member(node).ok_or_else(|| unknown(node))?;
+    let connstr = Address::parse(connstr)?.encrypted_like(&member.connstr)?.for_the_log()?;
+    let mut standby = Dialog::open_bounded_session(&connstr, "the standby", BOUND)?;
+    standby.check_member(member)?;
+    let name = standby.value("SELECT shardman.receiver_name()")?;
+    if name.contains([',', '"']) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("the standby's name contains a comma or a quote: {name}"),
+        )
+        .hint("Change application_name in its primary_conninfo, and restart it."));
+    }
+    check_names(member)?;
+    let command = StandbyCommand::Add { connstr, name };
+    propose(MetadataCommand::Standby { node, command })
+}
+
+/// Refused where a user or another tool decides which standbys commits wait for.
+fn check_names(member: &Member) -> Result<(), Report> {
+    let mut session = Dialog::open_bounded_member_session(member, BOUND)?;
+    let names = session.value("SELECT pg_catalog.current_setting('synchronous_standby_names')")?;
+    if names.is_empty() || is_ours(&names) {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("synchronous_standby_names is set on node {}", member.id),
+    )
+    .detail("With a standby of its own, shardman decides which one commits wait for.")
+    .hint("If another tool promotes this node's standbys, leave it to that. Otherwise reset the setting there, and call the function again."))
+}
+
+/// Nodes, how they stand, and their standbys.
+pub fn all() -> Result<Vec<(NodeId, NodeState, Standby)>, Report> {
+    match log_client::ask(&Request::Standbys)? {
+        Response::Standbys(standbys) => Ok(standbys),
+        _ => Ok(Vec::new()),
+    }
+}
+
+pub fn unknown(node: NodeId) -> Report {
+    let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
+    Report::new(code, format!("node {node} does not exist")).hint("Look at shardman.nodes.")
+}
+
+/// No node has a number that does not fit.
+fn node_id(number: i32) -> NodeId {
+    NodeId(u32::try_from(number).unwrap_or(0))
+}

@@ -1,0 +1,181 @@
+//! A node's standby takes its place because somebody wants it to.
+#![allow(unsafe_code)]
+
+use std::time::{Duration, Instant};
+
+use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Standby};
+use cluster::{LogIndex, NodeId};
+use pg::Report;
+use pgrx::prelude::*;
+use raft::{Request, Response};
+
+use super::in_sync::end_clients;
+use super::sql::{all, unknown};
+use crate::catalog::{Member, registry};
+use crate::node::identity::my_identity;
+use crate::node::log_client::{self, propose};
+use crate::node::{member_list, serving};
+use crate::rpc::autonomous::Dialog;
+
+/// For logging in to a server, and for its answers.
+const BOUND: Duration = Duration::from_secs(3);
+/// For the standby to receive the last of the node's WAL.
+const RECEIVES_WITHIN: Duration = Duration::from_secs(5);
+/// The node's server keeps clients out for so long, unless it is told otherwise.
+const SHUT_FOR: Duration = Duration::from_secs(60);
+/// For the standby to serve as the node.
+const SERVES_WITHIN: Duration = Duration::from_secs(60);
+/// For each look at the log.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The node's server lets go of its clients, and the standby goes on in its place.
+pub fn switch_over(node: NodeId) -> Result<(), Report> {
+    let (member, standby) = node_and_standby(node)?;
+    let mut server = Dialog::open_bounded_member_session(&member, BOUND).map_err(|report| {
+        report.replace_hint(
+            "If the server is lost, its standby takes the node's place by itself; shardman.fail_over() waits for that.",
+        )
+    })?;
+    hand_over(&member, &standby, &mut server)?;
+    wait_until_served(node, &standby)
+}
+
+/// The same; a server that does not answer, or does not let go, is waited out.
+pub fn fail_over(node: NodeId) -> Result<(), Report> {
+    let (member, standby) = node_and_standby(node)?;
+    let server = Dialog::open_bounded_member_session(&member, BOUND);
+    let handed_over = server.and_then(|mut server| hand_over(&member, &standby, &mut server));
+    if let Err(report) = handed_over {
+        notice!("waiting until node {node} is marked down: {}", report.message);
+    }
+    wait_until_served(node, &standby)
+}
+
+fn node_and_standby(node: NodeId) -> Result<(Member, Standby), Report> {
+    let member = registry()?.member(node).cloned().ok_or_else(|| unknown(node))?;
+    let refuse = |message: String, hint: &str| {
+        let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+        Report::new(code, message).hint(hint)
+    };
+    if my_identity()?.node_id == node {
+        return Err(refuse(
+            format!("node {node} cannot be replaced from one of its own sessions"),
+            "Call the function on another node.",
+        ));
+    }
+    let standby = all()?.into_iter().find(|(of, ..)| *of == node).map(|(.., standby)| standby);
+    let standby = standby.ok_or_else(|| {
+        refuse(format!("node {node} has no standby"), "Register one with shardman.add_standby().")
+    })?;
+    if !standby.is_in_sync {
+        return Err(refuse(
+            format!("the standby of node {node} is not in sync"),
+            "shardman.standbys shows when it is. If the node is lost and its last commits may be given up, promote the standby yourself, then call shardman.set_node_address() and shardman.accept_node().",
+        ));
+    }
+    Ok((member, standby))
+}
+
+/// Has the log call the node down when the standby has everything.
+fn hand_over(member: &Member, standby: &Standby, server: &mut Dialog) -> Result<(), Report> {
+    can_do_without(member.id)?;
+    lead_elsewhere(member.id)?;
+    let handed_over = server
+        .value("SELECT shardman.step_down(true)")
+        .and_then(|written| wait_until_received(standby, &written))
+        .and_then(|()| propose(MetadataCommand::MarkDown { node: member.id }));
+    if handed_over.is_err() {
+        // Best effort: it takes its clients back by itself after a while.
+        if let Err(report) = server.value("SELECT shardman.step_down(false)") {
+            warning!("node {} does not serve for a minute: {}", member.id, report.message);
+        }
+    }
+    handed_over
+}
+
+/// The log has to take the standby in, which has no vote then.
+fn can_do_without(node: NodeId) -> Result<(), Report> {
+    let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else { return Ok(()) };
+    let registry = registry()?;
+    let is_up = |id: &&NodeId| {
+        // Nobody marks a witness down.
+        let answers = |member| Dialog::open_bounded_member_session(member, BOUND).is_ok();
+        let member = registry.member(**id).filter(|member| member.id != node);
+        member.is_some_and(|member| member.is_active || (member.is_witness && answers(member)))
+    };
+    if status.voters.iter().filter(is_up).count() * 2 > status.voters.len() {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("the cluster cannot do without node {node}"),
+    )
+    .detail("No majority of the nodes that vote on its metadata would be left.")
+    .hint("Add a witness with shardman.add_witness(), or wait until all are up."))
+}
+
+/// The metadata log would have to elect a leader first.
+fn lead_elsewhere(node: NodeId) -> Result<(), Report> {
+    let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else { return Ok(()) };
+    if status.node_id == Some(node) {
+        log_client::ask(&Request::TransferLeadership { to: None })?;
+    }
+    Ok(())
+}
+
+fn wait_until_received(standby: &Standby, written: &str) -> Result<(), Report> {
+    let mut session = Dialog::open_bounded_session(&standby.connstr, "the standby", BOUND)?;
+    let begun = Instant::now();
+    let has_all = format!(
+        "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
+                ('0/0'::pg_catalog.pg_lsn OPERATOR(pg_catalog.+) {written}::pg_catalog.numeric)"
+    );
+    while session.value(&has_all)? != "t" {
+        if begun.elapsed() > RECEIVES_WITHIN {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+                "the standby does not receive what the node has written last",
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
+    let (begun, mut seen) = (Instant::now(), LogIndex(0));
+    while begun.elapsed() < SERVES_WITHIN {
+        let (index, metadata) = log_client::ask_log(seen, LOOK)?;
+        let serves = |record: &NodeRecord| {
+            record.state == NodeState::Active && record.connstr == standby.connstr
+        };
+        if metadata.node(node).is_some_and(serves) {
+            return member_list::wait_until_active(node);
+        }
+        seen = index;
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        format!("the standby of node {node} does not serve yet"),
+    )
+    .hint(
+        "shardman.nodes shows how the node stands; the log of the standby shows what it waits for.",
+    ))
+}
+
+/// See [`super::sql`].
+pub fn step_down(steps_down: bool) -> Result<u64, Report> {
+    if steps_down {
+        serving::shut_out(SHUT_FOR);
+        end_clients();
+    } else {
+        serving::let_in();
+    }
+    // SAFETY: guarded calls; the name is a short C string. The record comes behind all others,
+    // and what is flushed is sent.
+    unsafe {
+        let written =
+            pg_sys::XLogRestorePoint(c"shardman: the node lets go of its clients".as_ptr());
+        pg_sys::XLogFlush(written);
+        Ok(written)
+    }
+}

@@ -1,0 +1,52 @@
+//! The short transaction, on all nodes, that ends a long job.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+
+use fdw::session;
+use pg::Report;
+use pgrx::PgTryBuilder;
+use pgrx::prelude::*;
+
+use crate::catalog::{ActingAs, registry};
+use crate::node::identity::my_identity;
+
+/// So long it waits for a lock, on any node, before it gives up: everyone who
+/// comes later would wait behind it.
+const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
+
+/// Runs managed DDL as the job's owner, in the present transaction. 55P03 if a
+/// lock is not to be had soon, or a partition is on the move: to be tried again.
+pub fn run_as(owner: &str, sql: &str) -> Result<(), Report> {
+    let _acting = ActingAs::user(role_of(owner)?);
+    give_up_locks_soon()?;
+    PgTryBuilder::new(|| Ok(Spi::run(sql)?))
+        .catch_when(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, |error| {
+            let mut report = Report::from(error);
+            report.code = PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE;
+            Err(report)
+        })
+        .execute()
+}
+
+/// The role that a job belongs to.
+pub fn role_of(owner: &str) -> Result<pg_sys::Oid, Report> {
+    let name = CString::new(owner).unwrap_or_default();
+    // SAFETY: a syscache look-up by a NUL-terminated name.
+    let role = unsafe { pg_sys::get_role_oid(name.as_ptr(), true) };
+    if role == pg_sys::InvalidOid {
+        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
+        return Err(Report::new(code, format!("role \"{owner}\" does not exist any more")));
+    }
+    Ok(role)
+}
+
+/// Has the present transaction wait for locks for a moment only, on all nodes.
+pub fn give_up_locks_soon() -> Result<(), Report> {
+    let me = my_identity()?.node_id;
+    let registry = registry()?;
+    let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
+    let others: Vec<_> = others.map(|member| member.id).collect();
+    Spi::run(LOCK_TIMEOUT)?;
+    Ok(session::execute_on_all(&others, LOCK_TIMEOUT)?)
+}

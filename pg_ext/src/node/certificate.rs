@@ -1,0 +1,34 @@
+//! The certificate that this server shows to its clients.
+#![allow(unsafe_code)]
+
+use std::ffi::CStr;
+use std::path::PathBuf;
+
+use pg::{OrRaise, Report, strings};
+use pgrx::prelude::*;
+use x509_parser::pem::Pem;
+
+/// When it ends, in seconds since 1970; null without TLS.
+#[pg_extern(sql = false)]
+fn certificate_end() -> Option<i64> {
+    let setting = |name: &CStr| {
+        // SAFETY: a guarded look-up of a setting that every server has; the text is copied.
+        unsafe { strings::text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
+    };
+    if setting(c"ssl") != "on" {
+        return None;
+    }
+    let data_directory = PathBuf::from(setting(c"data_directory"));
+    let path = data_directory.join(setting(c"ssl_cert_file"));
+    let unreadable = |detail: String| {
+        let code = PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR;
+        let message = format!("could not read the certificate \"{}\"", path.display());
+        Report::new(code, message).detail(detail)
+    };
+    let text = std::fs::read(&path).map_err(|error| unreadable(error.to_string())).or_raise();
+    let end = Pem::iter_from_buffer(&text).next().and_then(|pem| {
+        let pem = pem.ok()?;
+        Some(pem.parse_x509().ok()?.validity().not_after.timestamp())
+    });
+    Some(end.ok_or_else(|| unreadable("It is no certificate.".into())).or_raise())
+}

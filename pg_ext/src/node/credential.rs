@@ -1,0 +1,181 @@
+//! What nodes log in to each other with: the node role's password, the same on all nodes.
+//!
+//! The one that the cluster began with is in `identity.json`. Later ones are in the node role's
+//! user mapping for the server `shardman`, PostgreSQL's place for passwords of other servers: so
+//! they are in the WAL, and a standby or a restored server has them. A node knows several and
+//! tries them in turn. All learn the next one before any asks for it, and none forgets those of
+//! before: a server that is restored from an old backup still asks for them.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, CString};
+use std::time::Duration;
+
+use cluster::Credential;
+use pg::Report;
+use pg::lists::cells;
+use pg::strings::text_of;
+use pg::transaction::in_transaction;
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+use raft::Request;
+
+use super::identity::{my_identity, my_identity_if_any};
+use super::log_client;
+use super::role::set_credential;
+use super::session_kind::NODE_ROLE;
+use crate::catalog::ActingAs;
+use crate::catalog::own_work::OwnWork;
+
+const SERVER: &CStr = c"shardman";
+/// For logging in to a node, and for each of its answers.
+pub const BOUND: Duration = Duration::from_secs(10);
+/// Enough for any backup that is still of use.
+const KEPT: usize = 8;
+
+/// The credentials that others may ask this node for, the one of the cluster first.
+pub fn credentials() -> Result<Vec<Credential>, Report> {
+    // SAFETY: reads the backend's state.
+    let mut known =
+        if unsafe { pg_sys::IsTransactionState() } { later() } else { in_transaction(later) }?;
+    let first = &my_identity()?.credential;
+    if !known.contains(first) {
+        known.push(first.clone());
+    }
+    Ok(known)
+}
+
+/// The credential of the cluster.
+pub fn credential() -> Result<Credential, Report> {
+    Ok(credentials()?.swap_remove(0))
+}
+
+/// What the log's connections are to be opened with when this server starts.
+pub fn known_credentials() -> Result<Vec<Credential>, Report> {
+    match my_identity_if_any()? {
+        Some(_) => credentials(),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// The node role's user mapping for the server `shardman`, if there is one. In a transaction.
+fn mapping() -> Option<*mut pg_sys::UserMapping> {
+    // SAFETY: guarded look-ups in a transaction.
+    unsafe {
+        let server = pg_sys::get_foreign_server_oid(SERVER.as_ptr(), true);
+        let role = pg_sys::get_role_oid(NODE_ROLE.as_ptr(), true);
+        let none = pg_sys::Datum::null();
+        let cache = pg_sys::SysCacheIdentifier::USERMAPPINGUSERSERVER as i32;
+        pg_sys::SearchSysCacheExists(cache, role.into(), server.into(), none, none)
+            .then(|| pg_sys::GetUserMapping(role, server))
+    }
+}
+
+/// Those that came after the first.
+fn later() -> Result<Vec<Credential>, Report> {
+    let Some(mapping) = mapping() else { return Ok(Vec::new()) };
+    // SAFETY: the options are a list of DefElem with strings.
+    let list = unsafe {
+        cells::<pg_sys::DefElem>((*mapping).options)
+            .find(|option| CStr::from_ptr((**option).defname) == c"password")
+            .map(|option| text_of(pg_sys::defGetString(option)))
+    };
+    let list = list.unwrap_or_default();
+    Ok(list.split_whitespace().map(|it| Credential(it.to_owned())).collect())
+}
+
+/// Notes a credential that other nodes may ask for; or has this one ask for it.
+pub fn take(credential: Credential, is_asked_for: bool) -> Result<(), Report> {
+    // SAFETY: reads shared memory.
+    if unsafe { pg_sys::RecoveryInProgress() } {
+        // A standby receives it with the WAL of its node.
+        return Ok(());
+    }
+    let mut known = credentials()?;
+    if known.first() == Some(&credential) {
+        return Ok(());
+    }
+    known.retain(|it| *it != credential);
+    known.insert(usize::from(!is_asked_for), credential.clone());
+    known.truncate(KEPT);
+    note(&known)?;
+    if is_asked_for {
+        set_credential(&credential)?;
+    }
+    // Before it is committed: one that others do not ask for does no harm.
+    log_client::ask(&Request::LogInWith(known))?;
+    // SAFETY: sets a flag of the transaction. Others rely on it.
+    unsafe { pg_sys::ForceSyncCommit() };
+    Ok(())
+}
+
+fn note(known: &[Credential]) -> Result<(), Report> {
+    let list: Vec<_> = known.iter().map(|it| it.0.as_str()).collect();
+    let list = quote_literal(list.join(" "));
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let _own_work = OwnWork::begin();
+    if mapping().is_some() {
+        return Ok(Spi::run(&format!(
+            "ALTER USER MAPPING FOR shardman_node SERVER shardman OPTIONS (SET password {list})"
+        ))?);
+    }
+    Spi::run(&format!(
+        "CREATE USER MAPPING FOR shardman_node SERVER shardman OPTIONS (password {list})"
+    ))?;
+    let Some(made) = mapping() else { return Ok(()) };
+    // SAFETY: a guarded call with two objects that are there. The mapping goes with the extension.
+    unsafe {
+        let object =
+            |class, id| pg_sys::ObjectAddress { classId: class, objectId: id, objectSubId: 0 };
+        let server = object(pg_sys::ForeignServerRelationId, (*made).serverid);
+        let made = object(pg_sys::UserMappingRelationId, (*made).umid);
+        pg_sys::recordDependencyOn(&made, &server, pg_sys::DependencyType::DEPENDENCY_AUTO);
+    }
+    Ok(())
+}
+
+/// Drops what is kept beside `identity.json`.
+pub fn forget() -> Result<(), Report> {
+    if mapping().is_none() {
+        return Ok(());
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let _own_work = OwnWork::begin();
+    Ok(Spi::run("DROP USER MAPPING FOR shardman_node SERVER shardman")?)
+}
+
+/// Keeps what this session says next out of the server's log and of `pg_stat_activity`.
+pub fn keep_secret() {
+    for (name, value) in [
+        (c"log_statement", c"none"),
+        (c"log_min_duration_statement", c"-1"),
+        (c"log_min_duration_sample", c"-1"),
+        (c"log_transaction_sample_rate", c"0"),
+        (c"log_min_error_statement", c"panic"),
+        (c"track_activities", c"off"),
+        // Of modules that may be loaded.
+        (c"auto_explain.log_min_duration", c"-1"),
+        (c"pgaudit.log", c"none"),
+    ] {
+        set(name.to_owned(), value.to_owned());
+    }
+}
+
+fn set(name: CString, value: CString) {
+    // SAFETY: guarded calls with valid strings, which PostgreSQL copies. Only superusers may
+    // change these settings, and sessions between nodes are trusted like them.
+    unsafe {
+        if pg_sys::GetConfigOption(name.as_ptr(), true, false).is_null() {
+            return;
+        }
+        pg_sys::set_config_option(
+            name.as_ptr(),
+            value.as_ptr(),
+            pg_sys::GucContext::PGC_SUSET,
+            pg_sys::GucSource::PGC_S_SESSION,
+            pg_sys::GucAction::GUC_ACTION_SET,
+            true,
+            0,
+            false,
+        );
+    }
+}

@@ -1,0 +1,262 @@
+//! Asking this node's worker, from a backend.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::io::{ErrorKind, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cluster::LogIndex;
+use cluster::metadata::{self, Metadata, MetadataCommand, Outcome, Refusal};
+use pg::Report;
+use pgrx::prelude::*;
+use raft::{
+    FrameReader, RaftError, Request, Response, decode_response, encode_request, socket_path,
+};
+
+use super::identity;
+
+/// Longer than anything the worker itself allows a request to take.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// For a server that was removed from its cluster. Its rows may be the only ones.
+const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
+const OLD_COPY: &str = "If a standby of this node or a newer data directory is left, start that one at the node's address. Otherwise shardman.accept_node() on another node has this server take the node's place, without what was committed since the copy was made.";
+const COPY: &str = "The node itself goes on. Stop this server, or look at its rows in schema shardman_data after shardman.leave_cluster(), which has the copy forget the cluster and changes nothing there.";
+
+struct Line {
+    stream: UnixStream,
+    reader: FrameReader,
+}
+
+thread_local! {
+    /// Kept between requests; taken out while one is under way, so that an
+    /// interrupted request leaves no half-read answer to the next one.
+    static LINE: RefCell<Option<Line>> = const { RefCell::new(None) };
+}
+
+/// Sends a request and waits for the answer. Answers to cancel.
+pub fn ask(request: &Request) -> Result<Response, Report> {
+    try_ask(request)?.map_err(log_error)
+}
+
+/// The same; the inner error is the metadata log's own answer.
+pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report> {
+    let bytes = encode_request(request).map_err(log_error)?;
+    let kept = LINE.with_borrow_mut(Option::take);
+    if let Some(mut line) = kept
+        && let Ok(answer) = line.call(&bytes)
+    {
+        LINE.set(Some(line));
+        return Ok(answer);
+    }
+    // No line, or one whose worker was started anew: nothing was answered on
+    // it. A request that changes the log is guarded by the state machine.
+    let mut line = Line::open().map_err(unreachable_worker)?;
+    let answer = line.call(&bytes).map_err(unreachable_worker)?;
+    LINE.set(Some(line));
+    Ok(answer)
+}
+
+/// Sends a request whose answer nobody waits for; it may get lost. Raises
+/// nothing: transaction callbacks call it.
+pub fn tell(request: &Request) {
+    let Ok(bytes) = encode_request(request) else { return };
+    let kept = LINE.try_with(|line| line.try_borrow_mut().ok()?.take()).ok().flatten();
+    let sent = kept.is_some_and(|mut line| line.stream.write_all(&bytes).is_ok());
+    if !sent && let Ok(mut line) = Line::open() {
+        line.stream.write_all(&bytes).ok();
+    }
+    // The line goes with its answer.
+}
+
+impl Line {
+    fn open() -> std::io::Result<Self> {
+        let stream = UnixStream::connect(socket_path(&identity::folder())?)?;
+        stream.set_nonblocking(true)?;
+        Ok(Line { stream, reader: FrameReader::new() })
+    }
+
+    fn call(&mut self, mut request: &[u8]) -> std::io::Result<Result<Response, RaftError>> {
+        let deadline = Instant::now() + PATIENCE;
+        while !request.is_empty() {
+            match self.stream.write(request) {
+                Ok(written) => request = &request[written..],
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    self.wait(pg_sys::WL_SOCKET_WRITEABLE, deadline)?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let mut chunk = [0; 8192];
+        loop {
+            match self.reader.next_frame() {
+                Ok(Some(frame)) => return Ok(decode_response(&frame)),
+                Ok(None) => {}
+                Err(error) => return Ok(Err(error)),
+            }
+            match self.stream.read(&mut chunk) {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(read) => self.reader.extend(&chunk[..read]),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    self.wait(pg_sys::WL_SOCKET_READABLE, deadline)?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Waits for the socket; raises what CHECK_FOR_INTERRUPTS raises.
+    fn wait(&self, direction: u32, deadline: Instant) -> std::io::Result<()> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        let events =
+            direction | pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
+        // SAFETY: MyLatch is this backend's latch; the socket is open. Nobody waits for a snapshot
+        // that only was for looking.
+        unsafe {
+            pg_sys::InvalidateCatalogSnapshot();
+            pg_sys::WaitLatchOrSocket(
+                pg_sys::MyLatch,
+                events as i32,
+                self.stream.as_raw_fd(),
+                left.as_millis() as i64,
+                pg_sys::PG_WAIT_EXTENSION,
+            );
+            pg_sys::ResetLatch(pg_sys::MyLatch);
+        }
+        pgrx::check_for_interrupts!();
+        Ok(())
+    }
+}
+
+fn unreachable_worker(error: std::io::Error) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "could not reach this node's metadata worker",
+    )
+    .detail(error.to_string())
+    .hint("It starts within a second of the server; look at the server log if it does not.")
+}
+
+/// The report of an error of the metadata log.
+pub fn log_error(error: RaftError) -> Report {
+    use PgSqlErrorCode::*;
+    let message = error.to_string();
+    let (code, hint) = match &error {
+        RaftError::NotMember => (
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "Create a cluster with shardman.create_cluster(), or join one with shardman.join_cluster().",
+        ),
+        RaftError::AlreadyMember { .. } => {
+            (ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "A server belongs to one cluster at a time.")
+        }
+        RaftError::NoLeader | RaftError::NotLeader => (
+            ERRCODE_CANNOT_CONNECT_NOW,
+            "A majority of the voters must be up and reach each other. Try again.",
+        ),
+        RaftError::Timeout { .. } => (
+            ERRCODE_CANNOT_CONNECT_NOW,
+            "Look at shardman.raft_status on every node, and try again.",
+        ),
+        RaftError::OutcomeUnknown => {
+            (ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN, "Look at shardman.nodes before trying again.")
+        }
+        RaftError::Unreachable { .. } => {
+            (ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION, "Is the node up?")
+        }
+        RaftError::Malformed { .. }
+        | RaftError::WrongFormat { .. }
+        | RaftError::TooLarge { .. } => {
+            (ERRCODE_PROTOCOL_VIOLATION, "All nodes must run the same version of shardman.")
+        }
+        RaftError::Removed { .. } => (ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, KEEPS_ROWS),
+        RaftError::OldCopy { .. } | RaftError::Incomplete { .. } => {
+            (ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, OLD_COPY)
+        }
+        RaftError::Abandoned { .. } => (
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "If the other nodes are up, it is taken back soon. If all of them were restored, shardman.restore_cluster() on one of them begins the cluster anew.",
+        ),
+        RaftError::Elsewhere { .. } => (
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "If its server runs at another address now, tell the cluster with shardman.set_node_address() on another node.",
+        ),
+        RaftError::Copy { .. } => (ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, COPY),
+        RaftError::Unrecognised { .. } => (
+            ERRCODE_CANNOT_CONNECT_NOW,
+            "It was started a moment ago, cannot reach a majority of the voters, or runs at another address than shardman.nodes has for it. Try again; the server log says which.",
+        ),
+        RaftError::Storage { .. } => (ERRCODE_IO_ERROR, "Look at the server log."),
+        _ => (ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "Look at shardman.raft_status."),
+    };
+    Report::new(code, message).hint(hint)
+}
+
+/// What the log has decided, as this node has applied it: as soon as something
+/// behind `beyond` is applied, or after `timeout`. Answers to cancel.
+pub fn ask_log(
+    beyond: cluster::LogIndex,
+    timeout: Duration,
+) -> Result<(cluster::LogIndex, metadata::Metadata), Report> {
+    let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+    match ask(&Request::AwaitMetadata { beyond, timeout_ms })? {
+        Response::Metadata { index, metadata } => Ok((index, Arc::unwrap_or_clone(metadata))),
+        _ => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+            "the metadata worker gave an unexpected answer",
+        )),
+    }
+}
+
+pub fn propose_any(command: MetadataCommand) -> Result<Outcome, Report> {
+    match ask(&Request::Propose(command))? {
+        Response::Proposed { outcome, .. } => Ok(outcome),
+        _ => Err(Report::new(
+            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+            "the metadata worker gave an unexpected answer",
+        )),
+    }
+}
+
+/// Has the log apply a command; a refusal is an error.
+pub fn propose(command: MetadataCommand) -> Result<(), Report> {
+    match propose_any(command)? {
+        Outcome::Refused(refusal) => Err(refused(&refusal)),
+        _ => Ok(()),
+    }
+}
+
+pub fn refused(refusal: &Refusal) -> Report {
+    let code = match refusal {
+        Refusal::AlreadyMember { .. }
+        | Refusal::AddressTaken { .. }
+        | Refusal::NameTaken { .. } => PgSqlErrorCode::ERRCODE_DUPLICATE_OBJECT,
+        Refusal::UnknownNode { .. } => PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+        _ => PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+    };
+    let message = match refusal {
+        Refusal::AlreadyMember { .. } => "the server is a member of this cluster already".into(),
+        other => other.to_string(),
+    };
+    let hint = match refusal {
+        Refusal::NoStandby { .. } | Refusal::StandbyBehind { .. } => "Look at shardman.standbys.",
+        _ => "Look at shardman.nodes.",
+    };
+    Report::new(code, message).hint(hint)
+}
+
+/// The metadata with everything that the log had decided when the call began. Needs a majority.
+pub fn confirmed_metadata() -> Result<Metadata, Report> {
+    ask(&Request::Confirm)?;
+    local_metadata()
+}
+
+/// The metadata as far as this node has applied the log.
+pub fn local_metadata() -> Result<Metadata, Report> {
+    Ok(ask_log(LogIndex(0), Duration::ZERO)?.1)
+}

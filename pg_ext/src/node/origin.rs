@@ -1,0 +1,72 @@
+//! How this data directory came to be: from initdb, or from a copy that PostgreSQL has
+//! brought up to date from WAL.
+//!
+//! A standby that is promoted and a server that is recovered from an archive begin a
+//! timeline; one that is started from a base backup keeps its label. What was so when this
+//! node last took part is in a file: if it is otherwise now, the data directory was made
+//! from a copy, which has the file, too.
+#![allow(unsafe_code)]
+
+use std::io;
+
+use cluster::restored_server::WalPosition;
+use pgrx::prelude::*;
+
+use super::files::{read_if_present, write_whole};
+use super::identity::folder;
+use super::incarnation::forget_drawn_life;
+
+const FILE: &str = "origin";
+
+/// Whether the data directory was made from a copy since this node last took part.
+pub fn is_copy() -> io::Result<bool> {
+    let noted = read_if_present(folder().join(FILE))?;
+    Ok(noted.is_some_and(|noted| Some(noted) != origin().ok()))
+}
+
+/// Notes that this data directory, as it is, belongs to the node.
+pub fn note_origin() -> io::Result<()> {
+    let origin = origin()?;
+    if read_if_present(folder().join(FILE))?.as_ref() != Some(&origin) {
+        write_whole(FILE, &origin)?;
+    }
+    forget_drawn_life()
+}
+
+/// Other words for each copy that the data directory has come from.
+pub fn origin() -> io::Result<String> {
+    let label = read_if_present(data_directory().join("backup_label.old"))?;
+    Ok(format!("timeline {}\n{}", timeline(), label.unwrap_or_default()))
+}
+
+/// Where the server's WAL has left each timeline that it was on.
+pub fn timelines_left() -> io::Result<Vec<WalPosition>> {
+    let history = data_directory().join(format!("pg_wal/{:08X}.history", timeline()));
+    let history = read_if_present(history)?.unwrap_or_default();
+    Ok(history.lines().filter_map(left).collect())
+}
+
+/// A line of PostgreSQL's history files: a timeline, where it was left, and why.
+fn left(line: &str) -> Option<WalPosition> {
+    let mut fields = line.split_whitespace();
+    let timeline = fields.next()?.parse().ok()?;
+    let (high, low) = fields.next()?.split_once('/')?;
+    let part = |digits| u64::from_str_radix(digits, 16).ok();
+    Some(WalPosition { timeline, lsn: part(high)? << 32 | part(low)? })
+}
+
+/// Where the server's WAL ends now.
+pub fn written() -> WalPosition {
+    // SAFETY: reads shared memory.
+    WalPosition { timeline: timeline(), lsn: unsafe { pg_sys::GetXLogInsertRecPtr() } }
+}
+
+/// Only outside of recovery.
+pub fn timeline() -> u32 {
+    // SAFETY: reads shared memory.
+    unsafe { pg_sys::GetWALInsertionTimeLine() }
+}
+
+fn data_directory() -> std::path::PathBuf {
+    folder().parent().map(Into::into).unwrap_or_default()
+}

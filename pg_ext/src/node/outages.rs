@@ -1,0 +1,70 @@
+//! What the metadata log says of nodes that are or were down, where a signal handler can read it.
+//!
+//! A frozen server's machine goes on acknowledging packets, so only the log can end a wait for it. An outage
+//! keeps its number when it is over: a failover may begin and end between two looks of a waiting backend.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use cluster::NodeId;
+use cluster::metadata::{Metadata, NodeState};
+use fdw::{Outage, Phase};
+use pg::shared_memory::Shared;
+
+/// The latest outage of one node. Only the metadata worker writes it.
+pub struct Latest {
+    /// Zero while the place is free.
+    node: AtomicU32,
+    number: AtomicU32,
+    phase: AtomicU32,
+}
+
+/// If more nodes have had one, the oldest outage is forgotten.
+#[allow(unsafe_code)]
+pub static OUTAGES: Shared<Latest> =
+    // SAFETY: zero is a valid atomic integer.
+    unsafe { Shared::zeroed(c"shardman outages", || 64) };
+
+/// The latest outage of a node. Reads only atomics, so a signal handler may call it.
+pub fn latest(node: NodeId) -> Outage {
+    let Some(place) = place_of(node) else { return Outage::NONE };
+    let phase = place.phase.load(Ordering::Acquire);
+    let phase = [Phase::Down, Phase::FailingOver].into_iter().find(|it| *it as u32 == phase);
+    Outage { number: place.number.load(Ordering::Relaxed), phase: phase.unwrap_or(Phase::Over) }
+}
+
+/// The nodes that are down, each with the number of its outage.
+pub fn going_on() -> impl Iterator<Item = (NodeId, u32)> {
+    let nodes = OUTAGES.all().iter().map(|place| NodeId(place.node.load(Ordering::Acquire)));
+    let outages = nodes.filter(|node| node.0 != 0).map(|node| (node, latest(node)));
+    outages.filter(|(_, it)| it.phase != Phase::Over).map(|(node, it)| (node, it.number))
+}
+
+fn place_of(node: NodeId) -> Option<&'static Latest> {
+    OUTAGES.all().iter().find(|place| place.node.load(Ordering::Acquire) == node.0)
+}
+
+/// Takes a new state of the log.
+pub fn note(metadata: &Metadata) {
+    for member in metadata.nodes() {
+        let phase = match member.state {
+            _ if metadata.is_failing_over(member.id) => Phase::FailingOver,
+            NodeState::Down => Phase::Down,
+            _ => Phase::Over,
+        };
+        if latest(member.id).phase != phase {
+            enter(member.id, phase);
+        }
+    }
+}
+
+fn enter(node: NodeId, phase: Phase) {
+    let number = |place: &Latest| place.number.load(Ordering::Relaxed);
+    let oldest = || OUTAGES.all().iter().min_by_key(|place| number(place));
+    let Some(place) = place_of(node).or_else(oldest) else { return };
+    if phase != Phase::Over {
+        let newest = OUTAGES.all().iter().map(number).max().unwrap_or(0);
+        place.number.store(newest + 1, Ordering::Relaxed);
+    }
+    place.phase.store(phase as u32, Ordering::Release);
+    place.node.store(node.0, Ordering::Release);
+}

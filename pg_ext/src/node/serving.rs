@@ -1,0 +1,578 @@
+//! Whether this node may serve managed tables: it has applied everything that
+//! was decided before it was started, or while it was down, and it has not been
+//! cut off since.
+#![allow(unsafe_code)]
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use cluster::metadata::LogVersion;
+use pg::lists::cells;
+use pg::relation::{printed_name, relation_of};
+use pg::session::is_standby;
+use pg::shared_memory::Shared;
+use pg::{Report, clock};
+use pgrx::prelude::*;
+use raft::{RaftError, Request};
+
+use super::identity::my_identity_if_any;
+use super::session_kind::{is_known_user_session, is_node_session};
+use super::{log_client, unconfirmed_commits};
+use crate::catalog::database::{self, is_upgraded};
+use crate::catalog::own_work::is_own_work;
+use crate::catalog::registry;
+use crate::catalog::relation::is_leaf_schema;
+use crate::settings;
+
+/// How long a statement waits for a node that has just been started.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// For a majority to confirm again what it has not for too long: about what the
+/// loss of a leader takes to be mended.
+const PATIENCE_CUT_OFF: Duration = Duration::from_secs(3);
+/// And for one that has changes to apply, which may want what the statement has
+/// locked: most often the last ones.
+const PATIENCE_BEHIND: Duration = Duration::from_secs(1);
+/// Between two looks, in milliseconds: the queue's worker is another process.
+const PAUSE_MS: i64 = 20;
+
+/// How long after its start a server keeps clients waiting whatever they ask for, in milliseconds:
+/// names that were made while it was away are not known before.
+const NEW_FOR_MS: u64 = 10_000;
+
+/// In shared memory; all zeroes at the server's start.
+pub struct Standing {
+    /// A [`Serving`].
+    serving: AtomicU32,
+    /// The last number that was given to a request for the right to change the
+    /// schema.
+    requests: AtomicU64,
+    /// When the server was started, in milliseconds of [`gate::now`]; 0 if nobody has looked.
+    begun: AtomicU64,
+    /// When the lease ends, in milliseconds of [`gate::now`]; 0 if none was given,
+    /// [`NEVER`] if none is needed.
+    lease_until: AtomicU64,
+    /// How often a lease has begun after a time without one.
+    lease_term: AtomicU64,
+    /// Whether the node is joining, or has failed to: its copies are not whole, and nobody keeps them.
+    is_joining: AtomicU32,
+    /// Whether the server is in no cluster. It may still have the tables of one that it has left.
+    is_outside: AtomicU32,
+    /// Whether a standby takes the node's place when it is cut off.
+    has_standby: AtomicU32,
+    /// Whether the log may call a standby, or a node with replicas of this one's partitions, in sync.
+    has_follower_in_sync: AtomicU32,
+    /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`gate::now`].
+    returns_until: AtomicU64,
+    /// Until when clients are shut out, in milliseconds of [`gate::now`].
+    shut_until: AtomicU64,
+    /// The life that the server has begun since its start; 0 if none.
+    pub life: AtomicU64,
+    /// How often it has become a member of another cluster since.
+    identities: AtomicU64,
+    /// The [`LogVersion`] that all members have; 0 before this node knows.
+    version: AtomicU32,
+}
+
+const NEVER: u64 = u64::MAX;
+
+/// What a node may do with managed tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Serving {
+    /// Started: it does not know yet what a majority has decided meanwhile.
+    Unconfirmed = 0,
+    /// It knows, and has changes to apply.
+    Behind = 1,
+    /// Everything.
+    Yes = 2,
+    /// It has applied the changes that it knows, and asks a majority whether there are more.
+    CaughtUp = 3,
+}
+
+/// Before names are looked up: a server that has just been started may not know them yet. Waits,
+/// answering to cancel, and raises nothing of its own: what is asked for may be in order.
+pub fn wait_for_names() {
+    let Some(standing) = standing() else { return };
+    if serving() == Serving::Yes || !is_of_a_client() || is_standby() {
+        return;
+    }
+    let now = clock::now().max(1);
+    let begun = match standing.begun.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire) {
+        Ok(_) => now,
+        Err(begun) => begun,
+    };
+    let mut has_waited = false;
+    while serving() != Serving::Yes && clock::now() < begun + NEW_FOR_MS {
+        wait_a_moment();
+        has_waited = true;
+    }
+    if has_waited {
+        // SAFETY: in a transaction: takes in what has been applied.
+        unsafe { pg_sys::AcceptInvalidationMessages() };
+    }
+}
+
+/// Whether a name that is not found may have been made while this node was away. For a client's
+/// own session; raises nothing and reads no catalogue.
+pub fn may_lack_names() -> bool {
+    let is_cut_off = || {
+        let until = standing().map_or(NEVER, |it| it.lease_until.load(Ordering::Acquire));
+        until != 0 && !has_lease()
+    };
+    is_known_user_session() && !is_own_work() && (serving() != Serving::Yes || is_cut_off())
+}
+
+/// Whether what runs is a client's own statement, and no work of the extension for it.
+fn is_of_a_client() -> bool {
+    !is_own_work() && has_client()
+}
+
+fn has_client() -> bool {
+    // SAFETY: reads a variable of the backend.
+    let is_backend = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
+    is_backend && database::in_cluster_database() && !is_node_session()
+}
+
+/// A number for a request, from 1 on and unique in this life of the server.
+pub fn next_request() -> u64 {
+    standing().map_or(0, |standing| standing.requests.fetch_add(1, Ordering::Relaxed)) + 1
+}
+
+/// What this node may do now.
+pub fn serving() -> Serving {
+    match standing().map_or(2, |standing| standing.serving.load(Ordering::Acquire)) {
+        0 => Serving::Unconfirmed,
+        1 => Serving::Behind,
+        3 => Serving::CaughtUp,
+        _ => Serving::Yes,
+    }
+}
+
+/// Whether the others have recognised this server since its start.
+pub fn is_confirmed() -> bool {
+    serving() != Serving::Unconfirmed
+}
+
+/// Whether it may do everything: a look at shared memory and at the clock.
+pub fn is_serving() -> bool {
+    serving() == Serving::Yes
+        && has_lease()
+        && !is_shut()
+        && !unconfirmed_commits::may_lack_commits()
+}
+
+/// The same for clients: a node that joins serves only the member that brings it in.
+pub fn serves_clients() -> bool {
+    is_serving() && !is_joining() && !is_outside()
+}
+
+fn is_outside() -> bool {
+    standing().is_some_and(|standing| standing.is_outside.load(Ordering::Acquire) != 0)
+}
+
+/// Notes whether this server is in no cluster.
+pub fn note_outside(is_outside: bool) {
+    if let Some(standing) = standing() {
+        standing.is_outside.store(is_outside.into(), Ordering::Release);
+    }
+}
+
+fn is_joining() -> bool {
+    standing().is_some_and(|standing| standing.is_joining.load(Ordering::Acquire) != 0)
+}
+
+/// For the queue: whether the metadata log has this node as one that joins.
+pub fn note_joining(is_joining: bool) {
+    if let Some(standing) = standing() {
+        standing.is_joining.store(is_joining.into(), Ordering::Release);
+    }
+}
+
+/// Notes whether this node has a standby.
+pub fn note_standby(is_there: bool) {
+    if let Some(standing) = standing() {
+        standing.has_standby.store(is_there.into(), Ordering::Release);
+    }
+}
+
+/// Notes whether the log may call a follower of this node in sync.
+pub fn note_follower_in_sync(is_there: bool) {
+    if let Some(standing) = standing() {
+        standing.has_follower_in_sync.store(is_there.into(), Ordering::Release);
+    }
+}
+
+/// What [`note_follower_in_sync`] has noted.
+pub fn has_follower_in_sync() -> bool {
+    standing().is_some_and(|standing| standing.has_follower_in_sync.load(Ordering::Acquire) != 0)
+}
+
+/// Notes what the libraries of all members can do.
+pub fn note_version(version: LogVersion) {
+    if let Some(standing) = standing() {
+        standing.version.store(version.0, Ordering::Release);
+    }
+}
+
+/// Whether all members have this version: while a cluster is upgraded, an earlier one may be asked
+/// for what it does not know.
+pub fn all_have(version: LogVersion) -> bool {
+    standing().is_some_and(|it| it.version.load(Ordering::Acquire) >= version.0)
+}
+
+/// Whether this node has a standby.
+pub fn has_standby() -> bool {
+    standing().is_some_and(|standing| standing.has_standby.load(Ordering::Acquire) != 0)
+}
+
+/// Whether clients are shut out because the log may give the place of this node, which has a
+/// standby, to that soon.
+pub fn is_cut_off() -> bool {
+    let until = standing().map_or(NEVER, |standing| standing.lease_until.load(Ordering::Acquire));
+    if !has_standby() || until == 0 || until == NEVER {
+        return false;
+    }
+    // A third of the time between the end of the lease and that moment.
+    let grace = settings::node_timeout() * 2 / 25;
+    clock::now() > until.saturating_add(grace.as_millis() as u64)
+}
+
+/// For the queue: the node is about to ask to be active again.
+pub fn note_return() {
+    if let Some(standing) = standing() {
+        let until = clock::now() + PATIENCE_CUT_OFF.as_millis() as u64;
+        standing.returns_until.store(until, Ordering::Release);
+    }
+}
+
+/// Waits, bounded, for the lease of a node that returns: other nodes list it as active a moment before it has one.
+pub fn wait_for_return() {
+    let until = standing().map_or(0, |it| it.returns_until.load(Ordering::Acquire));
+    while is_cut_off() && clock::now() < until {
+        wait_a_moment();
+    }
+}
+
+/// Shuts clients out for a time: another server may serve in this one's place.
+pub fn shut_out(time: Duration) {
+    if let Some(standing) = standing() {
+        let until = clock::now() + time.as_millis() as u64;
+        standing.shut_until.fetch_max(until, Ordering::AcqRel);
+    }
+}
+
+/// Lets them in again.
+pub fn let_in() {
+    if let Some(standing) = standing() {
+        standing.shut_until.store(0, Ordering::Release);
+    }
+}
+
+/// Whether another server is about to take this one's place, or has it.
+pub fn has_stepped_down() -> bool {
+    standing().is_some_and(|it| clock::now() < it.shut_until.load(Ordering::Acquire))
+}
+
+/// Whether clients are shut out. Raises nothing.
+pub fn is_shut() -> bool {
+    has_stepped_down() || is_cut_off()
+}
+
+/// Whether a majority has confirmed lately that this node is one of them.
+fn has_lease() -> bool {
+    if settings::lease_timeout().is_some_and(|lease| lease.is_zero()) {
+        return true;
+    }
+    standing().is_none_or(|standing| clock::now() < standing.lease_until.load(Ordering::Acquire))
+}
+
+/// Whether it has just been started or has returned, and has not heard of a majority yet.
+fn is_new() -> bool {
+    let has_never_had_a_lease =
+        || standing().is_some_and(|standing| standing.lease_until.load(Ordering::Acquire) == 0);
+    match serving() {
+        Serving::Unconfirmed | Serving::CaughtUp => true,
+        Serving::Behind => false,
+        Serving::Yes => !has_lease() && has_never_had_a_lease(),
+    }
+}
+
+/// For the metadata worker's other thread: the lease has been renewed, or none is
+/// needed.
+pub fn renew_lease(until: Option<Instant>) {
+    /// `gate::suspended` at the previous renewal, which came before this lease was asked for.
+    static SUSPENDED: AtomicU64 = AtomicU64::new(0);
+    let now = clock::now();
+    let end = until.map_or(NEVER, |until| {
+        let left = until.saturating_duration_since(Instant::now()).as_millis() as u64;
+        // `until` knows nothing of a suspend between the request and its answer.
+        let suspended = clock::suspended();
+        let slept = suspended.saturating_sub(SUSPENDED.swap(suspended, Ordering::Relaxed));
+        (now + left).saturating_sub(slept).max(1)
+    });
+    if let Some(standing) = standing() {
+        if standing.lease_until.load(Ordering::Acquire) <= clock::now() {
+            standing.lease_term.fetch_add(1, Ordering::AcqRel);
+        }
+        standing.lease_until.store(end, Ordering::Release);
+    }
+}
+
+/// A number that stays the same for as long as this node has a lease without interruption, so that
+/// the others cannot have gone on without it. `None` while it has no lease.
+pub fn lease_term() -> Option<u64> {
+    let standing = standing().filter(|_| has_lease())?;
+    let is_waived = settings::lease_timeout().is_some_and(|lease| lease.is_zero());
+    Some(if is_waived { 0 } else { standing.lease_term.load(Ordering::Acquire) })
+}
+
+/// For the queue: what this node may do from now on.
+pub fn set(serving: Serving) {
+    if let Some(standing) = standing() {
+        standing.serving.store(serving as u32, Ordering::Release);
+    }
+}
+
+/// How often this server has left a cluster, or become a member of a restored one, since its start.
+/// Raises nothing.
+pub fn identities_had() -> u64 {
+    standing().map_or(0, |standing| standing.identities.load(Ordering::Acquire))
+}
+
+/// It has: what processes remember of its identity is void.
+pub fn note_new_identity() {
+    let_in();
+    if let Some(standing) = standing() {
+        standing.identities.fetch_add(1, Ordering::AcqRel);
+    }
+}
+
+/// The server is being stopped.
+pub fn end_to_serve() {
+    set(Serving::Unconfirmed);
+}
+
+/// This server has just become a member: what is decided from now on reaches
+/// it, and the schema of before comes from a member before it is active.
+pub fn begin_to_serve() {
+    note_outside(false);
+    set(Serving::Yes);
+}
+
+/// Refuses a statement on managed tables while this node has not caught up. A
+/// statement has locked its tables by now, and what is to be applied may want
+/// them: so it waits little once the node knows what that is.
+///
+/// # Safety
+/// `statement` is about to be started.
+pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
+    if serves_clients() || is_own_work() || !database::in_cluster_database() {
+        return Ok(());
+    }
+    // SAFETY: the caller's; a valid plan whose range table holds RangeTblEntry
+    // nodes.
+    let relations = unsafe {
+        cells::<pg_sys::RangeTblEntry>((*(*statement).plannedstmt).rtable)
+            .filter(|entry| (**entry).rtekind == pg_sys::RTEKind::RTE_RELATION)
+            .map(|entry| (*entry).relid)
+            .collect()
+    };
+    check_relations(relations)
+}
+
+/// The same for COPY and TRUNCATE, which no executor starts.
+///
+/// # Safety
+/// `statement` is a valid utility statement.
+pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> {
+    use pg_sys::NodeTag;
+    if serves_clients() || is_own_work() {
+        return Ok(());
+    }
+    // SAFETY: the caller's; each arm casts to the struct that the tag names, and
+    // the grammar makes lists of RangeVar.
+    let relations = unsafe {
+        match (*statement).type_ {
+            NodeTag::T_CopyStmt => {
+                relation_of((*statement.cast::<pg_sys::CopyStmt>()).relation).into_iter().collect()
+            }
+            NodeTag::T_TruncateStmt => {
+                let truncate: *mut pg_sys::TruncateStmt = statement.cast();
+                cells::<pg_sys::RangeVar>((*truncate).relations)
+                    .filter_map(|range| relation_of(range))
+                    .collect()
+            }
+            _ => return Ok(()),
+        }
+    };
+    check_relations(relations)
+}
+
+fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
+    let Some(identity) = my_identity_if_any()? else { return refuse_former_tables(&relations) };
+    let registry = registry()?;
+    // A table with a log asks the majority itself, and may be read without one; it
+    // needs no lease, but the schema.
+    let has_schema = serving() == Serving::Yes;
+    let is_managed = relations.into_iter().any(|rel| {
+        registry.table_of(rel).is_some()
+            || is_leaf_schema(rel)
+            || (registry.replicated_of(rel).is_some()
+                && !(has_schema && registry.logged_of(rel).is_some()))
+    });
+    if is_managed && is_standby() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "a standby does not serve sharded and replicated tables",
+        )
+        .detail(format!("This server is a standby of node {}.", identity.node_id))
+        .hint("Connect to a node. With several hosts in the connection string, target_session_attrs=read-write finds one."));
+    }
+    if is_managed { wait_until_joined().and_then(|()| wait_until_served()) } else { Ok(()) }
+}
+
+/// Refuses the tables of a cluster that this server has left: clients that still connect here would
+/// read old rows, and write rows that the cluster never gets. What the server holds can still be saved.
+fn refuse_former_tables(relations: &[pg_sys::Oid]) -> Result<(), Report> {
+    let registry = registry()?;
+    // SAFETY: a guarded look-up of the current user.
+    let is_superuser = || unsafe { pg_sys::superuser() };
+    let is_refused = |rel: &pg_sys::Oid| {
+        registry.table_of(*rel).is_some()
+            || registry.replicated_of(*rel).is_some() && !is_superuser()
+    };
+    let Some(rel) = relations.iter().copied().find(is_refused) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "this server is not a member of a cluster",
+    )
+    .detail(format!("Table {} belongs to a cluster that this server has left.", printed_name(rel)))
+    .hint("Connect to a node of the cluster. A superuser can read this server's partitions in schema shardman_data, and its copies of replicated tables."))
+}
+
+/// Waits, bounded, for the end of a join: the node hears of it a moment after the member that has made it.
+fn wait_until_joined() -> Result<(), Report> {
+    let begun = Instant::now();
+    while is_joining() && !is_node_session() {
+        if begun.elapsed() > PATIENCE_CUT_OFF {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+                "this node has not finished joining the cluster",
+            )
+            .detail("Its copies of replicated tables may lack rows.")
+            .hint("Use another node. If shardman.add_node() has failed, call it again."));
+        }
+        wait_a_moment();
+    }
+    Ok(())
+}
+
+/// Refused on a server that was removed from its cluster, or is a copy.
+pub fn check_membership() -> Result<(), Report> {
+    if serving() == Serving::Yes {
+        return Ok(());
+    }
+    // Whatever else is the matter with the log, that the node does not serve is told.
+    let Ok(Err(refusal)) = log_client::try_ask(&Request::Fates(Vec::new())) else { return Ok(()) };
+    let is_final = matches!(
+        refusal,
+        RaftError::Removed { .. }
+            | RaftError::OldCopy { .. }
+            | RaftError::Incomplete { .. }
+            | RaftError::Elsewhere { .. }
+            | RaftError::Abandoned { .. }
+            | RaftError::Copy { .. }
+    );
+    if !is_final {
+        return Ok(());
+    }
+    let reason = format!("Reason: {refusal}.");
+    let mut report = log_client::log_error(refusal).detail(reason);
+    report.message = "this server does not serve sharded and replicated tables".into();
+    Err(report)
+}
+
+/// Answers to cancel.
+fn wait_a_moment() {
+    // SAFETY: this process's latch.
+    unsafe {
+        let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
+        pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, PAUSE_MS, pg_sys::PG_WAIT_EXTENSION);
+        pg_sys::ResetLatch(pg_sys::MyLatch);
+    }
+    pgrx::check_for_interrupts!();
+}
+
+/// Has a client wait, bounded, until the other nodes have recognised this server; an error if they do not.
+/// Before that it may be a copy, which has the addresses and the credential of the original's cluster.
+pub fn wait_until_confirmed() -> Result<(), Report> {
+    if is_confirmed() || !has_client() {
+        return Ok(());
+    }
+    wait_until_served().or_else(|refusal| if is_confirmed() { Ok(()) } else { Err(refusal) })
+}
+
+/// Waits, bounded, until this node may do everything; an error if it may not.
+pub fn wait_until_served() -> Result<(), Report> {
+    check_membership()?;
+    let begun = Instant::now();
+    // SAFETY: reads the transaction's state. It may write nothing, however long it waits.
+    let began_on_standby = unsafe { pg_sys::TransactionStartedDuringRecovery() };
+    let goes_on = || {
+        let patience = match (is_new(), serving()) {
+            _ if began_on_standby => Duration::ZERO,
+            (true, _) => PATIENCE,
+            (false, Serving::Behind) => PATIENCE_BEHIND,
+            _ if has_lease() && !is_shut() && unconfirmed_commits::may_lack_commits() => PATIENCE,
+            _ if has_lease() && !is_shut() => Duration::ZERO,
+            _ => PATIENCE_CUT_OFF,
+        };
+        begun.elapsed() < patience
+    };
+    while goes_on() {
+        wait_a_moment();
+    }
+    check_membership()?;
+    let why = match serving() {
+        Serving::Yes if is_shut() => "Another server may have its place.",
+        Serving::Yes if has_lease() && unconfirmed_commits::may_lack_commits() => {
+            "Its standby or its replicas have not confirmed its last commits."
+        }
+        Serving::Yes if has_lease() => return Ok(()),
+        Serving::Yes => {
+            "No majority of the nodes has confirmed lately that this node is one of them."
+        }
+        Serving::Unconfirmed => {
+            "It was started, and no majority of the nodes has confirmed that its schema is current."
+        }
+        Serving::CaughtUp => "No majority of the nodes has confirmed that its schema is current.",
+        Serving::Behind => "It applies changes of the schema that were made while it was away.",
+    };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "this node does not serve sharded and replicated tables yet",
+    )
+    .detail(why)
+    .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for."))
+}
+
+pub static STANDING: Shared<Standing> =
+    // SAFETY: atomics.
+    unsafe { Shared::zeroed(c"shardman standing", || 1) };
+
+/// How this node stands to the schema; `None` before the server has started up.
+pub fn standing() -> Option<&'static Standing> {
+    STANDING.get()
+}
+
+/// Refuses a kind of table that release 0.1.0 does not know, until the cluster is upgraded.
+pub fn needs_upgrade(what: &str) -> Result<(), Report> {
+    const SINCE: LogVersion = LogVersion(2);
+    if all_have(SINCE) && is_upgraded() {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("{what} needs shardman {} on all nodes", SINCE.release()),
+    )
+    .hint("See shardman.version_info() on each node, and upgrade those that are behind."))
+}

@@ -1,0 +1,274 @@
+//! CREATE INDEX CONCURRENTLY on a managed table.
+//!
+//! PostgreSQL refuses it for partitioned tables. So each node builds an index on
+//! each of its leaves and replicas, concurrently; then an ordinary CREATE INDEX on the parent,
+//! in one transaction on all nodes, finds them and has nothing left to build.
+//! That transaction locks out writers for as long as it lasts, a moment, and
+//! gives up and tries again where it would have to wait for them.
+//!
+//! Of a replicated table each node builds the whole index on its copy. Then all of
+//! them get the name that was asked for, in one transaction.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::time::Duration;
+
+use cluster::TableId;
+use cluster::identifier::quote_identifier;
+use cluster::jobs::{Ending, IndexBuild, JobId};
+use pg::relation::qualified_name;
+use pg::strings::text_of;
+use pg::{Report, transaction, wait};
+use pgrx::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use super::indexes::{Leaf, copy_of, drop_loose_index, leaves_of, loose_indexes_of, replicas_of};
+use crate::catalog::registry;
+use crate::jobs::driver::Driving;
+use crate::jobs::kind::{Kind, LooseIndex, Next};
+use crate::jobs::{self, Tasking, top_level};
+use crate::node::serving;
+use crate::schema_change;
+
+const BUILD: &str = "build";
+const DROP: &str = "drop";
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// An index to be built.
+pub struct CreateIndex(pub IndexBuild);
+
+/// Where the job is.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum State {
+    /// The nodes build on their leaves.
+    #[default]
+    Building,
+    /// The parent had these indexes, by OID of the node that drives, and is to
+    /// get another one.
+    Attaching {
+        /// Which node that is.
+        on: u32,
+        /// OIDs.
+        before: Vec<u32>,
+    },
+}
+
+impl Kind for CreateIndex {
+    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+        match driving.state()? {
+            State::Building => {
+                driving.wait_for_older_jobs()?;
+                if copy_of(self.0.table)?.is_some() {
+                    driving.run_on_members(BUILD)?;
+                } else {
+                    // The last step builds what is missing.
+                    driving.run_everywhere(BUILD)?;
+                }
+                if let Some(copy) = copy_of(self.0.table)? {
+                    let (id, owner) = (driving.job().id, driving.job().owner.clone());
+                    return transaction::in_transaction(|| {
+                        // A node that has joined meanwhile has to build it, too. None joins under this lock.
+                        schema_change::lock_ddl()?;
+                        driving.wait_for_news(Duration::ZERO)?;
+                        if driving.members_without_task().next().is_some() {
+                            return Ok(Next::Again);
+                        }
+                        self.give_name(id, &owner, &copy).map(|()| Next::Finished(String::new()))
+                    });
+                }
+                let before = transaction::in_transaction(|| self.indexes_of_parent())?;
+                let on = driving.job().driver.map_or(0, |node| node.0);
+                driving.save(&State::Attaching { on, before })?;
+                Ok(Next::Again)
+            }
+            State::Attaching { on, before } => {
+                let here = driving.job().driver.map_or(0, |node| node.0);
+                let owner = driving.job().owner.clone();
+                transaction::in_transaction(|| {
+                    // An earlier attempt may have come as far as its commit.
+                    if self.is_there(on == here, &before)? { Ok(()) } else { self.attach(&owner) }
+                })?;
+                Ok(Next::Finished(String::new()))
+            }
+        }
+    }
+
+    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+        driving.run_everywhere(DROP)?;
+        debug_assert!(matches!(driving.ending(), Some(Ending::Failed | Ending::Canceled)));
+        Ok(Next::Finished(String::new()))
+    }
+
+    /// What became part of the parent's index is no more ours.
+    fn indexes_left(&self, id: JobId) -> Result<Vec<LooseIndex>, Report> {
+        let (suffix, on_copy) = (index_suffix(id), index_name(id, self.0.table, None));
+        let is_built = |index: &LooseIndex| match index.is_of_leaf() {
+            true => index.name.ends_with(&suffix),
+            false => index.name == on_copy,
+        };
+        Ok(loose_indexes_of(self.0.table)?.into_iter().filter(is_built).collect())
+    }
+
+    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+        match tasking.what.as_str() {
+            BUILD => self.build(tasking),
+            DROP => self.drop_built(tasking.job.id),
+            _ => Err(tasking.unknown()),
+        }
+    }
+}
+
+impl CreateIndex {
+    fn build(&self, tasking: &Tasking) -> Result<String, Report> {
+        let id = tasking.job.id;
+        // A node that has just returned may lack the table, or have outdated rows. Canceling the job ends this wait.
+        while !serving::is_serving() {
+            wait::pause(LOOK_AGAIN);
+        }
+        let leaves = leaves_of(self.0.table)?;
+        let there = loose_indexes_of(self.0.table)?;
+        for (done, leaf) in leaves.iter().enumerate() {
+            tasking.note(|| format!("{done} of {} partitions", leaves.len()))?;
+            self.build_on(id, leaf, &there)?;
+        }
+        for replica in replicas_of(self.0.table)? {
+            // It may be gone by now, or behind. The last step builds what is missing.
+            if let Err(report) = self.build_on(id, &replica, &there) {
+                log!(
+                    "shardman: job {id} has not indexed {}: {}",
+                    replica.qualified,
+                    report.message
+                );
+                let name = index_name(id, self.0.table, replica.label.as_deref());
+                let left = loose_indexes_of(self.0.table)?;
+                left.iter().filter(|index| index.name == name).try_for_each(drop_loose_index)?;
+            }
+        }
+        Ok(format!("{0} of {0} partitions", leaves.len()))
+    }
+
+    /// `there` are the indexes that earlier attempts have left.
+    fn build_on(&self, id: JobId, leaf: &Leaf, there: &[LooseIndex]) -> Result<(), Report> {
+        let name = index_name(id, self.0.table, leaf.label.as_deref());
+        match there.iter().find(|index| index.name == name) {
+            Some(index) if index.is_valid => return Ok(()),
+            // Its build was interrupted: what is left cannot be continued.
+            Some(half) => drop_loose_index(half)?,
+            None => {}
+        }
+        let unique = if self.0.is_unique { "UNIQUE " } else { "" };
+        top_level::run(&format!(
+            "CREATE {unique}INDEX CONCURRENTLY {} ON {} {}",
+            quote_identifier(&name),
+            leaf.qualified,
+            self.0.definition
+        ))
+    }
+
+    fn drop_built(&self, id: JobId) -> Result<String, Report> {
+        let built = self.indexes_left(id)?;
+        built.iter().try_for_each(drop_loose_index)?;
+        Ok(format!("dropped from {} partitions", built.len()))
+    }
+
+    /// The last step on a replicated table. Nothing is left to do if an earlier
+    /// attempt came as far as its commit.
+    fn give_name(&self, id: JobId, owner: &str, copy: &str) -> Result<(), Report> {
+        let built = index_name(id, self.0.table, None);
+        let found = Spi::get_one_with_args::<String>(
+            "SELECT (SELECT pg_catalog.string_agg(a.attname, '_' ORDER BY a.attnum)
+                     FROM pg_catalog.pg_index AS i
+                          JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
+                          JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) c.oid
+                     WHERE i.indrelid OPERATOR(pg_catalog.=) pg_catalog.to_regclass($1)
+                       AND c.relname OPERATOR(pg_catalog.=) $2)",
+            &[copy.into(), built.as_str().into()],
+        )?;
+        let Some(columns) = found else { return Ok(()) };
+        let Some(table) = registry()?.replicated(self.0.table) else { return Ok(()) };
+        // SAFETY: syscache look-ups and a choice of a name; palloc'd names.
+        let (schema, chosen) = unsafe {
+            let namespace = pg_sys::get_rel_namespace(table.rel);
+            let columns = CString::new(columns).unwrap_or_default();
+            let chosen = pg_sys::ChooseRelationName(
+                pg_sys::get_rel_name(table.rel),
+                columns.as_ptr(),
+                c"idx".as_ptr(),
+                namespace,
+                false,
+            );
+            (text_of(pg_sys::get_namespace_name(namespace)), text_of(chosen))
+        };
+        let name = self.0.name.clone().unwrap_or(chosen);
+        let (schema, built) = (quote_identifier(&schema), quote_identifier(&built));
+        let name = quote_identifier(&name);
+        jobs::run_as(owner, &format!("ALTER INDEX {schema}.{built} RENAME TO {name}"))
+    }
+
+    fn parent(&self) -> Result<pg_sys::Oid, Report> {
+        let registry = registry()?;
+        registry.table(self.0.table).map(|table| table.rel).ok_or_else(|| {
+            Report::new(
+                PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+                format!("table {} was dropped meanwhile", self.0.relation),
+            )
+        })
+    }
+
+    fn indexes_of_parent(&self) -> Result<Vec<u32>, Report> {
+        let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+            "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
+             WHERE indrelid OPERATOR(pg_catalog.=) $1",
+            &[self.parent()?.into()],
+        )?;
+        Ok(found.unwrap_or_default().into_iter().map(pg_sys::Oid::to_u32).collect())
+    }
+
+    /// Whether the parent has the index. OIDs say something on one node only;
+    /// elsewhere an index of the same definition is taken for it.
+    fn is_there(&self, is_same_node: bool, before: &[u32]) -> Result<bool, Report> {
+        let now = self.indexes_of_parent()?;
+        for index in now.iter().filter(|index| !is_same_node || !before.contains(index)) {
+            let described = Spi::get_one_with_args::<String>(
+                "SELECT shardman.describe_index($1)",
+                &[pg_sys::Oid::from(*index).into()],
+            )?;
+            let has_name = self.0.name.as_ref().is_none_or(|name| {
+                // SAFETY: a syscache look-up; a palloc'd name or null.
+                let found = unsafe { pg_sys::get_rel_name(pg_sys::Oid::from(*index)) };
+                // SAFETY: as above.
+                unsafe { text_of(found) == *name }
+            });
+            let is_same = |it: String| {
+                it.starts_with("CREATE UNIQUE ") == self.0.is_unique
+                    && it.ends_with(&self.0.definition)
+            };
+            if has_name && described.is_some_and(is_same) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn attach(&self, owner: &str) -> Result<(), Report> {
+        let unique = if self.0.is_unique { "UNIQUE " } else { "" };
+        let name = self.0.name.as_deref().map(quote_identifier).unwrap_or_default();
+        let table = qualified_name(self.parent()?);
+        let definition = &self.0.definition;
+        jobs::run_as(owner, &format!("CREATE {unique}INDEX {name} ON {table} {definition}"))
+    }
+}
+
+fn index_suffix(id: JobId) -> String {
+    format!("_job{id}")
+}
+
+/// The index of a leaf, or of a copy, while it is only the job's.
+fn index_name(id: JobId, table: TableId, leaf: Option<&str>) -> String {
+    let suffix = index_suffix(id);
+    match leaf {
+        Some(label) => format!("shard_{label}{suffix}"),
+        None => format!("copy_{table}{suffix}"),
+    }
+}

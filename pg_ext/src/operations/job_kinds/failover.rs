@@ -1,0 +1,252 @@
+//! Failover: promoting the replicas of a node that is down.
+//!
+//! The job does not fail. Ending a failover makes the replicas count as out of sync, and they may be all
+//! that is left of the node's partitions.
+
+use std::time::Duration;
+
+use cluster::NodeId;
+use cluster::metadata::{Metadata, MetadataCommand, Outcome, ReplicaCommand};
+use cluster::sharding::{
+    FailoverPlan, PROMOTION_LOCK_TIMEOUT, Place, Replicated, Survey, plan_failover,
+};
+use fdw::session;
+use pg::{Report, transaction, wait};
+use pgrx::prelude::*;
+use raft::{Request, Response};
+
+use super::promotion::{finish_on, partitions_of, promote, relocation, replicas_on};
+use crate::catalog::replica_levels::levels;
+use crate::jobs::driver::Driving;
+use crate::jobs::kind::{Kind, Next};
+use crate::jobs::submit::wait_until_applied;
+use crate::jobs::{self, errors};
+use crate::node::log_client::{self, confirmed_metadata};
+use crate::schema_change::{self, lock_ddl};
+use crate::txn::recovery::mark_promotion;
+
+/// Between two looks at what the failover waits for.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// After an error that is not known to be transient.
+const TRY_AGAIN: Duration = Duration::from_secs(15);
+
+/// The node that is down.
+pub struct ReplaceNode {
+    pub node: NodeId,
+}
+
+/// How far an attempt has come.
+enum Progress {
+    /// The job is done, except for what the text says.
+    Over(String),
+    /// Nothing can be done until this has happened.
+    Waiting(String),
+}
+
+impl Kind for ReplaceNode {
+    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+        let (message, pause) = match transaction::catching_errors(|| self.attempt()) {
+            Ok(Progress::Over(left_out)) => return Ok(Next::Finished(left_out)),
+            Ok(Progress::Waiting(reason)) => (reason, LOOK_AGAIN),
+            Err(report) if jobs::is_passing(&report) => return Err(report),
+            Err(report) => (errors::line(&report), TRY_AGAIN),
+        };
+        if driving.job().message != message {
+            log!("shardman: failover of node {}: {message}", self.node);
+        }
+        driving.tell(&message)?;
+        wait::pause(pause);
+        Ok(Next::Again)
+    }
+
+    /// Lets the node return. Replicas that the failover has not touched stay in sync.
+    fn clean_up(&self, _: &mut Driving) -> Result<Next, Report> {
+        if confirmed_metadata()?.is_failing_over(self.node) {
+            self.propose(ReplicaCommand::EndTakeover)?;
+        }
+        Ok(Next::Finished(String::new()))
+    }
+}
+
+impl ReplaceNode {
+    /// Each turn of the loop goes one step further, or finds that the situation has changed.
+    fn attempt(&self) -> Result<Progress, Report> {
+        let node = self.node;
+        let mut damaged = Vec::new();
+        loop {
+            let metadata = confirmed_metadata()?;
+            if !metadata.is_failing_over(node) && !metadata.needs_takeover(node) {
+                let reason = format!("node {node} is back, or has no replicas in sync any more");
+                return Ok(Progress::Over(reason));
+            }
+            // Until the node is fenced it can return, which ends all of these waits.
+            if metadata.ddl().pending().is_some_and(|(_, change)| change.coordinator == node) {
+                return Ok(Progress::Waiting(format!(
+                    "waits for node {node}: only it knows whether its last schema change was committed"
+                )));
+            }
+            let plan = transaction::in_transaction(|| self.plan(&metadata, &damaged))?;
+            if let Some(reason) = self.reason_to_wait(&plan) {
+                return Ok(Progress::Waiting(reason));
+            }
+            if !metadata.is_failing_over(node) {
+                // Until this entry the node could change the list of replicas in sync, so plan again.
+                self.propose(ReplicaCommand::BeginTakeover)?;
+            } else if let Some(replica_node) = self.finish(&metadata, &plan)? {
+                damaged.push(replica_node);
+            } else if let Some(left) =
+                transaction::in_transaction(|| self.promote(&plan, &damaged))?
+            {
+                self.propose(ReplicaCommand::EndTakeover)?;
+                return Ok(Progress::Over(match left {
+                    0 => String::new(),
+                    _ => format!(
+                        "{left} partitions without a replica in sync are still on node {node}"
+                    ),
+                }));
+            }
+        }
+    }
+
+    /// Asks the in-sync replica nodes what they hold, except those whose replicas are `damaged`.
+    fn plan(&self, metadata: &Metadata, damaged: &[NodeId]) -> Result<FailoverPlan, Report> {
+        let (mut replicas, mut unreachable) = (Vec::new(), Vec::new());
+        let in_sync = metadata.in_sync_replica_nodes(self.node).into_iter();
+        for node in in_sync.filter(|node| !damaged.contains(node) && !metadata.is_given_up(*node)) {
+            match replicas_on(node, self.node)? {
+                Some(held) => replicas.extend(held),
+                None => unreachable.push(node),
+            }
+        }
+        let levels = levels()?;
+        let partitions = partitions_of(&replicas)?.into_iter().filter(|it| it.node == self.node);
+        let partitions: Vec<_> = partitions
+            .filter_map(|it| Some(Replicated { wanted: *levels.get(&it.group)?, ..it }))
+            .collect();
+        Ok(plan_failover(&Survey {
+            partitions: &partitions,
+            unreachable: &unreachable,
+            out_of_sync: &self.out_of_sync(metadata, &partitions)?,
+            recorded_target: metadata.failover_outcome(self.node).map(|outcome| outcome.target),
+            is_forced: metadata.forced_removal(self.node).is_some(),
+        }))
+    }
+
+    /// Finds the nodes for [`Survey::out_of_sync`]. It asks nobody if all `partitions` have their replica in sync.
+    fn out_of_sync(
+        &self,
+        metadata: &Metadata,
+        partitions: &[Replicated],
+    ) -> Result<Vec<NodeId>, Report> {
+        let lacking = partitions.iter().filter(|it| it.wanted > 0 && it.replicas.is_empty());
+        let lacking: Vec<_> = lacking.map(|it| (it.group.0, it.partition.0)).collect();
+        let mut nodes = Vec::new();
+        if lacking.is_empty() {
+            return Ok(nodes);
+        }
+        let in_sync = metadata.in_sync_replica_nodes(self.node);
+        for node in metadata.nodes().filter(|it| it.state.holds_schema()).map(|it| it.id) {
+            if node == self.node || in_sync.contains(&node) || metadata.is_given_up(node) {
+                continue;
+            }
+            let held = replicas_on(node, self.node)?;
+            if held.is_none_or(|held| {
+                held.iter().any(|(group, number, _)| lacking.contains(&(*group, *number)))
+            }) {
+                nodes.push(node);
+            }
+        }
+        Ok(nodes)
+    }
+
+    fn reason_to_wait(&self, plan: &FailoverPlan) -> Option<String> {
+        let node = self.node;
+        let list = |nodes: &[NodeId]| {
+            nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ")
+        };
+        match plan {
+            FailoverPlan::NothingToPromote | FailoverPlan::Promote { .. } => None,
+            FailoverPlan::WaitForReplicaNodes(nodes) => Some(format!(
+                "waits for replicas of node {node} on {}; start the server there, or give it up with shardman.rm_node(force => true)",
+                list(nodes)
+            )),
+            FailoverPlan::WaitForOperator(nodes) => Some(format!(
+                "waits for node {node}: its replicas on {} may have only a part of its last commits; shardman.rm_node({node}, force => true) promotes them anyway",
+                list(nodes)
+            )),
+        }
+    }
+
+    /// Has the chosen replica nodes apply the last changes. The target goes first, because it records
+    /// the outcome of the failed node's transactions. Returns a node whose replicas turn out damaged
+    /// or incomplete.
+    ///
+    /// This comes before the DDL lock, whose holder may wait for a transaction in doubt.
+    fn finish(&self, metadata: &Metadata, plan: &FailoverPlan) -> Result<Option<NodeId>, Report> {
+        let FailoverPlan::Promote { target, promotions } = plan else { return Ok(None) };
+        let mut nodes: Vec<_> = promotions.iter().map(|place| place.destination).collect();
+        nodes.sort_unstable_by_key(|node| (node != target, *node));
+        nodes.dedup();
+        for node in nodes {
+            match transaction::in_transaction(|| {
+                finish_on(node, self.node, metadata.life_of(self.node))
+            }) {
+                Err(report) if report.code == PgSqlErrorCode::ERRCODE_DATA_CORRUPTED => {
+                    let reason = errors::line(&report);
+                    warning!("shardman: the replicas on node {node} are not promoted: {reason}");
+                    return Ok(Some(node));
+                }
+                Err(report) => return Err(report),
+                Ok(complete) => {
+                    let is_complete =
+                        |it: &Place| complete.contains(&(it.group.0, it.partition.0, node));
+                    if !promotions.iter().filter(|it| it.destination == node).all(is_complete) {
+                        return Ok(Some(node));
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Carries the plan out and returns how many partitions stay on the failed node; `None` if the plan
+    /// is outdated.
+    fn promote(&self, plan: &FailoverPlan, damaged: &[NodeId]) -> Result<Option<usize>, Report> {
+        mark_promotion()?;
+        lock_ddl()?;
+        // With the DDL lock no replica or partition changes its place.
+        let metadata = confirmed_metadata()?;
+        if !metadata.is_failing_over(self.node) || self.plan(&metadata, damaged)? != *plan {
+            return Ok(None);
+        }
+        let promotions: &[Place] = match plan {
+            FailoverPlan::Promote { promotions, .. } => promotions,
+            _ => &[],
+        };
+        let on_node = partitions_of(&[])?.iter().filter(|it| it.node == self.node).count();
+        if !promotions.is_empty() {
+            limit_lock_waits()?;
+            let chosen: Vec<_> = promotions.iter().copied().map(relocation).collect();
+            promote(&chosen)?;
+            log!("shardman: promoting {} replicas of node {}", chosen.len(), self.node);
+        }
+        Ok(Some(on_node - promotions.len()))
+    }
+
+    /// A refusal means that the node has returned or was removed, which the next look shows.
+    fn propose(&self, command: ReplicaCommand) -> Result<(), Report> {
+        let command = MetadataCommand::Replicas { node: self.node, command };
+        match log_client::ask(&Request::Propose(command))? {
+            Response::Proposed { index, outcome: Outcome::Applied } => wait_until_applied(index),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Statements on healthy partitions wait behind a promotion that waits for a lock.
+fn limit_lock_waits() -> Result<(), Report> {
+    let limit = format!("SET LOCAL lock_timeout = {}", PROMOTION_LOCK_TIMEOUT.as_millis());
+    Spi::run(&limit)?;
+    let others = schema_change::present(&schema_change::missing_members()?)?;
+    Ok(session::execute_on_all(&others, &limit)?)
+}

@@ -1,0 +1,133 @@
+//! Where this node keeps the rows of a managed table, and the indexes there: the
+//! leaves of a sharded table, or a replicated table itself.
+
+use cluster::TableId;
+use cluster::sharding::{LeafName, REPLICA_SCHEMA};
+use pg::relation::qualified_name;
+use pg::{Report, transaction};
+use pgrx::prelude::*;
+
+use crate::catalog::registry;
+use crate::ha::replicas;
+use crate::jobs::kind::LooseIndex;
+use crate::jobs::top_level;
+use crate::partitions::lookup;
+
+/// A table of this node with rows: a leaf, a subpartition, or the copy of a replicated table.
+pub struct Leaf {
+    /// Short, and no other one's in the cluster; none for a copy.
+    pub label: Option<String>,
+    /// Qualified and quoted.
+    pub qualified: String,
+}
+
+/// This node's leaves of a table, or their subpartitions, by name, or its copy; none if the table is gone.
+pub fn leaves_of(table: TableId) -> Result<Vec<Leaf>, Report> {
+    let rows = rows(
+        "SELECT c.relname::pg_catalog.text, pg_catalog.format('%I.%I', n.nspname, c.relname)
+         FROM shardman.sharded_table AS t
+              CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS i
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.relid
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE t.table_id OPERATOR(pg_catalog.=) $1 AND c.relkind OPERATOR(pg_catalog.=) 'r'
+         ORDER BY 1",
+        table.0 as i64,
+    )?;
+    let leaf =
+        |(name, qualified): (String, String)| Some(Leaf { label: Some(label(&name)?), qualified });
+    let leaves: Vec<_> = rows.into_iter().filter_map(leaf).collect();
+    let copy = copy_of(table)?.map(|qualified| Leaf { label: None, qualified });
+    Ok(leaves.into_iter().chain(copy).collect())
+}
+
+/// This node's replicas of other nodes' leaves of a table.
+pub fn replicas_of(table: TableId) -> Result<Vec<Leaf>, Report> {
+    let replicas = transaction::in_transaction(|| replicas::replicas_of(table))?.into_iter();
+    let leaf = |(_, it): (_, lookup::Leaf)| Leaf {
+        label: label(&it.name),
+        qualified: it.within(REPLICA_SCHEMA),
+    };
+    Ok(replicas.map(leaf).collect())
+}
+
+/// `7_3` of partition 3 of table 7, `7_3_s2` of its subpartition 2.
+fn label(name: &str) -> Option<String> {
+    let (leaf, subpart) = LeafName::parse_any(name)?;
+    let label = format!("{}_{}", leaf.table, leaf.partition);
+    Some(subpart.map_or(label.clone(), |number| format!("{label}_s{number}")))
+}
+
+/// This node's copy of a replicated table, qualified and quoted; `None` if the table
+/// is none, or gone.
+pub fn copy_of(table: TableId) -> Result<Option<String>, Report> {
+    transaction::in_transaction(|| {
+        let rel = registry()?.replicated(table).map(|table| table.rel);
+        Ok(rel.map(qualified_name))
+    })
+}
+
+/// Indexes of this node's leaves of a table that are no parts of an index of
+/// the parent, or those of its replicas or its copy, by name.
+pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
+    let rows = rows(
+        "SELECT x.relname::pg_catalog.text,
+                CASE WHEN d.indisvalid AND d.indisready THEN 't' ELSE 'f' END
+                    OPERATOR(pg_catalog.||) n.nspname::pg_catalog.text
+         FROM (SELECT i.relid
+               FROM shardman.sharded_table AS t
+                    CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS i
+               WHERE t.table_id OPERATOR(pg_catalog.=) $1 AND i.level OPERATOR(pg_catalog.>) 0
+               UNION ALL
+               SELECT oid FROM pg_catalog.pg_class
+               WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('shardman_replica')
+                 AND pg_catalog.starts_with(relname::pg_catalog.text, pg_catalog.concat('shard_', $1, '_'))
+               UNION ALL
+               SELECT rel FROM shardman.replicated_table
+               WHERE table_id OPERATOR(pg_catalog.=) $1) AS leaf (rel)
+              JOIN pg_catalog.pg_index AS d ON d.indrelid OPERATOR(pg_catalog.=) leaf.rel
+              JOIN pg_catalog.pg_class AS x ON x.oid OPERATOR(pg_catalog.=) d.indexrelid
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) x.relnamespace
+         WHERE NOT x.relispartition
+         ORDER BY 1",
+        table.0 as i64,
+    )?;
+    let index = |(name, rest): (String, String)| LooseIndex {
+        name,
+        is_valid: rest.starts_with('t'),
+        schema: rest.get(1..).unwrap_or_default().to_owned(),
+    };
+    Ok(rows.into_iter().map(index).collect())
+}
+
+/// Names of the indexes of this node's leaves that are parts of an index of the
+/// parent, given qualified and quoted.
+pub fn leaf_indexes_of(index: &str) -> Result<Vec<String>, Report> {
+    transaction::in_transaction(|| {
+        let found = Spi::get_one_with_args::<Vec<String>>(
+            "SELECT pg_catalog.array_agg(c.relname::pg_catalog.text ORDER BY c.relname)
+             FROM pg_catalog.pg_inherits AS i
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+             WHERE i.inhparent OPERATOR(pg_catalog.=) pg_catalog.to_regclass($1)",
+            &[index.into()],
+        )?;
+        Ok(found.unwrap_or_default())
+    })
+}
+
+/// Drops such an index, whatever state it is in.
+pub fn drop_loose_index(index: &LooseIndex) -> Result<(), Report> {
+    top_level::run(&format!("DROP INDEX CONCURRENTLY IF EXISTS {}", index.qualified()))
+}
+
+fn rows(query: &str, table: i64) -> Result<Vec<(String, String)>, Report> {
+    transaction::in_transaction(|| {
+        Spi::connect(|client| {
+            let rows = client.select(query, None, &[table.into()])?;
+            let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
+                let value = |at| row.get::<String>(at).map(Option::unwrap_or_default);
+                Ok::<_, Report>((value(1)?, value(2)?))
+            };
+            rows.map(read).collect()
+        })
+    })
+}

@@ -1,0 +1,114 @@
+//! The steps that a failover and a planned switchover to replicas have in common.
+
+use std::time::Duration;
+
+use cluster::ddl::NodeCommand;
+use cluster::rebalance::Relocation;
+use cluster::sharding::{Place, Replicated, after_loss};
+use cluster::txn::Life;
+use cluster::{NodeId, PartitionNumber};
+use pg::Report;
+use pgrx::prelude::*;
+
+use crate::catalog::registry;
+use crate::jobs::is_passing;
+use crate::operations::moves::apply_promotion;
+use crate::rpc::autonomous::Dialog;
+use crate::rpc::peers;
+use crate::schema_change::send;
+
+/// For logging in to a replica node, and for its list of replicas.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+
+/// A replica: colocation group, partition, and the node that has it.
+type Replica = (u64, u16, NodeId);
+
+/// The complete replicas that `node` has of `source`'s partitions; `None` if it is down or does not
+/// answer.
+pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>, Report> {
+    let member = registry()?.member(node).filter(|member| member.is_active).cloned();
+    let Some(member) = member else { return Ok(None) };
+    let query = format!(
+        "SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(group_id, pnum)), '[]')
+         FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) {source}"
+    );
+    let session = Dialog::open_bounded_member_session(&member, ANSWERS_WITHIN);
+    match session.and_then(|session| session.if_recognised(&member)?.value(&query)) {
+        Ok(answer) => read_replicas(&answer, node).map(Some),
+        Err(report) if is_passing(&report) => Ok(None),
+        Err(report) => Err(report),
+    }
+}
+
+/// Has `node` apply the last changes of `source`, and returns its complete replicas. `lost` is the
+/// incarnation in which the source has failed, or `None` for a planned switchover.
+pub fn finish_on(node: NodeId, source: NodeId, lost: Option<Life>) -> Result<Vec<Replica>, Report> {
+    let member = registry()?.member(node).cloned().ok_or_else(|| peers::no_such_node(node))?;
+    let life = lost.map_or(0, |life| life.0);
+    let mut session = Dialog::open_member_session(&member)?;
+    let answer = session.value(&format!("SELECT shardman.finish_replicas({source}, {life})"))?;
+    read_replicas(&answer, node)
+}
+
+/// For a planned switchover: has the active ones of `nodes` apply what they have received of `source`,
+/// and returns their complete replicas.
+pub fn finish(source: NodeId, nodes: &[NodeId]) -> Result<Vec<Replica>, Report> {
+    let mut replicas = Vec::new();
+    for node in nodes {
+        if registry()?.member(*node).is_some_and(|member| member.is_active) {
+            replicas.extend(finish_on(*node, source, None)?);
+        }
+    }
+    Ok(replicas)
+}
+
+fn read_replicas(answer: &str, node: NodeId) -> Result<Vec<Replica>, Report> {
+    let held: Vec<(u64, u16)> = serde_json::from_str(answer).map_err(|error| {
+        let message = format!("could not read which replicas node {node} has");
+        Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, message)
+            .detail(format!("It has answered \"{answer}\": {error}."))
+            .hint("All nodes must run the same version of shardman.")
+    })?;
+    Ok(held.into_iter().map(|(group, number)| (group, number, node)).collect())
+}
+
+/// All partitions of the cluster, each with its nodes among `replicas`. `wanted` is left at 0.
+pub fn partitions_of(replicas: &[Replica]) -> Result<Vec<Replicated>, Report> {
+    let registry = registry()?;
+    let mut groups: Vec<_> = registry.tables().iter().map(|table| table.group_id).collect();
+    groups.sort_unstable();
+    groups.dedup();
+    let mut all = Vec::new();
+    for group in groups {
+        let placement = registry.placement(group).unwrap_or_default();
+        for (number, node) in (0u16..).zip(placement) {
+            let of_it = |(of, at, _): &&Replica| (*of, *at) == (group.0, number);
+            let replicas = replicas.iter().filter(of_it).map(|(.., holder)| *holder).collect();
+            let partition = PartitionNumber(number);
+            all.push(Replicated { group, partition, node: *node, replicas, wanted: 0 });
+        }
+    }
+    Ok(all)
+}
+
+/// For a planned switchover: the replica to promote for each partition of `source`.
+pub fn choose(source: NodeId, replicas: &[Replica]) -> Result<Vec<Relocation>, Report> {
+    let registry = registry()?;
+    let active = registry.members().iter().filter(|member| member.is_active);
+    let active: Vec<_> = active.map(|member| member.id).collect();
+    Ok(after_loss(&partitions_of(replicas)?, source, &active).into_iter().map(relocation).collect())
+}
+
+/// The promotion of a replica in the form that nodes send each other.
+pub fn relocation(Place { group, partition, source, destination }: Place) -> Relocation {
+    Relocation { job: 0, group, partition, source, destination, stays: false }
+}
+
+/// Promotes the chosen replicas on all nodes. The current transaction must hold the DDL lock.
+pub fn promote(chosen: &[Relocation]) -> Result<(), Report> {
+    chosen.iter().try_for_each(|relocation| {
+        send::tell_all_beside(&NodeCommand::PromoteReplica(*relocation), || {
+            apply_promotion(relocation)
+        })
+    })
+}

@@ -1,0 +1,210 @@
+//! A table is made anew while it is used.
+
+use std::time::{Duration, Instant};
+
+use cluster::jobs::{Job, JobKind, JobStatus, Present, Redistribution};
+use cluster::redistribution::{ReplicaWait, is_close};
+use pg::{Report, transaction};
+use pgrx::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use crate::ddl::{ForeignKey, Online, watch_here};
+use crate::jobs::driver::Driving;
+use crate::jobs::kind::{Kind, Next};
+use crate::jobs::{Tasking, is_passing};
+use crate::node::identity::my_identity;
+
+const WATCH: &str = "watch";
+const COPY: &str = "copy";
+/// For one look at the log.
+const LOOK: Duration = Duration::from_secs(30);
+/// Between two counts of replicas, unless the log changes earlier.
+const COUNT_AGAIN: Duration = Duration::from_secs(1);
+
+/// What it is to become.
+pub struct Redistribute(pub Redistribution);
+
+/// Where the job is.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum State {
+    /// The new tables are made.
+    #[default]
+    Making,
+    /// Rows are copied; what changes is written down, or is about to be.
+    Copying { shape: String },
+    /// What has changed since is copied, and the new tables take the places of the present ones. Then
+    /// these foreign keys are validated.
+    Switching { shape: String, keys: Vec<ForeignKey> },
+}
+
+impl Kind for Redistribute {
+    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+        let job = driving.job().clone();
+        let online = Online::of(&job, &self.0);
+        let state = driving.state()?;
+        // An earlier attempt may have come as far as its commit.
+        let is_over = matches!(state, State::Switching { .. })
+            && transaction::in_transaction(|| online.is_over())?;
+        if !is_over {
+            self.check_node()?;
+        }
+        match state {
+            State::Making => {
+                driving.wait_for_older_jobs()?;
+                let shape = transaction::in_transaction(|| online.make())?;
+                driving.save(&State::Copying { shape })?;
+            }
+            State::Copying { shape } => {
+                if matches!(self.0.table, Present::Sharded(_)) {
+                    driving.run_on_members(WATCH)?;
+                }
+                driving.tell("copies rows")?;
+                match transaction::in_transaction(|| online.is_local())? {
+                    true => driving.run_on_members(COPY)?,
+                    false => online.copy()?,
+                }
+                let keys = transaction::in_transaction(|| online.foreign_keys())?;
+                driving.save(&State::Switching { shape, keys })?;
+            }
+            State::Switching { shape, keys } => {
+                let mut are_replicas_coming = true;
+                if !is_over {
+                    transaction::in_transaction(|| online.check_shape(&shape))?;
+                    are_replicas_coming = self.wait_until_in_sync(driving, &online, false)?;
+                    if driving.ending().is_some() {
+                        return Ok(Next::Again);
+                    }
+                    wait_for_replicas(driving, &online)?;
+                    self.catch_up(driving, &online)?;
+                    self.switch(&online, &shape, &keys)?;
+                }
+                keys.iter().try_for_each(ForeignKey::validate)?;
+                // The switch drops replicas that cannot follow one of its statements.
+                let has_replicas =
+                    are_replicas_coming && self.wait_until_in_sync(driving, &online, true)?;
+                return Ok(Next::Finished(match has_replicas {
+                    true => String::new(),
+                    false => format!(
+                        "table {} lacks replicas that could not be made; see shardman.replicas and shardman.cmd_log",
+                        self.0.relation
+                    ),
+                }));
+            }
+        }
+        Ok(Next::Again)
+    }
+
+    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+        let job = driving.job().clone();
+        let online = Online::of(&job, &self.0);
+        transaction::in_transaction(|| online.take_back())?;
+        let mut message = job.message.clone();
+        if let State::Switching { keys, .. } = driving.state()? {
+            for key in keys {
+                match key.validate() {
+                    // Rows were lost, for instance, which no further attempt mends.
+                    Err(report) if !is_passing(&report) => {
+                        message =
+                            format!("could not validate {key}: {}; {message}", report.message);
+                    }
+                    validated => validated?,
+                }
+            }
+        }
+        Ok(Next::Finished(message))
+    }
+
+    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+        match tasking.what.as_str() {
+            WATCH => watch_here(tasking),
+            COPY => transaction::in_transaction(|| Online::of(&tasking.job, &self.0).copy_here())
+                .map(|()| "copied".to_owned()),
+            _ => Err(tasking.unknown()),
+        }
+    }
+}
+
+/// Replicas that are being made of the tables are not left half-made.
+fn wait_for_replicas(driving: &mut Driving, online: &Online<'_>) -> Result<(), Report> {
+    let groups = transaction::in_transaction(|| online.groups())?;
+    loop {
+        let making = driving.metadata().jobs().all().find(|job| {
+            let is_ours =
+                matches!(&job.kind, JobKind::CreateReplica { group, .. } if groups.contains(group));
+            is_ours && makes_replica(job)
+        });
+        let Some(job) = making.map(|job| job.id) else { return Ok(()) };
+        driving.tell(&format!("waits for job {job}, which makes a replica"))?;
+        driving.wait_for_news(LOOK)?;
+    }
+}
+
+fn makes_replica(job: &Job) -> bool {
+    matches!(job.kind, JobKind::CreateReplica { .. })
+        && job.status == JobStatus::InProgress
+        && job.driver.is_some()
+}
+
+impl Redistribute {
+    /// Another node drives the job when the one with the ordinary table is down.
+    fn check_node(&self) -> Result<(), Report> {
+        let me = my_identity()?.node_id;
+        let Some(node) = self.0.node().filter(|node| *node != me) else { return Ok(()) };
+        let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+        Err(Report::new(code, format!("node {node}, which has to copy the rows, went down")))
+    }
+
+    /// Waits until the new tables have their replicas. False if some cannot be made, or the job is
+    /// canceled.
+    fn wait_until_in_sync(
+        &self,
+        driving: &mut Driving,
+        online: &Online<'_>,
+        is_switched: bool,
+    ) -> Result<bool, Report> {
+        // An ordinary table has no replicas to lose.
+        if matches!(self.0.table, Present::Ordinary(..)) {
+            return Ok(true);
+        }
+        let (mut wait, mut counted) = (ReplicaWait::default(), Instant::now());
+        loop {
+            let missing = transaction::in_transaction(|| online.missing_replicas(is_switched))?;
+            if missing == 0 {
+                return driving.tell("").map(|()| true);
+            }
+            let is_one_being_made = driving.metadata().jobs().all().any(makes_replica);
+            let elapsed = std::mem::replace(&mut counted, Instant::now()).elapsed();
+            if driving.ending().is_some() || !wait.goes_on(missing, is_one_being_made, elapsed) {
+                return Ok(false);
+            }
+            driving.tell(&format!("waits for replicas of the new table: {missing} missing"))?;
+            driving.wait_for_news(COUNT_AGAIN)?;
+        }
+    }
+
+    /// Until little is left.
+    fn catch_up(&self, driving: &mut Driving, online: &Online<'_>) -> Result<(), Report> {
+        let mut before = None;
+        loop {
+            let began = Instant::now();
+            let count = online.catch_up()?;
+            let took = began.elapsed();
+            if is_close(took, before) {
+                return Ok(());
+            }
+            before = Some(took);
+            driving.tell(&format!("copies what has changed since: {count} rows"))?;
+        }
+    }
+
+    fn switch(&self, online: &Online<'_>, shape: &str, keys: &[ForeignKey]) -> Result<(), Report> {
+        let since = transaction::in_transaction(|| online.switch(shape, keys))?;
+        log!(
+            "shardman: others waited {} ms for table {} to be switched",
+            since.elapsed().as_millis(),
+            self.0.relation
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,328 @@
+//! Taking a node out of the cluster.
+
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use cluster::ddl_log::DdlCommand;
+use cluster::jobs::{JobId, JobKind};
+use cluster::metadata::{MetadataCommand, Outcome, Refusal, RemovalObstacle};
+use pg::session::current_user;
+use pg::{OrRaise, Report, transaction, wait};
+use pgrx::prelude::*;
+use raft::{Request, Response};
+use serde::{Deserialize, Serialize};
+
+use super::promotion::{choose, partitions_of, replicas_on};
+use crate::catalog::{queries, registry};
+use crate::jobs::driver::Driving;
+use crate::jobs::kind::{Kind, Next};
+use crate::jobs::submit;
+use crate::node::identity::my_identity;
+use crate::node::log_client::{self, confirmed_metadata, propose};
+use crate::node::member_list;
+use crate::node::role::random_hex;
+use crate::operations::moves::forget_pins_to;
+use crate::rpc::autonomous::Dialog;
+use crate::schema_change::lock_ddl;
+use crate::tables::replicated;
+
+/// For logging in to the node that goes, and for its answer.
+const BOUND: Duration = Duration::from_secs(5);
+/// Between two looks at a failover that the removal waits for.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
+
+/// The node.
+pub struct RemoveNode {
+    pub node: NodeId,
+    pub force: bool,
+}
+
+/// Where the job is.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum State {
+    /// Nothing was done.
+    #[default]
+    Beginning,
+    /// Its record may be gone from the log; these were in it.
+    Removing { connstr: String, name: String },
+    /// It is no member of Raft any more and is to know it.
+    Telling { connstr: String, name: String },
+}
+
+impl Kind for RemoveNode {
+    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+        match driving.state::<State>()? {
+            State::Beginning => {
+                let record = driving.metadata().node(self.node).ok_or_else(|| self.unknown())?;
+                let (connstr, name) = (record.connstr.clone(), record.name.clone());
+                if driving.active_nodes().iter().all(|node| *node == self.node) {
+                    let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+                    return Err(Report::new(code, format!("node {} is the only one", self.node)));
+                }
+                transaction::in_transaction(|| self.settle_its_intent())?;
+                if let Some(reason) = transaction::in_transaction(|| self.reason_to_wait(&name))? {
+                    driving.tell(&reason)?;
+                    wait::pause(LOOK_AGAIN);
+                    return Ok(Next::Again);
+                }
+                driving.save(&State::Removing { connstr, name })?;
+                Ok(Next::Again)
+            }
+            State::Removing { connstr, name } => {
+                transaction::in_transaction(|| self.take_out(&name))?;
+                driving.save(&State::Telling { connstr, name })?;
+                Ok(Next::Again)
+            }
+            State::Telling { connstr, name } => {
+                transaction::in_transaction(|| forget_pins_to(self.node))?;
+                let told = transaction::in_transaction(|| tell(self.node, &connstr, &name));
+                Ok(Next::Finished(match told {
+                    Ok(()) => String::new(),
+                    Err(report) => format!(
+                        "node {} was removed but could not be told: {}; it will be refused when it comes back",
+                        self.node, report.message
+                    ),
+                }))
+            }
+        }
+    }
+}
+
+impl RemoveNode {
+    /// Settles the last schema change of a node that is given up, on its behalf: all further changes, and its failover, wait
+    /// for that. The change counts as committed if another node has committed its part.
+    fn settle_its_intent(&self) -> Result<(), Report> {
+        let (node, metadata) = (self.node, confirmed_metadata()?);
+        let pending = metadata
+            .ddl()
+            .pending()
+            .filter(|(_, it)| it.coordinator == node && metadata.is_given_up(node));
+        let Some(token) = pending.map(|(_, it)| it.entry.token) else { return Ok(()) };
+        let is_done =
+            format!("SELECT EXISTS (SELECT FROM shardman.ddl_done WHERE token = {token})");
+        let mut is_committed = false;
+        for other in registry()?.members().iter().filter(|it| it.is_active || it.is_down) {
+            if !metadata.is_given_up(other.id) {
+                is_committed |=
+                    Dialog::open_bounded_member_session(other, BOUND)?.value(&is_done)? == "t";
+            }
+        }
+        propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: node, is_committed }))
+    }
+
+    /// What has to come first. A failover does, since a removal makes the log forget which replicas are in sync.
+    fn reason_to_wait(&self, name: &str) -> Result<Option<String>, Report> {
+        let (node, metadata) = (self.node, confirmed_metadata()?);
+        // A pending intent holds up the DDL lock, and this job can settle it only once its node is marked down.
+        if metadata.ddl().pending().is_some_and(|(_, it)| it.coordinator == node) {
+            return Ok(Some(format!(
+                "waits for the outcome of the last schema change of node {node}"
+            )));
+        }
+        let has_partitions = partitions_of(&[])?.iter().any(|it| it.node == node);
+        // Without force, `check_empty` refuses a node with partitions.
+        Ok(match metadata.removal_obstacle(node, has_partitions && self.force) {
+            None => self.need_for_node()?,
+            Some(RemovalObstacle::OwnFailover) if metadata.has_standby_in_sync(node) => {
+                Some(format!(
+                    "waits for the standby of node {node} to take over; after shardman.rm_standby({node}) its replicas are promoted"
+                ))
+            }
+            Some(RemovalObstacle::OwnFailover) => Some(format!(
+                "waits for the failover of node {node} to its replicas; see its job replace_node"
+            )),
+            Some(RemovalObstacle::FailoverOf(failed)) => Some(format!(
+                "waits for the failover of node {failed}, whose replicas are on node {node}"
+            )),
+            // Any question shows whether the node is alive.
+            Some(RemovalObstacle::ActiveWithReplicas) => match replicas_on(node, node)? {
+                None => Some(format!(
+                    "waits for node {node} to be marked down, so that its replicas are promoted"
+                )),
+                Some(_) => {
+                    self.check_no_replica_is_lost(&metadata.in_sync_replica_nodes(node), name)?;
+                    self.need_for_node()?
+                }
+            },
+        })
+    }
+
+    /// Why the others cannot yet do without a node that is not down: for its vote, or for the outcome of a transaction that it
+    /// has coordinated.
+    fn need_for_node(&self) -> Result<Option<String>, Report> {
+        let (node, registry) = (self.node, registry()?);
+        let Some(leaving) = registry.member(node).filter(|it| !it.is_down) else { return Ok(None) };
+        let has_outcomes = leaving.is_active && !self.force;
+        let in_doubt =
+            format!("SELECT gid FROM shardman.in_doubt WHERE coordinator = {node} AND age > '1 s'");
+        let (mut answering, mut silent) = (0, None);
+        for other in registry.members().iter().filter(|it| it.id != node) {
+            let session = Dialog::open_bounded_member_session(other, BOUND);
+            match session.and_then(|mut session| session.column(&in_doubt)) {
+                Ok(gids) if has_outcomes && !gids.is_empty() => {
+                    return Ok(Some(format!(
+                        "waits for transactions of node {node} that are in doubt on node {}",
+                        other.id
+                    )));
+                }
+                Ok(_) => answering += 1,
+                Err(report) => silent = Some((other.id, report.message)),
+            }
+        }
+        // At most three vote, so two keep the majority. It cannot rest on a node that does not answer.
+        let is_vote_needed =
+            || answering < 2 && Dialog::open_bounded_member_session(leaving, BOUND).is_ok();
+        Ok(silent.filter(|_| has_outcomes || is_vote_needed()).map(|(other, why)| {
+            format!("waits for node {other} ({why}); start it, or cancel this job and remove that node first")
+        }))
+    }
+
+    /// Refuses to remove a running node whose partitions have replicas on the nodes `in_sync`.
+    fn check_no_replica_is_lost(&self, in_sync: &[NodeId], name: &str) -> Result<(), Report> {
+        let node = self.node;
+        let mut replicas = Vec::new();
+        for replica_node in in_sync {
+            // A running node takes a replica node that does not answer out of sync.
+            replicas.extend(replicas_on(*replica_node, node)?.into_iter().flatten());
+        }
+        if choose(node, &replicas)?.is_empty() {
+            return Ok(());
+        }
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+            format!("node \"{name}\" is running, and its partitions have replicas in sync"),
+        )
+        .detail(format!(
+            "Removing it would lose them; promote them first, with shardman.drain_node({node}, promote => true)."
+        )))
+    }
+
+    /// Takes its record out of the log, while no table can be given to it.
+    fn take_out(&self, name: &str) -> Result<(), Report> {
+        lock_ddl()?;
+        let mut others = self.sessions_with_others()?;
+        let held = Instant::now();
+        // An earlier attempt may have come as far as this.
+        let holds = !self.force && registry()?.member(self.node).is_some();
+        if holds {
+            check_empty(self.node, name)?;
+            // Who has begun to write replicated tables ends with the nodes that it
+            // began with.
+            replicated::hold_writers()?;
+        }
+        // Voters first: once its record is gone nobody hears it, and of two no majority would be left.
+        log_client::ask(&Request::RemoveMember { node: self.node })?;
+        let command = MetadataCommand::RemoveNode { node: self.node };
+        match log_client::ask(&Request::Propose(command))? {
+            Response::Proposed {
+                outcome: Outcome::Refused(Refusal::UnknownNode { .. }), ..
+            } => {}
+            Response::Proposed { outcome: Outcome::Applied, .. } => {}
+            other => {
+                let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+                let report = Report::new(code, format!("could not remove node {}", self.node));
+                return Err(report.detail(format!("{other:?}")));
+            }
+        }
+        replicated::end_writing();
+        self.wait_until_unlisted(&mut others)?;
+        if holds {
+            log!(
+                "shardman: writers of replicated tables waited {} ms for node {} to leave",
+                held.elapsed().as_millis(),
+                self.node
+            );
+        }
+        Ok(())
+    }
+
+    /// With the nodes that stay, by name.
+    fn sessions_with_others(&self) -> Result<Vec<(String, Dialog)>, Report> {
+        let me = my_identity()?.node_id;
+        let registry = registry()?;
+        let stays = |id: NodeId| id != me && id != self.node;
+        let others = registry.members().iter().filter(|node| node.is_active && stays(node.id));
+        others.map(|other| Ok((other.name.clone(), Dialog::open_member_session(other)?))).collect()
+    }
+
+    /// From here on no node gives it a partition.
+    fn wait_until_unlisted(&self, others: &mut [(String, Dialog)]) -> Result<(), Report> {
+        member_list::wait_until(
+            || Ok(registry()?.member(self.node).is_none()),
+            "the node to be gone",
+        )?;
+        for (name, session) in others {
+            let sql = format!(
+                "SELECT 1 FROM shardman.node WHERE id OPERATOR(pg_catalog.=) {}",
+                self.node
+            );
+            member_list::wait_until(
+                || Ok(session.column(&sql)?.is_empty()),
+                &format!("node \"{name}\" to take notice of the removal"),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn unknown(&self) -> Report {
+        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
+        Report::new(code, format!("node {} does not exist", self.node))
+    }
+}
+
+/// Refuses to remove a node that holds partitions.
+pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
+    // Without a transaction id: the caller may go on to wait for the job.
+    let held = queries::look_up::<i64>(
+        "SELECT pg_catalog.count(*) FROM shardman.parts WHERE node_id OPERATOR(pg_catalog.=) $1",
+        &[(node.0 as i32).into()],
+    )?;
+    let held = held.unwrap_or(0);
+    if held == 0 {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+        format!("node \"{name}\" holds {held} partitions"),
+    )
+    .hint(format!("Move them to the other nodes first, with shardman.drain_node({node}).")))
+}
+
+/// Has the node forget the cluster. Another server may have its address by now.
+fn tell(node: NodeId, connstr: &str, name: &str) -> Result<(), Report> {
+    let mut session = Dialog::open_bounded_session(connstr, name, BOUND)?;
+    session.check_former_member(node)?;
+    session.rows("SELECT shardman.leave_cluster()").map(drop)
+}
+
+/// Takes a node out of the cluster. Returns the job's id.
+#[pg_extern(sql = false)]
+fn rm_node(id: i32, force: bool) -> i64 {
+    remove_node(NodeId(u32::try_from(id).unwrap_or(0)), force).or_raise().0 as i64
+}
+
+/// The same for the extension itself.
+pub fn remove_node(node: NodeId, force: bool) -> Result<JobId, Report> {
+    let registry = registry()?;
+    let Some(member) = registry.member(node) else {
+        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
+        return Err(Report::new(code, format!("node {node} does not exist"))
+            .hint("Look at shardman.nodes."));
+    };
+    if !force {
+        // Now rather than by the job, which looks again.
+        check_empty(node, &member.name)?;
+    }
+    // The node that goes cannot see its job through.
+    let me = my_identity()?.node_id;
+    let others = registry.members().iter().filter(|it| it.is_active && it.id != node);
+    let mut others = others.map(|member| member.id);
+    let home = if me == node { others.next() } else { Some(me) };
+    let home = home.ok_or_else(|| {
+        let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+        Report::new(code, format!("node {node} is the only node of the cluster"))
+    })?;
+    let kind = JobKind::RemoveNode { node, force };
+    submit::submit_as(kind, random_hex(16)?, current_user(), home)
+}

@@ -1,0 +1,59 @@
+//! Changes the cluster's credential on all nodes.
+
+use cluster::Credential;
+use pg::Report;
+use pgrx::spi::quote_literal;
+
+use crate::catalog::registry;
+use crate::node::credential::{BOUND, credential};
+use crate::node::role::random_hex;
+use crate::rpc::autonomous::Dialog;
+use crate::schema_change::lock_ddl;
+
+/// Draws a new credential and has all nodes use it, one after the other. What goes on between
+/// nodes goes on.
+pub fn change() -> Result<(), Report> {
+    // A server that joins meanwhile is either listed here, or gets the new credential under this lock.
+    lock_ddl()?;
+    let registry = registry()?;
+    let mut sessions = Vec::new();
+    for member in registry.members() {
+        let session = Dialog::open_bounded_member_session(member, BOUND).map_err(|report| {
+            let hint = "Call the function again when all nodes are up; a node that is lost for good is removed with shardman.rm_node().";
+            Report::new(report.code, "the credential is changed on all nodes or on none")
+                .detail(format!("Node {} does not answer: {}.", member.id, report.message))
+                .hint(hint)
+        })?;
+        sessions.push((member, session));
+    }
+    let credential = Credential(random_hex(32)?);
+    for is_asked_for in [false, true] {
+        for (member, session) in &mut sessions {
+            hand_over(session, &credential, is_asked_for).map_err(|report| {
+                Report::new(
+                    report.code,
+                    format!("node {} has not changed its credential", member.id),
+                )
+                .detail(format!("{}. All nodes still reach each other.", report.message))
+                .hint("Call the function again.")
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Has a server that was reached with an earlier credential, as one that was restored from a
+/// backup, know the present one.
+pub fn bring_up_to_date(session: &mut Dialog) -> Result<(), Report> {
+    hand_over(session, &credential()?, true)
+}
+
+fn hand_over(
+    session: &mut Dialog,
+    credential: &Credential,
+    is_asked_for: bool,
+) -> Result<(), Report> {
+    session.keep_secret()?;
+    let secret = quote_literal(&credential.0);
+    session.rows(&format!("SELECT shardman.take_credential({secret}, {is_asked_for})")).map(drop)
+}

@@ -1,0 +1,199 @@
+//! Applying to the copy what has happened on the source since its snapshot.
+
+use std::collections::HashMap;
+
+use cluster::rebalance::{
+    CaughtUp, Change, ChangesAsSql, CopiedSnapshot, Lsn, Malformed, Relocation, Statement, decode,
+};
+use cluster::sharding::MOVING_SCHEMA;
+use fdw::session;
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::destination::{IS_IT, evict_others, key};
+use crate::catalog::ActingAs;
+use crate::partitions::lookup::{Leaf, find, leaves, owner_of};
+use crate::transfer::{execute, mark_generated, set_up};
+
+/// Changes of one round, and those of the transaction that exceeds it.
+const CHANGES_TOGETHER: &str = "20000";
+
+/// One round. The last one leaves the slot where it is: advancing it reads all of the
+/// changes once more.
+pub fn catch_up(relocation: &Relocation, is_last: bool) -> Result<CaughtUp, Report> {
+    let leaves = leaves(relocation)?;
+    let (snapshot, applied) = {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        for leaf in &leaves {
+            if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
+                evict_others(table)?;
+            }
+        }
+        state(relocation)?
+    };
+    let snapshot = CopiedSnapshot::parse(&snapshot).map_err(|_| damaged("snapshot"))?;
+    let source = session::for_node(relocation.source)?;
+    let ask = |sql: &str, parameters: &[Option<&str>]| {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        source.query(sql, parameters)
+    };
+    let slot = relocation.name();
+    let released = if is_last { Lsn::default() } else { applied }.to_string();
+    let until = ask("SELECT shardman.move_forward($1, $2)", &[Some(&slot), Some(&released)])?;
+    let until = until.into_iter().next().and_then(|row| row.into_iter().next().flatten());
+    let until: Lsn = until.unwrap_or_default().parse().map_err(|()| damaged("position"))?;
+    let rows = ask(
+        "SELECT data, lsn FROM shardman.move_changes($1, $2::pg_catalog.int4)",
+        &[Some(&slot), Some(CHANGES_TOGETHER)],
+    )?;
+    // What is evaluated is the owners': checks and generated columns.
+    let owner = |leaf: &Leaf| Ok((leaf.name.clone(), owner_of(leaf.parent)?));
+    let owners = leaves.iter().map(owner).collect::<Result<_, Report>>()?;
+    set_up(MOVING_SCHEMA, &leaves, true)?;
+    // Keys that the source checks late.
+    Spi::run("SET CONSTRAINTS ALL DEFERRED")?;
+    // The slot lets go of what is noted as applied: a crash must not take that back.
+    Spi::run("SET LOCAL synchronous_commit = on")?;
+    let mut round = Round { snapshot, applied, ends: applied, changes: 0, owners };
+    round.run(&rows)?;
+    check_late_keys()?;
+    // Nothing was left out: the position is behind everything that was read.
+    let is_all = round.changes < 20_000;
+    let reached = if is_all { round.ends.max(until) } else { round.ends };
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let [group, partition] = key(relocation);
+    let behind = if is_all { 0 } else { 1 };
+    let now = ask("SELECT pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text", &[])?;
+    let now = now.into_iter().next().and_then(|row| row.into_iter().next().flatten());
+    let now: Lsn = now.unwrap_or_default().parse().map_err(|()| damaged("position"))?;
+    let behind = now.0.saturating_sub(reached.0).max(behind);
+    Spi::run_with_args(
+        &format!(
+            "UPDATE shardman.move SET applied = $3::pg_catalog.pg_lsn, behind = $4 WHERE {IS_IT}"
+        ),
+        &[group, partition, reached.to_string().into(), (behind as i64).into()],
+    )?;
+    Ok(CaughtUp { applied: reached, behind, changes: round.changes, is_all })
+}
+
+/// Code of the tables' owners may have put something off, too. At COMMIT it would run as this session's
+/// user, so it runs here, as a role that may do next to nothing.
+fn check_late_keys() -> Result<(), Report> {
+    let _acting = ActingAs::restricted(pg_sys::Oid::from(pg_sys::ROLE_PG_CHECKPOINT));
+    Ok(Spi::run("SET CONSTRAINTS ALL IMMEDIATE")?)
+}
+
+fn state(relocation: &Relocation) -> Result<(String, Lsn), Report> {
+    Spi::connect_mut(|client| {
+        let query = format!(
+            "SELECT snapshot, coalesce(applied, '0/0')::pg_catalog.text FROM shardman.move
+             WHERE {IS_IT} FOR UPDATE"
+        );
+        let mut rows = client.update(&query, None, &key(relocation))?;
+        let row = rows.next().ok_or_else(|| taken_back(relocation))?;
+        let snapshot = row.get::<String>(1)?.ok_or_else(|| damaged("snapshot"))?;
+        let applied = row.get::<String>(2)?.unwrap_or_default();
+        Ok((snapshot, applied.parse().map_err(|()| damaged("position"))?))
+    })
+}
+
+/// Transactions being applied.
+struct Round {
+    snapshot: CopiedSnapshot,
+    applied: Lsn,
+    ends: Lsn,
+    changes: u64,
+    /// Of the sharded tables, by the names of the partitions.
+    owners: HashMap<String, pg_sys::Oid>,
+}
+
+impl Round {
+    fn run(&mut self, rows: &[Vec<Option<String>>]) -> Result<(), Report> {
+        let mut converter = ChangesAsSql::within(MOVING_SCHEMA);
+        let mut is_wanted = false;
+        let ends = commit_ends(rows)?;
+        let mut transaction = 0;
+        for row in rows {
+            self.changes += 1;
+            let change = read(row)?;
+            match change {
+                Change::Begin { xid, .. } => {
+                    let end = ends.get(transaction).copied().unwrap_or_default();
+                    is_wanted = end > self.applied && !self.snapshot.has(xid);
+                    transaction += 1;
+                }
+                Change::Commit { end } => {
+                    if let Some(statement) = converter.finish() {
+                        self.execute(&statement)?;
+                    }
+                    self.ends = self.ends.max(end);
+                }
+                // Relations are told once, in whichever transaction is the first.
+                Change::Relation(mut relation) => {
+                    mark_generated(MOVING_SCHEMA, &mut relation)?;
+                    for statement in
+                        converter.take(Change::Relation(relation)).map_err(malformed)?
+                    {
+                        self.execute(&statement)?;
+                    }
+                }
+                change if is_wanted => {
+                    for statement in converter.take(change).map_err(malformed)? {
+                        self.execute(&statement)?;
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn execute(&self, statement: &Statement) -> Result<(), Report> {
+        let owner = self.owners.get(&statement.relation).ok_or_else(|| damaged("owner"))?;
+        execute(statement, *owner)
+    }
+}
+
+/// Where each transaction ends, in order.
+fn commit_ends(rows: &[Vec<Option<String>>]) -> Result<Vec<Lsn>, Report> {
+    let mut ends = Vec::new();
+    for row in rows {
+        // Only the first byte decides; commits are short.
+        let is_commit =
+            row.first().and_then(Option::as_deref).is_some_and(|d| d.starts_with("\\x43"));
+        if is_commit && let Change::Commit { end } = read(row)? {
+            ends.push(end);
+        }
+    }
+    Ok(ends)
+}
+
+fn read(row: &[Option<String>]) -> Result<Change, Report> {
+    let text = row.first().and_then(Option::as_deref).unwrap_or_default();
+    let digits = text.strip_prefix("\\x").ok_or_else(|| damaged("change"))?.as_bytes();
+    let digit = |byte: u8| (byte as char).to_digit(16).map(|d| d as u8);
+    let bytes = digits.chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?));
+    let bytes = bytes.collect::<Option<Vec<u8>>>().ok_or_else(|| damaged("change"))?;
+    decode(&bytes).map_err(malformed)
+}
+
+fn malformed(error: Malformed) -> Report {
+    damaged("change").detail(error.to_string())
+}
+
+/// A change of the tables takes the registration of a replica's job away, which then starts again.
+fn taken_back(Relocation { group, partition, .. }: &Relocation) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!(
+            "the tables were changed while partition {partition} of group {group} was being copied"
+        ),
+    )
+}
+
+fn damaged(what: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!("could not read the {what} of a move"),
+    )
+}

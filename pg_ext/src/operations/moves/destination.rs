@@ -1,0 +1,223 @@
+//! The destination's part of a move: tables to copy to, and their indexes. They
+//! stand in a schema of their own until the switch, under the leaves' names.
+
+use cluster::identifier::quote_identifier;
+use cluster::rebalance::{
+    Index, LeafDescription, ObservedDestination, Relocation, SourceDescription,
+};
+use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA};
+use pg::Report;
+use pgrx::datum::DatumWithOid;
+use pgrx::prelude::*;
+
+use super::leftovers::Place;
+use crate::catalog::ActingAs;
+use crate::catalog::printed::as_printed;
+use crate::ha::replicas::is_held;
+use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
+use crate::transfer::{has_key, index_name, make_finder, make_like_parent};
+
+/// The key of a move in `shardman.move`.
+pub fn key(relocation: &Relocation) -> [DatumWithOid<'static>; 2] {
+    key_of(relocation.place())
+}
+
+/// The same of any move of a partition.
+pub fn key_of((group, partition): Place) -> [DatumWithOid<'static>; 2] {
+    [(group.0 as i64).into(), i32::from(partition.0).into()]
+}
+
+/// The condition of it, with the key as $1 and $2.
+pub const IS_IT: &str = "group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2";
+
+/// Locks the job's row for a transaction that has locked tables. A change of the schema deletes the row
+/// of a replica that is being built and then waits for those tables. To wait for the row would be a
+/// deadlock, whose victim might be the user; so this fails with 55P03, and the job tries again.
+pub fn lock_row(relocation: &Relocation) -> Result<(), Report> {
+    if !relocation.stays {
+        return Ok(());
+    }
+    Ok(Spi::run_with_args(
+        &format!("SELECT FROM shardman.move WHERE {IS_IT} FOR NO KEY UPDATE NOWAIT"),
+        &key(relocation),
+    )?)
+}
+
+/// What there is.
+pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let leaves = leaves(relocation)?;
+    let present = leaves.iter().filter(|leaf| find(MOVING_SCHEMA, &leaf.name).is_some()).count();
+    // Made in one transaction: all or none, unless somebody dropped one.
+    let has_leaves = present > 0;
+    let is_whole = present == leaves.len();
+    let found = Spi::connect(|client| -> Result<_, Report> {
+        let query =
+            format!("SELECT snapshot IS NOT NULL, is_indexed FROM shardman.move WHERE {IS_IT}");
+        let mut rows = client.select(&query, None, &key(relocation))?;
+        Ok(match rows.next() {
+            Some(row) => (row.get::<bool>(1)? == Some(true), row.get::<bool>(2)? == Some(true)),
+            None => (false, false),
+        })
+    })?;
+    Ok(ObservedDestination {
+        has_leaves,
+        is_copied: is_whole && found.0,
+        is_indexed: is_whole && found.1,
+        is_held: is_held(relocation)?,
+    })
+}
+
+/// Makes tables like the parents, without indexes, anew.
+pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    drop_copies(relocation.place())?;
+    let (mut bytes, mut rows) = (0, Some(0));
+    for leaf in leaves(relocation)? {
+        let described = described(description, &leaf)?;
+        bytes += described.bytes;
+        rows = rows.zip(described.rows).map(|(sum, rows)| sum + rows);
+        make_like_parent(&leaf, MOVING_SCHEMA, "")?;
+    }
+    lock_row(relocation)?;
+    forget_progress(relocation.place())?;
+    let [group, partition] = key(relocation);
+    Ok(Spi::run_with_args(
+        &format!("UPDATE shardman.move SET bytes_total = $3, rows_total = $4 WHERE {IS_IT}"),
+        &[group, partition, bytes.into(), rows.into()],
+    )?)
+}
+
+fn described<'a>(
+    description: &'a SourceDescription,
+    leaf: &Leaf,
+) -> Result<&'a LeafDescription, Report> {
+    description.leaves.iter().find(|described| described.name == leaf.name).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("partition {} differs between the nodes", leaf.name),
+        )
+        .hint("Compare shardman.schema_digest() of the nodes.")
+    })
+}
+
+/// Gives the tables the indexes that the source's leaves have.
+pub fn make_indexes(
+    relocation: &Relocation,
+    description: &SourceDescription,
+) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    for leaf in leaves(relocation)? {
+        let indexes = &described(description, &leaf)?.indexes;
+        for index in indexes {
+            in_tablespace(index.tablespace.as_deref(), || as_printed(|| make_index(&leaf, index)))?;
+        }
+        if find(MOVING_SCHEMA, &leaf.name).map(has_key).transpose()? == Some(false) {
+            make_finder(&leaf, MOVING_SCHEMA)?;
+        }
+        Spi::run(&format!("ANALYZE {}", leaf.within(MOVING_SCHEMA)))?;
+    }
+    lock_row(relocation)?;
+    Ok(Spi::run_with_args(
+        &format!("UPDATE shardman.move SET is_indexed = true WHERE {IS_IT}"),
+        &key(relocation),
+    )?)
+}
+
+/// Has indexes be made in a tablespace, if this node has one of that name.
+fn in_tablespace(
+    name: Option<&str>,
+    work: impl FnOnce() -> Result<(), Report>,
+) -> Result<(), Report> {
+    let set = |name: Option<&str>| {
+        Spi::run_with_args(
+            "SELECT pg_catalog.set_config('default_tablespace', (
+                 SELECT spcname::pg_catalog.text FROM pg_catalog.pg_tablespace
+                 WHERE spcname::pg_catalog.text OPERATOR(pg_catalog.=) $1), true)",
+            &[name.into()],
+        )
+    };
+    if name.is_none() {
+        return work();
+    }
+    set(name)?;
+    work()?;
+    // NULL restores the default.
+    Ok(set(None)?)
+}
+
+fn make_index(leaf: &Leaf, index: &Index) -> Result<(), Report> {
+    let table = leaf.within(MOVING_SCHEMA);
+    let name = quote_identifier(&index_name(leaf, &index.name));
+    match &index.constraint {
+        Some(constraint) => {
+            Spi::run(&format!("ALTER TABLE {table} ADD CONSTRAINT {name} {constraint}"))?;
+        }
+        None => {
+            // " ON schema.table USING …"
+            let at_source = format!(" ON {} ", leaf.within_unquoted(LEAF_SCHEMA));
+            let rest = index.definition.strip_prefix(&at_source).ok_or_else(|| {
+                Report::new(
+                    PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
+                    "could not read an index definition",
+                )
+                .detail(index.definition.clone())
+            })?;
+            let unique = if index.is_unique { "UNIQUE " } else { "" };
+            Spi::run(&format!("CREATE {unique}INDEX {name} ON {table} {rest}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Drops what was copied.
+pub fn discard(place: Place) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    drop_copies(place)?;
+    forget_progress(place)
+}
+
+fn drop_copies((group, partition): Place) -> Result<(), Report> {
+    for leaf in leaves_of(group, partition)? {
+        if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
+            evict_others(table)?;
+            Spi::run(&format!("DROP TABLE {}", leaf.within(MOVING_SCHEMA)))?;
+        }
+    }
+    Ok(())
+}
+
+fn forget_progress(place: Place) -> Result<(), Report> {
+    Ok(Spi::run_with_args(
+        &format!(
+            "UPDATE shardman.move
+             SET snapshot = NULL, applied = NULL, is_indexed = false, rows_copied = NULL, behind = NULL
+             WHERE {IS_IT}"
+        ),
+        &key_of(place),
+    )?)
+}
+
+/// Ends sessions that still fill a table for a driver that is gone.
+pub fn evict_others(table: pg_sys::Oid) -> Result<(), Report> {
+    Ok(Spi::run_with_args(
+        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_locks
+         WHERE locktype OPERATOR(pg_catalog.=) 'relation' AND relation OPERATOR(pg_catalog.=) $1
+           AND mode OPERATOR(pg_catalog.<>) ALL ('{AccessShareLock,ShareUpdateExclusiveLock}')
+           AND pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()
+           AND database OPERATOR(pg_catalog.=)
+               (SELECT oid FROM pg_catalog.pg_database
+                WHERE datname OPERATOR(pg_catalog.=) pg_catalog.current_database())",
+        &[table.into()],
+    )?)
+}
+
+/// Takes note of what is being done.
+pub fn note(relocation: &Relocation, phase: &str) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let [group, partition] = key(relocation);
+    Ok(Spi::run_with_args(
+        &format!("UPDATE shardman.move SET phase = $3 WHERE {IS_IT}"),
+        &[group, partition, phase.into()],
+    )?)
+}

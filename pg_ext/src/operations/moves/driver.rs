@@ -1,0 +1,511 @@
+//! The driver of a move: a background process of any node. It holds no
+//! transaction while it waits for others, and knows nothing that it could not
+//! find out again.
+
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use cluster::ddl::NodeCommand;
+use cluster::rebalance::{
+    CaughtUp, Lsn, MoveCommand, MoveWork, Observed, ObservedDestination, Relocation,
+    SourceDescription, Step, next_step,
+};
+use pg::Report;
+use pg::json::{read_answer, to_json};
+use pg::transaction::in_transaction;
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+use serde::de::DeserializeOwned;
+
+use super::cutover;
+use super::destination::{IS_IT, key};
+use super::pause::Pause;
+use crate::catalog::{Member, forget_registry, registry, replica_levels};
+use crate::ddl::common::in_use::{group_is_gone, has_gone_on};
+use crate::node::identity::my_identity;
+use crate::rpc::autonomous::Dialog;
+use crate::rpc::peers;
+use crate::schema_change::{self, lock_ddl, send};
+use crate::settings;
+use crate::transfer::sleep;
+
+/// The switch is tried when no more WAL than this is unread.
+const FEW_BYTES: u64 = 256 * 1024;
+/// Right before it, rounds go on until one has no more changes than this, or for as
+/// many rounds.
+const FEW_CHANGES: u64 = 50;
+const LAST_ROUNDS: u32 = 10;
+/// The last round of changes takes no longer, with everybody waiting.
+const LAST_ROUND: Duration = Duration::from_secs(3);
+/// Between two rounds of changes, and after a try of the switch.
+const PAUSE_MS: i64 = 200;
+const PAUSE_AFTER_TRY_MS: i64 = 700;
+/// The first try waits so long for each lock, the next one twice as long, up to
+/// `shardman.move_lock_timeout`. Statements that write to partitions of another node look
+/// at the parent there: two of them, begun at the source and at the destination, may
+/// stand between the switch and its locks, and it between them. Nothing but giving up
+/// helps then, the sooner the better.
+const FIRST_LOCK_TIMEOUT_MS: u32 = 25;
+/// The switch is tried so often although somebody has had a lock for a while.
+const TRIES_APART: Duration = Duration::from_secs(5);
+
+/// A move under way.
+pub struct Driver<'a> {
+    relocation: Relocation,
+    source: Dialog,
+    destination: Dialog,
+    tell: Tell<'a>,
+}
+
+/// Tells people what the move waits for; an empty word if for nothing. An error if
+/// the move is somebody else's by now.
+pub type Tell<'a> = &'a mut dyn FnMut(&str) -> Result<(), Report>;
+
+impl<'a> Driver<'a> {
+    /// Reaches the two nodes.
+    pub fn begin(relocation: Relocation, tell: Tell<'a>) -> Result<Self, Report> {
+        let (source, destination) = in_transaction(|| {
+            forget_registry();
+            let registry = registry()?;
+            let member = |id: NodeId| {
+                registry.member(id).cloned().ok_or_else(|| {
+                    Report::new(
+                        PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+                        format!("node {id} does not exist"),
+                    )
+                })
+            };
+            Ok((member(relocation.source)?, member(relocation.destination)?))
+        })?;
+        let (source, destination) = (open(&source)?, open(&destination)?);
+        Ok(Driver { relocation, source, destination, tell })
+    }
+
+    /// Takes steps until the partition is there and nothing is left of the move.
+    /// What was done before an error stays, and is found by the next attempt. An error
+    /// because of locks names the transactions that hold them. False if it is to be called again.
+    pub fn run(&mut self) -> Result<bool, Report> {
+        self.take_steps().map_err(|report| match report.code {
+            PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => match self.holders_of_locks() {
+                Some(holders) => report.detail(holders),
+                None => report,
+            },
+            _ => report,
+        })
+    }
+
+    fn take_steps(&mut self) -> Result<bool, Report> {
+        let mut last = None;
+        loop {
+            let observed = self.observe()?;
+            let step = next_step(&observed);
+            let phase = phase_of(step);
+            if last != Some(step) && observed.is_registered && step != Step::Register {
+                self.at_destination(&MoveWork::Note {
+                    relocation: self.relocation,
+                    phase: phase.to_owned(),
+                })?;
+            }
+            let previous = last.replace(step);
+            match step {
+                // A change of the schema may have ended an earlier attempt, and the wish for a replica.
+                Step::Register if self.relocation.stays => {
+                    self.clean_up()?;
+                    self.register()?;
+                    return Ok(false);
+                }
+                Step::Register => self.register()?,
+                Step::Publish => self.at_source(&MoveWork::Publish(self.relocation))?,
+                Step::MakeSlot => self.make_slot()?,
+                Step::MakeLeaves => {
+                    // An earlier attempt may have made the slot and ended before the wait that follows.
+                    if previous != Some(Step::MakeSlot) {
+                        self.make_slot()?;
+                    }
+                    let (relocation, description) = (self.relocation, self.describe()?);
+                    self.at_destination(&MoveWork::MakeLeaves { relocation, description })?;
+                }
+                Step::Discard => self.at_destination(&MoveWork::Discard(self.relocation))?,
+                Step::Copy => self.copy()?,
+                Step::MakeIndexes => {
+                    let (relocation, description) = (self.relocation, self.describe()?);
+                    self.at_destination(&MoveWork::MakeIndexes { relocation, description })?;
+                }
+                Step::CatchUp => self.catch_up_and_switch()?,
+                Step::CleanUp => self.clean_up()?,
+                // A promotion on the destination has done the move's work, but left its row.
+                Step::Finish if observed.is_registered => {
+                    self.everywhere(MoveCommand::Forget(self.relocation))?;
+                }
+                Step::Finish => return Ok(true),
+            }
+        }
+    }
+
+    /// Undoes what was done, unless the partition is there already.
+    pub fn give_up(&mut self) -> Result<(), Report> {
+        self.clean_up()?;
+        self.everywhere(MoveCommand::Forget(self.relocation))
+    }
+
+    fn register(&self) -> Result<(), Report> {
+        self.everywhere(MoveCommand::Register { relocation: self.relocation, after: None })
+    }
+
+    fn observe(&mut self) -> Result<Observed, Report> {
+        let relocation = self.relocation;
+        let (at, is_registered) = in_transaction(|| {
+            let [group, partition] = key(&relocation);
+            let is_registered = Spi::get_one_with_args::<bool>(
+                &format!(
+                    "SELECT EXISTS (SELECT FROM shardman.move WHERE {IS_IT}
+                        AND job_id OPERATOR(pg_catalog.=) $3)"
+                ),
+                &[group, partition, relocation.job.into()],
+            )?;
+            Ok((node_of(&relocation)?, is_registered == Some(true)))
+        })?;
+        let source = answer(&mut self.source, &MoveWork::ObserveSource(relocation))?;
+        let observe = MoveWork::ObserveDestination(relocation);
+        let destination: ObservedDestination = answer(&mut self.destination, &observe)?;
+        let is_there =
+            if relocation.stays { destination.is_held } else { at == relocation.destination };
+        // Before the registration, which checks the place, this node may not have heard of the last move.
+        if is_registered && !is_there && at != relocation.source {
+            return Err(has_gone_on(at));
+        }
+        Ok(Observed { is_registered, is_there, source, destination })
+    }
+
+    fn describe(&mut self) -> Result<SourceDescription, Report> {
+        answer(&mut self.source, &MoveWork::Describe(self.relocation))
+    }
+
+    fn at_source(&mut self, work: &MoveWork) -> Result<(), Report> {
+        have_done(&mut self.source, work)
+    }
+
+    fn at_destination(&mut self, work: &MoveWork) -> Result<(), Report> {
+        have_done(&mut self.destination, work)
+    }
+
+    fn clean_up(&mut self) -> Result<(), Report> {
+        self.at_source(&MoveWork::CleanUp(self.relocation))?;
+        self.at_destination(&MoveWork::CleanUp(self.relocation))
+    }
+
+    /// One distributed transaction over all nodes, which have the same schema.
+    fn everywhere(&self, command: MoveCommand) -> Result<(), Report> {
+        everywhere(command)
+    }
+
+    fn make_slot(&mut self) -> Result<(), Report> {
+        let old: Vec<String> = answer(&mut self.source, &MoveWork::OldTransactions)?;
+        if !old.is_empty() {
+            let source = self.relocation.source;
+            (self.tell)(&format!("waits for transactions of node {source}: {}", old.join("; ")))?;
+        }
+        self.at_source(&MoveWork::MakeSlot(self.relocation))?;
+        (self.tell)("")
+    }
+
+    /// One line; none if there is nobody any more, or the nodes cannot be asked.
+    fn holders_of_locks(&mut self) -> Option<String> {
+        let work = MoveWork::HoldersOfLocks(self.relocation);
+        let both = [
+            (self.relocation.source, &mut self.source),
+            (self.relocation.destination, &mut self.destination),
+        ];
+        let mut lines = Vec::new();
+        for (node, session) in both {
+            let holders: Vec<String> = answer(session, &work).unwrap_or_default();
+            lines.extend(holders.into_iter().map(|holder| format!("node {node}: {holder}")));
+        }
+        (!lines.is_empty()).then(|| lines.join("; "))
+    }
+
+    fn copy(&mut self) -> Result<(), Report> {
+        let work = MoveWork::Copy(self.relocation);
+        self.destination.rows(&format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ; {}; COMMIT",
+            statement(&work)?
+        ))?;
+        Ok(())
+    }
+
+    fn catch_up(&mut self) -> Result<CaughtUp, Report> {
+        let work = MoveWork::CatchUp { relocation: self.relocation, is_last: false };
+        answer(&mut self.destination, &work)
+    }
+
+    /// Returns without a switch if a promotion has taken the partition from the source.
+    fn catch_up_and_switch(&mut self) -> Result<(), Report> {
+        let mut last_try = Instant::now();
+        let mut told = None;
+        let mut timeout_ms = FIRST_LOCK_TIMEOUT_MS;
+        loop {
+            loop {
+                let round = self.catch_up()?;
+                if round.behind <= FEW_BYTES {
+                    break;
+                }
+                if round.changes == 0 {
+                    sleep(PAUSE_MS);
+                }
+            }
+            if in_transaction(|| has_left_source(&self.relocation))? {
+                return (self.tell)("");
+            }
+            // While the switch waits for a lock, everybody waits behind it: so it is
+            // not tried too often in vain.
+            if let Some(holders) = self.holders_of_locks() {
+                (self.tell)(&format!("the switch waits for locks: {holders}"))?;
+                if last_try.elapsed() < TRIES_APART {
+                    sleep(PAUSE_MS);
+                    continue;
+                }
+            }
+            last_try = Instant::now();
+            let longest = settings::move_lock_timeout();
+            let timeout_ms_now = timeout_ms.min(longest);
+            let done = match self.relocation.stays {
+                true => self.begin_replica(timeout_ms_now),
+                false => self.switch(timeout_ms_now),
+            };
+            match done {
+                Ok(()) => return (self.tell)(""),
+                Err(report) if is_passing(&report) => {
+                    // The same reason is told once, not every time.
+                    if told.as_ref() != Some(&report.message) {
+                        log!("shardman: the switch of a move is tried again: {}", report.message);
+                    }
+                    told = Some(report.message);
+                    timeout_ms = timeout_ms.saturating_mul(2).min(longest);
+                    sleep(PAUSE_AFTER_TRY_MS);
+                }
+                Err(report) => return Err(report),
+            }
+        }
+    }
+
+    /// The copy becomes a replica: from one moment on, at which nobody writes, the source's stream
+    /// brings what happens to the partition.
+    fn begin_replica(&mut self, timeout_ms: u32) -> Result<(), Report> {
+        let name: String = answer(&mut self.destination, &MoveWork::NameStream(self.relocation))?;
+        self.at_source(&MoveWork::OpenStream { name: name.clone() })?;
+        self.at_source(&MoveWork::KeepChanges { name: name.clone() })?;
+        for _ in 0..LAST_ROUNDS {
+            if self.catch_up()?.changes <= FEW_CHANGES {
+                break;
+            }
+        }
+        // The destination may wait for a schema change that waits for the source. No detector knows
+        // that the two sessions belong together.
+        self.destination.rows(&format!("SET lock_timeout = {}", LAST_ROUND.as_millis()))?;
+        self.source.rows("BEGIN")?;
+        let handed_over = self.hand_over(timeout_ms, name);
+        if handed_over.is_err() {
+            // A session that is lost has rolled back.
+            self.source.rows("ROLLBACK").ok();
+        }
+        handed_over.and(self.destination.rows("SET lock_timeout = 0"))?;
+        let (relocation, decisions) =
+            (self.relocation, answer(&mut self.source, &MoveWork::Decisions)?);
+        self.at_destination(&MoveWork::Complete { relocation, decisions })?;
+        self.everywhere(MoveCommand::Forget(self.relocation))
+    }
+
+    /// In the source's transaction, which keeps writers off.
+    fn hand_over(&mut self, timeout_ms: u32, name: String) -> Result<(), Report> {
+        let relocation = self.relocation;
+        let since: Lsn = answer(&mut self.source, &MoveWork::Hold { relocation, timeout_ms })?;
+        let deadline = Instant::now() + LAST_ROUND;
+        let last = MoveWork::CatchUp { relocation, is_last: true };
+        while !answer::<CaughtUp>(&mut self.destination, &last)?.is_all {
+            if Instant::now() > deadline {
+                return Err(too_late());
+            }
+        }
+        self.at_destination(&MoveWork::Adopt { relocation, since })?;
+        self.at_source(&MoveWork::AddToStream { relocation, name })?;
+        self.source.rows("COMMIT").map(drop)
+    }
+
+    /// Everybody waits from the first lock to the end of this transaction: whatever can be
+    /// done before is done before. Does nothing if a promotion has taken the partition from the source.
+    fn switch(&mut self, timeout_ms: u32) -> Result<(), Report> {
+        let relocation = self.relocation;
+        let destination = &mut self.destination;
+        let mut catch_up = |is_last| -> Result<CaughtUp, Report> {
+            answer(destination, &MoveWork::CatchUp { relocation, is_last })
+        };
+        let pause = in_transaction(|| {
+            lock_ddl()?;
+            // A promotion may have had the token until now.
+            if has_left_source(&relocation)? {
+                return Ok(None);
+            }
+            let others = all_others()?;
+            hold_off_failover()?;
+            let everywhere = |command: MoveCommand| {
+                let for_others = NodeCommand::Move(command.clone());
+                peers::tell_several_beside(&others, &[&for_others], || cutover::apply(&command))
+            };
+            everywhere(MoveCommand::GetReady(relocation))?;
+            for _ in 0..LAST_ROUNDS {
+                if catch_up(false)?.changes <= FEW_CHANGES {
+                    break;
+                }
+            }
+            let mut pause = Pause::begin();
+            keep_users_off(relocation, timeout_ms)?;
+            pause.note("locks");
+            let deadline = Instant::now() + LAST_ROUND;
+            while !catch_up(true)?.is_all {
+                if Instant::now() > deadline {
+                    return Err(too_late());
+                }
+            }
+            pause.note("last changes");
+            everywhere(MoveCommand::Switch(relocation))?;
+            pause.note("tables");
+            Ok(Some(pause))
+        })?;
+        let Some(pause) = pause else { return Ok(()) };
+        let Relocation { group, partition, destination, .. } = relocation;
+        log!(
+            "shardman: partition {partition} of group {group} has moved to node {destination}; {}",
+            pause.end("commit")
+        );
+        Ok(())
+    }
+}
+
+/// A failover of this node could overrule a switch that it has committed, though the tables that it has dropped stay dropped.
+/// So the switch becomes an intent in the metadata log, without a change of its own: a failover waits for those.
+fn hold_off_failover() -> Result<(), Report> {
+    if replica_levels::levels()?.is_empty() {
+        return Ok(());
+    }
+    schema_change::note_other_work();
+    let nothing = NodeCommand::Provide { objects: Vec::new(), is_decided: false };
+    schema_change::tell_all_beside(&nothing, || Ok(()))
+}
+
+/// Where the partition is now. In a transaction.
+fn node_of(relocation: &Relocation) -> Result<NodeId, Report> {
+    forget_registry();
+    let registry = registry()?;
+    let placement = registry.placement(relocation.group).unwrap_or_default();
+    let at = placement.get(usize::from(relocation.partition.0)).copied();
+    at.ok_or_else(|| group_is_gone(relocation.group))
+}
+
+fn has_left_source(relocation: &Relocation) -> Result<bool, Report> {
+    Ok(node_of(relocation)? != relocation.source)
+}
+
+/// Locks a partition on its two nodes until the transaction ends. The destination first: a statement
+/// that was begun there holds its lock on the parent while it waits for the source's leaf.
+pub fn keep_users_off(relocation: Relocation, timeout_ms: u32) -> Result<(), Report> {
+    let (me, lock) = (my_identity()?.node_id, MoveCommand::Lock { relocation, timeout_ms });
+    [relocation.destination, relocation.source].into_iter().try_for_each(|node| match node == me {
+        true => cutover::apply(&lock),
+        false => peers::tell(&[node], &NodeCommand::Move(lock.clone())),
+    })
+}
+
+/// The other nodes with the schema; an error that passes if one is down. A switch is not in the metadata log, so a
+/// node that missed it would never learn where the partition is.
+fn all_others() -> Result<Vec<NodeId>, Report> {
+    schema_change::need_every_member()?;
+    let (me, registry) = (my_identity()?.node_id, registry()?);
+    let with_schema = registry.members().iter().filter(|it| it.is_active || it.is_down);
+    Ok(with_schema.map(|it| it.id).filter(|id| *id != me).collect())
+}
+
+fn too_late() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+        "the last changes were not applied in time",
+    )
+}
+
+fn open(member: &Member) -> Result<Dialog, Report> {
+    let mut dialog = in_transaction(|| Dialog::open_member_session(member)?.if_recognised(member))?;
+    // Ends what a driver that is gone has begun.
+    dialog
+        .rows("SET client_connection_check_interval = '1s'; SET shardman.global_snapshot = off")?;
+    Ok(dialog)
+}
+
+fn everywhere(command: MoveCommand) -> Result<(), Report> {
+    in_transaction(|| {
+        lock_ddl()?;
+        // The transaction has the right to change the schema, and so a tail.
+        let after = schema_change::current().map(|(_, after)| after);
+        let command = match (command, after) {
+            (MoveCommand::Register { relocation, .. }, after) => {
+                if !relocation.stays {
+                    schema_change::need_every_member()?;
+                }
+                MoveCommand::Register { relocation, after }
+            }
+            (other, _) => other,
+        };
+        cutover::apply(&command)?;
+        send::tell_all(&NodeCommand::Move(command))
+    })
+}
+
+/// Undoes what was done for a move or a replica, on those of the two nodes that are there. What is left on the
+/// other one it clears away itself when it is back.
+pub fn abandon(relocation: Relocation, active: &[NodeId]) -> Result<(), Report> {
+    for node in [relocation.source, relocation.destination] {
+        let member = in_transaction(|| Ok(registry()?.member(node).cloned()))?;
+        if let Some(member) = member.filter(|member| active.contains(&member.id)) {
+            have_done(&mut open(&member)?, &MoveWork::CleanUp(relocation))?;
+        }
+    }
+    everywhere(MoveCommand::Forget(relocation))
+}
+
+/// What may be over in a moment.
+fn is_passing(report: &Report) -> bool {
+    use PgSqlErrorCode::*;
+    matches!(
+        report.code,
+        ERRCODE_LOCK_NOT_AVAILABLE
+            | ERRCODE_T_R_SERIALIZATION_FAILURE
+            | ERRCODE_T_R_DEADLOCK_DETECTED
+            | ERRCODE_OBJECT_IN_USE
+            | ERRCODE_QUERY_CANCELED
+    )
+}
+
+fn phase_of(step: Step) -> &'static str {
+    match step {
+        Step::Register => "starting",
+        Step::Publish => "publishing",
+        Step::MakeSlot => "waiting for old transactions",
+        Step::MakeLeaves | Step::Discard => "preparing",
+        Step::Copy => "copying",
+        Step::MakeIndexes => "building indexes",
+        Step::CatchUp => "catching up",
+        Step::CleanUp => "cleaning up",
+        Step::Finish => "finished",
+    }
+}
+
+fn statement(work: &MoveWork) -> Result<String, Report> {
+    Ok(format!("SELECT shardman.move_work({})", quote_literal(to_json(work)?)))
+}
+
+/// Has the node of a session do its part.
+pub fn have_done(session: &mut Dialog, work: &MoveWork) -> Result<(), Report> {
+    session.rows(&statement(work)?).map(drop)
+}
+
+fn answer<T: DeserializeOwned>(session: &mut Dialog, work: &MoveWork) -> Result<T, Report> {
+    read_answer(&session.value(&statement(work)?)?)
+}

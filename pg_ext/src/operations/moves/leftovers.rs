@@ -1,0 +1,98 @@
+//! What is on this node of copies that nobody makes any more: it was down when their job ended.
+
+use std::collections::BTreeSet;
+
+use cluster::jobs::{JobId, JobKind, Jobs};
+use cluster::rebalance::Relocation;
+use cluster::sharding::{LeafName, MOVING_SCHEMA};
+use cluster::{PartitionNumber, TableId};
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::destination::{self, IS_IT, key_of};
+use super::source;
+use crate::catalog::generated::run_generated;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{ActingAs, queries, registry};
+
+/// A partition of a colocation group.
+pub type Place = (TableId, PartitionNumber);
+
+/// The partitions of which a row in `shardman.move`, a copy, a publication or a slot is left here.
+pub fn left_over(jobs: &Jobs) -> Result<Vec<Place>, Report> {
+    let names = queries::look_up::<Vec<String>>(
+        "SELECT ARRAY(SELECT pg_catalog.concat($1, group_id, '_', pnum) FROM shardman.move
+                      UNION SELECT pubname::pg_catalog.text FROM pg_catalog.pg_publication
+                      UNION SELECT slot_name::pg_catalog.text FROM pg_catalog.pg_replication_slots
+                            WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database())",
+        &[Relocation::PREFIX.into()],
+    )?;
+    let mut places: BTreeSet<_> =
+        names.iter().flatten().filter_map(|name| Relocation::place_of(name)).collect();
+    let copies = queries::look_up::<Vec<String>>(
+        "SELECT ARRAY(SELECT relname::pg_catalog.text FROM pg_catalog.pg_class
+                      WHERE relkind OPERATOR(pg_catalog.=) ANY ('{r,p}')
+                        AND relnamespace OPERATOR(pg_catalog.=) $1::pg_catalog.regnamespace)",
+        &[MOVING_SCHEMA.into()],
+    )?;
+    let registry = registry()?;
+    for leaf in copies.iter().flatten().filter_map(|name| LeafName::parse(name)) {
+        places.extend(registry.table(leaf.table).map(|table| (table.group_id, leaf.partition)));
+    }
+    let mut left = Vec::new();
+    for place in places {
+        if is_abandoned(place, jobs)? {
+            left.push(place);
+        }
+    }
+    Ok(left)
+}
+
+/// What is here belongs to the job that is registered. Without one it may belong to a job whose
+/// registration a change of the tables has taken away.
+fn is_abandoned(place: Place, jobs: &Jobs) -> Result<bool, Report> {
+    let registered = Spi::get_one_with_args::<i64>(
+        &format!("SELECT (SELECT job_id FROM shardman.move WHERE {IS_IT})"),
+        &key_of(place),
+    )?;
+    if let Some(job) = registered {
+        return Ok(jobs.has_ended(JobId(job as u64)));
+    }
+    Ok(jobs.all().filter(|job| !job.status.is_over()).all(|job| match job.kind {
+        JobKind::MovePartition { group, partition, .. }
+        | JobKind::CreateReplica { group, partition, .. } => (group, partition) != place,
+        _ => true,
+    }))
+}
+
+/// Clears it away, unless a job has come for the partition. `current` asks a majority for the jobs.
+pub fn clear(place: Place, current: impl FnOnce() -> Result<Jobs, Report>) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    // A job that is submitted or resumed from here on waits for this lock when it registers.
+    Spi::run_with_args(
+        &format!("SELECT FROM shardman.placement WHERE {IS_IT} FOR UPDATE"),
+        &key_of(place),
+    )?;
+    if !is_abandoned(place, &current()?)? {
+        return Ok(());
+    }
+    source::clean_up(place)?;
+    destination::discard(place)?;
+    Spi::run_with_args(&format!("DELETE FROM shardman.move WHERE {IS_IT}"), &key_of(place))?;
+    let (group, partition) = place;
+    log!("shardman: cleared away what a job has left of partition {partition} of group {group}");
+    Ok(())
+}
+
+/// Drops copies of tables that were dropped meanwhile. No job knows of them any more.
+pub fn drop_orphaned_copies() -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    // Subpartitions may have gone with their parent.
+    run_generated(&format!(
+        "SELECT pg_catalog.format('DROP TABLE IF EXISTS {MOVING_SCHEMA}.%I', relname) FROM pg_catalog.pg_class
+         WHERE relkind OPERATOR(pg_catalog.=) ANY ('{{r,p}}')
+           AND relnamespace OPERATOR(pg_catalog.=) '{MOVING_SCHEMA}'::pg_catalog.regnamespace
+           AND NOT EXISTS (SELECT FROM shardman.sharded_table
+                           WHERE pg_catalog.starts_with(relname::pg_catalog.text, pg_catalog.concat('shard_', table_id, '_')))"
+    ))
+}

@@ -1,0 +1,192 @@
+//! Partitions that are pinned to a node: `shardman.pin` and `shardman.unpin`, and where others may go.
+#![allow(unsafe_code)]
+
+use cluster::jobs::JobKind;
+use cluster::rebalance::{Pin, open_nodes};
+use cluster::{NodeId, PartitionNumber, TableId};
+use pg::Report;
+use pg::relation::printed_name;
+use pgrx::prelude::*;
+
+use super::sql::submit_campaign;
+use crate::catalog::partition_for_value::partition_of_key;
+use crate::catalog::registry;
+use crate::ddl::common::placement::pins;
+use crate::partitions::lookup::part_name;
+use crate::rpc::peers::active;
+use crate::schema_change::dependencies::note_everywhere;
+use crate::schema_change::lock_ddl;
+
+/// As the metadata log shows it.
+const WHAT: &str = "pinned partitions";
+
+/// Functions of (regclass, "any", …): no Rust type stands for a value of any type.
+macro_rules! sql_function {
+    ($info:ident, $name:ident, $body:path) => {
+        #[allow(missing_docs)]
+        #[unsafe(no_mangle)]
+        pub extern "C-unwind" fn $info() -> &'static pg_sys::Pg_finfo_record {
+            const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+            &V1
+        }
+
+        #[allow(missing_docs)]
+        #[unsafe(no_mangle)]
+        pub unsafe extern "C-unwind" fn $name(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
+            // SAFETY: PostgreSQL calls it as such; no destructor is live here.
+            unsafe { pg::callback(|| Ok($body(call)?)) }
+        }
+    };
+}
+sql_function!(pg_finfo_pin_wrapper, pin_wrapper, pin);
+sql_function!(pg_finfo_unpin_wrapper, unpin_wrapper, unpin);
+
+/// `shardman.pin(relation regclass, key "any", node integer, alone boolean)`, which is strict.
+unsafe fn pin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: PostgreSQL passes arguments of these types.
+    let ((group, partition), node, is_alone) = unsafe {
+        let arguments = (*call).args.as_slice(4);
+        (named(call)?, arguments[2].value.value() as i32, arguments[3].value.value() as u8 != 0)
+    };
+    let node = active(&*registry()?, node)?.id;
+    check(&Pin { group, partition, node, is_alone })?;
+    let part_name = part_name(group, partition)?;
+    let before = pins()?.into_iter().find(|pin| (pin.group, pin.partition) == (group, partition));
+    let before = before.map(|pin| (pin.node, pin.is_alone));
+    let kind = JobKind::PinPartition { part_name, group, partition, node, is_alone, before };
+    Ok(pg_sys::Datum::from(submit_campaign(kind)?))
+}
+
+/// Other partitions need a node, too.
+fn check(pin: &Pin) -> Result<(), Report> {
+    let is_other = |other: &Pin| (other.group, other.partition) != (pin.group, pin.partition);
+    let pins: Vec<_> = pins()?.into_iter().filter(is_other).chain([*pin]).collect();
+    let members = registry()?;
+    let active = members.members().iter().filter(|member| member.is_active);
+    let active: Vec<_> = active.map(|member| member.id).collect();
+    if !pin.is_alone || !open_nodes(&pins, &active).contains(&pin.node) {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!(
+            "no node would be left for partitions that are not pinned beside node {}",
+            pin.node
+        ),
+    )
+    .hint("Add a node with shardman.add_node(), or leave out alone."))
+}
+
+/// Has all nodes know that a partition is pinned.
+pub fn note_pin(pin: &Pin) -> Result<(), Report> {
+    lock_ddl()?;
+    check_existence(pin)?;
+    check(pin)?;
+    note_everywhere(WHAT, vec![statement(pin)])
+}
+
+/// What was there when the job was submitted may be gone when it runs.
+fn check_existence(pin: &Pin) -> Result<(), Report> {
+    let registry = registry()?;
+    active(&registry, pin.node.0 as i32)?;
+    let placement = registry.placement(pin.group).unwrap_or_default();
+    if usize::from(pin.partition.0) < placement.len() {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+        "the partition does not exist any more",
+    )
+    .detail("Its table was dropped or redistributed."))
+}
+
+/// Gives a partition the pin that it had before this one, unless it has got another since. That one
+/// may be impossible by now: then the partition is let go.
+pub fn take_pin_back(pin: &Pin, before: Option<&Pin>) -> Result<(), Report> {
+    lock_ddl()?;
+    if !pins()?.contains(pin) {
+        return Ok(());
+    }
+    match before.filter(|before| check_existence(before).and_then(|()| check(before)).is_ok()) {
+        Some(before) => note_everywhere(WHAT, vec![statement(before)]),
+        None => forget(pin.group, pin.partition),
+    }
+}
+
+/// Has them know that it is not, if it is.
+fn forget(group: TableId, partition: PartitionNumber) -> Result<(), Report> {
+    lock_ddl()?;
+    if !pins()?.iter().any(|pin| (pin.group, pin.partition) == (group, partition)) {
+        return Ok(());
+    }
+    let partition = partition.0;
+    let statement = format!(
+        "DELETE FROM shardman.pinned_partition WHERE (group_id, pnum) = ({group}, {partition})"
+    );
+    note_everywhere(WHAT, vec![statement])
+}
+
+/// Lets go what is pinned to a node that is no more.
+pub fn forget_pins_to(node: NodeId) -> Result<(), Report> {
+    if !pins()?.iter().any(|pin| pin.node == node) {
+        return Ok(());
+    }
+    lock_ddl()?;
+    let statement = format!("DELETE FROM shardman.pinned_partition WHERE node_id = {node}");
+    note_everywhere(WHAT, vec![statement])
+}
+
+/// `shardman.unpin(relation regclass, key "any")`, which is strict.
+unsafe fn unpin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: the caller's.
+    let (group, partition) = unsafe { named(call)? };
+    if !pins()?.iter().any(|pin| (pin.group, pin.partition) == (group, partition)) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+            format!("partition \"{}\" is not pinned", part_name(group, partition)?),
+        )
+        .hint("Look at shardman.pins."));
+    }
+    forget(group, partition)?;
+    Ok(pg_sys::Datum::from(0))
+}
+
+/// The partition that the first two arguments name, a table and a key.
+unsafe fn named(call: pg_sys::FunctionCallInfo) -> Result<(TableId, PartitionNumber), Report> {
+    // SAFETY: the caller's.
+    let rel = unsafe { pg_sys::Oid::from((*call).args.as_slice(1)[0].value.value() as u32) };
+    let Some(table) = registry()?.table_of(rel).cloned() else {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("{} is not a sharded table", printed_name(rel)),
+        )
+        .hint("Look at shardman.sharded_tables."));
+    };
+    // SAFETY: the caller's.
+    let partition = unsafe { partition_of_key(&table, call, 1)? };
+    Ok((table.group_id, partition))
+}
+
+fn statement(pin: &Pin) -> String {
+    format!(
+        "INSERT INTO shardman.pinned_partition VALUES ({}, {}, {}, {})
+         ON CONFLICT (group_id, pnum) DO UPDATE SET node_id = excluded.node_id, is_alone = excluded.is_alone",
+        pin.group, pin.partition.0, pin.node, pin.is_alone
+    )
+}
+
+/// What a node that joins is told once it has the tables.
+pub fn pins_for_newcomer() -> Result<Vec<String>, Report> {
+    Ok(pins()?.iter().map(statement).collect())
+}
+
+/// Refuses to take all partitions off a node to which some are pinned.
+pub fn check_nothing_is_pinned(node: NodeId) -> Result<(), Report> {
+    let Some(pin) = pins()?.into_iter().find(|pin| pin.node == node) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("cannot take all partitions off node {node}"),
+    )
+    .detail(format!("Partition \"{}\" is pinned to it.", part_name(pin.group, pin.partition)?))
+    .hint("Look at shardman.pins; shardman.unpin() lets a partition go, shardman.pin() gives it another node."))
+}

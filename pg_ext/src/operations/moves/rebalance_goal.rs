@@ -1,0 +1,153 @@
+//! What a rebalancing is to bring about, and the moves that it takes.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use cluster::jobs::RebalanceGoal;
+use cluster::rebalance::{Balance, Group, PlannedMove, owed_to_pins, plan_around};
+use cluster::{NodeId, PartitionNumber, TableId};
+use pg::Report;
+use pg::json::read_answer;
+use pgrx::prelude::*;
+use serde::Deserialize;
+
+use super::pins::check_nothing_is_pinned;
+use crate::catalog::{self, Registry, queries, registry};
+use crate::ddl::common::placement::pins;
+use crate::transfer::sleep;
+use crate::txn::deadlock::Observers;
+
+/// Moves that are ending are heard of by all nodes within this.
+const AGREED_WITHIN: Duration = Duration::from_secs(10);
+const PAUSE_MS: i64 = 50;
+
+/// What a node knows.
+#[derive(Deserialize)]
+struct LocalParts {
+    /// A digest of its shard map.
+    map: String,
+    /// Group, partition and bytes of what it has. A partition has no size if it was moved or dropped
+    /// while the node was answering.
+    sizes: Vec<(u64, u16, Option<u64>)>,
+}
+
+/// As the job has it. The default is that pinned partitions are in their places.
+pub type Wanted = RebalanceGoal;
+
+/// The moves, from where partitions are now. In a transaction.
+pub fn plan_moves(wanted: &Wanted) -> Result<Vec<PlannedMove>, Report> {
+    let sizes = sizes()?;
+    catalog::forget_registry();
+    let stay = nodes_that_stay(wanted)?;
+    let registry = registry()?;
+    let groups = groups(wanted, &registry);
+    let groups: Vec<Group> = groups
+        .into_iter()
+        .map(|id| {
+            let placement = registry.placement(id).unwrap_or_default();
+            let partitions = (0u16..).zip(placement).map(|(number, node)| {
+                (*node, sizes.get(&(id, PartitionNumber(number))).copied().unwrap_or(0))
+            });
+            Group { id, partitions: partitions.collect() }
+        })
+        .collect();
+    let balance = if wanted.by_size { Balance::Size } else { Balance::Count };
+    let pins = pins()?;
+    let moves = plan_around(&pins, &groups, &stay, balance);
+    Ok(if *wanted == Wanted::default() {
+        owed_to_pins(&pins, moves)
+    } else if wanted.evens_out {
+        moves
+    } else {
+        // Only what has to leave, to where there is least.
+        moves.into_iter().filter(|one| wanted.without.contains(&one.source)).collect()
+    })
+}
+
+/// The nodes that are to hold the partitions; an error if what is wanted is impossible. Unlike a plan,
+/// this assigns no transaction id.
+pub fn nodes_that_stay(wanted: &Wanted) -> Result<Vec<NodeId>, Report> {
+    wanted.without.iter().try_for_each(|node| check_nothing_is_pinned(*node))?;
+    let stay: Vec<NodeId> = registry()?
+        .members()
+        .iter()
+        .filter(|member| member.is_active && !wanted.without.contains(&member.id))
+        .map(|member| member.id)
+        .collect();
+    if stay.is_empty() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "there is no node that could take the partitions",
+        ));
+    }
+    Ok(stay)
+}
+
+/// The groups that it is about, by their ids.
+fn groups(wanted: &Wanted, registry: &Registry) -> Vec<TableId> {
+    let mut groups: Vec<_> = match wanted.group {
+        Some(group) => vec![group],
+        None => registry.tables().iter().map(|table| table.group_id).collect(),
+    };
+    groups.sort_unstable();
+    groups.dedup();
+    groups
+}
+
+/// Bytes of each partition of each group, with indexes, as their nodes say; when all
+/// nodes have the same shard map. One that has not heard of the last move yet would have
+/// a partition planned from where it was, or left out.
+fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
+    let mut nodes = Observers::default();
+    let deadline = Instant::now() + AGREED_WITHIN;
+    loop {
+        let all = nodes.ask_all("SELECT shardman.local_part_sizes()::pg_catalog.text")?;
+        if let Some(trouble) = all.troubles.first() {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+                "could not learn the sizes of all partitions",
+            )
+            .detail(trouble.clone()));
+        }
+        // One that is joining has no partitions, and no whole shard map yet.
+        let registry = registry()?;
+        let is_active = |node: NodeId| registry.member(node).is_some_and(|member| member.is_active);
+        let answers = all.answers.iter().filter(|(node, _)| is_active(*node));
+        let answers = answers.map(|(_, answer)| read_answer(answer));
+        let answers = answers.collect::<Result<Vec<LocalParts>, _>>()?;
+        let sizes = answers.iter().flat_map(|answer| &answer.sizes);
+        let sizes = sizes.map(|&(group, partition, bytes)| {
+            Some(((TableId(group), PartitionNumber(partition)), bytes?))
+        });
+        // An answer that lacks a size has an outdated shard map, too.
+        if let Some(sizes) = sizes.collect()
+            && answers.windows(2).all(|pair| pair[0].map == pair[1].map)
+        {
+            return Ok(sizes);
+        }
+        if Instant::now() > deadline {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+                "the nodes do not agree on where partitions are",
+            )
+            .detail("A partition has moved, and not every node has heard of it.")
+            .hint("Try again in a moment."));
+        }
+        sleep(PAUSE_MS);
+    }
+}
+
+/// The sharded table that a user names.
+pub fn named_group(relation: &str) -> Result<TableId, Report> {
+    let sql = "SELECT $1::pg_catalog.regclass::pg_catalog.oid";
+    let rel = queries::select_one::<pg_sys::Oid>(sql, &[relation.into()])?;
+    let registry = registry()?;
+    let table = rel.and_then(|rel| registry.table_of(rel));
+    table.map(|table| table.group_id).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("\"{relation}\" is not a sharded table"),
+        )
+        .hint("Look at shardman.sharded_tables.")
+    })
+}

@@ -1,0 +1,215 @@
+//! The source's part of a move: a publication of the leaves, a slot that keeps
+//! the changes, and what the leaves look like.
+#![allow(unsafe_code)]
+
+use cluster::environment::SEARCH_PATH;
+use cluster::rebalance::{
+    Index, LeafDescription, Lsn, ObservedSource, Relocation, SourceDescription,
+};
+use cluster::sharding::LEAF_SCHEMA;
+use pg::guc::with_settings;
+use pg::{OrRaise, Report, compat};
+use pgrx::prelude::*;
+
+use super::leftovers::Place;
+use crate::catalog::{ActingAs, queries};
+use crate::ddl::common::in_use::group_is_gone;
+use crate::ha::replicas::holders_of;
+use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
+use crate::settings;
+use crate::transfer::{
+    create_slot, drop_slot, has_generated, identify, lock_leftovers, tell_rows_apart,
+    wait_for_running_transactions,
+};
+
+/// What there is.
+pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let name = relocation.name();
+    let has_publication = Spi::get_one_with_args::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_publication
+             WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name)",
+        &[name.as_str().into()],
+    )?;
+    Ok(ObservedSource {
+        has_publication: has_publication == Some(true),
+        has_slot: has_slot(&name)?,
+    })
+}
+
+/// Whether the slot keeps changes. One that is still being created is temporary. Assigns no
+/// transaction id, so that a slot can be created afterwards.
+fn has_slot(name: &str) -> Result<bool, Report> {
+    let found = queries::look_up::<bool>(
+        "SELECT true FROM pg_catalog.pg_replication_slots
+         WHERE slot_name OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND wal_status OPERATOR(pg_catalog.<>) 'lost' AND NOT temporary AND confirmed_flush_lsn IS NOT NULL",
+        &[name.into()],
+    )?;
+    Ok(found.is_some())
+}
+
+/// Publishes the leaves' changes. A leaf without a primary key tells its rows
+/// apart by all columns for the time.
+pub fn publish(relocation: &Relocation) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    bound_locks()?;
+    let leaves = leaves(relocation)?;
+    if leaves.is_empty() {
+        return Err(group_is_gone(relocation.group));
+    }
+    leaves.iter().try_for_each(tell_rows_apart)?;
+    let names: Vec<_> = leaves.iter().map(|leaf| leaf.within(LEAF_SCHEMA)).collect();
+    let mut options = "";
+    for leaf in &leaves {
+        if has_generated(leaf.oid, 's')? {
+            options = compat::PUBLISHES_GENERATED;
+        }
+    }
+    let name = relocation.name();
+    Spi::run(&format!("CREATE PUBLICATION {name} FOR TABLE {}{options}", names.join(", ")))?;
+    // Changes of a range are those of the partition.
+    Ok(Spi::run(&format!("ALTER PUBLICATION {name} SET (publish_via_partition_root = true)"))?)
+}
+
+/// Whoever wants a leaf waits behind this transaction while it waits for a lock.
+pub fn bound_locks() -> Result<(), Report> {
+    let milliseconds = settings::move_lock_timeout();
+    Ok(Spi::run(&format!("SET LOCAL lock_timeout = '{milliseconds}ms'"))?)
+}
+
+/// Creates the slot unless it exists, and waits for the transactions that are running then.
+pub fn make_slot(relocation: &Relocation) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let name = relocation.name();
+    if !has_slot(&name)? {
+        drop_slot(&name)?;
+        create_slot(&name, "pgoutput", false)?;
+    }
+    // A transaction whose commit record precedes the slot's start may still count
+    // as running for a moment, or for as long as a standby takes. The slot will not
+    // bring it; so the copy must not begin before it is over.
+    wait_for_running_transactions()
+}
+
+/// What is to be moved.
+pub fn describe(relocation: &Relocation) -> Result<SourceDescription, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let leaves = leaves(relocation)?.into_iter().map(describe_leaf);
+    // The destination may have another search path.
+    with_settings(&[SEARCH_PATH], || {
+        Ok(SourceDescription { leaves: leaves.collect::<Result<_, _>>()? })
+    })
+}
+
+fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
+    let (bytes, rows) = Spi::get_two_with_args::<i64, i64>(
+        "SELECT pg_catalog.sum(pg_catalog.pg_table_size(c.oid))::pg_catalog.int8,
+                pg_catalog.sum(CASE WHEN c.reltuples OPERATOR(pg_catalog.>=) 0 THEN c.reltuples::pg_catalog.int8 END)::pg_catalog.int8
+         FROM pg_catalog.pg_partition_tree($1) AS t JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.relid
+         WHERE t.isleaf",
+        &[leaf.oid.into()],
+    )?;
+    let indexes = Spi::connect(|client| -> Result<Vec<Index>, Report> {
+        let rows = client.select(
+            // The definition of a primary key or unique constraint lacks the index's storage parameters.
+            "SELECT c.relname::pg_catalog.text,
+                    CASE WHEN c.reloptions IS NULL OR k.contype OPERATOR(pg_catalog.=) 'x' THEN pg_catalog.pg_get_constraintdef(k.oid)
+                         ELSE pg_catalog.regexp_replace(pg_catalog.pg_get_constraintdef(k.oid), '( DEFERRABLE)?( INITIALLY DEFERRED)?$',
+                                  pg_catalog.format(E' WITH (%s)\\\\&', pg_catalog.array_to_string(c.reloptions, ', '))) END,
+                    i.indisunique,
+                    pg_catalog.regexp_replace(pg_catalog.substr(pg_catalog.pg_get_indexdef(c.oid),
+                        pg_catalog.length('CREATE ' || CASE WHEN i.indisunique THEN 'UNIQUE ' ELSE '' END
+                                          || 'INDEX ' || pg_catalog.quote_ident(c.relname)) + 1), '^ ON ONLY ', ' ON '),
+                    (SELECT spcname::pg_catalog.text FROM pg_catalog.pg_tablespace WHERE oid OPERATOR(pg_catalog.=) c.reltablespace)
+             FROM pg_catalog.pg_index AS i
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
+                  LEFT JOIN pg_catalog.pg_constraint AS k ON k.conindid OPERATOR(pg_catalog.=) i.indexrelid
+                       AND k.conrelid OPERATOR(pg_catalog.=) i.indrelid
+                       AND k.contype OPERATOR(pg_catalog.=) ANY ('{p,u,x}')
+             WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisvalid
+             ORDER BY k.oid NULLS LAST, c.relname",
+            None,
+            &[leaf.oid.into()],
+        )?;
+        rows.map(|row| {
+            Ok(Index {
+                name: row.get(1)?.unwrap_or_default(),
+                constraint: row.get(2)?,
+                is_unique: row.get(3)?.unwrap_or_default(),
+                definition: row.get(4)?.unwrap_or_default(),
+                tablespace: row.get(5)?,
+            })
+        })
+        .collect()
+    })?;
+    Ok(LeafDescription {
+        name: leaf.name,
+        bytes: bytes.unwrap_or_default(),
+        rows,
+        indexes,
+        options: leaf.options,
+    })
+}
+
+/// Forces what was committed before to disk, where the slot finds it, and
+/// returns the position of its end.
+fn flush() -> Result<Lsn, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let lsn = Spi::get_one::<String>(
+        "SELECT pg_catalog.pg_logical_emit_message(false, 'shardman', '')::pg_catalog.text",
+    )?;
+    let lsn: Lsn = lsn.unwrap_or_default().parse().map_err(|()| unexpected_position())?;
+    // SAFETY: the end of a record that was just inserted.
+    unsafe { pg_sys::XLogFlush(lsn.0) };
+    Ok(lsn)
+}
+
+fn unexpected_position() -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read a WAL position")
+}
+
+/// Lets the slot forget what was applied, and makes it possible for decoding to
+/// begin near the end of the WAL. Returns a position: everything before it is
+/// among the changes that can be read now.
+#[pg_extern(sql = false)]
+fn move_forward(slot: &str, applied: &str) -> String {
+    forward(slot, applied).or_raise().to_string()
+}
+
+fn forward(slot: &str, applied: &str) -> Result<Lsn, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Spi::run_with_args(
+        "SELECT pg_catalog.pg_replication_slot_advance(slot_name, $2::pg_catalog.pg_lsn)
+         FROM pg_catalog.pg_replication_slots
+         WHERE slot_name OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND confirmed_flush_lsn OPERATOR(pg_catalog.<) $2::pg_catalog.pg_lsn",
+        &[slot.into(), applied.into()],
+    )?;
+    // SAFETY: writes a WAL record, as the background writer does from time to time.
+    unsafe { pg_sys::LogStandbySnapshot() };
+    flush()
+}
+
+/// Removes publication and slot, and the replica identity of the leaves that are
+/// still here.
+pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let name = Relocation::name_of(place);
+    lock_leftovers();
+    drop_slot(&name)?;
+    Spi::run(&format!("DROP PUBLICATION IF EXISTS {name}"))?;
+    for leaf in leaves_of(group, partition)? {
+        let is_full = Spi::get_one_with_args::<bool>(
+            "SELECT relreplident OPERATOR(pg_catalog.=) 'f' FROM pg_catalog.pg_class
+             WHERE oid OPERATOR(pg_catalog.=) $1",
+            &[leaf.oid.into()],
+        )?;
+        // Replicas tell rows apart in the same way.
+        let is_free = find(LEAF_SCHEMA, &leaf.name).is_some() && holders_of(&leaf.name)?.is_empty();
+        if is_full == Some(true) && is_free {
+            identify(leaf.oid, "DEFAULT")?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,265 @@
+//! `shardman.repair()`: tables that pg_dump took from a node of another cluster are
+//! sharded again. What is there after psql has restored them (see `restoring`) are
+//! ordinary partitioned tables of this node; which of them are meant, catalogue
+//! queries say (`catalog_sql/schema/repair.sql`).
+#![allow(unsafe_code)]
+
+use std::collections::HashMap;
+
+use cluster::identifier::quote_identifier;
+use cluster::sharding::{StorageParameter, separate_options};
+use pg::relation::{owner_name, owner_of, printed_name, qualified_name};
+use pg::strings::text_of;
+use pg::{OrRaise, Report};
+use pgrx::prelude::*;
+
+use crate::catalog::objects::with_system_names;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{ActingAs, find_catalog, queries, registry};
+use crate::ddl::common::dependents;
+use crate::ddl::common::options::option_error;
+use crate::ddl::distribute::conversion::make_sharded;
+use crate::ddl::replicated::convert;
+use crate::ddl::{check_session, ranges, storage_of};
+use crate::schema_change::{self, lock_ddl};
+
+struct Restored {
+    rel: pg_sys::Oid,
+    columns: String,
+    num_parts: i32,
+    leaves: Vec<pg_sys::Oid>,
+    kin: String,
+    obstacle: Option<String>,
+}
+
+#[pg_extern(sql = false)]
+fn repair() -> i32 {
+    repair_all().or_raise()
+}
+
+fn repair_all() -> Result<i32, Report> {
+    check_session()?;
+    if restored()?.is_empty() && restored_schemas()?.is_empty() && noted_positions()?.is_empty() {
+        return Ok(0);
+    }
+    lock_ddl()?;
+    schema_change::note_other_work();
+    // Once more: somebody else may have been at it.
+    let tables = restored()?;
+    if let Some(table) = tables.iter().find(|table| table.obstacle.is_some()) {
+        let name = printed_name(table.rel);
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            format!("cannot repair table {name}"),
+        )
+        .detail(table.obstacle.clone().unwrap_or_default())
+        .hint("Drop what depends on it, and make it again afterwards."));
+    }
+    dependents::refuse_dependents(tables.iter().map(|table| table.rel).collect(), false)?;
+    advance_sequences()?;
+    let foreign_keys: Vec<String> = list("SELECT shardman.restored_foreign_keys()")?;
+    let references: Vec<pg_sys::Oid> = list("SELECT shardman.restored_references()")?;
+    references.into_iter().try_for_each(convert::replicate)?;
+    drop_keys_among_restored()?;
+    // The names outlive the tables, which are made anew.
+    let mut roots: HashMap<&str, String> = HashMap::new();
+    for table in &tables {
+        let name = qualified_name(table.rel);
+        shard_again(table, roots.get(table.kin.as_str()).map(String::as_str))?;
+        roots.entry(&table.kin).or_insert(name);
+    }
+    foreign_keys.iter().try_for_each(|statement| Spi::run(statement))?;
+    for schema in restored_schemas()? {
+        let distribute = "SELECT shardman.distribute_schema($1::pg_catalog.regnamespace)";
+        Spi::run_with_args(distribute, &[schema.into()])?;
+    }
+    if has_notes_of_dumps() {
+        queries::write("DELETE FROM shardman.restored_foreign_key", &[])?;
+        queries::write("DELETE FROM shardman.restored_range", &[])?;
+        queries::write("DELETE FROM shardman.restored_schema", &[])?;
+        queries::write("DELETE FROM shardman.restored_sequence", &[])?;
+    }
+    Ok(i32::try_from(tables.len()).unwrap_or(i32::MAX))
+}
+
+/// Lets each restored table be dropped without CASCADE, which would take parts of other tables along.
+fn drop_keys_among_restored() -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    with_system_names(|| {
+        let statements: Vec<String> = list(
+            "WITH restored AS (SELECT unnest(leaves || rel) FROM shardman.restored_tables())
+             SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', conrelid::regclass, conname) FROM pg_constraint
+             WHERE contype = 'f' AND conparentid = 0 AND conrelid IN (TABLE restored) AND confrelid IN (TABLE restored)",
+        )?;
+        Ok(statements.iter().try_for_each(|statement| Spi::run(statement))?)
+    })
+}
+
+/// Whether the catalogue keeps a dump's foreign keys, distributed schemas, ranges and positions of
+/// sequences; that of an earlier release does not.
+fn has_notes_of_dumps() -> bool {
+    find_catalog(c"restored_schema").is_some()
+}
+
+/// The schemas that were distributed where the dump was taken.
+fn restored_schemas() -> Result<Vec<pg_sys::Oid>, Report> {
+    if !has_notes_of_dumps() {
+        return Ok(Vec::new());
+    }
+    list(
+        "SELECT n.oid FROM pg_catalog.pg_namespace AS n
+         WHERE pg_catalog.encode(pg_catalog.convert_to(n.nspname::pg_catalog.text, 'UTF8'), 'hex')
+               OPERATOR(pg_catalog.=) ANY (SELECT name_in_hex FROM shardman.restored_schema)
+         ORDER BY n.oid",
+    )
+}
+
+/// The sequences of which the dump says how far they had got on any node, each with a query of that value.
+fn noted_positions() -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+    if !has_notes_of_dumps() {
+        return Ok(Vec::new());
+    }
+    positions(
+        "SELECT c.oid, format('SELECT %s', r.last_given)
+         FROM pg_class AS c
+              JOIN shardman.restored_sequence AS r ON r.name_in_hex = shardman.name_in_hex(c.oid)
+         WHERE c.relkind = 'S'",
+    )
+}
+
+/// The sequences that columns of the tables to be repaired draw from, each with a query of the last
+/// value that rows have. Not every dump has notes.
+fn positions_in_rows() -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+    positions(
+        "WITH source(rel, rows) AS (
+             SELECT rel, unnest(leaves) FROM shardman.restored_tables()
+             UNION SELECT r, r FROM shardman.restored_references() AS r),
+         drawing(sequence, rel, attnum) AS (
+             SELECT objid, refobjid, refobjsubid FROM pg_depend
+             WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass AND deptype IN ('a', 'i')
+             UNION
+             SELECT p.refobjid, d.adrelid, d.adnum FROM pg_attrdef AS d JOIN pg_depend AS p ON p.objid = d.oid
+             WHERE p.classid = 'pg_attrdef'::regclass AND p.refclassid = 'pg_class'::regclass)
+         SELECT q.seqrelid,
+                format('SELECT %s(%2$I)::bigint FROM %3$s WHERE %2$I BETWEEN %4$s AND %5$s AND %2$I::numeric + %6$s BETWEEN %4$s AND %5$s',
+                       CASE WHEN q.seqincrement > 0 THEN 'max' ELSE 'min' END, a.attname, s.rows::regclass,
+                       q.seqmin, q.seqmax, q.seqincrement)
+         FROM source AS s
+              JOIN drawing AS d USING (rel)
+              JOIN pg_sequence AS q ON q.seqrelid = d.sequence
+              JOIN pg_attribute AS a ON a.attrelid = d.rel AND a.attnum = d.attnum
+              JOIN pg_type AS t ON t.oid = a.atttypid
+         WHERE ARRAY[t.oid, t.typbasetype] && '{int2,int4,int8,numeric,float8}'::regtype[]::oid[]",
+    )
+}
+
+fn positions(query: &str) -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+    with_system_names(|| {
+        Spi::connect(|client| {
+            let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
+                Ok((row.get(1)?.unwrap_or(pg_sys::InvalidOid), row.get(2)?.unwrap_or_default()))
+            };
+            client.select(query, None, &[])?.map(read).collect()
+        })
+    })
+}
+
+/// The dump sets a sequence where one node stood, which says nothing of what the others had drawn.
+/// None is set back.
+fn advance_sequences() -> Result<(), Report> {
+    for (sequence, last) in noted_positions()?.into_iter().chain(positions_in_rows()?) {
+        let present = match registry()?.sequence(sequence) {
+            Some(_) => "shardman.unused_value($1::regclass)".to_owned(),
+            None => format!("last_value FROM {}", qualified_name(sequence)),
+        };
+        let advance = format!(
+            "SELECT setval($1::regclass, l.value)
+             FROM ({last}) AS l(value), (SELECT {present}) AS p(value), pg_sequence AS q
+             WHERE q.seqrelid = $1 AND l.value BETWEEN q.seqmin AND q.seqmax
+               AND CASE WHEN q.seqincrement > 0 THEN l.value >= p.value ELSE l.value <= p.value END"
+        );
+        with_system_names(|| Ok(Spi::run_with_args(&advance, &[sequence.into()])?))?;
+    }
+    Ok(())
+}
+
+fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {
+    let Restored { rel, columns, num_parts, leaves, .. } = table;
+    // SAFETY: guarded calls; locks are held to the end of the transaction.
+    unsafe {
+        for locked in std::iter::once(rel).chain(leaves) {
+            pg_sys::LockRelationOid(*locked, pg_sys::AccessExclusiveLock as i32);
+        }
+    }
+    let option = |name: &str, value: String| StorageParameter {
+        namespace: None,
+        name: name.into(),
+        value: Some(value),
+    };
+    let place = match root {
+        Some(root) => option("colocate_with", root.to_owned()),
+        None => option("num_parts", num_parts.to_string()),
+    };
+    let ranges = ranges::restored(*rel, leaves)?;
+    let ranges = ranges.into_iter().map(|(name, value)| option(name, value));
+    let options = [option("distributed_by", columns.clone()), place].into_iter().chain(ranges);
+    let requested = separate_options(options).map_err(option_error)?;
+    let Some(distribution) = requested.distribution else { return Ok(()) };
+    let storage = leaves.first().map_or(Ok(Vec::new()), |leaf| storage_of(*leaf))?;
+    // Its owner need not have the right to create tables where it is: pg_dump, too,
+    // gives tables to their owners when they are there.
+    let (name, owner) = (qualified_name(*rel), owner_of(*rel));
+    let owner_name = owner_name(*rel);
+    // SAFETY: a variable of the backend.
+    let me = unsafe { pg_sys::GetUserId() };
+    make_sharded(*rel, me, distribution, storage, leaves)?;
+    if owner == me {
+        return Ok(());
+    }
+    Ok(Spi::run(&format!("ALTER TABLE {name} OWNER TO {}", quote_identifier(&owner_name)))?)
+}
+
+fn list<T: pgrx::FromDatum + pgrx::IntoDatum>(query: &str) -> Result<Vec<T>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Spi::connect(|client| {
+        let rows = client.select(query, None, &[])?;
+        let mut all = Vec::new();
+        for row in rows {
+            all.extend(row.get::<T>(1)?);
+        }
+        Ok(all)
+    })
+}
+
+fn restored() -> Result<Vec<Restored>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Spi::connect(|client| {
+        let rows = client.select(
+            "SELECT rel, distribution_columns, num_parts, leaves, kin, obstacle FROM shardman.restored_tables()",
+            None,
+            &[],
+        )?;
+        let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
+            let rel = row.get(1)?.unwrap_or(pg_sys::InvalidOid);
+            let num_parts = row.get(3)?.unwrap_or_default();
+            Ok(Restored {
+                rel,
+                columns: row.get(2)?.unwrap_or_default(),
+                num_parts,
+                leaves: row.get(4)?.unwrap_or_default(),
+                kin: match num_parts {
+                    // Those of a distributed schema were together, whatever their keys are.
+                    1 => schema_of(rel),
+                    _ => row.get(5)?.unwrap_or_default(),
+                },
+                obstacle: row.get(6)?,
+            })
+        };
+        rows.map(read).collect()
+    })
+}
+
+fn schema_of(rel: pg_sys::Oid) -> String {
+    // SAFETY: syscache look-ups; a palloc'd name or null.
+    unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) }
+}

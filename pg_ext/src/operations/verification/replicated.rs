@@ -1,0 +1,139 @@
+//! `shardman.check_replicated()` and `shardman.repair_replicated()`.
+
+use std::hash::Hasher;
+
+use cluster::NodeId;
+use cluster::replication::Change;
+use pg::{OrRaise, Report};
+use pgrx::prelude::*;
+
+use crate::catalog::ReplicatedTable;
+use crate::schema_change;
+use crate::tables::replicated::compare::{
+    BATCH_BYTES, bytes_of, each_row, others, parts, replicated, rows_here, rows_there,
+};
+use crate::tables::replicated::referrers::refuse_actions_of_repair;
+use crate::tables::replicated::ship::Outgoing;
+use crate::tables::replicated::{self, Key, hexadecimal, lock_table, overlap};
+use crate::tables::row_log;
+use crate::txn::statement_snapshot::with_latest_rows_on;
+
+#[pg_extern(sql = false)]
+fn check_replicated(
+    rel: pg_sys::Oid,
+) -> TableIterator<'static, (name!(node_id, i32), name!(key, String), name!(difference, String))> {
+    let found: Vec<_> =
+        parts(rel).flat_map(|rel| with_latest_copies(|| check(rel)).or_raise()).collect();
+    TableIterator::new(found.into_iter().map(|(node, key, what)| (node.0 as i32, key, what)))
+}
+
+#[pg_extern(sql = false)]
+fn repair_replicated(rel: pg_sys::Oid) -> i64 {
+    parts(rel).map(|rel| with_latest_copies(|| repair(rel)).or_raise()).sum()
+}
+
+/// The snapshots of a REPEATABLE READ transaction are older than its writer lock, and may differ between nodes.
+fn with_latest_copies<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    with_latest_rows_on(&others()?, work)
+}
+
+fn check(rel: pg_sys::Oid) -> Result<Vec<(NodeId, String, String)>, Report> {
+    let table = replicated(rel)?;
+    hold(table)?;
+    let here = rows_here(table)?;
+    let has_key = Key::of_table(rel).index.is_some();
+    let mut found = Vec::new();
+    for node in others()? {
+        let there = rows_there(node, table)?;
+        for (image, (key, hash)) in &here {
+            match there.get(image) {
+                None => found.push((node, key.clone(), "the row is missing there".to_owned())),
+                Some((_, other)) if other != hash => {
+                    let difference = match has_key {
+                        true => "the rows differ".to_owned(),
+                        false => format!("the row is there {other} times, and {hash} times here"),
+                    };
+                    found.push((node, key.clone(), difference));
+                }
+                Some(_) => {}
+            }
+        }
+        let more = there.iter().filter(|(image, _)| !here.contains_key(*image));
+        found.extend(
+            more.map(|(_, (key, _))| (node, key.clone(), "the row is only there".to_owned())),
+        );
+    }
+    Ok(found)
+}
+
+/// Brings the other copies in line with this node's. Returns how many rows were
+/// changed on all of them.
+#[allow(unsafe_code)]
+fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
+    // Its changes would reach the other nodes a second time.
+    if overlap::is_being_written(replicated::root_of(rel).unwrap_or(rel)) {
+        return Err(overlap::in_use(rel));
+    }
+    // SAFETY: a guarded call.
+    unsafe { pg_sys::PreventCommandIfReadOnly(c"repair_replicated()".as_ptr()) };
+    let table = replicated(rel)?;
+    hold(table)?;
+    schema_change::note_other_work();
+    let here = rows_here(table)?;
+    let mut changed = 0;
+    for node in others()? {
+        let there = rows_there(node, table)?;
+        let gone: Vec<_> = there.keys().filter(|image| !here.contains_key(*image)).collect();
+        if !gone.is_empty() {
+            refuse_actions_of_repair(rel, node)?;
+        }
+        let is_due = |image: &str| {
+            let hash = here.get(image).map(|(_, hash)| *hash);
+            hash.is_some() && there.get(image).map(|(_, hash)| *hash) != hash
+        };
+        let due = here.keys().filter(|image| is_due(image)).count();
+        changed += (gone.len() + due) as i64;
+        let mut outgoing = Outgoing::to(table.table_id, vec![node]);
+        let mut bytes = Vec::new();
+        for image in gone {
+            bytes.push(Change::Absent.code());
+            bytes.extend(bytes_of(image));
+        }
+        // Unique values may have changed hands between them.
+        for image in here.keys().filter(|image| is_due(image)) {
+            bytes.push(Change::Replaced.code());
+            bytes.extend(bytes_of(image));
+        }
+        outgoing.send(&mut bytes)?;
+        // SAFETY: the table was locked by `replicated`.
+        unsafe {
+            each_row(rel, &mut |writer, slot| {
+                let start = writer.bytes.len();
+                writer.bytes.push(Change::Present.code());
+                writer.key(slot)?;
+                if !is_due(&hexadecimal(&writer.bytes[start + 1..])) {
+                    writer.bytes.truncate(start);
+                    return Ok(());
+                }
+                writer.row(slot)?;
+                if writer.bytes.len() >= BATCH_BYTES {
+                    outgoing.send(&mut writer.bytes)?;
+                }
+                Ok(())
+            })
+            .and_then(|mut rest| outgoing.send(&mut rest))?;
+        }
+        outgoing.wait()?;
+    }
+    Ok(changed)
+}
+
+/// Keeps writers off until the transaction ends. A read-only transaction cannot do so for a table with a log.
+#[allow(unsafe_code)]
+fn hold(table: ReplicatedTable) -> Result<(), Report> {
+    // SAFETY: reads a variable of the backend.
+    if let Some(log) = table.log.filter(|_| !unsafe { pg_sys::XactReadOnly }) {
+        row_log::hold_still(table, log)?;
+    }
+    lock_table(table.table_id)
+}

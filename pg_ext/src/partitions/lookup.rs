@@ -1,0 +1,200 @@
+//! The leaves of one partition on this node.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+
+use cluster::identifier::quote_identifier;
+use cluster::rebalance::Relocation;
+use cluster::sharding::{LeafName, SecondLevel};
+use cluster::{NodeId, PartitionNumber, TableId};
+use pg::relation::{printed_name, qualified_name};
+use pg::{Report, strings};
+use pgrx::prelude::*;
+
+use crate::catalog::relation::no_such_table;
+use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
+use crate::node::identity::my_identity;
+
+/// A table of the group, and what stands for the partition here: a table or a
+/// foreign table, of the same name on every node.
+pub struct Leaf {
+    /// The sharded table.
+    pub parent: pg_sys::Oid,
+    /// Storage parameters.
+    pub options: Vec<String>,
+    /// Its present leaf here.
+    pub oid: pg_sys::Oid,
+    /// Unqualified.
+    pub name: String,
+    /// The first distribution column.
+    pub key: String,
+}
+
+impl Leaf {
+    /// Qualified by a schema, as SQL.
+    pub fn within(&self, schema: &str) -> String {
+        format!("{schema}.{}", quote_identifier(&self.name))
+    }
+
+    /// The same with quotes only where PostgreSQL puts them.
+    pub fn within_unquoted(&self, schema: &str) -> String {
+        format!("{schema}.{}", pgrx::spi::quote_identifier(&self.name))
+    }
+
+    /// The index of the copy that finds rows which no primary key tells apart, while
+    /// it catches up. Unqualified; needs no quotes.
+    pub fn finder(&self) -> String {
+        let name = LeafName::parse(&self.name);
+        name.map(|leaf| format!("find_{}_{}", leaf.table, leaf.partition)).unwrap_or_default()
+    }
+
+    /// The ranges that it is partitioned by, if it is.
+    pub fn second_level(&self) -> Result<Option<SecondLevel>, Report> {
+        LeafName::parse(&self.name).map_or(Ok(None), |leaf| ranges::of(leaf.table))
+    }
+
+    /// The sharded table, as SQL.
+    pub fn parent_name(&self) -> String {
+        qualified_name(self.parent)
+    }
+}
+
+/// The leaves of a partition of every table of a group, by table id.
+pub fn leaves_of(group: TableId, partition: PartitionNumber) -> Result<Vec<Leaf>, Report> {
+    let registry = registry()?;
+    let tables = registry.tables().iter().filter(|table| table.group_id == group);
+    tables.map(|table| leaf_in(table, partition)).collect()
+}
+
+/// The leaf of one of these tables.
+pub fn leaf_of(table: TableId, partition: PartitionNumber) -> Result<Leaf, Report> {
+    leaf_in(registry()?.table(table).ok_or_else(|| no_such_table(table))?, partition)
+}
+
+/// The real leaves of a table.
+pub fn leaves_here(table: TableId) -> Result<Vec<Leaf>, Report> {
+    let registry = registry()?;
+    let Some(table) = registry.table(table) else { return Ok(Vec::new()) };
+    partitions_here(table.group_id)?.into_iter().map(|it| leaf_in(table, it)).collect()
+}
+
+/// The partitions of a group that this node writes.
+pub fn partitions_here(group: TableId) -> Result<Vec<PartitionNumber>, Report> {
+    let (registry, me) = (registry()?, my_identity()?.node_id);
+    let placement = registry.placement(group).unwrap_or_default();
+    let here = (0u16..).zip(placement).filter(|(_, node)| **node == me);
+    Ok(here.map(|(number, _)| PartitionNumber(number)).collect())
+}
+
+fn leaf_in(table: &ShardedTable, partition: PartitionNumber) -> Result<Leaf, Report> {
+    let (oid, name) = child(table.rel, partition)?;
+    let options = table.leaf_options.clone();
+    let key = table.distribution_columns.first().cloned().unwrap_or_default();
+    Ok(Leaf { parent: table.rel, options, oid, name, key })
+}
+
+/// What `shardman.parts` calls a partition of the group's oldest table.
+pub fn part_name(group: TableId, partition: PartitionNumber) -> Result<String, Report> {
+    Ok(leaves_of(group, partition)?.into_iter().next().map(|leaf| leaf.name).unwrap_or_default())
+}
+
+/// The colocation group and the number of a partition that a user names as `shardman.parts` does, and
+/// where it is.
+pub fn partition_of(part_name: &str) -> Result<(TableId, PartitionNumber, NodeId), Report> {
+    let unknown = || {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
+            format!("partition \"{part_name}\" does not exist"),
+        )
+        .hint("Look at shardman.parts.")
+    };
+    let leaf = LeafName::parse(part_name).ok_or_else(unknown)?;
+    let registry = registry()?;
+    let group = registry.table(leaf.table).ok_or_else(unknown)?.group_id;
+    let placement = registry.placement(group).unwrap_or_default();
+    let at = *placement.get(usize::from(leaf.partition.0)).ok_or_else(unknown)?;
+    match leaves_of(group, leaf.partition)?.iter().any(|known| known.name == part_name) {
+        true => Ok((group, leaf.partition, at)),
+        false => Err(unknown()),
+    }
+}
+
+/// The same for a move.
+pub fn leaves(relocation: &Relocation) -> Result<Vec<Leaf>, Report> {
+    leaves_of(relocation.group, relocation.partition)
+}
+
+fn child(parent: pg_sys::Oid, partition: PartitionNumber) -> Result<(pg_sys::Oid, String), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::connect(|client| -> Result<Vec<(pg_sys::Oid, String)>, Report> {
+        let rows = client.select(
+            "SELECT c.oid, c.relname::pg_catalog.text
+             FROM pg_catalog.pg_inherits AS i
+                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
+             WHERE i.inhparent OPERATOR(pg_catalog.=) $1",
+            None,
+            &[parent.into()],
+        )?;
+        let mut found = Vec::new();
+        for row in rows {
+            if let (Some(oid), Some(name)) = (row.get(1)?, row.get::<String>(2)?) {
+                found.push((oid, name));
+            }
+        }
+        Ok(found)
+    })?;
+    let is_it = |name: &str| LeafName::parse(name).is_some_and(|leaf| leaf.partition == partition);
+    found.into_iter().find(|(_, name)| is_it(name)).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            format!("{} has no partition {partition}", printed_name(parent)),
+        )
+    })
+}
+
+/// A relation by schema and name.
+pub fn find(schema: &str, name: &str) -> Option<pg_sys::Oid> {
+    let (schema, name) = (CString::new(schema).ok()?, CString::new(name).ok()?);
+    // SAFETY: syscache look-ups by NUL-terminated names.
+    let oid = unsafe {
+        let namespace = pg_sys::get_namespace_oid(schema.as_ptr(), true);
+        pg_sys::get_relname_relid(name.as_ptr(), namespace)
+    };
+    (oid != pg_sys::InvalidOid).then_some(oid)
+}
+
+/// The owner of a relation.
+pub fn owner_of(rel: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let owner = Spi::get_one_with_args::<pg_sys::Oid>(
+        "SELECT relowner FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
+        &[rel.into()],
+    )?;
+    Ok(owner.unwrap_or(pg_sys::InvalidOid))
+}
+
+/// A role as SQL.
+pub fn role_name(role: pg_sys::Oid) -> String {
+    // SAFETY: a palloc'd name; an unknown role raises.
+    let name = unsafe { strings::text_of(pg_sys::GetUserNameFromId(role, false)) };
+    quote_identifier(&name)
+}
+
+/// Locks the leaves alone.
+pub fn lock_leaves(relocation: &Relocation, timeout_ms: u32, mode: u32) -> Result<(), Report> {
+    lock_all(leaves(relocation)?.iter().map(|leaf| leaf.oid), timeout_ms, mode)
+}
+
+/// Locks relations in this mode, waiting so long for each.
+pub fn lock_all(
+    relations: impl Iterator<Item = pg_sys::Oid>,
+    timeout_ms: u32,
+    mode: u32,
+) -> Result<(), Report> {
+    Spi::run(&format!("SET LOCAL lock_timeout = '{timeout_ms}ms'"))?;
+    for rel in relations {
+        // SAFETY: waits, answering to cancel and lock_timeout.
+        unsafe { pg_sys::LockRelationOid(rel, mode as i32) };
+    }
+    Ok(())
+}

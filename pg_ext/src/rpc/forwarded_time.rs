@@ -1,0 +1,54 @@
+//! When the client's transaction began, as the node that it is connected to tells it: `now()` is
+//! the same on every node.
+#![allow(unsafe_code)]
+
+use std::cell::OnceCell;
+use std::ffi::CStr;
+
+use fdw::session;
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use crate::node::session_kind::is_known_node_session;
+
+/// Whether the name of the running portal tells it. Raises nothing.
+#[inline]
+pub fn is_told() -> bool {
+    is_known_node_session() && told().is_some()
+}
+
+/// Puts it in force until the transaction ends.
+pub fn take_over() {
+    if let Some(began) = told() {
+        // SAFETY: guarded; reads a variable of the backend.
+        pin(began, unsafe { pg_sys::GetCurrentStatementStartTimestamp() });
+    }
+}
+
+/// `now()` and `statement_timestamp()` are this until the transaction ends, so that defaults that
+/// are evaluated here are those of the node that took the statement.
+pub fn pin_both(now: i64) {
+    pin(now, now);
+}
+
+fn pin(transaction: i64, statement: i64) {
+    thread_local! {
+        static HAS_ASSERTIONS: OnceCell<bool> = const { OnceCell::new() };
+    }
+    // SAFETY: guarded; a setting that every server has.
+    let is_on = || unsafe {
+        text_of(pg_sys::GetConfigOption(c"debug_assertions".as_ptr(), true, false)) == "on"
+    };
+    // A server built with assertions takes it from parallel workers only.
+    if !HAS_ASSERTIONS.with(|known| *known.get_or_init(is_on)) {
+        // SAFETY: sets two variables of the backend, which the next transaction sets anew.
+        unsafe { pg_sys::SetParallelStartTimestamps(transaction, statement) };
+    }
+}
+
+fn told() -> Option<i64> {
+    // SAFETY: null or the running portal, whose name is a C string.
+    let name = unsafe { CStr::from_ptr(pg_sys::ActivePortal.as_ref()?.name) };
+    let began = name.to_bytes().strip_prefix(session::BEGAN.as_bytes())?;
+    std::str::from_utf8(began).ok()?.parse().ok()
+}

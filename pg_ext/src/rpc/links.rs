@@ -1,0 +1,55 @@
+//! Whether this node reaches the others.
+
+use std::time::{Duration, Instant};
+
+use cluster::conninfo;
+use cluster::links::{End, Explanation, Failure, explain};
+use pg::{OrRaise, Report};
+use pgrx::prelude::*;
+use serde_json::json;
+
+use super::autonomous::Dialog;
+use crate::catalog::{Member, registry};
+use crate::node::address::Address;
+use crate::node::identity::my_identity_if_any;
+
+/// For all nodes together: who asks waits a little longer.
+const ALL_WITHIN: Duration = Duration::from_secs(6);
+/// For one.
+const BOUND: Duration = Duration::from_secs(3);
+const SHORTEST: Duration = Duration::from_millis(300);
+
+/// Logs in to each node anew, this one too.
+#[pg_extern(sql = false)]
+fn local_links() -> pgrx::JsonB {
+    let Some(identity) = my_identity_if_any().or_raise() else { return pgrx::JsonB(json!([])) };
+    let registry = registry().or_raise();
+    let members = registry.members();
+    let deadline = Instant::now() + ALL_WITHIN;
+    let tried = members.iter().enumerate().map(|(at, member)| {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let share = left / u32::try_from(members.len() - at).unwrap_or(1);
+        let session = Dialog::open_bounded_member_session(member, share.clamp(SHORTEST, BOUND));
+        let explanation =
+            session.err().map(|report| explained(identity.node_id.0, member, &report));
+        let (reason, hint) = explanation.map(|it| (it.reason, it.hint)).unzip();
+        json!({"to_node_id": member.id.0, "reason": reason, "hint": hint})
+    });
+    pgrx::JsonB(tried.collect())
+}
+
+fn explained(from: u32, member: &Member, report: &Report) -> Explanation {
+    let failure = Failure {
+        code: report.first_code(),
+        text: report.detail.clone().unwrap_or_else(|| report.message.clone()),
+    };
+    let sslmode = conninfo::value(&member.connstr, "sslmode").ok().flatten();
+    match Address::parse(&member.connstr) {
+        Ok(Address { host, port, dbname, .. }) => {
+            let is_encrypted = sslmode.is_some_and(|mode| mode != "disable");
+            let to = End { id: member.id.0, host, port, database: dbname, is_encrypted };
+            explain(from, &to, &failure)
+        }
+        Err(report) => Explanation { reason: report.message, hint: String::new() },
+    }
+}

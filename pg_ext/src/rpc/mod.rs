@@ -1,0 +1,12 @@
+//! Both ends of calls between nodes: inside the user's transaction (`peers`) and outside of it
+//! (`autonomous`).
+
+pub mod agreement;
+pub mod autonomous;
+pub mod autonomous_pool;
+pub mod effective_user;
+pub mod forwarded_settings;
+pub mod forwarded_time;
+mod links;
+pub mod node_session;
+pub mod peers;

@@ -1,0 +1,382 @@
+//! What managed tables need and is not managed itself comes along: schemas, types, functions,
+//! collations, extensions and the like that other nodes lack are made there first, as the roles
+//! that own them.
+//!
+//! What that is PostgreSQL's own dependencies tell; the definitions are read back from the
+//! catalogues. A node that joins gets it before its tables, and afterwards what else all nodes have.
+#![allow(unsafe_code)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::CString;
+
+use cluster::ddl::{NeededObject, NodeCommand, ObjectAddress, in_order_of_need};
+use pg::guc::set_setting;
+use pg::strings::text_of;
+use pg::{Report, warn};
+use pgrx::prelude::*;
+
+use super::send;
+use crate::catalog::grantors::{self, run_attachment};
+use crate::catalog::objects::{
+    addresses, query_json_array, relation_address, with_names_of_the_system,
+};
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::printed::as_printed;
+use crate::catalog::used_objects::casts_looked_up;
+use crate::catalog::{ActingAs, check_printable_views, relation};
+
+/// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
+pub type Need = (u32, u32, u32, u32, Option<char>);
+
+/// An object's catalogue, OID, description and owner, and the statements that give it its rights.
+type Described = (u32, u32, NeededObject, Option<String>, Vec<String>);
+
+const VIEW: Option<char> = Some('v');
+pub const FOREIGN_KEY: Option<char> = Some('k');
+const DEFINITION: Option<char> = Some('d');
+const TEMPORARY: Option<char> = Some('T');
+
+/// What a command to other nodes needs there.
+pub fn needed_for(command: &NodeCommand) -> Result<Vec<NeededObject>, Report> {
+    let rel = match command {
+        NodeCommand::CreateTable(definition) | NodeCommand::Attach(definition) => {
+            relation::parent_of_definition(definition)?
+        }
+        NodeCommand::CreateSequence(sequence) => {
+            relation::find_relation(&sequence.schema, &sequence.name)?
+        }
+        NodeCommand::CreateIndex { schema, table, .. } => relation::find_relation(schema, table)?,
+        // Those that need something new say so themselves.
+        _ => return Ok(Vec::new()),
+    };
+    needed_by_relation(rel)
+}
+
+fn needed_by_relation(rel: pg_sys::Oid) -> Result<Vec<NeededObject>, Report> {
+    with_names_of_the_system(|| needed_by(&[relation_address(rel)]))
+}
+
+/// The OID of `pg_default_acl`, which the bindings lack.
+pub const DEFAULT_PRIVILEGES: u32 = 826;
+
+/// Makes what a table needs now on the other nodes. The right to change the schema is held.
+pub fn bring_along(table: pg_sys::Oid) -> Result<(), Report> {
+    bring_objects(&BTreeSet::from([relation_address(table)]))
+}
+
+/// The same for any objects, and for those themselves unless they are tables.
+pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let objects = with_names_of_the_system(|| needed_by(&Vec::from_iter(wanted.iter().copied())))?;
+    provide_elsewhere(objects)
+}
+
+/// The same for what an object needs that a statement has changed here and is about to change there.
+pub fn bring_needs_of(changed: ObjectAddress) -> Result<(), Report> {
+    provide_elsewhere(with_names_of_the_system(|| needed_besides(&[changed], Some(changed)))?)
+}
+
+/// Has the other nodes make those that they lack.
+pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
+    if objects.is_empty() {
+        return Ok(());
+    }
+    send::tell_all(&NodeCommand::Provide { objects, is_decided: false })
+}
+
+/// Makes a schema on the nodes that lack it, and gives it the same rights on all. The right to change the schema is held.
+pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
+    let address = (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
+    keep_as_it_is(address);
+    let objects = with_names_of_the_system(|| {
+        Ok([describe(&BTreeSet::from([address]), &[])?, alike(&[address])?].concat())
+    })?;
+    provide_elsewhere(objects)
+}
+
+/// The same of what is in it besides tables and sequences, with what that needs.
+pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
+    let objects = with_names_of_the_system(|| {
+        let own: Vec<ObjectAddress> =
+            query_json_array(include_str!("in_schema.sql"), &[schema.into()])?;
+        if own.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (defaults, own): (Vec<_>, _) =
+            own.into_iter().partition(|it| it.0 == DEFAULT_PRIVILEGES);
+        let needs = read_needs(&own)?;
+        let mut made = with_definitions(&needs);
+        made.extend(&own);
+        made.iter().copied().for_each(keep_as_it_is);
+        // Default privileges come last: what is made before has its own rights.
+        let defaults = describe(&defaults.into_iter().collect(), &[])?;
+        Ok([describe(&made, &needs)?, alike(&own)?, defaults].concat())
+    })?;
+    provide_elsewhere(objects)
+}
+
+/// Has every node run statements on our catalogues, as part of the change of the schema that is going
+/// on.
+pub fn note_everywhere(name: &str, statements: Vec<String>) -> Result<(), Report> {
+    let objects = vec![always(name, statements)];
+    provide(&objects, false)?;
+    provide_elsewhere(objects)
+}
+
+/// What is done whatever is there, as the server's own owner.
+pub fn always(name: &str, definition: Vec<String>) -> NeededObject {
+    let (name, attachments) = (name.to_owned(), Vec::new());
+    NeededObject {
+        name,
+        id: None,
+        catalog: None,
+        owner: None,
+        definition,
+        attachments,
+        is_strict: false,
+    }
+}
+
+/// What objects of this node need besides tables, in an order in which it can be made.
+fn needed_by(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+    needed_besides(objects, None)
+}
+
+fn needed_besides(
+    objects: &[ObjectAddress],
+    left_out: Option<ObjectAddress>,
+) -> Result<Vec<NeededObject>, Report> {
+    let mut wanted = objects.to_vec();
+    for (_, rel) in objects.iter().filter(|it| it.0 == pg_sys::RelationRelationId.to_u32()) {
+        wanted.extend(casts_looked_up((*rel).into())?);
+    }
+    let needs = read_needs(&wanted)?;
+    refuse_temporary(&needs)?;
+    let mut needed = with_definitions(&needs);
+    needed.retain(|object| Some(*object) != left_out);
+    needed.iter().copied().for_each(keep_as_it_is);
+    // Default privileges come last: what is made before has its own rights.
+    Ok([describe(&needed, &needs)?, describe(&default_privileges_in(&needed)?, &[])?].concat())
+}
+
+/// The default privileges of the schemas among `objects`. Those that were set while a schema was on one node have stayed there.
+fn default_privileges_in(
+    objects: &BTreeSet<ObjectAddress>,
+) -> Result<BTreeSet<ObjectAddress>, Report> {
+    let schemas = objects.iter().filter(|it| it.0 == pg_sys::NamespaceRelationId.to_u32());
+    let schemas: Vec<_> = schemas.map(|it| pg_sys::Oid::from(it.1)).collect();
+    if schemas.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let query =
+        "SELECT json_agg(oid::bigint)::text FROM pg_default_acl WHERE defaclnamespace = ANY ($1)";
+    Ok(query_json_array(query, &[schemas.into()])?
+        .into_iter()
+        .map(|id| (DEFAULT_PRIVILEGES, id))
+        .collect())
+}
+
+/// The needed objects that can be made whatever tables there are.
+pub fn with_definitions(needs: &[Need]) -> BTreeSet<ObjectAddress> {
+    let made = needs.iter().filter(|need| [VIEW, DEFINITION].contains(&need.4));
+    made.map(|need| (need.2, need.3)).collect()
+}
+
+pub fn read_needs(objects: &[ObjectAddress]) -> Result<Vec<Need>, Report> {
+    query_json_array(include_str!("reached.sql"), &addresses(objects))
+}
+
+/// What depends on a temporary object is dropped with it at the end of the session, on this node alone.
+fn refuse_temporary(needs: &[Need]) -> Result<(), Report> {
+    let Some(need) = needs.iter().find(|need| need.4 == TEMPORARY) else { return Ok(()) };
+    let address =
+        pg_sys::ObjectAddress { classId: need.2.into(), objectId: need.3.into(), objectSubId: 0 };
+    // SAFETY: a guarded look-up of an object that pg_depend has just named.
+    let object = unsafe { text_of(pg_sys::getObjectDescription(&address, false)) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "a sharded or replicated table cannot depend on a temporary object",
+    )
+    .detail(format!("Other nodes do not have {object}."))
+    .hint("If a permanent object of the same name is meant, write the name with its schema."))
+}
+
+/// How to make objects, in order.
+pub fn describe(
+    objects: &BTreeSet<ObjectAddress>,
+    needs: &[Need],
+) -> Result<Vec<NeededObject>, Report> {
+    // Most tables need none.
+    if objects.is_empty() {
+        return Ok(Vec::new());
+    }
+    let relations = objects.iter().filter(|it| it.0 == pg_sys::RelationRelationId.to_u32());
+    check_printable_views(relations.map(|it| it.1.into()).collect())?;
+    let wanted: Vec<_> = objects.iter().copied().collect();
+    let described =
+        read_described(&wanted)?.into_iter().map(|(catalog, id, mut object, _, rights)| {
+            object.attachments.extend(rights);
+            ((catalog, id), object)
+        });
+    let mut described: BTreeMap<ObjectAddress, NeededObject> = described.collect();
+    let order = in_order_of_need(&pairs(needs)).into_iter();
+    let mut ordered: Vec<_> = order.filter_map(|object| described.remove(&object)).collect();
+    // Foreign keys: when all tables are there.
+    ordered.extend(described.into_values());
+    Ok(ordered)
+}
+
+/// With the grantors among the rights.
+pub fn read_described(objects: &[ObjectAddress]) -> Result<Vec<Described>, Report> {
+    let mut described: Vec<Described> =
+        query_json_array(include_str!("described.sql"), &addresses(objects))?;
+    let mut grantors: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (object, attachment) in grantors::grantors_of(objects)? {
+        grantors.entry(object).or_default().push(attachment);
+    }
+    for (catalog, id, _, _, rights) in &mut described {
+        rights.extend(grantors.remove(&(*catalog, *id)).into_iter().flatten());
+    }
+    Ok(described)
+}
+
+/// What makes these objects the same as here on a node that has had them before: functions, also
+/// those of triggers, and views must be equal, and rights are set as they are here.
+fn alike(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+    let mut steps = Vec::new();
+    for (catalog, _, mut object, owner, rights) in read_described(objects)? {
+        let name = format!("rights on {}", object.name);
+        let is_view = object.catalog == Some(pg_sys::RelationRelationId.to_u32());
+        if is_view || catalog == pg_sys::ProcedureRelationId.to_u32() {
+            object.attachments.extend(rights.clone());
+            steps.push(NeededObject { catalog: Some(catalog), is_strict: true, ..object });
+        }
+        steps.push(NeededObject { owner, ..always(&name, rights) });
+    }
+    Ok(steps)
+}
+
+/// Without foreign keys, through which tables may need each other.
+pub fn pairs(needs: &[Need]) -> Vec<(ObjectAddress, ObjectAddress)> {
+    let needs = needs.iter().filter(|need| need.4 != FOREIGN_KEY);
+    needs.map(|need| ((need.0, need.1), (need.2, need.3))).collect()
+}
+
+/// Until this transaction ends nobody changes the object on this node alone. Waits for a
+/// transaction that does.
+fn keep_as_it_is((catalog, id): ObjectAddress) {
+    let lock = pg_sys::AccessShareLock as i32;
+    let (class, shared, part) = rights_tag((catalog, id));
+    // SAFETY: guarded; the locks go with the transaction, and into its prepared part.
+    unsafe {
+        pg_sys::LockDatabaseObject(catalog.into(), id.into(), 0, lock);
+        pg_sys::LockDatabaseObject(class, shared, part, pg_sys::ShareLock as i32);
+    }
+}
+
+/// The tag of the lock on an object's rights, which PostgreSQL itself never takes. Objects share
+/// tags, so that a GRANT on thousands of them does not fill the lock table.
+pub fn rights_tag((catalog, id): ObjectAddress) -> (pg_sys::Oid, pg_sys::Oid, u16) {
+    (catalog.into(), (id % 512).into(), 1)
+}
+
+/// Makes those that this node lacks. One of its own that is different is in the way, unless the log
+/// has decided: then it gets another name.
+pub fn provide(objects: &[NeededObject], is_decided: bool) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    with_names_of_the_system(|| {
+        // A body may name what comes later.
+        set_setting("check_function_bodies", "off")?;
+        objects.iter().try_for_each(|object| make(object, is_decided))
+    })
+}
+
+fn make(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
+    let mut found = find(object)?;
+    if let (Some(catalog), Some(id)) = (object.catalog, found) {
+        keep_as_it_is((catalog, id.to_u32()));
+        // The transaction that was waited for may have dropped it.
+        found = find(object)?;
+    }
+    if let Some(found) = found {
+        let is_function =
+            object.definition.iter().any(|it| it.starts_with("CREATE OR REPLACE FUNCTION"));
+        let of_trigger = is_function.then_some(pg_sys::ProcedureRelationId.to_u32());
+        let Some(catalog) = object.catalog.or(of_trigger) else { return Ok(()) };
+        match compare(object, catalog, found) {
+            Err(_) if is_decided => make_room(object, catalog, found)?,
+            same => return same,
+        }
+    }
+    let _acting = match &object.owner {
+        // SAFETY: a catalogue look-up, which raises if there is no such role.
+        Some(owner) => ActingAs::user(unsafe {
+            pg_sys::get_role_oid(CString::new(&**owner).unwrap_or_default().as_ptr(), false)
+        }),
+        None => ActingAs::owner_of_the_catalogs(),
+    };
+    let statements = object.definition.iter().chain(&object.attachments);
+    as_printed(|| statements.into_iter().try_for_each(|statement| run_attachment(statement)))
+}
+
+/// What this node has under the object's name.
+fn find(object: &NeededObject) -> Result<Option<pg_sys::Oid>, Report> {
+    let Some(id) = &object.id else { return Ok(None) };
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::get_one::<pg_sys::Oid>(&format!("SELECT {id}"))?)
+}
+
+/// Refuses an object under the name that would give other results here. Rights and functions of
+/// triggers may be a node's own, but they may also be left from an earlier copy, so they get a warning.
+fn compare(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), Report> {
+    let Some((_, _, own, _, rights)) = read_described(&[(catalog, id.to_u32())])?.pop() else {
+        return Ok(());
+    };
+    if own.definition == object.definition && (!object.is_strict || own.acts_like(object)) {
+        if !object.is_strict && !object.attachments.ends_with(&rights) {
+            warn(
+                format!("the owner of or the rights on {} differ between the nodes", object.name),
+                "Each node checks its own, and changes that were made while no table used the object have stayed on one node.",
+                "Repeat GRANT, REVOKE or ALTER ... OWNER TO now: it reaches every node while a table uses the object.",
+            );
+        }
+        return Ok(());
+    }
+    if object.catalog.is_none() {
+        warn(
+            format!("{} differs between the nodes", object.name),
+            "A trigger runs the function of the client's node or of the row's, so rows may be treated differently.",
+            "Repeat CREATE OR REPLACE FUNCTION now: it reaches every node while a table uses the function.",
+        );
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("{} differs between the nodes", object.name),
+    )
+    .detail("What a sharded or replicated table uses must be the same on every node.")
+    .hint("Make it the same, or drop it where no table uses it."))
+}
+
+/// Gives an object of this node alone another name. What uses it goes on to do so.
+fn make_room(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let new_name = "pg_catalog.left(i.object_names[pg_catalog.array_upper(i.object_names, 1)], 40) || '_' || $2";
+    let statement = Spi::get_one_with_args::<String>(
+        &format!(
+            "SELECT pg_catalog.format('ALTER %s %s RENAME TO %I', i.type, i.identity, {new_name})
+             FROM (SELECT o.type, o.identity, a.object_names
+                   FROM pg_catalog.pg_identify_object($1, $2, 0) AS o,
+                        pg_catalog.pg_identify_object_as_address($1, $2, 0) AS a) AS i"
+        ),
+        &[pg_sys::Oid::from(catalog).into(), id.into()],
+    )?
+    .unwrap_or_default();
+    warning!(
+        "shardman: {} is another one on this node than on those that have changed the schema meanwhile, and gets another name: {statement}",
+        object.name
+    );
+    Ok(Spi::run(&statement)?)
+}

@@ -1,0 +1,150 @@
+//! Having the other nodes do what this one has done.
+#![allow(unsafe_code)]
+
+use cluster::NodeId;
+use cluster::ddl::NodeCommand;
+use cluster::ddl_log::DdlStep;
+use fdw::session;
+use pg::Report;
+use pg::json::to_json;
+use pg::session::{current_user, is_background_worker, transaction_start};
+use pg::strings::text_of;
+use pgrx::prelude::*;
+
+use super::unreachable::wait_until_down_or_back;
+use super::{applied, token, transaction};
+use crate::catalog::{Member, registry};
+use crate::node::identity;
+use crate::rpc::peers;
+
+/// Has every other node that takes part carry out a command, and enters it for
+/// those that do not. Does this node's part meanwhile.
+pub fn tell_all_beside(
+    command: &NodeCommand,
+    own_part: impl FnOnce() -> Result<(), Report>,
+) -> Result<(), Report> {
+    let registry = registry()?;
+    let missing = missing_members()?;
+    if command.needs_every_node()
+        && let Some(node) = missing.first()
+    {
+        return Err(node_missing(registry.member(*node), *node));
+    }
+    let present = present(&missing)?;
+
+    let begun = transaction::with(|change| (change.has_begun(), change.token, change.after));
+    let Some((has_begun, token, after)) = begun else {
+        return Err(token::unexpected("the transaction holds no token".to_owned()));
+    };
+    let begin = NodeCommand::BeginDdl { token, after, now: transaction_start() };
+    if !has_begun {
+        // Failover and the removal of a node must not wait for the node.
+        if !is_background_worker() {
+            wait_until_down_or_back(&missing)?;
+        }
+        applied::mark(token)?;
+    }
+    let commands = if has_begun { vec![command] } else { vec![&begin, command] };
+    let mut is_own_error = false;
+    peers::tell_several_beside(&present, &commands, || {
+        own_part().inspect_err(|_| is_own_error = true)
+    })
+    .map_err(|report| if is_own_error { report } else { advise(report) })?;
+    let step =
+        DdlStep { user: current_user(), search_path: search_path(), command: to_json(command)? };
+    transaction::with(|change| {
+        if !has_begun {
+            change.note_begun();
+        }
+        change.push(step);
+    });
+    Ok(())
+}
+
+/// Has every other member that is there carry out a command that is not a change itself:
+/// those that are away have nothing to do with it later.
+pub fn tell_present(command: &NodeCommand) -> Result<(), Report> {
+    let present = present(&missing_members()?)?;
+    // SAFETY: it is taken anew when it is needed.
+    unsafe { pg_sys::InvalidateCatalogSnapshot() };
+    peers::tell(&present, command)
+}
+
+/// The other members, without those that are missing.
+pub fn present(missing: &[NodeId]) -> Result<Vec<NodeId>, Report> {
+    let mut present = others(registry()?.members())?;
+    present.retain(|node| !missing.contains(node));
+    Ok(present)
+}
+
+/// What went well here may fail elsewhere, since nodes differ in what is not
+/// managed.
+fn advise(report: Report) -> Report {
+    use PgSqlErrorCode::*;
+    match report.code {
+        ERRCODE_INVALID_SCHEMA_NAME
+        | ERRCODE_UNDEFINED_OBJECT
+        | ERRCODE_UNDEFINED_FUNCTION
+        | ERRCODE_UNDEFINED_TABLE => report.replace_hint(
+            "It must exist on every node: create it there too, or with shardman.broadcast_ddl set to on.",
+        ),
+        ERRCODE_DUPLICATE_TABLE | ERRCODE_DUPLICATE_OBJECT | ERRCODE_DUPLICATE_SCHEMA => {
+            let node = report.remote_node().map_or("Another node".to_owned(), |node| {
+                format!("Node \"{node}\"")
+            });
+            let hint =
+                format!("{node} has something of the name that is its own: drop or rename it there.");
+            report.replace_hint(&hint)
+        }
+        _ => report,
+    }
+}
+
+/// Refuses what cannot be done later for a node that is away.
+pub fn need_every_member() -> Result<(), Report> {
+    match missing_members()?.first() {
+        Some(node) => Err(node_missing(registry()?.member(*node), *node)),
+        None => Ok(()),
+    }
+}
+
+/// Members that do not take part in the transaction's change: they are down, or
+/// cannot be reached from here.
+pub fn missing_members() -> Result<Vec<NodeId>, Report> {
+    if let Some(missing) = transaction::with(|change| change.missing.clone()).flatten() {
+        return Ok(missing);
+    }
+    let registry = registry()?;
+    let mut missing = session::unreachable(&others(registry.members())?)?;
+    let down = registry.members().iter().filter(|member| member.is_down);
+    missing.extend(down.map(|member| member.id));
+    missing.sort_unstable();
+    transaction::with(|change| change.missing = Some(missing.clone()));
+    Ok(missing)
+}
+
+fn others(members: &[Member]) -> Result<Vec<NodeId>, Report> {
+    let me = identity::my_identity()?.node_id;
+    let active = members.iter().filter(|member| member.is_active && member.id != me);
+    Ok(active.map(|member| member.id).collect())
+}
+
+fn node_missing(member: Option<&Member>, node: NodeId) -> Report {
+    let name = member.map_or_else(|| node.to_string(), |member| member.name.clone());
+    Report::new(
+        // A job takes this one for what passes, and tries again.
+        if is_background_worker() {
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW
+        } else {
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE
+        },
+        format!("cannot run this command while node \"{name}\" is down"),
+    )
+    .detail("The command depends on rows, or destroys some, and that node may hold them.")
+    .hint("Retry when the node is back; shardman.nodes shows the state of all nodes.")
+}
+
+fn search_path() -> String {
+    // SAFETY: a setting that exists; the string is copied at once.
+    unsafe { text_of(pg_sys::GetConfigOption(c"search_path".as_ptr(), true, false)) }
+}

@@ -1,0 +1,194 @@
+//! Keeping others off a sharded table on all nodes before it changes on any.
+//!
+//! A statement that uses the table has locked its own node's parent and goes on to partitions, or to
+//! the parent, on other nodes. A change that locked one node as a whole and then the next would wait
+//! for the statement, and the statement for the change. So parents are locked first, on all nodes or
+//! on none: what cannot be had soon is given up, and tried again after a moment. Partitions follow
+//! when no statement is left that has begun.
+#![allow(unsafe_code)]
+
+use std::panic::AssertUnwindSafe;
+use std::time::{Duration, Instant};
+
+use cluster::TableId;
+use cluster::ddl::{Coverage, Locks, NodeCommand, TableLock};
+use fdw::session;
+use pg::wait::pause;
+use pg::{Report, compat, transaction};
+use pgrx::prelude::*;
+
+use super::participants;
+use crate::catalog::registry;
+use crate::rpc::peers;
+use crate::txn::snapshot;
+
+/// The first try: statements of a moment are over by then.
+const SHORTEST_TRY_MS: u32 = 25;
+/// The last ones: shorter than `deadlock_timeout`, or the two would be taken for a deadlock.
+const LONGEST_TRY_MS: u32 = 400;
+
+/// What a statement will lock the table with that it is about, if that keeps writers off.
+///
+/// # Safety
+/// `statement` is a valid utility statement of the kind `coverage`.
+pub unsafe fn lock_of(statement: *mut pg_sys::Node, coverage: &Coverage) -> Option<TableLock> {
+    use pg_sys::NodeTag::*;
+    match coverage.locks() {
+        Locks::Nothing => return None,
+        Locks::With(lock) => return Some(lock),
+        Locks::AsWritten => {}
+    }
+    // SAFETY: the caller's; the tag names the struct; the grammar makes a list of commands.
+    let mode = unsafe {
+        match (*statement).type_ {
+            T_AlterTableStmt => {
+                pg_sys::AlterTableGetLockLevel((*statement.cast::<pg_sys::AlterTableStmt>()).cmds)
+            }
+            T_LockStmt => (*statement.cast::<pg_sys::LockStmt>()).mode,
+            // Another name or schema.
+            _ => pg_sys::AccessExclusiveLock as i32,
+        }
+    };
+    [TableLock::AccessExclusive, TableLock::ShareRowExclusive, TableLock::Share]
+        .into_iter()
+        .find(|lock| mode_of(*lock) <= mode)
+}
+
+/// Locks the parents of a sharded table everywhere; nothing for other tables, and for those who
+/// do not own it: PostgreSQL will refuse what they want, and they shall keep nobody waiting.
+pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
+    let Some(table) = registry()?.table_of(rel).map(|table| table.table_id) else { return Ok(()) };
+    if !compat::owns_relation(rel) {
+        return Ok(());
+    }
+    lock_parents(table, lock, LONGEST_TRY_MS, participants::tell_present)
+}
+
+/// The same for TRUNCATE. Statements lock partitions only when they have their snapshots, so they
+/// have to wait at the parent.
+pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
+    let Some((table, group)) = registry()?.table_of(rel).map(|it| (it.table_id, it.group_id))
+    else {
+        return Ok(());
+    };
+    // SAFETY: a guarded look-up in a transaction.
+    let verdict = unsafe {
+        pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), pg_sys::ACL_TRUNCATE as pg_sys::AclMode)
+    };
+    if verdict != pg_sys::AclResult::ACLCHECK_OK {
+        return Ok(());
+    }
+    // The last try has no limit: the deadlock detector follows short tries only for schema changes.
+    lock_parents(table, TableLock::AccessExclusive, 0, |command| {
+        if transaction::isolation() < pg_sys::XACT_REPEATABLE_READ || snapshot::is_of_the_cluster()
+        {
+            return participants::tell_present(command);
+        }
+        // The transaction may be limited to one node, so it uses only those with partitions.
+        let (registry, mut nodes) = (registry()?, peers::others()?);
+        nodes.retain(|node| registry.placement(group).is_some_and(|it| it.contains(node)));
+        Ok(session::execute_on_all(&nodes, &peers::statement(command)?)?)
+    })
+}
+
+/// Tries get longer, and wait for `last_try_ms` in the end; 0 is no limit.
+fn lock_parents(
+    table: TableId,
+    lock: TableLock,
+    last_try_ms: u32,
+    send: impl Fn(&NodeCommand) -> Result<(), Report>,
+) -> Result<(), Report> {
+    let began = Instant::now();
+    // SAFETY: reads a setting, in milliseconds.
+    let limit = u64::try_from(unsafe { pg_sys::LockTimeout }).unwrap_or(0);
+    let mut within = SHORTEST_TRY_MS;
+    loop {
+        let tried = tentatively(|| {
+            let within = if within < LONGEST_TRY_MS { within } else { last_try_ms };
+            lock_parent(table, lock, within)?;
+            send(&NodeCommand::LockTable { table, lock, within })
+        });
+        let is_over = limit > 0 && began.elapsed() >= Duration::from_millis(limit);
+        match tried {
+            Err(report)
+                if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE && !is_over => {}
+            tried => return tried,
+        }
+        pause(Duration::from_millis(u64::from(within)));
+        within = (2 * within).min(LONGEST_TRY_MS);
+    }
+}
+
+/// Runs something in a subtransaction, whose locks go with it if it fails.
+pub fn tentatively<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    // SAFETY: guarded calls; the subtransaction ends in any case.
+    unsafe {
+        let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
+        pg_sys::BeginInternalSubTransaction(std::ptr::null());
+        let done = PgTryBuilder::new(AssertUnwindSafe(work))
+            .catch_others(|error| Err(Report::from(error)))
+            .execute();
+        match done {
+            Ok(_) => pg_sys::ReleaseCurrentSubTransaction(),
+            Err(_) => pg_sys::RollbackAndReleaseCurrentSubTransaction(),
+        }
+        pg_sys::MemoryContextSwitchTo(context);
+        pg_sys::CurrentResourceOwner = owner;
+        done
+    }
+}
+
+/// Locks a table's parent on this node, or gives up after so many milliseconds; 0 for never.
+pub fn lock_parent(table: TableId, lock: TableLock, within: u32) -> Result<(), Report> {
+    if let Some(rel) = registry()?.managed_rel(table) {
+        let _limit = LockLimit::enter(within);
+        // SAFETY: a guarded call; any OID can be locked.
+        unsafe { pg_sys::LockRelationOid(rel, mode_of(lock)) };
+    }
+    Ok(())
+}
+
+/// A `lock_timeout` for one lock; what was in force before is so again when it is dropped.
+struct LockLimit {
+    lock_timeout: i32,
+    deadlock_timeout: i32,
+}
+
+impl LockLimit {
+    fn enter(milliseconds: u32) -> LockLimit {
+        // SAFETY: the variables behind the settings, read when a wait begins.
+        unsafe {
+            let former = LockLimit {
+                lock_timeout: pg_sys::LockTimeout,
+                deadlock_timeout: pg_sys::DeadlockTimeout,
+            };
+            if milliseconds > 0 {
+                pg_sys::LockTimeout = milliseconds as i32;
+            }
+            // PostgreSQL looks for a deadlock once in each wait, and would in none of the tries.
+            if milliseconds == LONGEST_TRY_MS {
+                pg_sys::DeadlockTimeout = former.deadlock_timeout.min(milliseconds as i32 / 2);
+            }
+            former
+        }
+    }
+}
+
+impl Drop for LockLimit {
+    fn drop(&mut self) {
+        // SAFETY: as above.
+        unsafe {
+            pg_sys::LockTimeout = self.lock_timeout;
+            pg_sys::DeadlockTimeout = self.deadlock_timeout;
+        }
+    }
+}
+
+fn mode_of(lock: TableLock) -> pg_sys::LOCKMODE {
+    let mode = match lock {
+        TableLock::Share => pg_sys::ShareLock,
+        TableLock::ShareRowExclusive => pg_sys::ShareRowExclusiveLock,
+        TableLock::AccessExclusive => pg_sys::AccessExclusiveLock,
+    };
+    mode as pg_sys::LOCKMODE
+}

@@ -1,0 +1,12 @@
+//! What runs when rows change: replication of global tables, unique and foreign keys between nodes, sequences
+//! and triggers.
+
+mod portable;
+pub mod range_ctids;
+pub mod references;
+pub mod replicated;
+mod replication_triggers;
+pub mod row_log;
+pub mod sequence;
+pub mod triggers;
+pub mod unique;

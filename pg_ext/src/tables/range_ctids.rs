@@ -1,0 +1,234 @@
+//! Telling rows of a partition apart whose ctid is the same.
+//!
+//! Another node that changes a row which it has read names it by its ctid. A partition with ranges has
+//! a row of that ctid in each of them. So in statements of other nodes about such a partition a ctid is
+//! a *place*, which has the number of the range's table in bits that heap tables leave free. Places mean
+//! something to the session alone that gave them; the transaction of the other node has one.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::ffi::{CStr, c_void};
+
+use pg::lists::{cells, list_of};
+use pg::{Report, compat};
+use pgrx::prelude::*;
+
+use crate::catalog::relation::is_leaf_schema;
+
+/// An offset on a page of 8 kB needs 9 bits of 16.
+const OFFSET_BITS: u32 = 9;
+/// A table of 128 GB needs 24 bits of 32 for its blocks.
+const BLOCK_BITS: u32 = 24;
+/// What is left for the table's number.
+const MOST_TABLES: usize = 1 << (16 - OFFSET_BITS + 32 - BLOCK_BITS);
+
+thread_local! {
+    /// Tables of ranges that this session has given places of, by their numbers.
+    static TABLES: RefCell<Vec<pg_sys::Oid>> = const { RefCell::new(Vec::new()) };
+}
+
+#[pg_extern(sql = false)]
+fn place(table: pg_sys::Oid, ctid: pg_sys::ItemPointerData) -> pg_sys::ItemPointerData {
+    let number = TABLES.with_borrow_mut(|tables| {
+        tables.iter().position(|known| *known == table).unwrap_or_else(|| {
+            tables.push(table);
+            tables.len() - 1
+        })
+    });
+    let (block, offset) = pgrx::itemptr::item_pointer_get_both(ctid);
+    let fits = number < MOST_TABLES && block >> BLOCK_BITS == 0 && offset >> OFFSET_BITS == 0;
+    if !fits {
+        let code = PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED;
+        Report::new(
+            code,
+            "a range of a partition is too large to change its rows from another node",
+        )
+        .detail("Ranges can have 128 GB in each partition for that.")
+        .raise()
+    }
+    let (low, high) = (number as u32 & 0xff, number as u32 >> 8);
+    let mut place = ctid;
+    pgrx::itemptr::item_pointer_set_all(
+        &mut place,
+        block | low << BLOCK_BITS,
+        offset | (high << OFFSET_BITS) as u16,
+    );
+    place
+}
+
+#[pg_extern(sql = false)]
+fn ctid_of_place(place: pg_sys::ItemPointerData) -> pg_sys::ItemPointerData {
+    let (block, offset) = pgrx::itemptr::item_pointer_get_both(place);
+    let mut ctid = place;
+    let (block, offset) = (block & ((1 << BLOCK_BITS) - 1), offset & ((1 << OFFSET_BITS) - 1));
+    pgrx::itemptr::item_pointer_set_all(&mut ctid, block, offset);
+    ctid
+}
+
+/// Whether two places that one session has given have the number of the same table.
+pub fn are_in_one_range(places: [pg_sys::ItemPointerData; 2]) -> bool {
+    let [first, second] = places.map(|place| {
+        let (block, offset) = pgrx::itemptr::item_pointer_get_both(place);
+        (block >> BLOCK_BITS, offset >> OFFSET_BITS)
+    });
+    first == second
+}
+
+/// What the mutator knows.
+struct Names {
+    place: pg_sys::Oid,
+    ctid_of_place: pg_sys::Oid,
+    /// The queries around an expression, the innermost one last.
+    queries: Vec<*mut pg_sys::Query>,
+}
+
+/// Has a statement of another node see places where it names the ctid of partitions with ranges.
+///
+/// # Safety
+/// `query` is valid and just analysed.
+pub unsafe fn tell_rows_apart(query: *mut pg_sys::Query) -> Result<(), Report> {
+    // SAFETY: the caller's; `names` outlives the call.
+    unsafe {
+        if !has_partitioned_leaf(query) {
+            return Ok(());
+        }
+        let mut names = Names {
+            place: function(c"place", &[pg_sys::OIDOID, pg_sys::TIDOID]),
+            ctid_of_place: function(c"ctid_of_place", &[pg_sys::TIDOID]),
+            queries: Vec::new(),
+        };
+        mutate(query.cast(), (&raw mut names).cast());
+    }
+    Ok(())
+}
+
+fn function(name: &CStr, arguments: &[pg_sys::Oid]) -> pg_sys::Oid {
+    // SAFETY: a list of two strings in the current context; what is missing raises.
+    unsafe {
+        let names =
+            [c"shardman", name].map(|part| pg_sys::makeString(pg_sys::pstrdup(part.as_ptr())));
+        pg_sys::LookupFuncName(list_of(names), arguments.len() as i32, arguments.as_ptr(), false)
+    }
+}
+
+/// SAFETY: `query` is valid.
+unsafe fn has_partitioned_leaf(query: *mut pg_sys::Query) -> bool {
+    // SAFETY: the caller's; the tags name the structs.
+    unsafe {
+        cells::<pg_sys::RangeTblEntry>((*query).rtable).any(|entry| match (*entry).rtekind {
+            pg_sys::RTEKind::RTE_RELATION => is_partitioned_leaf(entry),
+            pg_sys::RTEKind::RTE_SUBQUERY => has_partitioned_leaf((*entry).subquery),
+            _ => false,
+        }) || cells::<pg_sys::CommonTableExpr>((*query).cteList)
+            .any(|cte| has_partitioned_leaf((*cte).ctequery.cast()))
+    }
+}
+
+/// SAFETY: `entry` is valid.
+unsafe fn is_partitioned_leaf(entry: *mut pg_sys::RangeTblEntry) -> bool {
+    // SAFETY: the caller's.
+    unsafe {
+        (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
+            && (*entry).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
+            && is_leaf_schema((*entry).relid)
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn mutate(
+    node: *mut pg_sys::Node,
+    context: *mut c_void,
+) -> *mut pg_sys::Node {
+    if node.is_null() {
+        return node;
+    }
+    // SAFETY: `context` is a Names; casts follow the tags.
+    unsafe {
+        let names = context.cast::<Names>();
+        match (*node).type_ {
+            pg_sys::NodeTag::T_Query => {
+                (*names).queries.push(node.cast());
+                let flags = pg_sys::QTW_DONT_COPY_QUERY as i32;
+                let query = compat::mutate_query(node.cast(), mutate, context, flags);
+                (*names).queries.pop();
+                query.cast()
+            }
+            pg_sys::NodeTag::T_Var if (*names).is_ctid(node) => (*names).place_of(node.cast()),
+            pg_sys::NodeTag::T_OpExpr => {
+                let compared = compat::mutate_expression(node, mutate, context);
+                match (*names).by_ctid(node.cast()) {
+                    // What PostgreSQL finds rows by, and what tells them apart.
+                    Some(found) => {
+                        let both = list_of([found, compared]);
+                        pg_sys::makeBoolExpr(pg_sys::BoolExprType::AND_EXPR, both, -1).cast()
+                    }
+                    None => compared,
+                }
+            }
+            _ => compat::mutate_expression(node, mutate, context),
+        }
+    }
+}
+
+impl Names {
+    /// SAFETY: a valid node of the innermost query.
+    unsafe fn is_ctid(&self, node: *mut pg_sys::Node) -> bool {
+        // SAFETY: the caller's; the tag names the struct; a Var is of a query around it.
+        unsafe {
+            if (*node).type_ != pg_sys::NodeTag::T_Var {
+                return false;
+            }
+            let variable: *mut pg_sys::Var = node.cast();
+            let around = self.queries.len().checked_sub(1 + (*variable).varlevelsup as usize);
+            let Some(query) = around.and_then(|at| self.queries.get(at)) else { return false };
+            i32::from((*variable).varattno) == pg_sys::SelfItemPointerAttributeNumber
+                && (*variable).varno > 0
+                && is_partitioned_leaf(
+                    pg_sys::list_nth((**query).rtable, (*variable).varno - 1).cast(),
+                )
+        }
+    }
+
+    /// `place(tableoid, ctid)`.
+    ///
+    /// SAFETY: a valid ctid.
+    unsafe fn place_of(&self, ctid: *mut pg_sys::Var) -> *mut pg_sys::Node {
+        // SAFETY: the caller's; guarded.
+        unsafe {
+            let table: *mut pg_sys::Var = pg_sys::copyObjectImpl(ctid.cast()).cast();
+            (*table).varattno = pg_sys::TableOidAttributeNumber as i16;
+            (*table).varattnosyn = (*table).varattno;
+            (*table).vartype = pg_sys::OIDOID;
+            call(self.place, list_of([table, ctid]))
+        }
+    }
+
+    /// `ctid = ctid_of_place($1)` for `ctid = $1`.
+    ///
+    /// SAFETY: a valid comparison of the innermost query.
+    unsafe fn by_ctid(&self, compared: *mut pg_sys::OpExpr) -> Option<*mut pg_sys::Node> {
+        // SAFETY: the caller's; guarded.
+        unsafe {
+            if (*compared).opno.to_u32() != pg_sys::TIDEqualOperator {
+                return None;
+            }
+            let mut arguments = cells::<pg_sys::Node>((*compared).args);
+            let (ctid, value) = (arguments.next()?, arguments.next()?);
+            if !self.is_ctid(ctid) || (*value).type_ != pg_sys::NodeTag::T_Param {
+                return None;
+            }
+            let found: *mut pg_sys::OpExpr = pg_sys::copyObjectImpl(compared.cast()).cast();
+            let value = call(self.ctid_of_place, list_of([value]));
+            (*found).args = list_of([ctid, value]);
+            Some(found.cast())
+        }
+    }
+}
+
+/// SAFETY: a function that returns tid, and its arguments.
+unsafe fn call(function: pg_sys::Oid, arguments: *mut pg_sys::List) -> *mut pg_sys::Node {
+    let none = pg_sys::InvalidOid;
+    let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
+    // SAFETY: the caller's; guarded.
+    unsafe { pg_sys::makeFuncExpr(function, pg_sys::TIDOID, arguments, none, none, form).cast() }
+}

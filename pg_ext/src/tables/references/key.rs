@@ -1,0 +1,276 @@
+//! A foreign key as the catalogues have it, and how its columns are compared.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use cluster::identifier;
+use pg::Report;
+use pgrx::pg_sys::Oid;
+use pgrx::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use super::cache::{Memory, recall};
+use crate::catalog::queries;
+
+/// pg_catalog.pg_constraint, the same in every database.
+pub const PG_CONSTRAINT: Oid = Oid::from_u32(2606);
+
+/// One of the two tables of a foreign key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum End {
+    /// The one that has it.
+    Referencing,
+    /// The one that it names.
+    Referenced,
+}
+
+/// What becomes of referencing rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub enum Action {
+    /// An error, which can be put off.
+    #[serde(rename = "a")]
+    Nothing,
+    /// An error.
+    #[serde(rename = "r")]
+    Restrict,
+    /// The same as of the referenced row.
+    #[serde(rename = "c")]
+    Cascade,
+    /// NULL.
+    #[serde(rename = "n")]
+    SetNull,
+    /// The columns' defaults.
+    #[serde(rename = "d")]
+    SetDefault,
+}
+
+impl Action {
+    /// Whether it changes or deletes the referencing rows, instead of raising an error.
+    pub fn changes_rows(self) -> bool {
+        !matches!(self, Action::Nothing | Action::Restrict)
+    }
+}
+
+/// A foreign key that triggers of ours keep.
+#[derive(Debug, Deserialize)]
+pub struct ForeignKey {
+    /// The constraint's OID. It identifies the key, which may be read again in the middle of a statement.
+    #[serde(skip)]
+    pub constraint: Oid,
+    /// The constraint's name.
+    pub name: String,
+    referencing: u32,
+    referenced: u32,
+    /// Of the referenced row's key.
+    pub on_update: Action,
+    /// Of the referenced row.
+    pub on_delete: Action,
+    /// MATCH FULL.
+    pub is_full: bool,
+    /// In order.
+    pub columns: Vec<Pair>,
+}
+
+/// A column and the one that it references.
+#[derive(Debug, Deserialize)]
+pub struct Pair {
+    referencing: Column,
+    referenced: Column,
+    /// The operator that compares the referenced column with the other, as SQL.
+    equals: String,
+    #[serde(skip)]
+    comparison: Comparison,
+}
+
+/// What it takes to have two columns compared as the constraint says, whatever their names would resolve to.
+#[derive(Debug, Default, Deserialize)]
+struct Comparison {
+    /// The types that the operator takes, as SQL: for the referenced value, and for the referencing one. None
+    /// stands for a polymorphic type.
+    operands: [Option<String>; 2],
+    /// The collation of the referenced column as SQL, if the referencing column has another.
+    collation: Option<String>,
+    /// That collation takes strings for equal that differ in their bytes.
+    is_nondeterministic: bool,
+    /// See [`Pair::also_set_by`].
+    also_set_by: Option<String>,
+}
+
+/// A column.
+#[derive(Debug, Deserialize)]
+pub struct Column {
+    /// Its name.
+    pub name: String,
+    /// In the table that has the key, not in its partitions.
+    pub number: i16,
+    /// Its type as SQL, with the schema. That of a domain stands for it.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The operator that compares its values with each other, as SQL.
+    pub equals: String,
+    /// Whether SET NULL and SET DEFAULT of a deletion change it.
+    pub is_set: bool,
+}
+
+impl ForeignKey {
+    /// The table at one end.
+    pub fn rel(&self, end: End) -> Oid {
+        Oid::from(match end {
+            End::Referencing => self.referencing,
+            End::Referenced => self.referenced,
+        })
+    }
+
+    /// Its columns of the key.
+    pub fn columns(&self, end: End) -> impl Iterator<Item = &Column> {
+        self.columns.iter().map(move |pair| pair.column(end))
+    }
+
+    /// `column = value` for each column of the table at `end`, named `x`, as SQL. The values, which are
+    /// texts, are those of a row at `of`.
+    pub fn equal(&self, end: End, of: End, value: impl Fn(usize) -> String) -> String {
+        let compare = |(at, pair): (usize, &Pair)| {
+            let own = format!("x.{}", identifier::quote_identifier(&pair.column(end).name));
+            let value = format!("({})::{}", value(at), pair.column(of).kind);
+            // Like PostgreSQL, a search for referencing rows keeps to their column's collation and index if it can.
+            match (end, of) {
+                (End::Referenced, End::Referencing) => pair.compare([own, value], true),
+                (End::Referencing, End::Referenced) => {
+                    pair.compare([value, own], pair.needs_referenced_collation())
+                }
+                _ => format!("{own} {} {value}", pair.column(end).equals),
+            }
+        };
+        self.columns.iter().enumerate().map(compare).collect::<Vec<_>>().join(" AND ")
+    }
+}
+
+impl Column {
+    /// SQL that gives [`ForeignKey::equal`] the value which an expression of type `text` spells. A cast from `text` to a
+    /// user's type may be a user's function, whereas `json_to_record` calls the type's input function.
+    pub fn read_from(&self, text: &str) -> String {
+        match &self.kind {
+            kind if kind.starts_with("pg_catalog.") => text.to_owned(),
+            kind => format!(
+                "SELECT r.v FROM pg_catalog.json_to_record(pg_catalog.json_build_object('v', {text})) AS r(v {kind})"
+            ),
+        }
+    }
+}
+
+impl Pair {
+    /// Another foreign key whose cascade can give the referencing column a new value.
+    pub fn also_set_by(&self) -> Option<&str> {
+        self.comparison.also_set_by.as_deref()
+    }
+
+    /// Whether values may be equal for the foreign key that differ for the referencing column.
+    pub fn needs_referenced_collation(&self) -> bool {
+        self.comparison.collation.is_some() && self.comparison.is_nondeterministic
+    }
+
+    /// `referenced = referencing` as SQL; with `collates`, by the collation of the referenced column.
+    fn compare(&self, [referenced, referencing]: [String; 2], collates: bool) -> String {
+        let Comparison { operands: [left, right], collation, .. } = &self.comparison;
+        let cast = |value: String, column: &Column, operand: &Option<String>| match operand {
+            Some(kind) if *kind != column.kind => format!("{value}::{kind}"),
+            _ => value,
+        };
+        let referenced = cast(referenced, &self.referenced, left);
+        let referencing = cast(referencing, &self.referencing, right);
+        let collation = collation.as_ref().filter(|_| collates);
+        let collate = collation.map_or(String::new(), |name| format!(" COLLATE {name}"));
+        format!("{referenced} {} {referencing}{collate}", self.equals)
+    }
+
+    /// The column at one end.
+    pub fn column(&self, end: End) -> &Column {
+        match end {
+            End::Referencing => &self.referencing,
+            End::Referenced => &self.referenced,
+        }
+    }
+}
+
+thread_local! {
+    static BY_CONSTRAINT: RefCell<Memory<Oid, Rc<ForeignKey>>> = RefCell::default();
+    static BY_NAME: RefCell<Memory<(Oid, String), Oid>> = RefCell::default();
+}
+
+/// The foreign key of a constraint.
+pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
+    recall(&BY_CONSTRAINT, constraint, || {
+        let rows = queries::read_latest(
+            PG_CONSTRAINT,
+            "SELECT shardman.describe_reference($1)",
+            &[constraint.into()],
+        )?;
+        let described = rows.into_iter().flatten().flatten().next();
+        let key = described.and_then(|text| serde_json::from_str::<ForeignKey>(&text).ok());
+        let mut key = key.ok_or_else(|| lost("Its constraint is not there."))?;
+        key.constraint = constraint;
+        for (pair, comparison) in key.columns.iter_mut().zip(comparisons(constraint)?) {
+            pair.comparison = comparison;
+        }
+        Ok(Rc::new(key))
+    })
+}
+
+/// One for each pair of columns. The query is part of the library, which also runs on the catalogue of 0.2.0.
+fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
+    let rows = queries::read_latest(
+        PG_CONSTRAINT,
+        "SELECT pg_catalog.json_build_object(
+                    'operands', ARRAY(
+                        SELECT CASE WHEN t.typtype OPERATOR(pg_catalog.<>) 'p' THEN shardman.base_type(t.oid) END
+                        FROM (VALUES (1, o.oprleft), (2, o.oprright)) AS operand(side, kind)
+                             JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) operand.kind
+                        ORDER BY operand.side),
+                    'collation', CASE WHEN l.oid OPERATOR(pg_catalog.<>) a.attcollation THEN
+                        pg_catalog.format('%s.%I', l.collnamespace::pg_catalog.regnamespace, l.collname) END,
+                    'is_nondeterministic', l.collisdeterministic IS FALSE,
+                    'also_set_by', (
+                        SELECT f.conname FROM pg_catalog.pg_constraint AS f
+                        WHERE f.conrelid OPERATOR(pg_catalog.=) k.conrelid AND f.oid OPERATOR(pg_catalog.<>) k.oid
+                          AND c.own OPERATOR(pg_catalog.=) ANY (f.conkey)
+                          AND f.confupdtype OPERATOR(pg_catalog.=) 'c' AND f.conparentid OPERATOR(pg_catalog.=) 0
+                        ORDER BY 1 LIMIT 1))
+         FROM pg_catalog.pg_constraint AS k
+              CROSS JOIN LATERAL ROWS FROM (pg_catalog.unnest(k.conkey), pg_catalog.unnest(k.confkey), pg_catalog.unnest(k.conpfeqop))
+                  WITH ORDINALITY AS c(own, other, equality, place)
+              JOIN pg_catalog.pg_operator AS o ON o.oid OPERATOR(pg_catalog.=) c.equality
+              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) k.conrelid AND a.attnum OPERATOR(pg_catalog.=) c.own
+              JOIN pg_catalog.pg_attribute AS r ON r.attrelid OPERATOR(pg_catalog.=) k.confrelid AND r.attnum OPERATOR(pg_catalog.=) c.other
+              LEFT JOIN pg_catalog.pg_collation AS l ON l.oid OPERATOR(pg_catalog.=) r.attcollation
+         WHERE k.oid OPERATOR(pg_catalog.=) $1 ORDER BY c.place",
+        &[constraint.into()],
+    )?;
+    let read = |text: String| serde_json::from_str(&text).map_err(|error| lost(&error.to_string()));
+    rows.into_iter().flatten().flatten().map(read).collect()
+}
+
+/// The one that a table has under this name.
+pub fn key_named(rel: Oid, name: &str) -> Result<Rc<ForeignKey>, Report> {
+    let constraint = recall(&BY_NAME, (rel, name.to_owned()), || {
+        let rows = queries::read_latest(
+            PG_CONSTRAINT,
+            "SELECT oid FROM pg_catalog.pg_constraint
+             WHERE conrelid OPERATOR(pg_catalog.=) $1 AND conname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
+            &[rel.into(), name.into()],
+        )?;
+        let found = rows.into_iter().flatten().flatten().next();
+        let found = found.and_then(|text| text.parse::<u32>().ok()).map(Oid::from);
+        found.ok_or_else(|| lost(&format!("Constraint \"{name}\" is not on this node.")))
+    })?;
+    key_of(constraint)
+}
+
+/// What only a change of the schema beside the statement, or a hand in the catalogues, brings about.
+fn lost(detail: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "could not check a foreign key",
+    )
+    .detail(detail)
+    .hint("Run the transaction again. If this persists, drop the foreign key and add it anew.")
+}

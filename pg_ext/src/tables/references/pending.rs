@@ -1,0 +1,277 @@
+//! What changed rows mean for foreign keys, until it is settled.
+#![allow(unsafe_code)]
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::ffi::c_void;
+use std::rc::Rc;
+
+use pg::session::trigger_depth;
+use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
+
+use super::canonical::Canonical;
+use super::enforcement::settle;
+use super::histories::{Histories, Outcome};
+use super::key::{Action, ForeignKey};
+use super::lookup::{Values, whole};
+use crate::tables::unique;
+
+/// A change of a row.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Change {
+    /// It references a row with this key.
+    References(Values),
+    /// It had this key, and is gone.
+    Gone(Values),
+    /// It had the first key, and has the second, where None is NULL.
+    Became(Values, Vec<Option<String>>),
+    /// It had this key between two others. No action runs for it, since it may be another row's.
+    Passed(Values),
+}
+
+impl Change {
+    fn of_referenced(old: Values, outcome: Outcome) -> Change {
+        match outcome {
+            Some(new) => Change::Became(old, new),
+            None => Change::Gone(old),
+        }
+    }
+}
+
+/// So many changes are kept in memory, if the rows that they reference are there.
+const MANY: usize = 10_000;
+
+/// What one statement means for one foreign key.
+pub struct Batch {
+    /// The key.
+    pub key: Rc<ForeignKey>,
+    /// Each once, with its place in the order.
+    changes: HashMap<Change, usize>,
+    /// Under ON UPDATE CASCADE the changes of referenced rows are here instead, with their places and partitions.
+    cascading: Vec<(usize, pg_sys::Oid, Values, Outcome)>,
+    /// The old keys among them whose referencing rows an action is going to change.
+    acted_on: HashSet<Canonical>,
+    /// The new keys that a cascade is going to give to referencing rows.
+    cascaded_to: HashSet<Canonical>,
+    /// With so many, referenced rows are looked for before the statement ends.
+    most: usize,
+    /// Of the triggers that have noted it.
+    depth: i32,
+    noted_in: SubTransactionId,
+}
+
+impl Batch {
+    /// In order.
+    pub fn changes(mut self) -> Vec<Change> {
+        let mut changes: Vec<_> = self.changes.into_iter().collect();
+        changes.sort_by_key(|(_, place)| *place);
+        self.cascading.sort_by_key(|(place, ..)| *place);
+        let mut histories = Histories::default();
+        for (_, partition, old, outcome) in self.cascading {
+            histories.note(partition, old, outcome);
+        }
+        let outcomes = histories.rows.into_iter();
+        let cascading = outcomes.map(|(old, outcome)| Change::of_referenced(old, outcome));
+        let passed = histories.passed.into_iter().map(Change::Passed);
+        changes.into_iter().map(|(change, _)| change).chain(cascading).chain(passed).collect()
+    }
+
+    fn add(&mut self, change: Change) {
+        self.changes.entry(change).or_insert_with(next_place);
+    }
+}
+
+thread_local! {
+    static NOTED: RefCell<Vec<Batch>> = const { RefCell::new(Vec::new()) };
+    static NEXT_PLACE: Cell<usize> = const { Cell::new(0) };
+}
+
+/// A change's place in the order of all batches.
+fn next_place() -> usize {
+    NEXT_PLACE.replace(NEXT_PLACE.get() + 1)
+}
+
+/// The batch of a trigger that runs.
+fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
+    // SAFETY: as above.
+    let noted_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let depth = trigger_depth();
+    NOTED.with_borrow_mut(|noted| {
+        let is_one = |it: &Batch| {
+            it.key.constraint == key.constraint && it.depth == depth && it.noted_in == noted_in
+        };
+        let at = noted.iter().position(is_one).unwrap_or_else(|| {
+            let (changes, key) = (HashMap::new(), key.clone());
+            noted.push(Batch {
+                key,
+                changes,
+                cascading: Vec::new(),
+                acted_on: HashSet::new(),
+                cascaded_to: HashSet::new(),
+                most: MANY,
+                depth,
+                noted_in,
+            });
+            noted.len() - 1
+        });
+        act(&mut noted[at])
+    })
+}
+
+/// Notes, in a trigger, that a row references a key. Returns whether there are many changes.
+pub fn note_referencing(key: &Rc<ForeignKey>, values: Values) -> bool {
+    with_batch(key, |batch| {
+        batch.add(Change::References(values));
+        batch.changes.len() >= batch.most
+    })
+}
+
+/// Notes, in a trigger, that a row of a referenced partition has given up its key.
+pub fn note_referenced(
+    key: &Rc<ForeignKey>,
+    partition: pg_sys::Oid,
+    old: Values,
+    outcome: Outcome,
+) {
+    let action = if outcome.is_some() { key.on_update } else { key.on_delete };
+    // The trigger of a mere check may be deferred, so its changes are not in order with the others.
+    let cascades = key.on_update == Action::Cascade && action.changes_rows();
+    let acted_on = action.changes_rows().then(|| Canonical::of(key, &old));
+    let new = outcome.as_deref().filter(|_| cascades).and_then(whole);
+    let cascaded_to = new.map(|new| Canonical::of(key, &new));
+    with_batch(key, |batch| {
+        batch.acted_on.extend(acted_on);
+        batch.cascaded_to.extend(cascaded_to);
+        if cascades {
+            batch.cascading.push((next_place(), partition, old, outcome));
+        } else {
+            batch.add(Change::of_referenced(old, outcome));
+        }
+    });
+}
+
+/// Whether a statement further out has given up a key, and its action is yet to run.
+pub fn awaits_action(key: &Rc<ForeignKey>, values: &Values) -> bool {
+    is_noted_above(trigger_depth(), key, values, |batch| &batch.acted_on)
+}
+
+/// The same at the end of a statement, which is one level above its triggers.
+pub fn has_action_to_come(key: &Rc<ForeignKey>, values: &Values) -> bool {
+    is_noted_above(trigger_depth() + 1, key, values, |batch| &batch.acted_on)
+}
+
+/// Whether a statement further out has given a row this key, and its referencing rows are yet to follow.
+pub fn awaits_cascade(key: &Rc<ForeignKey>, values: &Values) -> bool {
+    is_noted_above(trigger_depth(), key, values, |batch| &batch.cascaded_to)
+}
+
+fn is_noted_above(
+    depth: i32,
+    key: &Rc<ForeignKey>,
+    values: &Values,
+    among: fn(&Batch) -> &HashSet<Canonical>,
+) -> bool {
+    let is_meant = |it: &Batch| {
+        it.depth < depth && it.key.constraint == key.constraint && !among(it).is_empty()
+    };
+    if !NOTED.with_borrow(|noted| noted.iter().any(is_meant)) {
+        return false;
+    }
+    let wanted = Canonical::of(key, values);
+    NOTED.with_borrow(|noted| noted.iter().any(|it| is_meant(it) && among(it).contains(&wanted)))
+}
+
+/// The keys that rows reference, as the trigger that runs and those before it have noted them.
+pub fn references(key: &Rc<ForeignKey>) -> Vec<Values> {
+    let values = |change: &Change| match change {
+        Change::References(values) => Some(values.clone()),
+        _ => None,
+    };
+    with_batch(key, |batch| batch.changes.keys().filter_map(values).collect())
+}
+
+/// Forgets those of them that have rows.
+pub fn forget(key: &Rc<ForeignKey>, found: impl Iterator<Item = Values>) {
+    with_batch(key, |batch| {
+        for values in found {
+            batch.changes.remove(&Change::References(values));
+        }
+        batch.most = batch.changes.len() + MANY;
+    });
+}
+
+/// Makes what deeper triggers have noted wait for the end of the statement whose trigger runs. Raises nothing.
+pub fn leave_to_statement() {
+    let depth = trigger_depth();
+    NOTED.with_borrow_mut(|noted| noted.iter_mut().for_each(|it| it.depth = it.depth.min(depth)));
+}
+
+/// Whether there are some of the statement that ends. Those of statements further out wait for their end, also
+/// while their unique keys are written.
+pub fn are_noted() -> bool {
+    NOTED.with_borrow(|noted| noted.iter().any(is_due)) && !unique::is_writing()
+}
+
+/// A subtransaction that began later must not settle a batch: its error could be caught, and the batch would be gone.
+fn is_due(batch: &Batch) -> bool {
+    // SAFETY: reads the backend's transaction state.
+    batch.depth > trigger_depth()
+        && batch.noted_in >= unsafe { pg_sys::GetCurrentSubTransactionId() }
+}
+
+/// Takes those that are due, one batch for each key: a cascade in two steps would move rows twice.
+pub fn take() -> Vec<Batch> {
+    let mut taken: Vec<Batch> = Vec::new();
+    NOTED.with_borrow_mut(|noted| {
+        for batch in noted.extract_if(.., |it| is_due(it)) {
+            match taken.iter_mut().find(|it| it.key.constraint == batch.key.constraint) {
+                Some(first) => {
+                    first.changes.extend(batch.changes);
+                    first.cascading.extend(batch.cascading);
+                }
+                None => taken.push(batch),
+            }
+        }
+    });
+    taken
+}
+
+/// SAFETY: called by PostgreSQL; raises nothing but before the commit. A plain-old frame.
+pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
+    use XactEvent::{
+        XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
+        XACT_EVENT_PREPARE,
+    };
+    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && are_noted() {
+        // SAFETY: an error ends the transaction here, and with it the snapshot; no statement runs that has one.
+        unsafe {
+            pg::callback(|| {
+                pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+                settle()?;
+                pg_sys::PopActiveSnapshot();
+                Ok(())
+            })
+        }
+    }
+    if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
+        NOTED.with(|noted| drop(noted.take()));
+    }
+}
+
+/// SAFETY: called by PostgreSQL; raises nothing.
+pub unsafe extern "C-unwind" fn at_subtransaction(
+    event: SubXactEvent::Type,
+    mine: SubTransactionId,
+    parent: SubTransactionId,
+    _argument: *mut c_void,
+) {
+    NOTED.with_borrow_mut(|noted| match event {
+        SubXactEvent::SUBXACT_EVENT_ABORT_SUB => noted.retain(|it| it.noted_in < mine),
+        SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {
+            for it in noted.iter_mut().filter(|it| it.noted_in == mine) {
+                it.noted_in = parent;
+            }
+        }
+        _ => {}
+    });
+}

@@ -1,0 +1,102 @@
+//! Which foreign keys triggers of ours have to keep.
+
+use std::cell::RefCell;
+
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::cache::{Memory, recall};
+use super::create::keep;
+use super::key::PG_CONSTRAINT;
+use crate::catalog::distribution_key::key_columns;
+use crate::catalog::{queries, registry};
+
+/// Whether rows with a new foreign key of the parent `rel` are where those are that they reference, whatever its
+/// actions do: then PostgreSQL keeps it on each node. So it is with replicated tables.
+pub fn stays_on_a_node(
+    constraint: pg_sys::Oid,
+    rel: pg_sys::Oid,
+    referenced: pg_sys::Oid,
+) -> Result<bool, Report> {
+    let registry = registry()?;
+    let (own, other) = (registry.table_of(rel), registry.table_of(referenced));
+    let (Some(own), Some(other)) = (own, other) else { return Ok(true) };
+    if own.group_id != other.group_id || key_columns(own)?.is_empty() {
+        return Ok(own.group_id == other.group_id);
+    }
+    let stays = queries::look_up::<bool>(
+        "SELECT NOT EXISTS (
+                    SELECT FROM ROWS FROM (pg_catalog.unnest(p.columns), pg_catalog.unnest(r.columns)) AS part(own, other)
+                    WHERE NOT EXISTS (
+                        SELECT FROM ROWS FROM (pg_catalog.unnest(k.conkey), pg_catalog.unnest(k.confkey)) AS pair(own, other)
+                        WHERE pair.own OPERATOR(pg_catalog.=) part.own AND pair.other OPERATOR(pg_catalog.=) part.other))
+                AND k.confupdtype OPERATOR(pg_catalog.<>) ALL ('{n,d}'::pg_catalog.\"char\"[])
+                AND (k.confdeltype OPERATOR(pg_catalog.<>) ALL ('{n,d}'::pg_catalog.\"char\"[])
+                     OR NOT coalesce(k.confdelsetcols, k.conkey) OPERATOR(pg_catalog.&&) p.columns)
+         FROM pg_catalog.pg_constraint AS k
+              JOIN LATERAL (SELECT partattrs::pg_catalog.int2[] AS columns FROM pg_catalog.pg_partitioned_table
+                            WHERE partrelid OPERATOR(pg_catalog.=) k.conrelid) AS p ON true
+              JOIN LATERAL (SELECT partattrs::pg_catalog.int2[] AS columns FROM pg_catalog.pg_partitioned_table
+                            WHERE partrelid OPERATOR(pg_catalog.=) k.confrelid) AS r ON true
+         WHERE k.oid OPERATOR(pg_catalog.=) $1",
+        &[constraint.into()],
+    )?;
+    Ok(stays.unwrap_or(true))
+}
+
+/// The name of a foreign key to this table that changes referencing rows when a referenced one is deleted or
+/// updated, if there is one.
+pub fn key_with_action_on(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
+    first_key(rel, "SELECT conname FROM pg_catalog.pg_constraint
+         WHERE confrelid OPERATOR(pg_catalog.=) $1
+           AND ARRAY[confdeltype, confupdtype] OPERATOR(pg_catalog.&&) '{c,n,d}'::pg_catalog.\"char\"[]
+         ORDER BY 1 LIMIT 1")
+}
+
+/// The name of a foreign key to this table under which a row must not move to another partition, where it counts as deleted.
+/// Besides keys with actions, those are keys that can defer the check of a deletion but not that of an update.
+pub fn key_against_moves(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
+    let restricting = first_key(
+        rel,
+        "SELECT conname FROM pg_catalog.pg_constraint
+         WHERE confrelid OPERATOR(pg_catalog.=) $1 AND condeferrable
+           AND confdeltype OPERATOR(pg_catalog.=) 'a' AND confupdtype OPERATOR(pg_catalog.=) 'r'
+         ORDER BY 1 LIMIT 1",
+    )?;
+    Ok(key_with_action_on(rel)?.or(restricting))
+}
+
+/// The name that a query about the foreign keys to a table returns, remembered until a table changes.
+fn first_key(rel: pg_sys::Oid, query: &'static str) -> Result<Option<String>, Report> {
+    type Names = Memory<(pg_sys::Oid, &'static str), Option<String>>;
+    thread_local! {
+        static KNOWN: RefCell<Names> = RefCell::default();
+    }
+    recall(&KNOWN, (rel, query), || {
+        let rows = queries::read_latest(PG_CONSTRAINT, query, &[rel.into()])?;
+        Ok(rows.into_iter().flatten().flatten().next())
+    })
+}
+
+/// Makes the triggers that `pg_upgrade` knows nothing of: they are internal ones, and it makes constraints anew. To
+/// be called before this node serves.
+pub fn keep_lost() -> Result<(), Report> {
+    let rows = queries::read_latest(
+        pg_sys::TriggerRelationId,
+        "SELECT k.oid, k.conrelid, k.confrelid FROM pg_catalog.pg_constraint AS k
+              JOIN shardman.sharded_table AS t ON t.rel OPERATOR(pg_catalog.=) k.conrelid
+         WHERE k.contype OPERATOR(pg_catalog.=) 'f'
+           AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS g WHERE g.tgconstraint OPERATOR(pg_catalog.=) k.oid)",
+        &[],
+    )?;
+    for row in rows {
+        let oids = row.into_iter().flatten().filter_map(|text| text.parse::<u32>().ok());
+        let oids: Vec<_> = oids.map(pg_sys::Oid::from).collect();
+        if let [constraint, rel, referenced] = oids[..]
+            && !stays_on_a_node(constraint, rel, referenced)?
+        {
+            keep(constraint)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! The triggers that note changes.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::rc::Rc;
+
+use pg::Report;
+use pg::strings::text_of;
+use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
+use pgrx::prelude::*;
+
+use super::enforcement::look_early;
+use super::key::{Column, End, ForeignKey, key_of};
+use super::lookup::whole;
+use super::pending::{awaits_action, awaits_cascade, note_referenced, note_referencing};
+use super::violation::{changed_before_action, mixed_nulls, referenced_before_action};
+
+const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_keep_reference_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    &V1
+}
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_keep_referenced_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    &V1
+}
+
+/// AFTER INSERT or UPDATE of a referencing row.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn keep_reference_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
+    // SAFETY: PostgreSQL calls it; no destructor is live here.
+    unsafe { pg::callback(|| Ok(keep(call, End::Referencing)?)) }
+    Datum::null()
+}
+
+/// AFTER UPDATE or DELETE of a referenced row.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn keep_referenced_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
+    // SAFETY: as above.
+    unsafe { pg::callback(|| Ok(keep(call, End::Referenced)?)) }
+    Datum::null()
+}
+
+/// SAFETY: a call by the function manager.
+unsafe fn keep(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
+    // SAFETY: the caller's; the context of a trigger's call is its TriggerData.
+    unsafe {
+        let context = (*call).context;
+        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
+                "this function is for the triggers of foreign keys only",
+            ));
+        }
+        let data = &*context.cast::<TriggerData>();
+        let key = key_of((*data.tg_trigger).tgconstraint)?;
+        let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
+        let before = row_of(&key, end, data.tg_relation, data.tg_trigtuple);
+        let after = match event {
+            pg_sys::TRIGGER_EVENT_UPDATE => {
+                Some(row_of(&key, end, data.tg_relation, data.tg_newtuple))
+            }
+            _ => None,
+        };
+        if after.as_ref() == Some(&before) {
+            return Ok(());
+        }
+        match end {
+            End::Referencing => note_reference(&key, after.unwrap_or(before)),
+            End::Referenced => {
+                let Some(old) = whole(&before) else { return Ok(()) };
+                if awaits_action(&key, &old) || awaits_cascade(&key, &old) {
+                    return Err(changed_before_action(&key));
+                }
+                note_referenced(&key, (*data.tg_trigtuple).t_tableOid, old, after);
+                Ok(())
+            }
+        }
+    }
+}
+
+fn note_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), Report> {
+    let are_many = match whole(&row) {
+        Some(values) if awaits_action(key, &values) => return Err(referenced_before_action(key)),
+        Some(values) => note_referencing(key, values),
+        None if key.is_full && row.iter().any(Option::is_some) => return Err(mixed_nulls(key)),
+        None => false,
+    };
+    if are_many { look_early(key) } else { Ok(()) }
+}
+
+/// The key's columns of a row, as text that means the same on every node.
+///
+/// SAFETY: an open relation and a row of it.
+unsafe fn row_of(
+    key: &ForeignKey,
+    end: End,
+    table: pg_sys::Relation,
+    row: HeapTuple,
+) -> Vec<Option<String>> {
+    // SAFETY: the caller's; guarded; room for all columns.
+    unsafe {
+        let descriptor = (*table).rd_att;
+        let count = (*descriptor).natts as usize;
+        let (mut values, mut nulls) = (vec![Datum::null(); count], vec![true; count]);
+        pg_sys::heap_deform_tuple(row, descriptor, values.as_mut_ptr(), nulls.as_mut_ptr());
+        let modes = fdw::TransmissionModes::enter(None);
+        let value_of = |column: &Column| {
+            // Partitions may lack columns that their parent has dropped.
+            let name = CString::new(column.name.as_str()).unwrap_or_default();
+            let number = pg_sys::get_attnum((*table).rd_id, name.as_ptr());
+            let at = number as usize - 1;
+            let kind = pg_sys::get_atttype((*table).rd_id, number);
+            (!nulls[at]).then(|| print(kind, values[at]))
+        };
+        let printed = key.columns(end).map(value_of).collect();
+        modes.leave();
+        printed
+    }
+}
+
+/// A value as text. The caller has entered the transmission modes.
+///
+/// # Safety
+/// A value of this type that is not null.
+pub unsafe fn print(kind: pg_sys::Oid, value: Datum) -> String {
+    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+    // SAFETY: the type's own output function is called with the value, and returns a C string.
+    unsafe {
+        pg_sys::getTypeOutputInfo(kind, &raw mut output, &raw mut is_varlena);
+        text_of(pg_sys::OidOutputFunctionCall(output, value))
+    }
+}

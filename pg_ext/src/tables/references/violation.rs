@@ -1,0 +1,118 @@
+//! Violations, as PostgreSQL reports them.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::ffi::{CString, c_int};
+
+use pg::compat::raw;
+use pg::strings::text_of;
+use pg::{Report, privileges};
+use pgrx::prelude::*;
+
+use super::key::{End, ForeignKey};
+
+thread_local! {
+    /// Schema, table and constraint of the violation that is about to be raised.
+    static VIOLATED: RefCell<Option<[CString; 3]>> = const { RefCell::new(None) };
+}
+
+/// A row references none.
+pub fn not_present(key: &ForeignKey, values: &[String]) -> Report {
+    let message = format!(
+        "insert or update on table \"{}\" violates foreign key constraint \"{}\"",
+        table_name(key, End::Referencing),
+        key.name
+    );
+    let referenced = table_name(key, End::Referenced);
+    let end = format!("is not present in table \"{referenced}\"");
+    violation(key, message).detail(detail(key, End::Referencing, values, &end))
+}
+
+/// A row that goes is referenced.
+pub fn still_referenced(key: &ForeignKey, values: &[String]) -> Report {
+    let referencing = table_name(key, End::Referencing);
+    let message = format!(
+        "update or delete on table \"{}\" violates foreign key constraint \"{}\" on table \"{referencing}\"",
+        table_name(key, End::Referenced),
+        key.name,
+    );
+    let end = format!("is still referenced from table \"{referencing}\"");
+    violation(key, message).detail(detail(key, End::Referenced, values, &end))
+}
+
+/// Some of the columns are NULL under MATCH FULL.
+pub fn mixed_nulls(key: &ForeignKey) -> Report {
+    let message = format!(
+        "insert or update on table \"{}\" violates foreign key constraint \"{}\"",
+        table_name(key, End::Referencing),
+        key.name
+    );
+    violation(key, message)
+        .detail("MATCH FULL does not allow mixing of null and nonnull key values.")
+}
+
+fn violation(key: &ForeignKey, message: String) -> Report {
+    let rel = key.rel(End::Referencing);
+    // SAFETY: syscache look-ups; palloc'd names or null.
+    let schema = unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) };
+    let names = [schema, table_name(key, End::Referencing), key.name.clone()];
+    VIOLATED.set(Some(names.map(|name| CString::new(name).unwrap_or_default())));
+    Report::new(PgSqlErrorCode::ERRCODE_FOREIGN_KEY_VIOLATION, message)
+}
+
+/// Values are shown to users who may read them.
+fn detail(key: &ForeignKey, end: End, values: &[String], how: &str) -> String {
+    if !privileges::may_see_values(key.rel(end), key.columns(end).map(|column| column.number)) {
+        return format!("Key {how}.");
+    }
+    let columns: Vec<_> = key.columns(end).map(|column| column.name.as_str()).collect();
+    format!("Key ({})=({}) {how}.", columns.join(", "), values.join(", "))
+}
+
+fn table_name(key: &ForeignKey, end: End) -> String {
+    // SAFETY: a syscache look-up; a palloc'd name or null.
+    unsafe { text_of(pg_sys::get_rel_name(key.rel(end))) }
+}
+
+/// Gives the open report the names that belong to a violation of ours. A plain-old frame.
+///
+/// # Safety
+/// Called by errfinish; the report is of a violated constraint.
+pub unsafe fn name_the_violated() {
+    const FIELDS: [u8; 3] = *b"stn";
+    let Some(names) = VIOLATED.take() else { return };
+    for (field, name) in FIELDS.into_iter().zip(&names) {
+        // SAFETY: the caller's; the setter copies its argument, and raises nothing but for want of memory.
+        unsafe { raw::err_generic_string(c_int::from(field), name.as_ptr()) };
+    }
+}
+
+/// A trigger writes a reference to a key that its statement has given up.
+pub fn referenced_before_action(key: &ForeignKey) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "a trigger cannot write a reference to a key that its statement has deleted or changed",
+    )
+    .detail(format!("The action of foreign key constraint \"{}\" runs after the trigger, and would change or delete that row, too.", key.name))
+    .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
+}
+
+/// A trigger gives up a key that the action of its statement has yet to take rows from, or to.
+pub fn changed_before_action(key: &ForeignKey) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "a trigger cannot delete or change a referenced key that its statement has deleted or changed",
+    )
+    .detail(format!("The action of foreign key constraint \"{}\" would run for the trigger's change before that of the statement.", key.name))
+    .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
+}
+
+/// A key passes from one row to another, and the cascade of `other` changes the same referencing column.
+pub fn reused_under_two_keys(key: &ForeignKey, other: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot pass a referenced key from one row to another in one statement",
+    )
+    .detail(format!("The action of foreign key constraint \"{}\" could apply to rows that the cascade of \"{other}\" has just changed.", key.name))
+    .hint("Free the key in one statement and give it to the other row in the next.")
+}

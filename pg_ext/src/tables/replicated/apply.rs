@@ -1,0 +1,574 @@
+//! What a statement on another node did to a replicated table, done here.
+//!
+//! Below the executor, as logical replication does it: each row is found by its
+//! primary key (or by its content, see `by_content`) and written with its indexes. Nobody is asked
+//! for rights, since the other node has asked. Nor are CHECK constraints evaluated: older
+//! rows may break one that is NOT VALID. Generated columns keep the writer's values,
+//! which may depend on its settings. Of the table's triggers only
+//! PostgreSQL's own fire: foreign keys of sharded tables, and unique constraints
+//! that are checked late.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::CStr;
+
+use cluster::identifier::quote_identifier;
+use cluster::replication::Change;
+use cluster::row_log::are_unordered;
+use cluster::{NodeId, TableId};
+use fdw::{ImageReader, RowDigest};
+use pg::guc::with_settings;
+use pg::lists::list_of;
+use pg::relation::printed_name;
+use pg::strings::text_of;
+use pg::{Report, compat};
+use pgrx::prelude::*;
+
+use super::by_content::Found;
+use super::initial_copy::wait_for_prepared;
+use super::key::Key;
+use super::late_keys::LateKeys;
+use super::partitions::is_partitioned;
+use super::referrers::refuse_truncate_for_own_table;
+use super::registration::TRIGGER_PREFIX;
+use super::{epoch, late_actions, serving};
+use crate::catalog::relation::no_such_table;
+use crate::catalog::{queries, registry};
+use crate::node::identity;
+use crate::node::worker::default_search_path;
+use crate::rpc::node_session::is_called_by_node;
+use crate::tables::triggers::reports;
+
+thread_local! {
+    static APPLYING: Cell<bool> = const { Cell::new(false) };
+    static IS_TRUNCATING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a table is being emptied for another node: the only change that fires the triggers of replicated tables.
+pub fn is_truncating() -> bool {
+    IS_TRUNCATING.get()
+}
+
+/// Whether changes of another node are being made.
+pub fn is_applying() -> bool {
+    APPLYING.get()
+}
+
+/// While alive, they are.
+struct Applying(());
+
+impl Applying {
+    fn begin() -> Result<Self, Report> {
+        // What runs meanwhile (index expressions) is users' code,
+        // and must not write to tables by this way.
+        if !is_called_by_node("apply_changes") || APPLYING.replace(true) {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+                "changes of replicated tables come from other nodes only",
+            ));
+        }
+        Ok(Applying(()))
+    }
+}
+
+impl Drop for Applying {
+    fn drop(&mut self) {
+        APPLYING.set(false);
+        late_actions::end_guard();
+        IS_TRUNCATING.set(false);
+    }
+}
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_apply_changes_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1
+}
+
+/// `shardman.apply_changes(coordinator, epoch, table_id, changes)`. By hand, so that errors keep
+/// their fields.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn apply_changes_wrapper(
+    call: pg_sys::FunctionCallInfo,
+) -> pg_sys::Datum {
+    // SAFETY: PostgreSQL calls it as a strict function of (integer, bigint, bigint, bytea);
+    // no destructor is live here.
+    unsafe {
+        pg::callback(|| {
+            let arguments = (*call).args.as_slice(4);
+            let coordinator = NodeId(arguments[0].value.value() as u32);
+            let epoch = arguments[1].value.value() as u64;
+            let table = TableId(arguments[2].value.value() as u64);
+            let changes = pg_sys::pg_detoast_datum_packed(arguments[3].value.cast_mut_ptr());
+            let data = pgrx::varlena::vardata_any(changes);
+            let length = pgrx::varlena::varsize_any_exhdr(changes);
+            let _applying = Applying::begin()?;
+            reports::begin_in_function();
+            serving::check(coordinator)?;
+            epoch::receive(epoch)?;
+            let changes = std::slice::from_raw_parts(data.cast(), length);
+            Ok(apply(table, changes, Checks::All)?)
+        });
+    }
+    pg_sys::Datum::from(0)
+}
+
+/// The same for changes that this node has asked for, and that hold elsewhere. Rows may
+/// go and come back meanwhile: what refers to them is left alone. Users' code in
+/// indexes runs as the current user. That must be the table's owner.
+pub fn apply_own(table: TableId, changes: &[u8]) -> Result<(), Report> {
+    APPLYING.set(true);
+    let _applying = Applying(());
+    let rel = registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))?;
+    // SAFETY: guarded syscache look-ups, which give a palloc'd name or null.
+    let schema = unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) };
+    // The writer's search path is not known. An error of a function would stop the log, or keep this node down.
+    let path = format!("{}, {}", quote_identifier(&schema), default_search_path());
+    with_settings(&[("search_path", &path)], || apply(table, changes, Checks::Unique))
+}
+
+/// Which of PostgreSQL's own triggers fire.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Checks {
+    /// Also foreign keys of sharded tables, with their actions.
+    All,
+    /// Constraints of the table alone.
+    Unique,
+}
+
+fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
+    let registry = registry()?;
+    let table = registry.replicated(table).ok_or_else(|| no_such_table(table))?;
+    // SAFETY: opened with the lock of a writer, which is kept; `Target` pairs what
+    // it begins with `end`, or an error unwinds to the transaction's end.
+    unsafe {
+        let relation = pg_sys::table_open(table.rel, pg_sys::RowExclusiveLock as i32);
+        let empties = changes.first() == Some(&Change::Truncate.code());
+        if empties && checks == Checks::All {
+            refuse_truncate_for_own_table(table.rel)?;
+        }
+        // Entries of a log are made while others wait for their turn to commit,
+        // whom a lock on the whole table would keep from it.
+        let done = if empties && is_partitioned(table.rel) {
+            // Each of its partitions is emptied by a change of its own.
+            Ok(())
+        } else if empties && table.log.is_none() && can_be_truncated(table.rel)? {
+            truncate(relation)
+        } else if empties {
+            if table.log.is_none() {
+                wait_for_prepared(table.rel)?;
+            }
+            let mut target = Target::begin(relation, checks)?;
+            target.delete_all();
+            target.end();
+            Ok(())
+        } else {
+            let mut target = Target::begin(relation, checks)?;
+            if target.key.index.is_none() {
+                let has_log = table.log.is_some();
+                let found = Found::of(relation, &target.reader, changes, has_log)?;
+                target.by_content = Some((found, RowDigest::default()));
+            }
+            let late_keys = (table.log.is_some() && are_unordered(changes))
+                .then(|| LateKeys::begin(target.result, target.key.index));
+            let done = target.make(changes);
+            drop(late_keys);
+            if done.is_ok() {
+                target.end();
+            }
+            done
+        };
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        done
+    }
+}
+
+/// Where rows are written.
+struct Target {
+    relation: pg_sys::Relation,
+    key: Key,
+    /// Without a key: the rows that are meant, and the digest that was sent last.
+    by_content: Option<(Found, RowDigest)>,
+    reader: ImageReader,
+    estate: *mut pg_sys::EState,
+    result: *mut pg_sys::ResultRelInfo,
+    epq: pg_sys::EPQState,
+    /// The key, or the row as sent.
+    sent: *mut pg_sys::TupleTableSlot,
+    /// The row as it is here.
+    found: *mut pg_sys::TupleTableSlot,
+    row: *mut pg_sys::TupleTableSlot,
+}
+
+impl Target {
+    /// SAFETY: `relation` is open and locked for writing.
+    unsafe fn begin(relation: pg_sys::Relation, checks: Checks) -> Result<Self, Report> {
+        // SAFETY: what logical replication's workers set up for a relation, with
+        // guarded calls; everything lives in the current context.
+        unsafe {
+            let key = Key::of(relation);
+            let reader = ImageReader::new((*relation).rd_att, &key.columns);
+            let estate = pg_sys::CreateExecutorState();
+            compat::begin_range_table(estate, relation, std::ptr::null_mut());
+            (*estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
+            let result =
+                PgBox::<pg_sys::ResultRelInfo>::alloc_node(pg_sys::NodeTag::T_ResultRelInfo)
+                    .into_pg();
+            pg_sys::InitResultRelInfo(result, relation, 1, std::ptr::null_mut(), 0);
+            compat::skip_check_constraints(result);
+            compat::keep_generated_values(result, estate);
+            (*result).ri_TrigDesc = own_triggers((*result).ri_TrigDesc, checks)?;
+            (*estate).es_opened_result_relations =
+                pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
+            pg_sys::ExecOpenIndices(result, false);
+            pg_sys::AfterTriggerBeginQuery();
+            let epq = compat::begin_looking_again(estate);
+            let descriptor = (*relation).rd_att;
+            let virtual_slot =
+                || pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
+            Ok(Target {
+                relation,
+                key,
+                by_content: None,
+                reader,
+                estate,
+                result,
+                epq,
+                sent: virtual_slot(),
+                found: pg_sys::table_slot_create(relation, std::ptr::null_mut()),
+                row: virtual_slot(),
+            })
+        }
+    }
+
+    /// SAFETY: as begun.
+    unsafe fn end(&mut self) {
+        // SAFETY: the counterparts of `begin`.
+        unsafe {
+            pg_sys::AfterTriggerEndQuery(self.estate);
+            pg_sys::EvalPlanQualEnd(&raw mut self.epq);
+            // Also the tables that foreign keys have written to.
+            pg_sys::ExecCloseResultRelations(self.estate);
+            for slot in [self.sent, self.found, self.row] {
+                pg_sys::ExecDropSingleTupleTableSlot(slot);
+            }
+            pg_sys::ExecResetTupleTable((*self.estate).es_tupleTable, false);
+            pg_sys::FreeExecutorState(self.estate);
+        }
+    }
+
+    /// Deletes every row. Rows of sharded tables that refer to them have gone
+    /// before, if they were to go.
+    ///
+    /// SAFETY: as begun.
+    unsafe fn delete_all(&mut self) {
+        // SAFETY: slots of the relation; the snapshot is unregistered below or by
+        // the transaction's end.
+        unsafe {
+            let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
+            let no_keys = std::ptr::null_mut();
+            let scan = pg_sys::table_beginscan(self.relation, snapshot, 0, no_keys);
+            let forward = pg_sys::ScanDirection::ForwardScanDirection;
+            while pg_sys::table_scan_getnextslot(scan, forward, self.found) {
+                check_for_interrupts!();
+                let epq = &raw mut self.epq;
+                pg_sys::ExecSimpleRelationDelete(self.result, self.estate, epq, self.found);
+            }
+            pg_sys::table_endscan(scan);
+            pg_sys::UnregisterSnapshot(snapshot);
+        }
+    }
+
+    /// SAFETY: as begun.
+    unsafe fn make(&mut self, mut changes: &[u8]) -> Result<(), Report> {
+        // SAFETY: slots are of the relation; each is cleared before memory that
+        // it points into is given back.
+        unsafe {
+            while let Some((code, rest)) = changes.split_first() {
+                check_for_interrupts!();
+                changes = rest;
+                let Some(change) = Change::of_code(*code) else {
+                    return Err(Report::new(
+                        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+                        "could not read changes of another node",
+                    )
+                    .hint("All nodes must run the same version of shardman."));
+                };
+                match &mut self.by_content {
+                    _ if !change.has_key() => {}
+                    Some((_, digest)) => *digest = self.reader.digest(&mut changes)?,
+                    None => self.reader.key(&mut changes, self.sent)?,
+                }
+                let image = changes;
+                if change.has_row() {
+                    self.reader.row(&mut changes, self.row)?;
+                }
+                // Foreign keys from a table to itself change rows that the statement has changed.
+                pg_sys::CommandCounterIncrement();
+                (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
+                self.write(change)?;
+                if change.has_row()
+                    && let Some((found, _)) = &mut self.by_content
+                {
+                    let length = image.len() - changes.len();
+                    found.note(&image[..length], (*self.row).tts_tid);
+                }
+                for slot in [self.sent, self.found, self.row] {
+                    pg_sys::ExecClearTuple(slot);
+                }
+                self.reader.forget_rows();
+                let context = (*self.estate).es_per_tuple_exprcontext;
+                if !context.is_null() {
+                    pg_sys::MemoryContextReset((*context).ecxt_per_tuple_memory);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    unsafe fn write(&mut self, change: Change) -> Result<(), Report> {
+        // SAFETY: as in `make`.
+        unsafe {
+            match change {
+                Change::Truncate => {}
+                Change::Mark => {
+                    late_actions::mark((*self.relation).rd_id, (*self.estate).es_output_cid)
+                }
+                Change::Guard => {
+                    late_actions::guard((*self.relation).rd_id, (*self.estate).es_output_cid)
+                }
+                Change::Insert => self.insert(),
+                // The row may be one that the same statement has yet to send.
+                Change::Lock => _ = self.find(pg_sys::LockTupleMode::LockTupleExclusive),
+                // Rows like it have made room before.
+                Change::Present if self.by_content.is_some() => self.insert(),
+                Change::Update | Change::Present => {
+                    if self.find(pg_sys::LockTupleMode::LockTupleNoKeyExclusive) {
+                        pg_sys::ExecSimpleRelationUpdate(
+                            self.result,
+                            self.estate,
+                            &raw mut self.epq,
+                            self.found,
+                            self.row,
+                        );
+                    } else if change == Change::Present {
+                        self.insert();
+                    } else {
+                        return Err(self.row_is_missing());
+                    }
+                }
+                Change::Delete | Change::Moved => {
+                    if !self.find(pg_sys::LockTupleMode::LockTupleExclusive) {
+                        return Err(self.row_is_missing());
+                    }
+                    if change == Change::Moved { self.delete_as_moved() } else { self.delete() }
+                }
+                Change::Absent | Change::Replaced => {
+                    let triggers = (*self.result).ri_TrigDesc;
+                    if change == Change::Replaced {
+                        (*self.result).ri_TrigDesc = std::ptr::null_mut();
+                    }
+                    while self.find(pg_sys::LockTupleMode::LockTupleExclusive) {
+                        // Without a key the row may come again, changed, and a waiting writer could not follow it.
+                        let may_return = self.by_content.is_some();
+                        let triggers = (*self.result).ri_TrigDesc.as_ref();
+                        match may_return && !triggers.is_some_and(|it| it.trig_delete_after_row) {
+                            true => self.delete_as_moved(),
+                            false => self.delete(),
+                        }
+                        if !may_return {
+                            break;
+                        }
+                    }
+                    (*self.result).ri_TrigDesc = triggers;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    unsafe fn insert(&mut self) {
+        // SAFETY: as in `make`.
+        unsafe { pg_sys::ExecSimpleRelationInsert(self.result, self.estate, self.row) }
+    }
+
+    unsafe fn delete(&mut self) {
+        let epq = &raw mut self.epq;
+        // SAFETY: as in `make`; `found` holds the row.
+        unsafe { pg_sys::ExecSimpleRelationDelete(self.result, self.estate, epq, self.found) }
+    }
+
+    /// A writer that waits for the row then gets PostgreSQL's error instead of finding no row. No trigger
+    /// fires: no foreign key leads to a partition or to a table without a key.
+    unsafe fn delete_as_moved(&mut self) {
+        // SAFETY: as in `make`; `found` holds the row.
+        let result = unsafe {
+            let mut failure = std::mem::zeroed();
+            pg_sys::table_tuple_delete(
+                self.relation,
+                &raw mut (*self.found).tts_tid,
+                (*self.estate).es_output_cid,
+                std::ptr::null_mut(),
+                std::ptr::null_mut(),
+                true,
+                &raw mut failure,
+                true,
+            )
+        };
+        if result != pg_sys::TM_Result::TM_Ok {
+            // PostgreSQL says what is in the way.
+            // SAFETY: as above.
+            unsafe { self.delete() };
+        }
+    }
+
+    /// Finds the row that was sent. By its key it is locked, too, when transactions that write
+    /// it have ended; by content that was waited for before.
+    unsafe fn find(&mut self, mode: pg_sys::LockTupleMode::Type) -> bool {
+        // SAFETY: slots of the relation, the primary key's index. Of a row that is found by its
+        // content only the place is looked at.
+        unsafe {
+            if let Some((found, digest)) = &mut self.by_content {
+                let Some(place) = found.take(digest) else { return false };
+                pg_sys::ExecStoreAllNullTuple(self.found);
+                (*self.found).tts_tid = place;
+                return true;
+            }
+            let Some(index) = self.key.index else { return false };
+            let (sent, found) = (self.sent, self.found);
+            pg_sys::RelationFindReplTupleByIndex(self.relation, index, mode, sent, found)
+        }
+    }
+
+    fn row_is_missing(&self) -> Report {
+        // SAFETY: the relation is open.
+        let table = printed_name(unsafe { (*self.relation).rd_id });
+        let node = identity::my_identity().map(|identity| identity.node_id.to_string());
+        let node = node.unwrap_or_default();
+        Report::new(
+            PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
+            format!("the copy of replicated table {table} on node {node} lacks a row"),
+        )
+        .detail("The statement changes a row that exists on the node that runs it.")
+        .hint("Compare the copies with shardman.check_replicated(), and make them equal with shardman.repair_replicated().")
+    }
+}
+
+/// A copy of a trigger list without users' triggers and our own.
+unsafe fn own_triggers(
+    all: *mut pg_sys::TriggerDesc,
+    checks: Checks,
+) -> Result<*mut pg_sys::TriggerDesc, Report> {
+    if all.is_null() {
+        return Ok(all);
+    }
+    let registry = registry()?;
+    // SAFETY: a valid copy, whose array has numtriggers entries; the arrays beside
+    // it in the ResultRelInfo have as many, so fewer fit.
+    unsafe {
+        let kept = pg_sys::palloc0(size_of::<pg_sys::TriggerDesc>()).cast::<pg_sys::TriggerDesc>();
+        let count = (*all).numtriggers as usize;
+        let bytes = size_of::<pg_sys::Trigger>() * count.max(1);
+        (*kept).triggers = pg_sys::palloc0(bytes).cast();
+        for at in 0..count {
+            let trigger = *(*all).triggers.add(at);
+            let name = CStr::from_ptr(trigger.tgname).to_bytes();
+            // Between replicated tables the writer's node has checked, and what
+            // a foreign key does to the other table comes from there, too.
+            let is_between_replicated = registry.replicated_of(trigger.tgconstrrelid).is_some();
+            let is_about_others = trigger.tgfoid.to_u32() != pg_sys::F_UNIQUE_KEY_RECHECK;
+            if !trigger.tgisinternal
+                || (checks == Checks::Unique && is_about_others)
+                || name.starts_with(TRIGGER_PREFIX.as_bytes())
+                || is_between_replicated
+            {
+                continue;
+            }
+            *(*kept).triggers.add((*kept).numtriggers as usize) = trigger;
+            (*kept).numtriggers += 1;
+            // PostgreSQL's own are all AFTER ROW.
+            let fires_on = |event: u32| trigger.tgtype as u32 & event != 0;
+            (*kept).trig_insert_after_row |= fires_on(pg_sys::TRIGGER_TYPE_INSERT);
+            (*kept).trig_update_after_row |= fires_on(pg_sys::TRIGGER_TYPE_UPDATE);
+            (*kept).trig_delete_after_row |= fires_on(pg_sys::TRIGGER_TYPE_DELETE);
+        }
+        Ok(if (*kept).numtriggers == 0 { std::ptr::null_mut() } else { kept })
+    }
+}
+
+/// Empties the table, and replicated tables that refer to it, which the writer
+/// has emptied, too. Others that refer to it are an error.
+unsafe fn truncate(relation: pg_sys::Relation) -> Result<(), Report> {
+    // SAFETY: the relation is open; its lists live in the current context.
+    unsafe {
+        let mut opened = Vec::new();
+        let mut oids = std::ptr::null_mut();
+        for rel in with_referrers((*relation).rd_id)? {
+            opened.push(pg_sys::table_open(rel, pg_sys::AccessExclusiveLock as i32));
+            oids = pg_sys::lappend_oid(oids, rel);
+        }
+        let relations = list_of(opened.iter().copied());
+        let is_logged = pg_sys::wal_level >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as i32;
+        let logged = if is_logged { pg_sys::list_copy(oids) } else { std::ptr::null_mut() };
+        IS_TRUNCATING.set(true);
+        compat::truncate_guarded(relations, oids, logged, pg_sys::DropBehavior::DROP_RESTRICT);
+        IS_TRUNCATING.set(false);
+        opened.into_iter().for_each(|relation| {
+            pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        });
+    }
+    Ok(())
+}
+
+/// Whether only replicated tables refer to it, directly or by way of others, and PostgreSQL would fire no user's
+/// trigger for any of them: those have fired on the writer's node.
+fn can_be_truncated(rel: pg_sys::Oid) -> Result<bool, Report> {
+    for rel in with_referrers(rel)? {
+        if has_other_referrers(rel)? || has_truncate_triggers(rel)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn has_truncate_triggers(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let found = queries::read_latest(
+        pg_sys::TriggerRelationId,
+        "SELECT oid FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) $1 AND NOT tgisinternal
+           AND (tgtype::pg_catalog.int4 OPERATOR(pg_catalog.&) $2) OPERATOR(pg_catalog.<>) 0",
+        &[rel.into(), (pg_sys::TRIGGER_TYPE_TRUNCATE as i32).into()],
+    )?;
+    Ok(!found.is_empty())
+}
+
+/// Whether tables refer to it that are not replicated: PostgreSQL would refuse
+/// TRUNCATE, whether they have rows or not.
+pub fn has_other_referrers(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let found = queries::look_up::<bool>(
+        "SELECT EXISTS (
+             SELECT FROM pg_catalog.pg_constraint AS k
+             WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND k.contype OPERATOR(pg_catalog.=) 'f'
+               AND NOT EXISTS (SELECT FROM shardman.replicated_table AS t
+                               WHERE t.rel OPERATOR(pg_catalog.=) k.conrelid))",
+        &[rel.into()],
+    )?;
+    Ok(found.unwrap_or_default())
+}
+
+/// A replicated table and those that refer to it, directly or not.
+fn with_referrers(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
+    let found = queries::look_up::<Vec<pg_sys::Oid>>(
+        "WITH RECURSIVE named AS (
+             SELECT $1 AS rel
+             UNION
+             SELECT k.conrelid FROM named
+                  JOIN pg_catalog.pg_constraint AS k ON k.confrelid OPERATOR(pg_catalog.=) named.rel
+                       AND k.contype OPERATOR(pg_catalog.=) 'f'
+                  JOIN shardman.replicated_table AS t ON t.rel OPERATOR(pg_catalog.=) k.conrelid)
+         SELECT pg_catalog.array_agg(rel) FROM named",
+        &[rel.into()],
+    )?;
+    Ok(found.unwrap_or_default())
+}

@@ -1,0 +1,256 @@
+//! Giving a node that joins the rows of replicated tables while they are written.
+//!
+//! The rows of one snapshot are copied whole. Then follow what has changed since:
+//! rows whose versions that snapshot does not see, and keys that are gone. That is
+//! repeated while it is much, and once more while writers wait at the home, which is
+//! short: the tables are read here, and little is sent.
+#![allow(unsafe_code)]
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use cluster::replication::Change;
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::compare::{BATCH_BYTES, each_row_of, hexadecimal};
+use super::key::Key;
+use super::lock::lock_table;
+use crate::catalog::{ActingAs, ReplicatedTable, queries, registry};
+use crate::node::identity::my_identity;
+use crate::rpc::autonomous::Dialog;
+use crate::rpc::node_session::EFFECTIVE_USER;
+
+/// Rounds without writers waiting: each is to be shorter than the one before.
+const MOST_ROUNDS: usize = 5;
+/// So few changes are made while writers wait.
+const FEW_CHANGES: usize = 500;
+
+/// Keeps writers of all replicated tables waiting until the transaction ends,
+/// and waits for those that are at it.
+pub fn hold_writers() -> Result<(), Report> {
+    for table in registry()?.replicated_tables().iter().filter(|table| table.log.is_none()) {
+        lock_table(table.table_id)?;
+    }
+    Ok(())
+}
+
+/// Copies that are being made on another node.
+pub struct Copying {
+    copies: Vec<Copy>,
+    /// What they are as of. Registered; let go at the end, after an error by the
+    /// transaction's.
+    snapshot: pg_sys::Snapshot,
+}
+
+struct Copy {
+    table: ReplicatedTable,
+    owner: String,
+    /// Images of the keys of all its rows, or their digests, and how many have each.
+    keys: HashMap<Vec<u8>, u32>,
+}
+
+impl Copying {
+    /// Nothing yet, as of now.
+    pub fn begin() -> Self {
+        Copying { copies: Vec::new(), snapshot: latest_snapshot() }
+    }
+
+    /// Replaces the rows of the copy at the other end by those that are here, in a
+    /// transaction of its own, as the table's owner.
+    pub fn add(
+        &mut self,
+        session: &mut Dialog,
+        owner: &str,
+        table: ReplicatedTable,
+    ) -> Result<(), Report> {
+        let mut copy = Copy { table, owner: owner.to_owned(), keys: HashMap::new() };
+        copy.begin(session)?;
+        // What an interrupted attempt has left.
+        copy.send(session, &[Change::Truncate.code()])?;
+        let keys = &mut copy.keys;
+        let mut batch = Vec::new();
+        // SAFETY: the snapshot is registered, the slot holds a row of the table.
+        unsafe {
+            each_row_of(table.rel, self.snapshot, &mut |writer, slot| {
+                writer.key(slot)?;
+                *keys.entry(std::mem::take(&mut writer.bytes)).or_default() += 1;
+                batch.push(Change::Insert.code());
+                writer.row(slot)?;
+                batch.append(&mut writer.bytes);
+                if batch.len() >= BATCH_BYTES {
+                    send(session, table, &batch)?;
+                    batch.clear();
+                }
+                Ok(())
+            })?;
+        }
+        copy.send(session, &batch)?;
+        session.rows("COMMIT")?;
+        // The newcomer takes later changes of a table with a log from that log.
+        if table.log.is_none() {
+            self.copies.push(copy);
+        }
+        Ok(())
+    }
+
+    /// Statements that tell the other end which entries of logs are in the rows that [`add`](Self::add) sends.
+    pub fn log_positions(&self) -> Result<Vec<String>, Report> {
+        let statements = queries::read_with(
+            &|| self.snapshot,
+            "SELECT pg_catalog.format('INSERT INTO shardman.row_log_applied VALUES (%s, %s) ON CONFLICT DO NOTHING',
+                                      log_id, pg_catalog.max(position))
+             FROM shardman.row_log_applied GROUP BY log_id",
+            &[],
+        )?;
+        Ok(statements.into_iter().flatten().flatten().collect())
+    }
+
+    /// Brings all copies nearly up to date, then has writers wait until the
+    /// transaction ends, and does the rest. Returns when they began to wait.
+    pub fn finish(mut self, session: &mut Dialog) -> Result<Instant, Report> {
+        for _ in 0..MOST_ROUNDS {
+            if self.follow(session)? <= FEW_CHANGES {
+                break;
+            }
+        }
+        let begun = Instant::now();
+        hold_writers()?;
+        for copy in &self.copies {
+            wait_for_prepared(copy.table.rel)?;
+        }
+        self.follow(session)?;
+        // SAFETY: registered, and used by nobody any more.
+        unsafe { pg_sys::UnregisterSnapshot(self.snapshot) };
+        Ok(begun)
+    }
+
+    /// Sends what has changed since the last time. Returns how many rows.
+    fn follow(&mut self, session: &mut Dialog) -> Result<usize, Report> {
+        let now = latest_snapshot();
+        let mut changes = 0;
+        for copy in &mut self.copies {
+            changes += copy.follow(session, self.snapshot, now)?;
+        }
+        // SAFETY: registered, and used by nobody any more.
+        unsafe { pg_sys::UnregisterSnapshot(self.snapshot) };
+        self.snapshot = now;
+        Ok(changes)
+    }
+}
+
+impl Copy {
+    /// In one transaction. Rows go before their new versions come, so that no
+    /// unique index is in the way.
+    fn follow(
+        &mut self,
+        session: &mut Dialog,
+        before: pg_sys::Snapshot,
+        now: pg_sys::Snapshot,
+    ) -> Result<usize, Report> {
+        let (mut gone, mut come) = (Vec::new(), Vec::new());
+        let has_key = Key::of_table(self.table.rel).index.is_some();
+        let mut keys = HashMap::with_capacity(self.keys.len());
+        let (mut changes, old_keys) = (0, &mut self.keys);
+        // SAFETY: registered snapshots; the slot holds a row of the table.
+        unsafe {
+            each_row_of(self.table.rel, now, &mut |writer, slot| {
+                writer.key(slot)?;
+                let key = std::mem::take(&mut writer.bytes);
+                let left = old_keys.get_mut(&key).filter(|left| **left > 0);
+                let is_old = left.map(|left| *left -= 1).is_some();
+                let is_changed = has_key && pg_sys::XidInMVCCSnapshot(xmin_of(slot), before);
+                if is_changed || !is_old {
+                    changes += 1;
+                    if has_key {
+                        gone.push(Change::Absent.code());
+                        gone.extend_from_slice(&key);
+                    }
+                    come.push(Change::Insert.code());
+                    writer.row(slot)?;
+                    come.append(&mut writer.bytes);
+                }
+                *keys.entry(key).or_default() += 1;
+                Ok(())
+            })?;
+        }
+        for (key, left) in self.keys.drain() {
+            for _ in 0..left {
+                changes += 1;
+                gone.push(Change::Delete.code());
+                gone.extend_from_slice(&key);
+            }
+        }
+        self.keys = keys;
+        if changes > 0 {
+            self.begin(session)?;
+            self.send(session, &gone)?;
+            self.send(session, &come)?;
+            session.rows("COMMIT")?;
+        }
+        Ok(changes)
+    }
+
+    fn begin(&self, session: &mut Dialog) -> Result<(), Report> {
+        session.rows("BEGIN")?;
+        let owner = pgrx::spi::quote_literal(&self.owner);
+        session.rows(&format!("SET {EFFECTIVE_USER} TO {owner}")).map(drop)
+    }
+
+    fn send(&self, session: &mut Dialog, changes: &[u8]) -> Result<(), Report> {
+        send(session, self.table, changes)
+    }
+}
+
+fn send(session: &mut Dialog, table: ReplicatedTable, changes: &[u8]) -> Result<(), Report> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    // No node is left out: all the others have these rows.
+    let (me, epoch, id) = (my_identity()?.node_id, i64::MAX, table.table_id);
+    let image = hexadecimal(changes);
+    let sql = format!("SELECT shardman.apply_changes({me}, {epoch}, {id}, '\\x{image}')");
+    session.rows(&sql).map(drop)
+}
+
+/// What is committed now, registered.
+fn latest_snapshot() -> pg_sys::Snapshot {
+    // SAFETY: in a transaction.
+    unsafe { pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot()) }
+}
+
+/// SAFETY: the slot holds a row of a table.
+unsafe fn xmin_of(slot: *mut pg_sys::TupleTableSlot) -> pg_sys::TransactionId {
+    let mut is_null = false;
+    let attribute = pg_sys::MinTransactionIdAttributeNumber;
+    // SAFETY: the caller's; every row of a table has it.
+    let value = unsafe { pg_sys::slot_getsysattr(slot, attribute, &raw mut is_null) };
+    pg_sys::TransactionId::from(value.value() as u32)
+}
+
+/// Waits for writers that have left the table's home already and are prepared
+/// here. Not by a lock on the table: who waits at the home holds one himself.
+pub fn wait_for_prepared(rel: pg_sys::Oid) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let prepared = Spi::get_one_with_args::<Vec<i64>>(
+        "SELECT pg_catalog.array_agg(DISTINCT x.transactionid::pg_catalog.text::pg_catalog.int8)
+         FROM pg_catalog.pg_locks AS l
+              JOIN pg_catalog.pg_locks AS x
+                ON x.virtualtransaction OPERATOR(pg_catalog.=) l.virtualtransaction
+         WHERE l.relation OPERATOR(pg_catalog.=) $1 AND l.pid IS NULL AND x.transactionid IS NOT NULL",
+        &[rel.into()],
+    )?;
+    for xid in prepared.unwrap_or_default() {
+        // SAFETY: a transaction id of this server; the guarded call waits for its
+        // end, answering to cancel.
+        unsafe {
+            pg_sys::XactLockTableWait(
+                pg_sys::TransactionId::from(xid as u32),
+                std::ptr::null_mut(),
+                std::ptr::null_mut(),
+                pg_sys::XLTW_Oper::XLTW_None,
+            );
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,257 @@
+//! The writer lock: a lock of the distributed transaction on the table's home,
+//! the active node with the lowest id.
+//!
+//! It is an advisory lock of PostgreSQL's with a class of its own, so that it
+//! outlives PREPARE, shows in `pg_locks` and is seen by the deadlock detectors.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::ffi::c_void;
+
+use cluster::replication::WriterLock;
+use cluster::{NodeId, TableId};
+use fdw::session::{self, Call, Calling, Everywhere};
+use pg::strings::text_of;
+use pg::{Report, compat};
+use pgrx::prelude::*;
+
+use super::lock_release::LetGo;
+use super::partitions::root_of;
+use super::ship::needs_all_nodes;
+use super::{epoch, overlap, serving};
+use crate::catalog::registry;
+use crate::node::identity;
+use crate::rpc::node_session::is_called_by_node;
+
+/// In the place of an advisory lock that tells a pair of numbers from one.
+const TABLES: u16 = 0x5354;
+const KEYS: u16 = 0x534b;
+
+/// What this transaction holds, to ask for it once.
+struct Held {
+    transaction: pg_sys::LocalTransactionId,
+    locks: Vec<WriterLock>,
+    /// Whatever savepoints have given back: tables that it may have written.
+    tables: Vec<TableId>,
+}
+
+thread_local! {
+    static HELD: RefCell<Held> =
+        const { RefCell::new(Held { transaction: 0, locks: Vec::new(), tables: Vec::new() }) };
+}
+
+pub unsafe extern "C-unwind" fn at_subtransaction(
+    event: pg_sys::SubXactEvent::Type,
+    own: pg_sys::SubTransactionId,
+    _parent: pg_sys::SubTransactionId,
+    _argument: *mut c_void,
+) {
+    if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
+        overlap::forget_since(own);
+        HELD.with(|held| {
+            if let Ok(mut held) = held.try_borrow_mut() {
+                held.locks.clear();
+            }
+        });
+    }
+}
+
+/// The node where writers queue up; `None` before there is an active node.
+fn home() -> Result<Option<NodeId>, Report> {
+    let registry = registry()?;
+    Ok(registry.members().iter().find(|member| member.is_active).map(|member| member.id))
+}
+
+/// Locks a table for writing any of its rows.
+pub fn lock_table(table: TableId) -> Result<(), Report> {
+    take(&[WriterLock::Table(table)])
+}
+
+/// Takes locks until the transaction ends. They are all of tables with one home.
+/// Waits for other writers; a deadlock is found as any other.
+pub fn take(wanted: &[WriterLock]) -> Result<(), Report> {
+    take_if(wanted, true).map(drop)
+}
+
+/// The same without waiting. False if somebody else has one of them.
+pub fn try_take(wanted: &[WriterLock]) -> Result<bool, Report> {
+    take_if(wanted, false)
+}
+
+/// A table with partitions has one lock for all of them.
+fn of_root(lock: WriterLock) -> Result<WriterLock, Report> {
+    let registry = registry()?;
+    let root = registry
+        .replicated(lock.table())
+        .and_then(|table| registry.replicated_of(root_of(table.rel)?));
+    Ok(root.map_or(lock, |root| WriterLock::Table(root.table_id)))
+}
+
+fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
+    let wanted = wanted.iter().copied().map(of_root).collect::<Result<Vec<_>, _>>()?;
+    let transaction = compat::local_transaction_id();
+    let missing: Vec<_> = HELD.with_borrow_mut(|held| {
+        if held.transaction != transaction {
+            held.transaction = transaction;
+            held.locks.clear();
+            held.tables.clear();
+        }
+        let is_held = |lock: &WriterLock| held.locks.iter().any(|own| own.covers(*lock));
+        wanted.iter().copied().filter(|lock| !is_held(lock)).collect()
+    });
+    if missing.is_empty() {
+        return Ok(true);
+    }
+    let me = identity::my_identity()?.node_id;
+    serving::check(me)?;
+    loop {
+        let Some(home) = home()? else { return Ok(true) };
+        let epoch = registry()?.epoch();
+        if home == me {
+            if !take_here(&missing, waits) {
+                return Ok(false);
+            }
+        } else if !waits {
+            let locks = WriterLock::print(&missing);
+            let there = session::for_node(home).map_err(needs_all_nodes)?;
+            let answer = there
+                .query(
+                    "SELECT shardman.try_lock_writers($1, $2)",
+                    &[Some(&me.to_string()), Some(&locks)],
+                )
+                .map_err(needs_all_nodes)?;
+            if answer.first().and_then(|row| row.first()) != Some(&Some("t".to_owned())) {
+                return Ok(false);
+            }
+        } else {
+            let call = Call::new("SELECT shardman.lock_writers($1, $2)");
+            let call = call.text(&me.to_string()).text(&WriterLock::print(&missing));
+            let home = Everywhere::open(&[home]).map_err(needs_all_nodes)?;
+            home.call(call, false).and_then(Calling::collect).map_err(needs_all_nodes)?;
+        }
+        // SAFETY: in a transaction. Who joined while we waited is a member now.
+        unsafe { pg_sys::AcceptInvalidationMessages() };
+        if registry()?.epoch() == epoch {
+            break;
+        }
+    }
+    epoch::begin_writing()?;
+    HELD.with_borrow_mut(|held| {
+        held.tables.extend(missing.iter().map(|lock| lock.table()));
+        held.locks.extend(missing);
+    });
+    Ok(true)
+}
+
+/// The same for a statement that is about to write `rel`. While it waits it keeps
+/// nobody from changing the table's definition.
+///
+/// # Safety
+/// The statement is about to be started.
+pub unsafe fn take_to_write(
+    statement: *mut pg_sys::QueryDesc,
+    rel: pg_sys::Oid,
+    table: TableId,
+    wanted: &[WriterLock],
+) -> Result<(), Report> {
+    let (transaction, table) =
+        (compat::local_transaction_id(), of_root(WriterLock::Table(table))?.table());
+    let has_written =
+        HELD.with_borrow(|held| held.transaction == transaction && held.tables.contains(&table));
+    if has_written {
+        return take(wanted);
+    }
+    // SAFETY: the caller's; whoever writes the table has been here before.
+    let let_go = unsafe { LetGo::begin(rel) };
+    take(wanted)?;
+    // SAFETY: the statement is about to be started.
+    let_go.map_or(Ok(()), |it| unsafe { it.end(statement) })
+}
+
+/// Before a change of a definition that writers must not see half-way: has them wait
+/// at the home, where they hold nothing that the change needs. Nothing if the user
+/// does not own the table: PostgreSQL will refuse, and nobody shall be kept waiting.
+pub fn before_change(rel: pg_sys::Oid) -> Result<(), Report> {
+    owned(rel)?.map_or(Ok(()), lock_table)
+}
+
+/// The same for LOCK TABLE … NOWAIT.
+pub fn lock_at_once(rel: pg_sys::Oid) -> Result<(), Report> {
+    let Some(table) = owned(rel)? else { return Ok(()) };
+    if try_take(&[WriterLock::Table(table)])? {
+        return Ok(());
+    }
+    // SAFETY: a syscache look-up; a palloc'd name.
+    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+        format!("could not obtain lock on relation \"{name}\""),
+    ))
+}
+
+/// A table with writer locks, if the user owns it.
+fn owned(rel: pg_sys::Oid) -> Result<Option<TableId>, Report> {
+    let is_owner = || compat::owns_relation(rel);
+    Ok(registry()?.triggered_of(rel).filter(|_| is_owner()).map(|table| table.table_id))
+}
+
+/// Whether all of them are taken; without waiting they may not be.
+fn take_here(locks: &[WriterLock], waits: bool) -> bool {
+    locks.iter().all(|lock| {
+        let table = lock.table().0 as u32;
+        let acquire = |class, key, mode| acquire(class, table, key, mode, waits);
+        match lock {
+            WriterLock::Table(_) => acquire(TABLES, 0, pg_sys::ExclusiveLock),
+            WriterLock::Referrer(_) => acquire(TABLES, 0, pg_sys::ShareLock),
+            WriterLock::Key(_, key) => {
+                acquire(TABLES, 0, pg_sys::RowExclusiveLock)
+                    && acquire(KEYS, *key, pg_sys::ExclusiveLock)
+            }
+        }
+    })
+}
+
+fn acquire(class: u16, table: u32, key: u32, mode: u32, waits: bool) -> bool {
+    // SAFETY: a complete tag; the guarded call waits, answering to cancel, or does not.
+    unsafe {
+        let tag = pg_sys::LOCKTAG {
+            locktag_field1: pg_sys::MyDatabaseId.to_u32(),
+            locktag_field2: table,
+            locktag_field3: key,
+            locktag_field4: class,
+            locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
+            locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
+        };
+        let outcome = pg_sys::LockAcquire(&raw const tag, mode as i32, false, !waits);
+        outcome != pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL
+    }
+}
+
+#[pg_extern(sql = false)]
+fn lock_writers(coordinator: i32, tables: &str) {
+    use pg::OrRaise;
+    lock_for_another(NodeId(coordinator as u32), tables, true).map(drop).or_raise()
+}
+
+#[pg_extern(sql = false)]
+fn try_lock_writers(coordinator: i32, tables: &str) -> bool {
+    use pg::OrRaise;
+    lock_for_another(NodeId(coordinator as u32), tables, false).or_raise()
+}
+
+fn lock_for_another(coordinator: NodeId, tables: &str, waits: bool) -> Result<bool, Report> {
+    let is_allowed = is_called_by_node(if waits { "lock_writers" } else { "try_lock_writers" });
+    let locks = WriterLock::parse(tables).filter(|_| is_allowed).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "writer locks are taken by other nodes only",
+        )
+    })?;
+    serving::check(coordinator)?;
+    let is_taken = take_here(&locks, waits);
+    // It may have been marked down while it waited.
+    // SAFETY: in a transaction.
+    unsafe { pg_sys::AcceptInvalidationMessages() };
+    serving::check(coordinator)?;
+    Ok(is_taken)
+}

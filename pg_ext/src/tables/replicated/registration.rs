@@ -1,0 +1,72 @@
+//! Enters a replicated table into the catalogue and gives it its triggers.
+
+use cluster::TableId;
+use cluster::row_log::TableLog;
+use pg::Report;
+use pg::relation::qualified_name;
+use pgrx::prelude::*;
+
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{ActingAs, queries, register_replicated};
+
+/// What the names of our triggers begin with.
+pub const TRIGGER_PREFIX: &str = "shardman_";
+
+/// The names of those triggers.
+pub fn own_triggers() -> [String; 5] {
+    ["lock", "insert", "update", "delete", "truncate"].map(|it| format!("{TRIGGER_PREFIX}{it}"))
+}
+
+/// Enters a table of this node, with its triggers.
+pub fn register(table: TableId, rel: pg_sys::Oid, log: Option<TableLog>) -> Result<(), Report> {
+    let _own_work = OwnWork::begin();
+    add_triggers(rel)?;
+    register_replicated(table, rel, log)
+}
+
+/// Makes the triggers that `pg_upgrade` has left out, as it does with all internal ones. To be called before this node serves.
+pub fn restore_triggers() -> Result<(), Report> {
+    let lacking = queries::look_up::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(
+             SELECT c.oid FROM shardman.replicated_table AS t JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
+             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) c.oid
+                                   AND tgfoid OPERATOR(pg_catalog.=) 'shardman.replicate_changes()'::pg_catalog.regprocedure))",
+        &[],
+    )?;
+    let _own_work = OwnWork::begin();
+    lacking.into_iter().flatten().try_for_each(add_triggers)
+}
+
+/// Triggers that no user sees, is given a copy of, or may switch off; and that
+/// fire whatever `session_replication_role` says.
+#[allow(unsafe_code)]
+fn add_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let table = qualified_name(rel);
+    let lock = "FOR EACH STATEMENT EXECUTE FUNCTION shardman.lock_replicated_table()";
+    let ship = "FOR EACH STATEMENT EXECUTE FUNCTION shardman.replicate_changes()";
+    let (old, new) = ("OLD TABLE AS old_rows", "NEW TABLE AS new_rows");
+    for clause in [
+        format!("lock BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table} {lock}"),
+        format!("insert AFTER INSERT ON {table} REFERENCING {new} {ship}"),
+        format!("update AFTER UPDATE ON {table} REFERENCING {old} {new} {ship}"),
+        format!("delete AFTER DELETE ON {table} REFERENCING {old} {ship}"),
+        format!("truncate AFTER TRUNCATE ON {table} {ship}"),
+    ] {
+        Spi::run(&format!("CREATE TRIGGER {TRIGGER_PREFIX}{clause}"))?;
+    }
+    Spi::run_with_args(
+        "UPDATE pg_catalog.pg_trigger SET tgisinternal = true, tgenabled = 'A'
+         WHERE tgrelid OPERATOR(pg_catalog.=) $1
+           AND tgfoid OPERATOR(pg_catalog.=) ANY (ARRAY[
+               'shardman.lock_replicated_table()'::pg_catalog.regprocedure,
+               'shardman.replicate_changes()'::pg_catalog.regprocedure]::pg_catalog.oid[])",
+        &[rel.into()],
+    )?;
+    // SAFETY: the table exists and is locked by us.
+    unsafe {
+        pg_sys::CacheInvalidateRelcacheByRelid(rel);
+        pg_sys::CommandCounterIncrement();
+    }
+    Ok(())
+}

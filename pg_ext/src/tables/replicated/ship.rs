@@ -1,0 +1,306 @@
+//! Handing a statement's changes to the other nodes.
+//!
+//! They go as they were made, in the order in which they were made, and are
+//! made there in that order. Where statements nest (a trigger of the table, or
+//! a function of the statement, writes the table again) the inner one's changes
+//! would leave first: then keys go, each with the row that has it now. That loses which row has taken
+//! which key, so it is avoided or refused where foreign keys need to know.
+#![allow(unsafe_code)]
+
+use std::collections::HashSet;
+use std::ptr::null_mut;
+
+use cluster::replication::Change;
+use cluster::{NodeId, TableId};
+use fdw::ImageWriter;
+use fdw::session::{Call, Calling, Everywhere};
+use pg::Report;
+use pg::copy_progress::CopyProgress;
+use pgrx::prelude::*;
+
+use super::compare::BATCH_BYTES;
+use super::key::Key;
+use super::key_changes::{changes_columns, goes_in_order};
+use super::lock::lock_table;
+use super::overlap::Overlap;
+use super::partitioned_transition::Transition;
+use super::transition::Rows;
+use super::{by_content, epoch, referrers, serving};
+use crate::catalog::registry;
+use crate::node::identity;
+
+/// Has the other nodes make the changes of a table; without any it was truncated.
+///
+/// SAFETY: an open relation with rows, and transition tables of it.
+pub unsafe fn send(
+    relation: pg_sys::Relation,
+    [old, new]: Transition,
+    overlap: Overlap,
+    gone: Change,
+    is_guarded: bool,
+) -> Result<(), Report> {
+    // SAFETY: the caller's.
+    unsafe {
+        let rel = (*relation).rd_id;
+        let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
+        let mut outgoing = Outgoing { is_guarded, ..Outgoing::to_others(table.table_id)? };
+        if outgoing.nodes.is_empty() {
+            return Ok(());
+        }
+        let key = Key::of(relation);
+        let descriptor = (*relation).rd_att;
+        // An UPDATE that leaves keys as they are takes no row away.
+        let takes_rows_away = match (old.is_null(), new.is_null()) {
+            (_, true) => true,
+            (true, false) => false,
+            (false, false) if !serving::is_anyone_down()? => false,
+            (false, false) => {
+                let columns = [key.columns.clone(), referrers::referenced_columns(rel)?].concat();
+                overlap != Overlap::None || changes_columns(descriptor, &columns, old, new)?
+            }
+        };
+        if takes_rows_away {
+            serving::check_referrers(rel)?;
+        }
+        let is_in_order = goes_in_order(relation, &key, [old, new], overlap, &outgoing.nodes)?;
+        let mut writer = ImageWriter::new(descriptor, &key.columns);
+        if old.is_null() && new.is_null() {
+            writer.bytes.push(Change::Truncate.code());
+        } else if !is_in_order {
+            if key.index.is_none() {
+                // What others insert meanwhile may be alike.
+                lock_table(table.table_id)?;
+            }
+            present_rows(relation, &key, [old, new], &mut writer, &mut |bytes| {
+                outgoing.send(bytes)
+            })?;
+        } else {
+            changes(descriptor, [old, new], gone, &mut writer, &mut |bytes| outgoing.send(bytes))?;
+        }
+        outgoing.send(&mut writer.bytes)?;
+        writer.finish();
+        outgoing.wait()
+    }
+}
+
+/// Sends every row of a table as new. For a copy that is empty.
+///
+/// # Safety
+/// `relation` is open and locked against writers.
+pub unsafe fn all_rows(
+    relation: pg_sys::Relation,
+    key: &Key,
+    send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
+) -> Result<(), Report> {
+    // SAFETY: the caller's; a scan with the active snapshot, ended below or by
+    // the transaction.
+    unsafe {
+        let blocks =
+            pg_sys::RelationGetNumberOfBlocksInFork(relation, pg_sys::ForkNumber::MAIN_FORKNUM);
+        let mut progress = CopyProgress::begin((*relation).rd_id, i64::from(blocks));
+        let mut rows = 0;
+        let mut writer = ImageWriter::new((*relation).rd_att, &key.columns);
+        let slot = pg_sys::table_slot_create(relation, null_mut());
+        let snapshot = pg_sys::GetActiveSnapshot();
+        let scan = pg_sys::table_beginscan(relation, snapshot, 0, null_mut());
+        let forward = pg_sys::ScanDirection::ForwardScanDirection;
+        while pg_sys::table_scan_getnextslot(scan, forward, slot) {
+            check_for_interrupts!();
+            writer.bytes.push(Change::Insert.code());
+            writer.row(slot)?;
+            rows += 1;
+            if writer.bytes.len() >= BATCH_BYTES {
+                send(&mut writer.bytes)?;
+                let block =
+                    pgrx::itemptr::item_pointer_get_block_number(&raw const (*slot).tts_tid);
+                progress.advance(std::mem::take(&mut rows), i64::from(block));
+            }
+        }
+        pg_sys::table_endscan(scan);
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        if !writer.bytes.is_empty() {
+            send(&mut writer.bytes)?;
+        }
+        writer.finish();
+        progress.end();
+    }
+    Ok(())
+}
+
+/// As they were made; `gone` is the change for rows without new versions. `send` is called when there is
+/// much, and takes it.
+///
+/// # Safety
+/// Transition tables of one event, null or valid, with rows of the descriptor.
+pub unsafe fn changes(
+    descriptor: pg_sys::TupleDesc,
+    [old, new]: Transition,
+    gone: Change,
+    writer: &mut ImageWriter,
+    send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
+) -> Result<(), Report> {
+    // SAFETY: the caller's transition tables, null or valid.
+    unsafe {
+        let mut old = Rows::of(descriptor, old);
+        let mut new = Rows::of(descriptor, new);
+        let change = match (&old, &new) {
+            (Some(_), Some(_)) => Change::Update,
+            (Some(_), None) => gone,
+            _ => Change::Insert,
+        };
+        loop {
+            let before = old.as_mut().and_then(|rows| rows.next());
+            let after = new.as_mut().and_then(|rows| rows.next());
+            if before.is_none() && after.is_none() {
+                break;
+            }
+            writer.bytes.push(change.code());
+            before.map_or(Ok(()), |slot| writer.key(slot))?;
+            after.map_or(Ok(()), |slot| writer.row(slot))?;
+            if writer.bytes.len() >= BATCH_BYTES {
+                send(&mut writer.bytes)?;
+            }
+        }
+        old.into_iter().chain(new).for_each(Rows::end);
+    }
+    Ok(())
+}
+
+/// For all keys that were touched, what is there now. Rows that are gone go
+/// first: others may have taken their place in another unique index.
+///
+/// # Safety
+/// As for [`changes`]; the relation is open.
+pub unsafe fn present_rows(
+    relation: pg_sys::Relation,
+    key: &Key,
+    tables: [*mut pg_sys::Tuplestorestate; 2],
+    writer: &mut ImageWriter,
+    send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
+) -> Result<(), Report> {
+    let Some(index) = key.index else {
+        // SAFETY: the caller's.
+        return unsafe { by_content::present_rows(relation, tables, writer, send) };
+    };
+    // SAFETY: the caller's; the table is ours to read, its writer lock is held.
+    unsafe {
+        pg_sys::CommandCounterIncrement();
+        let descriptor = (*relation).rd_att;
+        let found = pg_sys::table_slot_create(relation, null_mut());
+        let mut seen = HashSet::new();
+        for change in [Change::Absent, Change::Present] {
+            seen.clear();
+            for table in tables {
+                let Some(mut rows) = Rows::of(descriptor, table) else { continue };
+                while let Some(slot) = rows.next() {
+                    let start = writer.bytes.len();
+                    writer.bytes.push(change.code());
+                    writer.key(slot)?;
+                    let is_new = seen.insert(writer.bytes[start + 1..].to_vec());
+                    let exists = is_new
+                        && pg_sys::RelationFindReplTupleByIndex(
+                            relation,
+                            index,
+                            pg_sys::LockTupleMode::LockTupleNoKeyExclusive,
+                            slot,
+                            found,
+                        );
+                    if !is_new || exists != (change == Change::Present) {
+                        writer.bytes.truncate(start);
+                        continue;
+                    }
+                    if exists {
+                        writer.row(found)?;
+                    }
+                    if writer.bytes.len() >= BATCH_BYTES {
+                        send(&mut writer.bytes)?;
+                    }
+                }
+                rows.end();
+            }
+        }
+        pg_sys::ExecDropSingleTupleTableSlot(found);
+    }
+    Ok(())
+}
+
+/// The report of a failure to write on another node: if it could not be reached,
+/// with what that means for a replicated table.
+pub fn needs_all_nodes(error: pg::Error) -> Report {
+    let is_away =
+        matches!(error, pg::Error::CouldNotConnect { .. } | pg::Error::ConnectionLost { .. });
+    let report = Report::from(error);
+    if !is_away {
+        return report;
+    }
+    let bare = Report::new(report.code, report.message)
+        .hint("A replicated table is written on all nodes of the cluster at once; reading it needs this node alone.");
+    match report.detail {
+        Some(detail) => bare.detail(detail),
+        None => bare,
+    }
+}
+
+/// Batches on their way to the other nodes, one at a time: while it is made
+/// there the next is put together here.
+pub struct Outgoing {
+    table: TableId,
+    pub nodes: Vec<NodeId>,
+    sessions: Option<Everywhere>,
+    under_way: Option<Calling>,
+    /// Each batch begins with [`Change::Guard`].
+    is_guarded: bool,
+}
+
+impl Outgoing {
+    /// To all active nodes but this one. One that is down gets what it misses
+    /// before it is active again.
+    pub fn to_others(table: TableId) -> Result<Self, Report> {
+        let me = identity::my_identity()?.node_id;
+        let registry = registry()?;
+        let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
+        let nodes = others.map(|member| member.id).collect();
+        Ok(Self::to(table, nodes))
+    }
+
+    /// To some nodes.
+    pub fn to(table: TableId, nodes: Vec<NodeId>) -> Self {
+        Outgoing { table, nodes, sessions: None, under_way: None, is_guarded: false }
+    }
+
+    /// Sends what has been put together, if anything has, and leaves it empty.
+    pub fn send(&mut self, bytes: &mut Vec<u8>) -> Result<(), Report> {
+        if bytes.is_empty() || self.nodes.is_empty() {
+            bytes.clear();
+            return Ok(());
+        }
+        if self.sessions.is_none() {
+            self.sessions = Some(Everywhere::open(&self.nodes).map_err(needs_all_nodes)?);
+        }
+        self.collect()?;
+        if self.is_guarded {
+            bytes.insert(0, Change::Guard.code());
+        }
+        let me = identity::my_identity()?.node_id;
+        let call = Call::new("SELECT shardman.apply_changes($1, $2, $3, $4)");
+        let call = call.text(&me.to_string()).text(&epoch::to_send()?.to_string());
+        let call = call.text(&self.table.to_string()).binary(bytes);
+        if let Some(sessions) = &self.sessions {
+            self.under_way = Some(sessions.call(call, true).map_err(needs_all_nodes)?);
+        }
+        bytes.clear();
+        Ok(())
+    }
+
+    fn collect(&mut self) -> Result<(), Report> {
+        match self.under_way.take() {
+            Some(calling) => calling.collect().map_err(needs_all_nodes),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until all nodes have made what was sent.
+    pub fn wait(mut self) -> Result<(), Report> {
+        self.collect()
+    }
+}

@@ -1,0 +1,146 @@
+//! The trigger functions of replicated tables.
+#![allow(unsafe_code)]
+
+use cluster::replication::Change;
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::replicated::key_changes::changes_a_value_twice;
+use super::replicated::overlap::{self, Overlap};
+use super::replicated::partitioned_transition::each_partition;
+use super::replicated::partitions::is_partitioned;
+use super::replicated::ship::{Outgoing, send};
+use super::replicated::{apply, portable, referrers, send_again, statement_locks, unsent};
+use super::{references, row_log, unique};
+use crate::catalog::registry;
+use crate::node::session_kind::is_node_session;
+
+macro_rules! trigger_function {
+    ($info:ident, $name:ident, $body:path, $doc:literal) => {
+        #[allow(missing_docs)]
+        #[unsafe(no_mangle)]
+        pub extern "C-unwind" fn $info() -> &'static pg_sys::Pg_finfo_record {
+            const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+            &V1
+        }
+
+        #[doc = $doc]
+        #[unsafe(no_mangle)]
+        pub unsafe extern "C-unwind" fn $name(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
+            // SAFETY: PostgreSQL calls it; no destructor is live here.
+            unsafe {
+                pg::callback(|| {
+                    let data = trigger_data(call)?;
+                    if apply::is_truncating() {
+                        return Ok(());
+                    }
+                    not_on_a_participant()?;
+                    Ok($body(data)?)
+                });
+                // Of rows that foreign keys have changed on other nodes.
+                fdw::take_up_alone();
+            }
+            // Values may pass between those rows and this node's, whose triggers are yet to fire.
+            unique::leave_to_statement();
+            references::leave_to_statement();
+            pg_sys::Datum::from(0)
+        }
+    };
+}
+
+trigger_function!(
+    pg_finfo_lock_replicated_table_wrapper,
+    lock_replicated_table_wrapper,
+    before,
+    "BEFORE each statement that writes."
+);
+trigger_function!(
+    pg_finfo_replicate_changes_wrapper,
+    replicate_changes_wrapper,
+    after,
+    "AFTER it."
+);
+
+unsafe fn trigger_data(call: pg_sys::FunctionCallInfo) -> Result<*mut pg_sys::TriggerData, Report> {
+    // SAFETY: a valid call; the context of a trigger's is its TriggerData.
+    unsafe {
+        let context = (*call).context;
+        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
+                "this function is for the triggers of replicated tables only",
+            ));
+        }
+        Ok(context.cast())
+    }
+}
+
+/// A statement that another node runs here cannot reach further nodes.
+fn not_on_a_participant() -> Result<(), Report> {
+    if !is_node_session() && !apply::is_applying() {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot write a replicated table from a function that another node's statement runs here",
+    )
+    .detail("A trigger or function of a sharded table runs on the node of the row, and from there the write could not reach all nodes.")
+    .hint("Write the replicated table in a statement of its own."))
+}
+
+unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
+    // SAFETY: PostgreSQL's own, valid during the call.
+    unsafe {
+        let relation = (*data).tg_relation;
+        if !overlap::is_being_written((*relation).rd_id) {
+            row_log::before((*relation).rd_id)?;
+        }
+        overlap::begin((*relation).rd_id);
+        unsent::invalidate_plans((*relation).rd_id);
+        statement_locks::before_writing(relation)?;
+        match (*data).tg_event & pg_sys::TRIGGER_EVENT_OPMASK {
+            pg_sys::TRIGGER_EVENT_INSERT => Ok(()),
+            _ => statement_locks::wait_for_referrers(relation),
+        }
+    }
+}
+
+/// After a statement has written: see [`super::triggers`].
+///
+/// # Safety
+/// `data` is PostgreSQL's own, of an AFTER STATEMENT trigger with the transition
+/// tables of its event.
+pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
+    // SAFETY: the caller's.
+    unsafe {
+        let relation = (*data).tg_relation;
+        let rel = (*relation).rd_id;
+        let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
+        let rows = [(*data).tg_oldtable, (*data).tg_newtable];
+        portable::check(relation, rows)?;
+        if let Some(log) = table.log {
+            return row_log::after(data, table, log);
+        }
+        let is_guarded = overlap::is_marked(rel) && !(*data).tg_oldtable.is_null();
+        if !is_partitioned(rel) && changes_a_value_twice(relation, rows)? {
+            referrers::refuse_actions(rel, &Outgoing::to_others(table.table_id)?.nodes, false)?;
+        }
+        let overlap = overlap::end(rel);
+        if !is_partitioned(rel) {
+            send(relation, rows, overlap, Change::Delete, is_guarded)?;
+            // Triggers AFTER TRUNCATE that fire before ours may have written rows, which the others have just lost.
+            let is_refilled = rows.iter().all(|it| it.is_null())
+                && pg_sys::RelationGetNumberOfBlocksInFork(
+                    relation,
+                    pg_sys::ForkNumber::MAIN_FORKNUM,
+                ) > 0;
+            return if is_refilled { send_again(rel) } else { Ok(()) };
+        }
+        let gone = if (*data).tg_newtable.is_null() { Change::Delete } else { Change::Moved };
+        each_partition(relation, rows, overlap == Overlap::None, |partition, rows| {
+            // A partition may have unique keys of its own.
+            portable::check(partition, rows)?;
+            send(partition, rows, overlap, gone, is_guarded)
+        })
+    }
+}

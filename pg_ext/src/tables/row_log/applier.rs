@@ -1,0 +1,393 @@
+//! The worker of one log on one node: it brings entries into the tables, in
+//! order, and tells the log how far it is.
+#![allow(unsafe_code)]
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use cluster::metadata::MetadataCommand;
+use cluster::row_log::{Accepted, RowLogCommand, RowLogId, RowLogPosition, Settled, batches};
+use cluster::txn::TransactionName;
+use pg::relation::owner_of;
+use pg::transaction::{catching_errors, check_deferred, defer_constraints, in_transaction};
+use pg::wait::pause;
+use pg::{Report, clock};
+use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
+use pgrx::prelude::*;
+use raft::{Request, Response};
+
+use super::progress::{self, Slot};
+use super::refusal::unexpected;
+use super::{buffer, copy, position};
+use crate::catalog::{ActingAs, Member, forget_registry, is_installed, last_table_id, registry};
+use crate::node::identity::my_identity_if_any;
+use crate::node::incarnation::present_life;
+use crate::node::{log_client, worker};
+use crate::tables::replicated::apply_own;
+use crate::txn::gate;
+use crate::txn::sync_commit::wait;
+
+/// As `pg_stat_activity.backend_type` shows it.
+pub const TYPE: &str = "shardman log worker";
+/// Sets our locks apart from those that SQL can take, which have 1 and 2 there.
+const LOCK_CLASS: u16 = 8;
+/// For one look at the log.
+const WATCH_MS: u64 = 500;
+/// For the word on how a transaction of this node ended, which is on its way.
+const SETTLED_MS: u64 = 20;
+/// For a transaction of this node whose entry is decided.
+const OWN_COMMIT: Duration = Duration::from_millis(100);
+/// Entries that are brought about in one transaction.
+const BATCH_ENTRIES: usize = 100;
+/// The log is told how far this node is when so many entries wait for that, or
+/// after this time.
+const REPORT_ENTRIES: u64 = 500;
+const REPORT_AFTER: Duration = Duration::from_millis(1000);
+/// Before trying again what has failed.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// Starts the worker of a log; `None` if the server has none to spare.
+pub fn start(log: RowLogId) -> Option<DynamicBackgroundWorker> {
+    let name = format!("shardman log {log}");
+    worker::start(&name, TYPE, "shardman_row_log_main", &log.to_string())
+}
+
+#[allow(missing_docs)]
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn shardman_row_log_main(_argument: pg_sys::Datum) {
+    worker::begin_as_backend();
+    // A snapshot of the cluster is not about what was committed elsewhere.
+    gate::pass_freely();
+    // SAFETY: the worker's own variable: the log has everything that a crash
+    // would lose.
+    unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
+    let Ok(log) = BackgroundWorker::get_extra().parse().map(RowLogId) else { return };
+    let Some(slot) = progress::slot(log) else { return };
+    let mut applier =
+        Applier { log, slot, seen: RowLogPosition::default(), reported: None, trouble: None };
+    let begun = catching_errors(|| {
+        lock(log);
+        Ok(())
+    })
+    .and_then(|()| in_transaction(|| position::applied(log)));
+    match begun {
+        Ok(at) => progress::advance(log, at.unwrap_or_default()),
+        Err(report) => return log!("shardman: log {log} is not applied: {}", report.message),
+    }
+    // SAFETY: reads a variable of the process.
+    slot.worker.store(unsafe { pg_sys::MyProcPid }, Ordering::Release);
+    while applier.pass() {}
+    slot.worker.store(0, Ordering::Release);
+}
+
+/// Waits until no other worker of this server has the log: one whose launcher was
+/// lost.
+fn lock(log: RowLogId) {
+    // SAFETY: a guarded call that answers to SIGTERM; the lock is this process's
+    // until it ends.
+    unsafe {
+        let tag = pg_sys::LOCKTAG {
+            locktag_field1: pg_sys::MyDatabaseId.to_u32(),
+            locktag_field2: log.0,
+            locktag_field3: 0,
+            locktag_field4: LOCK_CLASS,
+            locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
+            locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
+        };
+        pg_sys::StartTransactionCommand();
+        pg_sys::LockAcquire(&raw const tag, pg_sys::ExclusiveLock as i32, true, false);
+        pg_sys::CommitTransactionCommand();
+    }
+}
+
+struct Applier {
+    log: RowLogId,
+    slot: &'static Slot,
+    /// Everything up to here is applied and known to be settled: a transaction of
+    /// this node is applied before the log knows how it ended.
+    seen: RowLogPosition,
+    reported: Option<(RowLogPosition, Instant)>,
+    /// What the log was told last.
+    trouble: Option<String>,
+}
+
+impl Applier {
+    /// Waits for entries and brings them about. False if the log is gone.
+    fn pass(&mut self) -> bool {
+        let done = self.look();
+        self.slot.busy_since.store(0, Ordering::Release);
+        match done {
+            Ok(goes_on) => goes_on,
+            Err(report) => {
+                let message = match &report.detail {
+                    Some(detail) => format!("{}: {detail}", report.message),
+                    None => report.message.clone(),
+                };
+                self.note_trouble(Some(message));
+                catching_errors(|| {
+                    pause(AGAIN);
+                    Ok(())
+                })
+                .ok();
+                true
+            }
+        }
+    }
+
+    fn look(&mut self) -> Result<bool, Report> {
+        let Some(identity) = my_identity_if_any()? else { return Ok(false) };
+        let me = identity.node_id;
+        // Whatever changes the catalogues makes them be read again.
+        let own = in_transaction(|| {
+            Ok(if is_installed() { registry()?.member(me).cloned() } else { None })
+        })?;
+        let Some(own) = own else { return Ok(false) };
+        let after = self.seen;
+        let is_settled = after >= progress::position(self.log);
+        let limit_ms = if is_settled { WATCH_MS } else { SETTLED_MS };
+        let request = Request::RowEntries { log: self.log, after, limit_ms };
+        let (truncated, entries) = match catching_errors(|| log_client::ask(&request))? {
+            Response::RowEntries { is_gone: true, .. } => return Ok(false),
+            Response::RowEntries { truncated, entries, .. } => (truncated, entries),
+            other => return Err(unexpected(other)),
+        };
+        // What is gone is settled.
+        self.seen = self.seen.max(truncated.min(progress::position(self.log)));
+        if truncated > progress::position(self.log) {
+            catching_errors(|| copy::fetch(self.log, &own))?;
+        } else {
+            self.bring_about(entries, &own)?;
+        }
+        self.note_trouble(None);
+        self.report(me)?;
+        Ok(true)
+    }
+
+    fn bring_about(
+        &mut self,
+        entries: Vec<(RowLogPosition, Accepted)>,
+        own: &Member,
+    ) -> Result<(), Report> {
+        let mut batch: Vec<(RowLogPosition, Accepted)> = Vec::new();
+        for (at, accepted) in entries {
+            let is_own = accepted.transaction.coordinator == own.id;
+            if is_own || accepted.settled == Settled::Pending || batch.len() == BATCH_ENTRIES {
+                self.apply(std::mem::take(&mut batch))?;
+            }
+            if at <= progress::position(self.log) {
+                if accepted.settled == Settled::Pending {
+                    if is_own {
+                        // What was lost on the way to the log.
+                        settle(accepted.transaction, own.id, true)?;
+                    }
+                    return Ok(());
+                }
+                self.seen = at;
+                continue;
+            }
+            if is_own && (self.is_about_to_commit(at, &accepted)? || self.is_done(at, &accepted)?) {
+                progress::advance(self.log, at);
+                self.seen = at;
+                continue;
+            }
+            if accepted.settled == Settled::Pending {
+                let coordinator = accepted.transaction.coordinator;
+                let is_gone = || {
+                    in_transaction(|| {
+                        forget_registry();
+                        Ok(registry()?.member(coordinator).is_none())
+                    })
+                };
+                // Its transaction has ended and is not here; or nobody will ever
+                // say how it ended.
+                if is_own || is_gone()? {
+                    settle(accepted.transaction, own.id, false)?;
+                }
+                return Ok(());
+            }
+            batch.push((at, accepted));
+        }
+        self.apply(batch)
+    }
+
+    /// Whether a transaction of this node commits its own entry right now, as it
+    /// does unless something happens to it.
+    fn is_about_to_commit(&self, at: RowLogPosition, accepted: &Accepted) -> Result<bool, Report> {
+        let is_decided = accepted.settled == Settled::Committed;
+        let is_running = is_decided && accepted.transaction.life == present_life();
+        catching_errors(|| Ok(is_running && progress::wait_for(self.log, at, OWN_COMMIT)))
+    }
+
+    /// Whether a transaction of this node has brought its own entry about. Waits
+    /// for one that is at it.
+    fn is_done(&self, at: RowLogPosition, accepted: &Accepted) -> Result<bool, Report> {
+        let transaction = accepted.transaction;
+        if transaction.life == present_life() {
+            in_transaction(|| {
+                // SAFETY: an id of this server's present life; the guarded call
+                // answers to SIGTERM.
+                unsafe {
+                    pg_sys::XactLockTableWait(
+                        pg_sys::TransactionId::from(transaction.xid as u32),
+                        std::ptr::null_mut(),
+                        std::ptr::null_mut(),
+                        pg_sys::XLTW_Oper::XLTW_None,
+                    );
+                }
+                Ok(())
+            })?;
+        }
+        let applied = in_transaction(|| position::applied(self.log))?.unwrap_or_default();
+        if applied < at {
+            return Ok(false);
+        }
+        if accepted.settled == Settled::Pending {
+            // What was lost on the way to the log.
+            settle(transaction, transaction.coordinator, true)?;
+        }
+        Ok(true)
+    }
+
+    /// Brings entries about in one transaction, up to the first that needs a later schema: the change of
+    /// the schema waits for those before it.
+    fn apply(&mut self, entries: Vec<(RowLogPosition, Accepted)>) -> Result<(), Report> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        self.slot.busy_since.store(clock::now(), Ordering::Release);
+        let (last, obstacle) = in_transaction(|| {
+            let (mut last, mut obstacle) = (None, None);
+            for (at, accepted) in &entries {
+                if accepted.settled == Settled::Committed {
+                    obstacle = missing_schema(accepted)?;
+                    if obstacle.is_some() {
+                        break;
+                    }
+                    make(accepted)?;
+                }
+                last = Some(*at);
+            }
+            last.map(|last| position::note(self.log, last)).transpose()?;
+            Ok((last, obstacle))
+        })?;
+        self.slot.busy_since.store(0, Ordering::Release);
+        if let Some(last) = last {
+            progress::advance(self.log, last);
+            self.seen = self.seen.max(last);
+        }
+        obstacle.map_or(Ok(()), |why| Err(not_yet(why)))
+    }
+
+    /// Tells the log how far this node is, for good.
+    fn report(&mut self, me: NodeId) -> Result<(), Report> {
+        let at = progress::position(self.log);
+        let is_due = match self.reported {
+            None => true,
+            Some((reported, when)) => {
+                let behind = at.0.saturating_sub(reported.0);
+                behind >= REPORT_ENTRIES || (behind > 0 && when.elapsed() >= REPORT_AFTER)
+            }
+        };
+        if !is_due {
+            return Ok(());
+        }
+        flush_wal();
+        let positions = vec![(self.log, at)];
+        propose(RowLogCommand::NoteApplied { node: me, positions })?;
+        self.reported = Some((at, Instant::now()));
+        in_transaction(|| position::clear(self.log, at))
+    }
+
+    /// Shows why this node does not go on, or that it does.
+    fn note_trouble(&mut self, message: Option<String>) {
+        if self.trouble == message {
+            return;
+        }
+        if let Some(message) = &message {
+            warning!("shardman: log {} is not being applied: {message}", self.log);
+        }
+        let Ok(Some(identity)) = my_identity_if_any() else { return };
+        let (node, log) = (identity.node_id, self.log);
+        // Without a majority it is told when there is one.
+        let told = propose(RowLogCommand::NoteTrouble { node, log, message: message.clone() });
+        if told.is_ok() {
+            self.trouble = message;
+        }
+    }
+}
+
+/// Flushes all WAL that has been written, and with it all commits up to now.
+fn flush_wal() {
+    // SAFETY: a guarded call, and a variable that is set before any process starts.
+    let (next, segment) = unsafe { (pg_sys::GetXLogInsertRecPtr(), pg_sys::wal_segment_size) };
+    // On an empty page the next record begins behind the header, which is past the end of the WAL.
+    let header = match next % u64::from(segment.unsigned_abs()) < u64::from(pg_sys::XLOG_BLCKSZ) {
+        true => size_of::<pg_sys::XLogLongPageHeaderData>() as u64,
+        false => size_of::<pg_sys::XLogPageHeaderData>() as u64,
+    };
+    let is_page_empty = next % u64::from(pg_sys::XLOG_BLCKSZ) == header;
+    // SAFETY: guarded; the position is the end of the last record.
+    unsafe { pg_sys::XLogFlush(if is_page_empty { next - header } else { next }) };
+}
+
+/// Why an entry has to wait for a change of the schema, if it has to.
+fn missing_schema(accepted: &Accepted) -> Result<Option<&'static str>, Report> {
+    for (table, _) in buffer::pieces(&accepted.part.changes.0)? {
+        let footprint = accepted.part.footprint.tables.iter().find(|it| it.table == table);
+        if registry()?.replicated(table).is_none() {
+            if table > last_table_id()? {
+                return Ok(Some("A table of the entry has not been made here."));
+            }
+            // The table was dropped, unless the commit that creates it has yet to invalidate the registry.
+            forget_registry();
+        }
+        let known = registry()?.replicated(table);
+        if known.zip(footprint).is_some_and(|(known, it)| it.shape > known.shape) {
+            return Ok(Some("A table of the entry is to be changed here first."));
+        }
+    }
+    Ok(None)
+}
+
+/// Makes the changes of an entry, each table's as its owner. An entry is a transaction:
+/// constraints that can be deferred hold at its end, and need not before.
+fn make(accepted: &Accepted) -> Result<(), Report> {
+    defer_constraints();
+    let mut last_owner = None;
+    for (table, bytes) in batches(&buffer::pieces(&accepted.part.changes.0)?) {
+        // A table that is not here was dropped since.
+        let Some(known) = registry()?.replicated(table) else { continue };
+        let owner = owner_of(known.rel);
+        last_owner = Some(owner);
+        let _acting = ActingAs::user(owner);
+        apply_own(table, &bytes)?;
+        // SAFETY: what comes next sees it.
+        unsafe { pg_sys::CommandCounterIncrement() };
+    }
+    // What they evaluate is users' code, too.
+    let _acting = last_owner.map(ActingAs::user);
+    check_deferred();
+    Ok(())
+}
+
+fn not_yet(why: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "the log waits for a change of the schema",
+    )
+    .detail(why)
+}
+
+fn settle(transaction: TransactionName, by: NodeId, is_committed: bool) -> Result<(), Report> {
+    if is_committed {
+        wait::check_has_all()?;
+    }
+    propose(RowLogCommand::Settle { transaction, by, is_committed })
+}
+
+fn propose(command: RowLogCommand) -> Result<(), Report> {
+    let request = Request::Propose(MetadataCommand::RowLog(command));
+    catching_errors(|| log_client::ask(&request)).map(drop)
+}

@@ -1,0 +1,76 @@
+//! Triggers at the ranges of a leaf that another node writes.
+//!
+//! That node fires those which reach further than their row. PostgreSQL opens a range when its first row comes,
+//! too late to switch its triggers off: so their calls are passed over.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use fdw::FiredBySender;
+use pg::compat::raw;
+use pg::{Refusal, SqlState};
+use pgrx::pg_sys::{self, HeapTuple, Oid, TriggerData};
+
+thread_local! {
+    /// The leaf that the other node's statement writes, and which triggers it fires.
+    static FIRED: Cell<Option<(Oid, FiredBySender)>> = const { Cell::new(None) };
+}
+
+/// Another statement of that node begins.
+pub fn forget() {
+    FIRED.set(None);
+}
+
+/// It writes a leaf with ranges.
+///
+/// # Safety
+/// The leaf is open.
+pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), Refusal> {
+    // SAFETY: the caller's; there are as many triggers as it says.
+    let (rel, triggers) =
+        unsafe { ((*leaf).rd_id, (*leaf).trigdesc.as_ref().map(|it| fdw::of_description(it))) };
+    // At the commit nothing tells which statement a call is for.
+    if triggers.unwrap_or_default().iter().any(|it| it.tgdeferrable && fired.has(it)) {
+        return Err(Refusal::new(
+            SqlState::FEATURE_NOT_SUPPORTED,
+            "a deferrable trigger of a table with ranges cannot fire for rows of other nodes",
+        ));
+    }
+    // The call of a built-in function cannot be passed over, and would undo what later triggers have done.
+    let is_before = |it: &&pg_sys::Trigger| {
+        fired.has(it) && it.tgtype & pg_sys::TRIGGER_TYPE_BEFORE as i16 != 0
+    };
+    let functions =
+        triggers.unwrap_or_default().iter().filter(is_before).map(|it| it.tgfoid.to_u32());
+    let changes_row = [pg_sys::F_TSVECTOR_UPDATE_TRIGGER, pg_sys::F_TSVECTOR_UPDATE_TRIGGER_COLUMN];
+    if functions
+        .skip_while(|it| !changes_row.contains(it))
+        .any(|it| it >= pg_sys::FirstNormalObjectId)
+    {
+        return Err(Refusal::new(
+            SqlState::FEATURE_NOT_SUPPORTED,
+            "a built-in trigger function of a table with ranges cannot fire before other triggers for rows of other nodes",
+        )
+        .with_hint("Give its trigger a name that sorts last, or use a generated column."));
+    }
+    FIRED.set(Some((rel, fired)));
+    Ok(())
+}
+
+/// The row as it is, if the other node fires this trigger. A plain-old frame.
+///
+/// # Safety
+/// What a trigger function of a partition is told.
+pub unsafe fn passed_over(data: &TriggerData) -> Option<HeapTuple> {
+    let (leaf, fired) = FIRED.get()?;
+    // SAFETY: the caller's; a partition has a parent.
+    let is_fired = unsafe {
+        fired.has(&*data.tg_trigger)
+            && raw::get_partition_parent((*data.tg_relation).rd_id, true) == leaf
+    };
+    is_fired.then_some(if data.tg_newtuple.is_null() {
+        data.tg_trigtuple
+    } else {
+        data.tg_newtuple
+    })
+}

@@ -1,0 +1,238 @@
+//! `shardman.arbitrate()`: ON CONFLICT for a row whose rival may be in any partition.
+//!
+//! The row's entry is written ahead of it, unless it is there. If it is, DO NOTHING leaves the row out. DO
+//! UPDATE locks the rival and gives the row its distribution columns: so the two meet in one partition, where
+//! PostgreSQL does the rest.
+#![allow(unsafe_code)]
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use cluster::identifier::quote_identifier;
+use pg::Report;
+use pg::guc::with_settings;
+use pg::relation::{owner_of, qualified_name};
+use pg::strings::text_of;
+use pg::wait::pause;
+use pgrx::pg_sys::{Datum, FunctionCallInfo, Oid};
+use pgrx::prelude::*;
+
+use super::entry::{Entry, Value, check_portable, entry_of, row_of};
+use super::flush::{self, Deed};
+use super::key::{Key, keys_of};
+use super::lookup::for_plans_only;
+use super::{claims, queries};
+use crate::catalog::ActingAs;
+
+/// A row and its entry are on different nodes, where their transaction ends a moment apart.
+const AGREE_WITHIN: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(2);
+
+/// What a statement does in a conflict.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// DO NOTHING.
+    Nothing,
+    /// DO UPDATE.
+    Update,
+    /// The same, and it reads distribution columns of EXCLUDED: they have to stay as they are.
+    UpdateInPlace,
+    /// DO NOTHING in a function or trigger, or beside DO UPDATE. The statement around it may have taken the row of an entry away.
+    NothingInside,
+}
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_arbitrate_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1
+}
+
+/// The row that is to be inserted; NULL for none. Plans call it with the row that is proposed, its table, an
+/// [`Action`] and the arbiters' indexes. It is declared with one argument that users cannot give.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn arbitrate_wrapper(call: FunctionCallInfo) -> Datum {
+    // SAFETY: PostgreSQL calls it; no destructor is live here.
+    unsafe {
+        let row = pg::callback(|| Ok(arbitrate(call)?));
+        (*call).isnull = row.is_null();
+        row
+    }
+}
+
+/// SAFETY: a call by the function manager.
+unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
+    // SAFETY: the caller's; as many arguments as it says.
+    let (arguments, statement) =
+        unsafe { ((*call).args.as_slice((*call).nargs as usize), (*(*call).flinfo).fn_mcxt) };
+    let [proposed, rel, action, arbiters @ ..] = arguments else { return Err(for_plans_only()) };
+    claims::begin(statement);
+    let oid = |argument: &pg_sys::NullableDatum| Oid::from(argument.value.value() as u32);
+    let arbiters: Vec<_> = arbiters.iter().map(oid).collect();
+    // A rival may be a row of a statement whose trigger runs this one.
+    flush::write_down_keys(&arbiters)?;
+    let action = [Action::Nothing, Action::Update, Action::UpdateInPlace, Action::NothingInside]
+        [action.value.value()];
+    // SAFETY: the statement has locked the table, of whose row type the first argument is.
+    let (table, mut row) = unsafe { (pgrx::PgRelation::open(oid(rel)), row_of(proposed.value)) };
+    for key in keys_of(oid(rel))?.iter().filter(|key| arbiters.contains(&key.index)) {
+        // SAFETY: a row of the table.
+        let Some(entry) = (unsafe { entry_of(key, table.rd_att, &raw mut row) }) else { continue };
+        check_portable(key, &entry)?;
+        let Some(rival) = claim(key, &entry, action)? else { continue };
+        return match action {
+            Action::Nothing | Action::NothingInside => Ok(Datum::null()),
+            _ if rival[key.width..] == entry[key.width..] => Ok(proposed.value),
+            Action::UpdateInPlace => Err(is_elsewhere(key)),
+            // SAFETY: as above.
+            Action::Update => unsafe {
+                let moved = beside(key, &rival, table.rd_att, &raw mut row);
+                let is_same = |now: Entry| now[..key.width] == entry[..key.width];
+                let meets = !key.is_computed
+                    || entry_of(key, table.rd_att, &mut row_of(moved)).is_some_and(is_same);
+                meets.then_some(moved).ok_or_else(|| is_elsewhere(key))
+            },
+        };
+    }
+    Ok(proposed.value)
+}
+
+/// Writes an entry, or returns the one that is in its way.
+fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, Report> {
+    let updates = matches!(action, Action::Update | Action::UpdateInPlace);
+    let mut missed = None;
+    loop {
+        if flush::run(key, Deed::InsertUnlessThere, &[entry])? == 1 {
+            claims::note(key, entry.clone());
+            return Ok(None);
+        }
+        if action == Action::Nothing && !claims::are_there() {
+            return Ok(Some(entry.clone()));
+        }
+        if let Some(rival) = find_entry(key, entry)? {
+            let is_settled = match claims::has(key, &rival) {
+                // DO NOTHING may have left its row out for another key.
+                true => has_row(key, &rival, "")?,
+                false if updates => has_row(key, &rival, "FOR NO KEY UPDATE")?,
+                false => {
+                    action == Action::Nothing
+                        || has_row(key, &rival, "")?
+                        || has_hidden_row(key, &rival)?
+                }
+            };
+            if is_settled {
+                return Ok(Some(rival));
+            }
+            if claims::take(key, &rival) {
+                flush::run(key, Deed::Delete, &[&rival])?;
+                continue;
+            }
+        }
+        // This statement itself may have taken the value from that row: then its end writes the entry.
+        if missed.get_or_insert_with(Instant::now).elapsed() > AGREE_WITHIN {
+            return Ok(None);
+        }
+        pause(PAUSE);
+    }
+}
+
+/// The entry with the same key as this one.
+fn find_entry(key: &Key, like: &Entry) -> Result<Option<Entry>, Report> {
+    let own = &key.columns[..key.width];
+    let query = format!("SELECT * FROM {} WHERE {}", key.kept_in, flush::condition(key, like, 0));
+    let first = || queries::entries(key).into_iter().next();
+    queries::run_with(ActingAs::owner_of_the_catalogs(), query, own.iter().zip(like), first)
+}
+
+/// Whether the row of an entry is there.
+fn has_row(key: &Key, entry: &Entry, locking: &str) -> Result<bool, Report> {
+    let query = query_for_row(key, entry, locking)?;
+    let acting = match key.is_computed {
+        // Functions of an index run as the user that writes, under that user's search path.
+        // SAFETY: reads a variable of the backend.
+        true => ActingAs::client(unsafe { pg_sys::GetUserId() }),
+        false => ActingAs::keeping_keys(owner_of(key.rel)),
+    };
+    Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
+}
+
+/// Whether the row of a computed key's entry is there though policies hide it from [`has_row`]. The
+/// owner computes the key, so the user's search path must not count.
+fn has_hidden_row(key: &Key, entry: &Entry) -> Result<bool, Report> {
+    // SAFETY: the statement has locked the table.
+    if !key.is_computed || !unsafe { (*pgrx::PgRelation::open(key.rel).rd_rel).relrowsecurity } {
+        return Ok(false);
+    }
+    with_settings(&[("search_path", "pg_catalog, pg_temp")], || {
+        let query = query_for_row(key, entry, "")?;
+        let acting = ActingAs::keeping_keys(owner_of(key.rel));
+        Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
+    })
+}
+
+/// A query whose parameters are the entry's values.
+fn query_for_row(key: &Key, entry: &Entry, locking: &str) -> Result<String, Report> {
+    let mut conditions = Vec::new();
+    for ((at, column), value) in (1i32..).zip(&key.columns).zip(entry) {
+        let name = match column.number {
+            0 => {
+                let print = "SELECT pg_catalog.pg_get_indexdef($1, $2, false)";
+                crate::catalog::queries::look_up(print, &[key.index.into(), at.into()])?
+                    .unwrap_or_default()
+            }
+            // SAFETY: a syscache look-up of a column that exists.
+            number => {
+                quote_identifier(&unsafe { text_of(pg_sys::get_attname(key.rel, number, false)) })
+            }
+        };
+        conditions.push(match value {
+            Value::Null => format!("{name} IS NULL"),
+            _ => format!("({name}) {} ${at}", column.equals),
+        });
+    }
+    if key.is_computed {
+        conditions.extend(crate::catalog::queries::look_up::<String>(
+            "SELECT pg_catalog.pg_get_expr(indpred, indrelid) FROM pg_catalog.pg_index
+             WHERE indexrelid OPERATOR(pg_catalog.=) $1",
+            &[key.index.into()],
+        )?);
+    }
+    Ok(format!(
+        "SELECT FROM {} WHERE {} {locking}",
+        qualified_name(key.rel),
+        conditions.join(" AND ")
+    ))
+}
+
+/// A row with the distribution columns of another one.
+///
+/// SAFETY: a row of the key's table, and its descriptor.
+unsafe fn beside(
+    key: &Key,
+    rival: &Entry,
+    descriptor: pg_sys::TupleDesc,
+    row: pg_sys::HeapTuple,
+) -> Datum {
+    let changed = key.columns.iter().zip(rival).skip(key.width);
+    let (mut numbers, mut values, mut nulls): (Vec<_>, Vec<_>, Vec<_>) = changed
+        .map(|(column, it)| (i32::from(column.number), it.datum(), *it == Value::Null))
+        .collect();
+    let (count, numbers) = (numbers.len() as i32, numbers.as_mut_ptr());
+    // SAFETY: the caller's; guarded; as many values as columns, which are copied.
+    unsafe {
+        let (values, nulls) = (values.as_mut_ptr(), nulls.as_mut_ptr());
+        let changed =
+            pg_sys::heap_modify_tuple_by_cols(row, descriptor, count, numbers, values, nulls);
+        pg_sys::heap_copy_tuple_as_datum(changed, descriptor)
+    }
+}
+
+fn is_elsewhere(key: &Key) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "ON CONFLICT DO UPDATE cannot read distribution columns of EXCLUDED that differ from those of the row",
+    )
+    .detail(format!("The two rows have the same values of \"{}\".", key.name()))
+    .hint("Leave the distribution columns out of DO UPDATE, and out of the expressions of the key.")
+}

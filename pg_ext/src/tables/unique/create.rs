@@ -1,0 +1,388 @@
+//! Giving unique indexes their tables and triggers, and taking these away, by ordinary statements.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use cluster::identifier::quote_identifier;
+use cluster::sharding::TableDefinition;
+use pg::Report;
+use pg::relation::{owner_of, qualified_name};
+use pg::strings::text_of;
+use pgrx::PgRelation;
+use pgrx::pg_sys::Oid;
+use pgrx::prelude::*;
+
+use super::entry::{Entry, entry_of, row_of};
+use super::flush::{self, Names, Written};
+use super::key::{Column, Key, SCHEMA, as_owner, keys_of};
+use crate::catalog::key_types::check_key_type;
+use crate::catalog::{ActingAs, queries, ranges, registry, replica_levels};
+use crate::partitions::lookup::find;
+use crate::schema_change;
+use crate::schema_change::switched::note_switch;
+use crate::txn::statement_snapshot::with_latest_rows;
+
+/// Rows that are read at a time when a key is made.
+const TOGETHER: i64 = 8192;
+
+thread_local! {
+    static IS_MAKING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the statement that runs is one of this file.
+pub fn is_making() -> bool {
+    IS_MAKING.get()
+}
+
+/// What keeps a key, as the catalogues have it.
+pub struct Keeper {
+    rel: Oid,
+    /// Of the trigger for rows.
+    pub name: String,
+    /// Invalid if it is gone.
+    pub index: Oid,
+    /// The table with the values.
+    kept_in: String,
+    /// The columns of UPDATE OF.
+    pub watched: Vec<i16>,
+    /// Whether a trigger of the user's may change other columns than a statement names.
+    misses_changes: bool,
+    is_enabled: bool,
+}
+
+/// Those of a table; for none, those of all tables whose index is gone.
+pub fn keepers(rel: Option<Oid>) -> Result<Vec<Keeper>, Report> {
+    let rows = queries::read_latest(
+        pg_sys::TriggerRelationId,
+        "SELECT t.tgrelid, k.name, k.index::pg_catalog.oid, k.kept_in, t.tgattr, shardman.changes_rows_before_update(k.rel), o.is_enabled
+         FROM shardman.unique_keys AS k
+              JOIN pg_catalog.pg_trigger AS t ON t.tgrelid OPERATOR(pg_catalog.=) k.rel::pg_catalog.oid AND t.tgname OPERATOR(pg_catalog.=) k.name,
+              LATERAL (SELECT pg_catalog.bool_and(tgfoid OPERATOR(pg_catalog.<>) t.tgfoid OR tgenabled OPERATOR(pg_catalog.=) 'A')
+                       FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) t.tgrelid) AS o(is_enabled)
+         WHERE coalesce(t.tgrelid OPERATOR(pg_catalog.=) $1, k.index IS NULL)",
+        &[rel.into()],
+    )?;
+    let read = |row: &Vec<Option<String>>| {
+        let text = |at: usize| row[at].as_deref().unwrap_or_default();
+        let oid = |at| Oid::from(text(at).parse::<u32>().unwrap_or_default());
+        let watched: Vec<_> = text(4).split(' ').filter_map(|number| number.parse().ok()).collect();
+        Keeper {
+            rel: oid(0),
+            name: text(1).to_owned(),
+            index: oid(2),
+            kept_in: text(3).to_owned(),
+            misses_changes: text(5) == "t" && !watched.is_empty(),
+            is_enabled: text(6) == "t",
+            watched,
+        }
+    };
+    Ok(rows.iter().map(read).collect())
+}
+
+impl Keeper {
+    /// The names of the trigger for rows, and of that for TRUNCATE.
+    pub fn triggers(&self) -> [String; 2] {
+        [self.name.clone(), format!("truncate_{}", self.kept_in)]
+    }
+
+    /// Drops the triggers and the table.
+    pub fn remove(&self) -> Result<(), Report> {
+        self.triggers().iter().try_for_each(|name| self.drop_trigger(name))?;
+        run(&format!("DROP TABLE {SCHEMA}.{}", self.kept_in))
+    }
+
+    /// After a statement that may have dropped or renamed the index.
+    pub fn follow_index(&self) -> Result<(), Report> {
+        // SAFETY: a syscache look-up; a palloc'd name or null.
+        match unsafe { text_of(pg_sys::get_rel_name(self.index)) } {
+            name if name.is_empty() => self.remove(),
+            name if name == self.name => Ok(()),
+            name => {
+                let (old, new) = (quote_identifier(&self.name), quote_identifier(&name));
+                run(&format!("ALTER TRIGGER {old} ON {} RENAME TO {new}", qualified_name(self.rel)))
+            }
+        }
+    }
+
+    /// After a statement that may have made triggers or switched some off: a unique index cannot be.
+    pub fn follow_triggers(&self) -> Result<(), Report> {
+        if self.misses_changes {
+            self.drop_trigger(&self.name)?;
+            watch(self.index, &self.kept_in)?;
+        } else if self.is_enabled {
+            return Ok(());
+        }
+        let enable =
+            self.triggers().map(|it| format!("ENABLE ALWAYS TRIGGER {}", quote_identifier(&it)));
+        run(&format!("ALTER TABLE {} {}", qualified_name(self.rel), enable.join(", ")))
+    }
+
+    fn drop_trigger(&self, name: &str) -> Result<(), Report> {
+        run(&format!("DROP TRIGGER {} ON {}", quote_identifier(name), qualified_name(self.rel)))
+    }
+}
+
+/// Whether the schema of the keys' tables is there: the extension makes it, from release 0.2.0 on.
+pub fn has_schema() -> bool {
+    // SAFETY: a syscache look-up.
+    let schema = unsafe { pg_sys::get_namespace_oid(c"shardman_unique".as_ptr(), true) };
+    schema != pg_sys::InvalidOid
+}
+
+/// Whether a sharded table has unique indexes without the distribution columns.
+pub fn has_keys(rel: Oid) -> Result<bool, Report> {
+    const ANY: &str =
+        "SELECT true FROM shardman.spanning_index WHERE rel OPERATOR(pg_catalog.=) $1 LIMIT 1";
+    Ok(has_schema() && queries::look_up::<bool>(ANY, &[rel.into()])?.is_some())
+}
+
+/// Whether such an index has an expression or condition, and uses a column of one of these types. If their fields
+/// changed, a row's entry would not be found again.
+pub fn computes_key_from(rel: Oid, types: &[Oid]) -> Result<bool, Report> {
+    const ANY: &str = "
+        SELECT true FROM shardman.spanning_index AS s
+             JOIN pg_catalog.pg_index AS i ON i.indexrelid OPERATOR(pg_catalog.=) s.index
+             JOIN pg_catalog.pg_depend AS d ON d.objid OPERATOR(pg_catalog.=) s.index AND d.refobjid OPERATOR(pg_catalog.=) s.rel
+                  AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+             JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) s.rel AND a.attnum OPERATOR(pg_catalog.=) d.refobjsubid
+        WHERE s.rel OPERATOR(pg_catalog.=) $1 AND a.atttypid OPERATOR(pg_catalog.=) ANY ($2)
+          AND coalesce(i.indexprs, i.indpred) IS NOT NULL LIMIT 1";
+    Ok(has_schema()
+        && queries::look_up::<bool>(ANY, &[rel.into(), types.to_vec().into()])?.is_some())
+}
+
+/// Has those of them kept that are not. The transaction has made them, and keeps writers off the table.
+pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
+    if !has_keys(rel)? {
+        return Ok(());
+    }
+    let new = queries::read_latest(
+        pg_sys::IndexRelationId,
+        "SELECT s.index, s.obstacle FROM shardman.spanning_index AS s
+         WHERE s.rel OPERATOR(pg_catalog.=) $1
+           AND NOT EXISTS (SELECT FROM shardman.unique_keys AS k WHERE k.index::pg_catalog.oid OPERATOR(pg_catalog.=) s.index)
+         ORDER BY s.index",
+        &[rel.into()],
+    )?;
+    for row in new {
+        let index = row[0].as_deref().and_then(|index| index.parse::<u32>().ok());
+        let key = Key::of_index(index.unwrap_or_default().into())?;
+        check(&key, row[1].clone())?;
+        make(key)?;
+    }
+    keepers(Some(rel))?.iter().try_for_each(Keeper::follow_triggers)
+}
+
+fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
+    let nested = key.columns.iter().any(|column| may_hold_domains(column.type_oid));
+    let nested = nested.then(|| "It or the distribution columns have a composite type, or an array or range of a domain.".to_owned());
+    // A range comes and goes with its rows, which no trigger sees.
+    let ranges = ranges::has_ranges(key.rel)?
+        .then(|| "The table's partitions are divided into ranges.".to_owned());
+    let Some(why) = obstacle.or(nested).or(ranges) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("unique key \"{}\" must include all distribution columns", key.name()),
+    )
+    .detail(why)
+    .hint("Add the distribution columns to the key."))
+}
+
+/// A superuser writes the values of keys, and must not run the checks of a user's domain.
+fn may_hold_domains(type_oid: Oid) -> bool {
+    // SAFETY: syscache look-ups, which give no type for one of another kind.
+    let (kind, parts) = unsafe {
+        let parts =
+            [pg_sys::get_element_type, pg_sys::get_range_subtype, pg_sys::get_multirange_range];
+        (pg_sys::get_typtype(type_oid) as u8, parts.map(|part| part(type_oid)))
+    };
+    [pg_sys::TYPTYPE_DOMAIN, pg_sys::TYPTYPE_COMPOSITE].contains(&kind)
+        || parts.into_iter().any(|part| part != pg_sys::InvalidOid && may_hold_domains(part))
+}
+
+fn make(mut key: Key) -> Result<(), Report> {
+    let registry = registry()?;
+    let Some(table) = registry.table_of(key.rel) else { return Ok(()) };
+    // Rows are copied, which other nodes could not do again by themselves.
+    schema_change::note_other_work();
+    let name = free_name(&key.name(), table.table_id.0);
+    key.kept_in = format!("{SCHEMA}.{name}");
+    let own: Vec<_> = (1..=key.width).map(|place| format!("k{place}")).collect();
+    let names = own.iter().cloned().chain((1..).map(|place| format!("d{place}")));
+    let columns: Vec<_> =
+        key.columns.iter().zip(names).map(|(it, name)| clause(&name, it)).collect();
+    // Entries are placed by a hash, which has to be the same on every node. Enums have none.
+    let is_fit = |(_, it): &(&String, &Column)| check_key_type("", it.type_oid).is_ok();
+    let placing: Vec<_> =
+        own.iter().zip(&key.columns).filter(is_fit).map(|it| it.0.as_str()).collect();
+    let (placing, parts) = match placing.is_empty() {
+        true => ("d1".to_owned(), 1),
+        false => (placing.join(", "), registry.placement(table.group_id).unwrap_or_default().len()),
+    };
+    let kind = if key.are_nulls_distinct { "PRIMARY KEY" } else { "UNIQUE NULLS NOT DISTINCT" };
+    let (columns, own) = (columns.join(", "), own.join(", "));
+    let replicas =
+        replica_levels::levels()?.get(&table.group_id).map(|it| format!(", replicas = {it}"));
+    run(&format!(
+        "CREATE TABLE {} ({columns}, {kind} ({own})) WITH (distributed_by = '{placing}', num_parts = {parts}{})",
+        key.kept_in,
+        replicas.unwrap_or_default()
+    ))?;
+    watch(key.index, &name)?;
+    run(&format!(
+        "CREATE TRIGGER truncate_{name} AFTER TRUNCATE ON {} FOR EACH STATEMENT EXECUTE FUNCTION shardman.keep_unique('{name}')",
+        qualified_name(key.rel)
+    ))?;
+    // SAFETY: the transaction has locked the table.
+    let is_new = unsafe { PgRelation::open(key.rel) }.rd_createSubid != 0;
+    if is_new {
+        return fill(&key);
+    }
+    note_switch(&key.kept_in)?;
+    with_latest_rows(&[key.rel], || fill(&key))
+}
+
+/// For the table of a key; it needs no quotes.
+fn free_name(key: &str, table: u64) -> String {
+    let is_plain = key.len() <= 40 && pgrx::spi::quote_identifier(key) == key;
+    let first = format!("{}_{table}", if is_plain { key } else { "key" });
+    let mut names =
+        std::iter::once(first.clone()).chain((1..).map(|number| format!("{first}_{number}")));
+    names.find(|name| find(SCHEMA, name).is_none()).unwrap_or_default()
+}
+
+fn clause(name: &str, column: &Column) -> String {
+    let flags = (pg_sys::FORMAT_TYPE_TYPEMOD_GIVEN | pg_sys::FORMAT_TYPE_FORCE_QUALIFY) as u16;
+    // SAFETY: palloc'd names of a type and a collation that exist.
+    unsafe {
+        let kind = text_of(pg_sys::format_type_extended(column.type_oid, -1, flags));
+        match column.collation {
+            pg_sys::InvalidOid => format!("{name} {kind}"),
+            collation => format!(
+                "{name} {kind} COLLATE {}",
+                text_of(pg_sys::generate_collation_name(collation))
+            ),
+        }
+    }
+}
+
+fn watch(index: Oid, kept_in: &str) -> Result<(), Report> {
+    let print = "SELECT shardman.unique_key_trigger($1, $2)";
+    run(&queries::look_up::<String>(print, &[index.into(), kept_in.into()])?.unwrap_or_default())
+}
+
+/// Writes the entries of the rows that are there. The table's owner reads them and computes their keys, as for
+/// an index.
+fn fill(key: &Key) -> Result<(), Report> {
+    let (names, owner) = (Names::of_new(key), owner_of(key.rel));
+    let _written = Written::begin(&names);
+    // SAFETY: the transaction has locked the table.
+    let table = unsafe { PgRelation::open(key.rel) };
+    let rows = format!("SELECT t.*::{0} FROM {0} AS t", qualified_name(key.rel));
+    let _without_policies = ActingAs::keeping_keys(owner);
+    let mut cursor = Some(Spi::connect_mut(|client| {
+        client.try_open_cursor_mut(&rows, &[]).map(|it| it.detach_into_name())
+    })?);
+    while let Some(name) = cursor.take() {
+        let entries = Spi::connect(|client| -> Result<Vec<Entry>, Report> {
+            let mut open = client.find_cursor(&name)?;
+            let mut rows = as_owner(key.rel, || open.fetch(TOGETHER))?;
+            let is_last = (rows.len() as i64) < TOGETHER;
+            let mut entries = Vec::new();
+            as_owner(key.rel, || {
+                rows.try_for_each(|row| {
+                    let value = row.get::<pgrx::AnyElement>(1)?;
+                    // SAFETY: a row of the table.
+                    entries.extend(value.and_then(|it| unsafe {
+                        entry_of(key, table.rd_att, &mut row_of(it.datum()))
+                    }));
+                    Ok::<_, Report>(())
+                })
+            })?;
+            cursor = (!is_last).then(|| open.detach_into_name());
+            Ok(entries)
+        })?;
+        flush::insert(key, &entries.iter().collect::<Vec<_>>())?;
+    }
+    Ok(())
+}
+
+/// Rebuilds the tables of a table's keys from its rows. All of them have all their partitions.
+pub fn rebuild(rel: Oid) -> Result<(), Report> {
+    for key in keys_of(rel)? {
+        schema_change::note_other_work();
+        run(&format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", qualified_name(rel)))?;
+        run(&format!("TRUNCATE {}", key.kept_in))?;
+        with_latest_rows(&[rel], || fill(&key))?;
+    }
+    Ok(())
+}
+
+/// Empties the table `kept_in` of a key after a TRUNCATE of `rel`. Triggers that have fired earlier may have
+/// inserted rows again.
+pub fn after_truncate(rel: Oid, kept_in: &str) -> Result<(), Report> {
+    {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        Spi::run(&format!("TRUNCATE {SCHEMA}.{}", quote_identifier(kept_in)))?;
+    }
+    let entries = find(SCHEMA, kept_in);
+    keys_of(rel)?.iter().filter(|key| Some(key.entries) == entries).try_for_each(|key| fill(key))
+}
+
+/// The same for all keys of the table, ahead of their own triggers.
+pub fn rebuild_after_truncate(rel: Oid) -> Result<(), Report> {
+    flush::write_down_table(rel)?;
+    if !has_keys(rel)? {
+        return Ok(());
+    }
+    keepers(Some(rel))?.iter().try_for_each(|keeper| after_truncate(rel, &keeper.kept_in))
+}
+
+/// The tables that hold the values of a table's keys.
+pub fn tables_of_keys(rel: Oid) -> Result<Vec<Oid>, Report> {
+    Ok(keys_of(rel)?.iter().map(|key| key.entries).collect())
+}
+
+/// Drops what is left of keys whose indexes or tables are gone.
+pub fn drop_lost() -> Result<(), Report> {
+    // DROP EXTENSION takes it.
+    if !has_schema() {
+        return Ok(());
+    }
+    keepers(None)?.iter().try_for_each(Keeper::remove)?;
+    let statements = queries::look_up::<Vec<String>>(
+        "SELECT pg_catalog.array_agg(pg_catalog.format('DROP TABLE shardman_unique.%I', c.relname))
+         FROM pg_catalog.pg_class AS c
+         WHERE c.relnamespace OPERATOR(pg_catalog.=) 'shardman_unique'::pg_catalog.regnamespace
+           AND c.relkind OPERATOR(pg_catalog.=) 'p'
+           AND NOT EXISTS (SELECT FROM shardman.unique_keys AS k WHERE k.kept_in OPERATOR(pg_catalog.=) c.relname)",
+        &[],
+    )?;
+    statements.iter().flatten().try_for_each(|sql| run(sql))
+}
+
+/// Takes the triggers of its keys out of a table's definition: another table gets its own.
+pub fn leave_out_triggers(rel: Oid, definition: &mut TableDefinition) -> Result<(), Report> {
+    // Names are then quoted as in the definition, whatever `quote_all_identifiers` says.
+    let _acting = ActingAs::owner_of_the_catalogs();
+    for name in keepers(Some(rel))?.iter().flat_map(Keeper::triggers) {
+        let trigger = format!(" TRIGGER {}", pgrx::spi::quote_identifier(name));
+        let is_its =
+            |sql: &str| sql.starts_with(&format!("CREATE{trigger} ")) || sql.ends_with(&trigger);
+        definition.attachments.retain(|sql| !is_its(sql));
+    }
+    Ok(())
+}
+
+/// A statement that names everything with its schema, and runs no expression of a user.
+fn run(statement: &str) -> Result<(), Report> {
+    struct Making(bool);
+    impl Drop for Making {
+        fn drop(&mut self) {
+            IS_MAKING.set(self.0);
+        }
+    }
+    let _making = Making(IS_MAKING.replace(true));
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run(statement)?)
+}

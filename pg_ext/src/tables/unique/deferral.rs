@@ -1,0 +1,63 @@
+//! Which DEFERRABLE keys are deferred now. PostgreSQL keeps what SET CONSTRAINTS has said to itself.
+#![allow(unsafe_code)]
+
+use std::cell::{Cell, RefCell};
+
+use pg::session;
+use pgrx::pg_sys::{self, SubTransactionId};
+
+use super::key::Key;
+
+/// One SET CONSTRAINTS.
+struct Mode {
+    /// `None` for ALL.
+    names: Option<Vec<String>>,
+    is_deferred: bool,
+    set_in: SubTransactionId,
+}
+
+thread_local! {
+    /// Those of the transaction, in order.
+    static MODES: RefCell<Vec<Mode>> = const { RefCell::new(Vec::new()) };
+    static WAITS_FOR_STATEMENT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// SET CONSTRAINTS has run.
+pub fn note(names: Option<Vec<String>>, is_deferred: bool) {
+    // SAFETY: reads a variable of the backend.
+    let set_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    MODES.with_borrow_mut(|modes| modes.push(Mode { names, is_deferred, set_in }));
+}
+
+/// Whether changes of a key are not due when a statement ends. One that a trigger runs ends before the
+/// statement that has fired it, which may have more rows.
+pub fn waits(key: &Key) -> bool {
+    if is_deferred(key) {
+        return true;
+    }
+    let is_nested = key.deferral.is_some() && session::trigger_depth() > 0;
+    WAITS_FOR_STATEMENT.set(WAITS_FOR_STATEMENT.get() || is_nested);
+    is_nested
+}
+
+/// Whether some that have waited for the outermost statement are due.
+pub fn are_due() -> bool {
+    WAITS_FOR_STATEMENT.get() && session::trigger_depth() == 0
+}
+
+/// They are looked at anew.
+pub fn forget_due() {
+    WAITS_FOR_STATEMENT.set(false);
+}
+
+/// Whether changes of a key wait for the end of the transaction.
+pub fn is_deferred(key: &Key) -> bool {
+    let Some(initially) = key.deferral else { return false };
+    let is_meant = |mode: &&Mode| mode.names.as_ref().is_none_or(|it| it.contains(&key.name()));
+    MODES.with_borrow(|modes| modes.iter().rfind(is_meant).map_or(initially, |it| it.is_deferred))
+}
+
+/// A subtransaction is rolled back.
+pub fn forget_since(first: SubTransactionId) {
+    MODES.with_borrow_mut(|modes| modes.retain(|it| it.set_in < first));
+}

@@ -1,0 +1,349 @@
+//! Writing down what changed rows mean for unique keys, at the end of a statement.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashSet};
+use std::ffi::{CStr, CString, c_char, c_int};
+use std::rc::Rc;
+
+use pg::compat::raw;
+use pg::session::trigger_depth;
+use pg::strings::text_of;
+use pg::{Report, privileges};
+use pgrx::pg_sys::{self, ErrorData};
+
+use super::changes::{self, Change, Keys, settle};
+use super::deferral::{self, is_deferred};
+use super::entry::{Entry, Value};
+use super::key::{Column, Key};
+use super::{claims, missing, queries};
+use crate::catalog::ActingAs;
+
+/// Rows of one statement.
+const TOGETHER: [usize; 5] = [2048, 256, 32, 4, 1];
+/// A statement has less than 65,536 parameters.
+const MOST_VALUES: usize = 65_000;
+/// Conditions on several columns are looked at one by one.
+const MOST_CONDITIONS: usize = 32;
+
+/// What is done with rows of a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Deed {
+    /// Fails if it is there.
+    Insert,
+    /// Unless it is there; waits for a transaction that is writing the same.
+    InsertUnlessThere,
+    /// By the key alone. Returns the entries.
+    Delete,
+}
+
+/// The user's names of a key that is being written.
+pub struct Names {
+    schema: CString,
+    table: CString,
+    key: CString,
+    /// `(email)=`, as PostgreSQL prints it.
+    columns: CString,
+    /// The same for the table that holds the values.
+    own_columns: CString,
+    /// Whether the user may see the key's values.
+    shows_values: bool,
+    /// `could not create unique index …`, if the key is being made.
+    failure: CString,
+}
+
+thread_local! {
+    /// Null while nothing is written. It is alive as long as this points to it.
+    static WRITTEN: Cell<*const Names> = const { Cell::new(std::ptr::null()) };
+}
+
+/// Whether the statements that run write a key.
+pub fn is_writing() -> bool {
+    !WRITTEN.get().is_null()
+}
+
+/// A statement with this memory has fired its triggers: entries go that it has claimed for rows which did
+/// not come. Raises nothing.
+pub fn end_statement(statement: pg_sys::MemoryContext) {
+    for (key, entry) in claims::take_all_of(statement) {
+        changes::note(Change { key, old: Some(entry), new: None }, trigger_depth() + 1);
+    }
+}
+
+/// Writes down the keys that the ending statement has changed.
+pub fn write_down() -> Result<(), Report> {
+    if deferral::are_due() {
+        changes::recall();
+    }
+    // What this writes ends here, too, and has nothing to write down.
+    write(&changes::take(Keys::OfStatement, deferral::waits))
+}
+
+/// Writes down the keys with these indexes, whichever statement has changed them.
+pub fn write_down_keys(indexes: &[pg_sys::Oid]) -> Result<(), Report> {
+    write(&changes::take(Keys::WithIndex(indexes), deferral::waits))
+}
+
+/// Writes down all changes, also those that were put off, except for keys that go on waiting.
+pub fn write_down_unless(waits: impl Fn(&Key) -> bool) -> Result<(), Report> {
+    changes::recall();
+    write(&changes::take(Keys::All, waits))
+}
+
+/// Before a table is emptied or altered: what was put off for its keys would not fit afterwards.
+pub fn write_down_table(rel: pg_sys::Oid) -> Result<(), Report> {
+    write_down_unless(|key| key.rel != rel && deferral::waits(key))
+}
+
+/// SET CONSTRAINTS has run: what is due now is written down. No names stand for ALL.
+pub fn set_constraints(names: Option<Vec<String>>, are_deferred: bool) -> Result<(), Report> {
+    deferral::note(names, are_deferred);
+    if are_deferred { Ok(()) } else { write_down_unless(is_deferred) }
+}
+
+/// Writes down a key before the end of a statement that has many rows, if it only adds some: an order of
+/// its own matters where values go from row to row.
+pub fn write_down_arrivals(index: pg_sys::Oid) -> Result<(), Report> {
+    match changes::only_arrivals(index) {
+        true => write_down_keys(&[index]),
+        false => Ok(()),
+    }
+}
+
+fn write(by_key: &[Vec<Rc<Change>>]) -> Result<(), Report> {
+    for changes in by_key {
+        let Some(key) = changes.first().map(|it| &it.key).filter(|key| key.exists()) else {
+            continue;
+        };
+        let (mut gone, mut come) = settle(changes.iter().map(Rc::as_ref));
+        // An entry is stored once at most, so its other rows have not been noted yet.
+        for pair in gone.windows(2).filter(|pair| pair[0] == pair[1]) {
+            missing::note(key, pair[0]);
+        }
+        gone.dedup();
+        come.retain(|entry| !missing::settle(key, entry));
+        let names = Names::of(key);
+        let _written = Written::begin(&names);
+        delete(key, &gone)?;
+        insert(key, &come)?;
+    }
+    Ok(())
+}
+
+/// Fails if another row has one of the values.
+pub fn insert(key: &Key, come: &[&Entry]) -> Result<(), Report> {
+    in_parts(come, MOST_VALUES / key.columns.len(), |rows| run(key, Deed::Insert, rows).map(drop))
+}
+
+/// A row that another transaction has written may be visible while what it means for the key is
+/// not, for a moment: the two are on different nodes. So what is not found is waited for.
+fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
+    // Entries of one statement have their NULLs in the same columns.
+    let mut alike: BTreeMap<Vec<bool>, Vec<&Entry>> = BTreeMap::new();
+    for entry in gone {
+        let nulls = entry[..key.width].iter().map(|value| *value == Value::Null).collect();
+        alike.entry(nulls).or_default().push(entry);
+    }
+    alike.values().try_for_each(|gone| delete_alike(key, gone))
+}
+
+fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
+    let most = if key.width == 1 { MOST_VALUES } else { MOST_CONDITIONS };
+    in_parts(gone, most, |rows| {
+        let found: HashSet<_> =
+            run_and_take(key, Deed::Delete, rows, || queries::entries(key))?.into_iter().collect();
+        let own: HashSet<_> = rows.iter().copied().collect();
+        // Entries are deleted by their keys alone, so these may be of other rows.
+        insert(key, &found.iter().filter(|it| !own.contains(it)).collect::<Vec<_>>())?;
+        rows.iter().filter(|row| !found.contains(**row)).try_for_each(|row| delete_one(key, row))
+    })
+}
+
+/// Deletes an entry that was not found as it is. If it has not been written yet, a running statement has
+/// still to note its row, and the value may be another row's until then.
+fn delete_one(key: &Key, gone: &Entry) -> Result<(), Report> {
+    let was_free = run(key, Deed::InsertUnlessThere, &[gone])? == 1;
+    let found = run_and_take(key, Deed::Delete, &[gone], || queries::entries(key))?;
+    let others: Vec<_> = found.iter().filter(|it| it[key.width..] != gone[key.width..]).collect();
+    if was_free || !others.is_empty() {
+        missing::note(key, gone);
+    }
+    insert(key, &others)
+}
+
+/// Up to `most` at a time, in few different numbers: each has a plan.
+fn in_parts(
+    rows: &[&Entry],
+    most: usize,
+    mut run: impl FnMut(&[&Entry]) -> Result<(), Report>,
+) -> Result<(), Report> {
+    let mut rest = rows;
+    for count in TOGETHER.into_iter().filter(|count| *count <= most) {
+        while let Some((part, others)) = rest.split_at_checked(count) {
+            run(part)?;
+            rest = others;
+        }
+    }
+    Ok(())
+}
+
+/// Returns how many rows it has changed.
+pub fn run(key: &Key, deed: Deed, rows: &[&Entry]) -> Result<u64, Report> {
+    run_and_take(key, deed, rows, queries::count)
+}
+
+fn run_and_take<R>(
+    key: &Key,
+    deed: Deed,
+    rows: &[&Entry],
+    take: impl FnOnce() -> R,
+) -> Result<R, Report> {
+    let width = if deed == Deed::Delete { key.width } else { key.columns.len() };
+    let values = rows.iter().flat_map(|row| key.columns.iter().zip(&row[..width]));
+    let acting = ActingAs::owner_of_the_catalogs();
+    queries::run_with(acting, statement(key, deed, rows), values, take)
+}
+
+/// That a row of the key's table has the key of an entry, whose values are the parameters after so many.
+pub fn condition(key: &Key, entry: &Entry, before: usize) -> String {
+    let compare = |(place, (column, value)): (usize, (&Column, &Value))| match value {
+        Value::Null => format!("k{place} IS NULL"),
+        _ => format!("k{place} {} ${}", column.equals, before + place),
+    };
+    let own = key.columns[..key.width].iter().zip(entry);
+    (1..).zip(own).map(compare).collect::<Vec<_>>().join(" AND ")
+}
+
+fn statement(key: &Key, deed: Deed, rows: &[&Entry]) -> String {
+    let (kept_in, count, columns) = (&key.kept_in, rows.len(), key.columns.len());
+    let row = |at: usize| (1..=columns).map(move |column| at * columns + column);
+    let list = |items: Vec<String>, between: &str| items.join(between);
+    match deed {
+        Deed::Delete if key.width == 1 && count > 1 && !key.columns[0].is_array => {
+            let values = list((1..=count).map(|at| format!("${at}")).collect(), ", ");
+            let equals = &key.columns[0].equals;
+            format!("DELETE FROM {kept_in} WHERE k1 {equals} ANY (ARRAY[{values}]) RETURNING *")
+        }
+        Deed::Delete => {
+            let equal = |at: usize| format!("({})", condition(key, rows[at], at * key.width));
+            let wanted = list((0..count).map(equal).collect(), " OR ");
+            format!("DELETE FROM {kept_in} WHERE {wanted} RETURNING *")
+        }
+        Deed::Insert | Deed::InsertUnlessThere => {
+            let values = |at| {
+                format!("({})", list(row(at).map(|value| format!("${value}")).collect(), ", "))
+            };
+            let rows = list((0..count).map(values).collect(), ", ");
+            let unless = match deed {
+                Deed::InsertUnlessThere => " ON CONFLICT DO NOTHING",
+                _ => "",
+            };
+            format!("INSERT INTO {kept_in} VALUES {rows}{unless}")
+        }
+    }
+}
+
+impl Names {
+    fn of(key: &Key) -> Names {
+        // SAFETY: syscache look-ups; palloc'd texts or null.
+        let (schema, table, columns) = unsafe {
+            let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(key.rel));
+            let columns = pg_sys::pg_get_indexdef_columns(key.index, true);
+            (text_of(schema), text_of(pg_sys::get_rel_name(key.rel)), text_of(columns))
+        };
+        let own: Vec<_> = (1..=key.width).map(|place| format!("k{place}")).collect();
+        let c_string = |text: String| CString::new(text).unwrap_or_default();
+        Names {
+            schema: c_string(schema),
+            table: c_string(table),
+            key: c_string(key.name()),
+            columns: c_string(format!("({columns})=")),
+            own_columns: c_string(format!("({})=", own.join(", "))),
+            shows_values: privileges::may_see_values(
+                key.rel,
+                key.columns[..key.width].iter().map(|column| column.number),
+            ),
+            failure: CString::default(),
+        }
+    }
+
+    /// Those of a key that is being made.
+    pub fn of_new(key: &Key) -> Names {
+        let failure = format!("could not create unique index \"{}\"", key.name());
+        Names { failure: CString::new(failure).unwrap_or_default(), ..Names::of(key) }
+    }
+}
+
+/// While alive, errors are given the names.
+pub struct Written<'a>(std::marker::PhantomData<&'a Names>);
+
+impl Written<'_> {
+    /// Of the key that is written from now on.
+    pub fn begin(names: &Names) -> Written<'_> {
+        WRITTEN.set(names);
+        Written(std::marker::PhantomData)
+    }
+}
+
+impl Drop for Written<'_> {
+    fn drop(&mut self) {
+        WRITTEN.set(std::ptr::null());
+    }
+}
+
+/// Has a violation that is met while a key is written name it as the user does. A plain-old frame.
+///
+/// # Safety
+/// `report` is a copy of the open report, about a violated constraint.
+pub unsafe fn speak_the_users(report: &ErrorData) {
+    const SCHEMA_NAME: c_int = b's' as c_int;
+    const TABLE_NAME: c_int = b't' as c_int;
+    const CONSTRAINT_NAME: c_int = b'n' as c_int;
+    let verbatim: *const c_char = c"%s".as_ptr();
+    // SAFETY: null, or the names of the key that is being written, further out on this stack; the
+    // fields of the report are null or C strings; the setters copy their arguments.
+    unsafe {
+        let Some(names) = WRITTEN.get().as_ref() else { return };
+        if report.constraint_name.is_null() {
+            return;
+        }
+        let own = CStr::from_ptr(report.constraint_name);
+        if !names.failure.is_empty() {
+            raw::errmsg_internal(verbatim, names.failure.as_ptr());
+        } else if let Some(message) = replaced(report.message, own, &names.key) {
+            raw::errmsg_internal(verbatim, message);
+        }
+        if !names.shows_values {
+            raw::errdetail_internal(c"Another row has the same key.".as_ptr());
+        } else if let Some(mut detail) = replaced(report.detail, &names.own_columns, &names.columns)
+        {
+            if !names.failure.is_empty() {
+                detail = replaced(detail, c"already exists", c"is duplicated").unwrap_or(detail);
+            }
+            raw::errdetail_internal(verbatim, detail);
+        }
+        raw::err_generic_string(SCHEMA_NAME, names.schema.as_ptr());
+        raw::err_generic_string(TABLE_NAME, names.table.as_ptr());
+        raw::err_generic_string(CONSTRAINT_NAME, names.key.as_ptr());
+    }
+}
+
+/// The text with the first `old` replaced; `None` if there is none.
+///
+/// SAFETY: null or a C string.
+unsafe fn replaced(text: *const c_char, old: &CStr, new: &CStr) -> Option<*const c_char> {
+    // SAFETY: the caller's; what is built is allocated where the report's copy is.
+    unsafe {
+        if text.is_null() || old.is_empty() {
+            return None;
+        }
+        let (text, old) = (CStr::from_ptr(text).to_bytes(), old.to_bytes());
+        let place = text.windows(old.len()).position(|part| part == old)?;
+        let mut built = std::mem::zeroed::<pg_sys::StringInfoData>();
+        raw::initStringInfo(&raw mut built);
+        for part in [&text[..place], new.to_bytes(), &text[place + old.len()..]] {
+            raw::appendBinaryStringInfo(&raw mut built, part.as_ptr().cast(), part.len() as c_int);
+        }
+        Some(built.data)
+    }
+}

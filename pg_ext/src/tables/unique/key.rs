@@ -1,0 +1,271 @@
+//! A key as its index and its trigger describe it.
+#![allow(unsafe_code)]
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::ffi::CString;
+use std::rc::Rc;
+
+use pg::Report;
+use pg::lists::cells;
+use pg::relation::{owner_of, qualified_name};
+use pg::strings::text_of;
+use pgrx::pg_sys::Oid;
+use pgrx::prelude::*;
+
+use crate::catalog::{ActingAs, queries, registry};
+use crate::partitions::lookup::find;
+
+/// Of the tables that hold the values of keys.
+pub const SCHEMA: &str = "shardman_unique";
+
+/// A unique key without the distribution columns.
+#[derive(Debug)]
+pub struct Key {
+    /// The table that it is a key of.
+    pub rel: Oid,
+    /// The unique index of that table.
+    pub index: Oid,
+    /// The table that holds its values.
+    pub entries: Oid,
+    /// The same as SQL.
+    pub kept_in: String,
+    /// Those of the key, then the distribution columns.
+    pub columns: Vec<Column>,
+    /// How many of them are the key's.
+    pub width: usize,
+    /// Whether it has expressions or a condition.
+    pub is_computed: bool,
+    /// False with NULLS NOT DISTINCT.
+    pub are_nulls_distinct: bool,
+    /// Whether it is INITIALLY DEFERRED, if it is DEFERRABLE.
+    pub deferral: Option<bool>,
+}
+
+/// A column, as values of it are handled.
+#[derive(Clone, Debug)]
+pub struct Column {
+    /// In the table; 0 for an expression.
+    pub number: i16,
+    /// Values are compared, not checked again: a domain's type stands for it.
+    pub type_oid: Oid,
+    /// What they are compared by; invalid for types without collations.
+    pub collation: Oid,
+    /// As PostgreSQL has it of types.
+    pub length: i16,
+    /// Whether a value is no pointer.
+    pub is_by_value: bool,
+    /// Whether its type is an array type.
+    pub is_array: bool,
+    /// Whether its values contain a `tsquery`, which may change on its way to another node.
+    pub has_tsquery: bool,
+    /// The operator that compares for equality, as SQL.
+    pub equals: String,
+}
+
+thread_local! {
+    /// By the OIDs of the index and of the table with the values.
+    static KNOWN: RefCell<HashMap<(Oid, Oid), Rc<Key>>> = RefCell::default();
+    /// By types.
+    static EQUALITIES: RefCell<HashMap<Oid, String>> = RefCell::default();
+}
+
+/// The keys of a table that is locked.
+pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
+    // SAFETY: guarded; the triggers are copied while the table is open, and there are as many as it says.
+    unsafe {
+        let table = pg_sys::relation_open(rel, pg_sys::NoLock as i32);
+        let triggers = pg_sys::CopyTriggerDesc((*table).trigdesc);
+        pg_sys::relation_close(table, pg_sys::NoLock as i32);
+        let is_ours = |trigger: &&pg_sys::Trigger| {
+            trigger.tgtype as u32 & pg_sys::TRIGGER_TYPE_ROW != 0
+                && text_of(pg_sys::get_func_name(trigger.tgfoid)) == "keep_unique"
+                && text_of(pg_sys::get_namespace_name(pg_sys::get_func_namespace(trigger.tgfoid)))
+                    == "shardman"
+        };
+        let all = triggers.as_ref().map(|it| fdw::of_description(it));
+        all.unwrap_or_default().iter().filter(is_ours).map(|it| key_of(rel, it)).collect()
+    }
+}
+
+/// The key that a trigger keeps.
+///
+/// # Safety
+/// A trigger of the table, or its copy on a partition.
+pub unsafe fn key_of(rel: Oid, trigger: &pg_sys::Trigger) -> Result<Rc<Key>, Report> {
+    // SAFETY: syscache look-ups by the trigger's name.
+    let index =
+        unsafe { pg_sys::get_relname_relid(trigger.tgname, pg_sys::get_rel_namespace(rel)) };
+    // SAFETY: there are as many arguments as it says.
+    let entries = (trigger.tgnargs > 0).then(|| unsafe { text_of(*trigger.tgargs) });
+    let entries = entries.and_then(|name| find(SCHEMA, &name));
+    let Some(entries) = entries.filter(|_| index != pg_sys::InvalidOid) else {
+        return Err(damaged("Its index or the table with its values is gone."));
+    };
+    if let Some(known) = KNOWN.with_borrow(|known| known.get(&(index, entries)).cloned()) {
+        return Ok(known);
+    }
+    let key = Rc::new(Key { entries, kept_in: qualified_name(entries), ..Key::of_index(index)? });
+    KNOWN.with_borrow_mut(|known| known.insert((index, entries), key.clone()));
+    Ok(key)
+}
+
+impl Key {
+    /// One that has no table for its values yet.
+    pub fn of_index(index: Oid) -> Result<Key, Report> {
+        // SAFETY: guarded; the index has a collation for each column of its key, and an expression for each
+        // without a number. An error leaves it to the transaction's end to close it.
+        unsafe {
+            let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
+            let form = &*(*opened).rd_index;
+            let (rel, are_nulls_distinct) = (form.indrelid, !form.indnullsnotdistinct);
+            let deferral =
+                (!form.indimmediate).then(|| is_initially_deferred(index)).transpose()?;
+            // It computes the constant parts of expressions.
+            let info = &*as_owner(rel, || pg_sys::BuildIndexInfo(opened));
+            let width = info.ii_NumIndexKeyAttrs as usize;
+            let mut expressions = cells::<pg_sys::Node>(info.ii_Expressions);
+            let mut columns = Vec::new();
+            for (at, number) in info.ii_IndexAttrNumbers[..width].iter().enumerate() {
+                let type_oid = match number {
+                    0 => pg_sys::exprType(expressions.next().unwrap_or_default()),
+                    number => pg_sys::get_atttype(rel, *number),
+                };
+                columns.push(Column::new(*number, type_oid, *(*opened).rd_indcollation.add(at))?);
+            }
+            pg_sys::index_close(opened, pg_sys::NoLock as i32);
+            columns.extend(distribution_columns(rel)?);
+            let is_computed = !info.ii_Expressions.is_null() || !info.ii_Predicate.is_null();
+            let (entries, kept_in) = (pg_sys::InvalidOid, String::new());
+            Ok(Key {
+                rel,
+                index,
+                entries,
+                kept_in,
+                columns,
+                width,
+                is_computed,
+                are_nulls_distinct,
+                deferral,
+            })
+        }
+    }
+
+    /// Whether it is there: the transaction may have dropped it.
+    pub fn exists(&self) -> bool {
+        // SAFETY: a syscache look-up.
+        unsafe { pg_sys::get_rel_relkind(self.entries) != 0 }
+    }
+
+    /// As the user calls it.
+    pub fn name(&self) -> String {
+        // SAFETY: a syscache look-up; a palloc'd name or null.
+        unsafe { text_of(pg_sys::get_rel_name(self.index)) }
+    }
+}
+
+fn is_initially_deferred(index: Oid) -> Result<bool, Report> {
+    let rows = queries::read_latest(
+        pg_sys::IndexRelationId,
+        "SELECT FROM pg_catalog.pg_constraint WHERE conindid OPERATOR(pg_catalog.=) $1 AND condeferred",
+        &[index.into()],
+    )?;
+    Ok(!rows.is_empty())
+}
+
+/// Runs functions of a table's owner, as PostgreSQL does for an index: with the owner's rights, and what they set is undone.
+pub fn as_owner<R>(rel: Oid, work: impl FnOnce() -> R) -> R {
+    let _acting = ActingAs::restricted(owner_of(rel));
+    // SAFETY: the level ends below, or with the transaction.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    let value = work();
+    // SAFETY: the level from above.
+    unsafe { pg_sys::AtEOXact_GUC(false, level) };
+    value
+}
+
+fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {
+    let registry = registry()?;
+    let table = registry.table_of(rel).ok_or_else(|| damaged("The table is not sharded."))?;
+    let column = |name: &String| {
+        let name = CString::new(name.as_str()).unwrap_or_default();
+        let (mut type_oid, mut typmod, mut collation) = Default::default();
+        // SAFETY: syscache look-ups of a column that exists.
+        let number = unsafe {
+            let number = pg_sys::get_attnum(rel, name.as_ptr());
+            pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
+            number
+        };
+        Column::new(number, type_oid, collation)
+    };
+    table.distribution_columns.iter().map(column).collect()
+}
+
+impl Column {
+    fn new(number: i16, type_oid: Oid, collation: Oid) -> Result<Column, Report> {
+        let (mut length, mut is_by_value) = (0, false);
+        // SAFETY: guarded look-ups.
+        let type_oid = unsafe {
+            pg_sys::get_typlenbyval(type_oid, &mut length, &mut is_by_value);
+            pg_sys::getBaseType(type_oid)
+        };
+        let equals = equality_of(type_oid)?;
+        // SAFETY: a guarded syscache look-up.
+        let is_array = unsafe { pg_sys::get_element_type(type_oid) } != pg_sys::InvalidOid;
+        let has_tsquery = fdw::find_within(type_oid, &|it| it == pg_sys::TSQUERYOID).is_some();
+        Ok(Column {
+            number,
+            type_oid,
+            collation,
+            length,
+            is_by_value,
+            is_array,
+            has_tsquery,
+            equals,
+        })
+    }
+}
+
+/// A function of ours that plans call.
+pub fn function(name: &str) -> Result<Oid, Report> {
+    let found = queries::look_up::<Oid>(
+        "SELECT oid FROM pg_catalog.pg_proc
+         WHERE proname OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND pronamespace OPERATOR(pg_catalog.=) 'shardman'::pg_catalog.regnamespace",
+        &[name.into()],
+    )?;
+    found.ok_or_else(|| damaged(&format!("The function shardman.{name}() is gone.")))
+}
+
+#[pg_extern(sql = false)]
+fn equality_operator(type_oid: Oid) -> Oid {
+    fdw::equality_operator(type_oid).unwrap_or(pg_sys::InvalidOid)
+}
+
+/// The operator that compares values of a type for equality, as SQL.
+pub fn equality_of(type_oid: Oid) -> Result<String, Report> {
+    if let Some(known) = EQUALITIES.with_borrow(|known| known.get(&type_oid).cloned()) {
+        return Ok(known);
+    }
+    let operator = equality_operator(type_oid);
+    let printed = queries::look_up::<String>(
+        "SELECT pg_catalog.format('OPERATOR(%I.%s)', n.nspname, o.oprname)
+         FROM pg_catalog.pg_operator AS o
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) o.oprnamespace
+         WHERE o.oid OPERATOR(pg_catalog.=) $1",
+        &[operator.into()],
+    )?;
+    let printed = printed.ok_or_else(|| damaged("Its values cannot be compared."))?;
+    EQUALITIES.with_borrow_mut(|known| known.insert(type_oid, printed.clone()));
+    Ok(printed)
+}
+
+/// What only a hand in the catalogues can bring about.
+pub fn damaged(detail: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "a unique key without the distribution columns is damaged",
+    )
+    .detail(detail)
+    .hint("Drop the key and make it anew.")
+}

@@ -1,0 +1,165 @@
+//! Finding the partition of a row by a unique key.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::c_char;
+
+use fdw::UniqueKey;
+use pg::relation::qualified_name;
+use pg::{Report, compat};
+use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
+use pgrx::prelude::*;
+
+use super::key::{equality_of, function, keys_of};
+use super::queries::{self, Sees};
+
+thread_local! {
+    /// Whether the statement that is being planned may look rows up.
+    static MAY_FIND: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The planner turns to a statement. Only those that a client sends look rows up: what a function runs may see
+/// rows of a statement that has not come to its end, of which the key's table knows nothing yet.
+/// Returns what [`end_planning`] is to be given: planning may need queries of its own.
+///
+/// # Safety
+/// Null or a C string.
+pub unsafe fn begin_planning(source: *const c_char) -> bool {
+    // SAFETY: reads a variable of the backend.
+    MAY_FIND.replace(!source.is_null() && source == unsafe { pg_sys::debug_query_string })
+}
+
+/// It is planned. An error leaves this out: the next statement begins anew.
+pub fn end_planning(outer: bool) {
+    MAY_FIND.set(outer);
+}
+
+/// Whether a client has sent the statement that is being planned.
+pub fn is_for_client() -> bool {
+    MAY_FIND.get()
+}
+
+/// The unique keys of a sharded table by which the statement that is being planned may look for rows.
+pub fn to_look_up(rel: Oid) -> Result<Vec<UniqueKey>, Report> {
+    if !is_for_client() {
+        return Ok(Vec::new());
+    }
+    // The table of a key that is deferred lacks rows of the transaction.
+    let plain = keys_of(rel)?.into_iter().filter(|key| !key.is_computed && key.deferral.is_none());
+    plain
+        .map(|key| {
+            let columns = key.columns[..key.width].iter().map(|column| column.number).collect();
+            Ok(UniqueKey { columns, kept_in: key.entries, finder: function("find_by_unique_key")? })
+        })
+        .collect()
+}
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_find_by_unique_key_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1
+}
+
+/// `shardman.find_by_unique_key()`: a distribution column of the row with these values; NULL if there
+/// is none. Plans call it with the table to look into, the place of the column, and the values. It is
+/// declared with one argument that users cannot give.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn find_by_unique_key_wrapper(call: FunctionCallInfo) -> Datum {
+    // SAFETY: PostgreSQL calls it; no destructor is live here.
+    unsafe {
+        let (value, is_null) = pg::callback(|| Ok(find(call)?));
+        (*call).isnull = is_null;
+        value
+    }
+}
+
+/// SAFETY: a call by the function manager.
+unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
+    // SAFETY: the caller's; as many arguments as it says, with the types that the expression says; guarded calls
+    // in the order that SPI asks for. The result is copied to where the caller's is.
+    unsafe {
+        let arguments = (*call).args.as_slice((*call).nargs as usize);
+        let [kept_in, place, values @ ..] = arguments else { return Err(for_plans_only()) };
+        if values.is_empty() {
+            return Err(for_plans_only());
+        }
+        if values.iter().any(|value| value.isnull) {
+            return Ok((Datum::null(), true));
+        }
+        let (kept_in, place) =
+            (Oid::from(kept_in.value.value() as u32), place.value.value() as i32);
+        let types = (2..arguments.len() as i32)
+            .map(|at| pg_sys::getBaseType(pg_sys::get_fn_expr_argtype((*call).flinfo, at)));
+        let types: Vec<_> = types.collect();
+        let mut values: Vec<_> = values.iter().map(|value| value.value).collect();
+        let nulls = vec![b' ' as c_char; values.len()];
+        let statement = statement(kept_in, place, values.len())?;
+        let _ahead = fdw::LookingAhead::begin();
+        queries::run(statement, types, &mut values, &nulls, Sees::Same, || only_value())?
+    }
+}
+
+/// The value of the rows that SPI has, in the caller's memory; and whether it is null, or there is none.
+///
+/// SAFETY: SPI is connected.
+unsafe fn only_value() -> Result<(Datum, bool), Report> {
+    // SAFETY: guarded calls; SPI's table has `numvals` rows of one column.
+    unsafe {
+        let Some(table) = pg_sys::SPI_tuptable.as_ref().filter(|table| table.numvals > 0) else {
+            return Ok((Datum::null(), true));
+        };
+        let (mut length, mut by_value) = (0, false);
+        let kind = pg_sys::SPI_gettypeid(table.tupdesc, 1);
+        pg_sys::get_typlenbyval(kind, &mut length, &mut by_value);
+        let value_at = |row| {
+            let mut is_null = false;
+            let value = pg_sys::SPI_getbinval(*table.vals.add(row), table.tupdesc, 1, &mut is_null);
+            (!is_null).then_some(value)
+        };
+        let first = value_at(0);
+        let is_same = |other| match (first, other) {
+            (Some(first), Some(other)) => compat::are_identical([first, other], by_value, length),
+            (first, other) => first == other,
+        };
+        if !(1..table.numvals as usize).map(value_at).all(is_same) {
+            return Err(seen_twice());
+        }
+        Ok(match first {
+            None => (Datum::null(), true),
+            Some(value) => (pg_sys::SPI_datumTransfer(value, by_value, length.into()), false),
+        })
+    }
+}
+
+/// The two rows may be in different partitions, and the plan reads one.
+fn seen_twice() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not serialize access due to concurrent delete",
+    )
+    .detail(
+        "This transaction has written a unique value that its snapshot still shows in another row.",
+    )
+    .hint("Run the transaction again.")
+}
+
+fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {
+    let condition = |number| {
+        // SAFETY: a syscache look-up. The key's columns are the table's first.
+        let own = unsafe { pg_sys::get_atttype(kept_in, number as i16) };
+        Ok(format!("k{number} {} ${number}", equality_of(own)?))
+    };
+    let conditions = (1..=width).map(condition).collect::<Result<Vec<_>, Report>>()?;
+    let (table, conditions) = (qualified_name(kept_in), conditions.join(" AND "));
+    Ok(format!("SELECT d{place} FROM {table} WHERE {conditions}"))
+}
+
+/// For a call by hand.
+pub fn for_plans_only() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        "this function is for the plans of shardman only",
+    )
+}

@@ -1,0 +1,40 @@
+//! Unique keys without the distribution columns.
+//!
+//! Such a key is an ordinary unique index, which compares the rows of each partition. For those of
+//! different partitions it has a sharded table of its own in the schema `shardman_unique`, distributed by
+//! the key (`making`). That holds the key and the distribution columns of each row, its *entry*, and is
+//! written in the same transaction: a trigger of ours, which has the name of the index, notes what rows mean
+//! for the key (`changes`), and the end of the statement writes that down (`writing`), or that of the transaction if the key is
+//! deferred (`deferring`).
+//!
+//! Statements about a value of the key look up in that table which partition its row is in (`finding`). So
+//! does INSERT with ON CONFLICT (`arbiters`, `conflict`).
+
+mod arbiters;
+mod changes;
+mod claims;
+mod conflict;
+mod create;
+mod deferral;
+mod entry;
+mod flush;
+mod key;
+mod lookup;
+mod missing;
+mod proposed;
+mod queries;
+mod statements;
+mod trigger;
+
+pub use arbiters::arbitrate_inserts;
+pub use changes::{are_noted, at_subtransaction, at_transaction, leave_to_statement};
+pub use claims::is_arbitrating;
+pub use create::{
+    computes_key_from, has_keys, keep_new_keys, leave_out_triggers, rebuild,
+    rebuild_after_truncate, tables_of_keys,
+};
+pub use flush::{end_statement, is_writing, set_constraints, speak_the_users, write_down};
+pub use key::equality_of;
+pub use lookup::{begin_planning, end_planning, to_look_up};
+pub use queries::{Sees, run_kept_as};
+pub use statements::{Later, before, can_be_kept};

@@ -1,0 +1,201 @@
+//! What utility statements mean for keys: PostgreSQL makes, renames and drops their indexes, and what keeps
+//! them follows.
+#![allow(unsafe_code)]
+
+use pg::Report;
+use pg::lists::{cells, list_of};
+use pg::relation::{check_owner, printed_name, relation_of, table_of_index};
+use pg::strings::text_of;
+use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::panic::ErrorReport;
+use pgrx::prelude::*;
+
+use super::create::{Keeper, drop_lost, has_keys, has_schema, is_making, keep_new_keys, keepers};
+use super::flush::write_down_table;
+use super::key::keys_of;
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{database, registry};
+use crate::node::session_kind::is_node_session;
+use crate::settings;
+
+/// What is done when the statement is done.
+pub enum Later {
+    /// It creates this table.
+    NewTable(*mut pg_sys::RangeVar),
+    /// It changes a sharded table, which had these keys.
+    Table(Oid, Vec<Keeper>),
+    /// It may take tables or indexes.
+    DropLost,
+}
+
+/// Whether the statement that begins may make such keys: this session will give them their tables.
+pub fn can_be_kept() -> bool {
+    is_users() && settings::sync_schema()
+}
+
+/// Whether a statement of now is a user's.
+fn is_users() -> bool {
+    // SAFETY: reads variables of the backend.
+    let is_otherwise = unsafe {
+        pg_sys::IsAbortedTransactionBlockState()
+            || pg_sys::creating_extension
+            || pg_sys::IsBinaryUpgrade
+    };
+    !is_otherwise
+        && !OwnWork::is_going_on()
+        && !is_making()
+        && database::in_cluster_database()
+        && !is_node_session()
+        && has_schema()
+}
+
+/// Looks at a statement before it runs.
+///
+/// # Safety
+/// A valid utility statement.
+pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Report> {
+    use pg_sys::NodeTag::*;
+    // SAFETY: the caller's; the tags name the structs.
+    unsafe {
+        let named = match (*statement).type_ {
+            T_IndexStmt => (*statement.cast::<pg_sys::IndexStmt>()).relation,
+            T_AlterTableStmt => (*statement.cast::<pg_sys::AlterTableStmt>()).relation,
+            T_RenameStmt => (*statement.cast::<pg_sys::RenameStmt>()).relation,
+            T_ReindexStmt => (*statement.cast::<pg_sys::ReindexStmt>()).relation,
+            T_CreateTrigStmt => (*statement.cast::<pg_sys::CreateTrigStmt>()).relation,
+            T_CreateStmt if is_users() => {
+                return Ok(Some(Later::NewTable(
+                    (*statement.cast::<pg_sys::CreateStmt>()).relation,
+                )));
+            }
+            T_DropStmt if is_users() => return before_drop(statement.cast()).map(Some),
+            T_DropOwnedStmt if is_users() => return Ok(Some(Later::DropLost)),
+            _ => return Ok(None),
+        };
+        let rel = if is_users() { relation_of(named).map(table_of_index) } else { None };
+        let Some(rel) = sharded(rel)? else { return Ok(None) };
+        if (*statement).type_ == T_ReindexStmt {
+            return warn_of_computed_keys(rel, relation_of(named)).map(|()| None);
+        }
+        let mut kept = if has_keys(rel)? { keepers(Some(rel))? } else { Vec::new() };
+        match (*statement).type_ {
+            T_AlterTableStmt => {
+                write_down_table(rel)?;
+                kept = release_columns(statement.cast(), rel, kept)?;
+            }
+            T_CreateTrigStmt => {
+                let create = &*statement.cast::<pg_sys::CreateTrigStmt>();
+                if create.replace {
+                    leave_alone(rel, &text_of(create.trigname), "replace")?;
+                }
+            }
+            T_RenameStmt => {
+                let rename = &*statement.cast::<pg_sys::RenameStmt>();
+                if rename.renameType == pg_sys::ObjectType::OBJECT_TRIGGER {
+                    leave_alone(rel, &text_of(rename.subname), "rename")?;
+                }
+            }
+            _ => {}
+        }
+        Ok(Some(Later::Table(rel, kept)))
+    }
+}
+
+/// After a function has been replaced, REINDEX is how users have an index follow it. `named` is the table or one index.
+fn warn_of_computed_keys(rel: Oid, named: Option<Oid>) -> Result<(), Report> {
+    let is_named = |index| [Some(rel), Some(index)].contains(&named);
+    for key in keys_of(rel)?.iter().filter(|key| key.is_computed && is_named(key.index)) {
+        let message =
+            format!("REINDEX does not compute the values of unique key \"{}\" again", key.name());
+        ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, message, pgrx::function_name!())
+            .set_detail("Rows of different partitions are compared by the values that were computed when they were written.")
+            .set_hint("If a function of the key gives other results now, drop the index and create it again.")
+            .report(PgLogLevel::WARNING);
+    }
+    Ok(())
+}
+
+impl Later {
+    /// Does it.
+    pub fn run(&self) -> Result<(), Report> {
+        // SAFETY: makes visible what the statement did.
+        unsafe { pg_sys::CommandCounterIncrement() };
+        let (rel, kept) = match self {
+            // SAFETY: the statement's own, which lives as long as it runs.
+            Later::NewTable(name) => (unsafe { relation_of(*name) }, &[][..]),
+            Later::Table(rel, kept) => (Some(*rel), &kept[..]),
+            Later::DropLost => return drop_lost(),
+        };
+        // Another table may have taken its place.
+        let Some(rel) = sharded(rel)? else { return Ok(()) };
+        // Other transactions may have changed keys while the statement waited for its turn.
+        for now in if matches!(self, Later::Table(..)) { keepers(Some(rel))? } else { Vec::new() } {
+            kept.iter()
+                .find(|it| it.triggers() == now.triggers())
+                .unwrap_or(&now)
+                .follow_index()?;
+        }
+        keep_new_keys(rel)
+    }
+}
+
+fn sharded(rel: Option<Oid>) -> Result<Option<Oid>, Report> {
+    let Some(rel) = rel else { return Ok(None) };
+    Ok(registry()?.table_of(rel).map(|table| table.rel))
+}
+
+/// PostgreSQL neither drops nor changes a column that a trigger names. So what keeps such keys goes, and is
+/// made anew if their indexes are. Returns the others.
+///
+/// SAFETY: a valid ALTER TABLE of `rel`.
+unsafe fn release_columns(
+    statement: *mut pg_sys::AlterTableStmt,
+    rel: Oid,
+    kept: Vec<Keeper>,
+) -> Result<Vec<Keeper>, Report> {
+    use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn};
+    // SAFETY: the caller's; these commands name a column.
+    let changed: Vec<_> = unsafe {
+        cells::<pg_sys::AlterTableCmd>((*statement).cmds)
+            .filter(|command| [AT_DropColumn, AT_AlterColumnType].contains(&(**command).subtype))
+            .map(|command| pg_sys::get_attnum(rel, (*command).name))
+            .collect()
+    };
+    let (gone, others): (Vec<_>, _) =
+        kept.into_iter().partition(|it| changed.iter().any(|column| it.watched.contains(column)));
+    for keeper in gone {
+        check_owner(rel)?;
+        keeper.remove()?;
+    }
+    Ok(others)
+}
+
+/// SAFETY: a valid DropStmt.
+unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<Later, Report> {
+    // SAFETY: the caller's; a trigger is named by a list of strings: its table's name, then its own.
+    unsafe {
+        if (*statement).removeType != pg_sys::ObjectType::OBJECT_TRIGGER {
+            return Ok(Later::DropLost);
+        }
+        for names in cells::<pg_sys::List>((*statement).objects) {
+            let mut names: Vec<_> = cells::<pg_sys::String>(names).collect();
+            let Some(trigger) = names.pop() else { continue };
+            if let Some(rel) = relation_of(pg_sys::makeRangeVarFromNameList(list_of(names))) {
+                leave_alone(rel, &text_of((*trigger).sval), "drop")?;
+            }
+        }
+    }
+    Ok(Later::DropLost)
+}
+
+/// A key without its triggers would be none.
+fn leave_alone(rel: Oid, trigger: &String, verb: &str) -> Result<(), Report> {
+    let all = keepers(Some(rel))?;
+    let Some(keeper) = all.iter().find(|it| it.triggers().contains(trigger)) else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+        format!("cannot {verb} trigger {trigger} on table {}", printed_name(rel)),
+    )
+    .detail(format!("It keeps the unique key \"{}\".", keeper.name))
+    .hint("It follows the key's index or constraint."))
+}

@@ -1,0 +1,73 @@
+//! `shardman.keep_unique()`: the trigger that notes changes.
+#![allow(unsafe_code)]
+
+use pg::Report;
+use pg::session::trigger_depth;
+use pg::strings::text_of;
+use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
+use pgrx::prelude::*;
+
+use super::changes::{Change, note};
+use super::entry::{check_portable, entry_of};
+use super::key::key_of;
+use super::{claims, create, flush};
+
+/// So many changes of a key are kept in memory, if they are all of rows that come.
+const MANY: usize = 10_000;
+
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pg_finfo_keep_unique_wrapper() -> &'static pg_sys::Pg_finfo_record {
+    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+    &V1
+}
+
+/// AFTER each row that changes, and AFTER TRUNCATE.
+#[allow(missing_docs)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C-unwind" fn keep_unique_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
+    // SAFETY: PostgreSQL calls it; no destructor is live here.
+    unsafe { pg::callback(|| Ok(keep(call)?)) }
+    Datum::null()
+}
+
+/// SAFETY: a call by the function manager.
+unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
+    // SAFETY: the caller's; the context of a trigger's call is its TriggerData.
+    unsafe {
+        let context = (*call).context;
+        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
+                "this function is for the triggers of unique keys only",
+            ));
+        }
+        let data = &*context.cast::<TriggerData>();
+        let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
+        if event == pg_sys::TRIGGER_EVENT_TRUNCATE {
+            flush::write_down_table((*data.tg_relation).rd_id)?;
+            let kept_in = text_of(*(*data.tg_trigger).tgargs);
+            return create::after_truncate((*data.tg_relation).rd_id, &kept_in);
+        }
+        let key = key_of((*data.tg_relation).rd_id, &*data.tg_trigger)?;
+        let (before, after) = match event {
+            pg_sys::TRIGGER_EVENT_INSERT => (None, Some(data.tg_trigtuple)),
+            pg_sys::TRIGGER_EVENT_DELETE => (Some(data.tg_trigtuple), None),
+            _ => (Some(data.tg_trigtuple), Some(data.tg_newtuple)),
+        };
+        let read = |row: HeapTuple| entry_of(&key, (*data.tg_relation).rd_att, row);
+        let (old, new) = (before.and_then(read), after.and_then(read));
+        if old == new {
+            return Ok(());
+        }
+        new.iter().try_for_each(|entry| check_portable(&key, entry))?;
+        let new = new.filter(|entry| !claims::take(&key, entry));
+        let index = key.index;
+        if (old.is_some() || new.is_some())
+            && note(Change { key, old, new }, trigger_depth()) >= MANY
+        {
+            flush::write_down_arrivals(index)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,77 @@
+//! How the changes of a partition name their rows, and how a copy finds these.
+
+use cluster::identifier::quote_identifier;
+use pg::Report;
+use pg::relation::printed_name;
+use pgrx::prelude::*;
+
+use crate::catalog::generated::run_generated;
+use crate::partitions::lookup::Leaf;
+
+/// Before a leaf is published: one without a primary key tells its rows apart by all columns.
+pub fn tell_rows_apart(leaf: &Leaf) -> Result<(), Report> {
+    if has_key(leaf.oid)? {
+        return Ok(());
+    }
+    if has_generated(leaf.oid, 'v')? {
+        return Err(keyless(leaf.parent));
+    }
+    identify(leaf.oid, "FULL")
+}
+
+/// Gives the copy of such a leaf in this schema an index that finds rows.
+pub fn make_finder(leaf: &Leaf, schema: &str) -> Result<(), Report> {
+    // By hash: every distribution column can be hashed, and has many values.
+    let (name, table, column) = (leaf.finder(), leaf.within(schema), quote_identifier(&leaf.key));
+    Ok(Spi::run(&format!("CREATE INDEX {name} ON {table} USING hash ({column})"))?)
+}
+
+/// Whether changes identify their rows by the replica identity that a table has by default. A key with
+/// a generated column does not serve: PostgreSQL sends no such column before version 18. Nor does one with a
+/// `reg*` value: once its object is dropped it is a number, which another row of the copy may have.
+pub fn has_key(leaf: pg_sys::Oid) -> Result<bool, Report> {
+    let types = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+        "SELECT (SELECT pg_catalog.array_agg(atttypid)
+                 FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid OPERATOR(pg_catalog.=) indrelid
+                 WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary AND indimmediate AND indisvalid
+                   AND attnum OPERATOR(pg_catalog.=) ANY (indkey[0:indnkeyatts OPERATOR(pg_catalog.-) 1])
+                 HAVING pg_catalog.bool_and(attgenerated OPERATOR(pg_catalog.=) ''))",
+        &[leaf.into()],
+    )?;
+    Ok(types.is_some_and(|types| {
+        types.iter().all(|it| fdw::find_within(*it, &fdw::names_an_object).is_none())
+    }))
+}
+
+/// Says how rows of a table and of its partitions are told apart.
+pub fn identify(table: pg_sys::Oid, by: &str) -> Result<(), Report> {
+    run_generated(&format!(
+        "SELECT pg_catalog.format('ALTER TABLE %I.%I REPLICA IDENTITY {by}', n.nspname, c.relname)
+         FROM pg_catalog.pg_partition_tree({}) AS t
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.relid
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace",
+        table.to_u32()
+    ))
+}
+
+/// Whether a table has generated columns: stored ones `s`, virtual ones `v`.
+pub fn has_generated(table: pg_sys::Oid, kind: char) -> Result<bool, Report> {
+    let found = Spi::get_one_with_args::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_attribute
+             WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attgenerated::pg_catalog.text OPERATOR(pg_catalog.=) $2
+               AND NOT attisdropped)",
+        &[table.into(), kind.to_string().into()],
+    )?;
+    Ok(found == Some(true))
+}
+
+/// PostgreSQL would refuse every UPDATE and DELETE meanwhile.
+fn keyless(table: pg_sys::Oid) -> Report {
+    let name = printed_name(table);
+    Report::new(
+        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        format!("cannot copy a partition of table {name}"),
+    )
+    .detail("It has virtual generated columns, and no primary key to tell its rows apart by.")
+    .hint(format!("ALTER TABLE {name} ADD PRIMARY KEY; then try again."))
+}

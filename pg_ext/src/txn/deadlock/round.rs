@@ -1,0 +1,158 @@
+//! Asking all nodes for their lock waits.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use cluster::deadlock::{Deadlock, NodeReport};
+use pg::Report;
+use pg::json::read_answer;
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+
+use super::victim;
+use crate::catalog::{Member, registry};
+use crate::node::identity::my_identity_if_any;
+use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous_pool::Dialogs;
+
+/// For one answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// For opening a session, which takes longer than an answer on a busy node.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node that did not answer is left out for this time: its transactions wait
+/// for it anyway, and the others' deadlocks are not to.
+const ABSENCE: Duration = Duration::from_secs(5);
+/// What the detector asks.
+const LOCKS: &str = "SELECT shardman.local_locks()::pg_catalog.text";
+
+/// Sessions with the other nodes, kept from round to round.
+#[derive(Default)]
+pub struct Observers {
+    sessions: Dialogs,
+    absent: HashMap<NodeId, Instant>,
+}
+
+/// What came of a question.
+#[derive(Default)]
+pub struct Answers {
+    /// Of each node that answered, ours too.
+    pub answers: Vec<(NodeId, String)>,
+    /// Nodes that did not, and why.
+    pub troubles: Vec<String>,
+}
+
+/// What came of a look at all locks.
+#[derive(Default)]
+pub struct Round {
+    /// One report of each node that answered, ours too.
+    pub reports: Vec<NodeReport>,
+    /// Nodes that did not, and why.
+    pub troubles: Vec<String>,
+}
+
+impl Observers {
+    /// Opens sessions with all other nodes that there are none with. One that
+    /// cannot be reached shows when it is asked.
+    pub fn open(&mut self) {
+        let Ok(Some(identity)) = my_identity_if_any() else { return };
+        let Ok(registry) = registry() else { return };
+        for member in registry.members().iter().filter(|member| member.id != identity.node_id) {
+            if !self.sessions.has(member)
+                && !self.is_absent(member.id)
+                && let Err(report) = self.session(member).map(drop)
+            {
+                self.note_absence(member, report);
+            }
+        }
+    }
+
+    /// All nodes' lock waits. Must run in a transaction with a snapshot, a new
+    /// one for each round.
+    pub fn look(&mut self) -> Result<Round, Report> {
+        let Answers { answers, troubles } = self.ask_all(LOCKS)?;
+        let reports =
+            answers.iter().map(|(_, text)| read_answer(text)).collect::<Result<_, _>>()?;
+        Ok(Round { reports, troubles })
+    }
+
+    /// Asks all nodes at the same time for the one value of a query. Must run
+    /// in a transaction with a snapshot.
+    pub fn ask_all(&mut self, question: &str) -> Result<Answers, Report> {
+        self.ask_all_within(question, PATIENCE)
+    }
+
+    /// The same where an answer may take longer.
+    pub fn ask_all_within(
+        &mut self,
+        question: &str,
+        patience: Duration,
+    ) -> Result<Answers, Report> {
+        let mut all = Answers::default();
+        let Some(identity) = my_identity_if_any()? else { return Ok(all) };
+        let registry = registry()?;
+        self.sessions.keep_only(registry.members());
+        let mut asked = Vec::new();
+        for member in registry.members().iter().filter(|member| member.id != identity.node_id) {
+            if self.is_absent(member.id) {
+                continue;
+            }
+            match self.session(member).and_then(|session| session.send(question)) {
+                Ok(ticket) => asked.push((member, ticket)),
+                Err(report) => all.troubles.push(self.note_absence(member, report)),
+            }
+        }
+        let deadline = Instant::now() + patience;
+        let own = Spi::get_one::<String>(question)?.unwrap_or_default();
+        all.answers.push((identity.node_id, own));
+        for (member, ticket) in asked {
+            match self.answer(member, ticket, question, deadline) {
+                Ok(text) => all.answers.push((member.id, text)),
+                Err(report) => all.troubles.push(self.note_absence(member, report)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Ends the wait of a deadlock's victim, on whatever node it is. False if
+    /// that wait is over or being ended.
+    pub fn end(&mut self, deadlock: &Deadlock, me: NodeId) -> Result<bool, Report> {
+        let (node, pid, since) = deadlock.wait_to_end();
+        let detail = deadlock.detail();
+        if node == me {
+            return Ok(victim::end_wait(pid, since, &detail));
+        }
+        let Some(session) = self.sessions.find(node) else { return Ok(false) };
+        let detail = quote_literal(&detail);
+        let sql = format!("SELECT shardman.end_wait({pid}, {since}, {detail})");
+        let ticket = session.send(&sql)?;
+        let rows = session.receive(ticket, &sql, Some(Instant::now() + PATIENCE))?;
+        Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
+    }
+
+    fn is_absent(&self, node: NodeId) -> bool {
+        self.absent.get(&node).is_some_and(|since| since.elapsed() < ABSENCE)
+    }
+
+    fn session(&mut self, member: &Member) -> Result<&mut Dialog, Report> {
+        self.sessions
+            .get(member, |member| Dialog::open_bounded_member_session(member, LOGIN_TIMEOUT))
+    }
+
+    fn answer(
+        &mut self,
+        member: &Member,
+        ticket: u64,
+        question: &str,
+        deadline: Instant,
+    ) -> Result<String, Report> {
+        let rows = self.session(member)?.receive(ticket, question, Some(deadline))?;
+        Ok(rows.into_iter().flatten().flatten().next().unwrap_or_default())
+    }
+
+    fn note_absence(&mut self, member: &Member, report: Report) -> String {
+        self.sessions.close(member.id);
+        self.absent.insert(member.id, Instant::now());
+        format!("could not look at node {}: {}", member.id, report.message)
+    }
+}

@@ -1,0 +1,274 @@
+//! The SQL-callable functions of locks and deadlocks.
+#![allow(unsafe_code)]
+
+use std::time::Duration;
+
+use cluster::NodeId;
+use cluster::deadlock::{Coordinator, Holder, WaitGraph};
+use pg::json::read_answer;
+use pg::{OrRaise, Report, clock, compat};
+use pgrx::prelude::*;
+use serde_json::Value;
+
+use super::round::Observers;
+use super::victim;
+use crate::catalog::registry;
+use crate::node::backend_slot::{self, places};
+use crate::rpc::node_session::wait_in_recv;
+
+/// Notes for whom this session works. Only the other end of a node session may
+/// say so.
+#[pg_extern(sql = false)]
+fn serve(node_id: i32, pid: i32, started: i64) {
+    check_is_member(NodeId(node_id.unsigned_abs())).or_raise();
+    backend_slot::serve(Coordinator { node: NodeId(node_id.unsigned_abs()), pid, started });
+    wait_in_recv();
+}
+
+/// The same when the other end has become another backend of that node.
+pub fn serve_another(node: &str, backend: &[String]) -> Result<(), Report> {
+    let read = |[pid, started]: &[String; 2]| {
+        Some(Coordinator {
+            node: NodeId(node.parse().ok()?),
+            pid: pid.parse().ok()?,
+            started: started.parse().ok()?,
+        })
+    };
+    let coordinator = backend.try_into().ok().and_then(read).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+            "could not read which backend of another node a session works for",
+        )
+    })?;
+    check_is_member(coordinator.node)?;
+    backend_slot::serve(coordinator);
+    Ok(())
+}
+
+/// A server that was removed from the cluster may still have its credential.
+fn check_is_member(node: NodeId) -> Result<(), Report> {
+    let registry = registry()?;
+    // Before the first list of members has come nobody is refused.
+    if registry.members().is_empty() || registry.member(node).is_some() {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_SQLSERVER_REJECTED_ESTABLISHMENT_OF_SQLCONNECTION,
+        format!("node {node} was removed from the cluster"),
+    )
+    .hint("The rows of its partitions are still in schema shardman_data of that server."))
+}
+
+/// What backends tell of themselves: the nodes that each one's transaction has
+/// turned to, and for whom it works.
+#[pg_extern(sql = false)]
+#[allow(clippy::type_complexity)]
+fn backend_places() -> TableIterator<
+    'static,
+    (
+        name!(pid, i32),
+        name!(coordinates, Vec<i32>),
+        name!(node_id, Option<i32>),
+        name!(coordinator, Option<i32>),
+        name!(started, Option<i64>),
+    ),
+> {
+    let mut rows = Vec::new();
+    // SAFETY: the first PGPROCs are the backends', as many as there are places;
+    // what is read of them may change any time.
+    unsafe {
+        let processes = (*pg_sys::ProcGlobal).allProcs;
+        for at in 0..places().len() {
+            let process = processes.add(at);
+            let (pid, transaction) = ((*process).pid, compat::transaction_of(process));
+            let Some(place) = places().get(compat::process_number(process)) else { continue };
+            if pid == 0 || transaction == 0 {
+                continue;
+            }
+            let nodes = place.coordinates(transaction).into_iter().map(|node| node as i32);
+            let serves = place.serves(pid);
+            rows.push((
+                pid,
+                nodes.collect(),
+                serves.map(|c| c.node.0 as i32),
+                serves.map(|c| c.pid),
+                serves.map(|c| c.started),
+            ));
+        }
+    }
+    TableIterator::new(rows)
+}
+
+/// Backends that wait for the right to change the schema, and since when; 0 for the one
+/// that has it.
+#[pg_extern(sql = false)]
+fn schema_waits() -> TableIterator<'static, (name!(pid, i32), name!(since, i64))> {
+    // SAFETY: the first PGPROCs are the backends', as many as there are places; what is read of
+    // them may change any time.
+    let waits = (0..places().len()).filter_map(|at| unsafe {
+        let process = (*pg_sys::ProcGlobal).allProcs.add(at);
+        let since = places().get(compat::process_number(process))?.schema_since()?;
+        Some(((*process).pid, since))
+    });
+    TableIterator::new(waits.collect::<Vec<_>>())
+}
+
+/// Ends a wait for a lock with a deadlock's error.
+#[pg_extern(sql = false)]
+fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
+    victim::end_wait(pid, since, detail)
+}
+
+/// What each node answers to a question about it; nodes that cannot be reached
+/// are left out with a WARNING. The questions are fixed: everyone may ask some, members of
+/// `pg_monitor` all.
+#[pg_extern(sql = false)]
+fn on_all_nodes(
+    question: &str,
+) -> TableIterator<'static, (name!(node_id, i32), name!(answer, pgrx::JsonB))> {
+    let Some(Question { query, is_public, timeout }) = Question::named(question) else {
+        let code = PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE;
+        Report::new(code, format!("unrecognized question \"{question}\"")).raise()
+    };
+    // The function runs with its owner's rights: the outer user is who asks.
+    // SAFETY: reads this process's state; a guarded look-up.
+    let is_monitor = unsafe {
+        pg_sys::has_privs_of_role(pg_sys::GetOuterUserId(), pg_sys::ROLE_PG_MONITOR.into())
+    };
+    if !is_public && !is_monitor {
+        let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
+        Report::new(code, "permission denied to ask all nodes for their health and statistics")
+            .detail("Only members of the role pg_monitor may.")
+            .raise()
+    }
+    let all = Observers::default().ask_all_within(&query, timeout).or_raise();
+    all.troubles.iter().for_each(|trouble| warning!("{trouble}"));
+    let answers = all.answers.into_iter().map(|(node, text)| {
+        // An answer that is NULL comes as an empty text.
+        let answer = if text.is_empty() { Value::Null } else { read_answer(&text).or_raise() };
+        (node.0 as i32, pgrx::JsonB(answer))
+    });
+    TableIterator::new(answers)
+}
+
+/// PostgreSQL's views that are shown of all nodes.
+const VIEWS: [&str; 16] = [
+    "pg_locks",
+    "pg_prepared_xacts",
+    "pg_replication_slots",
+    "pg_stat_activity",
+    "pg_stat_archiver",
+    "pg_stat_database",
+    "pg_stat_progress_analyze",
+    "pg_stat_progress_basebackup",
+    "pg_stat_progress_cluster",
+    "pg_stat_progress_copy",
+    "pg_stat_progress_create_index",
+    "pg_stat_progress_vacuum",
+    "pg_stat_replication",
+    "pg_stat_statements",
+    "pg_stat_user_indexes",
+    "pg_stat_user_tables",
+];
+
+/// What [`on_all_nodes`] asks each node.
+struct Question {
+    query: String,
+    /// Whether every user may ask it, or members of `pg_monitor` only.
+    is_public: bool,
+    timeout: Duration,
+}
+
+impl Question {
+    fn named(name: &str) -> Option<Question> {
+        const SHORT: Duration = Duration::from_secs(2);
+        /// With thousands of tables and a busy server it takes seconds to look at all of them.
+        const LONG: Duration = Duration::from_secs(8);
+        let view = format!("local_rows('{name}')");
+        let (call, is_public, timeout) = match name {
+            "counters" => ("local_transaction_counters()", true, SHORT),
+            "transactions" => ("local_transactions()", true, SHORT),
+            "moves" => ("local_moves()", true, SHORT),
+            "replicas" => ("local_replicas()", true, SHORT),
+            "leftovers" => ("local_leftovers()", true, LONG),
+            "health" => ("local_health()", false, LONG),
+            "links" => ("local_links()", false, LONG),
+            "schema" => ("local_schema()", false, LONG),
+            "server" => ("local_server()", false, LONG),
+            "parts" => ("local_parts()", false, LONG),
+            _ if VIEWS.contains(&name) => (view.as_str(), false, LONG),
+            _ => return None,
+        };
+        let query = format!("SELECT shardman.{call}::pg_catalog.text");
+        Some(Question { query, is_public, timeout })
+    }
+}
+
+type Edge = (
+    name!(waiter, String),
+    name!(waiter_node, i32),
+    name!(waiter_pid, i32),
+    name!(blocker, String),
+    name!(blocker_node, i32),
+    name!(blocker_pid, i32),
+    name!(node, i32),
+    name!(pid, i32),
+    name!(holder, String),
+    name!(mode, String),
+    name!(object, String),
+    name!(relation, Option<String>),
+    name!(since, Option<TimestampWithTimeZone>),
+);
+
+/// Who waits for whom, over all nodes.
+#[pg_extern(sql = false)]
+#[allow(clippy::type_complexity)]
+fn all_lock_waits() -> TableIterator<
+    'static,
+    (
+        name!(waiter, String),
+        name!(waiter_node, i32),
+        name!(waiter_pid, i32),
+        name!(blocker, String),
+        name!(blocker_node, i32),
+        name!(blocker_pid, i32),
+        name!(node, i32),
+        name!(pid, i32),
+        name!(holder, String),
+        name!(mode, String),
+        name!(object, String),
+        name!(relation, Option<String>),
+        name!(since, Option<TimestampWithTimeZone>),
+    ),
+> {
+    let round = Observers::default().look().or_raise();
+    round.troubles.iter().for_each(|trouble| warning!("{trouble}"));
+    let graph = WaitGraph::join(&round.reports);
+    let rows: Vec<Edge> = graph
+        .edges()
+        .iter()
+        .map(|edge| {
+            let holder = match &edge.holder {
+                Holder::Process(pid, _) | Holder::Token(pid, _) => format!("process {pid}"),
+                Holder::Prepared(gid) => format!("prepared transaction {gid}"),
+            };
+            let since = TimestampWithTimeZone::try_from(edge.since - clock::EPOCH).ok();
+            (
+                edge.waiter.to_string(),
+                edge.waiter.node.0 as i32,
+                edge.waiter.pid,
+                edge.blocker.to_string(),
+                edge.blocker.node.0 as i32,
+                edge.blocker.pid,
+                edge.at.0 as i32,
+                edge.pid,
+                holder,
+                edge.mode.clone(),
+                edge.object.clone(),
+                edge.relation.clone(),
+                since,
+            )
+        })
+        .collect();
+    TableIterator::new(rows)
+}

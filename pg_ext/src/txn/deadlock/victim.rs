@@ -1,0 +1,187 @@
+//! Making a waiting transaction give way, as PostgreSQL's own detector would:
+//! with 40P01 at the place where it waits.
+//!
+//! A server has no way to raise an error in another backend but to cancel its
+//! statement. So the verdict is laid down in the backend's place, the statement
+//! is cancelled, and that one "canceling statement" is turned into what it is when it
+//! passes by (`passing_errors`).
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_char, c_int};
+use std::sync::atomic::Ordering;
+
+use pg::clock::EPOCH;
+use pg::compat::{self, raw};
+use pgrx::prelude::*;
+
+use crate::node::backend_slot::{LONGEST_DETAIL, cut, my_place, places};
+use crate::node::serving;
+use crate::txn::counters::note_deadlock;
+
+/// No verdict.
+const NONE: u32 = 0;
+/// One is being laid down.
+const WRITING: u32 = 1;
+/// One is there.
+const GIVEN: u32 = 2;
+
+/// Ends a wait for a lock, or for the right to change the schema, with 40P01, if the process still waits as it did
+/// `since` (microseconds of the Unix epoch). False if it does not, or if
+/// somebody is ending it already.
+pub fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
+    // SAFETY: finds the PGPROC or null; PGPROCs are never freed, and what is
+    // read may change any time, which is why the backend looks again.
+    unsafe {
+        let process = pg_sys::BackendPidGetProc(pid);
+        if process.is_null() {
+            return false;
+        }
+        let transaction = compat::transaction_of(process);
+        // The leader of a parallel query stands for its workers' waits.
+        let processes = (*pg_sys::ProcGlobal).allProcs;
+        let mut others = (0..places().len()).map(|at| processes.add(at));
+        let waits_for_schema = places()
+            .get(compat::process_number(process))
+            .is_some_and(|place| place.schema_since() == Some(since));
+        let still_waits = waits_for_schema
+            || others.any(|other| {
+                (other == process || (*other).lockGroupLeader == process)
+                    && !(*other).waitLock.is_null()
+                    && waiting_since(other) == since
+            });
+        transaction != 0 && still_waits && condemn(process, since, detail)
+    }
+}
+
+/// Cancels what a process is at, with 40001: a log has decided about rows that it
+/// holds. False if somebody is ending it already.
+pub fn give_way(pid: i32, detail: &str) -> bool {
+    // SAFETY: finds the PGPROC or null; PGPROCs are never freed.
+    unsafe {
+        let process = pg_sys::BackendPidGetProc(pid);
+        !process.is_null() && condemn(process, 0, detail)
+    }
+}
+
+/// Whether a process has appended changes to a log.
+pub fn has_asked_log(pid: i32) -> bool {
+    // SAFETY: as above.
+    unsafe {
+        let process = pg_sys::BackendPidGetProc(pid);
+        let place =
+            if process.is_null() { None } else { places().get(compat::process_number(process)) };
+        place.is_some_and(|place| place.asked_log.load(Ordering::Acquire) != 0)
+    }
+}
+
+/// Lays down a verdict and cancels the statement.
+///
+/// SAFETY: a valid PGPROC.
+unsafe fn condemn(process: *mut pg_sys::PGPROC, since: i64, detail: &str) -> bool {
+    // SAFETY: the caller's; what is read may change any time, which is why the
+    // backend looks again.
+    unsafe {
+        let transaction = compat::transaction_of(process);
+        if transaction == 0 {
+            return false;
+        }
+        let Some(place) = places().get(compat::process_number(process)) else { return false };
+        let verdict = &place.verdict;
+        let state = verdict.state.load(Ordering::Acquire);
+        let is_this = verdict.transaction.load(Ordering::Relaxed) == transaction
+            && verdict.since.load(Ordering::Relaxed) == since;
+        if state == WRITING || (state == GIVEN && is_this) {
+            return false;
+        }
+        let (acquire, relaxed) = (Ordering::Acquire, Ordering::Relaxed);
+        if verdict.state.compare_exchange(state, WRITING, acquire, relaxed).is_err() {
+            return false;
+        }
+        let detail = cut(detail);
+        for (to, from) in verdict.detail.iter().zip(detail.as_bytes()) {
+            to.store(*from, relaxed);
+        }
+        verdict.length.store(detail.as_bytes().len() as u32, relaxed);
+        verdict.since.store(since, relaxed);
+        verdict.transaction.store(transaction, relaxed);
+        verdict.state.store(GIVEN, Ordering::Release);
+        libc::kill((*process).pid, libc::SIGINT) == 0
+    }
+}
+
+/// Since when a process has been waiting for a lock, in microseconds of the
+/// Unix epoch.
+///
+/// # Safety
+/// `process` is a valid PGPROC.
+pub unsafe fn waiting_since(process: *const pg_sys::PGPROC) -> i64 {
+    // SAFETY: the caller's; eight aligned bytes, which others may be writing.
+    let since = unsafe { std::ptr::read_volatile(&raw const (*process).waitStart.value) };
+    since as i64 + EPOCH
+}
+
+/// Turns the cancellation that carries out a verdict into what it is. A plain-old frame.
+///
+/// # Safety
+/// Called by errfinish with a report open.
+pub unsafe fn pass_verdict() {
+    const CANCELED: c_int = PgSqlErrorCode::ERRCODE_QUERY_CANCELED as c_int;
+    const SERIALIZATION: c_int = PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE as c_int;
+    const DEADLOCK: c_int = PgSqlErrorCode::ERRCODE_T_R_DEADLOCK_DETECTED as c_int;
+    const NOT_FOUND: [c_int; 5] = [
+        PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE as c_int,
+        PgSqlErrorCode::ERRCODE_UNDEFINED_COLUMN as c_int,
+        PgSqlErrorCode::ERRCODE_UNDEFINED_FUNCTION as c_int,
+        PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT as c_int,
+        PgSqlErrorCode::ERRCODE_INVALID_SCHEMA_NAME as c_int,
+    ];
+    // SAFETY: per the contract; the setters copy their arguments.
+    unsafe {
+        let code = raw::geterrcode();
+        if NOT_FOUND.contains(&code) && serving::may_lack_names() {
+            raw::errcode(SERIALIZATION);
+            raw::errdetail_internal(
+                c"This node has not applied all changes of the schema yet.".as_ptr(),
+            );
+            raw::errhint(c"Retry the transaction.".as_ptr());
+        }
+        if code != CANCELED {
+            return;
+        }
+        let mut detail = [0u8; LONGEST_DETAIL + 1];
+        if let Some(is_deadlock) = take_verdict(&mut detail) {
+            if is_deadlock {
+                note_deadlock();
+                raw::errcode(DEADLOCK);
+                raw::errmsg(c"deadlock detected".as_ptr());
+            } else {
+                raw::errcode(SERIALIZATION);
+                raw::errmsg(
+                    c"could not serialize access due to a concurrent change on another node"
+                        .as_ptr(),
+                );
+            }
+            let detail = CStr::from_bytes_until_nul(&detail).unwrap_or_default();
+            let verbatim: *const c_char = c"%s".as_ptr();
+            raw::errdetail_internal(verbatim, detail.as_ptr());
+        }
+    }
+}
+
+/// Whether the verdict on this backend's running transaction is about a deadlock;
+/// once.
+fn take_verdict(detail: &mut [u8; LONGEST_DETAIL + 1]) -> Option<bool> {
+    let place = my_place()?;
+    let verdict = &place.verdict;
+    if verdict.state.load(Ordering::Acquire) != GIVEN {
+        return None;
+    }
+    let is_meant = verdict.transaction.load(Ordering::Relaxed) == compat::local_transaction_id();
+    let length = verdict.length.load(Ordering::Relaxed) as usize;
+    for (to, from) in detail.iter_mut().zip(&verdict.detail).take(length) {
+        *to = from.load(Ordering::Relaxed);
+    }
+    let is_deadlock = verdict.since.load(Ordering::Relaxed) != 0;
+    verdict.state.store(NONE, Ordering::Release);
+    is_meant.then_some(is_deadlock)
+}

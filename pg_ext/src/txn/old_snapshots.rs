@@ -1,0 +1,170 @@
+//! A snapshot that was taken before a partition moved.
+//!
+//! Of the partition it sees nothing: on the source the table is gone, on the
+//! destination the rows were written after it was taken. Under READ COMMITTED, too,
+//! a snapshot may be older than the locks that its statement has waited for
+//! (EXECUTE, statements of stable functions). So a statement that uses a table of
+//! the group with a snapshot that does not see the move gets a new one, if it may,
+//! or is told to run the transaction again. The same holds for tables that were filled
+//! with the rows of others, and for copies of replicated tables that have caught up (`ddl::note_switch`).
+#![allow(unsafe_code)]
+
+use cluster::TableId;
+use cluster::sharding::LeafName;
+use pg::lists::cells;
+use pg::relation::relation_of;
+use pg::strings::text_of;
+use pg::{Report, transaction};
+use pgrx::prelude::*;
+
+use super::statement_snapshot::renew_snapshot;
+use crate::catalog::relation::{changed_concurrently, is_leaf_schema};
+use crate::catalog::{Registry, database, last_move_if_known, registry};
+
+/// Whether a move may have come after the statement's snapshot: one comparison
+/// where the registry has been read. Raises nothing.
+///
+/// # Safety
+/// `statement` is about to be started.
+pub unsafe fn may_be_old(statement: *mut pg_sys::QueryDesc) -> bool {
+    let Some(last_move) = last_move_if_known() else { return true };
+    let Some(last_move) = last_move else { return false };
+    // SAFETY: the caller's; null or a valid snapshot.
+    let Some(snapshot) = (unsafe { (*statement).snapshot.as_ref() }) else { return false };
+    // As ids precede each other: one that is too long ago to tell is looked at.
+    let distance = (last_move as u32).wrapping_sub(snapshot.xmin.into_inner());
+    distance.cast_signed() >= 0
+}
+
+/// Refuses the statement if it uses a table whose partitions have moved since its
+/// snapshot was taken.
+///
+/// # Safety
+/// `statement` is about to be started.
+pub unsafe fn check_snapshot(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
+    if !database::in_cluster_database() {
+        return Ok(());
+    }
+    // SAFETY: the caller's; a valid plan's range table holds RangeTblEntry nodes.
+    unsafe {
+        let snapshot = (*statement).snapshot;
+        let plan = (*statement).plannedstmt;
+        let entries = cells::<pg_sys::RangeTblEntry>((*plan).rtable);
+        // Nothing else may be looked at here: the shard map is read by statements, too.
+        let tables: Vec<_> = entries.filter(|entry| may_move(*entry)).collect();
+        if snapshot.is_null() || tables.is_empty() {
+            return Ok(());
+        }
+        let registry = registry()?;
+        for entry in tables {
+            if is_too_old(snapshot, &registry, (*entry).relid) {
+                let is_fixed = transaction::isolation() >= pg_sys::XACT_REPEATABLE_READ;
+                if is_fixed || !renew_snapshot(statement) {
+                    return Err(too_old(&registry, (*entry).relid));
+                }
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The same for COPY of a table to somewhere, which reads it without the executor. Its snapshot is its portal's.
+///
+/// # Safety
+/// `copy` is a valid statement that is about to run.
+pub unsafe fn check_snapshot_of_copy(copy: *mut pg_sys::CopyStmt) -> Result<(), Report> {
+    // SAFETY: the statement is valid, and so is the active snapshot.
+    unsafe {
+        let is_read = !(*copy).is_from && pg_sys::ActiveSnapshotSet();
+        let Some(rel) = relation_of((*copy).relation).filter(|_| is_read) else { return Ok(()) };
+        let was_managed = registry()?.managed_id(rel).is_some();
+        // COPY takes the same lock, and hears of the table's last changes with it.
+        pg_sys::LockRelationOid(rel, pg_sys::AccessShareLock as i32);
+        let registry = registry()?;
+        // A conversion puts another table in its place, whose rows the snapshot does not see.
+        if let Some(now) = relation_of((*copy).relation).filter(|now| *now != rel)
+            && registry.table_of(now).is_none()
+            && (was_managed || registry.managed_id(now).is_some())
+        {
+            return Err(changed_concurrently(now));
+        }
+        // A sharded table is read by a query.
+        if registry.table_of(rel).is_none()
+            && is_too_old(pg_sys::GetActiveSnapshot(), &registry, rel)
+        {
+            return Err(too_old(&registry, rel));
+        }
+    }
+    Ok(())
+}
+
+/// SAFETY: `snapshot` is valid.
+unsafe fn is_too_old(snapshot: pg_sys::Snapshot, registry: &Registry, rel: pg_sys::Oid) -> bool {
+    let group = group_of(registry, rel);
+    let moves = registry.moved().iter().filter(|(moved, _)| Some(*moved) == group);
+    // SAFETY: the snapshot is valid.
+    moves
+        .map(|(_, by)| *by)
+        .chain(registry.switched_by(rel))
+        .any(|by| unsafe { !sees(snapshot, by) })
+}
+
+/// Whether it is a table and no catalogue.
+///
+/// SAFETY: `entry` is valid.
+unsafe fn may_move(entry: *mut pg_sys::RangeTblEntry) -> bool {
+    // SAFETY: the caller's.
+    unsafe {
+        (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
+            && (*entry).relid.to_u32() >= pg_sys::FirstNormalObjectId
+            && pg_sys::get_rel_namespace((*entry).relid)
+                != pg_sys::get_namespace_oid(c"shardman".as_ptr(), true)
+    }
+}
+
+/// The colocation group of a sharded table or of a leaf.
+fn group_of(registry: &Registry, rel: pg_sys::Oid) -> Option<TableId> {
+    if let Some(table) = registry.table_of(rel) {
+        return Some(table.group_id);
+    }
+    // SAFETY: a syscache look-up; a palloc'd name or null.
+    let name = is_leaf_schema(rel).then(|| unsafe { text_of(pg_sys::get_rel_name(rel)) })?;
+    registry.table(LeafName::parse(&name)?.table).map(|table| table.group_id)
+}
+
+/// Whether a snapshot sees a transaction of this node that has committed, or is the running one.
+///
+/// SAFETY: `snapshot` is valid.
+unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
+    // SAFETY: the caller's; the next id is read under its lock.
+    unsafe {
+        let next = pg_sys::ReadNextFullTransactionId().value;
+        // Ids that the snapshot could not tell from later ones are long over.
+        if next.saturating_sub(transaction) > u64::from(u32::MAX / 4) {
+            return true;
+        }
+        let transaction = pg_sys::TransactionId::from(transaction as u32);
+        pg_sys::TransactionIdIsCurrentTransactionId(transaction)
+            || !pg_sys::XidInMVCCSnapshot(transaction, snapshot)
+    }
+}
+
+fn too_old(registry: &Registry, rel: pg_sys::Oid) -> Report {
+    // SAFETY: a syscache look-up; a palloc'd name or null.
+    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    if registry.replicated_of(rel).is_some() {
+        return Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            format!("could not read replicated table \"{name}\" as of the transaction's snapshot"),
+        )
+        .detail("This node's copy was filled, or has caught up with the others, since the snapshot was taken.")
+        .hint("Run the transaction again.");
+    }
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!("could not read \"{name}\" with a snapshot from before a move"),
+    )
+    .detail("Its rows have moved since the transaction's snapshot was taken.")
+    .hint("Run the transaction again.")
+}

@@ -1,0 +1,37 @@
+//! Finishing what a crash interrupted: participants that are still prepared.
+//!
+//! Each node answers for the transactions that it coordinated. Of those that it
+//! takes part in and whose coordinator cannot be asked, it asks the other
+//! participants. The rules are in `cluster::txn`.
+//!
+//! After a failover to replicas the metadata log answers for the failed node (`failover`).
+//! Transactions that block a failover are ended (`unblocking`), and so are sessions that hold locks
+//! for a node that is down (`abandoned`).
+
+mod abandoned;
+mod background;
+mod decision;
+mod elsewhere;
+mod failover;
+mod local;
+mod nodes;
+mod orphans;
+mod outcome;
+mod pass;
+mod sql;
+mod unblocker;
+
+use crate::node::{incarnation, outages};
+
+pub use decision::{record_commit, record_part};
+pub use elsewhere::decided_elsewhere;
+pub use failover::{forget_overruled_decisions, record_outcome};
+pub use unblocker::{Unblocker, mark_finishing, mark_promotion};
+
+/// Registers the worker and what has to happen at each start of the server.
+/// Called while the library is preloaded.
+pub fn init() {
+    incarnation::install();
+    background::register();
+    fdw::learn_outages_from(outages::latest);
+}

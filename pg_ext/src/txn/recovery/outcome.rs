@@ -1,0 +1,92 @@
+//! What this node answers when another one asks for a transaction's outcome.
+
+use std::time::Duration;
+
+use cluster::txn::{Answer, Gid, LocalOutcome};
+use pg::Report;
+use pgrx::prelude::*;
+
+use super::decision::{decision_of, promise_abort};
+use super::failover::decided_by_failover;
+use super::local::outcome_here;
+use crate::catalog::ActingAs;
+use crate::node::identity::my_identity;
+use crate::node::serving;
+use crate::txn::sync_commit::wait;
+
+/// How long a promise waits for a PREPARE that is under way.
+const PROMISE_BOUND: &str = "1s";
+/// How long a coordinator waits for its standby and replica nodes before it reports a commit.
+const FOLLOWERS_BOUND: Duration = Duration::from_secs(1);
+
+/// The answer. If it is that the transaction is aborted, that has been made
+/// sure of in the running transaction.
+pub fn answer(gid: &Gid) -> Result<Answer, Report> {
+    let me = my_identity()?.node_id;
+    if gid.transaction.coordinator == me {
+        return as_coordinator(gid);
+    }
+    if let Some(answer) = decided(gid)? {
+        return Ok(answer);
+    }
+    if let Some(answer) = after_failover(gid)? {
+        return Ok(answer);
+    }
+    if is_prepared_here(gid)? {
+        return Ok(Answer::Prepared);
+    }
+    if !gid.participants.contains(&me) {
+        return Ok(Answer::Unknown);
+    }
+    Spi::run(&format!("SET LOCAL lock_timeout = '{PROMISE_BOUND}'"))?;
+    promise_abort(gid)?;
+    Ok(decided(gid)?.unwrap_or(Answer::Unknown))
+}
+
+/// First whether it is over, then the row: the other way round a commit in
+/// between would look like an abort.
+fn as_coordinator(gid: &Gid) -> Result<Answer, Report> {
+    let outcome = outcome_here(gid.transaction)?;
+    let is_committed = decision_of(gid.transaction)?.is_some();
+    // A failover would undo a commit that the followers lack.
+    if is_committed && !wait::has_standby_all(FOLLOWERS_BOUND) {
+        return Ok(Answer::Prepared);
+    }
+    // Asked last: this node stops waiting for its followers when it learns of its failover.
+    if let Some(answer) = after_failover(gid)? {
+        return Ok(answer);
+    }
+    Ok(match (outcome, is_committed) {
+        (LocalOutcome::InProgress, _) => Answer::Prepared,
+        (_, true) => Answer::Committed,
+        (LocalOutcome::Over, false) => Answer::Aborted,
+        (LocalOutcome::Unknown, false) => Answer::Unknown,
+    })
+}
+
+fn after_failover(gid: &Gid) -> Result<Option<Answer>, Report> {
+    if !serving::is_confirmed() {
+        return Ok(None);
+    }
+    let answer = |is_committed| if is_committed { Answer::Committed } else { Answer::Aborted };
+    Ok(decided_by_failover(gid)?.map(answer))
+}
+
+fn decided(gid: &Gid) -> Result<Option<Answer>, Report> {
+    let answer = |is_commit| if is_commit { Answer::Committed } else { Answer::Aborted };
+    Ok(decision_of(gid.transaction)?.map(|decision| answer(decision.is_commit)))
+}
+
+fn is_prepared_here(gid: &Gid) -> Result<bool, Report> {
+    let transaction = gid.transaction;
+    let prefix =
+        format!("sc_{}_{}_{}_", transaction.coordinator, transaction.life.0, transaction.xid);
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let found = Spi::get_one_with_args::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_prepared_xacts
+                        WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
+                          AND pg_catalog.starts_with(gid, $1))",
+        &[prefix.into()],
+    )?;
+    Ok(found == Some(true))
+}

@@ -1,0 +1,138 @@
+//! Ends the transactions on this node that keep a failover waiting.
+//!
+//! A process that works for a failover marks itself with a lock that SQL cannot take. While the metadata
+//! log says that a node is failing over, the keeper of every node looks for what blocks the marked
+//! processes.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use cluster::NodeId;
+use cluster::sharding::{AwaitedLock, Eviction, eviction};
+use pg::Report;
+use pg::transaction::in_transaction;
+use pgrx::prelude::*;
+use raft::{Request, Response};
+
+use super::abandoned::Abandoned;
+use crate::catalog::{catalog, queries};
+use crate::node::log_client::{self, local_metadata};
+use crate::txn::deadlock::give_way;
+
+/// The interval between two looks during a failover.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Marks the current transaction as part of a promotion: during a failover, transactions that block it
+/// are ended.
+pub fn mark_promotion() -> Result<(), Report> {
+    take_marker(0, pg_sys::AccessShareLock)
+}
+
+/// Marks the current transaction as [`mark_promotion`] does, and waits until no other one applies the
+/// last changes of `source`. Two of them would apply the same changes twice.
+pub fn mark_finishing(source: NodeId) -> Result<(), Report> {
+    take_marker(source.0, pg_sys::ExclusiveLock)
+}
+
+#[allow(unsafe_code)]
+fn take_marker(object: u32, mode: u32) -> Result<(), Report> {
+    let class = catalog(c"held_replica")?;
+    // SAFETY: a guarded call in a transaction; the OIDs only form the lock's tag.
+    unsafe { pg_sys::LockDatabaseObject(class, object.into(), 0, mode as i32) };
+    Ok(())
+}
+
+/// A process whose transaction holds a lock that a failover needs.
+struct Blocker {
+    pid: i32,
+    /// The start of its transaction, as text: tells its transactions apart.
+    transaction: String,
+    lock: AwaitedLock,
+    is_cancelable: bool,
+}
+
+/// The keeper's memory of what blocks failovers.
+#[derive(Default)]
+pub struct Unblocker {
+    first_seen: HashMap<(i32, String), Instant>,
+    abandoned: Abandoned,
+}
+
+impl Unblocker {
+    /// Takes one look. During a failover it returns when the next one is due. Call it outside a
+    /// transaction.
+    pub fn look(&mut self) -> Result<Option<Duration>, Report> {
+        self.abandoned.look()?;
+        if !is_any_failing_over()? {
+            self.first_seen.clear();
+            return Ok(None);
+        }
+        in_transaction(|| {
+            let awaits_ddl_lock = local_metadata()?.failover_awaits_ddl_lock();
+            blockers(awaits_ddl_lock)?.into_iter().try_for_each(|blocker| self.evict(blocker))
+        })?;
+        Ok(Some(INTERVAL))
+    }
+
+    fn evict(&mut self, blocker: Blocker) -> Result<(), Report> {
+        let Blocker { pid, transaction, lock, is_cancelable } = blocker;
+        let since = self.first_seen.entry((pid, transaction)).or_insert_with(Instant::now);
+        match eviction(lock, since.elapsed(), is_cancelable) {
+            Eviction::Wait => {}
+            Eviction::Cancel => {
+                if give_way(pid, "A failover to replicas needs a lock that the transaction holds.")
+                {
+                    log!(
+                        "shardman: canceling the statement of process {pid}, which blocks a failover"
+                    );
+                }
+            }
+            Eviction::Terminate => {
+                log!("shardman: terminating process {pid}, whose transaction blocks a failover");
+                queries::write("SELECT pg_catalog.pg_terminate_backend($1)", &[pid.into()])?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// False on a server that takes no part in the metadata log.
+fn is_any_failing_over() -> Result<bool, Report> {
+    let Ok(Response::ReplicaHolders(all)) = log_client::try_ask(&Request::ReplicaHolders)? else {
+        return Ok(false);
+    };
+    Ok(all.iter().any(|(.., it)| it.are_taking_over))
+}
+
+/// Clients, and workers that are started again after being ended. Prepared transactions have no process.
+fn blockers(awaits_ddl_lock: bool) -> Result<Vec<Blocker>, Report> {
+    let class = catalog(c"held_replica")?;
+    let rows = queries::read_latest(
+        class,
+        "WITH marked AS (
+             SELECT pid FROM pg_catalog.pg_locks
+             WHERE locktype OPERATOR(pg_catalog.=) 'object' AND classid OPERATOR(pg_catalog.=) $1)
+         SELECT a.pid, a.xact_start, b.is_ddl_lock,
+                a.backend_type OPERATOR(pg_catalog.=) 'client backend' AND a.state OPERATOR(pg_catalog.=) 'active'
+         FROM (SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid)), false FROM marked
+               UNION
+               SELECT pid, true FROM shardman.schema_waits() WHERE $2 AND since OPERATOR(pg_catalog.=) 0
+              ) AS b(pid, is_ddl_lock)
+              JOIN pg_catalog.pg_stat_activity AS a ON a.pid OPERATOR(pg_catalog.=) b.pid
+         WHERE a.pid OPERATOR(pg_catalog.<>) ALL (SELECT pid FROM marked)
+           AND a.backend_type OPERATOR(pg_catalog.=) ANY (ARRAY['client backend', 'autovacuum worker',
+               'shardman job worker', 'shardman statistics worker', 'shardman retention worker'])",
+        &[class.into(), awaits_ddl_lock.into()],
+    )?;
+    let blocker = |row: &Vec<Option<String>>| {
+        let is_true = |column: usize| row[column].as_deref() == Some("t");
+        Some(Blocker {
+            pid: row[0].as_ref()?.parse().ok()?,
+            // The start is not shown if `track_activities` is off.
+            transaction: row[1].clone().unwrap_or_else(|| "unknown".to_owned()),
+            lock: if is_true(2) { AwaitedLock::Ddl } else { AwaitedLock::Local },
+            is_cancelable: is_true(3),
+        })
+    };
+    Ok(rows.iter().filter_map(blocker).collect())
+}

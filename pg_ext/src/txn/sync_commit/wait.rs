@@ -1,0 +1,220 @@
+//! Commits that the standby has to have before other nodes go by them.
+//!
+//! Of a distributed transaction that is prepared or decided here the others must not hear
+//! before the standby knows: promoted, it would give up what they have committed. A client's
+//! `synchronous_commit` may leave it out for what concerns this node alone.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::{CStr, c_void};
+use std::time::{Duration, Instant};
+
+use cluster::standby_sync::is_ours;
+use pg::{Report, compat};
+use pgrx::prelude::*;
+
+use super::{catalog_locks, interrupts};
+use crate::node::serving;
+use crate::node::unconfirmed_commits::standby_names;
+
+thread_local! {
+    static WAITS: Cell<bool> = const { Cell::new(false) };
+    static IS_UNSURE: Cell<bool> = const { Cell::new(false) };
+}
+
+const LOCAL_FLUSH: i32 = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_LOCAL_FLUSH as i32;
+const REMOTE_FLUSH: i32 = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_FLUSH as i32;
+
+/// Has the running transaction, or the prepared one that it ends, wait for the standby.
+pub fn wait_for_standby() {
+    WAITS.set(true);
+    // SAFETY: reads a variable of the backend.
+    if unsafe { pg_sys::synchronous_commit } < REMOTE_FLUSH {
+        set_level(c"on");
+    }
+}
+
+/// Whether [`wait_for_standby`] was called in the running transaction.
+pub(super) fn is_wait_required() -> bool {
+    WAITS.get()
+}
+
+/// Has the running transaction commit without waiting for followers.
+pub fn commit_locally() {
+    set_level(c"local");
+}
+
+/// Sets `synchronous_commit` until the transaction ends.
+fn set_level(level: &CStr) {
+    // SAFETY: guarded; a valid value, which the transaction's end takes back.
+    unsafe {
+        pg_sys::set_config_option(
+            c"synchronous_commit".as_ptr(),
+            level.as_ptr(),
+            pg_sys::GucContext::PGC_USERSET,
+            pg_sys::GucSource::PGC_S_SESSION,
+            pg_sys::GucAction::GUC_ACTION_LOCAL,
+            true,
+            0,
+            false,
+        );
+    }
+}
+
+/// Whether commits may wait for followers that the keeper manages. Where another tool manages standbys,
+/// PostgreSQL's own rules hold. A backend learns of new names only with its client's next message.
+pub(super) fn may_wait_for_followers() -> bool {
+    match standby_names() {
+        names if names.is_empty() => serving::has_standby(),
+        names => is_ours(&names),
+    }
+}
+
+/// Called before each utility statement.
+///
+/// # Safety
+/// `statement` is a valid node.
+pub unsafe fn before_utility(statement: *const pg_sys::Node) {
+    use pg_sys::NodeTag::{
+        T_ClusterStmt, T_LockStmt, T_ReindexStmt, T_TransactionStmt, T_VacuumStmt,
+    };
+    use pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED;
+    // SAFETY: the caller passes a valid node, and the cast follows its tag.
+    unsafe {
+        match (*statement).type_ {
+            // It commits and waits within the statement, where no transaction callback is called.
+            T_TransactionStmt
+                if (*statement.cast::<pg_sys::TransactionStmt>()).kind
+                    == TRANS_STMT_COMMIT_PREPARED
+                    && may_wait_for_followers() =>
+            {
+                interrupts::defer();
+            }
+            T_ClusterStmt | T_LockStmt | T_ReindexStmt | T_VacuumStmt
+                if may_wait_for_followers() =>
+            {
+                catalog_locks::limit_waits();
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The last step before the commit record: the waits of all others answer to cancel. A plain-old frame.
+pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+    // SAFETY: reads variables of the backend. PRE_COMMIT may raise, and this frame has nothing to drop.
+    unsafe {
+        if event == pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT
+            && pg_sys::synchronous_commit > LOCAL_FLUSH
+            && pg_sys::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId
+            && may_wait_for_followers()
+        {
+            pg::callback(|| {
+                interrupts::defer();
+                Ok(())
+            });
+        }
+    }
+}
+
+/// Before anything is told to the client or to other nodes. PostgreSQL gives up its own wait at a
+/// cancel that is not deferred, and answers as if nothing were the matter.
+pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+    use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
+    match event {
+        XACT_EVENT_COMMIT | XACT_EVENT_PREPARE => {
+            interrupts::resume();
+            // SAFETY: reads of backend variables and of shared memory.
+            let (wants, written) = unsafe {
+                // Where another tool looks after the standbys, PostgreSQL's own rule holds. A
+                // transaction without an id has at most tidied up pages.
+                let wants = serving::has_standby()
+                    && pg_sys::synchronous_commit >= REMOTE_FLUSH
+                    && pg_sys::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId;
+                let written = match event {
+                    XACT_EVENT_COMMIT => pg_sys::XactLastCommitEnd,
+                    _ => pg_sys::GetFlushRecPtr(std::ptr::null_mut()),
+                };
+                (wants, written)
+            };
+            let is_told_to_others = WAITS.replace(false);
+            let is_there = !(wants || is_told_to_others) || wait_for(written);
+            IS_UNSURE.set(!is_there);
+            if !is_there {
+                // The session ends. What is prepared on other nodes is recovery's.
+                fdw::leave_prepared();
+            }
+        }
+        XACT_EVENT_ABORT => {
+            interrupts::resume();
+            WAITS.set(false);
+            IS_UNSURE.set(false);
+        }
+        _ => {}
+    }
+}
+
+/// Whether the standby may lack what this session has committed last: the session is being
+/// ended, and others must not hear of it.
+pub fn is_unsure() -> bool {
+    IS_UNSURE.get()
+}
+
+/// Whether no follower that could be promoted lacks the WAL up to here. If somebody has emptied
+/// `synchronous_standby_names`, that is known only once the log calls none in sync.
+fn is_safe(written: pg_sys::XLogRecPtr) -> bool {
+    match compat::do_commits_wait() {
+        true => compat::has_standby_flushed(written),
+        false => !serving::has_follower_in_sync(),
+    }
+}
+
+/// Until the standby has it, or the node goes on without one; false if the session is ended.
+fn wait_for(written: pg_sys::XLogRecPtr) -> bool {
+    const PAUSE_MICROS: i64 = 1000;
+    // PostgreSQL leaves the commit of a transaction that has logged nothing to the WAL writer's next
+    // round, and followers are sent only what is flushed.
+    // SAFETY: `written` is the end of a record that has been inserted.
+    unsafe { pg_sys::XLogFlush(written) };
+    while !is_safe(written) {
+        // SAFETY: a flag that a signal handler sets; interrupts are held, as the wait asks for,
+        // and the setting is still in force. The pause is for a wait that ends at once.
+        unsafe {
+            if std::ptr::read_volatile(&raw const pg_sys::ProcDiePending) != 0 {
+                return false;
+            }
+            pg_sys::SyncRepWaitForLSN(written, true);
+            pg_sys::pg_usleep(PAUSE_MICROS);
+        }
+    }
+    true
+}
+
+/// Whether the standby has, within this time, what this server had written when it was asked.
+pub fn has_standby_all(within: Duration) -> bool {
+    const PAUSE: Duration = Duration::from_millis(10);
+    // SAFETY: reads shared memory.
+    let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
+    let begun = Instant::now();
+    while !is_safe(written) {
+        if begun.elapsed() > within {
+            return false;
+        }
+        // The answer of a standby rings no bell for those who do not commit.
+        std::thread::sleep(PAUSE);
+    }
+    true
+}
+
+/// Refused while the standby lacks something: what others hear of a commit here must be there.
+pub fn check_has_all() -> Result<(), Report> {
+    const BOUND: Duration = Duration::from_secs(1);
+    if has_standby_all(BOUND) {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "this node's standby does not have its last commits yet",
+    )
+    .hint("shardman.standbys shows how it stands. This is tried again."))
+}

@@ -1,0 +1,62 @@
+//! The worker's main loop.
+
+use std::time::Duration;
+
+use pgrx::prelude::*;
+
+use super::pass::Queue;
+use crate::node::worker;
+use crate::txn::gate;
+
+/// When there is no log to wait for, or an entry has failed again and again.
+const PAUSE: Duration = Duration::from_millis(1000);
+/// At first: after the server's start the log is there soon, and clients wait for this worker.
+const SHORT_PAUSE: Duration = Duration::from_millis(100);
+const SHORT_PAUSES: u32 = 20;
+
+/// Registers the worker. Called while the library is preloaded.
+pub fn register() {
+    worker::register("shardman schema worker", "shardman_schema_main");
+}
+
+#[allow(missing_docs, unsafe_code)]
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn shardman_schema_main(_argument: pg_sys::Datum) {
+    worker::run(apply_changes);
+}
+
+fn apply_changes() {
+    // A snapshot of the cluster is not about schema changes.
+    gate::pass_freely();
+    let mut queue = Queue::default();
+    let (mut told, mut pauses) = (None, 0);
+    while !worker::is_told_to_end() {
+        worker::reread_settings();
+        let trouble = match queue.pass() {
+            Ok(true) => {
+                pauses = 0;
+                None
+            }
+            done => {
+                let lasts = pauses >= SHORT_PAUSES;
+                worker::wait(if lasts { PAUSE } else { SHORT_PAUSE });
+                pauses += 1;
+                done.err().filter(|_| lasts).map(|report| match report.detail {
+                    Some(detail) => format!("{}: {detail}", report.message),
+                    None => report.message,
+                })
+            }
+        };
+        // The same trouble is told once, not every second.
+        if let Some(trouble) = &trouble
+            && told.as_ref() != Some(trouble)
+            && !worker::is_told_to_end()
+        {
+            warning!("shardman: schema changes are not being applied: {trouble}");
+        }
+        if trouble.is_some() {
+            told = trouble;
+        }
+    }
+}

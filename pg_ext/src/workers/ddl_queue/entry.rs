@@ -1,0 +1,144 @@
+//! Bringing one entry about.
+
+use cluster::ddl::{CarriedStatement, NodeCommand};
+use cluster::ddl_log::{DDL_FORMAT, DdlCommand, DdlEntry, DdlPosition};
+use cluster::metadata::MetadataCommand;
+use cluster::{NodeId, TokenId};
+use pg::Report;
+use pg::json::to_json;
+use pg::transaction::in_transaction;
+use pgrx::prelude::*;
+use pgrx::spi::quote_literal;
+
+use super::pass::propose;
+use super::prepared;
+use crate::catalog::{ActingAs, Member};
+use crate::node::serving::{self, Serving};
+use crate::rpc::autonomous::Dialog;
+use crate::rpc::node_session::{APPLY, EFFECTIVE_USER};
+use crate::schema_change::applied;
+use crate::txn::sync_commit::wait;
+
+/// Does what an entry says, if it is not done, and notes the position in the
+/// same transaction.
+pub fn run(
+    session: &mut Option<Dialog>,
+    own: &Member,
+    position: DdlPosition,
+    entry: &DdlEntry,
+) -> Result<(), Report> {
+    check(entry)?;
+    let token = entry.token;
+    prepared::commit(session, own, token)?;
+    let is_done = in_transaction(|| {
+        let is_done = applied::has_marker(token)?;
+        if is_done {
+            applied::claim(token, position)?;
+        }
+        Ok(is_done)
+    })?;
+    if is_done {
+        return Ok(());
+    }
+    // A node that a change has left out must not serve the old schema while the change waits for a connection or a lock.
+    let session = prepared::open(session, own).inspect_err(|_| serving::set(Serving::Behind))?;
+    let pin = apply(&NodeCommand::PinTime { now: entry.now })?;
+    let claim = format!("SELECT shardman.claim_schema_change({token}, {position})");
+    // Waits for the coordinator, if that is this node and it is at it.
+    if session.rows(&format!("BEGIN; {pin}; {claim}"))? == [[Some("t".to_owned())]] {
+        serving::set(Serving::Behind);
+        for step in &entry.steps {
+            let (user, path) = (quote_literal(&step.user), quote_literal(&step.search_path));
+            session.rows(&format!("SET {EFFECTIVE_USER} TO {user}, {path}"))?;
+            match serde_json::from_str(&step.command) {
+                Ok(NodeCommand::Carry(carried)) if carried.table.is_none() => {
+                    run_or_leave_out(session, &apply_text(&step.command), &carried)?;
+                }
+                Ok(NodeCommand::Provide { objects, .. }) => {
+                    let decided = NodeCommand::Provide { objects, is_decided: true };
+                    session.rows(&apply(&decided)?)?;
+                }
+                _ => drop(session.rows(&apply_text(&step.command))?),
+            }
+        }
+    }
+    session.rows("COMMIT").map(drop)
+}
+
+/// Runs a change of what is not managed, unless this node has not what it is about.
+fn run_or_leave_out(
+    session: &mut Dialog,
+    sql: &str,
+    carried: &CarriedStatement,
+) -> Result<(), Report> {
+    session.rows("SAVEPOINT step")?;
+    let Err(report) = session.rows(sql) else {
+        return session.rows("RELEASE SAVEPOINT step").map(drop);
+    };
+    if !carried.may_be_left_out(pg::SqlState::from_packed(report.code as i32).as_str()) {
+        return Err(report);
+    }
+    session.rows("ROLLBACK TO SAVEPOINT step")?;
+    let (message, statement) = (&report.message, &carried.statement);
+    warning!(
+        "shardman: a change that was made while this node was away is left out here: {message}: {statement}"
+    );
+    Ok(())
+}
+
+fn apply(command: &NodeCommand) -> Result<String, Report> {
+    Ok(apply_text(&to_json(command)?))
+}
+
+fn apply_text(command: &str) -> String {
+    format!("SET {APPLY} TO {}", quote_literal(command))
+}
+
+fn check(entry: &DdlEntry) -> Result<(), Report> {
+    if entry.format != DDL_FORMAT {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            "a schema change was written by another version of shardman",
+        )
+        .detail(format!("It has format {}; this node reads {DDL_FORMAT}.", entry.format))
+        .hint("All nodes must run the same version of shardman."));
+    }
+    if !entry.is_intact() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
+            "a schema change in the metadata log is damaged",
+        ));
+    }
+    Ok(())
+}
+
+/// Says how this node's own transaction ended that left an intent behind. Waits
+/// for it if it is still at work.
+pub fn settle(token: TokenId, me: NodeId) -> Result<(), Report> {
+    let is_committed = in_transaction(|| applied::was_committed(token))?;
+    if is_committed {
+        wait::check_has_all()?;
+    }
+    propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: me, is_committed }))
+}
+
+/// Shows why the queue does not go on.
+pub fn note_failure(position: DdlPosition, report: &Report) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let message = match &report.detail {
+        Some(detail) => format!("{}: {detail}", report.message),
+        None => report.message.clone(),
+    };
+    Ok(Spi::run_with_args(
+        "INSERT INTO shardman.ddl_failure VALUES ($1, pg_catalog.now(), $2)
+         ON CONFLICT (log_position) DO UPDATE
+             SET failed_at = excluded.failed_at, message = excluded.message",
+        &[(position.0 as i64).into(), message.into()],
+    )?)
+}
+
+/// It goes on.
+pub fn forget_failure() -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run("DELETE FROM shardman.ddl_failure")?)
+}

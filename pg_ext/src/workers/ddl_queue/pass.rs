@@ -1,0 +1,223 @@
+//! One look at the log.
+
+use std::time::{Duration, Instant};
+
+use cluster::ddl_log::{DdlCommand, DdlPosition, Settlement};
+use cluster::metadata::{MetadataCommand, NodeState};
+use cluster::{LogIndex, NodeId};
+use pg::Report;
+use pg::transaction::in_transaction;
+use pgrx::prelude::*;
+use raft::{DdlView, Request, Response};
+
+use super::{entry, prepared, shard_map};
+use crate::catalog::{Member, is_installed, registry};
+use crate::node::identity::my_identity_if_any;
+use crate::node::serving::{self, Serving};
+use crate::node::{log_client, worker};
+use crate::schema_change::applied;
+use crate::schema_change::token::unexpected;
+use crate::tables::{references, replicated, sequence};
+use crate::txn::recovery;
+
+/// How long to wait for something new in the log, in milliseconds: what is
+/// prepared here is looked at as often.
+const WATCH_MS: u64 = 1000;
+/// The log is told how far this node is at the latest when so many entries wait
+/// for that, or after this time.
+const REPORT_ENTRIES: u64 = 100;
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+
+/// What the worker remembers from look to look.
+#[derive(Default)]
+pub struct Queue {
+    seen: LogIndex,
+    reported_at: Option<Instant>,
+    swept_at: Option<Instant>,
+    has_failed: bool,
+    /// What is to be applied before this node serves; known once a majority has
+    /// said so.
+    needed: Option<DdlPosition>,
+}
+
+impl Queue {
+    /// Waits for something new and does what there is to do. False if there is
+    /// no log.
+    pub fn pass(&mut self) -> Result<bool, Report> {
+        let identity = my_identity_if_any()?;
+        serving::note_outside(identity.is_none());
+        let Some(identity) = identity else {
+            // There is no cluster whose schema it could lack.
+            serving::note_joining(false);
+            serving::set(Serving::Yes);
+            return Ok(false);
+        };
+        let me = identity.node_id;
+        let Some(own) = in_transaction(|| own_member(me))? else { return Ok(false) };
+        let view = watch(self.seen)?;
+        let Some(state) = view.state_of(me) else { return Ok(false) };
+        self.seen = view.index;
+        serving::note_joining(state == NodeState::Joining);
+        if !state.holds_schema() {
+            // It will come from a member, as of a certain position, if at all.
+            serving::set(Serving::Yes);
+            return Ok(true);
+        }
+        if state == NodeState::Down {
+            serving::set(Serving::Behind);
+            self.needed = None;
+        }
+        let done = self.catch_up(&own, &view);
+        if done.is_err() {
+            // The next look comes at once.
+            self.seen = LogIndex(0);
+        }
+        let position = done?;
+        self.serve(state, position)?;
+        self.report(me, position, &view)?;
+        // A node that was only cut off takes its place back, unless its standby is about to get it.
+        // On a fenced node prepared rows stay locked until the failover is over; copying would keep the writer locks so long.
+        if state == NodeState::Down
+            && position >= view.tail.position
+            && !serving::has_stepped_down()
+            && !log_client::local_metadata()?.is_failing_over(me)
+        {
+            in_transaction(recovery::forget_overruled_decisions)?;
+            shard_map::compare(&own)?;
+            replicated::catch_up(&own, || {
+                serving::note_return();
+                let returned = propose(MetadataCommand::ReturnNode { node: me, position });
+                sequence::give_up_blocks();
+                returned
+            })?;
+        }
+        Ok(true)
+    }
+
+    /// Has this node serve managed tables once it has applied what was decided
+    /// anywhere before it was started, or before it was active again.
+    fn serve(&mut self, state: NodeState, position: DdlPosition) -> Result<(), Report> {
+        if serving::serving() == Serving::Yes || state != NodeState::Active {
+            return Ok(());
+        }
+        let needed = match self.needed {
+            Some(needed) => needed,
+            None => {
+                if serving::serving() == Serving::Behind {
+                    // The answer may take an election, and statements that wait for it are in no change's way.
+                    serving::set(Serving::CaughtUp);
+                }
+                // What a majority confirms is applied here, so it is in this view.
+                log_client::ask(&Request::Confirm)?;
+                watch(LogIndex(0))?.tail.position
+            }
+        };
+        self.needed = Some(needed);
+        if position >= needed {
+            in_transaction(references::keep_lost)?;
+            in_transaction(replicated::restore_triggers)?;
+        }
+        serving::set(if position >= needed { Serving::Yes } else { Serving::Behind });
+        if position < needed {
+            // At once, not when the log goes on.
+            self.seen = LogIndex(0);
+        }
+        Ok(())
+    }
+
+    fn catch_up(&mut self, own: &Member, view: &DdlView) -> Result<DdlPosition, Report> {
+        // Seldom needed, and not kept: it would outlast a change of this node's address or sslmode.
+        let mut session = None;
+        // Not each time that others go on.
+        if self.swept_at.is_none_or(|at| at.elapsed() >= Duration::from_millis(WATCH_MS)) {
+            prepared::sweep(&mut session, own)?;
+            self.swept_at = Some(Instant::now());
+        }
+        let mut position = in_transaction(applied::position)?;
+        if serving::serving() != Serving::Yes && position < view.tail.position {
+            // Statements that wait have locked what is to be changed here.
+            serving::set(Serving::Behind);
+        }
+        while position < view.tail.position && !worker::is_told_to_end() {
+            let next = match log_client::ask(&Request::NextDdl { after: position })? {
+                Response::NextDdl(next) => next,
+                other => return Err(unexpected(format!("{other:?}"))),
+            };
+            let due = DdlPosition(position.0 + 1);
+            let Some((at, accepted)) = next.filter(|(at, _)| *at == due) else {
+                let report = too_old(position);
+                self.has_failed = true;
+                in_transaction(|| entry::note_failure(due, &report))?;
+                return Err(report);
+            };
+            match accepted.settlement {
+                Settlement::Pending => {
+                    if accepted.coordinator == own.id {
+                        entry::settle(accepted.entry.token, own.id)?;
+                    }
+                    break;
+                }
+                Settlement::Aborted => in_transaction(|| applied::note_position(at))?,
+                Settlement::Committed => {
+                    let run = entry::run(&mut session, own, at, &accepted.entry);
+                    if let Err(report) = run {
+                        self.has_failed = true;
+                        in_transaction(|| entry::note_failure(at, &report))?;
+                        return Err(report);
+                    }
+                }
+            }
+            position = at;
+        }
+        if self.has_failed && position >= view.tail.position {
+            in_transaction(entry::forget_failure)?;
+            self.has_failed = false;
+        }
+        Ok(position)
+    }
+
+    /// Tells the log how far this node is, now and then.
+    fn report(&mut self, me: NodeId, position: DdlPosition, view: &DdlView) -> Result<(), Report> {
+        let unreported = position.0.saturating_sub(view.applied(me).0);
+        let is_due = self.reported_at.is_none_or(|at| at.elapsed() > REPORT_AFTER);
+        if unreported == 0 || (unreported < REPORT_ENTRIES && !is_due) {
+            return Ok(());
+        }
+        self.reported_at = Some(Instant::now());
+        propose(MetadataCommand::Ddl(DdlCommand::NoteApplied { node: me, position }))
+    }
+}
+
+/// Changes are kept until every member has applied them: this one had.
+fn too_old(position: DdlPosition) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "the data directory of this node is older than changes of the schema that are kept no more",
+    )
+    .detail(format!("It has those up to number {position}."))
+}
+
+/// Appends a command; a refusal is an error.
+pub fn propose(command: MetadataCommand) -> Result<(), Report> {
+    use cluster::metadata::Outcome;
+    match log_client::ask(&Request::Propose(command))? {
+        Response::Proposed { outcome: Outcome::Refused(refusal), .. } => {
+            Err(unexpected(refusal.to_string()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn own_member(me: NodeId) -> Result<Option<Member>, Report> {
+    if !is_installed() {
+        return Ok(None);
+    }
+    Ok(registry()?.member(me).cloned())
+}
+
+fn watch(after: LogIndex) -> Result<DdlView, Report> {
+    match log_client::ask(&Request::WatchDdl { after, limit_ms: WATCH_MS })? {
+        Response::Ddl(view) => Ok(view),
+        other => Err(unexpected(format!("{other:?}"))),
+    }
+}

@@ -1,0 +1,292 @@
+//! The launcher of a node: it sees every change of the log and starts and ends
+//! the workers of jobs.
+#![allow(unsafe_code)]
+
+use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
+use std::time::{Duration, Instant};
+
+use cluster::jobs::{
+    Action, JobAnswer, JobCommand, JobId, JobKind, Jobs, Outlook, Role, Running, TaskStatus,
+    decide, makes_room, restore_point_due,
+};
+use cluster::metadata::{Metadata, NodeState};
+use cluster::{LogIndex, NodeId};
+use pg::session::current_user;
+use pg::{Report, transaction, wait};
+use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
+use pgrx::prelude::*;
+
+use super::job;
+use super::statistics::Refresher;
+use super::sweep::Sweeper;
+use crate::ddl::ranges;
+use crate::ha::replicas;
+use crate::jobs::order::older_job;
+use crate::jobs::{self, log, submit_as};
+use crate::node::identity::my_identity_if_any;
+use crate::node::log_client::ask_log;
+use crate::node::serving;
+use crate::node::worker::{self, LastTrouble};
+use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous_pool::Dialogs;
+use crate::{catalog, settings};
+
+/// For one look at the log: so often something is done without news.
+const LOOK: Duration = Duration::from_secs(1);
+/// Before asking a worker of the log again that did not answer.
+const AGAIN: Duration = Duration::from_secs(1);
+/// Between two looks at nodes that drive jobs.
+const VISITED_AFTER: Duration = Duration::from_secs(2);
+/// A node that has not answered for this time is taken for gone.
+const GONE_AFTER: Duration = Duration::from_secs(8);
+/// Before trying again to start workers where none was free, unless one ends.
+const FULL_FOR: Duration = Duration::from_secs(5);
+/// For logging in and for an answer.
+const BOUND: Duration = Duration::from_secs(2);
+
+/// Registers the launcher. Called while the library is preloaded.
+pub fn register() {
+    worker::register("shardman job launcher", "shardman_job_launcher_main");
+}
+
+#[allow(missing_docs)]
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn shardman_job_launcher_main(_argument: pg_sys::Datum) {
+    worker::run(launch_jobs);
+}
+
+fn launch_jobs() {
+    let mut launcher = Launcher::default();
+    let mut trouble = LastTrouble::default();
+    worker::end_orphans(job::TYPE);
+    while !worker::is_told_to_end() {
+        worker::reread_settings();
+        let is_member = trouble.note("could not look at jobs", launcher.look());
+        if is_member != Some(true) {
+            wait::pause(AGAIN);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Launcher {
+    seen: LogIndex,
+    workers: Vec<(Running, DynamicBackgroundWorker)>,
+    /// When the server had no worker to spare.
+    full_since: Option<Instant>,
+    /// The last job that this was told of.
+    told_full: Option<JobId>,
+    visits: Visits,
+    statistics: Refresher,
+    replicas: replicas::Keeper,
+    retention: ranges::Keeper,
+    sweeper: Sweeper,
+}
+
+impl Launcher {
+    /// Waits for news, or a little, and does what is to be done. False if this
+    /// node has nothing to do with jobs.
+    fn look(&mut self) -> Result<bool, Report> {
+        let is_ready = transaction::in_transaction(|| Ok(catalog::is_installed()))?;
+        let identity = if is_ready { my_identity_if_any()? } else { None };
+        let Some(identity) = identity else {
+            if is_ready {
+                self.sweeper.look(&Jobs::default(), false);
+            }
+            return Ok(false);
+        };
+        let me = identity.node_id;
+        self.statistics.look()?;
+        let (index, metadata) = transaction::catching_errors(|| ask_log(self.seen, LOOK))?;
+        self.seen = index;
+        if metadata.node(me).is_some_and(|it| it.state == NodeState::Active) {
+            submit_restore_point(&metadata, me)?;
+            self.replicas.look_after(&metadata, me)?;
+            self.retention.look(&metadata, me);
+        }
+        let before = self.workers.len();
+        self.workers.retain(|(_, worker)| !worker::has_ended(worker));
+        if self.workers.len() < before {
+            self.full_since = None;
+        }
+        // Changes of the schema that it has yet to apply may need what is there.
+        if serving::is_serving() {
+            let has_tasks = self.workers.iter().any(|(it, _)| matches!(it.role, Role::Task { .. }));
+            self.sweeper.look(metadata.jobs(), has_tasks);
+        }
+        let is_witness = metadata.node(me).is_some_and(|it| it.state == NodeState::Witness);
+        let is_done = metadata.jobs().all().all(|job| job.status.is_over());
+        if is_witness || (is_done && self.workers.is_empty()) {
+            self.visits = Visits::default();
+            return Ok(true);
+        }
+        self.visits.visit(&metadata, me);
+        let reachable: Vec<_> = metadata
+            .nodes()
+            .filter(|node| node.state == NodeState::Active)
+            .map(|node| node.id)
+            .filter(|node| *node == me || !self.visits.is_gone(*node))
+            .collect();
+        let running: Vec<_> = self.workers.iter().map(|(running, _)| *running).collect();
+        let waiting = waiting(metadata.jobs())?;
+        let outlook = Outlook {
+            me,
+            jobs: metadata.jobs(),
+            running: &running,
+            reachable: &reachable,
+            waiting: &waiting,
+            max_driven: settings::max_running_jobs(),
+        };
+        for action in decide(&outlook) {
+            transaction::catching_errors(|| self.act(action, &outlook))?;
+        }
+        Ok(true)
+    }
+
+    fn act(&mut self, action: Action, outlook: &Outlook<'_>) -> Result<(), Report> {
+        let is_full = self.full_since.is_some_and(|since| since.elapsed() < FULL_FOR);
+        match action {
+            // A claim is an entry of the log, which brings the next look.
+            Action::Claim { .. } | Action::Start(_) if is_full => {}
+            Action::Claim { job, after } => {
+                let (node, at) = (outlook.me, jobs::now());
+                let claimed = log::propose(JobCommand::Claim { job, node, after, at })?;
+                // Refused: another node was faster.
+                if let Ok(Some(JobAnswer::Claimed { attempt })) = claimed.answer {
+                    self.start(Running { job, role: Role::Driver { attempt } }, outlook);
+                }
+            }
+            Action::Start(running) => self.start(running, outlook),
+            Action::Stop(running) => self.end(running),
+        }
+        Ok(())
+    }
+
+    fn end(&self, running: Running) {
+        for (_, worker) in self.workers.iter().filter(|(it, _)| *it == running) {
+            if let Ok(pid) = worker.pid() {
+                // SAFETY: a live child of the postmaster, by its handle.
+                unsafe { libc::kill(pid, libc::SIGTERM) };
+            }
+        }
+    }
+
+    /// Without a free worker the job waits until one ends: one that only waits itself
+    /// is ended for it.
+    fn start(&mut self, running: Running, outlook: &Outlook<'_>) {
+        if let Some(worker) = job::start(running) {
+            return self.workers.push((running, worker));
+        }
+        self.full_since = Some(Instant::now());
+        match makes_room(outlook, running) {
+            Some(waiting) => self.end(waiting),
+            None if self.told_full.replace(running.job) != Some(running.job) => {
+                warning!(
+                    "shardman: job {} waits for a free background worker; more max_worker_processes let more be done at a time",
+                    running.job
+                );
+                tell_full(running, outlook);
+            }
+            None => {}
+        }
+    }
+}
+
+/// Has the job itself say what it waits for, until it goes on.
+fn tell_full(running: Running, outlook: &Outlook<'_>) {
+    let Some(job) = outlook.jobs.get(running.job) else { return };
+    let (id, node) = (job.id, outlook.me);
+    let message = format!(
+        "waits for a free background worker on node {node}; raise max_worker_processes there"
+    );
+    let told = match running.role {
+        // Why it failed stays to be seen.
+        Role::Driver { .. } if job.ending.is_some() => return,
+        Role::Driver { attempt } => {
+            JobCommand::Save { job: id, attempt, state: job.state.clone(), message }
+        }
+        Role::Task { round } => {
+            let status = TaskStatus::Waiting;
+            JobCommand::Report { job: id, round, node, status, detail: message }
+        }
+    };
+    if let Err(report) = log::change(told) {
+        log!("shardman: job {id} cannot say what it waits for: {}", report.message);
+    }
+}
+
+/// If one is due by this node's setting.
+fn submit_restore_point(metadata: &Metadata, me: NodeId) -> Result<(), Report> {
+    let interval = settings::restore_point_interval().as_micros();
+    let interval = i64::try_from(interval).unwrap_or(i64::MAX);
+    let Some(key) = restore_point_due(metadata.jobs(), interval, log::now()) else { return Ok(()) };
+    let owner = transaction::in_transaction(|| Ok(current_user()))?;
+    transaction::catching_errors(|| submit_as(JobKind::CreateRestorePoint, key, owner, me))
+        .map(drop)
+}
+
+/// Jobs that have to wait for others, as far as this node knows tables.
+fn waiting(jobs: &Jobs) -> Result<Vec<JobId>, Report> {
+    transaction::in_transaction(|| {
+        let live = jobs.all().filter(|job| !job.status.is_over());
+        let mut waiting = Vec::new();
+        for job in live {
+            if older_job(job, jobs)?.is_some() {
+                waiting.push(job.id);
+            }
+        }
+        Ok(waiting)
+    })
+}
+
+/// Whether the nodes that jobs depend on are there.
+#[derive(Default)]
+struct Visits {
+    sessions: Dialogs,
+    /// Since when a node has not answered.
+    silent: HashMap<NodeId, Instant>,
+    last: Option<Instant>,
+}
+
+impl Visits {
+    /// Visits all other nodes, if a job is some other node's to drive.
+    fn visit(&mut self, metadata: &Metadata, me: NodeId) {
+        let depends = metadata
+            .jobs()
+            .all()
+            .any(|job| !job.status.is_over() && job.driver.unwrap_or(job.home) != me);
+        if !depends || self.last.is_some_and(|at| at.elapsed() < VISITED_AFTER) {
+            return;
+        }
+        let visited = BackgroundWorker::transaction(AssertUnwindSafe(|| {
+            let registry = catalog::registry()?;
+            self.sessions.keep_only(registry.members());
+            for member in registry.members().iter().filter(|it| it.is_active && it.id != me) {
+                match self.call(member) {
+                    Ok(()) => drop(self.silent.remove(&member.id)),
+                    Err(_) => {
+                        self.sessions.close(member.id);
+                        self.silent.entry(member.id).or_insert_with(Instant::now);
+                    }
+                }
+            }
+            Ok::<_, Report>(())
+        }));
+        if let Err(report) = visited {
+            log!("shardman: could not look at the other nodes: {}", report.message);
+        }
+        self.last = Some(Instant::now());
+    }
+
+    fn call(&mut self, member: &catalog::Member) -> Result<(), Report> {
+        let open = |member: &_| Dialog::open_bounded_member_session(member, BOUND);
+        let session = self.sessions.get(member, open)?;
+        session.rows("SELECT 1").map(drop)
+    }
+
+    fn is_gone(&self, node: NodeId) -> bool {
+        self.silent.get(&node).is_some_and(|since| since.elapsed() >= GONE_AFTER)
+    }
+}

@@ -1,0 +1,105 @@
+//! Statistics of whole sharded tables, for this node's planner.
+//!
+//! PostgreSQL's autovacuum analyses the partitions that are here, and neither the table above them nor
+//! the partitions of other nodes. So when it has been at some of a table, a worker of ours does the
+//! rest: an ANALYZE of the table, by samples of all nodes.
+#![allow(unsafe_code)]
+
+use std::ffi::CStr;
+use std::time::{Duration, Instant};
+
+use pg::relation::qualified_name;
+use pg::strings::text_of;
+use pg::{Report, transaction};
+use pgrx::bgworkers::DynamicBackgroundWorker;
+use pgrx::prelude::*;
+
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::registry;
+use crate::node::worker;
+
+/// As `pg_stat_activity.backend_type` shows it.
+const TYPE: &str = "shardman statistics worker";
+
+/// Looks for tables now and then, and has them analysed.
+#[derive(Default)]
+pub struct Refresher {
+    looked: Option<Instant>,
+    worker: Option<DynamicBackgroundWorker>,
+}
+
+impl Refresher {
+    /// Looks as often as autovacuum does. Called outside of transactions.
+    pub fn look(&mut self) -> Result<(), Report> {
+        let period = Duration::from_secs(setting(c"autovacuum_naptime").parse().unwrap_or(60));
+        let is_on = [c"autovacuum", c"track_counts"].iter().all(|name| setting(name) == "on");
+        let is_due = self.looked.is_none_or(|looked| looked.elapsed() >= period);
+        if !is_on || !is_due || self.worker.as_ref().is_some_and(|worker| worker.pid().is_ok()) {
+            return Ok(());
+        }
+        self.looked = Some(Instant::now());
+        if !transaction::in_transaction(outdated)?.is_empty() {
+            // Without a free worker it is tried again next time.
+            self.worker = worker::start(TYPE, TYPE, "shardman_statistics_main", "");
+        }
+        Ok(())
+    }
+}
+
+/// A setting of PostgreSQL's.
+fn setting(name: &CStr) -> String {
+    // SAFETY: guarded; copied at once.
+    unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
+}
+
+#[allow(missing_docs)]
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn shardman_statistics_main(_argument: pg_sys::Datum) {
+    worker::begin_as_backend();
+    let tables = transaction::in_transaction(outdated).unwrap_or_else(|report| {
+        log!("shardman: could not look for outdated statistics: {}", report.message);
+        Vec::new()
+    });
+    for table in tables {
+        let analysed = transaction::in_transaction(|| {
+            let _own_work = OwnWork::begin();
+            Ok(Spi::run(&format!("ANALYZE {}", qualified_name(table)))?)
+        });
+        if let Err(report) = analysed {
+            log!("shardman: could not analyse a table: {}", report.message);
+        }
+    }
+}
+
+/// Sharded tables of which a partition here was analysed a while after the whole, or whose foreign leaves
+/// were made anew since.
+fn outdated() -> Result<Vec<pg_sys::Oid>, Report> {
+    let tables: Vec<pg_sys::Oid> = registry()?.tables().iter().map(|table| table.rel).collect();
+    if tables.is_empty() {
+        return Ok(tables);
+    }
+    // `pg_partition_tree()` would lock all partitions, and wait for a transaction that changes several tables.
+    let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
+        "WITH RECURSIVE tree(parent, relid) AS (
+             SELECT inhparent, inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) ANY ($1)
+             UNION ALL
+             SELECT t.parent, i.inhrelid FROM tree AS t
+                  JOIN pg_catalog.pg_inherits AS i ON i.inhparent OPERATOR(pg_catalog.=) t.relid)
+         SELECT pg_catalog.array_agg(part.parent) FROM (
+             SELECT i.parent,
+                    pg_catalog.max(GREATEST(
+                        pg_catalog.pg_stat_get_last_analyze_time(i.relid),
+                        pg_catalog.pg_stat_get_last_autoanalyze_time(i.relid))) AS last,
+                    pg_catalog.bool_or(c.relkind OPERATOR(pg_catalog.=) 'f' AND c.reltuples OPERATOR(pg_catalog.<) 0) AS is_new
+             FROM tree AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.relid
+             GROUP BY i.parent) AS part
+         WHERE part.last OPERATOR(pg_catalog.>) COALESCE(
+                   pg_catalog.pg_stat_get_last_analyze_time(part.parent)
+                       OPERATOR(pg_catalog.+) '1 minute'::pg_catalog.interval,
+                   '-infinity')
+            OR part.is_new AND part.last IS NOT NULL",
+        &[tables.into()],
+    )?;
+    Ok(found.unwrap_or_default())
+}

@@ -1,0 +1,49 @@
+//! The worker that keeps what a node always has: followers in sync, workers for each log and for
+//! replicas, and no more sessions with other nodes than its clients want.
+//!
+//! Two duties in one process: PostgreSQL's default has few background workers to spare. On a
+//! standby it waits for the place of its node.
+#![allow(unsafe_code)]
+
+use fdw::session;
+use pg::transaction::catching_errors;
+use pg::wait::pause;
+use pgrx::prelude::*;
+
+use crate::ha::{replicas, standby};
+use crate::node::worker;
+use crate::tables::row_log;
+use crate::txn::gate;
+
+/// Registers the worker. Called while the library is preloaded.
+pub fn register() {
+    worker::register_everywhere("shardman keeper", "shardman_keeper_main");
+}
+
+#[allow(missing_docs)]
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn shardman_keeper_main(_argument: pg_sys::Datum) {
+    worker::run(keep);
+}
+
+fn keep() {
+    // A standby that is promoted goes on as the node's server.
+    if !standby::until_promoted() {
+        return;
+    }
+    gate::pass_freely();
+    let mut logs = row_log::Launcher::begin();
+    let mut replicas = replicas::Launcher::begin();
+    let mut standby = standby::Watch::default();
+    while !worker::is_told_to_end() {
+        worker::reread_settings();
+        let rest = logs.look_after().min(replicas.look_after()).min(standby.look_after());
+        session::close_unwanted_sessions();
+        catching_errors(|| {
+            pause(rest);
+            Ok(())
+        })
+        .ok();
+    }
+}
