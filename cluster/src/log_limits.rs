@@ -31,7 +31,7 @@ pub struct LogLimits {
 impl LogLimits {
     /// In force where a log does not say: these were constants of earlier versions, and never change. A
     /// version that wants others gives them to the clusters that it creates.
-    pub const UNTOLD: LogLimits = LogLimits {
+    pub const UNSPECIFIED: LogLimits = LogLimits {
         ended_jobs: 200,
         row_logs: 64,
         entry_bytes: 16 * 1024 * 1024,
@@ -45,6 +45,6 @@ impl LogLimits {
 
 impl Default for LogLimits {
     fn default() -> Self {
-        LogLimits::UNTOLD
+        LogLimits::UNSPECIFIED
     }
 }

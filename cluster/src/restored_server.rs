@@ -10,7 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeId;
-use crate::txn::Life;
+use crate::txn::Incarnation;
 
 /// A place in the WAL of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,8 @@ pub struct Claim {
     /// Which node.
     pub node: NodeId,
     /// The server's present life.
-    pub life: Life,
+    #[serde(rename = "life")]
+    pub incarnation: Incarnation,
     /// Where it has left each timeline that it was on, in order.
     pub left: Vec<WalPosition>,
 }

@@ -4,7 +4,7 @@
 
 /// Background workers that run on every node: PostgreSQL's launcher of logical replication, and of shardman
 /// those for the metadata log, the schema, jobs, recovery, deadlocks and the standby.
-const STANDING_WORKERS: u32 = 7;
+const PERMANENT_WORKERS: u32 = 7;
 /// Sessions that these keep on each other node.
 const SESSIONS_OF_WORKERS: u32 = 10;
 /// One for the job itself and one for this node's part of it, which can take turns.
@@ -38,7 +38,7 @@ impl Load {
     /// What each server needs.
     pub fn sizes(&self) -> [Size; 6] {
         let connections = self.connections();
-        let workers = STANDING_WORKERS + self.logs;
+        let workers = PERMANENT_WORKERS + self.logs;
         let size = |name, minimum, recommended| Size { name, minimum, recommended };
         [
             size("max_connections", self.of_workers() + 10, connections),

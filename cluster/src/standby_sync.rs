@@ -52,8 +52,8 @@ pub struct Follower<'a> {
 
 impl Follower<'_> {
     fn is_lost(&self) -> bool {
-        let patience = if self.flushed.is_some() { GIVEN_UP_AFTER } else { MISSED_AFTER };
-        !self.is_wanted || self.silent > patience
+        let timeout = if self.flushed.is_some() { GIVEN_UP_AFTER } else { MISSED_AFTER };
+        !self.is_wanted || self.silent > timeout
     }
 }
 

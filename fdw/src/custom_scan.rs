@@ -34,7 +34,7 @@ unsafe extern "C-unwind" fn recheck(
 ///
 /// # Safety
 /// The executor's node; the caller is a plain-old frame.
-pub unsafe fn begin_anew(node: *mut CustomScanState) {
+pub unsafe fn restart(node: *mut CustomScanState) {
     // SAFETY: per the contract.
     unsafe { raw::ExecScanReScan(&raw mut (*node).ss) }
 }

@@ -52,8 +52,8 @@ pub use session::{
     leave_prepared,
 };
 pub use transport::{
-    CHANGED_ROW, CROWDED, ConnectionsLeft, Outage, Phase, end_watch, learn_outages_from,
-    wait_in_kernel, watch,
+    CHANGED_ROW, CONNECTION_SHORTAGE, ConnectionsLeft, Outage, Phase, end_watch,
+    learn_outages_from, wait_in_kernel, watch,
 };
 pub use types::{
     TransmissionModes, all_within, base_type, equality_operator, find_within, has_names,

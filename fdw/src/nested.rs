@@ -45,7 +45,7 @@ pub unsafe fn plan(
 ///
 /// # Safety
 /// `query` is valid, analysed and rewritten, and the caller's own; the caller is a plain-old frame.
-pub unsafe fn plan_anew(
+pub unsafe fn replan(
     query: *mut Query,
     source: *const c_char,
     parameters: ParamListInfo,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cluster::restored_server::WalPosition;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{Credential, NodeId, SystemIdentifier};
 use crossbeam_channel::Sender;
 
@@ -31,10 +31,10 @@ pub struct Config {
     /// behind it for peers that lag.
     pub snapshot_after: u64,
     /// The server's present life.
-    pub life: Life,
+    pub incarnation: Incarnation,
     /// Whether this data directory has had a life of the server. One that has
     /// not, and is known to the log, was had by another copy of it.
-    pub remembers: Box<dyn Fn(Life) -> bool + Send + Sync>,
+    pub remembers: Box<dyn Fn(Incarnation) -> bool + Send + Sync>,
     /// Whether the data directory was made from a copy since it last took part: by a
     /// promotion or a restore.
     pub is_copy: bool,
@@ -83,7 +83,7 @@ impl Config {
             major: 0,
             timing: Timing::default(),
             snapshot_after: 1000,
-            life: Life(0),
+            incarnation: Incarnation(0),
             remembers: Box::new(|_| true),
             is_copy: false,
             left: Vec::new(),

@@ -119,7 +119,8 @@ pub enum RaftError {
     },
     /// The sender's server has been started again since.
     #[error("the message is of an earlier start of node {node}'s server")]
-    EarlierLife {
+    #[serde(rename = "earlier_life")]
+    EarlierIncarnation {
         /// The sender.
         node: NodeId,
     },

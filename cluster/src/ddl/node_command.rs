@@ -111,7 +111,8 @@ pub enum NodeCommand {
         sequence: SequenceId,
     },
     /// A sequence begins anew.
-    BeginSequenceAnew {
+    #[serde(rename = "begin_sequence_anew")]
+    RestartSequence {
         /// Its life until now.
         sequence: SequenceId,
         /// From now on.

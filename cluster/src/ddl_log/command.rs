@@ -8,7 +8,7 @@ use thiserror::Error;
 use super::entry::{DdlEntry, DdlPosition, DdlTail};
 use super::token::TokenHolder;
 use crate::ids::{NodeId, SequenceId, TokenId};
-use crate::txn::Life;
+use crate::txn::Incarnation;
 
 /// A proposal. Each may be repeated when its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,11 +52,13 @@ pub enum DdlCommand {
         renewals: u64,
     },
     /// A server was started: what earlier lives of it held is void.
-    BeginLife {
+    #[serde(rename = "begin_life")]
+    BeginIncarnation {
         /// Which.
         node: NodeId,
         /// Its present life.
-        life: Life,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
     },
     /// What a transaction did. Answers [`DdlAnswer::Accepted`], the same again
     /// if it is repeated, or `TokenRevoked`.

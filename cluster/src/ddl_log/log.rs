@@ -9,7 +9,7 @@ use super::command::{DdlAnswer, DdlCommand, DdlRefusal};
 use super::entry::{DdlEntry, DdlPosition, DdlTail, EntryKind};
 use super::token::{Token, TokenHolder};
 use crate::ids::{NodeId, SequenceId, TokenId};
-use crate::txn::Life;
+use crate::txn::Incarnation;
 
 /// More than were given since any copy of a log was made.
 const UNKNOWN_TOKENS: u64 = 1 << 32;
@@ -155,8 +155,8 @@ impl DdlLog {
                 self.revoke(|current| (current.id, current.renewals) == (token, renewals));
                 Ok(None)
             }
-            DdlCommand::BeginLife { node, life } => {
-                self.begin_life(node, life);
+            DdlCommand::BeginIncarnation { node, incarnation } => {
+                self.begin_incarnation(node, incarnation);
                 Ok(None)
             }
             DdlCommand::Append(entry) => self.append(entry).map(Some),
@@ -172,9 +172,11 @@ impl DdlLog {
     }
 
     /// What earlier lives of the node's server held is void.
-    pub(crate) fn begin_life(&mut self, node: NodeId, life: Life) {
-        self.line.retain(|waiting| waiting.node != node || waiting.life >= life);
-        self.revoke(|current| current.holder.node == node && current.holder.life < life);
+    pub(crate) fn begin_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
+        self.line.retain(|waiting| waiting.node != node || waiting.incarnation >= incarnation);
+        self.revoke(|current| {
+            current.holder.node == node && current.holder.incarnation < incarnation
+        });
     }
 
     /// The node holds nothing any more: it is down or no member.
@@ -346,7 +348,7 @@ mod tests {
     const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     fn holder(node: u32, request: u64) -> TokenHolder {
-        TokenHolder { node: NodeId(node), life: Life(10), request }
+        TokenHolder { node: NodeId(node), incarnation: Incarnation(10), request }
     }
 
     fn entry(token: TokenId, kind: EntryKind) -> DdlEntry {
@@ -416,13 +418,13 @@ mod tests {
     fn a_restart_ends_what_earlier_lives_held_and_no_more() {
         let mut log = DdlLog::default();
         let token = take(&mut log, holder(1, 1));
-        for (node, life) in [(2, 99), (1, 10)] {
-            let (node, life) = (NodeId(node), Life(life));
-            log.apply(DdlCommand::BeginLife { node, life }, &MEMBERS).unwrap();
+        for (node, incarnation) in [(2, 99), (1, 10)] {
+            let (node, incarnation) = (NodeId(node), Incarnation(incarnation));
+            log.apply(DdlCommand::BeginIncarnation { node, incarnation }, &MEMBERS).unwrap();
             assert_eq!(log.token().map(|token| token.id), Some(token));
         }
-        let (node, life) = (NodeId(1), Life(11));
-        log.apply(DdlCommand::BeginLife { node, life }, &MEMBERS).unwrap();
+        let (node, incarnation) = (NodeId(1), Incarnation(11));
+        log.apply(DdlCommand::BeginIncarnation { node, incarnation }, &MEMBERS).unwrap();
         assert_eq!(log.token(), None);
     }
 
@@ -484,7 +486,7 @@ mod tests {
             assert_eq!(ask(&mut log, holder(node, 2)), None);
         }
         log.revoke_of(NodeId(2));
-        log.begin_life(NodeId(3), Life(11));
+        log.begin_incarnation(NodeId(3), Incarnation(11));
         assert_eq!(log.token(), None);
         let settle = DdlCommand::Settle { token, by: NodeId(1), is_committed: true };
         log.apply(settle, &MEMBERS).unwrap();

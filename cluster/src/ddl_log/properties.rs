@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ids::NodeId;
-use crate::txn::Life;
+use crate::txn::Incarnation;
 
 const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -16,21 +16,21 @@ fn commands() -> impl Strategy<Value = Vec<DdlCommand>> {
     let token = || (1u64..=12).prop_map(TokenId);
     let kind = prop_oneof![Just(EntryKind::Complete), Just(EntryKind::Intent)];
     let command = prop_oneof![
-        4 => (node(), 0u64..4, 0u64..3).prop_map(|(node, life, request)| {
-            DdlCommand::TakeToken { holder: TokenHolder { node, life: Life(life), request } }
+        4 => (node(), 0u64..4, 0u64..3).prop_map(|(node, incarnation, request)| {
+            DdlCommand::TakeToken { holder: TokenHolder { node, incarnation: Incarnation(incarnation), request } }
         }),
-        4 => (node(), 0u64..4, 0u64..3).prop_map(|(node, life, request)| {
-            DdlCommand::StandInLine { holder: TokenHolder { node, life: Life(life), request } }
+        4 => (node(), 0u64..4, 0u64..3).prop_map(|(node, incarnation, request)| {
+            DdlCommand::StandInLine { holder: TokenHolder { node, incarnation: Incarnation(incarnation), request } }
         }),
-        1 => (node(), 0u64..4, 0u64..3).prop_map(|(node, life, request)| {
-            DdlCommand::LeaveLine { holder: TokenHolder { node, life: Life(life), request } }
+        1 => (node(), 0u64..4, 0u64..3).prop_map(|(node, incarnation, request)| {
+            DdlCommand::LeaveLine { holder: TokenHolder { node, incarnation: Incarnation(incarnation), request } }
         }),
         1 => token().prop_map(|token| DdlCommand::RenewToken { token }),
         1 => token().prop_map(|token| DdlCommand::GiveUpToken { token, void: Vec::new() }),
         1 => (token(), 0u64..2)
             .prop_map(|(token, renewals)| DdlCommand::ExpireToken { token, renewals }),
         1 => (node(), 0u64..4)
-            .prop_map(|(node, life)| DdlCommand::BeginLife { node, life: Life(life) }),
+            .prop_map(|(node, incarnation)| DdlCommand::BeginIncarnation { node, incarnation: Incarnation(incarnation) }),
         6 => (token(), kind)
             .prop_map(|(token, kind)| DdlCommand::Append(DdlEntry::new(token, kind, 0, vec![]))),
         2 => (token(), node(), any::<bool>())

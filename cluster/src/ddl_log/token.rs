@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{NodeId, TokenId};
-use crate::txn::Life;
+use crate::txn::Incarnation;
 
 /// Who asked for a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,7 +11,8 @@ pub struct TokenHolder {
     /// The coordinator's node.
     pub node: NodeId,
     /// That node's life: a restart ends what it held.
-    pub life: Life,
+    #[serde(rename = "life")]
+    pub incarnation: Incarnation,
     /// Tells the requests of one life apart, so that one that is repeated gets
     /// the same token again.
     pub request: u64,

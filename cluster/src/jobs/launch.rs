@@ -156,8 +156,8 @@ fn is_mine_to_claim(outlook: &Outlook<'_>, job: &Job) -> bool {
     if outlook.reachable.contains(&stands_for) {
         return false;
     }
-    let heir = outlook.reachable.iter().find(|node| **node == job.home);
-    heir.or(outlook.reachable.first()) == Some(&outlook.me)
+    let successor = outlook.reachable.iter().find(|node| **node == job.home);
+    successor.or(outlook.reachable.first()) == Some(&outlook.me)
 }
 
 fn is_wanted(outlook: &Outlook<'_>, worker: &Running) -> bool {

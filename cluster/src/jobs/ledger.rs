@@ -278,6 +278,6 @@ impl Job {
 impl Jobs {
     /// [`Jobs::apply`] with the limits of most logs.
     pub fn apply_as_usual(&mut self, command: JobCommand) -> Answer {
-        self.apply(command, &LogLimits::UNTOLD)
+        self.apply(command, &LogLimits::UNSPECIFIED)
     }
 }

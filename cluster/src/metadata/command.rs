@@ -13,7 +13,7 @@ use crate::jobs::{JobAnswer, JobCommand, JobRefusal};
 use crate::log_limits::LogLimits;
 use crate::restored_server::{Claim, Lack, WalPosition};
 use crate::row_log::{RowLogAnswer, RowLogCommand, RowLogRefusal};
-use crate::txn::Life;
+use crate::txn::Incarnation;
 use crate::{ClusterId, NodeId, SequenceId, SystemIdentifier};
 
 /// An entry of the metadata log. Variants are only ever added: an old log must
@@ -114,7 +114,8 @@ pub enum MetadataCommand {
         /// Which.
         node: NodeId,
         /// The life that ends.
-        life: Life,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// How far its WAL has come.
         written: WalPosition,
     },
@@ -123,7 +124,8 @@ pub enum MetadataCommand {
         /// Which node.
         node: NodeId,
         /// The present life of the copy's server.
-        life: Life,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
     },
     /// A server with a copy of the node's data directory takes the node's place, if it
     /// lacks nothing or was accepted. It has to catch up like a node that was down.
@@ -226,7 +228,8 @@ pub enum Refusal {
     },
     /// A later life of its server has begun.
     #[error("a later start of the server of node {id} is known")]
-    EarlierLife {
+    #[serde(rename = "earlier_life")]
+    EarlierIncarnation {
         /// Which.
         id: NodeId,
     },

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Metadata, NodeState, Refusal};
 use crate::NodeId;
 use crate::jobs::{Job, JobId, JobKind};
-use crate::txn::{Life, TransactionName};
+use crate::txn::{Incarnation, TransactionName};
 
 /// The fate of all distributed transactions that a failed node has coordinated.
 ///
@@ -19,15 +19,16 @@ pub struct FailoverOutcome {
     /// The replica node whose copy of the decision rows was read.
     pub target: NodeId,
     /// The incarnation in which the node failed.
-    pub life: Life,
+    #[serde(rename = "life")]
+    pub incarnation: Incarnation,
     /// Incarnation and id of each committed transaction that may still have a prepared part.
-    pub committed: BTreeSet<(Life, u64)>,
+    pub committed: BTreeSet<(Incarnation, u64)>,
 }
 
 impl FailoverOutcome {
     /// Whether the prepared parts of a transaction of the failed node are to be committed.
     pub fn commits(&self, transaction: TransactionName) -> bool {
-        self.committed.contains(&(transaction.life, transaction.xid))
+        self.committed.contains(&(transaction.incarnation, transaction.xid))
     }
 }
 
@@ -50,12 +51,12 @@ impl Metadata {
 
     /// Whether a failover of the node has begun and not ended. The node cannot return meanwhile.
     pub fn is_failing_over(&self, id: NodeId) -> bool {
-        self.replica_holders(id).is_some_and(|holders| holders.are_taking_over)
+        self.replica_nodes(id).is_some_and(|holders| holders.are_taking_over)
     }
 
     /// The nodes whose replicas of the node's partitions are in sync.
     pub fn in_sync_replica_nodes(&self, id: NodeId) -> Vec<NodeId> {
-        self.replica_holders(id).into_iter().flat_map(|it| &it.in_sync).copied().collect()
+        self.replica_nodes(id).into_iter().flat_map(|it| &it.in_sync).copied().collect()
     }
 
     /// The unfinished job by which the operator removes the node by force.
@@ -130,7 +131,7 @@ mod tests {
 
     const FAILED: NodeId = NodeId(1);
     const TARGET: NodeId = NodeId(2);
-    const LIFE: Life = Life(10);
+    const INCARNATION: Incarnation = Incarnation(10);
 
     /// Two active nodes; the second has replicas of the first in sync.
     fn cluster() -> Metadata {
@@ -139,9 +140,16 @@ mod tests {
         let system_identifier = SystemIdentifier(2);
         metadata.apply(MetadataCommand::AddNode { name, connstr, system_identifier });
         metadata.apply(MetadataCommand::ActivateNode { node: TARGET });
-        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginLife { node: FAILED, life: LIFE }));
+        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
+            node: FAILED,
+            incarnation: INCARNATION,
+        }));
         let in_sync = BTreeSet::from([TARGET]);
-        metadata.apply(about_failed(ReplicaCommand::NoteSync { life: LIFE, in_sync, note: 1 }));
+        metadata.apply(about_failed(ReplicaCommand::NoteSync {
+            incarnation: INCARNATION,
+            in_sync,
+            note: 1,
+        }));
         metadata
     }
 
@@ -150,13 +158,13 @@ mod tests {
     }
 
     fn record(xid: u64) -> MetadataCommand {
-        let committed = BTreeSet::from([(LIFE, xid)]);
-        let outcome = FailoverOutcome { target: TARGET, life: LIFE, committed };
+        let committed = BTreeSet::from([(INCARNATION, xid)]);
+        let outcome = FailoverOutcome { target: TARGET, incarnation: INCARNATION, committed };
         about_failed(ReplicaCommand::RecordOutcome(outcome))
     }
 
-    fn commits(metadata: &Metadata, life: Life, xid: u64) -> Option<bool> {
-        let transaction = TransactionName { coordinator: FAILED, life, xid };
+    fn commits(metadata: &Metadata, incarnation: Incarnation, xid: u64) -> Option<bool> {
+        let transaction = TransactionName { coordinator: FAILED, incarnation, xid };
         metadata.failover_outcome(FAILED).map(|outcome| outcome.commits(transaction))
     }
 
@@ -177,10 +185,13 @@ mod tests {
         metadata.apply(about_failed(ReplicaCommand::EndTakeover));
         let stored = serde_json::to_string(&metadata).expect("JSON");
         let mut metadata: Metadata = serde_json::from_str(&stored).expect("readable");
-        assert_eq!(commits(&metadata, LIFE, 5), Some(true));
-        assert_eq!([commits(&metadata, LIFE, 6), commits(&metadata, Life(9), 5)], [Some(false); 2]);
+        assert_eq!(commits(&metadata, INCARNATION, 5), Some(true));
+        assert_eq!(
+            [commits(&metadata, INCARNATION, 6), commits(&metadata, Incarnation(9), 5)],
+            [Some(false); 2]
+        );
         metadata.apply(MetadataCommand::ReturnNode { node: FAILED, position: Default::default() });
-        assert_eq!(commits(&metadata, LIFE, 5), None);
+        assert_eq!(commits(&metadata, INCARNATION, 5), None);
         assert_eq!(record(5).since(), LogVersion(3));
     }
 
@@ -188,7 +199,7 @@ mod tests {
     fn the_outcome_outlives_the_removal_of_the_node() {
         let mut metadata = failing_over();
         metadata.apply(MetadataCommand::RemoveNode { node: FAILED });
-        assert_eq!(commits(&metadata, LIFE, 5), Some(true));
+        assert_eq!(commits(&metadata, INCARNATION, 5), Some(true));
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub use command::{MetadataCommand, Outcome, Refusal};
 pub use decided::Decided;
 pub use failover::{FailoverOutcome, RemovalObstacle};
 pub use node::{NodeRecord, NodeState};
-pub use replicas::{ReplicaCommand, ReplicaHolders};
+pub use replicas::{ReplicaCommand, ReplicaNodes};
 pub use restored::{Survivor, Unrestorable, restore};
 pub use sequence::{Exhausted, SequenceBlock, SequenceBounds, SequencePosition};
 pub use standby::{Standby, StandbyCommand};

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{FailoverOutcome, Metadata, NodeState, Outcome, Refusal};
 use crate::NodeId;
-use crate::txn::Life;
+use crate::txn::Incarnation;
 
 /// Those with replicas of one node's partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaHolders {
+pub struct ReplicaNodes {
     /// The node waits for these with each commit.
     pub in_sync: BTreeSet<NodeId>,
     /// Of the last note about that.
@@ -30,7 +30,8 @@ pub enum ReplicaCommand {
     /// The node waits for these from now on, and for no others.
     NoteSync {
         /// Of the node's server.
-        life: Life,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// As in [`ReplicaHolders::in_sync`].
         in_sync: BTreeSet<NodeId>,
         /// Notes are numbered: one that was under way for long changes nothing after a later one.
@@ -47,14 +48,14 @@ pub enum ReplicaCommand {
 
 impl Metadata {
     /// Those with replicas of the node's partitions.
-    pub fn replica_holders(&self, id: NodeId) -> Option<&ReplicaHolders> {
-        self.replica_holders.get(&id)
+    pub fn replica_nodes(&self, id: NodeId) -> Option<&ReplicaNodes> {
+        self.replica_nodes.get(&id)
     }
 
     /// Whether others go on in the node's place by themselves when it is down.
     pub fn is_replaceable(&self, id: NodeId) -> bool {
         self.has_standby_in_sync(id)
-            || self.replica_holders(id).is_some_and(|holders| !holders.in_sync.is_empty())
+            || self.replica_nodes(id).is_some_and(|holders| !holders.in_sync.is_empty())
     }
 
     /// Whether the node's partitions are to go on from their replicas: nothing else takes its place.
@@ -72,11 +73,11 @@ impl Metadata {
             return Err(Refusal::UnknownNode { id });
         }
         match command {
-            ReplicaCommand::NoteSync { life, in_sync, note } => {
-                if self.life_of(id) != Some(life) {
-                    return Err(Refusal::EarlierLife { id });
+            ReplicaCommand::NoteSync { incarnation, in_sync, note } => {
+                if self.incarnation_of(id) != Some(incarnation) {
+                    return Err(Refusal::EarlierIncarnation { id });
                 }
-                let holders = self.replica_holders.entry(id).or_default();
+                let holders = self.replica_nodes.entry(id).or_default();
                 if holders.are_taking_over {
                     return Err(Refusal::TakenOver { id });
                 }
@@ -88,11 +89,11 @@ impl Metadata {
                 if !self.needs_takeover(id) {
                     return Err(Refusal::NotInState { id, wanted: NodeState::Down });
                 }
-                self.replica_holders.entry(id).or_default().are_taking_over = true;
+                self.replica_nodes.entry(id).or_default().are_taking_over = true;
             }
             ReplicaCommand::RecordOutcome(outcome) => self.record_outcome(id, outcome)?,
             ReplicaCommand::EndTakeover => {
-                let holders = self.replica_holders.entry(id).or_default();
+                let holders = self.replica_nodes.entry(id).or_default();
                 holders.are_taking_over = false;
                 holders.in_sync.clear();
             }
@@ -104,10 +105,10 @@ impl Metadata {
     pub(super) fn doubt_replicas(&mut self, id: NodeId) {
         // Once participants follow the outcome of a failover, only the replicas agree with them.
         let must_fail_over = self.is_failing_over(id) && self.failover_outcome(id).is_some();
-        if !must_fail_over && let Some(holders) = self.replica_holders.get_mut(&id) {
+        if !must_fail_over && let Some(holders) = self.replica_nodes.get_mut(&id) {
             holders.in_sync.clear();
         }
-        for holders in self.replica_holders.values_mut() {
+        for holders in self.replica_nodes.values_mut() {
             holders.in_sync.remove(&id);
         }
     }
@@ -115,7 +116,7 @@ impl Metadata {
     /// The node is no member any more.
     pub(super) fn forget_replicas(&mut self, id: NodeId) {
         self.doubt_replicas(id);
-        self.replica_holders.remove(&id);
+        self.replica_nodes.remove(&id);
     }
 }
 
@@ -130,7 +131,10 @@ mod tests {
     /// A cluster whose first node is in its life 10.
     fn cluster() -> Metadata {
         let mut metadata = founded();
-        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginLife { node: NODE, life: Life(10) }));
+        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
+            node: NODE,
+            incarnation: Incarnation(10),
+        }));
         metadata
     }
 
@@ -138,9 +142,9 @@ mod tests {
         metadata.apply(MetadataCommand::Replicas { node: NODE, command })
     }
 
-    fn note(life: u64, note: u64, in_sync: &[u32]) -> ReplicaCommand {
+    fn note(incarnation: u64, note: u64, in_sync: &[u32]) -> ReplicaCommand {
         let in_sync = in_sync.iter().map(|id| NodeId(*id)).collect();
-        ReplicaCommand::NoteSync { life: Life(life), in_sync, note }
+        ReplicaCommand::NoteSync { incarnation: Incarnation(incarnation), in_sync, note }
     }
 
     #[test]
@@ -172,7 +176,7 @@ mod tests {
     #[test]
     fn a_server_of_an_earlier_life_says_nothing_of_its_replicas() {
         let mut metadata = cluster();
-        let earlier = Outcome::Refused(Refusal::EarlierLife { id: NODE });
+        let earlier = Outcome::Refused(Refusal::EarlierIncarnation { id: NODE });
         assert_eq!(tell(&mut metadata, note(9, 1, &[2])), earlier);
         assert!(!metadata.is_replaceable(NODE));
     }
@@ -182,7 +186,7 @@ mod tests {
         let mut metadata = cluster();
         tell(&mut metadata, note(10, 1, &[2, 3]));
         metadata.doubt_replicas(NodeId(2));
-        let holders = metadata.replica_holders(NODE).expect("there are some");
+        let holders = metadata.replica_nodes(NODE).expect("there are some");
         assert_eq!(holders.in_sync, BTreeSet::from([NodeId(3)]));
         metadata.doubt_replicas(NODE);
         assert!(!metadata.is_replaceable(NODE));

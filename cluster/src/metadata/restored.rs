@@ -132,7 +132,7 @@ pub fn restore(
             record.state = if behind.contains(&node) { NodeState::Down } else { NodeState::Active };
         }
         metadata.next_node_id = metadata.next_node_id.max(NodeId(node.0 + 1));
-        metadata.lives.remove(&node);
+        metadata.incarnations.remove(&node);
         for (sequence, bounds, next) in &server.sequences {
             metadata.raise_sequence(*sequence, bounds, *next);
         }
@@ -159,8 +159,8 @@ pub fn restore(
     metadata.accepted.clear();
     metadata.standbys.clear();
     // Replicas of lost nodes are all that is left of their partitions: the failover promotes them.
-    metadata.replica_holders.retain(|id, _| !is_there(*id));
-    for holders in metadata.replica_holders.values_mut() {
+    metadata.replica_nodes.retain(|id, _| !is_there(*id));
+    for holders in metadata.replica_nodes.values_mut() {
         holders.in_sync.retain(|id| is_there(*id));
     }
     metadata.forget_outcomes_of_active_nodes();

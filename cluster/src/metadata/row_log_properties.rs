@@ -15,7 +15,7 @@ use super::state::Metadata;
 use crate::ids::{ClusterId, NodeId, SystemIdentifier, TableId, TokenId};
 use crate::log_limits::LogLimits;
 use crate::row_log::*;
-use crate::txn::{Life, TransactionName};
+use crate::txn::{Incarnation, TransactionName};
 
 const LOG: RowLogId = RowLogId(1);
 const TABLE: TableId = TableId(5);
@@ -51,7 +51,7 @@ fn logs() -> RowLogs {
 }
 
 fn transaction(node: u32, xid: u64) -> TransactionName {
-    TransactionName { coordinator: NodeId(node), life: Life(1), xid }
+    TransactionName { coordinator: NodeId(node), incarnation: Incarnation(1), xid }
 }
 
 fn footprint(base: u64, keys: &[u64]) -> TableFootprint {
@@ -214,7 +214,7 @@ fn entries_stay_until_every_member_has_them_and_no_pending_one_goes() {
 #[test]
 fn nothing_is_accepted_while_the_table_changes_and_then_only_of_its_new_shape() {
     let mut decided = Decided { metadata: Arc::new(metadata(3)), row_logs: logs() };
-    let holder = TokenHolder { node: NodeId(1), life: Life(1), request: 1 };
+    let holder = TokenHolder { node: NodeId(1), incarnation: Incarnation(1), request: 1 };
     decided.apply(MetadataCommand::Ddl(DdlCommand::TakeToken { holder }));
     let token = TokenId(1);
     let fence =
@@ -245,7 +245,7 @@ fn nothing_is_accepted_while_the_table_changes_and_then_only_of_its_new_shape() 
 #[test]
 fn a_change_of_the_schema_that_came_to_nothing_lets_rows_through_again() {
     let mut decided = Decided { metadata: Arc::new(metadata(3)), row_logs: logs() };
-    let holder = TokenHolder { node: NodeId(1), life: Life(1), request: 1 };
+    let holder = TokenHolder { node: NodeId(1), incarnation: Incarnation(1), request: 1 };
     decided.apply(MetadataCommand::Ddl(DdlCommand::TakeToken { holder }));
     let token = TokenId(1);
     let fence = RowLogCommand::Fence { log: LOG, table: TABLE, token };

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LogVersion, Metadata, NodeState, Outcome, Refusal};
 use crate::NodeId;
-use crate::txn::Life;
+use crate::txn::Incarnation;
 
 /// The standby of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,8 @@ pub enum StandbyCommand {
     /// The node waits for it from now on, or goes on without it.
     NoteSync {
         /// Of the node's server.
-        life: Life,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// Which standby.
         name: String,
         /// As in [`Standby::is_in_sync`].
@@ -62,7 +63,8 @@ pub enum StandbyCommand {
     /// The standby takes the place of its node, which is down.
     TakePlace {
         /// That its server will live once it is promoted.
-        life: Life,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// Which standby.
         name: String,
     },
@@ -106,9 +108,9 @@ impl Metadata {
             StandbyCommand::Remove => {
                 self.standbys.remove(&id).ok_or(Refusal::NoStandby { id })?;
             }
-            StandbyCommand::NoteSync { life, name, is_in_sync, note, reads } => {
-                if self.life_of(id) != Some(life) {
-                    return Err(Refusal::EarlierLife { id });
+            StandbyCommand::NoteSync { incarnation, name, is_in_sync, note, reads } => {
+                if self.incarnation_of(id) != Some(incarnation) {
+                    return Err(Refusal::EarlierIncarnation { id });
                 }
                 let standby = self.standbys.get_mut(&id).filter(|standby| standby.name == name);
                 let standby = standby.ok_or(Refusal::NoStandby { id })?;
@@ -116,15 +118,22 @@ impl Metadata {
                     (standby.is_in_sync, standby.note, standby.reads) = (is_in_sync, note, reads);
                 }
             }
-            StandbyCommand::TakePlace { life, name } => self.take_place(id, life, &name)?,
+            StandbyCommand::TakePlace { incarnation, name } => {
+                self.take_place(id, incarnation, &name)?
+            }
         }
         Ok(Outcome::Applied)
     }
 
     /// The node's server is of an earlier life from now on, and the standby's is a copy that
     /// lacks nothing.
-    fn take_place(&mut self, id: NodeId, life: Life, name: &str) -> Result<(), Refusal> {
-        if self.accepted.get(&id) == Some(&life) {
+    fn take_place(
+        &mut self,
+        id: NodeId,
+        incarnation: Incarnation,
+        name: &str,
+    ) -> Result<(), Refusal> {
+        if self.accepted.get(&id) == Some(&incarnation) {
             // It asks again, since an answer was lost.
             return Ok(());
         }
@@ -137,15 +146,15 @@ impl Metadata {
         if !standby.is_in_sync {
             return Err(Refusal::StandbyBehind { id });
         }
-        if self.lives.get(&id).is_some_and(|known| *known >= life) {
-            return Err(Refusal::EarlierLife { id });
+        if self.incarnations.get(&id).is_some_and(|known| *known >= incarnation) {
+            return Err(Refusal::EarlierIncarnation { id });
         }
         member.connstr.clone_from(&standby.connstr);
         self.standbys.remove(&id);
         self.doubt_replicas(id);
-        self.lives.insert(id, life);
+        self.incarnations.insert(id, incarnation);
         self.stopped.remove(&id);
-        self.accepted.insert(id, life);
+        self.accepted.insert(id, incarnation);
         Ok(())
     }
 
@@ -171,7 +180,10 @@ mod tests {
     /// A cluster of one node, in its life 10.
     fn cluster() -> Metadata {
         let mut metadata = founded();
-        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginLife { node: NODE, life: Life(10) }));
+        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
+            node: NODE,
+            incarnation: Incarnation(10),
+        }));
         metadata
     }
 
@@ -184,12 +196,12 @@ mod tests {
     }
 
     fn note(number: u64, is_in_sync: bool) -> StandbyCommand {
-        let (life, name, reads) = (Life(10), "s".into(), LogVersion::OURS);
-        StandbyCommand::NoteSync { life, name, is_in_sync, note: number, reads }
+        let (incarnation, name, reads) = (Incarnation(10), "s".into(), LogVersion::OURS);
+        StandbyCommand::NoteSync { incarnation, name, is_in_sync, note: number, reads }
     }
 
-    fn take_place(life: u64, name: &str) -> StandbyCommand {
-        StandbyCommand::TakePlace { life: Life(life), name: name.into() }
+    fn take_place(incarnation: u64, name: &str) -> StandbyCommand {
+        StandbyCommand::TakePlace { incarnation: Incarnation(incarnation), name: name.into() }
     }
 
     #[test]
@@ -208,10 +220,10 @@ mod tests {
         assert_eq!(metadata.node(NODE).map(|it| it.connstr.as_str()), Some("host=two"));
         assert_eq!(metadata.standby_of(NODE), None);
         // The server that had the place has no say any more.
-        let earlier = Outcome::Refused(Refusal::EarlierLife { id: NODE });
+        let earlier = Outcome::Refused(Refusal::EarlierIncarnation { id: NODE });
         assert_eq!(tell(&mut metadata, note(2, false)), earlier);
         // Promoted, it is a copy that lacks nothing.
-        let claim = Claim { node: NODE, life: Life(20), left: Vec::new() };
+        let claim = Claim { node: NODE, incarnation: Incarnation(20), left: Vec::new() };
         assert_eq!(metadata.apply(MetadataCommand::TakeBack(claim)), Outcome::Applied);
     }
 
@@ -232,8 +244,8 @@ mod tests {
         let mut metadata = cluster();
         tell(&mut metadata, add("host=two"));
         tell(&mut metadata, note(1, true));
-        metadata.apply(MetadataCommand::AcceptCopy { node: NODE, life: Life(30) });
-        let claim = Claim { node: NODE, life: Life(30), left: Vec::new() };
+        metadata.apply(MetadataCommand::AcceptCopy { node: NODE, incarnation: Incarnation(30) });
+        let claim = Claim { node: NODE, incarnation: Incarnation(30), left: Vec::new() };
         assert_eq!(metadata.apply(MetadataCommand::TakeBack(claim)), Outcome::Applied);
         assert!(!metadata.has_standby_in_sync(NODE), "another server has the place");
         // Promoted by hand it is no standby any more.
@@ -261,7 +273,7 @@ mod tests {
         tell(&mut metadata, note(1, true));
         metadata.apply(MetadataCommand::MarkDown { node: NODE });
         tell(&mut metadata, take_place(20, "s"));
-        let claim = Claim { node: NODE, life: Life(21), left: Vec::new() };
+        let claim = Claim { node: NODE, incarnation: Incarnation(21), left: Vec::new() };
         let lack = Lack::Unknown { copied: None };
         let refused = Outcome::Refused(Refusal::Incomplete { id: NODE, lack });
         assert_eq!(metadata.apply(MetadataCommand::TakeBack(claim)), refused);

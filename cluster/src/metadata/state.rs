@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Exhausted, FailoverOutcome, LogVersion, MetadataCommand, NodeRecord, NodeState, Outcome,
-    Refusal, ReplicaHolders, SequenceBlock, SequenceBounds, SequencePosition, Standby,
+    Refusal, ReplicaNodes, SequenceBlock, SequenceBounds, SequencePosition, Standby,
 };
 use crate::ddl_log::{DdlCommand, DdlLog, DdlPosition, DdlRefusal};
 use crate::ids::TokenId;
 use crate::jobs::{JobCommand, Jobs};
 use crate::log_limits::LogLimits;
 use crate::restored_server::{Claim, Lack, WalPosition, lack};
-use crate::txn::Life;
+use crate::txn::Incarnation;
 use crate::{ClusterId, NodeId, SequenceId, SystemIdentifier};
 
 /// Everything the log has decided so far. Small: it travels whole in snapshots.
@@ -39,7 +39,8 @@ pub struct Metadata {
     pub(super) sequences: BTreeMap<SequenceId, SequencePosition>,
     /// The last start of each member's server that it has told of.
     #[serde(default)]
-    pub(super) lives: BTreeMap<NodeId, Life>,
+    #[serde(rename = "lives")]
+    pub(super) incarnations: BTreeMap<NodeId, Incarnation>,
     /// Where the WAL of those ended whose servers were stopped in order and have not been
     /// started since.
     #[serde(default)]
@@ -49,13 +50,14 @@ pub struct Metadata {
     majors: BTreeMap<NodeId, u32>,
     /// Copies that an operator has accepted, by the lives of their servers.
     #[serde(default)]
-    pub(super) accepted: BTreeMap<NodeId, Life>,
+    pub(super) accepted: BTreeMap<NodeId, Incarnation>,
     /// Those that nodes have.
     #[serde(default)]
     pub(super) standbys: BTreeMap<NodeId, Standby>,
     /// Those that have replicas of nodes' partitions.
     #[serde(default)]
-    pub(super) replica_holders: BTreeMap<NodeId, ReplicaHolders>,
+    #[serde(rename = "replica_holders")]
+    pub(super) replica_nodes: BTreeMap<NodeId, ReplicaNodes>,
     /// By failed node, until it is active again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) failover_outcomes: BTreeMap<NodeId, FailoverOutcome>,
@@ -74,12 +76,12 @@ impl Default for Metadata {
             next_node_id: NodeId(1),
             epoch: 0,
             sequences: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             stopped: BTreeMap::new(),
             majors: BTreeMap::new(),
             accepted: BTreeMap::new(),
             standbys: BTreeMap::new(),
-            replica_holders: BTreeMap::new(),
+            replica_nodes: BTreeMap::new(),
             failover_outcomes: BTreeMap::new(),
             ddl: DdlLog::default(),
             jobs: Jobs::default(),
@@ -125,8 +127,8 @@ impl Metadata {
     }
 
     /// The last life that a member has begun, as far as it has told.
-    pub fn life_of(&self, id: NodeId) -> Option<Life> {
-        self.lives.get(&id).copied()
+    pub fn incarnation_of(&self, id: NodeId) -> Option<Incarnation> {
+        self.incarnations.get(&id).copied()
     }
 
     /// Whether the log knows this of the node's server.
@@ -149,7 +151,7 @@ impl Metadata {
 
     /// What a copy may lack; nothing if it may take its node's place.
     pub fn lacks(&self, claim: &Claim) -> Option<Lack> {
-        if self.accepted.get(&claim.node) == Some(&claim.life) {
+        if self.accepted.get(&claim.node) == Some(&claim.incarnation) {
             return None;
         }
         lack(&claim.left, self.stopped.get(&claim.node).copied())
@@ -219,15 +221,17 @@ impl Metadata {
             MetadataCommand::MarkDown { node } => self.mark_down(node),
             MetadataCommand::ReturnNode { node, position } => self.return_node(node, position),
             MetadataCommand::SetAddress { node, connstr } => self.set_address(node, connstr),
-            MetadataCommand::NoteStop { node, life, written } => {
-                self.note_stop(node, life, written)
+            MetadataCommand::NoteStop { node, incarnation, written } => {
+                self.note_stop(node, incarnation, written)
             }
-            MetadataCommand::AcceptCopy { node, life } => self.accept_copy(node, life),
+            MetadataCommand::AcceptCopy { node, incarnation } => {
+                self.accept_copy(node, incarnation)
+            }
             MetadataCommand::TakeBack(claim) => self.take_back(claim),
             MetadataCommand::Standby { node, command } => self.apply_standby(node, command),
             MetadataCommand::Replicas { node, command } => self.apply_replicas(node, command),
-            MetadataCommand::Ddl(DdlCommand::BeginLife { node, life }) => {
-                self.begin_life(node, life)
+            MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation }) => {
+                self.begin_incarnation(node, incarnation)
             }
             MetadataCommand::Ddl(DdlCommand::StandInLine { .. }) if self.has_several_majors() => {
                 Err(DdlRefusal::SeveralMajors { majors: self.majors.values().copied().collect() }
@@ -255,17 +259,21 @@ impl Metadata {
     }
 
     /// Lives only grow: an earlier one is a server that should be gone.
-    fn begin_life(&mut self, id: NodeId, life: Life) -> Result<Outcome, Refusal> {
+    fn begin_incarnation(
+        &mut self,
+        id: NodeId,
+        incarnation: Incarnation,
+    ) -> Result<Outcome, Refusal> {
         if !self.nodes.contains_key(&id) {
             return Err(Refusal::UnknownNode { id });
         }
-        let known = self.lives.entry(id).or_insert(life);
-        if *known > life {
-            return Err(Refusal::EarlierLife { id });
+        let known = self.incarnations.entry(id).or_insert(incarnation);
+        if *known > incarnation {
+            return Err(Refusal::EarlierIncarnation { id });
         }
-        *known = life;
+        *known = incarnation;
         self.forget_copies(id);
-        self.ddl.begin_life(id, life);
+        self.ddl.begin_incarnation(id, incarnation);
         Ok(Outcome::Applied)
     }
 
@@ -278,11 +286,11 @@ impl Metadata {
     fn note_stop(
         &mut self,
         id: NodeId,
-        life: Life,
+        incarnation: Incarnation,
         written: WalPosition,
     ) -> Result<Outcome, Refusal> {
-        if self.life_of(id) != Some(life) {
-            return Err(Refusal::EarlierLife { id });
+        if self.incarnation_of(id) != Some(incarnation) {
+            return Err(Refusal::EarlierIncarnation { id });
         }
         self.stopped.insert(id, written);
         Ok(Outcome::Applied)
@@ -307,30 +315,30 @@ impl Metadata {
         self.majors.values().any(|major| Some(major) != first)
     }
 
-    fn accept_copy(&mut self, id: NodeId, life: Life) -> Result<Outcome, Refusal> {
+    fn accept_copy(&mut self, id: NodeId, incarnation: Incarnation) -> Result<Outcome, Refusal> {
         if !self.nodes.contains_key(&id) {
             return Err(Refusal::UnknownNode { id });
         }
-        self.accepted.insert(id, life);
+        self.accepted.insert(id, incarnation);
         Ok(Outcome::Applied)
     }
 
     fn take_back(&mut self, claim: Claim) -> Result<Outcome, Refusal> {
-        let (id, life) = (claim.node, claim.life);
+        let (id, incarnation) = (claim.node, claim.incarnation);
         let lack = self.lacks(&claim);
         let member = self.nodes.get_mut(&id).ok_or(Refusal::UnknownNode { id })?;
         if !member.state.holds_schema() {
             return Err(Refusal::NotInState { id, wanted: NodeState::Active });
         }
-        if self.lives.get(&id).is_some_and(|known| *known > life) {
-            return Err(Refusal::EarlierLife { id });
+        if self.incarnations.get(&id).is_some_and(|known| *known > incarnation) {
+            return Err(Refusal::EarlierIncarnation { id });
         }
         if let Some(lack) = lack {
             return Err(Refusal::Incomplete { id, lack });
         }
         member.state = NodeState::Down;
         // From now on the server that had the place is of an earlier life.
-        self.lives.insert(id, life);
+        self.incarnations.insert(id, incarnation);
         self.doubt_standby(id);
         self.doubt_replicas(id);
         self.ddl.revoke_of(id);
@@ -441,7 +449,7 @@ impl Metadata {
 
     fn remove_node(&mut self, id: NodeId) -> Result<Outcome, Refusal> {
         self.nodes.remove(&id).ok_or(Refusal::UnknownNode { id })?;
-        self.lives.remove(&id);
+        self.incarnations.remove(&id);
         self.majors.remove(&id);
         self.standbys.remove(&id);
         self.forget_replicas(id);
@@ -476,7 +484,7 @@ impl Metadata {
         if member.state != NodeState::Down {
             return Err(Refusal::NotInState { id, wanted: NodeState::Down });
         }
-        if self.replica_holders.get(&id).is_some_and(|holders| holders.are_taking_over) {
+        if self.replica_nodes.get(&id).is_some_and(|holders| holders.are_taking_over) {
             return Err(Refusal::TakenOver { id });
         }
         if position < self.ddl.tail().position {

@@ -77,7 +77,7 @@ impl MetadataCommand {
                 | DdlCommand::RenewToken { .. }
                 | DdlCommand::GiveUpToken { .. }
                 | DdlCommand::ExpireToken { .. }
-                | DdlCommand::BeginLife { .. }
+                | DdlCommand::BeginIncarnation { .. }
                 | DdlCommand::Append(_)
                 | DdlCommand::Settle { .. }
                 | DdlCommand::NoteApplied { .. } => LogVersion(1),

@@ -54,7 +54,8 @@ pub enum RowLogCommand {
         positions: Vec<(RowLogId, RowLogPosition)>,
     },
     /// A member cannot apply a log, or can again.
-    NoteTrouble {
+    #[serde(rename = "note_trouble")]
+    NoteError {
         /// Which member.
         node: NodeId,
         /// Which log.

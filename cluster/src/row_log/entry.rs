@@ -9,7 +9,7 @@ use crate::log_limits::LogLimits;
 use crate::txn::TransactionName;
 
 /// [`LogLimits::entry_bytes`], for a session that gathers them.
-pub const MAX_ENTRY_BYTES: usize = LogLimits::UNTOLD.entry_bytes;
+pub const MAX_ENTRY_BYTES: usize = LogLimits::UNSPECIFIED.entry_bytes;
 
 /// And of one proposal: the Raft thread handles it as a whole, and heartbeats wait
 /// behind it. What is more comes before, in pieces.

@@ -9,7 +9,7 @@ use super::{Fence, RowEntryKind, RowLogPosition, RowLogRefusal, RowPart, Settled
 use crate::ddl_log::DdlLog;
 use crate::ids::TokenId;
 use crate::log_limits::LogLimits;
-use crate::txn::{Life, TransactionName};
+use crate::txn::{Incarnation, TransactionName};
 use crate::{NodeId, TableId};
 
 /// An entry that was accepted.
@@ -44,12 +44,13 @@ pub struct RowLog {
     /// Whose an entry is, and its keys if it is behind `forgotten`.
     written: BTreeMap<RowLogPosition, (TransactionName, Vec<u64>)>,
     /// Where the entries of each node's present life are, of those.
-    accepted: BTreeMap<NodeId, (Life, BTreeMap<u64, RowLogPosition>)>,
+    accepted: BTreeMap<NodeId, (Incarnation, BTreeMap<u64, RowLogPosition>)>,
     forgotten: RowLogPosition,
     tables: BTreeMap<TableId, TableMarks>,
     fences: BTreeMap<TableId, Fence>,
     applied: BTreeMap<NodeId, RowLogPosition>,
-    troubles: BTreeMap<NodeId, String>,
+    #[serde(rename = "troubles")]
+    errors: BTreeMap<NodeId, String>,
 }
 
 impl RowLog {
@@ -68,7 +69,7 @@ impl RowLog {
             tables: BTreeMap::new(),
             fences: BTreeMap::new(),
             applied: BTreeMap::new(),
-            troubles: BTreeMap::new(),
+            errors: BTreeMap::new(),
         }
     }
 
@@ -105,13 +106,13 @@ impl RowLog {
     }
 
     /// Members that do not go on, and why.
-    pub fn troubles(&self) -> impl Iterator<Item = (NodeId, &str)> {
-        self.troubles.iter().map(|(node, message)| (*node, message.as_str()))
+    pub fn errors(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        self.errors.iter().map(|(node, message)| (*node, message.as_str()))
     }
 
     /// Why a member does not go on.
-    pub fn trouble(&self, node: NodeId) -> Option<&str> {
-        self.troubles.get(&node).map(String::as_str)
+    pub fn last_error(&self, node: NodeId) -> Option<&str> {
+        self.errors.get(&node).map(String::as_str)
     }
 
     /// Entries that are kept, and the size of their changes.
@@ -135,20 +136,20 @@ impl RowLog {
     /// Where a transaction's entry was accepted, if it is not forgotten. Only
     /// who lives asks again.
     pub(super) fn position_of(&self, transaction: TransactionName) -> Option<RowLogPosition> {
-        let (life, positions) = self.accepted.get(&transaction.coordinator)?;
-        let is_present = *life == transaction.life;
+        let (incarnation, positions) = self.accepted.get(&transaction.coordinator)?;
+        let is_present = *incarnation == transaction.incarnation;
         positions.get(&transaction.xid).copied().filter(|_| is_present)
     }
 
     fn note_accepted(&mut self, transaction: TransactionName, position: RowLogPosition) {
-        let TransactionName { coordinator, life, xid } = transaction;
+        let TransactionName { coordinator, incarnation, xid } = transaction;
         let (known, positions) =
-            self.accepted.entry(coordinator).or_insert_with(|| (life, BTreeMap::new()));
-        if *known < life {
-            *known = life;
+            self.accepted.entry(coordinator).or_insert_with(|| (incarnation, BTreeMap::new()));
+        if *known < incarnation {
+            *known = incarnation;
             positions.clear();
         }
-        if *known == life {
+        if *known == incarnation {
             positions.insert(xid, position);
         }
     }
@@ -290,10 +291,10 @@ impl RowLog {
         *reached = position.min(self.tail).max(*reached);
     }
 
-    pub(super) fn note_trouble(&mut self, node: NodeId, message: Option<String>) {
+    pub(super) fn note_error(&mut self, node: NodeId, message: Option<String>) {
         match message {
-            Some(message) => self.troubles.insert(node, message),
-            None => self.troubles.remove(&node),
+            Some(message) => self.errors.insert(node, message),
+            None => self.errors.remove(&node),
         };
     }
 
@@ -305,7 +306,7 @@ impl RowLog {
     /// Forgets members that are none any more, and entries that all have.
     pub(super) fn follow(&mut self, members: &[NodeId], limits: &LogLimits) {
         self.applied.retain(|node, _| members.contains(node));
-        self.troubles.retain(|node, _| members.contains(node));
+        self.errors.retain(|node, _| members.contains(node));
         let Some(slowest) = members.iter().map(|node| self.applied(*node)).min() else { return };
         while self.truncated < slowest
             && (self.entries.len() > limits.spare_entries || self.bytes > limits.spare_bytes)

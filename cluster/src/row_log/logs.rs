@@ -28,7 +28,7 @@ pub trait ClusterState {
 }
 
 /// [`LogLimits::row_logs`], for shared memory, which has a place for each.
-pub const MAX_ROW_LOGS: usize = LogLimits::UNTOLD.row_logs;
+pub const MAX_ROW_LOGS: usize = LogLimits::UNSPECIFIED.row_logs;
 
 /// All row logs, as far as the metadata log has decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,9 +96,9 @@ impl RowLogs {
                 self.follow(metadata);
                 Ok(None)
             }
-            RowLogCommand::NoteTrouble { node, log, message } => {
+            RowLogCommand::NoteError { node, log, message } => {
                 let known = self.logs.get_mut(&log).ok_or(RowLogRefusal::UnknownLog { log })?;
-                known.note_trouble(node, message);
+                known.note_error(node, message);
                 Ok(None)
             }
             RowLogCommand::Fence { log, table, token } => {

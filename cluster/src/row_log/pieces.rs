@@ -37,7 +37,7 @@ impl Pieces {
         // Of an earlier start of that server: no entry will come.
         self.0.retain(|it| {
             it.transaction.coordinator != transaction.coordinator
-                || it.transaction.life >= transaction.life
+                || it.transaction.incarnation >= transaction.incarnation
         });
         let own = |it: &Brought| it.transaction == transaction && it.log == log;
         let at = match self.0.iter().position(own) {

@@ -17,7 +17,7 @@ const LONGEST_GID: usize = 199;
 /// with the life it names one transaction for ever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Life(pub u64);
+pub struct Incarnation(pub u64);
 
 /// A distributed transaction, for ever: node ids are not given again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -25,7 +25,8 @@ pub struct TransactionName {
     /// The node whose transaction record decides.
     pub coordinator: NodeId,
     /// That node's life at the time.
-    pub life: Life,
+    #[serde(rename = "life")]
+    pub incarnation: Incarnation,
     /// Its full transaction id.
     pub xid: u64,
 }
@@ -86,7 +87,7 @@ impl Gid {
         let mut fields = fields.split('_');
         let transaction = TransactionName {
             coordinator: NodeId(parse_digits(fields.next()?)?),
-            life: Life(parse_digits(fields.next()?)?),
+            incarnation: Incarnation(parse_digits(fields.next()?)?),
             xid: parse_digits(fields.next()?)?,
         };
         let number = parse_digits(fields.next()?)?;
@@ -100,12 +101,12 @@ impl Gid {
 
 impl fmt::Display for Gid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TransactionName { coordinator, life, xid } = self.transaction;
+        let TransactionName { coordinator, incarnation, xid } = self.transaction;
         match self.token {
             None => f.write_str("sc_")?,
             Some(token) => f.write_str(&Gid::prefix_under(token))?,
         }
-        write!(f, "{coordinator}_{}_{xid}_{}_", life.0, self.number)?;
+        write!(f, "{coordinator}_{}_{xid}_{}_", incarnation.0, self.number)?;
         for (position, node) in self.participants.iter().enumerate() {
             write!(f, "{}{node}", if position == 0 { "" } else { "." })?;
         }
@@ -142,8 +143,11 @@ mod tests {
 
     #[test]
     fn participants_without_room_are_left_out() {
-        let transaction =
-            TransactionName { coordinator: NodeId(1), life: Life(u64::MAX), xid: u64::MAX };
+        let transaction = TransactionName {
+            coordinator: NodeId(1),
+            incarnation: Incarnation(u64::MAX),
+            xid: u64::MAX,
+        };
         let many: Vec<_> = (1000..1100).map(NodeId).collect();
         let gid = Gid::new(transaction, 7, &many);
         assert_eq!(gid.participants, []);
@@ -153,9 +157,9 @@ mod tests {
     proptest! {
         #[test]
         fn what_is_printed_reads_back(
-            node: u32, life: u64, xid: u64, number: u32, others in prop::collection::vec(0u32.., 0..40),
+            node: u32, incarnation: u64, xid: u64, number: u32, others in prop::collection::vec(0u32.., 0..40),
         ) {
-            let transaction = TransactionName { coordinator: NodeId(node), life: Life(life), xid };
+            let transaction = TransactionName { coordinator: NodeId(node), incarnation: Incarnation(incarnation), xid };
             let others: Vec<_> = others.into_iter().map(NodeId).collect();
             let gid = Gid::new(transaction, number, &others);
             let text = gid.to_string();

@@ -17,7 +17,7 @@ pub use gate::{
     Attempt, Closing, GateRequest, Leftovers, SnapshotAttempts, Turnstile, is_still_closed,
     settled_up_to,
 };
-pub use gid::{Gid, Life, TransactionName};
+pub use gid::{Gid, Incarnation, TransactionName};
 pub use in_doubt::{
     IN_DOUBT_AFTER, IN_DOUBT_WAIT, SECOND_PHASE_TIMEOUT, WAIT_BESIDE_REPLICAS, next_look,
 };

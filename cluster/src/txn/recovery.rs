@@ -9,7 +9,7 @@
 //! If the coordinator cannot be asked, the participants ask each other
 //! (`termination`).
 
-use super::{Life, TransactionName};
+use super::{Incarnation, TransactionName};
 
 /// What became of the coordinator's own transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +27,9 @@ pub enum LocalOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoordinatorState {
     /// Its present life.
-    pub life: Life,
+    pub incarnation: Incarnation,
     /// Whether its data directory remembers the transaction's life.
-    pub remembers_life: bool,
+    pub remembers_incarnation: bool,
     /// The next transaction id that it will give.
     pub next_xid: u64,
     /// Whether the transaction id runs now.
@@ -39,8 +39,12 @@ pub struct CoordinatorState {
 /// What became of the coordinator's own transaction. One of a former life is
 /// over whatever its id stands for now: the id may have been given again.
 pub fn local_outcome(transaction: TransactionName, state: CoordinatorState) -> LocalOutcome {
-    if transaction.life != state.life {
-        return if state.remembers_life { LocalOutcome::Over } else { LocalOutcome::Unknown };
+    if transaction.incarnation != state.incarnation {
+        return if state.remembers_incarnation {
+            LocalOutcome::Over
+        } else {
+            LocalOutcome::Unknown
+        };
     }
     if transaction.xid >= state.next_xid {
         LocalOutcome::Unknown
@@ -90,18 +94,23 @@ mod tests {
     use super::*;
     use crate::NodeId;
 
-    const NOW: Life = Life(20);
+    const NOW: Incarnation = Incarnation(20);
 
     fn record(outcome: LocalOutcome, has_decision: bool) -> CoordinatorRecord {
         CoordinatorRecord { outcome, has_decision }
     }
 
-    fn transaction(life: Life, xid: u64) -> TransactionName {
-        TransactionName { coordinator: NodeId(1), life, xid }
+    fn transaction(incarnation: Incarnation, xid: u64) -> TransactionName {
+        TransactionName { coordinator: NodeId(1), incarnation, xid }
     }
 
     fn state(is_running: bool) -> CoordinatorState {
-        CoordinatorState { life: NOW, remembers_life: true, next_xid: 100, is_running }
+        CoordinatorState {
+            incarnation: NOW,
+            remembers_incarnation: true,
+            next_xid: 100,
+            is_running,
+        }
     }
 
     #[test]
@@ -117,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_transaction_of_a_former_life_is_over_though_its_id_runs_again_or_comes_again() {
-        let former = |xid| transaction(Life(19), xid);
+        let former = |xid| transaction(Incarnation(19), xid);
         assert_eq!(local_outcome(former(99), state(true)), LocalOutcome::Over);
         // It never reached the disk, and nobody has had it since.
         assert_eq!(local_outcome(former(100), state(false)), LocalOutcome::Over);
@@ -125,8 +134,8 @@ mod tests {
 
     #[test]
     fn a_life_that_the_data_directory_does_not_remember_decides_nothing() {
-        let copy = CoordinatorState { remembers_life: false, ..state(false) };
-        let outcome = local_outcome(transaction(Life(19), 5), copy);
+        let copy = CoordinatorState { remembers_incarnation: false, ..state(false) };
+        let outcome = local_outcome(transaction(Incarnation(19), 5), copy);
         assert_eq!(outcome, LocalOutcome::Unknown);
         assert_eq!(decide(record(outcome, false), true), Verdict::Undecided);
         assert_eq!(decide(record(outcome, true), true), Verdict::Commit);

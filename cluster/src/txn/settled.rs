@@ -49,10 +49,10 @@ impl Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn::Life;
+    use crate::txn::Incarnation;
 
     fn transaction(xid: u64) -> TransactionName {
-        TransactionName { coordinator: NodeId(1), life: Life(1), xid }
+        TransactionName { coordinator: NodeId(1), incarnation: Incarnation(1), xid }
     }
 
     #[test]
@@ -82,7 +82,7 @@ mod tests {
     fn the_same_id_in_another_life_is_another_transaction() {
         let mut listing = Listing::default();
         listing.note(NodeId(2), [transaction(5)]);
-        let later = TransactionName { life: Life(2), ..transaction(5) };
+        let later = TransactionName { incarnation: Incarnation(2), ..transaction(5) };
         assert!(listing.settles(later, &[NodeId(2)], |_| true));
     }
 }

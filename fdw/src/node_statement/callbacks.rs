@@ -15,7 +15,7 @@ use super::explain;
 use super::running::{NodesScan, Running, Step};
 use super::states::stop_before_final_functions;
 use crate::custom_scan::{
-    Calls, Methods, begin_anew, exec_methods, new_state, next_row, register, scan_methods,
+    Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods,
 };
 use crate::{modify, nested};
 
@@ -78,7 +78,7 @@ unsafe fn start(node: *mut NodesScan) {
                     let source = (*estate).es_sourceText;
                     let planned = match is_share {
                         true => nested::plan(query, source, parameters),
-                        false => nested::plan_anew(query, source, parameters),
+                        false => nested::replan(query, source, parameters),
                     };
                     callback(|| {
                         if is_share && Running::of(node).has_states() {
@@ -198,7 +198,7 @@ unsafe extern "C-unwind" fn rescan(node: *mut CustomScanState) {
     let node: *mut NodesScan = node.cast();
     // SAFETY: as for `end`.
     unsafe {
-        begin_anew(&raw mut (*node).scan);
+        restart(&raw mut (*node).scan);
         callback(|| Running::of(node).end());
         end_nested(node);
         (*node).is_done_here = false;

@@ -60,8 +60,8 @@ pub fn before_commit() -> Result<(), Error> {
             slot.lease()?.forget_failed_transaction();
             continue;
         }
-        if isolation != pg_sys::XACT_SERIALIZABLE && session.may_commit_unheard() {
-            session.commit_unheard()?;
+        if isolation != pg_sys::XACT_SERIALIZABLE && session.may_commit_without_waiting() {
+            session.commit_without_waiting()?;
         } else if isolation != pg_sys::XACT_SERIALIZABLE && session.may_commit_late() {
             drop(session);
             lockers.push(slot);
@@ -373,14 +373,14 @@ fn left_in_doubt(node: &str, gid: &str, error: Error) {
 pub fn after_abort() -> Result<(), Error> {
     let mut sent = Vec::new();
     // All sessions together: the first one's grace is the others' too.
-    let patience = Instant::now() + ABORT_GRACE;
+    let timeout = Instant::now() + ABORT_GRACE;
     let participants = participants();
     if !participants.is_empty() {
         cluster_map::note_end(Ended::Aborted);
     }
     let may_roll_back = cluster_map::map().is_none_or(|map| map.may_roll_back_prepared());
     for slot in participants {
-        quiesce(&slot, patience, None)?;
+        quiesce(&slot, timeout, None)?;
         let mut session = slot.lease()?;
         session.connection.take_detached_failure();
         if session.is_single {

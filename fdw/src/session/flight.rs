@@ -205,7 +205,7 @@ impl Slot {
         let properties = self.properties(request.statement.look())?;
         // SAFETY: guarded; reads the current user.
         let user = unsafe { pg_sys::GetUserId() };
-        let unheard = Unheard(self);
+        let unanswered = Unanswered(self);
         let ticket = {
             let mut session = self.lease()?;
             session.enter_alone(&properties)?;
@@ -215,7 +215,7 @@ impl Slot {
             session.request(&Request { portal: &portal, ..*request }, user.to_u32())?
         };
         let arrived = self.await_end(ticket);
-        std::mem::forget(unheard);
+        std::mem::forget(unanswered);
         let (notices, name, outcome) = {
             let mut session = self.lease()?;
             let notices = session.connection.take_notices();
@@ -328,9 +328,9 @@ impl Slot {
 /// A request that nobody would ever hear of: the session belongs to no
 /// transaction that could roll it back. Dropped by an error that comes in
 /// between, it gives the connection up; it does no I/O.
-struct Unheard<'a>(&'a Rc<Slot>);
+struct Unanswered<'a>(&'a Rc<Slot>);
 
-impl Drop for Unheard<'_> {
+impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         if let Ok(Some(mut session)) = self.0.try_lease() {
             session.connection.give_up("a wait for its answer was broken off");

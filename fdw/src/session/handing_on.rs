@@ -18,7 +18,7 @@ use super::opening::Destination;
 use super::statements::StatementCache;
 use crate::cluster_map;
 use crate::transport::{
-    Connection, Interrupts, LONGEST_NOTE, Patience, close_idle, init_pool, take_from_pool,
+    Connection, Interrupts, LONGEST_NOTE, Timeout, close_idle, init_pool, take_from_pool,
 };
 
 /// One that nobody has wanted for so long is closed.
@@ -105,14 +105,14 @@ impl Session {
 pub fn take(
     destination: &Destination,
     id: u64,
-    patience: Patience,
+    timeout: Timeout,
 ) -> Result<Option<Session>, Error> {
     let (Some(node), Some(map)) = (destination.node, cluster_map::map()) else {
         return Ok(None);
     };
-    let mut patience = patience;
-    while let Some((handed_on, note)) = take_from_pool(node.0 as usize, patience) {
-        patience = Patience::None;
+    let mut timeout = timeout;
+    while let Some((handed_on, note)) = take_from_pool(node.0 as usize, timeout) {
+        timeout = Timeout::None;
         let Some(note) = read(&note) else {
             return Err(Refusal::internal("the note of a session could not be read").into());
         };

@@ -4,10 +4,10 @@
 mod api;
 mod callbacks;
 mod commit;
+mod connection;
 mod copy_in;
 mod copy_out;
 mod definitions;
-mod dialog;
 mod everywhere;
 mod exchange;
 mod flight;
@@ -33,9 +33,9 @@ pub use api::{
 };
 pub use callbacks::{at_subtransaction, at_transaction, init};
 pub use commit::leave_prepared;
+pub use connection::AutonomousConnection;
 pub use copy_out::CopyOut;
 pub(crate) use definitions::note as note_relations;
-pub use dialog::Dialog;
 pub use everywhere::{Call, Calling, Everywhere};
 pub(crate) use exchange::{collect, forget_portal};
 pub use flight::LookingAhead;

@@ -15,7 +15,7 @@ use super::{Session, Target};
 use crate::cluster_map::{self, ClusterMap, Endpoint};
 use crate::options;
 use crate::transport::{
-    Connection, Interrupts, Opening, OpeningError, Parameters, Readiness, SignsOfLife,
+    Connection, Interrupts, Keepalive, Opening, OpeningError, Parameters, Readiness,
 };
 
 /// Each address's bound.
@@ -195,15 +195,15 @@ fn node_startup(dbname: &str, fixed: impl IntoIterator<Item = Setting>) -> Vec<(
     let mut settings = startup(dbname, &own_name(), fixed);
     // What a client has locked there is not to outlive this server for long.
     let silence = node_silence();
-    let signs = SignsOfLife::within(silence);
-    let patience = [
+    let signs = Keepalive::within(silence);
+    let timeout = [
         // Looks whether the connection is still open: `transport::watch` closes it.
         ("client_connection_check_interval", silence.as_millis().try_into().unwrap_or(0)),
         ("tcp_keepalives_idle", signs.idle),
         ("tcp_keepalives_interval", signs.interval),
         ("tcp_keepalives_count", signs.count),
     ];
-    settings.extend(patience.map(|(name, value)| (name.to_owned(), value.to_string())));
+    settings.extend(timeout.map(|(name, value)| (name.to_owned(), value.to_string())));
     settings
 }
 
@@ -285,7 +285,7 @@ impl Attempt {
     pub fn advance(&mut self, id: u64) -> Result<Option<Session>, Error> {
         loop {
             let outcome = self.opening.advance(Interrupts::Heed).map(Some);
-            if !self.begins_anew(&outcome)? {
+            if !self.restarts(&outcome)? {
                 return self.finish(id, outcome);
             }
         }
@@ -295,14 +295,14 @@ impl Attempt {
     pub fn poll(&mut self, id: u64) -> Result<Option<Session>, Error> {
         loop {
             let outcome = self.opening.poll();
-            if !self.begins_anew(&outcome)? {
+            if !self.restarts(&outcome)? {
                 return self.finish(id, outcome);
             }
         }
     }
 
     /// Whether it does, with a credential that the nodes have changed to since this began.
-    fn begins_anew<T>(&mut self, outcome: &Result<T, OpeningError>) -> Result<bool, Error> {
+    fn restarts<T>(&mut self, outcome: &Result<T, OpeningError>) -> Result<bool, Error> {
         let Err(OpeningError::Failed { error: Some(error), .. }) = outcome else {
             return Ok(false);
         };

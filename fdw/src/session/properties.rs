@@ -54,7 +54,7 @@ pub enum Look {
 /// what a transaction is, which BEGIN says; how the text of statements is read, since
 /// nodes write it in one way; the client's connection and its time-outs, which end what
 /// runs elsewhere from here; places that other nodes need not have.
-const NOT_TOLD: [&CStr; 34] = [
+const NEVER_FORWARDED: [&CStr; 34] = [
     c"search_path",
     c"role",
     c"session_authorization",
@@ -92,7 +92,7 @@ const NOT_TOLD: [&CStr; 34] = [
 ];
 
 /// Settings that are told whatever has set them: servers may be configured differently.
-const ALWAYS_TOLD: [&CStr; 9] = [
+const ALWAYS_FORWARDED: [&CStr; 9] = [
     c"DateStyle",
     c"IntervalStyle",
     c"TimeZone",
@@ -105,7 +105,7 @@ const ALWAYS_TOLD: [&CStr; 9] = [
 ];
 
 /// The last answer, and what it was made of.
-struct Told {
+struct Forwarded {
     user: pg_sys::Oid,
     path: Box<CStr>,
     settings: Vec<(Variable, Value)>,
@@ -122,7 +122,7 @@ struct Exceptions {
 }
 
 thread_local! {
-    static LAST: RefCell<Option<Told>> = const { RefCell::new(None) };
+    static LAST: RefCell<Option<Forwarded>> = const { RefCell::new(None) };
     static EXCEPTIONS: OnceCell<Exceptions> = const { OnceCell::new() };
     /// Some role has changed since: its name, perhaps.
     static IS_STALE: Cell<bool> = const { Cell::new(false) };
@@ -183,7 +183,7 @@ pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>,
     };
     let (command, exact) = (compose(Look::TheSessions), compose(Look::Exact));
     let exact = if exact == command { command.clone() } else { exact };
-    let told = Told { user, path: path.into(), settings, triggers, command, exact };
+    let told = Forwarded { user, path: path.into(), settings, triggers, command, exact };
     let command = told.told(look);
     LAST.set(Some(told));
     Ok(command)
@@ -224,7 +224,7 @@ fn remarks(
         .filter(|(_, value)| !value.is_empty())
 }
 
-impl Told {
+impl Forwarded {
     fn told(&self, look: Look) -> Rc<str> {
         match look {
             Look::TheSessions => self.command.clone(),
@@ -281,9 +281,9 @@ fn is_ours(variable: Variable) -> bool {
 fn find_exceptions() -> Exceptions {
     let mut exceptions = Exceptions { not_told: Vec::new(), always_told: Vec::new() };
     variables::all(|variable| {
-        if NOT_TOLD.contains(&variable.name()) {
+        if NEVER_FORWARDED.contains(&variable.name()) {
             exceptions.not_told.push(variable);
-        } else if ALWAYS_TOLD.contains(&variable.name()) {
+        } else if ALWAYS_FORWARDED.contains(&variable.name()) {
             exceptions.always_told.push(variable);
         }
         true

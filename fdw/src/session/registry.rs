@@ -13,7 +13,7 @@ use pgrx::pg_sys;
 use super::opening::{self, Destination};
 use super::slot::Slot;
 use super::{Session, Target, callbacks, handing_on, idle};
-use crate::transport::{ConnectionsLeft, Interrupts, Patience, Stop, pause_for, wait_for_any};
+use crate::transport::{ConnectionsLeft, Interrupts, Stop, Timeout, pause_for, wait_for_any};
 
 thread_local! {
     // Never dropped: at process exit PostgreSQL's memory is no longer to be touched.
@@ -112,7 +112,7 @@ pub fn open_all(targets: &[Target]) -> Result<(), Error> {
         let slot = find_or_add(*target);
         let Ok(Some(destination)) = needs_opening(&slot) else { continue };
         let id = next_id();
-        if let Ok(Some(session)) = handing_on::take(&destination, id, Patience::None) {
+        if let Ok(Some(session)) = handing_on::take(&destination, id, Timeout::None) {
             slot.put(session);
         } else if slot.left_there.get() != ConnectionsLeft::Many {
             // Its turn will come: see `open`.
@@ -172,7 +172,7 @@ fn next_id() -> u64 {
 /// has locked, or for sessions that it has. So it opens one after a while, and soon if it may be in
 /// the way. A server that has no connection left is asked again, up to a limit.
 fn open(slot: &Slot, destination: Destination) -> Result<Session, Error> {
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
     // Each refusal costs that server a process.
     const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
     let id = next_id();
@@ -192,7 +192,7 @@ fn open(slot: &Slot, destination: Destination) -> Result<Session, Error> {
         match attempt.advance(id) {
             Ok(Some(session)) => return Ok(session),
             Ok(None) => check_for_interrupts(),
-            Err(error) if error.is_of_crowded_server() && since.elapsed() < PATIENCE => {
+            Err(error) if error.is_too_many_connections() && since.elapsed() < TIMEOUT => {
                 if let Some(session) = wait_for_turn(attempt.destination(), id, pause)? {
                     return Ok(session);
                 }
@@ -219,9 +219,9 @@ fn wait_for_turn(
     longest: Duration,
 ) -> Result<Option<Session>, Error> {
     let until = Instant::now() + longest;
-    let mut patience = Patience::None;
+    let mut timeout = Timeout::None;
     loop {
-        if let Some(session) = handing_on::take(destination, id, patience)? {
+        if let Some(session) = handing_on::take(destination, id, timeout)? {
             return Ok(Some(session));
         }
         check_for_interrupts();
@@ -232,6 +232,6 @@ fn wait_for_turn(
         if !destination.can_be_shared() {
             pause_for(left);
         }
-        patience = Patience::Some;
+        timeout = Timeout::Some;
     }
 }

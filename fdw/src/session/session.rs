@@ -345,7 +345,7 @@ impl Session {
     /// functions that write. With rows still on their way the other side could
     /// be stuck sending them, its transaction and locks open, until this
     /// session is used again.
-    pub fn may_commit_unheard(&self) -> bool {
+    pub fn may_commit_without_waiting(&self) -> bool {
         self.node.is_some() && !self.wrote && !self.holds && !self.connection.is_busy()
     }
 
@@ -356,7 +356,7 @@ impl Session {
     }
 
     /// Sends COMMIT and forgets the remote transaction.
-    pub fn commit_unheard(&mut self) -> Result<(), Error> {
+    pub fn commit_without_waiting(&mut self) -> Result<(), Error> {
         if self.is_single {
             self.forget_transaction();
             return Ok(());

@@ -39,7 +39,7 @@ pub fn after_abort() -> Result<(), Error> {
     // SAFETY: guarded; reads the backend's transaction state.
     let level = unsafe { pg_sys::GetCurrentTransactionNestLevel() };
     let mut sent = Vec::new();
-    let patience = Instant::now() + GRACE;
+    let timeout = Instant::now() + GRACE;
     for slot in participants() {
         let savepoint = {
             let session = slot.lease()?;
@@ -48,7 +48,7 @@ pub fn after_abort() -> Result<(), Error> {
             }
             session.savepoint(level)
         };
-        quiesce(&slot, patience, savepoint)?;
+        quiesce(&slot, timeout, savepoint)?;
         let mut session = slot.lease()?;
         session.depth = level - 1;
         session.told = None;
@@ -88,24 +88,24 @@ pub fn after_abort() -> Result<(), Error> {
 /// A session that still does not answer is given up. Requests before `outer`
 /// are not to be cancelled: they have as long as a rollback has, and patience
 /// starts anew after them.
-pub fn quiesce(slot: &Rc<Slot>, patience: Instant, outer: Option<Ticket>) -> Result<(), Error> {
+pub fn quiesce(slot: &Rc<Slot>, timeout: Instant, outer: Option<Ticket>) -> Result<(), Error> {
     let mut session = slot.lease()?;
     if !session.connection.is_busy() || session.connection.lost().is_some() {
         return Ok(());
     }
     let interrupted = std::mem::take(&mut session.interrupted);
-    let patience = if interrupted { Instant::now() } else { patience };
+    let timeout = if interrupted { Instant::now() } else { timeout };
     let connection = &mut session.connection;
-    let mut patience = patience;
+    let mut timeout = timeout;
     if let Some(outer) = outer
         && !interrupted
     {
         let deadline = Instant::now() + ROLLBACK_TIMEOUT;
         // Its failure shows in the next wait.
         let _ = connection.wait_for_all_before(outer, Some(deadline), Interrupts::Ignore);
-        patience = patience.max(Instant::now() + GRACE);
+        timeout = timeout.max(Instant::now() + GRACE);
     }
-    if connection.wait_idle(Some(patience), Interrupts::Ignore).is_ok() {
+    if connection.wait_idle(Some(timeout), Interrupts::Ignore).is_ok() {
         return Ok(());
     }
     let key = connection.cancel_key();

@@ -45,7 +45,7 @@ pub fn copy_from(node: NodeId, command: &str, level: i32) -> Result<CopyOut, Err
 /// Logs in: none that another client has used, which may stand for a user. A server that has no connection left is
 /// asked again for a while.
 fn open(node: NodeId) -> Result<Session, Error> {
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
     const LONGEST_PAUSE: Duration = Duration::from_secs(1);
     let since = Instant::now();
     let mut pause = Duration::from_millis(20);
@@ -54,7 +54,7 @@ fn open(node: NodeId) -> Result<Session, Error> {
         match attempt.advance(0) {
             Ok(Some(session)) => return Ok(session),
             Ok(None) => check_for_interrupts(),
-            Err(error) if error.is_of_crowded_server() && since.elapsed() < PATIENCE => {
+            Err(error) if error.is_too_many_connections() && since.elapsed() < TIMEOUT => {
                 pause_for(pause);
                 pause = (pause * 2).min(LONGEST_PAUSE);
                 attempt = attempt.again()?;

@@ -18,7 +18,7 @@ use super::{Address, CancelKey, Interrupts, Reply, RowBuffer, Stop, pool};
 
 /// What a node reports, as servers report settings, when it has few connections left: with
 /// the value [`ConnectionsLeft::FEW`] the session is to be shared, with any other closed.
-pub const CROWDED: &str = "shardman.is_crowded";
+pub const CONNECTION_SHORTAGE: &str = "shardman.is_crowded";
 
 /// How many connections a server has for newcomers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -522,7 +522,7 @@ impl Connection {
                 }
             }
             Message::ParameterStatus(body) => {
-                if body.name()? == CROWDED {
+                if body.name()? == CONNECTION_SHORTAGE {
                     self.left_there = match body.value()? {
                         ConnectionsLeft::FEW => ConnectionsLeft::Few,
                         _ => ConnectionsLeft::HardlyAny,

@@ -202,7 +202,7 @@ impl Opening {
         while let Some((address, way)) = self.left.pop() {
             match Stream::connect(&address) {
                 Ok(mut stream) => {
-                    stream.expect_signs_of_life(self.parameters.silence);
+                    stream.set_keepalive(self.parameters.silence);
                     return Some(Attempt {
                         wait: WaitSet::new(stream.raw_fd(), Readiness::Write),
                         stream,

@@ -56,7 +56,7 @@ pub fn init() -> io::Result<()> {
 
 /// Whether to stand in line.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
+pub enum Timeout {
     /// For what is there.
     None,
     /// For a while, or until a signal comes.
@@ -116,7 +116,7 @@ pub fn put(server: usize, socket: RawFd, keys: Option<&Keys>, note: &[u8]) -> bo
 }
 
 /// Takes the first connection of that server's queue, and what was noted of it.
-pub fn take(server: usize, patience: Patience) -> Option<(HandedOn, Vec<u8>)> {
+pub fn take(server: usize, timeout: Timeout) -> Option<(HandedOn, Vec<u8>)> {
     let end = ENDS[server % QUEUES][1].load(Ordering::Relaxed);
     if end == NONE {
         return None;
@@ -131,9 +131,9 @@ pub fn take(server: usize, patience: Patience) -> Option<(HandedOn, Vec<u8>)> {
         // SAFETY: the message points to as much room as it says.
         unsafe { libc::recvmsg(end, &raw mut message, flags) }
     };
-    let read = match patience {
-        Patience::None => receive(flags | libc::MSG_DONTWAIT),
-        Patience::Some => while_waiting(|| receive(flags)),
+    let read = match timeout {
+        Timeout::None => receive(flags | libc::MSG_DONTWAIT),
+        Timeout::Some => while_waiting(|| receive(flags)),
     };
     note.truncate(usize::try_from(read).ok()?);
     // SAFETY: the kernel has filled the control part in; a descriptor that came is ours.
@@ -155,7 +155,7 @@ pub fn take(server: usize, patience: Patience) -> Option<(HandedOn, Vec<u8>)> {
 /// Closes connections that nobody has wanted for a while: `is_idle` is asked with their notes.
 pub fn close_idle(is_idle: impl Fn(&[u8]) -> bool) {
     for server in 0..QUEUES {
-        let waiting: Vec<_> = std::iter::from_fn(|| take(server, Patience::None)).collect();
+        let waiting: Vec<_> = std::iter::from_fn(|| take(server, Timeout::None)).collect();
         for (connection, note) in waiting {
             let (socket, keys) = (connection.socket.as_raw_fd(), connection.keys.as_ref());
             if is_idle(&note) || !put(server, socket, keys, &note) {

@@ -168,7 +168,7 @@ impl Stream {
     /// A machine that vanishes without a word is given up when it has been silent for so
     /// long, whether it owes an answer or an acknowledgement (see `silence`). Failure is
     /// harmless: then it takes as long as the system's settings say.
-    pub fn expect_signs_of_life(&mut self, silence: Duration) {
+    pub fn set_keepalive(&mut self, silence: Duration) {
         if let Socket::Unix(_) = self.socket {
             return;
         }
@@ -180,7 +180,7 @@ impl Stream {
             // SAFETY: `value` is an int and its size is given.
             unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), size) };
         };
-        let signs = SignsOfLife::within(silence);
+        let signs = Keepalive::within(silence);
         set(libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1);
         set(libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, signs.idle);
         set(libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, signs.interval);
@@ -217,7 +217,7 @@ impl Stream {
 
     /// From now on [`Stream::read_patiently`] waits.
     pub fn be_patient(&self) -> io::Result<()> {
-        wait_in_kernel(self.raw_fd(), PATIENCE)
+        wait_in_kernel(self.raw_fd(), TIMEOUT)
     }
 
     /// Waits for something to read; `WouldBlock` if nothing has come for
@@ -267,7 +267,7 @@ impl Drop for Stream {
 
 /// A signal that comes just before the wait for an answer begins is heeded so much
 /// later; answers that take longer are waited for with PostgreSQL's latch.
-const PATIENCE: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Has reads of a socket, and writes to it, wait in the kernel, up to a limit and
 /// until a signal comes.
@@ -367,7 +367,7 @@ fn start_connect(fd: &OwnedFd, address: *const libc::sockaddr, len: usize) -> io
 
 /// When a connection that is silent is asked for signs of life, in seconds and times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SignsOfLife {
+pub struct Keepalive {
     /// Before the first question.
     pub idle: u64,
     /// Between two.
@@ -376,14 +376,14 @@ pub struct SignsOfLife {
     pub count: u64,
 }
 
-impl SignsOfLife {
+impl Keepalive {
     /// Half of the time passes before the first question.
-    pub fn within(silence: Duration) -> SignsOfLife {
+    pub fn within(silence: Duration) -> Keepalive {
         const QUESTIONS: u64 = 5;
         let seconds = silence.as_secs().max(2);
         let idle = seconds / 2;
         let interval = ((seconds - idle) / QUESTIONS).max(1);
-        SignsOfLife { idle, interval, count: (seconds - idle) / interval }
+        Keepalive { idle, interval, count: (seconds - idle) / interval }
     }
 }
 
@@ -394,7 +394,7 @@ mod tests {
     #[test]
     fn silence_ends_in_time() {
         for seconds in [1, 2, 3, 10, 17, 120, 100_000] {
-            let signs = SignsOfLife::within(Duration::from_secs(seconds));
+            let signs = Keepalive::within(Duration::from_secs(seconds));
             let longest = signs.idle + signs.interval * signs.count;
             assert!(longest <= seconds.max(2), "{seconds}: {signs:?}");
             assert!(

@@ -45,7 +45,7 @@ pub enum Error {
 
 impl Error {
     /// Whether a server has refused a connection because it has none left.
-    pub fn is_of_crowded_server(&self) -> bool {
+    pub fn is_too_many_connections(&self) -> bool {
         matches!(self, Error::CouldNotConnect { error: Some(error), .. }
             if error.sqlstate == Some(SqlState::TOO_MANY_CONNECTIONS))
     }

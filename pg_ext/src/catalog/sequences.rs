@@ -164,7 +164,7 @@ pub fn unregister_sequence(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 /// A sequence's new life.
-pub fn begin_sequence_anew(
+pub fn restart_sequence(
     id: SequenceId,
     new: SequenceId,
     first: i64,

@@ -56,7 +56,7 @@ impl Deferral {
             names: self.names.clone(),
             is_deferred: self.is_deferred,
         };
-        send::tell_all(&command)
+        send::send_to_all(&command)
     }
 }
 

@@ -26,7 +26,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{Registry, ReplicatedTable, ShardedTable, registry};
 use crate::node::identity::my_identity;
 use crate::node::session_kind::is_node_session;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::{self, MAINTAIN};
 use crate::rpc::peers;
 use crate::schema_change;
@@ -319,7 +319,7 @@ fn run_here(sql: &str) -> Result<(), Report> {
 }
 
 /// Statements that are running on other nodes.
-struct Sent(Vec<(Dialog, u64, String)>);
+struct Sent(Vec<(AutonomousConnection, u64, String)>);
 
 impl Sent {
     fn to(
@@ -333,19 +333,20 @@ impl Sent {
         let registry = registry()?;
         let open = |(node, statement): &(NodeId, String)| {
             let member = registry.member(*node).ok_or_else(|| peers::no_such_node(*node))?;
-            let mut dialog = Dialog::open_member_session(member)?;
+            let mut connection = AutonomousConnection::open_member_session(member)?;
             let path = quote_literal(&path);
-            dialog.rows(&format!("SELECT pg_catalog.set_config('search_path', {path}, false)"))?;
+            connection
+                .rows(&format!("SELECT pg_catalog.set_config('search_path', {path}, false)"))?;
             let statement = statement.clone();
             let subject = subject.clone();
             let command = Maintenance { user: user.clone(), statement, is_whole, subject };
             let json = to_json(&command)?;
-            Ok((dialog, format!("SET {MAINTAIN} TO {}", quote_literal(json))))
+            Ok((connection, format!("SET {MAINTAIN} TO {}", quote_literal(json))))
         };
         let opened = statements.iter().map(open).collect::<Result<Vec<_>, Report>>()?;
-        let send = |(dialog, sql): (Dialog, String)| {
-            let ticket = dialog.send(&sql)?;
-            Ok((dialog, ticket, sql))
+        let send = |(connection, sql): (AutonomousConnection, String)| {
+            let ticket = connection.send(&sql)?;
+            Ok((connection, ticket, sql))
         };
         Ok(Sent(opened.into_iter().map(send).collect::<Result<_, Report>>()?))
     }
@@ -354,8 +355,8 @@ impl Sent {
     /// is passed on.
     fn collect(self) -> Result<(), Report> {
         let mut first = Ok(());
-        for (dialog, ticket, sql) in &self.0 {
-            let done = dialog.receive(*ticket, sql, None).map(drop);
+        for (connection, ticket, sql) in &self.0 {
+            let done = connection.receive(*ticket, sql, None).map(drop);
             first = first.and(done);
         }
         first

@@ -242,7 +242,8 @@ impl ClusterMap for Catalogs {
 
     fn gid(&self, xid: u64, number: u32, participants: &[Option<NodeId>]) -> String {
         let coordinator = self.local_node().unwrap_or(NodeId(0));
-        let transaction = TransactionName { coordinator, life: incarnation::present_life(), xid };
+        let transaction =
+            TransactionName { coordinator, incarnation: incarnation::current_incarnation(), xid };
         let nodes: Vec<_> = participants.iter().flatten().copied().collect();
         let gid = Gid::new(transaction, number, &nodes);
         match schema_change::prepared_under() {

@@ -4,7 +4,7 @@ use pg::shared_memory::Area;
 
 use crate::ha::replicas;
 use crate::node::backend_slot::PLACES;
-use crate::node::serving::STANDING;
+use crate::node::serving::SERVING_STATE;
 use crate::node::{outages, unconfirmed_commits};
 use crate::tables::row_log::progress::ROW_LOGS;
 use crate::tables::sequence;
@@ -15,7 +15,7 @@ use crate::txn::gate;
 pub static AREAS: [&(dyn Area + Sync); 11] = [
     &PLACES,
     &COUNTERS,
-    &STANDING,
+    &SERVING_STATE,
     &ROW_LOGS,
     &gate::GATE,
     &sequence::SLOTS,

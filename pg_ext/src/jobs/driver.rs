@@ -62,7 +62,7 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
                     return Ok(());
                 }
                 log!("shardman: job {id}: {message}");
-                if is_ending || errors::is_passing(&report) {
+                if is_ending || errors::is_transient(&report) {
                     // Why it failed stays to be seen.
                     if !is_ending {
                         let state = driving.job.state.clone();
@@ -103,8 +103,8 @@ impl Driving {
     }
 
     /// Looks at the log again. False if the job is somebody else's now.
-    fn look(&mut self, beyond: LogIndex, patience: Duration) -> Result<bool, Report> {
-        let (index, metadata) = ask_log(beyond, patience)?;
+    fn look(&mut self, beyond: LogIndex, timeout: Duration) -> Result<bool, Report> {
+        let (index, metadata) = ask_log(beyond, timeout)?;
         (self.index, self.metadata) = (index, metadata);
         let Some(job) = self.metadata.jobs().get(self.job.id) else { return Ok(false) };
         let is_ours = job.attempt == self.job.attempt && !job.status.is_over();
@@ -113,8 +113,8 @@ impl Driving {
     }
 
     /// Waits until the log has news, or for this time. An error if the job is somebody else's by then.
-    pub fn wait_for_news(&mut self, patience: Duration) -> Result<(), Report> {
-        match self.look(self.index, patience)? {
+    pub fn wait_for_news(&mut self, timeout: Duration) -> Result<(), Report> {
+        match self.look(self.index, timeout)? {
             true => Ok(()),
             false => Err(log::refused(jobs::JobRefusal::Outdated { id: self.job.id })),
         }

@@ -25,7 +25,7 @@ pub fn from_line(line: &str) -> (PgSqlErrorCode, String) {
 
 /// Whether trying again later may help: a node or the leader is away, or
 /// somebody was in the way.
-pub fn is_passing(report: &Report) -> bool {
+pub fn is_transient(report: &Report) -> bool {
     use PgSqlErrorCode::*;
     matches!(
         report.code,

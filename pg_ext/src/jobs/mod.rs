@@ -24,7 +24,7 @@ pub mod task;
 pub mod top_level;
 
 pub use cutover::{give_up_locks_soon, role_of, run_as};
-pub use errors::is_passing;
+pub use errors::is_transient;
 pub use log::now;
 pub use submit::{run, submit, submit_and_wait, submit_as, wait};
 pub use task::Tasking;

@@ -40,7 +40,7 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
     loop {
         match transaction::catching_errors(|| kind.task(&tasking)) {
             Ok(detail) => return tasking.report(TaskStatus::Done, detail),
-            Err(report) if errors::is_passing(&report) => {
+            Err(report) if errors::is_transient(&report) => {
                 let line = errors::line(&report);
                 log!("shardman: job {id}: {line}");
                 tasking.report(TaskStatus::InProgress, line)?;

@@ -13,12 +13,12 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use pgrx::prelude::*;
 
 use super::files::{read_if_present, write_whole};
 use super::identity::folder;
-use super::serving::standing;
+use super::serving::serving_state;
 
 const FILE: &str = "lives";
 const DRAWN_FILE: &str = "drawn_life";
@@ -41,9 +41,10 @@ pub fn install() {
 }
 
 /// The server's present life: that which its shared memory began, or a later one.
-pub fn present_life() -> Life {
-    let later = standing().map_or(0, |standing| standing.life.load(Ordering::Acquire));
-    Life(if later == 0 { PRESENT.load(Ordering::Relaxed) } else { later })
+pub fn current_incarnation() -> Incarnation {
+    let later = serving_state()
+        .map_or(0, |serving_state| serving_state.incarnation.load(Ordering::Acquire));
+    Incarnation(if later == 0 { PRESENT.load(Ordering::Relaxed) } else { later })
 }
 
 /// Begins another life in the same shared memory: a standby that was promoted lives on
@@ -51,38 +52,40 @@ pub fn present_life() -> Life {
 /// name of its life yet. One that the log has given the place to is the same again, should the
 /// server be started anew before it is the node.
 pub fn begin_after_promotion() -> io::Result<()> {
-    let Some(standing) = standing().filter(|it| it.life.load(Ordering::Acquire) == 0) else {
+    let Some(serving_state) =
+        serving_state().filter(|it| it.incarnation.load(Ordering::Acquire) == 0)
+    else {
         return Ok(());
     };
-    let life = match drawn_life()? {
+    let incarnation = match drawn_incarnation()? {
         Some(drawn) => drawn.0,
-        None => next_life(&read()?),
+        None => next_incarnation(&read()?),
     };
-    enter(life)?;
-    standing.life.store(life, Ordering::Release);
+    enter(incarnation)?;
+    serving_state.incarnation.store(incarnation, Ordering::Release);
     Ok(())
 }
 
 /// The life that this standby begins when it is promoted: drawn once, and kept until it is the
 /// node or gives that up, whatever happens to the server.
-pub fn draw_life() -> io::Result<Life> {
-    if let Some(life) = drawn_life()? {
-        return Ok(life);
+pub fn draw_incarnation() -> io::Result<Incarnation> {
+    if let Some(incarnation) = drawn_incarnation()? {
+        return Ok(incarnation);
     }
-    let life = next_life(&read()?);
-    enter(life)?;
-    write_whole(DRAWN_FILE, &format!("{life}\n"))?;
-    Ok(Life(life))
+    let incarnation = next_incarnation(&read()?);
+    enter(incarnation)?;
+    write_whole(DRAWN_FILE, &format!("{incarnation}\n"))?;
+    Ok(Incarnation(incarnation))
 }
 
 /// That life, if one was drawn.
-pub fn drawn_life() -> io::Result<Option<Life>> {
+pub fn drawn_incarnation() -> io::Result<Option<Incarnation>> {
     let text = read_if_present(folder().join(DRAWN_FILE))?;
-    Ok(text.and_then(|text| text.trim().parse().ok()).map(Life))
+    Ok(text.and_then(|text| text.trim().parse().ok()).map(Incarnation))
 }
 
 /// This server takes no place, or is the node.
-pub fn forget_drawn_life() -> io::Result<()> {
+pub fn forget_drawn_incarnation() -> io::Result<()> {
     match std::fs::remove_file(folder().join(DRAWN_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -92,27 +95,27 @@ pub fn forget_drawn_life() -> io::Result<()> {
 /// Notes that a copy has taken the node's place: it need not know how transactions of
 /// earlier lives have ended, and what nobody knows to be committed is given up.
 pub fn forget_earlier() -> io::Result<()> {
-    let life = present_life().0;
-    write_whole(FILE, &format!("{FORGOTTEN}{life}\n{life}\n"))
+    let incarnation = current_incarnation().0;
+    write_whole(FILE, &format!("{FORGOTTEN}{incarnation}\n{incarnation}\n"))
 }
 
 /// Whether a life is one of those.
-pub fn is_forgotten(life: Life) -> io::Result<bool> {
+pub fn is_forgotten(incarnation: Incarnation) -> io::Result<bool> {
     let text = std::fs::read_to_string(folder().join(FILE))?;
     let ends = text.lines().filter_map(|line| line.strip_prefix(FORGOTTEN)?.parse().ok());
-    Ok(ends.max().is_some_and(|end: u64| life.0 < end))
+    Ok(ends.max().is_some_and(|end: u64| incarnation.0 < end))
 }
 
 /// Whether this data directory has had a life.
-pub fn is_remembered(life: Life) -> io::Result<bool> {
-    Ok(life == present_life() || read()?.contains(&life.0))
+pub fn is_remembered(incarnation: Incarnation) -> io::Result<bool> {
+    Ok(incarnation == current_incarnation() || read()?.contains(&incarnation.0))
 }
 
 /// Enters the present life if that failed at the server's start: the metadata
 /// log must not know one that this data directory does not.
 pub fn ensure_entered() -> io::Result<()> {
-    let life = present_life().0;
-    if read()?.contains(&life) { Ok(()) } else { enter(life) }
+    let incarnation = current_incarnation().0;
+    if read()?.contains(&incarnation) { Ok(()) } else { enter(incarnation) }
 }
 
 /// A plain-old frame.
@@ -134,22 +137,22 @@ unsafe extern "C-unwind" fn at_shmem_startup() {
 
 fn begin() -> io::Result<()> {
     let last = read();
-    let life = next_life(last.as_deref().unwrap_or_default());
-    PRESENT.store(life, Ordering::Relaxed);
+    let incarnation = next_incarnation(last.as_deref().unwrap_or_default());
+    PRESENT.store(incarnation, Ordering::Relaxed);
     last?;
-    enter(life)
+    enter(incarnation)
 }
 
 /// A number above all of those.
-fn next_life(last: &[u64]) -> u64 {
+fn next_incarnation(last: &[u64]) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     now.max(last.iter().copied().max().unwrap_or(0).saturating_add(1))
 }
 
-fn enter(life: u64) -> io::Result<()> {
+fn enter(incarnation: u64) -> io::Result<()> {
     let mut file =
         OpenOptions::new().append(true).create(true).mode(0o600).open(folder().join(FILE))?;
-    writeln!(file, "{life}")?;
+    writeln!(file, "{incarnation}")?;
     file.sync_all()?;
     File::open(folder())?.sync_all()
 }

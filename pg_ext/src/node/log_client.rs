@@ -19,7 +19,7 @@ use raft::{
 use super::identity;
 
 /// Longer than anything the worker itself allows a request to take.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// For a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
@@ -80,7 +80,7 @@ impl Line {
     }
 
     fn call(&mut self, mut request: &[u8]) -> std::io::Result<Result<Response, RaftError>> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !request.is_empty() {
             match self.stream.write(request) {
                 Ok(written) => request = &request[written..],

@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::{forget_registry, registry};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Between two looks, in milliseconds. The applier is another process, and its
 /// commit rings no bell that a backend could wait on.
 const PAUSE_MS: i64 = 10;
@@ -33,7 +33,7 @@ pub fn wait_until(
     mut is_so: impl FnMut() -> Result<bool, Report>,
     what: &str,
 ) -> Result<(), Report> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         // SAFETY: takes in what other backends have committed.
         unsafe { pg_sys::AcceptInvalidationMessages() };

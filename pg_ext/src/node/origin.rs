@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 
 use super::files::{read_if_present, write_whole};
 use super::identity::folder;
-use super::incarnation::forget_drawn_life;
+use super::incarnation::forget_drawn_incarnation;
 
 const FILE: &str = "origin";
 
@@ -30,7 +30,7 @@ pub fn note_origin() -> io::Result<()> {
     if read_if_present(folder().join(FILE))?.as_ref() != Some(&origin) {
         write_whole(FILE, &origin)?;
     }
-    forget_drawn_life()
+    forget_drawn_incarnation()
 }
 
 /// Other words for each copy that the data directory has come from.

@@ -25,13 +25,13 @@ use crate::catalog::relation::is_leaf_schema;
 use crate::settings;
 
 /// How long a statement waits for a node that has just been started.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// For a majority to confirm again what it has not for too long: about what the
 /// loss of a leader takes to be mended.
-const PATIENCE_CUT_OFF: Duration = Duration::from_secs(3);
+const TIMEOUT_CUT_OFF: Duration = Duration::from_secs(3);
 /// And for one that has changes to apply, which may want what the statement has
 /// locked: most often the last ones.
-const PATIENCE_BEHIND: Duration = Duration::from_secs(1);
+const TIMEOUT_BEHIND: Duration = Duration::from_secs(1);
 /// Between two looks, in milliseconds: the queue's worker is another process.
 const PAUSE_MS: i64 = 20;
 
@@ -40,7 +40,7 @@ const PAUSE_MS: i64 = 20;
 const NEW_FOR_MS: u64 = 10_000;
 
 /// In shared memory; all zeroes at the server's start.
-pub struct Standing {
+pub struct ServingState {
     /// A [`Serving`].
     serving: AtomicU32,
     /// The last number that was given to a request for the right to change the
@@ -64,9 +64,9 @@ pub struct Standing {
     /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`gate::now`].
     returns_until: AtomicU64,
     /// Until when clients are shut out, in milliseconds of [`gate::now`].
-    shut_until: AtomicU64,
+    fenced_until: AtomicU64,
     /// The life that the server has begun since its start; 0 if none.
-    pub life: AtomicU64,
+    pub incarnation: AtomicU64,
     /// How often it has become a member of another cluster since.
     identities: AtomicU64,
     /// The [`LogVersion`] that all members have; 0 before this node knows.
@@ -91,15 +91,16 @@ pub enum Serving {
 /// Before names are looked up: a server that has just been started may not know them yet. Waits,
 /// answering to cancel, and raises nothing of its own: what is asked for may be in order.
 pub fn wait_for_names() {
-    let Some(standing) = standing() else { return };
+    let Some(serving_state) = serving_state() else { return };
     if serving() == Serving::Yes || !is_of_a_client() || is_standby() {
         return;
     }
     let now = clock::now().max(1);
-    let begun = match standing.begun.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire) {
-        Ok(_) => now,
-        Err(begun) => begun,
-    };
+    let begun =
+        match serving_state.begun.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire) {
+            Ok(_) => now,
+            Err(begun) => begun,
+        };
     let mut has_waited = false;
     while serving() != Serving::Yes && clock::now() < begun + NEW_FOR_MS {
         wait_a_moment();
@@ -115,7 +116,7 @@ pub fn wait_for_names() {
 /// own session; raises nothing and reads no catalogue.
 pub fn may_lack_names() -> bool {
     let is_cut_off = || {
-        let until = standing().map_or(NEVER, |it| it.lease_until.load(Ordering::Acquire));
+        let until = serving_state().map_or(NEVER, |it| it.lease_until.load(Ordering::Acquire));
         until != 0 && !has_lease()
     };
     is_known_user_session() && !is_own_work() && (serving() != Serving::Yes || is_cut_off())
@@ -134,12 +135,14 @@ fn has_client() -> bool {
 
 /// A number for a request, from 1 on and unique in this life of the server.
 pub fn next_request() -> u64 {
-    standing().map_or(0, |standing| standing.requests.fetch_add(1, Ordering::Relaxed)) + 1
+    serving_state()
+        .map_or(0, |serving_state| serving_state.requests.fetch_add(1, Ordering::Relaxed))
+        + 1
 }
 
 /// What this node may do now.
 pub fn serving() -> Serving {
-    match standing().map_or(2, |standing| standing.serving.load(Ordering::Acquire)) {
+    match serving_state().map_or(2, |serving_state| serving_state.serving.load(Ordering::Acquire)) {
         0 => Serving::Unconfirmed,
         1 => Serving::Behind,
         3 => Serving::CaughtUp,
@@ -156,7 +159,7 @@ pub fn is_confirmed() -> bool {
 pub fn is_serving() -> bool {
     serving() == Serving::Yes
         && has_lease()
-        && !is_shut()
+        && !is_fenced()
         && !unconfirmed_commits::may_lack_commits()
 }
 
@@ -166,68 +169,74 @@ pub fn serves_clients() -> bool {
 }
 
 fn is_outside() -> bool {
-    standing().is_some_and(|standing| standing.is_outside.load(Ordering::Acquire) != 0)
+    serving_state()
+        .is_some_and(|serving_state| serving_state.is_outside.load(Ordering::Acquire) != 0)
 }
 
 /// Notes whether this server is in no cluster.
 pub fn note_outside(is_outside: bool) {
-    if let Some(standing) = standing() {
-        standing.is_outside.store(is_outside.into(), Ordering::Release);
+    if let Some(serving_state) = serving_state() {
+        serving_state.is_outside.store(is_outside.into(), Ordering::Release);
     }
 }
 
 fn is_joining() -> bool {
-    standing().is_some_and(|standing| standing.is_joining.load(Ordering::Acquire) != 0)
+    serving_state()
+        .is_some_and(|serving_state| serving_state.is_joining.load(Ordering::Acquire) != 0)
 }
 
 /// For the queue: whether the metadata log has this node as one that joins.
 pub fn note_joining(is_joining: bool) {
-    if let Some(standing) = standing() {
-        standing.is_joining.store(is_joining.into(), Ordering::Release);
+    if let Some(serving_state) = serving_state() {
+        serving_state.is_joining.store(is_joining.into(), Ordering::Release);
     }
 }
 
 /// Notes whether this node has a standby.
 pub fn note_standby(is_there: bool) {
-    if let Some(standing) = standing() {
-        standing.has_standby.store(is_there.into(), Ordering::Release);
+    if let Some(serving_state) = serving_state() {
+        serving_state.has_standby.store(is_there.into(), Ordering::Release);
     }
 }
 
 /// Notes whether the log may call a follower of this node in sync.
 pub fn note_follower_in_sync(is_there: bool) {
-    if let Some(standing) = standing() {
-        standing.has_follower_in_sync.store(is_there.into(), Ordering::Release);
+    if let Some(serving_state) = serving_state() {
+        serving_state.has_follower_in_sync.store(is_there.into(), Ordering::Release);
     }
 }
 
 /// What [`note_follower_in_sync`] has noted.
 pub fn has_follower_in_sync() -> bool {
-    standing().is_some_and(|standing| standing.has_follower_in_sync.load(Ordering::Acquire) != 0)
+    serving_state().is_some_and(|serving_state| {
+        serving_state.has_follower_in_sync.load(Ordering::Acquire) != 0
+    })
 }
 
 /// Notes what the libraries of all members can do.
 pub fn note_version(version: LogVersion) {
-    if let Some(standing) = standing() {
-        standing.version.store(version.0, Ordering::Release);
+    if let Some(serving_state) = serving_state() {
+        serving_state.version.store(version.0, Ordering::Release);
     }
 }
 
 /// Whether all members have this version: while a cluster is upgraded, an earlier one may be asked
 /// for what it does not know.
 pub fn all_have(version: LogVersion) -> bool {
-    standing().is_some_and(|it| it.version.load(Ordering::Acquire) >= version.0)
+    serving_state().is_some_and(|it| it.version.load(Ordering::Acquire) >= version.0)
 }
 
 /// Whether this node has a standby.
 pub fn has_standby() -> bool {
-    standing().is_some_and(|standing| standing.has_standby.load(Ordering::Acquire) != 0)
+    serving_state()
+        .is_some_and(|serving_state| serving_state.has_standby.load(Ordering::Acquire) != 0)
 }
 
 /// Whether clients are shut out because the log may give the place of this node, which has a
 /// standby, to that soon.
 pub fn is_cut_off() -> bool {
-    let until = standing().map_or(NEVER, |standing| standing.lease_until.load(Ordering::Acquire));
+    let until = serving_state()
+        .map_or(NEVER, |serving_state| serving_state.lease_until.load(Ordering::Acquire));
     if !has_standby() || until == 0 || until == NEVER {
         return false;
     }
@@ -238,42 +247,42 @@ pub fn is_cut_off() -> bool {
 
 /// For the queue: the node is about to ask to be active again.
 pub fn note_return() {
-    if let Some(standing) = standing() {
-        let until = clock::now() + PATIENCE_CUT_OFF.as_millis() as u64;
-        standing.returns_until.store(until, Ordering::Release);
+    if let Some(serving_state) = serving_state() {
+        let until = clock::now() + TIMEOUT_CUT_OFF.as_millis() as u64;
+        serving_state.returns_until.store(until, Ordering::Release);
     }
 }
 
 /// Waits, bounded, for the lease of a node that returns: other nodes list it as active a moment before it has one.
 pub fn wait_for_return() {
-    let until = standing().map_or(0, |it| it.returns_until.load(Ordering::Acquire));
+    let until = serving_state().map_or(0, |it| it.returns_until.load(Ordering::Acquire));
     while is_cut_off() && clock::now() < until {
         wait_a_moment();
     }
 }
 
 /// Shuts clients out for a time: another server may serve in this one's place.
-pub fn shut_out(time: Duration) {
-    if let Some(standing) = standing() {
+pub fn fence_clients(time: Duration) {
+    if let Some(serving_state) = serving_state() {
         let until = clock::now() + time.as_millis() as u64;
-        standing.shut_until.fetch_max(until, Ordering::AcqRel);
+        serving_state.fenced_until.fetch_max(until, Ordering::AcqRel);
     }
 }
 
 /// Lets them in again.
-pub fn let_in() {
-    if let Some(standing) = standing() {
-        standing.shut_until.store(0, Ordering::Release);
+pub fn unfence_clients() {
+    if let Some(serving_state) = serving_state() {
+        serving_state.fenced_until.store(0, Ordering::Release);
     }
 }
 
 /// Whether another server is about to take this one's place, or has it.
 pub fn has_stepped_down() -> bool {
-    standing().is_some_and(|it| clock::now() < it.shut_until.load(Ordering::Acquire))
+    serving_state().is_some_and(|it| clock::now() < it.fenced_until.load(Ordering::Acquire))
 }
 
 /// Whether clients are shut out. Raises nothing.
-pub fn is_shut() -> bool {
+pub fn is_fenced() -> bool {
     has_stepped_down() || is_cut_off()
 }
 
@@ -282,13 +291,17 @@ fn has_lease() -> bool {
     if settings::lease_timeout().is_some_and(|lease| lease.is_zero()) {
         return true;
     }
-    standing().is_none_or(|standing| clock::now() < standing.lease_until.load(Ordering::Acquire))
+    serving_state().is_none_or(|serving_state| {
+        clock::now() < serving_state.lease_until.load(Ordering::Acquire)
+    })
 }
 
 /// Whether it has just been started or has returned, and has not heard of a majority yet.
 fn is_new() -> bool {
-    let has_never_had_a_lease =
-        || standing().is_some_and(|standing| standing.lease_until.load(Ordering::Acquire) == 0);
+    let has_never_had_a_lease = || {
+        serving_state()
+            .is_some_and(|serving_state| serving_state.lease_until.load(Ordering::Acquire) == 0)
+    };
     match serving() {
         Serving::Unconfirmed | Serving::CaughtUp => true,
         Serving::Behind => false,
@@ -309,40 +322,40 @@ pub fn renew_lease(until: Option<Instant>) {
         let slept = suspended.saturating_sub(SUSPENDED.swap(suspended, Ordering::Relaxed));
         (now + left).saturating_sub(slept).max(1)
     });
-    if let Some(standing) = standing() {
-        if standing.lease_until.load(Ordering::Acquire) <= clock::now() {
-            standing.lease_term.fetch_add(1, Ordering::AcqRel);
+    if let Some(serving_state) = serving_state() {
+        if serving_state.lease_until.load(Ordering::Acquire) <= clock::now() {
+            serving_state.lease_term.fetch_add(1, Ordering::AcqRel);
         }
-        standing.lease_until.store(end, Ordering::Release);
+        serving_state.lease_until.store(end, Ordering::Release);
     }
 }
 
 /// A number that stays the same for as long as this node has a lease without interruption, so that
 /// the others cannot have gone on without it. `None` while it has no lease.
 pub fn lease_term() -> Option<u64> {
-    let standing = standing().filter(|_| has_lease())?;
+    let serving_state = serving_state().filter(|_| has_lease())?;
     let is_waived = settings::lease_timeout().is_some_and(|lease| lease.is_zero());
-    Some(if is_waived { 0 } else { standing.lease_term.load(Ordering::Acquire) })
+    Some(if is_waived { 0 } else { serving_state.lease_term.load(Ordering::Acquire) })
 }
 
 /// For the queue: what this node may do from now on.
 pub fn set(serving: Serving) {
-    if let Some(standing) = standing() {
-        standing.serving.store(serving as u32, Ordering::Release);
+    if let Some(serving_state) = serving_state() {
+        serving_state.serving.store(serving as u32, Ordering::Release);
     }
 }
 
 /// How often this server has left a cluster, or become a member of a restored one, since its start.
 /// Raises nothing.
 pub fn identities_had() -> u64 {
-    standing().map_or(0, |standing| standing.identities.load(Ordering::Acquire))
+    serving_state().map_or(0, |serving_state| serving_state.identities.load(Ordering::Acquire))
 }
 
 /// It has: what processes remember of its identity is void.
 pub fn note_new_identity() {
-    let_in();
-    if let Some(standing) = standing() {
-        standing.identities.fetch_add(1, Ordering::AcqRel);
+    unfence_clients();
+    if let Some(serving_state) = serving_state() {
+        serving_state.identities.fetch_add(1, Ordering::AcqRel);
     }
 }
 
@@ -453,7 +466,7 @@ fn refuse_former_tables(relations: &[pg_sys::Oid]) -> Result<(), Report> {
 fn wait_until_joined() -> Result<(), Report> {
     let begun = Instant::now();
     while is_joining() && !is_node_session() {
-        if begun.elapsed() > PATIENCE_CUT_OFF {
+        if begun.elapsed() > TIMEOUT_CUT_OFF {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
                 "this node has not finished joining the cluster",
@@ -518,22 +531,22 @@ pub fn wait_until_served() -> Result<(), Report> {
     // SAFETY: reads the transaction's state. It may write nothing, however long it waits.
     let began_on_standby = unsafe { pg_sys::TransactionStartedDuringRecovery() };
     let goes_on = || {
-        let patience = match (is_new(), serving()) {
+        let timeout = match (is_new(), serving()) {
             _ if began_on_standby => Duration::ZERO,
-            (true, _) => PATIENCE,
-            (false, Serving::Behind) => PATIENCE_BEHIND,
-            _ if has_lease() && !is_shut() && unconfirmed_commits::may_lack_commits() => PATIENCE,
-            _ if has_lease() && !is_shut() => Duration::ZERO,
-            _ => PATIENCE_CUT_OFF,
+            (true, _) => TIMEOUT,
+            (false, Serving::Behind) => TIMEOUT_BEHIND,
+            _ if has_lease() && !is_fenced() && unconfirmed_commits::may_lack_commits() => TIMEOUT,
+            _ if has_lease() && !is_fenced() => Duration::ZERO,
+            _ => TIMEOUT_CUT_OFF,
         };
-        begun.elapsed() < patience
+        begun.elapsed() < timeout
     };
     while goes_on() {
         wait_a_moment();
     }
     check_membership()?;
     let why = match serving() {
-        Serving::Yes if is_shut() => "Another server may have its place.",
+        Serving::Yes if is_fenced() => "Another server may have its place.",
         Serving::Yes if has_lease() && unconfirmed_commits::may_lack_commits() => {
             "Its standby or its replicas have not confirmed its last commits."
         }
@@ -555,13 +568,13 @@ pub fn wait_until_served() -> Result<(), Report> {
     .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for."))
 }
 
-pub static STANDING: Shared<Standing> =
+pub static SERVING_STATE: Shared<ServingState> =
     // SAFETY: atomics.
     unsafe { Shared::zeroed(c"shardman standing", || 1) };
 
 /// How this node stands to the schema; `None` before the server has started up.
-pub fn standing() -> Option<&'static Standing> {
-    STANDING.get()
+pub fn serving_state() -> Option<&'static ServingState> {
+    SERVING_STATE.get()
 }
 
 /// Refuses a kind of table that release 0.1.0 does not know, until the cluster is upgraded.

@@ -73,7 +73,7 @@ pub fn may_lack_commits() -> bool {
         // Any commit from before the start may have been waiting.
         // SAFETY: recovery has ended, so shared memory has the flush position.
         let flushed = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
-        let first = if are_named_by_keeper() { flushed } else { CONFIRMED };
+        let first = if are_named_by_supervisor() { flushed } else { CONFIRMED };
         wanted = replace(NOT_CHECKED, first).err().unwrap_or(first);
     }
     if wanted == CONFIRMED {
@@ -90,6 +90,6 @@ pub fn standby_names() -> String {
 }
 
 /// Whether `synchronous_standby_names` has a value that the keeper has set.
-pub(super) fn are_named_by_keeper() -> bool {
+pub(super) fn are_named_by_supervisor() -> bool {
     is_ours(&standby_names())
 }

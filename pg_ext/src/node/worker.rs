@@ -133,12 +133,12 @@ pub fn begin_as_backend() {
 }
 
 /// Set by SIGTERM or the postmaster's death, and never reset.
-static IS_TOLD_TO_END: AtomicBool = AtomicBool::new(false);
+static IS_SHUTDOWN_REQUESTED: AtomicBool = AtomicBool::new(false);
 
 /// Lets the worker finish its step, unless it waits for a lock: a prepared transaction keeps its locks during a shutdown.
 #[allow(unsafe_code)]
 unsafe extern "C-unwind" fn on_sigterm(signal: i32) {
-    IS_TOLD_TO_END.store(true, Ordering::Relaxed);
+    IS_SHUTDOWN_REQUESTED.store(true, Ordering::Relaxed);
     // SAFETY: `MyProc` is null or points into shared memory; both functions are meant for signal handlers.
     unsafe {
         if !pg_sys::MyProc.is_null() && !(*pg_sys::MyProc).waitLock.is_null() {
@@ -149,8 +149,8 @@ unsafe extern "C-unwind" fn on_sigterm(signal: i32) {
 }
 
 /// Whether this worker has been told to end.
-pub fn is_told_to_end() -> bool {
-    IS_TOLD_TO_END.load(Ordering::Relaxed)
+pub fn is_shutdown_requested() -> bool {
+    IS_SHUTDOWN_REQUESTED.load(Ordering::Relaxed)
 }
 
 /// Reads the configuration files again if this worker has been told to, in no transaction.
@@ -168,13 +168,13 @@ pub fn reread_settings() -> bool {
 /// Waits until somebody wakes this worker, or for this time; false if it is to
 /// end, or its server is gone.
 pub fn wait(time: Duration) -> bool {
-    if is_told_to_end() {
+    if is_shutdown_requested() {
         return false;
     }
     if !BackgroundWorker::wait_latch(Some(time)) {
-        IS_TOLD_TO_END.store(true, Ordering::Relaxed);
+        IS_SHUTDOWN_REQUESTED.store(true, Ordering::Relaxed);
     }
-    !is_told_to_end()
+    !is_shutdown_requested()
 }
 
 /// Whether a worker that was started has ended.
@@ -185,9 +185,9 @@ pub fn has_ended(worker: &DynamicBackgroundWorker) -> bool {
 
 /// What failed last of what a worker does again and again.
 #[derive(Default)]
-pub struct LastTrouble(Option<String>);
+pub struct LastError(Option<String>);
 
-impl LastTrouble {
+impl LastError {
     /// What was done, if it was. The same trouble is told once, not every time.
     pub fn note<R>(&mut self, what_failed: &str, done: Result<R, Report>) -> Option<R> {
         match done {

@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 use super::moves;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::printed::as_printed;
-use crate::catalog::{begin_sequence_anew, note_table_id};
+use crate::catalog::{note_table_id, restart_sequence};
 use crate::ddl::alter_table::storage;
 use crate::ddl::index::create;
 use crate::ddl::propagation::{broadcast, carry};
@@ -59,8 +59,8 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         }
         NodeCommand::WaitForTables { locks } => crate::txn::table_locks::wait_for_tables(&locks),
         NodeCommand::LockSequence { sequence } => sequences::lock(sequence),
-        NodeCommand::BeginSequenceAnew { sequence, new, first, block_size } => {
-            begin_sequence_anew(sequence, new, first, block_size)
+        NodeCommand::RestartSequence { sequence, new, first, block_size } => {
+            restart_sequence(sequence, new, first, block_size)
         }
         NodeCommand::AddForeignKeys { table, foreign_keys } => {
             foreign_keys::add_defined(table, &foreign_keys)

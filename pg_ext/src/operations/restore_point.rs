@@ -14,7 +14,7 @@ use crate::catalog::registry;
 use crate::node::identity::my_identity;
 use crate::rpc::peers::allowing_ddl;
 use crate::schema_change::{lock_ddl, need_every_member};
-use crate::txn::snapshot::take::{Deed, at_one_instant};
+use crate::txn::snapshot::take::{Operation, at_one_instant};
 
 /// PostgreSQL's limit, in bytes.
 const LONGEST_NAME: usize = 63;
@@ -43,7 +43,7 @@ pub fn create(name: &str) -> Result<(), Report> {
     let others: Vec<NodeId> = members.map(|member| member.id).filter(|id| *id != me).collect();
     let there = format!("SELECT shardman.write_restore_point({})", quote_literal(name));
     let spoilt = |report: Report| report.code(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE);
-    let deed = Deed {
+    let operation = Operation {
         there: &|all| {
             let sent = all.send(&there).map_err(|error| spoilt(error.into()))?;
             // Before it is looked at whether the gates are still closed.
@@ -53,9 +53,9 @@ pub fn create(name: &str) -> Result<(), Report> {
         here: &|| (),
         // Recovery stops at the first record of a name: it is spoilt by now.
         late: PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
-        may_begin_anew: true,
+        may_restart: true,
     };
-    match allowing_ddl(|| at_one_instant(me, &others, &deed)) {
+    match allowing_ddl(|| at_one_instant(me, &others, &operation)) {
         Ok(()) => {
             log!("shardman: restore point \"{name}\" is one instant of all nodes");
             Ok(())

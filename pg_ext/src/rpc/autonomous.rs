@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
 use cluster::metadata::NodeRecord;
-use fdw::session::{Dialog as Connection, Login};
+use fdw::session::{AutonomousConnection as Connection, Login};
 use pg::json::to_json;
 use pg::{Report, session};
 use pgrx::prelude::*;
@@ -20,11 +20,11 @@ use crate::node::identity::my_identity;
 use crate::node::session_kind::NODE_ROLE;
 
 /// A connection of its own.
-pub struct Dialog {
+pub struct AutonomousConnection {
     connection: Connection,
 }
 
-impl Dialog {
+impl AutonomousConnection {
     /// Logs in as the address says; by default as the user who asks.
     pub fn open(address: &Address) -> Result<Self, Report> {
         Self::open_within(address, None)
@@ -48,7 +48,7 @@ impl Dialog {
     }
 
     /// The same; `bound` is for logging in and for each query.
-    pub fn open_bounded_member_session(member: &Member, bound: Duration) -> Result<Self, Report> {
+    pub fn open_member_session_within(member: &Member, bound: Duration) -> Result<Self, Report> {
         Self::checked(member, Some(bound))
     }
 
@@ -128,11 +128,7 @@ impl Dialog {
     }
 
     /// Logs in as the node role to whatever server runs at an address.
-    pub fn open_bounded_session(
-        connstr: &str,
-        name: &str,
-        bound: Duration,
-    ) -> Result<Self, Report> {
+    pub fn open_session_within(connstr: &str, name: &str, bound: Duration) -> Result<Self, Report> {
         Self::as_node_role(connstr, name, Some(bound))
     }
 
@@ -157,7 +153,7 @@ impl Dialog {
     ) -> Result<Self, Report> {
         let Address { host, port, tls, dbname, .. } = address.clone();
         let login = Login { name, host, port, tls, dbname, user, passwords, has_credential };
-        Ok(Dialog { connection: Connection::open(login, bound)? })
+        Ok(AutonomousConnection { connection: Connection::open(login, bound)? })
     }
 
     /// Keeps what is said next out of the other server's log and `pg_stat_activity`.

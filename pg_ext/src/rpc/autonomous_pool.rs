@@ -5,21 +5,21 @@ use std::collections::HashMap;
 use cluster::NodeId;
 use pg::Report;
 
-use super::autonomous::Dialog;
+use super::autonomous::AutonomousConnection;
 use super::peers;
 use crate::catalog::Member;
 
 /// One for each member, at the address that it had when it was opened.
 #[derive(Default)]
-pub struct Dialogs(HashMap<NodeId, (String, Dialog)>);
+pub struct AutonomousPool(HashMap<NodeId, (String, AutonomousConnection)>);
 
-impl Dialogs {
+impl AutonomousPool {
     /// The session with a member; opened if there is none with its present address.
     pub fn get(
         &mut self,
         member: &Member,
-        open: impl FnOnce(&Member) -> Result<Dialog, Report>,
-    ) -> Result<&mut Dialog, Report> {
+        open: impl FnOnce(&Member) -> Result<AutonomousConnection, Report>,
+    ) -> Result<&mut AutonomousConnection, Report> {
         if !self.has(member) {
             self.0.insert(member.id, (member.connstr.clone(), open(member)?));
         }
@@ -32,8 +32,8 @@ impl Dialogs {
     }
 
     /// The session with a node, if there is one.
-    pub fn find(&mut self, node: NodeId) -> Option<&mut Dialog> {
-        self.0.get_mut(&node).map(|(_, dialog)| dialog)
+    pub fn find(&mut self, node: NodeId) -> Option<&mut AutonomousConnection> {
+        self.0.get_mut(&node).map(|(_, connection)| connection)
     }
 
     /// Closes all but those with these members at their present addresses.

@@ -20,7 +20,7 @@ pub type Setting = (CString, CString);
 
 thread_local! {
     /// What is to be in force.
-    static TOLD: RefCell<Vec<Setting>> = const { RefCell::new(Vec::new()) };
+    static FORWARDED: RefCell<Vec<Setting>> = const { RefCell::new(Vec::new()) };
     /// The names of all that has ever been told. Which of it is in force now hangs on
     /// savepoints.
     static KNOWN: RefCell<Vec<CString>> = const { RefCell::new(Vec::new()) };
@@ -50,14 +50,14 @@ pub fn put_in_force(settings: Vec<Setting>) -> Result<(), Report> {
             }
         }
     });
-    TOLD.set(settings);
+    FORWARDED.set(settings);
     show_as_node_session();
     Ok(())
 }
 
 /// Whether a function has changed what the next transaction relies on. Raises nothing.
 pub fn have_changed() -> bool {
-    !all_variables(|variable| !variable.is_touched() || is_as_told(variable))
+    !all_variables(|variable| !variable.is_touched() || is_as_forwarded(variable))
 }
 
 /// Undoes what the transaction has set, which is about to commit, except what was told.
@@ -74,17 +74,17 @@ pub fn bring_back() -> Result<(), Report> {
         pg_sys::XactReadOnly = is_read_only;
         pg_sys::XactDeferrable = is_deferrable;
     }
-    put_in_force(TOLD.take())
+    put_in_force(FORWARDED.take())
 }
 
 /// A variable that the transaction has changed: as it was told to, or back to how it was
 /// before anything was told, or a property of the transaction itself.
-fn is_as_told(variable: Variable) -> bool {
+fn is_as_forwarded(variable: Variable) -> bool {
     let name = variable.name();
     if name.to_bytes().starts_with(b"transaction_") {
         return true;
     }
-    let told = TOLD.with_borrow(|told| {
+    let told = FORWARDED.with_borrow(|told| {
         told.iter().find(|(told, _)| told.as_c_str() == name).map(|(_, value)| value.clone())
     });
     let value = variable.print(&variable.value());

@@ -8,7 +8,7 @@ use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 use serde_json::json;
 
-use super::autonomous::Dialog;
+use super::autonomous::AutonomousConnection;
 use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::identity::my_identity_if_any;
@@ -29,7 +29,8 @@ fn local_links() -> pgrx::JsonB {
     let tried = members.iter().enumerate().map(|(at, member)| {
         let left = deadline.saturating_duration_since(Instant::now());
         let share = left / u32::try_from(members.len() - at).unwrap_or(1);
-        let session = Dialog::open_bounded_member_session(member, share.clamp(SHORTEST, BOUND));
+        let session =
+            AutonomousConnection::open_member_session_within(member, share.clamp(SHORTEST, BOUND));
         let explanation =
             session.err().map(|report| explained(identity.node_id.0, member, &report));
         let (reason, hint) = explanation.map(|it| (it.reason, it.hint)).unzip();

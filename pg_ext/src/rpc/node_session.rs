@@ -83,7 +83,7 @@ pub fn wait_in_recv() {
 
 /// Once a transaction, before anything of it runs.
 pub fn begin_transaction() {
-    tell_if_crowded();
+    report_connection_shortage();
     // SAFETY: reads a variable of the backend.
     let is_block = unsafe { pg_sys::IsTransactionBlock() };
     // What is locked here is not to outlive the other server for long. PostgreSQL sees that
@@ -99,7 +99,7 @@ pub fn begin_transaction() {
 /// Has the other node share this session among its clients after the transaction if there are few
 /// connections left, and close it if there are hardly any and that node has others. It knows when
 /// the session is idle; ended from here, a statement that is on its way would fail.
-fn tell_if_crowded() {
+fn report_connection_shortage() {
     /// With so many sessions all clients of a node can take turns.
     const ENOUGH: usize = 4;
     // SAFETY: reads of backend variables, set at its start; guarded calls that compose a
@@ -112,7 +112,7 @@ fn tell_if_crowded() {
             return;
         }
         const PARAMETER_STATUS: c_char = b'S' as c_char;
-        let name = CString::new(fdw::CROWDED).unwrap_or_default();
+        let name = CString::new(fdw::CONNECTION_SHORTAGE).unwrap_or_default();
         let is_to_stay =
             compat::has_connections_left(few / 2) || backend_slot::sessions_of_its_node() <= ENOUGH;
         let how = match is_to_stay {

@@ -24,11 +24,11 @@ pub fn others() -> Result<Vec<NodeId>, Report> {
 
 /// Has some nodes carry out a command: sent to all of them, then waited for.
 pub fn tell(nodes: &[NodeId], command: &NodeCommand) -> Result<(), Report> {
-    tell_several_beside(nodes, &[command], || Ok(()))
+    send_several_while(nodes, &[command], || Ok(()))
 }
 
 /// The same with several commands, in one message, doing something here meanwhile.
-pub fn tell_several_beside(
+pub fn send_several_while(
     nodes: &[NodeId],
     commands: &[&NodeCommand],
     own_part: impl FnOnce() -> Result<(), Report>,

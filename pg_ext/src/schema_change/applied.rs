@@ -65,7 +65,7 @@ pub fn is_in_snapshot(tail: DdlTail) -> Result<bool, Report> {
 }
 
 /// What fails for so long does not only wait for somebody's lock.
-const FAILURE_TOLD_AFTER: Duration = Duration::from_secs(3);
+const FAILURE_REPORTED_AFTER: Duration = Duration::from_secs(3);
 
 /// Waits for that; bounded, answering to cancel. If a change before it fails here, that is told
 /// soon: others wait for the right to change the schema meanwhile. `is_alone`: this
@@ -88,7 +88,7 @@ fn wait_until_applied(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
                 let_index_builds_go_on();
             }
             let is_applied = has_applied(tail)?;
-            if !is_applied && begun.elapsed() > FAILURE_TOLD_AFTER {
+            if !is_applied && begun.elapsed() > FAILURE_REPORTED_AFTER {
                 check_failure()?;
             }
             Ok(is_applied)

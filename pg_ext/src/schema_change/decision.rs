@@ -28,7 +28,7 @@ use crate::node::log_client;
 use crate::txn::sync_commit::wait;
 
 /// How long to ask again for an answer that was lost.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Before asking again: a worker that is being started refuses at once.
 const AGAIN: Duration = Duration::from_millis(50);
 
@@ -119,7 +119,7 @@ fn decide() -> Result<(), Report> {
 }
 
 fn append(request: &Request, kind: EntryKind) -> Result<(), Report> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut may_be_in = false;
     loop {
         let error = match log_client::try_ask(request) {

@@ -53,7 +53,7 @@ pub fn lock_ddl() -> Result<(), Report> {
     };
     applied::wait_for(after, is_alone)?;
     let has_let_go = has_let_go || let_go_of_outdated_snapshot(after)?;
-    participants::tell_present(&NodeCommand::ReachDdl { after, is_alone })?;
+    participants::send_to_present(&NodeCommand::ReachDdl { after, is_alone })?;
     transaction::with(|change| change.is_ready = true);
     if has_let_go {
         // SAFETY: the statement's portal is the active one, and has none.

@@ -19,7 +19,7 @@ use crate::rpc::peers;
 
 /// Has every other node that takes part carry out a command, and enters it for
 /// those that do not. Does this node's part meanwhile.
-pub fn tell_all_beside(
+pub fn send_to_all_while(
     command: &NodeCommand,
     own_part: impl FnOnce() -> Result<(), Report>,
 ) -> Result<(), Report> {
@@ -46,7 +46,7 @@ pub fn tell_all_beside(
     }
     let commands = if has_begun { vec![command] } else { vec![&begin, command] };
     let mut is_own_error = false;
-    peers::tell_several_beside(&present, &commands, || {
+    peers::send_several_while(&present, &commands, || {
         own_part().inspect_err(|_| is_own_error = true)
     })
     .map_err(|report| if is_own_error { report } else { advise(report) })?;
@@ -63,7 +63,7 @@ pub fn tell_all_beside(
 
 /// Has every other member that is there carry out a command that is not a change itself:
 /// those that are away have nothing to do with it later.
-pub fn tell_present(command: &NodeCommand) -> Result<(), Report> {
+pub fn send_to_present(command: &NodeCommand) -> Result<(), Report> {
     let present = present(&missing_members()?)?;
     // SAFETY: it is taken anew when it is needed.
     unsafe { pg_sys::InvalidateCatalogSnapshot() };

@@ -5,29 +5,29 @@ use pg::Report;
 
 use super::dependencies::needed_for;
 use super::{participants, transaction};
-use crate::rpc::peers::{others, tell_several_beside};
+use crate::rpc::peers::{others, send_several_while};
 
 /// Has every other active node carry out a command. If it changes the schema
 /// and the transaction has the right to do so, it is entered for those that are
 /// down, too, and so is what it needs.
-pub fn tell_all(command: &NodeCommand) -> Result<(), Report> {
-    tell_all_beside(command, || Ok(()))
+pub fn send_to_all(command: &NodeCommand) -> Result<(), Report> {
+    send_to_all_while(command, || Ok(()))
 }
 
 /// The same, and does this node's part meanwhile.
-pub fn tell_all_beside(
+pub fn send_to_all_while(
     command: &NodeCommand,
     own_part: impl FnOnce() -> Result<(), Report>,
 ) -> Result<(), Report> {
     if command.is_schema_change() && transaction::is_going_on() {
         let objects = needed_for(command)?;
         if !objects.is_empty() {
-            participants::tell_all_beside(
+            participants::send_to_all_while(
                 &NodeCommand::Provide { objects, is_decided: false },
                 || Ok(()),
             )?;
         }
-        return participants::tell_all_beside(command, own_part);
+        return participants::send_to_all_while(command, own_part);
     }
-    tell_several_beside(&others()?, &[command], own_part)
+    send_several_while(&others()?, &[command], own_part)
 }

@@ -47,5 +47,5 @@ pub fn run_everywhere(statement: &str) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     Spi::run(statement)?;
     let statement = statement.to_owned();
-    send::tell_all(&NodeCommand::Drop { tables: Vec::new(), statement })
+    send::send_to_all(&NodeCommand::Drop { tables: Vec::new(), statement })
 }

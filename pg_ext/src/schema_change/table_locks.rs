@@ -61,7 +61,7 @@ pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
     if !compat::owns_relation(rel) {
         return Ok(());
     }
-    lock_parents(table, lock, LONGEST_TRY_MS, participants::tell_present)
+    lock_parents(table, lock, LONGEST_TRY_MS, participants::send_to_present)
 }
 
 /// The same for TRUNCATE. Statements lock partitions only when they have their snapshots, so they
@@ -82,7 +82,7 @@ pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
     lock_parents(table, TableLock::AccessExclusive, 0, |command| {
         if transaction::isolation() < pg_sys::XACT_REPEATABLE_READ || snapshot::is_of_the_cluster()
         {
-            return participants::tell_present(command);
+            return participants::send_to_present(command);
         }
         // The transaction may be limited to one node, so it uses only those with partitions.
         let (registry, mut nodes) = (registry()?, peers::others()?);

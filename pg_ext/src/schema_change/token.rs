@@ -19,7 +19,7 @@ use raft::{RaftError, Request, Response};
 use crate::catalog::registry;
 use crate::node::backend_slot::{self, my_place, places};
 use crate::node::identity::my_identity;
-use crate::node::incarnation::present_life;
+use crate::node::incarnation::current_incarnation;
 use crate::node::log_client;
 use crate::node::serving::next_request;
 
@@ -44,7 +44,7 @@ pub fn take() -> Result<(TokenId, DdlTail), Report> {
         )
         .hint("Connect to another node; shardman.nodes shows where each is reached."));
     }
-    let holder = TokenHolder { node, life: present_life(), request: next_request() };
+    let holder = TokenHolder { node, incarnation: current_incarnation(), request: next_request() };
     // Before anything is asked: what nobody wants is given up.
     want(holder.request, backend_slot::now());
     IN_LINE.set(Some(holder));

@@ -37,7 +37,7 @@ pub struct Change {
     /// Lives of sequences that it ends.
     ended: Vec<(pg_sys::SubTransactionId, SequenceId)>,
     /// Those that it begins.
-    begun_lives: Vec<(pg_sys::SubTransactionId, SequenceId)>,
+    begun_incarnations: Vec<(pg_sys::SubTransactionId, SequenceId)>,
     /// Those that it had begun in parts that were rolled back.
     void: Vec<SequenceId>,
     /// How far the decision has come.
@@ -59,7 +59,7 @@ pub fn begin(token: TokenId, after: DdlTail) {
         begun: None,
         steps: Vec::new(),
         ended: Vec::new(),
-        begun_lives: Vec::new(),
+        begun_incarnations: Vec::new(),
         void: Vec::new(),
         phase: Phase::Working,
     }));
@@ -97,7 +97,7 @@ pub fn end_sequences(ended: &[SequenceId]) {
 
 /// Notes that it begins one: values may be drawn before it is known whether it will last.
 pub fn begin_sequence(sequence: SequenceId) {
-    with(|change| change.begun_lives.push((subtransaction(), sequence)));
+    with(|change| change.begun_incarnations.push((subtransaction(), sequence)));
 }
 
 impl Change {
@@ -118,7 +118,8 @@ impl Change {
 
     /// Those that it has begun and that nobody will know.
     pub fn void_sequences(&self, is_committed: bool) -> Vec<SequenceId> {
-        let begun = self.begun_lives.iter().filter(|_| !is_committed).map(|(_, sequence)| sequence);
+        let begun =
+            self.begun_incarnations.iter().filter(|_| !is_committed).map(|(_, sequence)| sequence);
         begun.chain(&self.void).copied().collect()
     }
 
@@ -147,9 +148,9 @@ impl Change {
     fn roll_back_to(&mut self, aborted: pg_sys::SubTransactionId) {
         self.steps.retain(|(when, _)| *when < aborted);
         self.ended.retain(|(when, _)| *when < aborted);
-        let void = self.begun_lives.iter().filter(|(when, _)| *when >= aborted);
+        let void = self.begun_incarnations.iter().filter(|(when, _)| *when >= aborted);
         self.void.extend(void.map(|(_, sequence)| sequence));
-        self.begun_lives.retain(|(when, _)| *when < aborted);
+        self.begun_incarnations.retain(|(when, _)| *when < aborted);
         self.begun = self.begun.filter(|when| *when < aborted);
     }
 }

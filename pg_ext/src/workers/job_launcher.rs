@@ -27,9 +27,9 @@ use crate::jobs::{self, log, submit_as};
 use crate::node::identity::my_identity_if_any;
 use crate::node::log_client::ask_log;
 use crate::node::serving;
-use crate::node::worker::{self, LastTrouble};
-use crate::rpc::autonomous::Dialog;
-use crate::rpc::autonomous_pool::Dialogs;
+use crate::node::worker::{self, LastError};
+use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::autonomous_pool::AutonomousPool;
 use crate::{catalog, settings};
 
 /// For one look at the log: so often something is done without news.
@@ -59,11 +59,11 @@ pub extern "C-unwind" fn shardman_job_launcher_main(_argument: pg_sys::Datum) {
 
 fn launch_jobs() {
     let mut launcher = Launcher::default();
-    let mut trouble = LastTrouble::default();
+    let mut last_error = LastError::default();
     worker::end_orphans(job::TYPE);
-    while !worker::is_told_to_end() {
+    while !worker::is_shutdown_requested() {
         worker::reread_settings();
-        let is_member = trouble.note("could not look at jobs", launcher.look());
+        let is_member = last_error.note("could not look at jobs", launcher.look());
         if is_member != Some(true) {
             wait::pause(AGAIN);
         }
@@ -80,8 +80,8 @@ struct Launcher {
     told_full: Option<JobId>,
     visits: Visits,
     statistics: Refresher,
-    replicas: replicas::Keeper,
-    retention: ranges::Keeper,
+    replicas: replicas::Reconciler,
+    retention: ranges::Reconciler,
     sweeper: Sweeper,
 }
 
@@ -187,7 +187,7 @@ impl Launcher {
                     "shardman: job {} waits for a free background worker; more max_worker_processes let more be done at a time",
                     running.job
                 );
-                tell_full(running, outlook);
+                report_lack_of_workers(running, outlook);
             }
             None => {}
         }
@@ -195,7 +195,7 @@ impl Launcher {
 }
 
 /// Has the job itself say what it waits for, until it goes on.
-fn tell_full(running: Running, outlook: &Outlook<'_>) {
+fn report_lack_of_workers(running: Running, outlook: &Outlook<'_>) {
     let Some(job) = outlook.jobs.get(running.job) else { return };
     let (id, node) = (job.id, outlook.me);
     let message = format!(
@@ -244,7 +244,7 @@ fn waiting(jobs: &Jobs) -> Result<Vec<JobId>, Report> {
 /// Whether the nodes that jobs depend on are there.
 #[derive(Default)]
 struct Visits {
-    sessions: Dialogs,
+    sessions: AutonomousPool,
     /// Since when a node has not answered.
     silent: HashMap<NodeId, Instant>,
     last: Option<Instant>,
@@ -281,7 +281,7 @@ impl Visits {
     }
 
     fn call(&mut self, member: &catalog::Member) -> Result<(), Report> {
-        let open = |member: &_| Dialog::open_bounded_member_session(member, BOUND);
+        let open = |member: &_| AutonomousConnection::open_member_session_within(member, BOUND);
         let session = self.sessions.get(member, open)?;
         session.rows("SELECT 1").map(drop)
     }

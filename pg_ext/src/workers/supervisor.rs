@@ -36,7 +36,7 @@ fn keep() {
     let mut logs = row_log::Launcher::begin();
     let mut replicas = replicas::Launcher::begin();
     let mut standby = standby::Watch::default();
-    while !worker::is_told_to_end() {
+    while !worker::is_shutdown_requested() {
         worker::reread_settings();
         let rest = logs.look_after().min(replicas.look_after()).min(standby.look_after());
         session::close_unwanted_sessions();

@@ -16,7 +16,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::jobs::kind::LooseIndex;
 use crate::node::identity::my_identity_if_any;
 use crate::node::log_client::confirmed_metadata;
-use crate::node::worker::LastTrouble;
+use crate::node::worker::LastError;
 use crate::operations::job_kinds;
 use crate::operations::moves::leftovers;
 
@@ -29,7 +29,7 @@ pub struct Sweeper {
     swept: Option<Instant>,
     /// Jobs that have no index here, each with the attempt that ended it.
     clean: BTreeSet<(JobId, u64)>,
-    trouble: LastTrouble,
+    last_error: LastError,
 }
 
 impl Sweeper {
@@ -43,7 +43,7 @@ impl Sweeper {
         let copies = sweep_copies(jobs);
         // A task may use indexes of the same names.
         let indexes = if has_tasks { Ok(()) } else { self.sweep_indexes(jobs) };
-        self.trouble.note("could not clear away what jobs have left", copies.and(indexes));
+        self.last_error.note("could not clear away what jobs have left", copies.and(indexes));
     }
 
     fn sweep_indexes(&mut self, jobs: &Jobs) -> Result<(), Report> {

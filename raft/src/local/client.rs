@@ -20,9 +20,9 @@ impl Client {
     /// Connects to the worker whose directory is `dir`. A read that takes
     /// longer than `patience` fails; requests that change the membership take
     /// up to [`crate::Timing::membership`].
-    pub fn connect(dir: &Path, patience: Duration) -> io::Result<Self> {
+    pub fn connect(dir: &Path, timeout: Duration) -> io::Result<Self> {
         let stream = UnixStream::connect(socket_path(dir)?)?;
-        stream.set_read_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
         Ok(Client { stream, reader: FrameReader::new() })
     }
 

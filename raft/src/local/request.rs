@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cluster::ddl_log::{Accepted, DdlPosition, Fate};
 use cluster::metadata::{
-    Decided, LogVersion, Metadata, MetadataCommand, NodeRecord, NodeState, Outcome, ReplicaHolders,
+    Decided, LogVersion, Metadata, MetadataCommand, NodeRecord, NodeState, Outcome, ReplicaNodes,
     Standby,
 };
 use cluster::restored_server::Claim;
@@ -120,7 +120,8 @@ pub enum Request {
     Standbys,
     /// Nodes with replicas of others' partitions, as far as this node has applied the log.
     /// Answers [`Response::ReplicaHolders`].
-    ReplicaHolders,
+    #[serde(rename = "replica_holders")]
+    ReplicaNodes,
     /// Waits until this node has applied everything that was committed anywhere
     /// when the request came. Answers [`Response::Confirmed`].
     Confirm,
@@ -230,7 +231,8 @@ pub enum Response {
     /// Nodes, how they stand, and their standbys.
     Standbys(Vec<(NodeId, NodeState, Standby)>),
     /// Nodes, how they stand, and those with replicas of their partitions.
-    ReplicaHolders(Vec<(NodeId, NodeState, ReplicaHolders)>),
+    #[serde(rename = "replica_holders")]
+    ReplicaNodes(Vec<(NodeId, NodeState, ReplicaNodes)>),
     /// All that the log has decided up to `index`.
     Decided {
         /// The last entry in it, 0 if there is no log.

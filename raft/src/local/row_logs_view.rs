@@ -25,7 +25,8 @@ pub struct RowLogView {
     /// How far members have told that they are.
     pub applied: Vec<(NodeId, RowLogPosition)>,
     /// Why members do not go on.
-    pub troubles: Vec<(NodeId, String)>,
+    #[serde(rename = "troubles")]
+    pub errors: Vec<(NodeId, String)>,
 }
 
 impl RowLogsView {
@@ -37,7 +38,7 @@ impl RowLogsView {
             tail: log.tail(),
             truncated: log.truncated(),
             applied: log.all_applied().collect(),
-            troubles: log.troubles().map(|(node, why)| (node, why.to_owned())).collect(),
+            errors: log.errors().map(|(node, why)| (node, why.to_owned())).collect(),
         });
         RowLogsView { logs: logs.collect() }
     }

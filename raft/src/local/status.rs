@@ -25,7 +25,8 @@ pub enum RaftState {
     Stopped(String),
     /// Neither does it here, for the cluster has removed this node, or does not
     /// take its data directory.
-    Barred(String),
+    #[serde(rename = "barred")]
+    Fenced(String),
 }
 
 /// What [`crate::Request::Status`] answers. Positions are 0 where nothing is.

@@ -2,7 +2,7 @@
 
 use cluster::metadata::{Decided, LogVersion};
 use cluster::restored_server::Claim;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{ClusterId, Identity, LogIndex, NodeId};
 use openraft::Vote;
 use openraft::raft::{
@@ -31,7 +31,8 @@ pub(crate) struct Envelope {
     cluster_id: ClusterId,
     pub(super) from: NodeId,
     /// Of the sender's server.
-    pub(super) life: Life,
+    #[serde(rename = "life")]
+    pub(super) incarnation: Incarnation,
     /// Tells the frames of one life apart; mostly growing.
     pub(super) number: u64,
     to: NodeId,
@@ -57,7 +58,8 @@ pub(crate) enum Ask {
     Vote(VoteRequest<RaftNodeId>),
     /// The same of a node that the leader has asked to take its place: the leader's lease
     /// is no reason to refuse it.
-    VoteForHeir(VoteRequest<RaftNodeId>),
+    #[serde(rename = "vote_for_heir")]
+    VoteForSuccessor(VoteRequest<RaftNodeId>),
     /// The peer is to connect with all voters: it may have to ask them for their votes.
     MeetVoters,
     /// The leader of this term asks the peer to stand for election, and be its heir.
@@ -98,7 +100,8 @@ impl Ask {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Acquaintance {
     /// The last life that the log has of it.
-    pub(crate) life: Option<Life>,
+    #[serde(rename = "life")]
+    pub(crate) incarnation: Option<Incarnation>,
     /// Whoever leads knows how much of the log it had, in this term.
     pub(crate) matched: Option<LogIndex>,
     /// The term of the answering node.
@@ -107,7 +110,7 @@ pub(crate) struct Acquaintance {
     pub(crate) membership: StoredMembership,
     /// The life of the server that answers at the node's address: another one's if
     /// the sender is a copy of a server that runs.
-    pub(crate) at_address: Option<Life>,
+    pub(crate) at_address: Option<Incarnation>,
     /// Release 0.1.0 does not look which server is there.
     #[serde(default)]
     pub(crate) has_looked: bool,
@@ -135,7 +138,8 @@ pub(crate) enum Reply {
     /// One for each request, in their order.
     Forward(Vec<Result<Response, RaftError>>),
     Introduced(Acquaintance),
-    Life(Life),
+    #[serde(rename = "life")]
+    Incarnation(Incarnation),
     /// The frame was not even looked at, or Raft is not running.
     Refused(RaftError),
 }
@@ -151,12 +155,20 @@ impl Envelope {
     /// sender's life and the frame's number in it.
     pub(crate) fn new(
         identity: &Identity,
-        (life, number): (Life, u64),
+        (incarnation, number): (Incarnation, u64),
         to: NodeId,
         ask: Ask,
     ) -> Self {
         let cluster_id = identity.cluster_id.clone();
-        Envelope { format: ask.format(), cluster_id, from: identity.node_id, life, number, to, ask }
+        Envelope {
+            format: ask.format(),
+            cluster_id,
+            from: identity.node_id,
+            incarnation,
+            number,
+            to,
+            ask,
+        }
     }
 
     /// Answers `TooLarge` if the peer's worker would not take the frame.
@@ -236,7 +248,9 @@ mod tests {
 
     fn frame() -> Vec<u8> {
         let ask = Ask::Forward { requests: vec![Request::Confirm], timeout_ms: 1 };
-        Envelope::new(&identity("c", 1), (Life(1), 1), NodeId(2), ask).encode().expect("small")
+        Envelope::new(&identity("c", 1), (Incarnation(1), 1), NodeId(2), ask)
+            .encode()
+            .expect("small")
     }
 
     fn refusal(frame: &[u8], cluster: &str, node: u32) -> Option<RaftError> {
@@ -262,7 +276,8 @@ mod tests {
     #[test]
     fn a_question_that_release_0_1_0_knows_is_asked_in_its_format() {
         let format = |ask| {
-            let frame = Envelope::new(&identity("c", 1), (Life(1), 1), NodeId(2), ask).encode();
+            let frame =
+                Envelope::new(&identity("c", 1), (Incarnation(1), 1), NodeId(2), ask).encode();
             serde_json::from_slice::<Header>(&frame.expect("small")).expect("has one").format
         };
         assert_eq!((format(Ask::Introduce), format(Ask::WhoIsThere)), (3, 4));

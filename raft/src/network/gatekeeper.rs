@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, PoisonError};
 
 use cluster::metadata::Metadata;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{Identity, NodeId};
 
 use super::{Ask, Envelope};
@@ -23,7 +23,7 @@ pub(crate) struct Gatekeeper {
 
 /// What has come from one peer.
 struct Seen {
-    life: Life,
+    incarnation: Incarnation,
     last: u64,
     /// Those of the last [`WINDOW`] numbers that have come.
     recent: BTreeSet<u64>,
@@ -37,7 +37,7 @@ impl Gatekeeper {
         identity: &Identity,
         metadata: &Metadata,
     ) -> Result<(NodeId, Ask), RaftError> {
-        let Envelope { from, life, number, ask, .. } = Envelope::decode(frame, identity)?;
+        let Envelope { from, incarnation, number, ask, .. } = Envelope::decode(frame, identity)?;
         // Its votes are forgotten: its id is never given again.
         if metadata.has_removed(from) {
             return Err(RaftError::Removed { node: from });
@@ -48,13 +48,13 @@ impl Gatekeeper {
             return Ok((from, ask));
         }
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = seen.get(&from).map(|seen| seen.life).max(metadata.life_of(from));
-        if known.is_some_and(|known| life < known) {
-            return Err(RaftError::EarlierLife { node: from });
+        let known = seen.get(&from).map(|seen| seen.incarnation).max(metadata.incarnation_of(from));
+        if known.is_some_and(|known| incarnation < known) {
+            return Err(RaftError::EarlierIncarnation { node: from });
         }
-        let news = || Seen { life, last: 0, recent: BTreeSet::new() };
+        let news = || Seen { incarnation, last: 0, recent: BTreeSet::new() };
         let peer = seen.entry(from).or_insert_with(news);
-        if peer.life != life {
+        if peer.incarnation != incarnation {
             *peer = news();
         }
         peer.note(number).map_err(|last| RaftError::Replayed { node: from, last })?;
@@ -93,9 +93,10 @@ mod tests {
         }
     }
 
-    fn frame(life: u64, number: u64) -> Vec<u8> {
+    fn frame(incarnation: u64, number: u64) -> Vec<u8> {
         let ask = Ask::Forward { requests: vec![Request::Confirm], timeout_ms: 1 };
-        let envelope = Envelope::new(&identity(1), (Life(life), number), NodeId(2), ask);
+        let envelope =
+            Envelope::new(&identity(1), (Incarnation(incarnation), number), NodeId(2), ask);
         envelope.encode().expect("small")
     }
 
@@ -103,7 +104,7 @@ mod tests {
     fn an_introduction_does_not_end_the_life_of_a_server_that_runs() {
         let (gatekeeper, metadata) = (Gatekeeper::default(), Metadata::default());
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 10)), None);
-        let envelope = Envelope::new(&identity(1), (Life(6), 1), NodeId(2), Ask::Introduce);
+        let envelope = Envelope::new(&identity(1), (Incarnation(6), 1), NodeId(2), Ask::Introduce);
         let introduction = envelope.encode().expect("small");
         assert_eq!(refusal(&gatekeeper, &metadata, &introduction), None);
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 11)), None);
@@ -135,7 +136,7 @@ mod tests {
     fn frames_of_an_earlier_life_are_refused() {
         let (gatekeeper, mut metadata) = (Gatekeeper::default(), Metadata::default());
         let node = NodeId(1);
-        let earlier = Some(RaftError::EarlierLife { node });
+        let earlier = Some(RaftError::EarlierIncarnation { node });
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 10)), None);
         // A new life counts anew.
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(6, 1)), None);
@@ -154,8 +155,8 @@ mod tests {
             first,
             limits: LogLimits::default(),
         });
-        let life = Life(9);
-        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginLife { node, life }));
+        let incarnation = Incarnation(9);
+        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation }));
         assert_eq!(refusal(&Gatekeeper::default(), &metadata, &frame(8, 1)), earlier);
         assert_eq!(refusal(&Gatekeeper::default(), &metadata, &frame(9, 1)), None);
     }

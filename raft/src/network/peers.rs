@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cluster::metadata::LogVersion;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{Credential, Identity, NodeId};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
@@ -32,7 +32,7 @@ const KEPT_CONNECTIONS: usize = 2;
 const KEPT_UNUSED: Duration = Duration::from_secs(10);
 /// While a peer is in trouble, a reason other than the last is logged this
 /// often at most.
-const TROUBLE_REPEATED_AFTER: Duration = Duration::from_secs(60);
+const ERROR_REPEATED_AFTER: Duration = Duration::from_secs(60);
 
 /// What a call is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(crate) struct Peers {
     heard: Mutex<HashMap<NodeId, Instant>>,
     /// What each can read of the log, as of its last answer.
     versions: Mutex<HashMap<NodeId, LogVersion>>,
-    life: Life,
+    incarnation: Incarnation,
     /// Frames sent so far, in a manner of speaking: the worker may have been
     /// started several times in one life of the server.
     sent: AtomicU64,
@@ -89,7 +89,7 @@ struct Line {
     announcer: Arc<Announcer>,
     /// What went wrong last, if the peer has not answered since, and when that
     /// was logged.
-    trouble: Mutex<Option<(String, Instant)>>,
+    last_error: Mutex<Option<(String, Instant)>>,
     /// The one used last is at the end.
     idle: Mutex<Vec<(Instant, Box<dyn PeerConnection>)>>,
     raft: Arc<Semaphore>,
@@ -102,7 +102,7 @@ impl Peers {
         identity: &Identity,
         credentials: Credentials,
         connect_timeout: Duration,
-        life: Life,
+        incarnation: Incarnation,
         announcer: Arc<Announcer>,
     ) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -116,15 +116,15 @@ impl Peers {
             lines: Mutex::new(ByPlace::new()),
             heard: Mutex::default(),
             versions: Mutex::default(),
-            life,
+            incarnation,
             sent: AtomicU64::new(now.as_micros() as u64),
             is_removed: AtomicBool::new(false),
         }
     }
 
     /// What a new frame is stamped with: this server's life and its number there.
-    pub(crate) fn stamp(&self) -> (Life, u64) {
-        (self.life, self.sent.fetch_add(1, Ordering::Relaxed) + 1)
+    pub(crate) fn stamp(&self) -> (Incarnation, u64) {
+        (self.incarnation, self.sent.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     /// Goes on counting behind a number that a peer has seen: the clock may have
@@ -225,7 +225,7 @@ impl Peers {
             Arc::new(Line {
                 node,
                 announcer: self.announcer.clone(),
-                trouble: Mutex::default(),
+                last_error: Mutex::default(),
                 idle: Mutex::default(),
                 raft: Arc::new(Semaphore::new(RAFT_CALLS)),
                 forwarded: Arc::new(Semaphore::new(FORWARDED_CALLS)),
@@ -260,19 +260,19 @@ impl Line {
 
     /// Logs the beginning and the end of trouble with the peer.
     fn note(&self, reason: Option<String>) {
-        let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
         let (node, now) = (self.node, Instant::now());
-        match (reason, &*trouble) {
+        match (reason, &*last_error) {
             (None, None) => {}
             (None, Some(_)) => {
-                *trouble = None;
+                *last_error = None;
                 self.announcer.log(Level::Log, format!("node {node} answers again"));
             }
             (Some(reason), Some((last, at)))
-                if reason == *last || now.duration_since(*at) < TROUBLE_REPEATED_AFTER => {}
+                if reason == *last || now.duration_since(*at) < ERROR_REPEATED_AFTER => {}
             (Some(reason), _) => {
                 let message = format!("no answer from node {node}: {reason}");
-                *trouble = Some((reason, now));
+                *last_error = Some((reason, now));
                 self.announcer.log(Level::Warning, message);
             }
         }

@@ -67,7 +67,7 @@ pub(crate) async fn ask(
         }
         Ok(reply) => {
             // A copy that waits for the node's place names itself, too.
-            if !matches!(reply, Reply::Life(_)) {
+            if !matches!(reply, Reply::Incarnation(_)) {
                 peers.heard(node);
                 peers.note_version(node, reads);
             }
@@ -85,7 +85,7 @@ pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) timing: Timing,
     /// The last term in which this node is the leader's heir.
-    pub(crate) heir_in: Arc<AtomicU64>,
+    pub(crate) successor_in: Arc<AtomicU64>,
     pub(crate) journal: Journal,
 }
 
@@ -97,7 +97,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             identity: self.identity.clone(),
             peers: self.peers.clone(),
             timing: self.timing.clone(),
-            heir_in: self.heir_in.clone(),
+            successor_in: self.successor_in.clone(),
             journal: self.journal.clone(),
             target: node_id(target),
             connstr: node.addr.clone(),
@@ -111,7 +111,7 @@ pub(crate) struct PeerNetwork {
     identity: Arc<Identity>,
     peers: Arc<Peers>,
     timing: Timing,
-    heir_in: Arc<AtomicU64>,
+    successor_in: Arc<AtomicU64>,
     journal: Journal,
     target: NodeId,
     connstr: String,
@@ -237,8 +237,8 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         rpc: VoteRequest<RaftNodeId>,
         _option: RPCOption,
     ) -> Result<VoteResponse<RaftNodeId>, CallError<openraft::error::Infallible>> {
-        let is_heir = self.heir_in.load(Ordering::Relaxed) == rpc.vote.leader_id().term;
-        let body = if is_heir { Ask::VoteForHeir(rpc) } else { Ask::Vote(rpc) };
+        let is_successor = self.successor_in.load(Ordering::Relaxed) == rpc.vote.leader_id().term;
+        let body = if is_successor { Ask::VoteForSuccessor(rpc) } else { Ask::Vote(rpc) };
         match self.ask(body, self.timing.call).await {
             Ok(Reply::Vote(response)) => Ok(response),
             Ok(_) => Err(beside_the_point()),

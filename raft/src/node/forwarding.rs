@@ -185,7 +185,7 @@ fn is_repeatable(request: &Request) -> bool {
 mod tests {
     use std::io;
 
-    use cluster::txn::Life;
+    use cluster::txn::Incarnation;
     use cluster::{ClusterId, Credential, SystemIdentifier};
     use tokio::sync::mpsc;
 
@@ -217,7 +217,8 @@ mod tests {
         let (calls, mut called) = mpsc::unbounded_channel();
         let announcer = Arc::new(Announcer::new(crossbeam_channel::unbounded().0, Box::new(|| ())));
         let (connector, timeout) = (Arc::new(Frozen(calls)), Duration::from_secs(10));
-        let peers = Peers::new(connector, &identity, Arc::default(), timeout, Life(1), announcer);
+        let peers =
+            Peers::new(connector, &identity, Arc::default(), timeout, Incarnation(1), announcer);
         let forwarding = Forwarding::new(&identity, &Arc::new(peers), 1);
         let begun = Instant::now();
         for leader in [NodeId(1), NodeId(2)] {

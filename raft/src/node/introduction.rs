@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::restored_server::Claim;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{Identity, NodeId};
 use openraft::{BasicNode, Membership};
 use tokio::task::JoinSet;
@@ -60,7 +60,7 @@ pub(super) struct Newcomer {
     pub(super) claim: Claim,
     recollection: Recollection,
     is_copy: bool,
-    life: Life,
+    incarnation: Incarnation,
 }
 
 impl Newcomer {
@@ -88,10 +88,10 @@ impl Newcomer {
             &identity,
             surroundings.credentials.clone(),
             surroundings.timing.connect,
-            surroundings.server.life,
+            surroundings.server.incarnation,
             announcer.clone(),
         );
-        let Server { life, left, is_copy, .. } = &*surroundings.server;
+        let Server { incarnation, left, is_copy, .. } = &*surroundings.server;
         let me = identity.node_id;
         Ok(Newcomer {
             peers: Arc::new(peers),
@@ -99,10 +99,10 @@ impl Newcomer {
             file,
             timing: surroundings.timing.clone(),
             others: others(me, &surroundings.server.others, &recollection.membership),
-            claim: Claim { node: me, life: *life, left: left.clone() },
+            claim: Claim { node: me, incarnation: *incarnation, left: left.clone() },
             recollection,
             is_copy: *is_copy,
-            life: *life,
+            incarnation: *incarnation,
             identity: Arc::new(identity),
         })
     }
@@ -121,7 +121,7 @@ impl Newcomer {
             return self.ask_once().await.map(|()| Recognised::AsCopy);
         }
         let remembers = &surroundings.server.remembers;
-        if self.recollection.life_of(me).is_some_and(|life| !remembers(life)) {
+        if self.recollection.incarnation_of(me).is_some_and(|incarnation| !remembers(incarnation)) {
             return Err(RaftError::OldCopy { node: me });
         }
         // A member that has lost its log; one that joins knows nobody.
@@ -134,7 +134,7 @@ impl Newcomer {
             && is_majority(&membership, &BTreeSet::from([me]))
         {
             // Nobody else is asked.
-            let found = life_at(&self.peers, &self.identity, (me, address)).await;
+            let found = incarnation_at(&self.peers, &self.identity, (me, address)).await;
             self.check_address(&membership, found)?;
         }
         let (mut known_by, mut told) = (BTreeSet::from([me]), None);
@@ -147,7 +147,7 @@ impl Newcomer {
                     Some(Ok(acquaintance)) => {
                         let found = match acquaintance.has_looked {
                             true => acquaintance.at_address,
-                            false => Some(self.life),
+                            false => Some(self.incarnation),
                         };
                         self.check_address(&acquaintance.membership, found)?;
                         if found.is_none() {
@@ -188,9 +188,9 @@ impl Newcomer {
     fn check_address(
         &self,
         membership: &StoredMembership,
-        found: Option<Life>,
+        found: Option<Incarnation>,
     ) -> Result<(), RaftError> {
-        if found.is_none_or(|life| life == self.life) {
+        if found.is_none_or(|incarnation| incarnation == self.incarnation) {
             return Ok(());
         }
         let node = self.identity.node_id;
@@ -230,13 +230,13 @@ impl Newcomer {
     fn is_what(
         &self,
         known: &Acquaintance,
-        remembers: &dyn Fn(cluster::txn::Life) -> bool,
+        remembers: &dyn Fn(cluster::txn::Incarnation) -> bool,
     ) -> bool {
-        let has_had_life = known.life.is_none_or(remembers);
+        let has_had_incarnation = known.incarnation.is_none_or(remembers);
         // A leader that is none any more may have seen what was cut off since.
         let is_outdated = known.term < self.recollection.term;
         let has_log = known.matched.is_none_or(|at| at <= self.recollection.last_log);
-        has_had_life && (has_log || is_outdated)
+        has_had_incarnation && (has_log || is_outdated)
     }
 
     /// Serves a frame: others may have been started, too. Nothing else is served
@@ -246,11 +246,13 @@ impl Newcomer {
         match self.gatekeeper.admit(frame, &self.identity, &found.metadata) {
             Ok((from, Ask::Introduce)) => {
                 let at_address = match address_of(found.membership.membership(), from) {
-                    Some(address) => life_at(&self.peers, &self.identity, (from, &address)).await,
+                    Some(address) => {
+                        incarnation_at(&self.peers, &self.identity, (from, &address)).await
+                    }
                     None => None,
                 };
                 Reply::Introduced(Acquaintance {
-                    life: found.life_of(from),
+                    incarnation: found.incarnation_of(from),
                     matched: None,
                     term: found.term,
                     membership: found.membership.clone(),
@@ -258,7 +260,7 @@ impl Newcomer {
                     has_looked: true,
                 })
             }
-            Ok((_, Ask::WhoIsThere)) => Reply::Life(self.life),
+            Ok((_, Ask::WhoIsThere)) => Reply::Incarnation(self.incarnation),
             Ok(_) => Reply::Refused(RaftError::Unrecognised { node: self.identity.node_id }),
             Err(e) => {
                 announcer.log_refusal(format!("refused a message of another node: {e}"));
@@ -269,9 +271,9 @@ impl Newcomer {
 
     /// The same once the others have taken this server for a copy: it only says that it is
     /// there, which decides whether it gets the node's place.
-    pub(super) fn receive_barred(&self, frame: &[u8], reason: RaftError) -> Reply {
+    pub(super) fn receive_fenced(&self, frame: &[u8], reason: RaftError) -> Reply {
         match self.gatekeeper.admit(frame, &self.identity, &self.recollection.metadata) {
-            Ok((_, Ask::WhoIsThere)) => Reply::Life(self.life),
+            Ok((_, Ask::WhoIsThere)) => Reply::Incarnation(self.incarnation),
             _ => Reply::Refused(reason),
         }
     }
@@ -306,15 +308,15 @@ pub(super) fn address_of(
 }
 
 /// The life of the server that answers at a node's address, if one does.
-pub(super) async fn life_at(
+pub(super) async fn incarnation_at(
     peers: &Peers,
     identity: &Identity,
     peer: (NodeId, &str),
-) -> Option<Life> {
+) -> Option<Incarnation> {
     // Not in Raft's lane, which is full of what it has sent to the node in vain.
     let asked = ask(peers, identity, peer, Lane::Forward, Ask::WhoIsThere, LOOK_WITHIN);
     match tokio::time::timeout(LOOK_WITHIN, asked).await {
-        Ok(Ok(Ok(Reply::Life(life)))) => Some(life),
+        Ok(Ok(Ok(Reply::Incarnation(incarnation)))) => Some(incarnation),
         _ => None,
     }
 }

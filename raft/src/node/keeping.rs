@@ -37,9 +37,9 @@ impl Member {
         let renewing = tokio::spawn(renew(self.clone()));
         let leading = tokio::spawn(lead(self.clone(), announcer.clone()));
         let leasing = tokio::spawn(lease(self.clone()));
-        let living = tokio::spawn(begin_life(self.clone(), announcer.clone()));
+        let living = tokio::spawn(begin_incarnation(self.clone(), announcer.clone()));
         let mut watchers = self.watchers.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let telling = tokio::spawn(tell_of_server(self.clone()));
+        let telling = tokio::spawn(announce_server(self.clone()));
         let reachable = tokio::spawn(stay_reachable(self.clone(), announcer.clone()));
         watchers.extend([renewing, leading, leasing, living, telling, reachable]);
     }
@@ -53,7 +53,7 @@ impl Member {
     /// Whether others may take this node's place when it is silent.
     fn is_replaceable(&self) -> bool {
         let (node, metadata) = (self.identity.node_id, self.applied.borrow().metadata.clone());
-        metadata.standby_of(node).is_some() || metadata.replica_holders(node).is_some()
+        metadata.standby_of(node).is_some() || metadata.replica_nodes(node).is_some()
     }
 
     async fn propose(&self, command: MetadataCommand) -> Result<Outcome, RaftError> {
@@ -77,9 +77,9 @@ async fn renew(member: Arc<Member>) {
         if token.holder.node != member.identity.node_id {
             continue;
         }
-        let life = member.server.life;
-        let command = if token.holder.life < life {
-            DdlCommand::BeginLife { node: token.holder.node, life }
+        let incarnation = member.server.incarnation;
+        let command = if token.holder.incarnation < incarnation {
+            DdlCommand::BeginIncarnation { node: token.holder.node, incarnation }
         } else if !(member.server.is_wanted)(token.holder.request) {
             DdlCommand::GiveUpToken { token: token.id, void: Vec::new() }
         } else if renewed.elapsed() >= member.timing.token_renewal {
@@ -97,8 +97,8 @@ async fn renew(member: Arc<Member>) {
 
 /// Tells the log of this start of the server. It may know better: whoever
 /// recognised this node may have been behind.
-async fn begin_life(member: Arc<Member>, announcer: Arc<Announcer>) {
-    let (node, life) = (member.identity.node_id, member.server.life);
+async fn begin_incarnation(member: Arc<Member>, announcer: Arc<Announcer>) {
+    let (node, incarnation) = (member.identity.node_id, member.server.incarnation);
     loop {
         let deadline = Instant::now() + member.timing.proposal;
         if let Ok(Response::Confirmed { index }) =
@@ -113,15 +113,15 @@ async fn begin_life(member: Arc<Member>, announcer: Arc<Announcer>) {
             else {
                 return;
             };
-            let known = applied.metadata.life_of(node);
-            if known == Some(life) && !applied.metadata.has_end_of(node) {
+            let known = applied.metadata.incarnation_of(node);
+            if known == Some(incarnation) && !applied.metadata.has_end_of(node) {
                 return;
             }
             if known.is_some_and(|known| !(member.server.remembers)(known)) {
                 let reason = RaftError::OldCopy { node };
                 return announcer.send(Event::Failed(reason.to_string()));
             }
-            let begin = MetadataCommand::Ddl(DdlCommand::BeginLife { node, life });
+            let begin = MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation });
             // Looked at again: an answer may be lost, or the node not be in the
             // log yet.
             member.propose(begin).await.ok();
@@ -132,7 +132,7 @@ async fn begin_life(member: Arc<Member>, announcer: Arc<Announcer>) {
 
 /// Tells the log which server has the node's place, if it knows another one, as soon as all members
 /// can read that.
-async fn tell_of_server(member: Arc<Member>) {
+async fn announce_server(member: Arc<Member>) {
     let (node, major) = (member.identity.node_id, member.server.major);
     let system_identifier = member.identity.system_identifier;
     let mut applied = member.applied.clone();

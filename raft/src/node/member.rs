@@ -44,7 +44,7 @@ pub(crate) struct Member {
     /// way then.
     pub(super) appending: tokio::sync::RwLock<()>,
     /// The last term in which this node stands for election as the leader's heir.
-    pub(super) heir_in: Arc<AtomicU64>,
+    pub(super) successor_in: Arc<AtomicU64>,
     /// When a peer's message last reached this node.
     pub(super) called: Mutex<std::time::Instant>,
     pub(super) proposals: Arc<Forwarding>,
@@ -73,12 +73,12 @@ impl Member {
             StateMachine::open(file.clone(), journal.clone()).map_err(RaftError::storage)?;
         let (applied, decided) = (machine.subscribe(), machine.decided());
 
-        let heir_in = Arc::<AtomicU64>::default();
+        let successor_in = Arc::<AtomicU64>::default();
         let network = Network {
             identity: identity.clone(),
             peers: peers.clone(),
             timing: timing.clone(),
-            heir_in: heir_in.clone(),
+            successor_in: successor_in.clone(),
             journal: journal.clone(),
         };
         let proposals = Forwarding::new(&identity, &peers, PROPOSING_CALLS);
@@ -99,7 +99,7 @@ impl Member {
             server: surroundings.server.clone(),
             read_index: ReadIndex::default(),
             appending: tokio::sync::RwLock::new(()),
-            heir_in,
+            successor_in,
             called: Mutex::new(std::time::Instant::now()),
             proposals,
             questions,
@@ -150,21 +150,24 @@ impl Member {
             Request::Standbys => {
                 let metadata = self.applied.borrow().metadata.clone();
                 let node = self.identity.node_id;
-                if metadata.life_of(node).is_some_and(|life| life > self.server.life) {
-                    return Err(RaftError::EarlierLife { node });
+                if metadata
+                    .incarnation_of(node)
+                    .is_some_and(|incarnation| incarnation > self.server.incarnation)
+                {
+                    return Err(RaftError::EarlierIncarnation { node });
                 }
                 let standbys = metadata.standbys().iter().filter_map(|(id, standby)| {
                     Some((*id, metadata.node(*id)?.state, standby.clone()))
                 });
                 Ok(Response::Standbys(standbys.collect()))
             }
-            Request::ReplicaHolders => {
+            Request::ReplicaNodes => {
                 let metadata = self.applied.borrow().metadata.clone();
                 let of = |member: &NodeRecord| {
-                    let holders = metadata.replica_holders(member.id)?;
+                    let holders = metadata.replica_nodes(member.id)?;
                     Some((member.id, member.state, holders.clone()))
                 };
-                Ok(Response::ReplicaHolders(metadata.nodes().filter_map(of).collect()))
+                Ok(Response::ReplicaNodes(metadata.nodes().filter_map(of).collect()))
             }
             Request::WatchDdl { after, limit_ms } => {
                 let mut applied = self.applied.clone();
@@ -214,11 +217,12 @@ impl Member {
             return Err(RaftError::malformed(format!("{confirmed:?}")));
         };
         let (mut applied, me) = (self.applied.clone(), self.identity.node_id);
-        let life = Some(self.server.life);
+        let incarnation = Some(self.server.incarnation);
         // Before that a copy of this data directory could not be told from it.
         let reached = applied.wait_for(|applied| {
             let metadata = &applied.metadata;
-            let is_known = metadata.life_of(me) == life || metadata.node(me).is_none();
+            let is_known =
+                metadata.incarnation_of(me) == incarnation || metadata.node(me).is_none();
             applied.index >= index && is_known
         });
         match tokio::time::timeout_at(deadline, reached).await {

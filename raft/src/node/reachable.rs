@@ -66,7 +66,7 @@ impl Member {
         let has_short_lease = metadata.nodes().any(|node| {
             node.id != self.identity.node_id
                 && (metadata.standby_of(node.id).is_some()
-                    || metadata.replica_holders(node.id).is_some())
+                    || metadata.replica_nodes(node.id).is_some())
         });
         let lease = self.server.limits.lease(self.voters_wanted(), has_short_lease);
         lease.map_or(QUIET_WITHOUT_LEASES, |lease| lease / 4 + 2 * TICK)

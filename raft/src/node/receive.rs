@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::NodeId;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use tokio::time::Instant;
 
 use super::Member;
-use super::introduction::{address_of, life_at};
+use super::introduction::{address_of, incarnation_at};
 use crate::error::RaftError;
 use crate::event::Announcer;
 use crate::local::{Request, Response};
@@ -24,7 +24,7 @@ impl Member {
         let metadata = self.applied.borrow().metadata.clone();
         match self.gatekeeper.admit(frame, &self.identity, &metadata) {
             Ok((from, Ask::Introduce)) => Reply::Introduced(self.acquaintance(from).await),
-            Ok((_, Ask::WhoIsThere)) => Reply::Life(self.server.life),
+            Ok((_, Ask::WhoIsThere)) => Reply::Incarnation(self.server.incarnation),
             Ok((_, Ask::TakeBack(claim))) => {
                 let deadline = Instant::now() + self.timing.proposal;
                 let taken = self.through_leader(Request::TakeBack(claim), deadline).await;
@@ -52,7 +52,7 @@ impl Member {
         let metrics = self.metrics();
         let progress = metrics.replication.as_ref().and_then(|all| all.get(&raft_id(node)));
         Acquaintance {
-            life: self.applied.borrow().metadata.life_of(node),
+            incarnation: self.applied.borrow().metadata.incarnation_of(node),
             matched: progress.copied().flatten().map(|at| log_index(Some(at))),
             term: metrics.current_term,
             membership: (*metrics.membership_config).clone(),
@@ -61,9 +61,9 @@ impl Member {
         }
     }
 
-    async fn who_is_at(&self, node: NodeId) -> Option<Life> {
+    async fn who_is_at(&self, node: NodeId) -> Option<Incarnation> {
         let address = address_of(self.metrics().membership_config.membership(), node)?;
-        life_at(&self.peers, &self.identity, (node, &address)).await
+        incarnation_at(&self.peers, &self.identity, (node, &address)).await
     }
 
     async fn serve(self: &Arc<Self>, ask: Ask) -> Result<Reply, RaftError> {
@@ -81,7 +81,7 @@ impl Member {
                 let response = self.raft.vote(rpc).await;
                 Ok(Reply::Vote(response.map_err(RaftError::stopped)?))
             }
-            Ask::VoteForHeir(rpc) => Ok(Reply::Vote(self.vote_for_heir(rpc).await?)),
+            Ask::VoteForSuccessor(rpc) => Ok(Reply::Vote(self.vote_for_successor(rpc).await?)),
             Ask::MeetVoters => {
                 self.meet_voters().await;
                 Ok(Reply::Done)

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster::metadata::{Decided, LogVersion, MetadataCommand, NodeRecord, Outcome};
 use cluster::restored_server::{Lack, WalPosition};
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{ClusterId, Identity, LogLimits, NodeId, SystemIdentifier};
 use openraft::BasicNode;
 use tokio::sync::Mutex;
@@ -43,9 +43,9 @@ pub(crate) struct Surroundings {
 
 /// What is to be known of the server around.
 pub(crate) struct Server {
-    pub(crate) life: Life,
+    pub(crate) incarnation: Incarnation,
     pub(crate) major: u32,
-    pub(crate) remembers: Box<dyn Fn(Life) -> bool + Send + Sync>,
+    pub(crate) remembers: Box<dyn Fn(Incarnation) -> bool + Send + Sync>,
     pub(crate) is_copy: bool,
     pub(crate) left: Vec<WalPosition>,
     pub(crate) taken_back: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
@@ -57,7 +57,7 @@ pub(crate) struct Server {
 
 /// Where this data directory stands.
 #[derive(Clone)]
-enum Standing {
+enum Participation {
     /// No identity.
     Outside,
     /// Started, and not recognised by the others yet.
@@ -67,13 +67,13 @@ enum Standing {
     Stopped(String),
     /// The cluster does not take this server for the node that it says to be, for this
     /// reason.
-    Barred(Arc<Newcomer>, RaftError),
+    Fenced(Arc<Newcomer>, RaftError),
 }
 
 pub(crate) struct Service {
     surroundings: Surroundings,
     announcer: Arc<Announcer>,
-    standing: RwLock<Standing>,
+    participation: RwLock<Participation>,
     /// Held while joining or leaving: one at a time.
     changing: Mutex<()>,
 }
@@ -86,7 +86,7 @@ impl Service {
             major,
             timing,
             snapshot_after,
-            life,
+            incarnation,
             remembers,
             is_copy,
             left,
@@ -101,7 +101,7 @@ impl Service {
             connector,
         } = config;
         let server = Arc::new(Server {
-            life,
+            incarnation,
             major,
             remembers,
             is_copy,
@@ -123,7 +123,7 @@ impl Service {
                 server,
             },
             announcer: Arc::new(Announcer::new(events, wake)),
-            standing: RwLock::new(Standing::Outside),
+            participation: RwLock::new(Participation::Outside),
             changing: Mutex::new(()),
         }
     }
@@ -147,7 +147,7 @@ impl Service {
         match self.open(&identity) {
             Ok(newcomer) => {
                 let newcomer = Arc::new(newcomer);
-                self.stand(Standing::Newcomer(newcomer.clone()));
+                self.stand(Participation::Newcomer(newcomer.clone()));
                 tokio::spawn(introduce(self.clone(), newcomer));
             }
             Err(e) => self.failed(e.to_string()),
@@ -168,32 +168,33 @@ impl Service {
     }
 
     /// Until the cluster says otherwise.
-    fn barred(&self, newcomer: Arc<Newcomer>, reason: RaftError) {
+    fn fenced(&self, newcomer: Arc<Newcomer>, reason: RaftError) {
         let says_no_more = |known: &RaftError| {
             let unknown = Lack::Unknown { copied: None };
             let is_vague = matches!(reason, RaftError::Incomplete { lack, .. } if lack == unknown);
             *known == reason || (is_vague && matches!(known, RaftError::OldCopy { .. }))
         };
-        if !matches!(self.standing(), Standing::Barred(_, known) if says_no_more(&known)) {
+        if !matches!(self.participation(), Participation::Fenced(_, known) if says_no_more(&known))
+        {
             self.announcer.send(Event::Stopped(reason.to_string()));
-            self.stand(Standing::Barred(newcomer, reason));
+            self.stand(Participation::Fenced(newcomer, reason));
         }
     }
 
     /// Whether that is so still: the server may have left its cluster.
-    fn is_barred(&self, newcomer: &Arc<Newcomer>) -> bool {
-        matches!(self.standing(), Standing::Barred(barred, _) if Arc::ptr_eq(&barred, newcomer))
+    fn is_fenced(&self, newcomer: &Arc<Newcomer>) -> bool {
+        matches!(self.participation(), Participation::Fenced(fenced, _) if Arc::ptr_eq(&fenced, newcomer))
     }
 
     /// Nothing more can be done in this process.
     pub(crate) fn failed(&self, reason: String) {
-        self.stand(Standing::Stopped(reason.clone()));
+        self.stand(Participation::Stopped(reason.clone()));
         self.announcer.send(Event::Failed(reason));
     }
 
     /// Stops Raft; the data directory remains what it is.
     pub(crate) async fn stop(&self) {
-        if let Standing::Member(member) = self.standing() {
+        if let Participation::Member(member) = self.participation() {
             member.stop(STOP_TIMEOUT).await;
         }
     }
@@ -212,17 +213,19 @@ impl Service {
             }
             Request::Forget { cluster_id } => self.forget(&cluster_id).await,
             Request::Leave { cluster_id } => self.leave(&cluster_id).await,
-            Request::Status => Ok(Response::Status(match self.standing() {
-                Standing::Outside => RaftStatus::only(RaftState::NotMember),
-                Standing::Newcomer(newcomer) => newcomer.status(),
-                Standing::Member(member) => member.status().await,
-                Standing::Barred(_, e) => RaftStatus::only(RaftState::Barred(e.to_string())),
-                Standing::Stopped(reason) => RaftStatus::only(RaftState::Stopped(reason)),
+            Request::Status => Ok(Response::Status(match self.participation() {
+                Participation::Outside => RaftStatus::only(RaftState::NotMember),
+                Participation::Newcomer(newcomer) => newcomer.status(),
+                Participation::Member(member) => member.status().await,
+                Participation::Fenced(_, e) => RaftStatus::only(RaftState::Fenced(e.to_string())),
+                Participation::Stopped(reason) => RaftStatus::only(RaftState::Stopped(reason)),
             })),
             Request::Rpc(frame) => {
-                let reply = match (self.standing(), self.member()) {
-                    (Standing::Newcomer(node), _) => node.receive(&frame, &self.announcer).await,
-                    (Standing::Barred(node, reason), _) => node.receive_barred(&frame, reason),
+                let reply = match (self.participation(), self.member()) {
+                    (Participation::Newcomer(node), _) => {
+                        node.receive(&frame, &self.announcer).await
+                    }
+                    (Participation::Fenced(node, reason), _) => node.receive_fenced(&frame, reason),
                     (_, Ok(member)) => member.receive(&frame, &self.announcer).await,
                     (_, Err(e)) => Reply::Refused(e),
                 };
@@ -240,7 +243,7 @@ impl Service {
         if ours != (first.id, first.system_identifier) {
             return Err(RaftError::malformed("the first node's record is of another node"));
         }
-        let member = self.begin_anew(&identity).await?;
+        let member = self.restart(&identity).await?;
         let founded = match self.create_cluster(&member, first).await {
             // The identity comes last: without it the log is nobody's.
             Ok(()) => self.write_identity(&identity),
@@ -292,7 +295,7 @@ impl Service {
         let _changing = self.changing.lock().await;
         self.check_outside()?;
         self.check_data_directory(&identity)?;
-        let member = self.begin_anew(&identity).await?;
+        let member = self.restart(&identity).await?;
         if let Err(e) = self.write_identity(&identity) {
             member.stop(STOP_TIMEOUT).await;
             self.remove_log()?;
@@ -304,12 +307,12 @@ impl Service {
 
     /// See [`Request::Recollect`].
     fn recollect(&self) -> Result<Response, RaftError> {
-        let (index, decided) = match self.standing() {
-            Standing::Member(member) => member.decided(),
-            Standing::Newcomer(newcomer) | Standing::Barred(newcomer, _) => {
+        let (index, decided) = match self.participation() {
+            Participation::Member(member) => member.decided(),
+            Participation::Newcomer(newcomer) | Participation::Fenced(newcomer, _) => {
                 newcomer.file.decided().map_err(RaftError::storage)?
             }
-            Standing::Outside | Standing::Stopped(_) => return Err(self.refusal()),
+            Participation::Outside | Participation::Stopped(_) => return Err(self.refusal()),
         };
         Ok(Response::Decided { index, decided: Box::new(decided) })
     }
@@ -323,10 +326,10 @@ impl Service {
     ) -> Result<Response, RaftError> {
         let _changing = self.changing.lock().await;
         self.check_data_directory(&identity)?;
-        if let Standing::Member(member) = self.standing() {
+        if let Participation::Member(member) = self.participation() {
             member.stop(STOP_TIMEOUT).await;
         }
-        self.stand(Standing::Outside);
+        self.stand(Participation::Outside);
         match self.begin_restored(&identity, decided).await {
             Ok(member) => {
                 self.admit(member);
@@ -367,7 +370,7 @@ impl Service {
     }
 
     /// Runs Raft without what this node knew of the log.
-    async fn begin_anew(&self, identity: &Identity) -> Result<Arc<Member>, RaftError> {
+    async fn restart(&self, identity: &Identity) -> Result<Arc<Member>, RaftError> {
         self.remove_log()?;
         let newcomer = Newcomer::open(identity.clone(), &self.surroundings, &self.announcer)?;
         Member::start(&newcomer, &self.surroundings).await
@@ -384,7 +387,7 @@ impl Service {
 
     async fn leave(&self, cluster_id: &ClusterId) -> Result<Response, RaftError> {
         let _changing = self.changing.lock().await;
-        if let Standing::Barred(newcomer, _) = self.standing() {
+        if let Participation::Fenced(newcomer, _) = self.participation() {
             check_cluster(&newcomer.identity.cluster_id, cluster_id)?;
             return self.forget_everything();
         }
@@ -396,19 +399,19 @@ impl Service {
         self.announcer.send(Event::Adopted((*member.identity).clone()));
         member.announce(&self.announcer);
         member.keep_order(&self.announcer);
-        self.stand(Standing::Member(member));
+        self.stand(Participation::Member(member));
     }
 
     async fn dismiss(&self, member: &Member) -> Result<Response, RaftError> {
         // From here on nothing is accepted, not even if removing the files
         // fails: a restart finds the identity then and the node is back.
-        self.stand(Standing::Outside);
+        self.stand(Participation::Outside);
         member.stop(STOP_TIMEOUT).await;
         self.forget_everything()
     }
 
     fn forget_everything(&self) -> Result<Response, RaftError> {
-        self.stand(Standing::Outside);
+        self.stand(Participation::Outside);
         identity_file::remove(&self.surroundings.dir).map_err(RaftError::storage)?;
         self.remove_log()?;
         self.announcer.send(Event::Left);
@@ -418,15 +421,15 @@ impl Service {
     fn stopped(&self, reason: String) {
         self.announcer.log(Level::Warning, format!("metadata log not started: {reason}"));
         self.announcer.send(Event::Stopped(reason.clone()));
-        self.stand(Standing::Stopped(reason));
+        self.stand(Participation::Stopped(reason));
     }
 
-    fn standing(&self) -> Standing {
-        self.standing.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn participation(&self) -> Participation {
+        self.participation.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn stand(&self, standing: Standing) {
-        *self.standing.write().unwrap_or_else(PoisonError::into_inner) = standing;
+    fn stand(&self, participation: Participation) {
+        *self.participation.write().unwrap_or_else(PoisonError::into_inner) = participation;
     }
 
     /// Why this server takes no part.
@@ -435,14 +438,14 @@ impl Service {
     }
 
     fn member(&self) -> Result<Arc<Member>, RaftError> {
-        match self.standing() {
-            Standing::Outside => Err(RaftError::NotMember),
-            Standing::Newcomer(newcomer) => {
+        match self.participation() {
+            Participation::Outside => Err(RaftError::NotMember),
+            Participation::Newcomer(newcomer) => {
                 Err(RaftError::Unrecognised { node: newcomer.identity.node_id })
             }
-            Standing::Member(member) => Ok(member),
-            Standing::Barred(_, reason) => Err(reason),
-            Standing::Stopped(reason) => Err(RaftError::Stopped { reason }),
+            Participation::Member(member) => Ok(member),
+            Participation::Fenced(_, reason) => Err(reason),
+            Participation::Stopped(reason) => Err(RaftError::Stopped { reason }),
         }
     }
 
@@ -487,7 +490,8 @@ fn check_cluster(ours: &ClusterId, theirs: &ClusterId) -> Result<(), RaftError> 
 async fn introduce(service: Arc<Service>, newcomer: Arc<Newcomer>) {
     let recognised = newcomer.be_recognised(&service.surroundings, &service.announcer).await;
     let changing = service.changing.lock().await;
-    if !matches!(service.standing(), Standing::Newcomer(it) if Arc::ptr_eq(&it, &newcomer)) {
+    if !matches!(service.participation(), Participation::Newcomer(it) if Arc::ptr_eq(&it, &newcomer))
+    {
         // The server is a member of another cluster by now.
         return;
     }
@@ -502,20 +506,20 @@ async fn introduce(service: Arc<Service>, newcomer: Arc<Newcomer>) {
         Err(reason) => reason,
     };
     let is_final = matches!(reason, RaftError::Removed { .. });
-    service.barred(newcomer.clone(), reason);
+    service.fenced(newcomer.clone(), reason);
     drop(changing);
     let tell = |reason: Option<RaftError>| {
-        let is_barred = service.is_barred(&newcomer);
-        if let Some(reason) = reason.filter(|_| is_barred) {
-            service.barred(newcomer.clone(), reason);
+        let is_fenced = service.is_fenced(&newcomer);
+        if let Some(reason) = reason.filter(|_| is_fenced) {
+            service.fenced(newcomer.clone(), reason);
         }
-        is_barred
+        is_fenced
     };
     if is_final || !newcomer.be_taken_back(tell).await {
         return;
     }
     let _changing = service.changing.lock().await;
-    if service.is_barred(&newcomer) {
+    if service.is_fenced(&newcomer) {
         take_place(&service, newcomer).await;
     }
 }
@@ -524,7 +528,7 @@ async fn introduce(service: Arc<Service>, newcomer: Arc<Newcomer>) {
 async fn take_place(service: &Arc<Service>, newcomer: Arc<Newcomer>) {
     let noted = (service.surroundings.server.taken_back)().map_err(RaftError::storage);
     let begun = match noted {
-        Ok(()) => service.begin_anew(&newcomer.identity).await,
+        Ok(()) => service.restart(&newcomer.identity).await,
         Err(e) => Err(e),
     };
     match begun {

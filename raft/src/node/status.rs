@@ -12,16 +12,16 @@ use crate::type_config::{log_index, node_id};
 
 /// Raft's own task answers at once, unless it is stuck on its disk; then the
 /// status is the last one known.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Member {
     /// How Raft stands here.
     pub(super) async fn status(&self) -> RaftStatus {
         let committed = self.raft.with_raft_state(|state| state.committed);
-        let committed = timeout(PATIENCE, committed).await.ok().and_then(Result::ok).flatten();
+        let committed = timeout(TIMEOUT, committed).await.ok().and_then(Result::ok).flatten();
         let state = match self.check_running() {
             Ok(()) => self.state(),
-            Err(e @ RaftError::Removed { .. }) => RaftState::Barred(e.to_string()),
+            Err(e @ RaftError::Removed { .. }) => RaftState::Fenced(e.to_string()),
             Err(_) => RaftState::Stopped(match self.metrics().running_state {
                 Ok(()) => "its task ended".to_owned(),
                 Err(fatal) => fatal.to_string(),

@@ -16,7 +16,7 @@ use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Outcome, Refusal
 use cluster::restored_server::Claim;
 
 use super::Member;
-use super::introduction::{Newcomer, life_at};
+use super::introduction::{Newcomer, incarnation_at};
 use crate::error::RaftError;
 use crate::local::Response;
 use crate::network::{Ask, Lane, Reply, ask};
@@ -108,8 +108,8 @@ impl Member {
         let node = claim.node;
         let record = self.record_of(node)?;
         let address = record.connstr.clone();
-        match life_at(&self.peers, &self.identity, (node, &address)).await {
-            Some(life) if life == claim.life => {}
+        match incarnation_at(&self.peers, &self.identity, (node, &address)).await {
+            Some(incarnation) if incarnation == claim.incarnation => {}
             Some(_) => return Err(RaftError::Copy { node, address }),
             None => return Err(RaftError::Elsewhere { node, address }),
         }
@@ -128,7 +128,7 @@ impl Member {
     /// See [`crate::Request::SendLog`].
     pub(super) async fn send_log(&self, claim: &Claim) -> Result<Response, RaftError> {
         let node = claim.node;
-        if self.applied.borrow().metadata.life_of(node) != Some(claim.life) {
+        if self.applied.borrow().metadata.incarnation_of(node) != Some(claim.incarnation) {
             return Err(RaftError::Unrecognised { node });
         }
         self.add_member(self.record_of(node)?).await
@@ -137,10 +137,11 @@ impl Member {
     /// See [`crate::Request::AcceptCopy`].
     pub(super) async fn accept_copy(&self, node: NodeId) -> Result<Response, RaftError> {
         let address = self.record_of(node)?.connstr;
-        let Some(life) = life_at(&self.peers, &self.identity, (node, &address)).await else {
+        let Some(incarnation) = incarnation_at(&self.peers, &self.identity, (node, &address)).await
+        else {
             return Err(RaftError::Elsewhere { node, address });
         };
-        self.decide(MetadataCommand::AcceptCopy { node, life }).await
+        self.decide(MetadataCommand::AcceptCopy { node, incarnation }).await
     }
 
     fn record_of(&self, node: NodeId) -> Result<NodeRecord, RaftError> {
@@ -156,8 +157,9 @@ impl Member {
                 ..
             } => Err(RaftError::Incomplete { node: id, lack }),
             Response::Proposed {
-                outcome: Outcome::Refused(Refusal::EarlierLife { id }), ..
-            } => Err(RaftError::EarlierLife { node: id }),
+                outcome: Outcome::Refused(Refusal::EarlierIncarnation { id }),
+                ..
+            } => Err(RaftError::EarlierIncarnation { node: id }),
             other => Err(RaftError::malformed(format!("{other:?}"))),
         }
     }

@@ -36,7 +36,7 @@ impl Member {
             return Ok(Response::Leader(own));
         }
         // Logging in takes longer than an election: that is done before anybody has to wait.
-        self.ask_heir(self.heir(to)?, Ask::MeetVoters).await?;
+        self.ask_successor(self.successor(to)?, Ask::MeetVoters).await?;
         self.hand_over(to).await
     }
 
@@ -47,10 +47,10 @@ impl Member {
         let _one_at_a_time = self.membership.lock().await;
         let _alone = self.appending.write().await;
         self.check_leading()?;
-        let heir = self.heir(to)?;
-        self.caught_up(raft_id(heir)).await?;
+        let successor = self.successor(to)?;
+        self.caught_up(raft_id(successor)).await?;
         let term = self.metrics().current_term;
-        self.ask_heir(heir, Ask::StandForElection { term }).await?;
+        self.ask_successor(successor, Ask::StandForElection { term }).await?;
         let is_over = |now: &RaftMetrics| now.current_term > term && now.current_leader.is_some();
         let mut news = self.raft.metrics();
         let elected = news.wait_for(is_over).await.map(|now| now.current_leader);
@@ -61,18 +61,18 @@ impl Member {
     }
 
     /// Who can take the place of this node: `to`, or any.
-    fn heir(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
+    fn successor(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let mut members = self.log_members();
         members.retain(|member| to.is_none_or(|to| member.id == to));
         next_leader(&members, self.identity.node_id).ok_or(RaftError::Unfit { node: to })
     }
 
-    async fn ask_heir(&self, heir: NodeId, body: Ask) -> Result<(), RaftError> {
+    async fn ask_successor(&self, successor: NodeId, body: Ask) -> Result<(), RaftError> {
         let members = self.members();
-        let Some(node) = members.get_node(&raft_id(heir)) else {
-            return Err(RaftError::Unfit { node: Some(heir) });
+        let Some(node) = members.get_node(&raft_id(successor)) else {
+            return Err(RaftError::Unfit { node: Some(successor) });
         };
-        let (peer, limit) = ((heir, node.addr.as_str()), self.timing.call);
+        let (peer, limit) = ((successor, node.addr.as_str()), self.timing.call);
         match ask(&self.peers, &self.identity, peer, Lane::Raft, body, limit).await {
             Ok(Ok(Reply::Done)) => Ok(()),
             Ok(Ok(_)) => Err(RaftError::malformed("reply of another kind")),
@@ -80,7 +80,7 @@ impl Member {
             // It may stand, or not: the election tells.
             Err(PeerError::Broken(_) | PeerError::TimedOut) => Ok(()),
             Err(e @ (PeerError::Unreachable(_) | PeerError::Busy)) => {
-                Err(RaftError::Unreachable { node: heir, reason: e.to_string() })
+                Err(RaftError::Unreachable { node: successor, reason: e.to_string() })
             }
         }
     }
@@ -117,12 +117,12 @@ impl Member {
         if self.metrics().current_term != term {
             return Err(RaftError::Unfit { node: Some(self.identity.node_id) });
         }
-        self.heir_in.store(term + 1, Ordering::Relaxed);
+        self.successor_in.store(term + 1, Ordering::Relaxed);
         self.raft.trigger().elect().await.map_err(RaftError::stopped)
     }
 
     /// Answers an heir's request for this node's vote.
-    pub(super) async fn vote_for_heir(
+    pub(super) async fn vote_for_successor(
         &self,
         rpc: VoteRequest<RaftNodeId>,
     ) -> Result<VoteResponse<RaftNodeId>, RaftError> {

@@ -31,7 +31,7 @@ pub(super) const VALUES: TableDefinition<'static, &'static str, &'static [u8]> =
     TableDefinition::new("values");
 
 /// For a snapshot that the leader has sent to come on disk.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const OWNER: &str = "owner";
 pub(super) const VOTE: &str = "vote";
@@ -145,7 +145,7 @@ impl StoreFile {
     /// Waits until everything up to `index` is.
     pub(super) async fn snapshotted(&self, index: u64) -> Result<(), StoreError> {
         let mut known = self.snapshots();
-        let reached = timeout(SNAPSHOT_PATIENCE, known.wait_for(|known| *known >= index));
+        let reached = timeout(SNAPSHOT_TIMEOUT, known.wait_for(|known| *known >= index));
         match reached.await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(StoreError::GivenUp),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{Decided, Metadata, MetadataCommand};
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use openraft::{EntryPayload, Vote};
 use redb::ReadableTable;
 
@@ -25,7 +25,7 @@ pub(crate) struct Recollection {
     pub(crate) last_log: cluster::LogIndex,
     /// The last term in which this node has voted or followed.
     pub(crate) term: u64,
-    lives: BTreeMap<NodeId, Life>,
+    incarnations: BTreeMap<NodeId, Incarnation>,
 }
 
 impl Recollection {
@@ -36,8 +36,8 @@ impl Recollection {
 
     /// The last life of a member that the log has, committed or not: whoever
     /// said so was in it.
-    pub(crate) fn life_of(&self, node: NodeId) -> Option<Life> {
-        self.lives.get(&node).copied().max(self.metadata.life_of(node))
+    pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
+        self.incarnations.get(&node).copied().max(self.metadata.incarnation_of(node))
     }
 }
 
@@ -89,9 +89,12 @@ impl Recollection {
     fn take_in(&mut self, entry: Entry) {
         self.last_log = self.last_log.max(log_index(Some(entry.log_id)));
         match entry.payload {
-            EntryPayload::Normal(MetadataCommand::Ddl(DdlCommand::BeginLife { node, life })) => {
-                let known = self.lives.entry(node).or_insert(life);
-                *known = life.max(*known);
+            EntryPayload::Normal(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
+                node,
+                incarnation,
+            })) => {
+                let known = self.incarnations.entry(node).or_insert(incarnation);
+                *known = incarnation.max(*known);
             }
             EntryPayload::Membership(membership)
                 if Some(entry.log_id) > *self.membership.log_id() =>

@@ -6,7 +6,7 @@ use cluster::metadata::MetadataCommand;
 use cluster::{LogIndex, NodeId};
 use raft::{RaftError, RaftState, Request, Response};
 
-use crate::stage::{PATIENCE, Stage, eventually, timing};
+use crate::stage::{Stage, TIMEOUT, eventually, timing};
 
 fn activate(node: u32) -> MetadataCommand {
     MetadataCommand::ActivateNode { node: NodeId(node) }
@@ -82,7 +82,7 @@ fn a_follower_without_a_leader_answers_in_time() {
     let started = Instant::now();
     let answer = stage.node(3).propose(activate(2));
     assert_eq!(answer, Err(RaftError::NoLeader));
-    assert!(started.elapsed() < PATIENCE);
+    assert!(started.elapsed() < TIMEOUT);
 }
 
 #[test]

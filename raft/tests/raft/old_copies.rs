@@ -25,9 +25,9 @@ fn go_on(stage: &Stage) {
     stage.agreed(&[1, 2, 3], index);
 }
 
-fn is_barred(node: &Node) {
+fn is_fenced(node: &Node) {
     let reason = eventually("the node is barred", || match node.status().state {
-        RaftState::Barred(reason) => Some(reason),
+        RaftState::Fenced(reason) => Some(reason),
         _ => None,
     });
     assert!(reason.contains("old copy"), "{reason}");
@@ -42,20 +42,20 @@ fn a_copy_from_before_the_last_start_does_not_take_part_until_it_joins_anew() {
     let copied = stage.root().join("copy");
     stage.node_mut(3).stop();
     copy(&stage.node(3).dir, &copied);
-    let lives = stage.node(3).lives.clone();
+    let incarnations = stage.node(3).incarnations.clone();
     stage.node_mut(3).start();
     // From then on the log knows of that start.
     eventually("the node has told of its start", || stage.node(3).confirm().ok());
     stage.node_mut(3).stop();
 
     copy(&copied, &stage.node(3).dir);
-    stage.node_mut(3).lives = lives;
+    stage.node_mut(3).incarnations = incarnations;
     stage.node_mut(3).start();
-    is_barred(stage.node(3));
+    is_fenced(stage.node(3));
     // Again, by what it finds out by asking.
     stage.node_mut(3).stop();
     stage.node_mut(3).start();
-    is_barred(stage.node(3));
+    is_fenced(stage.node(3));
     // The others are a majority without it.
     stage.node(1).confirm().expect("a majority");
 
@@ -76,7 +76,7 @@ fn a_copy_that_lacks_what_the_leader_saw_it_have_does_not_take_part() {
     stage.node_mut(other).stop();
     copy(&copied, &stage.node(other).dir);
     stage.node_mut(other).resume();
-    is_barred(stage.node(other));
+    is_fenced(stage.node(other));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn copies_beside_a_running_cluster_are_told_so_and_change_nothing() {
     copies.iter_mut().for_each(Node::start);
     for copy in &copies {
         let reason = eventually("the copy is barred", || match copy.status().state {
-            RaftState::Barred(reason) => Some(reason),
+            RaftState::Fenced(reason) => Some(reason),
             _ => None,
         });
         assert!(reason.contains("is a copy of node"), "{reason}");
@@ -145,7 +145,7 @@ fn a_copy_does_not_take_the_place_of_a_node_that_is_away() {
     stage.node_mut(3).start();
     eventually("the node is back", || stage.node(3).confirm().ok());
     eventually("the copy is told", || {
-        matches!(copies[2].status().state, RaftState::Barred(_)).then_some(())
+        matches!(copies[2].status().state, RaftState::Fenced(_)).then_some(())
     });
 }
 
@@ -155,7 +155,7 @@ fn a_copy_of_the_only_node_does_not_serve_beside_it() {
     let mut copies = copies(&mut stage, 1);
     copies[0].start();
     eventually("the copy is told", || {
-        matches!(copies[0].status().state, RaftState::Barred(_)).then_some(())
+        matches!(copies[0].status().state, RaftState::Fenced(_)).then_some(())
     });
     stage.node(1).confirm().expect("it leads");
 }
@@ -166,17 +166,20 @@ fn replace_by_copy(stage: &mut Stage, lsn: u64) {
     let copied = stage.root().join(format!("copy{lsn}"));
     stage.node_mut(3).stop();
     copy(&stage.node(3).dir, &copied);
-    let lives = stage.node(3).lives.clone();
+    let incarnations = stage.node(3).incarnations.clone();
     stage.node_mut(3).start();
     eventually("the node has told of its start", || stage.node(3).confirm().ok());
     // What it has voted since is forgotten.
     go_on(stage);
-    let (node, life) = (NodeId(3), *stage.node(3).lives.last().expect("it lives"));
+    let (node, incarnation) = (NodeId(3), *stage.node(3).incarnations.last().expect("it lives"));
     let written = WalPosition { timeline: 1, lsn: 500 };
-    stage.node(3).propose(MetadataCommand::NoteStop { node, life, written }).expect("proposed");
+    stage
+        .node(3)
+        .propose(MetadataCommand::NoteStop { node, incarnation, written })
+        .expect("proposed");
     stage.node_mut(3).stop();
     copy(&copied, &stage.node(3).dir);
-    stage.node_mut(3).lives = lives;
+    stage.node_mut(3).incarnations = incarnations;
     stage.node_mut(3).copied = Some(WalPosition { timeline: 1, lsn });
     stage.node_mut(3).start();
 }
@@ -211,7 +214,7 @@ fn a_copy_that_lacks_something_waits_for_an_operator() {
     stage.node(1).propose(MetadataCommand::ActivateNode { node: NodeId(3) }).expect("proposed");
     replace_by_copy(&mut stage, 499);
     let reason = eventually("it is told what it lacks", || match stage.node(3).status().state {
-        RaftState::Barred(reason) if reason.contains("0/1F3") => Some(reason),
+        RaftState::Fenced(reason) if reason.contains("0/1F3") => Some(reason),
         _ => None,
     });
     assert!(reason.contains("0/1F4"), "{reason}");

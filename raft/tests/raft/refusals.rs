@@ -11,7 +11,7 @@ use raft::{
     SOCKET_NAME, decode_response,
 };
 
-use crate::stage::{Node, PATIENCE, Stage, cluster_id, eventually, identity, record};
+use crate::stage::{Node, Stage, TIMEOUT, cluster_id, eventually, identity, record};
 
 static NUMBERS: AtomicU64 = AtomicU64::new(1);
 
@@ -20,9 +20,9 @@ fn frame(cluster: &str, to: u32) -> Vec<u8> {
     numbered_frame(cluster, to, 5, NUMBERS.fetch_add(1, Ordering::Relaxed))
 }
 
-fn numbered_frame(cluster: &str, to: u32, life: u64, number: u64) -> Vec<u8> {
+fn numbered_frame(cluster: &str, to: u32, incarnation: u64, number: u64) -> Vec<u8> {
     format!(
-        r#"{{"format":4,"cluster_id":"{cluster}","from":9,"life":{life},"number":{number},"to":{to},
+        r#"{{"format":4,"cluster_id":"{cluster}","from":9,"life":{incarnation},"number":{number},"to":{to},
             "ask":{{"forward":{{"requests":["confirm"],"timeout_ms":1000}}}}}}"#
     )
     .into_bytes()
@@ -38,7 +38,7 @@ fn rpc(node: &Node, frame: Vec<u8>) -> String {
 /// Sends bytes as they are and answers what comes back before the end.
 fn raw(node: &Node, bytes: &[u8]) -> Result<Response, RaftError> {
     let mut stream = UnixStream::connect(node.dir.join(SOCKET_NAME)).expect("connected");
-    stream.set_read_timeout(Some(PATIENCE)).expect("set");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("set");
     stream.write_all(bytes).expect("sent");
     let (mut reader, mut chunk) = (FrameReader::new(), [0; 1024]);
     loop {
@@ -70,7 +70,7 @@ fn a_frame_of_another_cluster_or_for_another_node_is_refused() {
 fn a_frame_that_was_here_or_is_of_an_earlier_life_is_refused_and_logged() {
     let stage = Stage::cluster(1);
     let node = stage.node(1);
-    let send = |life, number| rpc(node, numbered_frame("c0ffee", 1, life, number));
+    let send = |incarnation, number| rpc(node, numbered_frame("c0ffee", 1, incarnation, number));
     assert!(send(5, 1).contains("confirmed"));
     assert!(send(5, 1).contains("replayed"));
     assert!(send(6, 1).contains("confirmed"));

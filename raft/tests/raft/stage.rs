@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
 use cluster::restored_server::WalPosition;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{ClusterId, Credential, Identity, LogIndex, NodeId, SystemIdentifier};
 use crossbeam_channel::Receiver;
 use raft::{
@@ -22,10 +22,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// Each start of a node has its own, and a later one a larger one.
-static LIVES: AtomicU64 = AtomicU64::new(1);
+static INCARNATIONS: AtomicU64 = AtomicU64::new(1);
 
 /// For whatever must happen sooner or later on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn timing() -> Timing {
     Timing {
@@ -40,7 +40,7 @@ pub fn timing() -> Timing {
 
 /// Polls until `look` finds something.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = look() {
             return found;
@@ -210,7 +210,7 @@ pub struct Node {
     net: Arc<Net>,
     snapshot_after: u64,
     /// What the data directory has had, as the server's own file would say.
-    pub lives: Vec<Life>,
+    pub incarnations: Vec<Incarnation>,
     /// Where its WAL has left the timeline of the server that it is a copy of.
     pub copied: Option<WalPosition>,
     /// It runs where nobody looks for the node.
@@ -225,18 +225,18 @@ impl Node {
     }
 
     pub fn start_as(&mut self, system_identifier: SystemIdentifier) {
-        let life = Life(LIVES.fetch_add(1, Ordering::Relaxed));
-        self.lives.push(life);
-        self.start_in(life, system_identifier);
+        let incarnation = Incarnation(INCARNATIONS.fetch_add(1, Ordering::Relaxed));
+        self.incarnations.push(incarnation);
+        self.start_in(incarnation, system_identifier);
     }
 
     /// Starts it again in the life that it had.
     pub fn resume(&mut self) {
-        let life = *self.lives.last().expect("it has lived");
-        self.start_in(life, SystemIdentifier(1000 + u64::from(self.number)));
+        let incarnation = *self.incarnations.last().expect("it has lived");
+        self.start_in(incarnation, SystemIdentifier(1000 + u64::from(self.number)));
     }
 
-    fn start_in(&mut self, life: Life, system_identifier: SystemIdentifier) {
+    fn start_in(&mut self, incarnation: Incarnation, system_identifier: SystemIdentifier) {
         let (events, receiver) = crossbeam_channel::unbounded();
         let own = connstr(self.number);
         if !self.is_elsewhere {
@@ -245,11 +245,11 @@ impl Node {
         let mut config = Config::new(self.dir.clone(), system_identifier, events, Box::new(|| ()));
         config.timing = timing();
         config.snapshot_after = self.snapshot_after;
-        config.life = life;
-        let lives = self.lives.clone();
+        config.incarnation = incarnation;
+        let incarnations = self.incarnations.clone();
         config.is_copy = self.copied.is_some();
         config.left = self.copied.into_iter().collect();
-        config.remembers = Box::new(move |life| lives.contains(&life));
+        config.remembers = Box::new(move |incarnation| incarnations.contains(&incarnation));
         config.connector = Arc::new(Plug { net: self.net.clone(), own });
         self.thread = Some(raft::spawn(config).expect("the thread starts"));
         self.events = Some(receiver);
@@ -263,7 +263,7 @@ impl Node {
     }
 
     pub fn call(&self, request: Request) -> Result<Response, RaftError> {
-        let mut client = Client::connect(&self.dir, PATIENCE).expect("the socket is there");
+        let mut client = Client::connect(&self.dir, TIMEOUT).expect("the socket is there");
         client.call(&request).expect("an answer")
     }
 
@@ -316,7 +316,7 @@ impl Node {
 
     pub fn next_event(&self) -> Event {
         let events = self.events.as_ref().expect("started");
-        events.recv_timeout(PATIENCE).expect("an event")
+        events.recv_timeout(TIMEOUT).expect("an event")
     }
 }
 
@@ -346,14 +346,14 @@ impl Stage {
         let nodes = (1..=count).map(|number| {
             let dir = root.path().join(format!("n{number}"));
             let net = net.clone();
-            let (lives, thread, events) = (Vec::new(), None, None);
+            let (incarnations, thread, events) = (Vec::new(), None, None);
             let (copied, is_elsewhere) = (None, false);
             let mut node = Node {
                 number,
                 dir,
                 net,
                 snapshot_after,
-                lives,
+                incarnations,
                 copied,
                 is_elsewhere,
                 thread,
@@ -391,13 +391,13 @@ impl Stage {
 
     /// A node whose data directory is a copy of that one's, to be started beside it.
     pub fn copy_of(&self, number: u32, dir: PathBuf) -> Node {
-        let Node { net, snapshot_after, lives, .. } = self.node(number);
+        let Node { net, snapshot_after, incarnations, .. } = self.node(number);
         Node {
             number,
             dir,
             net: net.clone(),
             snapshot_after: *snapshot_after,
-            lives: lives.clone(),
+            incarnations: incarnations.clone(),
             copied: None,
             is_elsewhere: true,
             thread: None,

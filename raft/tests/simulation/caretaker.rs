@@ -13,7 +13,7 @@ use crate::runtime::{Raft, millis, percent};
 use crate::world::{VOTERS, World};
 
 /// For one change of the membership.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// Entries that a voter may lack at first.
 const NEAR: u64 = 16;
 
@@ -82,5 +82,5 @@ async fn change_voters(raft: &Raft, change: VoterChange) {
         }
     };
     // Whoever leads next does what this one does not finish.
-    timeout(PATIENCE, raft.change_membership(change, true)).await.ok();
+    timeout(TIMEOUT, raft.change_membership(change, true)).await.ok();
 }

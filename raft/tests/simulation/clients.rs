@@ -8,7 +8,7 @@ use cluster::TokenId;
 use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlEntry, DdlStep, EntryKind, TokenHolder};
 use cluster::jobs::{JobAnswer, JobCommand, JobId, JobKind};
 use cluster::metadata::{MetadataCommand, Outcome};
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use tokio::time::sleep;
 
 use crate::runtime::{below, draw, millis, percent};
@@ -45,8 +45,8 @@ async fn take_token(world: &World, holder: TokenHolder) -> Option<TokenId> {
 /// What a coordinator does; at any point it may be too slow, or not hear.
 async fn change_schema(world: &World) {
     let node = NodeId(1 + below(world.size) as u32);
-    let life = Life(world.life_of(node));
-    let holder = TokenHolder { node, life, request: draw() };
+    let incarnation = Incarnation(world.incarnation_of(node));
+    let holder = TokenHolder { node, incarnation, request: draw() };
     let Some(token) = take_token(world, holder).await else { return };
     if percent(30) {
         propose(world, DdlCommand::RenewToken { token }).await;

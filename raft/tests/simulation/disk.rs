@@ -28,7 +28,7 @@ pub struct Durable {
 
 /// One life of a node: from a start to a crash. Nothing that it does reaches
 /// anybody after its end.
-pub struct Life {
+pub struct Incarnation {
     pub node: u64,
     pub number: u64,
     alive: AtomicBool,
@@ -63,7 +63,7 @@ impl Present {
     }
 }
 
-impl Life {
+impl Incarnation {
     /// Goes on with what is on the disk. A node that led leads no more: what it had
     /// sent to others it may have forgotten.
     pub fn begin(node: u64, number: u64, content: Arc<Mutex<Durable>>) -> Arc<Self> {
@@ -79,9 +79,10 @@ impl Life {
             Present { vote, committed, log, purged, ..Present::default() }
         };
         let (log, written, queued) = (Mutex::new(log), watch::Sender::new(0), Notify::new());
-        let life = Arc::new(Life { node, number, alive, fuse, content, log, written, queued });
-        tokio::spawn(write_log(life.clone()));
-        life
+        let incarnation =
+            Arc::new(Incarnation { node, number, alive, fuse, content, log, written, queued });
+        tokio::spawn(write_log(incarnation.clone()));
+        incarnation
     }
 
     fn present(&self) -> MutexGuard<'_, Present> {
@@ -138,23 +139,23 @@ impl Life {
 }
 
 /// Brings on disk what has come, all of it at once.
-async fn write_log(life: Arc<Life>) {
+async fn write_log(incarnation: Arc<Incarnation>) {
     loop {
         let (changes, number) = {
-            let mut present = life.present();
+            let mut present = incarnation.present();
             (std::mem::take(&mut present.queue), present.changes)
         };
         if changes.is_empty() {
-            life.queued.notified().await;
+            incarnation.queued.notified().await;
             continue;
         }
-        life.write(|disk| changes.into_iter().for_each(|change| change(disk))).await;
-        life.written.send_replace(number);
+        incarnation.write(|disk| changes.into_iter().for_each(|change| change(disk))).await;
+        incarnation.written.send_replace(number);
     }
 }
 
 #[derive(Clone)]
-pub struct Log(pub Arc<Life>);
+pub struct Log(pub Arc<Incarnation>);
 
 impl Log {
     /// Changes what Raft sees, and what the disk will have; the change's number.

@@ -8,7 +8,7 @@ use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
 use crate::check::Ledger;
-use crate::disk::Life;
+use crate::disk::Incarnation;
 use crate::runtime::{
     Entry, LogId, Simulated, Snapshot, SnapshotMeta, StorageError, StoredMembership,
 };
@@ -21,7 +21,7 @@ pub struct Applied {
 }
 
 pub struct Machine {
-    life: Arc<Life>,
+    incarnation: Arc<Incarnation>,
     ledger: Arc<Ledger>,
     shown: Arc<Mutex<Applied>>,
     last_applied: Option<LogId>,
@@ -34,18 +34,23 @@ fn snapshot(meta: SnapshotMeta, bytes: Vec<u8>) -> Snapshot {
 
 impl Machine {
     /// From the last snapshot; what is committed behind it is applied again.
-    pub fn open(life: Arc<Life>, ledger: Arc<Ledger>, shown: Arc<Mutex<Applied>>) -> Self {
-        let (last_applied, membership, metadata) = match life.read(|disk| disk.snapshot.clone()) {
-            Some((meta, bytes)) => (
-                meta.last_log_id,
-                meta.last_membership,
-                serde_json::from_slice(&bytes).expect("a snapshot reads as it was written"),
-            ),
-            None => Default::default(),
-        };
+    pub fn open(
+        incarnation: Arc<Incarnation>,
+        ledger: Arc<Ledger>,
+        shown: Arc<Mutex<Applied>>,
+    ) -> Self {
+        let (last_applied, membership, metadata) =
+            match incarnation.read(|disk| disk.snapshot.clone()) {
+                Some((meta, bytes)) => (
+                    meta.last_log_id,
+                    meta.last_membership,
+                    serde_json::from_slice(&bytes).expect("a snapshot reads as it was written"),
+                ),
+                None => Default::default(),
+            };
         let index = last_applied.map_or(0, |id: LogId| id.index);
         *shown.lock().expect("not poisoned") = Applied { index, metadata };
-        Machine { life, ledger, shown, last_applied, membership }
+        Machine { incarnation, ledger, shown, last_applied, membership }
     }
 }
 
@@ -62,11 +67,11 @@ impl RaftStateMachine<Simulated> for Machine {
         I::IntoIter: OptionalSend,
     {
         // A life that is over shows nothing: the next one begins with its snapshot.
-        if !self.life.is_alive() {
+        if !self.incarnation.is_alive() {
             std::future::pending::<()>().await;
         }
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.life.on_disk(entries.last().map_or(0, |last| last.log_id.index)).await;
+        self.incarnation.on_disk(entries.last().map_or(0, |last| last.log_id.index)).await;
         let mut shown = self.shown.lock().expect("not poisoned");
         let mut outcomes = Vec::new();
         for entry in entries {
@@ -79,7 +84,7 @@ impl RaftStateMachine<Simulated> for Machine {
                     Outcome::Applied
                 }
             };
-            self.ledger.note(self.life.node, &entry, &outcome);
+            self.ledger.note(self.incarnation.node, &entry, &outcome);
             outcomes.push(outcome);
         }
         shown.index = self.last_applied.map_or(0, |id| id.index);
@@ -88,12 +93,12 @@ impl RaftStateMachine<Simulated> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let snapshot_id =
-            format!("{}-{}", self.life.node, self.last_applied.map_or(0, |id| id.index));
+            format!("{}-{}", self.incarnation.node, self.last_applied.map_or(0, |id| id.index));
         let (last_log_id, last_membership) = (self.last_applied, self.membership.clone());
         let bytes =
             serde_json::to_vec(&self.shown.lock().expect("not poisoned").metadata).expect("JSON");
         let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
-        Builder { life: self.life.clone(), meta, bytes }
+        Builder { incarnation: self.incarnation.clone(), meta, bytes }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
@@ -108,7 +113,7 @@ impl RaftStateMachine<Simulated> for Machine {
         let bytes = snapshot.into_inner();
         let metadata = serde_json::from_slice(&bytes).expect("JSON");
         let kept = (meta.clone(), bytes);
-        self.life.write(|disk| disk.snapshot = Some(kept)).await;
+        self.incarnation.write(|disk| disk.snapshot = Some(kept)).await;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         let index = meta.last_log_id.map_or(0, |id| id.index);
@@ -117,13 +122,13 @@ impl RaftStateMachine<Simulated> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let kept = self.life.read(|disk| disk.snapshot.clone());
+        let kept = self.incarnation.read(|disk| disk.snapshot.clone());
         Ok(kept.map(|(meta, bytes)| snapshot(meta, bytes)))
     }
 }
 
 pub struct Builder {
-    life: Arc<Life>,
+    incarnation: Arc<Incarnation>,
     meta: SnapshotMeta,
     bytes: Vec<u8>,
 }
@@ -132,7 +137,7 @@ impl RaftSnapshotBuilder<Simulated> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let (meta, bytes) = (self.meta.clone(), self.bytes.clone());
         // One that the leader sent meanwhile may be further on.
-        self.life
+        self.incarnation
             .write(|disk| match &disk.snapshot {
                 Some((kept, _)) if kept.last_log_id > meta.last_log_id => {}
                 _ => disk.snapshot = Some((meta, bytes)),

@@ -17,18 +17,18 @@ use openraft::raft::{
 use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Vote};
 use tokio::time::{sleep, timeout};
 
-use crate::disk::Life;
+use crate::disk::Incarnation;
 use crate::runtime::{Raft, Simulated, Snapshot, millis, percent};
 
 /// For an answer.
-const PATIENCE: Duration = Duration::from_millis(800);
+const TIMEOUT: Duration = Duration::from_millis(800);
 
 type CallError<E> = RPCError<u64, BasicNode, RaftError<u64, E>>;
 
 /// Who is there, and what happens between them.
 #[derive(Default)]
 pub struct Net {
-    pub nodes: Mutex<BTreeMap<u64, (Raft, Arc<Life>)>>,
+    pub nodes: Mutex<BTreeMap<u64, (Raft, Arc<Incarnation>)>>,
     pub weather: Mutex<Weather>,
 }
 
@@ -54,9 +54,9 @@ impl Net {
         !is_cut && !percent(weather.loss)
     }
 
-    fn target(&self, to: u64) -> Option<(Raft, Arc<Life>)> {
+    fn target(&self, to: u64) -> Option<(Raft, Arc<Incarnation>)> {
         let nodes = self.nodes.lock().expect("not poisoned");
-        nodes.get(&to).filter(|(_, life)| life.is_alive()).cloned()
+        nodes.get(&to).filter(|(_, incarnation)| incarnation.is_alive()).cloned()
     }
 }
 
@@ -64,7 +64,7 @@ impl Net {
 #[derive(Clone)]
 pub struct Wire {
     pub net: Arc<Net>,
-    pub life: Arc<Life>,
+    pub incarnation: Arc<Incarnation>,
     pub to: u64,
 }
 
@@ -75,23 +75,26 @@ fn lost(what: &str) -> NetworkError {
 impl Wire {
     async fn ask<R, F: Future<Output = R>>(
         &self,
-        call: impl Fn(Raft, Arc<Life>) -> F,
+        call: impl Fn(Raft, Arc<Incarnation>) -> F,
     ) -> Result<R, NetworkError> {
-        let answered = timeout(PATIENCE, async {
-            if !self.net.travel(self.life.node, self.to).await || !self.life.is_alive() {
+        let answered = timeout(TIMEOUT, async {
+            if !self.net.travel(self.incarnation.node, self.to).await
+                || !self.incarnation.is_alive()
+            {
                 return std::future::pending().await;
             }
-            let Some((raft, life)) = self.net.target(self.to) else {
+            let Some((raft, incarnation)) = self.net.target(self.to) else {
                 return Err(lost("nobody there"));
             };
             let doubled = self.net.weather.lock().expect("not poisoned").doubled;
-            let mut answer = call(raft.clone(), life.clone()).await;
+            let mut answer = call(raft.clone(), incarnation.clone()).await;
             if percent(doubled) {
                 sleep(millis(1, 200)).await;
-                answer = call(raft, life).await;
+                answer = call(raft, incarnation).await;
             }
             // A life that ended meanwhile has answered nothing.
-            if self.net.target(self.to).is_none() || !self.net.travel(self.to, self.life.node).await
+            if self.net.target(self.to).is_none()
+                || !self.net.travel(self.to, self.incarnation.node).await
             {
                 return std::future::pending().await;
             }
@@ -116,14 +119,14 @@ impl RaftNetwork<Simulated> for Wire {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, CallError<openraft::error::Infallible>> {
         if let Some(committed) = rpc.leader_commit {
-            self.life.on_disk(committed.index).await;
+            self.incarnation.on_disk(committed.index).await;
         }
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let asked = self.ask(|raft, life| {
+        let asked = self.ask(|raft, incarnation| {
             let rpc = rpc.clone();
             async move {
                 let answer = raft.append_entries(rpc).await;
-                life.on_disk(last.map_or(0, |last| last.index)).await;
+                incarnation.on_disk(last.map_or(0, |last| last.index)).await;
                 answer
             }
         });
@@ -144,11 +147,11 @@ impl RaftNetwork<Simulated> for Wire {
         _option: RPCOption,
     ) -> Result<VoteResponse<u64>, CallError<openraft::error::Infallible>> {
         // Some have been asked to stand by the leader: see `raft::release_lease`.
-        let is_heir = percent(50);
+        let is_successor = percent(50);
         let asked = self.ask(|raft, _| {
             let rpc = rpc.clone();
             async move {
-                if is_heir {
+                if is_successor {
                     raft.append_entries(raft::release_lease(rpc.vote)).await?;
                 }
                 raft.vote(rpc).await

@@ -9,13 +9,13 @@ use std::time::Duration;
 use cluster::LogLimits;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
-use cluster::txn::Life as ServerLife;
+use cluster::txn::Incarnation as ServerIncarnation;
 use cluster::{ClusterId, NodeId, SystemIdentifier};
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::check::Ledger;
-use crate::disk::{Durable, Life, Log};
+use crate::disk::{Durable, Incarnation, Log};
 use crate::machine::{Applied, Machine};
 use crate::network::{Net, Weather, Wire};
 use crate::runtime::{Raft, below, millis, percent};
@@ -131,16 +131,16 @@ impl World {
     /// Whoever runs and believes to lead.
     pub fn leaders(&self) -> Vec<(u64, Raft)> {
         let nodes = self.net.nodes.lock().expect("not poisoned");
-        let alive = nodes.iter().filter(|(_, (_, life))| life.is_alive());
+        let alive = nodes.iter().filter(|(_, (_, incarnation))| incarnation.is_alive());
         let all = alive.map(|(node, (raft, _))| (*node, raft.clone()));
         all.filter(|(_, raft)| raft.metrics().borrow().state.is_leader()).collect()
     }
 
     /// Has some voter stand for election while there is a leader, as its heir.
     pub async fn bring_forward(&self) {
-        let heir = 1 + below(self.size);
-        let (raft, life) = self.net.nodes.lock().expect("not poisoned")[&heir].clone();
-        if life.is_alive() && !raft.metrics().borrow().state.is_leader() {
+        let successor = 1 + below(self.size);
+        let (raft, incarnation) = self.net.nodes.lock().expect("not poisoned")[&successor].clone();
+        if incarnation.is_alive() && !raft.metrics().borrow().state.is_leader() {
             raft.trigger().elect().await.expect("it runs");
         }
     }
@@ -149,9 +149,9 @@ impl World {
         let node = 1 + below(self.size);
         match below(10) {
             0..=2 => {
-                self.life(node).crash_at_write(1 + below(6));
+                self.incarnation(node).crash_at_write(1 + below(6));
             }
-            3 => self.life(node).end(),
+            3 => self.incarnation(node).end(),
             4 => {
                 let mut weather = self.weather();
                 weather.island = match weather.island.is_empty() {
@@ -166,9 +166,9 @@ impl World {
         }
         // Whoever lies there gets up after a while.
         for node in 1..=self.size {
-            let life = self.life(node);
-            if !life.is_alive() && percent(60) {
-                self.start(node, life.number + 1).await;
+            let incarnation = self.incarnation(node);
+            if !incarnation.is_alive() && percent(60) {
+                self.start(node, incarnation.number + 1).await;
             }
         }
     }
@@ -177,7 +177,7 @@ impl World {
         self.net.weather.lock().expect("not poisoned")
     }
 
-    fn life(&self, node: u64) -> Arc<Life> {
+    fn incarnation(&self, node: u64) -> Arc<Incarnation> {
         self.net.nodes.lock().expect("not poisoned")[&node].1.clone()
     }
 
@@ -186,16 +186,16 @@ impl World {
     }
 
     pub fn is_alive(&self, node: NodeId) -> bool {
-        self.life(node.0.into()).is_alive()
+        self.incarnation(node.0.into()).is_alive()
     }
 
     /// The server's life, as coordinators there would name it.
-    pub fn life_of(&self, node: NodeId) -> u64 {
-        self.life(node.0.into()).number
+    pub fn incarnation_of(&self, node: NodeId) -> u64 {
+        self.incarnation(node.0.into()).number
     }
 
     async fn start(&self, node: u64, number: u64) {
-        let life = Life::begin(node, number, self.disks[&node].clone());
+        let incarnation = Incarnation::begin(node, number, self.disks[&node].clone());
         let config = openraft::Config {
             heartbeat_interval: 100,
             election_timeout_min: 400,
@@ -205,40 +205,46 @@ impl World {
             replication_lag_threshold: 50,
             ..openraft::Config::default()
         };
-        let wire = Wire { net: self.net.clone(), life: life.clone(), to: node };
-        let machine = Machine::open(life.clone(), self.ledger.clone(), self.shown[&node].clone());
+        let wire = Wire { net: self.net.clone(), incarnation: incarnation.clone(), to: node };
+        let machine =
+            Machine::open(incarnation.clone(), self.ledger.clone(), self.shown[&node].clone());
         let config = Arc::new(config.validate().expect("valid"));
-        let raft = Raft::new(node, config, wire, Log(life.clone()), machine);
+        let raft = Raft::new(node, config, wire, Log(incarnation.clone()), machine);
         let raft = raft.await.expect("a disk that can be read");
         if number > 1 {
             self.crashes.fetch_add(1, Ordering::Relaxed);
             let world = self.clone();
             let node = NodeId(node as u32);
             tokio::spawn(async move {
-                let life = ServerLife(number);
-                world.propose(MetadataCommand::Ddl(DdlCommand::BeginLife { node, life })).await;
+                let incarnation = ServerIncarnation(number);
+                world
+                    .propose(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
+                        node,
+                        incarnation,
+                    }))
+                    .await;
             });
         }
-        self.net.nodes.lock().expect("not poisoned").insert(node, (raft, life));
+        self.net.nodes.lock().expect("not poisoned").insert(node, (raft, incarnation));
     }
 
     /// Has whoever leads append a command. `None` if the outcome is unknown.
     pub async fn propose(&self, command: MetadataCommand) -> Option<Outcome> {
         let at = 1 + below(self.size);
         let leader = self.raft(at).metrics().borrow().current_leader.unwrap_or(at);
-        let (raft, life) = {
+        let (raft, incarnation) = {
             let nodes = self.net.nodes.lock().expect("not poisoned");
             nodes[&leader].clone()
         };
         let written = async {
-            match life.is_alive() {
+            match incarnation.is_alive() {
                 true => raft.client_write(command).await.ok(),
                 false => None,
             }
         };
         match timeout(Duration::from_secs(2), written).await.ok().flatten() {
             // An answer that a crash has overtaken reaches nobody.
-            Some(written) if life.is_alive() => {
+            Some(written) if incarnation.is_alive() => {
                 let told = (written.log_id.index, written.data.clone());
                 self.told.lock().expect("not poisoned").push(told);
                 Some(written.data)
@@ -264,9 +270,9 @@ impl World {
     pub async fn heal_and_compare(&self) -> (String, u64) {
         *self.weather() = Weather::default();
         for node in 1..=self.size {
-            self.life(node).crash_at_write(0);
-            if !self.life(node).is_alive() {
-                self.start(node, self.life(node).number + 1).await;
+            self.incarnation(node).crash_at_write(0);
+            if !self.incarnation(node).is_alive() {
+                self.start(node, self.incarnation(node).number + 1).await;
             }
         }
         let node = NodeId(1);

@@ -146,22 +146,22 @@ fn a_removed_nodes_id_is_not_given_again() {
 #[test]
 fn the_last_life_of_a_member_is_known_and_no_earlier_one_follows() {
     let mut metadata = cluster_of_one();
-    let begin = |id, life| {
-        let (node, life) = (NodeId(id), Life(life));
-        MetadataCommand::Ddl(DdlCommand::BeginLife { node, life })
+    let begin = |id, incarnation| {
+        let (node, incarnation) = (NodeId(id), Incarnation(incarnation));
+        MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation })
     };
     assert_eq!(metadata.apply(begin(1, 10)), Outcome::Applied);
     assert_eq!(metadata.apply(begin(1, 12)), Outcome::Applied);
     assert_eq!(metadata.apply(begin(1, 12)), Outcome::Applied);
-    let earlier = Refusal::EarlierLife { id: NodeId(1) };
+    let earlier = Refusal::EarlierIncarnation { id: NodeId(1) };
     assert_eq!(metadata.apply(begin(1, 11)), Outcome::Refused(earlier));
-    assert_eq!(metadata.life_of(NodeId(1)), Some(Life(12)));
+    assert_eq!(metadata.incarnation_of(NodeId(1)), Some(Incarnation(12)));
     let stranger = Refusal::UnknownNode { id: NodeId(2) };
     assert_eq!(metadata.apply(begin(2, 1)), Outcome::Refused(stranger));
     add(&mut metadata, 2);
     metadata.apply(begin(2, 1));
     metadata.apply(MetadataCommand::RemoveNode { node: NodeId(2) });
-    assert_eq!(metadata.life_of(NodeId(2)), None);
+    assert_eq!(metadata.incarnation_of(NodeId(2)), None);
 }
 
 #[test]
@@ -169,10 +169,19 @@ fn a_copy_takes_a_nodes_place_if_it_is_whole_or_accepted() {
     let mut metadata = cluster_of_one();
     add(&mut metadata, 2);
     let node = NodeId(2);
-    let begin = |life| MetadataCommand::Ddl(DdlCommand::BeginLife { node, life: Life(life) });
+    let begin = |incarnation| {
+        MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
+            node,
+            incarnation: Incarnation(incarnation),
+        })
+    };
     let at = |lsn| WalPosition { timeline: 1, lsn };
-    let claim = |life, lsn| {
-        MetadataCommand::TakeBack(Claim { node, life: Life(life), left: vec![at(lsn)] })
+    let claim = |incarnation, lsn| {
+        MetadataCommand::TakeBack(Claim {
+            node,
+            incarnation: Incarnation(incarnation),
+            left: vec![at(lsn)],
+        })
     };
     let refuses = |outcome, lack| {
         assert_eq!(outcome, Outcome::Refused(Refusal::Incomplete { id: node, lack }));
@@ -185,8 +194,12 @@ fn a_copy_takes_a_nodes_place_if_it_is_whole_or_accepted() {
     // It crashed, as far as the log knows.
     let unknown = Lack::Unknown { copied: Some(at(500)) };
     refuses(metadata.apply(claim(20, 500)), unknown);
-    let stop = |life| MetadataCommand::NoteStop { node, life: Life(life), written: at(500) };
-    let earlier = Outcome::Refused(Refusal::EarlierLife { id: node });
+    let stop = |incarnation| MetadataCommand::NoteStop {
+        node,
+        incarnation: Incarnation(incarnation),
+        written: at(500),
+    };
+    let earlier = Outcome::Refused(Refusal::EarlierIncarnation { id: node });
     assert_eq!(metadata.apply(stop(9)), earlier);
     assert_eq!(metadata.apply(stop(10)), Outcome::Applied);
     refuses(metadata.apply(claim(20, 499)), Lack::Known { copied: at(499), written: at(500) });
@@ -195,16 +208,16 @@ fn a_copy_takes_a_nodes_place_if_it_is_whole_or_accepted() {
     refuses(metadata.apply(claim(20, 500)), unknown);
     metadata.apply(stop(11));
     // Twice: an answer may be lost, or the server be started again.
-    for life in [20, 20, 21] {
-        assert_eq!(metadata.apply(claim(life, 500)), Outcome::Applied);
+    for incarnation in [20, 20, 21] {
+        assert_eq!(metadata.apply(claim(incarnation, 500)), Outcome::Applied);
         assert_eq!(metadata.node(node).map(|it| it.state), Some(NodeState::Down));
-        assert_eq!(metadata.life_of(node), Some(Life(life)));
+        assert_eq!(metadata.incarnation_of(node), Some(Incarnation(incarnation)));
     }
     assert_eq!(metadata.apply(begin(11)), earlier);
 
     metadata.apply(begin(21));
     refuses(metadata.apply(claim(30, 500)), unknown);
-    metadata.apply(MetadataCommand::AcceptCopy { node, life: Life(30) });
+    metadata.apply(MetadataCommand::AcceptCopy { node, incarnation: Incarnation(30) });
     refuses(metadata.apply(claim(31, 500)), unknown);
     assert_eq!(metadata.apply(claim(30, 500)), Outcome::Applied);
     metadata.apply(begin(30));
@@ -278,8 +291,8 @@ fn limits_are_those_of_the_entry_that_founded_the_cluster() {
         metadata.apply(serde_json::from_value(entry).unwrap());
         *metadata.limits()
     };
-    assert_eq!(limits_with(&[]), LogLimits::UNTOLD);
-    let told = LogLimits { row_logs: 3, ..LogLimits::UNTOLD };
+    assert_eq!(limits_with(&[]), LogLimits::UNSPECIFIED);
+    let told = LogLimits { row_logs: 3, ..LogLimits::UNSPECIFIED };
     assert_eq!(limits_with(&[("row_logs", 3)]), told);
 }
 
@@ -299,8 +312,9 @@ fn unknown_nodes_are_named_in_the_refusal() {
 }
 
 fn token(metadata: &mut Metadata, node: u32) -> TokenId {
-    let (node, life, request) = (NodeId(node), Life(1), metadata.ddl.tail().position.0);
-    let take = DdlCommand::TakeToken { holder: TokenHolder { node, life, request } };
+    let (node, incarnation, request) =
+        (NodeId(node), Incarnation(1), metadata.ddl.tail().position.0);
+    let take = DdlCommand::TakeToken { holder: TokenHolder { node, incarnation, request } };
     match metadata.apply(MetadataCommand::Ddl(take)) {
         Outcome::Ddl(DdlAnswer::Granted { token, .. }) => token,
         other => panic!("{other:?}"),
@@ -368,7 +382,7 @@ fn the_schema_stands_while_servers_are_upgraded() {
         let system_identifier = SystemIdentifier(system);
         MetadataCommand::NoteServer { node: NodeId(node), system_identifier, major }
     };
-    let holder = TokenHolder { node: NodeId(1), life: Life(1), request: 1 };
+    let holder = TokenHolder { node: NodeId(1), incarnation: Incarnation(1), request: 1 };
     let ask = || MetadataCommand::Ddl(DdlCommand::StandInLine { holder });
     for command in [note(1, 1001, 15), note(2, 1002, 15)] {
         assert_eq!(metadata.apply(command), Outcome::Applied);

@@ -9,7 +9,7 @@ use pgrx::pg_sys::{
 
 use super::running::{Running, Step};
 use crate::custom_scan::{
-    Calls, Methods, begin_anew, exec_methods, new_state, next_row, register, scan_methods,
+    Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods,
 };
 use crate::explain::text;
 use crate::nested;
@@ -102,7 +102,7 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
                     nested::end(started);
                 }
                 Step::Plan { query, parameters } => {
-                    let planned = nested::plan_anew(query, (*estate).es_sourceText, parameters);
+                    let planned = nested::replan(query, (*estate).es_sourceText, parameters);
                     callback(|| {
                         Running::of(node).planned(planned);
                         Ok(())
@@ -133,7 +133,7 @@ unsafe extern "C-unwind" fn rescan(node: *mut CustomScanState) {
     let node: *mut ClaimScan = node.cast();
     // SAFETY: called by the executor after `begin`; no destructor in this frame.
     unsafe {
-        begin_anew(&raw mut (*node).scan);
+        restart(&raw mut (*node).scan);
         (*(*node).running).rewind();
     }
 }

@@ -68,14 +68,14 @@ pub unsafe fn is_cheaper(query: *mut Query, outer: *mut Query, sources: &[*mut Q
     // SAFETY: per the contract: copies are planned; guarded.
     unsafe {
         let copy = |query: *mut Query| pg_sys::copyObjectImpl(query.cast()).cast::<Query>();
-        let anew = |query: *mut Query| {
+        let rebuilt = |query: *mut Query| {
             (*(*pg_sys::pg_plan_query(copy(query), c"".as_ptr(), 0, null_mut())).planTree)
                 .total_cost
         };
         let rest = pg_sys::standard_planner(copy(outer), c"".as_ptr(), 0, null_mut());
         let rest = (*(*rest).planTree).total_cost;
-        let exchange = sources.iter().map(|source| anew(*source)).sum::<f64>() + rest;
-        let other = anew(query);
+        let exchange = sources.iter().map(|source| rebuilt(*source)).sum::<f64>() + rest;
+        let other = rebuilt(query);
         pgrx::debug1!("exchanging rows costs {exchange:.0}, bringing them to one node {other:.0}");
         exchange < other
     }

@@ -19,7 +19,7 @@ use super::estimate::{self, Estimate};
 use super::fetch::Incoming;
 use super::functions;
 use crate::custom_scan::{
-    Calls, Methods, begin_anew, exec_methods, new_state, next_row, register, scan_methods,
+    Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods,
 };
 use crate::router::rows::node;
 use crate::{cluster_map, nested};
@@ -319,7 +319,7 @@ unsafe extern "C-unwind" fn rescan(node: *mut CustomScanState) {
             stop(node);
             Ok(())
         });
-        begin_anew(node);
+        restart(node);
     }
 }
 

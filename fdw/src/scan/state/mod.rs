@@ -457,8 +457,8 @@ impl ScanState {
     pub fn rescan(&mut self, parameters_changed: bool) {
         let goes_back = self.run.as_ref().is_some_and(|r| r.chunks <= 1 || self.keeps_rows);
         // Conditions that stay here do not change what the other side sends.
-        let asks_anew = parameters_changed && !self.parameters.writers.is_empty();
-        if goes_back && !asks_anew {
+        let asks_again = parameters_changed && !self.parameters.writers.is_empty();
+        if goes_back && !asks_again {
             if let Some(run) = &mut self.run {
                 run.position = 0;
                 run.waiting = None;

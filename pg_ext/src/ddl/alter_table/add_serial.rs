@@ -103,7 +103,7 @@ impl AddedSerials {
                 let _own_work = OwnWork::begin();
                 Spi::run(statement)?;
             }
-            send::tell_all(&NodeCommand::Carry(CarriedStatement {
+            send::send_to_all(&NodeCommand::Carry(CarriedStatement {
                 statement: statement.clone(),
                 settings: Vec::new(),
                 table: None,

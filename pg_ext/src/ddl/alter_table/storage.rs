@@ -65,7 +65,7 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
     };
     lock_ddl()?;
     apply(table, &set, &reset)?;
-    send::tell_all(&NodeCommand::SetStorage { table, set, reset })?;
+    send::send_to_all(&NodeCommand::SetStorage { table, set, reset })?;
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_ALTER_TABLE))
 }
 

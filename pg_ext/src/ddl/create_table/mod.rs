@@ -265,7 +265,7 @@ impl CreatedTable {
         share_used_sequences(rel)?;
         let definition = self.definition(rel)?;
         let command = NodeCommand::CreateTable(definition.clone());
-        send::tell_all_beside(&command, || create_from_definition(&definition))?;
+        send::send_to_all_while(&command, || create_from_definition(&definition))?;
         self.keep_replicas(definition.group_id)?;
         foreign_keys::add(rel, &self.foreign_keys)
     }

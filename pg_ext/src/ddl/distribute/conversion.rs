@@ -173,7 +173,7 @@ impl Change {
             create_from_definition(&bare)?;
             attach(&bare)
         })?;
-        send::tell_all(&NodeCommand::CreateTable(bare))?;
+        send::send_to_all(&NodeCommand::CreateTable(bare))?;
         // SAFETY: the transaction has locked the old table.
         if unsafe { PgRelation::open(self.rel) }.rd_createSubid == 0 {
             note_switch(&self.definition.qualified_name())?;
@@ -185,7 +185,7 @@ impl Change {
     pub fn attach(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
         as_printed(|| attach(&self.definition))?;
-        send::tell_all(&NodeCommand::Attach(self.definition.clone()))?;
+        send::send_to_all(&NodeCommand::Attach(self.definition.clone()))?;
         self.created.keep_replicas(self.definition.group_id)
     }
 

@@ -257,7 +257,7 @@ impl DroppedObjects {
         self.tables.iter().try_for_each(|table| unregister_table(*table))?;
         sequences::forget_dropped_sequences()?;
         let (tables, statement) = (self.tables.clone(), self.statement.clone());
-        send::tell_all(&NodeCommand::Drop { tables, statement })?;
+        send::send_to_all(&NodeCommand::Drop { tables, statement })?;
         self.followed.iter().copied().try_for_each(replicas::align_everywhere)
     }
 }

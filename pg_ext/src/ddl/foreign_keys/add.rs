@@ -57,7 +57,7 @@ pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
     let all = definition_of(table)?.foreign_keys;
     let new: Vec<_> = all.into_iter().filter(|key| !before.contains(&key.name)).collect();
     let names: Vec<_> = new.iter().map(|key| key.name.clone()).collect();
-    send::tell_all(&NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys: new })?;
+    send::send_to_all(&NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys: new })?;
     references::check_new(rel, &names)
 }
 
@@ -92,7 +92,7 @@ pub fn add_defined_everywhere(
     foreign_keys: &[ForeignKeyDefinition],
 ) -> Result<(), Report> {
     add_defined(table, foreign_keys)?;
-    send::tell_all(&NodeCommand::AddForeignKeys { table, foreign_keys: foreign_keys.to_vec() })?;
+    send::send_to_all(&NodeCommand::AddForeignKeys { table, foreign_keys: foreign_keys.to_vec() })?;
     let names: Vec<_> = foreign_keys.iter().map(|key| key.name.clone()).collect();
     references::check_new(rel_of(table)?, &names)
 }

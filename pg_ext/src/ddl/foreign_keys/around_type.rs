@@ -58,7 +58,7 @@ pub unsafe fn drop_around_type_change(
         let keys = definition_of(table)?.foreign_keys;
         let keys: Vec<_> = keys.into_iter().filter(|key| names.contains(&key.name)).collect();
         drop_named(table.table_id, &names)?;
-        send::tell_all(&NodeCommand::DropForeignKeys { table: table.table_id, names })?;
+        send::send_to_all(&NodeCommand::DropForeignKeys { table: table.table_id, names })?;
         dropped.push((table.table_id, keys));
     }
     Ok(dropped)

@@ -128,7 +128,7 @@ impl CreatedIndex {
             )
         };
         let is_unique = self.is_unique;
-        send::tell_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
+        send::send_to_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
         if self.replicas_follow { replicas::align_everywhere(self.parent) } else { Ok(()) }
     }
 }

@@ -47,7 +47,7 @@ fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
     }
     peers::others()?.into_iter().try_for_each(pass_on_read_only)?;
     let settings = current_settings();
-    send::tell_all(&NodeCommand::Run {
+    send::send_to_all(&NodeCommand::Run {
         statement: statement.to_owned(),
         settings,
         is_partial: !also_here,

@@ -446,7 +446,7 @@ impl CarriedHere {
                 Some(overloads::known(&carried.statement, !self.values.used.is_empty())?);
         }
         if !self.is_foreign_keys_only {
-            send::tell_all(&NodeCommand::Carry(carried))?;
+            send::send_to_all(&NodeCommand::Carry(carried))?;
         }
         warn_of_differences(&self.unmanaged_members)?;
         after_ordinary_tables(&self.ordinary_tables);

@@ -68,7 +68,7 @@ pub enum ForCopies {
     /// The same statement does the same to them.
     TheSame,
     /// They would have other values, or could not be told which rows change.
-    Anew,
+    Rebuild,
 }
 
 /// What a statement with the tag ALTER TABLE means for them.
@@ -91,7 +91,7 @@ pub unsafe fn for_copies(statement: *mut pg_sys::Node) -> ForCopies {
                 } else if commands().all(|command| does_the_same_everywhere(command)) {
                     ForCopies::TheSame
                 } else {
-                    ForCopies::Anew
+                    ForCopies::Rebuild
                 }
             }
             pg_sys::NodeTag::T_RenameStmt

@@ -138,5 +138,5 @@ fn existing(rel: pg_sys::Oid, level: &SecondLevel, number: i32) -> Result<&Subpa
 /// Has all nodes do it.
 pub fn everywhere(table: TableId, change: SubpartChange) -> Result<(), Report> {
     let command = NodeCommand::ChangeSubpart { table, change: change.clone() };
-    send::tell_all_beside(&command, || apply(table, &change))
+    send::send_to_all_while(&command, || apply(table, &change))
 }

@@ -15,5 +15,5 @@ mod statements;
 pub use apply::apply;
 pub use bounds::requested;
 pub use restored::restored;
-pub use retention::Keeper;
+pub use retention::Reconciler;
 pub use statements::{alter_partition, create_partition, drop_partitions, refuse_range_as_table};

@@ -19,7 +19,7 @@ use pgrx::prelude::*;
 
 use super::change::{begin, create, everywhere, remove};
 use crate::catalog::database::is_upgraded;
-use crate::node::worker::{self, LastTrouble};
+use crate::node::worker::{self, LastError};
 
 /// As `pg_stat_activity.backend_type` shows it.
 const TYPE: &str = "shardman retention worker";
@@ -30,7 +30,7 @@ const MOST_AHEAD: i32 = 1000;
 /// Of a step.
 const SHORTEST_MICROS: i64 = 1_000_000;
 /// Others wait behind a change that waits for a lock.
-const PATIENCE: &str = "SET LOCAL lock_timeout = '5s'";
+const TIMEOUT: &str = "SET LOCAL lock_timeout = '5s'";
 
 #[pg_extern(sql = false)]
 fn retention(
@@ -100,13 +100,13 @@ fn rule(
 
 /// Has a worker do what is due, now and then.
 #[derive(Default)]
-pub struct Keeper {
+pub struct Reconciler {
     looked: Option<Instant>,
     worker: Option<DynamicBackgroundWorker>,
-    trouble: LastTrouble,
+    last_error: LastError,
 }
 
-impl Keeper {
+impl Reconciler {
     /// Called outside of transactions, on each node.
     pub fn look(&mut self, metadata: &Metadata, me: NodeId) {
         let is_working = self.worker.as_ref().is_some_and(|worker| worker.pid().is_ok());
@@ -119,7 +119,7 @@ impl Keeper {
             return;
         }
         let (due, outcome) = due();
-        self.trouble.note("could not look for subpartitions", outcome);
+        self.last_error.note("could not look for subpartitions", outcome);
         if !due.is_empty() {
             // Without a free worker it is tried again next time.
             self.worker = worker::start(TYPE, TYPE, "shardman_retention_main", "");
@@ -148,7 +148,7 @@ pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
     for due in all {
         let Due { rel, is_new, number, .. } = due;
         let done = in_transaction(|| {
-            Spi::run(PATIENCE)?;
+            Spi::run(TIMEOUT)?;
             if is_new {
                 return create(rel, number, &due.bounds);
             }

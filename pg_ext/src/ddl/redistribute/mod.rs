@@ -32,7 +32,7 @@ use crate::node::serving::needs_upgrade;
 use crate::partitions::lookup::partition_of;
 use crate::rpc::peers;
 use crate::schema_change::{self, lock_ddl};
-use rebuild::{Anew, run};
+use rebuild::{Rebuild, run};
 
 pub use capture::watch_here;
 pub use foreign_keys::ForeignKey;
@@ -85,7 +85,7 @@ fn redistribute(
     colocate_with: Option<&str>,
     replicas: Option<i32>,
 ) -> Result<(), Report> {
-    make_anew(Redistribution {
+    rebuild_tables(Redistribution {
         distributed_by: distributed_by.map(str::to_owned),
         num_parts,
         colocate_with: colocate_with.map(qualified).transpose()?,
@@ -108,7 +108,7 @@ fn qualified(name: &str) -> Result<String, Report> {
 #[pg_extern(sql = false)]
 fn undistribute_table(rel: pg_sys::Oid) {
     let goal = Goal::Ordinary(my_identity().or_raise().node_id);
-    of_sharded(rel, goal).and_then(make_anew).or_raise();
+    of_sharded(rel, goal).and_then(rebuild_tables).or_raise();
 }
 
 #[pg_extern(sql = false)]
@@ -129,7 +129,7 @@ fn reshape(
     needs_upgrade("a partition that is split or merged")?;
     let ((_, partition, _), registry) = (partition_of(part_name)?, registry()?);
     let rel = LeafName::parse(part_name).and_then(|leaf| registry.managed_rel(leaf.table));
-    make_anew(of_sharded(rel.unwrap_or_default(), goal(partition))?)
+    rebuild_tables(of_sharded(rel.unwrap_or_default(), goal(partition))?)
 }
 
 /// The job for CREATE UNIQUE INDEX CONCURRENTLY of a key without the distribution columns: the new table has it
@@ -149,7 +149,7 @@ pub fn with_index(rel: pg_sys::Oid, index: IndexBuild) -> Result<JobKind, Report
         .detail(why)
         .hint("Leave out CONCURRENTLY."));
     }
-    Anew::of(&wanted, String::new())?;
+    Rebuild::of(&wanted, String::new())?;
     Ok(JobKind::Redistribute(wanted))
 }
 
@@ -184,14 +184,14 @@ fn of_sharded(rel: pg_sys::Oid, goal: Goal) -> Result<Redistribution, Report> {
 }
 
 /// Makes sharded tables anew: by a job, or else in the user's transaction.
-fn make_anew(wanted: Redistribution) -> Result<(), Report> {
+fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
     check_session()?;
     let schema = schema_of(&random_hex(4)?);
-    if eligibility::is_online(&Anew::of(&wanted, schema.clone())?.rels)? {
+    if eligibility::is_online(&Rebuild::of(&wanted, schema.clone())?.rels)? {
         return submit(wanted);
     }
     lock_ddl()?;
-    let tables = Anew::of(&wanted, schema)?;
+    let tables = Rebuild::of(&wanted, schema)?;
     // Sequences draw from their blocks.
     schema_change::note_other_work();
     // Constraints, indexes and columns may call functions of the owner.

@@ -23,7 +23,7 @@ use super::columns::equality_of;
 use super::eligibility::obstacle;
 use super::foreign_keys::{self, ForeignKey};
 use super::goal::{concerned, layout, sharded};
-use super::rebuild::{Anew, definition, drop_schema, run};
+use super::rebuild::{Rebuild, definition, drop_schema, run};
 use super::throttle::Pacing;
 use crate::catalog::distribution_key::is_whole;
 use crate::catalog::own_work::OwnWork;
@@ -222,7 +222,7 @@ impl<'a> Online<'a> {
         }
         jobs::give_up_locks_soon()?;
         // Triggers go. Whatever has kept the tables from it does not keep them from this.
-        if let Some(tables) = Anew::unchecked(self.wanted, self.schema.clone())? {
+        if let Some(tables) = Rebuild::unchecked(self.wanted, self.schema.clone())? {
             let _acting = ActingAs::client(tables.owner);
             tables.lock_all_out()?;
         }
@@ -241,9 +241,9 @@ impl<'a> Online<'a> {
     }
 
     /// As the role that has submitted the job.
-    fn tables(&self) -> Result<Anew<'a>, Report> {
+    fn tables(&self) -> Result<Rebuild<'a>, Report> {
         let _acting = ActingAs::user(jobs::role_of(self.user)?);
-        Anew::of(self.wanted, self.schema.clone())
+        Rebuild::of(self.wanted, self.schema.clone())
     }
 
     /// What has to stay as it is for all changes to be written down and to fit the new table: the `layout`
@@ -332,7 +332,7 @@ impl<'a> Online<'a> {
 
     fn each_changes(
         &self,
-        tables: &Anew<'_>,
+        tables: &Rebuild<'_>,
         mut work: impl FnMut(pg_sys::Oid, &Changes<'_>) -> Result<(), Report>,
     ) -> Result<(), Report> {
         for rel in tables.rels.iter().copied() {

@@ -32,7 +32,7 @@ use crate::schema_change::table_locks::keep_off;
 use crate::tables::unique;
 
 /// Tables of one owner that are made anew together.
-pub struct Anew<'a> {
+pub struct Rebuild<'a> {
     pub rels: Vec<pg_sys::Oid>,
     pub owner: pg_sys::Oid,
     /// Where the new ones are at first.
@@ -42,10 +42,10 @@ pub struct Anew<'a> {
     names: Vec<String>,
 }
 
-impl<'a> Anew<'a> {
+impl<'a> Rebuild<'a> {
     /// Of tables that the current user owns and that nothing keeps from it.
     pub fn of(wanted: &'a Redistribution, schema: String) -> Result<Self, Report> {
-        let Some(tables) = Anew::unchecked(wanted, schema)? else {
+        let Some(tables) = Rebuild::unchecked(wanted, schema)? else {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
                 format!("table {} was dropped meanwhile", wanted.relation),
@@ -80,7 +80,7 @@ impl<'a> Anew<'a> {
             return Ok(None);
         };
         let names = rels.iter().map(|rel| qualified_name(*rel)).collect();
-        Ok(Some(Anew { rels, owner, schema, wanted, names }))
+        Ok(Some(Rebuild { rels, owner, schema, wanted, names }))
     }
 
     /// Keeps others from writing to the present ones.

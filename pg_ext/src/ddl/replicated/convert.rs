@@ -217,7 +217,7 @@ fn unreplicate(rel: pg_sys::Oid) -> Result<(), Report> {
     let all: Vec<_> =
         with_partitions(rel)?.into_iter().filter_map(|rel| registry.replicated_of(rel)).collect();
     let tables = all.iter().map(|table| table.table_id).collect();
-    send::tell_all(&NodeCommand::Drop { tables, statement })?;
+    send::send_to_all(&NodeCommand::Drop { tables, statement })?;
     all.into_iter().try_for_each(unregister)
 }
 

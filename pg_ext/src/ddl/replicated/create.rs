@@ -127,11 +127,11 @@ pub fn make_elsewhere(table: ReplicatedTable) -> Result<(), Report> {
     partition_key::check_partition_key(table.rel)?;
     let definition = definition_for_others(table)?;
     let foreign_keys = definition.foreign_keys.clone();
-    send::tell_all(&NodeCommand::CreateTable(definition))?;
+    send::send_to_all(&NodeCommand::CreateTable(definition))?;
     if foreign_keys.is_empty() {
         return Ok(());
     }
-    send::tell_all(&NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys })
+    send::send_to_all(&NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys })
 }
 
 /// Refuses partitions where they cannot be kept.

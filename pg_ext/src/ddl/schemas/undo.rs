@@ -83,7 +83,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         forget_dropped_sequences()?;
         let names = tables.iter().map(|table| table.definition.qualified_name());
         let names = names.collect::<Vec<_>>().join(", ");
-        send::tell_all(&NodeCommand::Drop {
+        send::send_to_all(&NodeCommand::Drop {
             tables: tables.iter().map(|table| table.definition.table_id).collect(),
             // There it takes views along.
             statement: format!("DROP TABLE IF EXISTS {names} CASCADE"),

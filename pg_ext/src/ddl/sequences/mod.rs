@@ -44,7 +44,7 @@ pub enum SequenceChange {
     },
     /// They begin anew, each at the value given, or go on with other
     /// parameters.
-    Anew(Vec<(pg_sys::Oid, NextValue)>),
+    Rebuild(Vec<(pg_sys::Oid, NextValue)>),
 }
 
 /// Registers the sequences of a table's columns that are new here. Returns
@@ -87,7 +87,7 @@ pub fn register(sequence: pg_sys::Oid) -> Result<Option<SequenceDefinition>, Rep
 pub fn align_everywhere(rel: pg_sys::Oid, table: TableId) -> Result<(), Report> {
     let sequences = owned_sequences(rel)?.into_iter().map(definition_of_sequence);
     let sequences = sequences.collect::<Result<Vec<_>, _>>()?;
-    send::tell_all(&NodeCommand::AlignSequences { table, sequences })
+    send::send_to_all(&NodeCommand::AlignSequences { table, sequences })
 }
 
 /// The same on a node that is told so: PostgreSQL may have chosen other names
@@ -171,7 +171,7 @@ pub fn create_elsewhere(
     mut definition: SequenceDefinition,
 ) -> Result<(), Report> {
     definition.attachments.insert(0, owner_statement(&definition.qualified_name(), rel));
-    send::tell_all(&NodeCommand::CreateSequence(definition))
+    send::send_to_all(&NodeCommand::CreateSequence(definition))
 }
 
 /// Gives the sequence with a qualified name to the owner of `like`.
@@ -300,7 +300,7 @@ pub unsafe fn before_alter(
             return Ok(None);
         }
         let first = restart.unwrap_or(NextValue::Unused(bounds_of(sequence)?));
-        Ok(Some(SequenceChange::Anew(vec![(rel, first)])))
+        Ok(Some(SequenceChange::Rebuild(vec![(rel, first)])))
     }
 }
 
@@ -342,7 +342,7 @@ pub fn restart_of(sequences: &[pg_sys::Oid]) -> Result<Option<SequenceChange>, R
         return Ok(None);
     }
     lock_ddl()?;
-    Ok(Some(SequenceChange::Anew(sequences.iter().map(|it| (*it, NextValue::Start)).collect())))
+    Ok(Some(SequenceChange::Rebuild(sequences.iter().map(|it| (*it, NextValue::Start)).collect())))
 }
 
 fn changing(change: SequenceChange) -> Step {
@@ -377,8 +377,8 @@ impl SequenceChange {
                     None => Ok(()),
                 }
             }
-            SequenceChange::Anew(sequences) => {
-                sequences.iter().try_for_each(|(rel, first)| begin_anew(*rel, *first, None))
+            SequenceChange::Rebuild(sequences) => {
+                sequences.iter().try_for_each(|(rel, first)| restart(*rel, *first, None))
             }
         }
     }
@@ -388,7 +388,7 @@ impl SequenceChange {
 pub fn change_block_size(rel: pg_sys::Oid, size: u32) -> Result<(), Report> {
     let known = registry()?;
     let Some(sequence) = known.sequence(rel) else { return Ok(()) };
-    begin_anew(rel, NextValue::Unused(bounds_of(sequence)?), Some(size))
+    restart(rel, NextValue::Unused(bounds_of(sequence)?), Some(size))
 }
 
 /// The value with which a sequence goes on after a change.
@@ -403,11 +403,11 @@ pub enum NextValue {
 }
 
 /// A new life for a sequence, on all nodes.
-fn begin_anew(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Result<(), Report> {
+fn restart(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Result<(), Report> {
     let known = registry()?;
     let Some(sequence) = known.sequence(rel) else { return Ok(()) };
     lock(sequence.id)?;
-    send::tell_all(&NodeCommand::LockSequence { sequence: sequence.id })?;
+    send::send_to_all(&NodeCommand::LockSequence { sequence: sequence.id })?;
     // Nobody takes a block of the old life any more.
     let definition = definition_of_sequence(rel)?;
     let bounds = bounds_of(sequence)?;
@@ -424,10 +424,10 @@ fn begin_anew(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Re
         size if size < default || size > LARGEST_DEFAULT => size,
         _ => default,
     });
-    catalog::begin_sequence_anew(sequence.id, new, first, block_size)?;
+    catalog::restart_sequence(sequence.id, new, first, block_size)?;
     let sequence = sequence.id;
     schema_change::end_sequences(&[sequence]);
-    send::tell_all(&NodeCommand::BeginSequenceAnew { sequence, new, first, block_size })
+    send::send_to_all(&NodeCommand::RestartSequence { sequence, new, first, block_size })
 }
 
 /// At the end of every statement that may have dropped sequences.

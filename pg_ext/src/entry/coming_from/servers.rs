@@ -15,7 +15,7 @@ use crate::node::secrets::hide_statement;
 use crate::node::{description, member_list};
 use crate::operations::job_kinds::remove_node;
 use crate::operations::{membership, moves};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::{jobs, settings};
 
 /// Id, name, connection string and state.
@@ -54,7 +54,7 @@ fn run(text: &str) -> Result<Vec<Member>, Report> {
     match statement {
         Statement::Discover { server } => {
             let address = Address::parse(&server)?;
-            members_there(&mut Dialog::open(&address)?, &address)
+            members_there(&mut AutonomousConnection::open(&address)?, &address)
         }
         Statement::Join { server } => {
             not_in_a_block("JOIN CLUSTER")?;
@@ -87,7 +87,10 @@ fn check_distributed(tables: Vec<String>) -> Result<(), Report> {
 }
 
 /// The members that a server knows of.
-fn members_there(there: &mut Dialog, address: &Address) -> Result<Vec<Member>, Report> {
+fn members_there(
+    there: &mut AutonomousConnection,
+    address: &Address,
+) -> Result<Vec<Member>, Report> {
     let rows = there
         .rows("SELECT id, name, connstr, state FROM shardman.node ORDER BY id")
         .map_err(|report| without_extension(report, address))?;
@@ -115,7 +118,7 @@ fn without_extension(report: Report, address: &Address) -> Report {
 /// Brings this server into another one's cluster, which begins with the two if there is none.
 fn join(server: &str) -> Result<Vec<Member>, Report> {
     let address = Address::parse(server)?;
-    let mut there = Dialog::open(&address)?;
+    let mut there = AutonomousConnection::open(&address)?;
     let known = members_there(&mut there, &address)?;
     let identifier = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
     if there.value(identifier)? == (identity::system_identifier().0 as i64).to_string() {

@@ -20,7 +20,7 @@ unsafe fn on_error() {
     unsafe {
         deadlock::pass_verdict();
         catalog_locks::explain_timeout();
-        names::speak_the_users();
+        names::rewrite_constraint_names();
         coming_from::lead_on();
     }
 }

@@ -24,7 +24,7 @@ const QUOTED_LEAF: &[u8] = b"\"shard_";
 ///
 /// # Safety
 /// Called by errfinish.
-pub unsafe fn speak_the_users() {
+pub unsafe fn rewrite_constraint_names() {
     const VIOLATION: c_int = PgSqlErrorCode::ERRCODE_INTEGRITY_CONSTRAINT_VIOLATION as c_int;
     const CLASS: c_int = (1 << 12) - 1;
     const NOT_LOCKED: c_int = PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE as c_int;
@@ -45,7 +45,7 @@ pub unsafe fn speak_the_users() {
             rename(&*report);
             raw::FreeErrorData(report);
             report = raw::CopyErrorData();
-            unique::speak_the_users(&*report);
+            unique::rewrite_constraint_names(&*report);
             if (*report).constraint_name.is_null() {
                 references::name_the_violated();
             }

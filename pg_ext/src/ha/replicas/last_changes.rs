@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use cluster::metadata::Metadata;
-use cluster::txn::{Gid, Life};
+use cluster::txn::{Gid, Incarnation};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::{OrRaise, Report, wait};
 use pgrx::prelude::*;
@@ -23,16 +23,21 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// is the incarnation in which the source has failed, or 0 for a planned switchover. After a failure its
 /// transactions are resolved, too.
 #[pg_extern(sql = false)]
-fn finish_replicas(source: i32, lost_life: i64) -> String {
-    let lost = (lost_life != 0).then_some(Life(lost_life as u64));
+fn finish_replicas(source: i32, lost_incarnation: i64) -> String {
+    let lost = (lost_incarnation != 0).then_some(Incarnation(lost_incarnation as u64));
     let finished = finish(NodeId(source as u32), lost).or_raise();
     let held = finished.into_iter().map(|(group, partition)| (group.0, partition.0));
     serde_json::json!(held.collect::<Vec<_>>()).to_string()
 }
 
-fn finish(source: NodeId, lost: Option<Life>) -> Result<Vec<(TableId, PartitionNumber)>, Report> {
+fn finish(
+    source: NodeId,
+    lost: Option<Incarnation>,
+) -> Result<Vec<(TableId, PartitionNumber)>, Report> {
     mark_finishing(source)?;
-    let failure = lost.map(|life| fenced(source).map(|metadata| (metadata, life))).transpose()?;
+    let failure = lost
+        .map(|incarnation| fenced(source).map(|metadata| (metadata, incarnation)))
+        .transpose()?;
     receiver::end(source)?;
     local::watch();
     let opened = open_journal(source).and_then(|it| Ok((Applier::begin(source, &it)?, it)));
@@ -51,13 +56,14 @@ fn finish(source: NodeId, lost: Option<Life>) -> Result<Vec<(TableId, PartitionN
     let held = local::all()?.into_iter().filter(|held| held.source == source && held.is_complete);
     let held: Vec<_> = held.map(|held| (held.group, held.partition)).collect();
     // A node that has given its replicas up has lost the source's decisions with them.
-    if let Some((metadata, life)) = failure.filter(|_| !held.is_empty()) {
+    if let Some((metadata, incarnation)) = failure.filter(|_| !held.is_empty()) {
         // The source may have been restarted since an earlier attempt.
-        let life = metadata.failover_outcome(source).map_or(life, |outcome| outcome.life);
-        record_outcome(&metadata, source, life)?;
-        if !has_ended(source, life.0 as i64)? {
+        let incarnation =
+            metadata.failover_outcome(source).map_or(incarnation, |outcome| outcome.incarnation);
+        record_outcome(&metadata, source, incarnation)?;
+        if !has_ended(source, incarnation.0 as i64)? {
             end_prepared(source, &mut applier, &mut journal)?;
-            note_end(source, life.0 as i64)?;
+            note_end(source, incarnation.0 as i64)?;
         }
     }
     Ok(held)
@@ -97,21 +103,21 @@ fn end_prepared(
 }
 
 /// Whether an earlier attempt has ended all transactions of the node's life.
-fn has_ended(source: NodeId, lost_life: i64) -> Result<bool, Report> {
+fn has_ended(source: NodeId, lost_incarnation: i64) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let has_ended = Spi::get_one_with_args::<bool>(
         "SELECT EXISTS (SELECT FROM shardman.replica_source
                         WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.=) $2)",
-        &[(source.0 as i32).into(), lost_life.into()],
+        &[(source.0 as i32).into(), lost_incarnation.into()],
     )?;
     Ok(has_ended == Some(true))
 }
 
-fn note_end(source: NodeId, lost_life: i64) -> Result<(), Report> {
+fn note_end(source: NodeId, lost_incarnation: i64) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
         "UPDATE shardman.replica_source SET lost_life = $2 WHERE node_id OPERATOR(pg_catalog.=) $1",
-        &[(source.0 as i32).into(), lost_life.into()],
+        &[(source.0 as i32).into(), lost_incarnation.into()],
     )?)
 }
 

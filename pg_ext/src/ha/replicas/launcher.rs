@@ -13,7 +13,7 @@ use super::{journal, local, publisher, receiver};
 use crate::catalog::{is_installed, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::node::serving;
-use crate::node::worker::{LastTrouble, end_orphans, has_ended};
+use crate::node::worker::{LastError, end_orphans, has_ended};
 use crate::settings;
 use crate::txn::recovery::Unblocker;
 
@@ -31,9 +31,9 @@ pub struct Launcher {
     /// Since when nobody receives from a stream of this node.
     idle: HashMap<String, Instant>,
     unblocker: Unblocker,
-    trouble: LastTrouble,
-    trouble_of_unblocking: LastTrouble,
-    trouble_of_sweeping: LastTrouble,
+    last_error: LastError,
+    error_of_unblocking: LastError,
+    error_of_sweeping: LastError,
 }
 
 impl Launcher {
@@ -48,13 +48,13 @@ impl Launcher {
         if self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
             self.looked = Some(Instant::now());
             let done = self.look();
-            self.trouble.note("could not look after replicas", done);
+            self.last_error.note("could not look after replicas", done);
         }
         let due = catching_errors(|| match my_identity_if_any()? {
             Some(_) => self.unblocker.look(),
             None => Ok(None),
         });
-        let due = self.trouble_of_unblocking.note("could not look after failovers", due);
+        let due = self.error_of_unblocking.note("could not look after failovers", due);
         due.flatten().unwrap_or(LOOK)
     }
 
@@ -66,7 +66,7 @@ impl Launcher {
         for other in others {
             if !self.workers.contains_key(&other) && journal::is_there(other) {
                 // In this order: a journal that is gone while something of it was applied is a loss.
-                in_transaction(|| local::count_anew(other))?;
+                in_transaction(|| local::reset_position(other))?;
                 journal::remove(other)?;
             }
         }
@@ -88,7 +88,7 @@ impl Launcher {
         if self.swept.is_none_or(|swept| swept.elapsed() >= SWEPT_EVERY) {
             self.swept = Some(Instant::now());
             let swept = in_transaction(local::sweep);
-            self.trouble_of_sweeping.note("could not drop tables of former replicas", swept);
+            self.error_of_sweeping.note("could not drop tables of former replicas", swept);
             self.close_idle_streams()?;
         }
         Ok(())
@@ -101,8 +101,8 @@ impl Launcher {
         self.idle.retain(|name, _| idle.iter().any(|(it, _)| it == name));
         for (name, brings_rows) in idle {
             let since = self.idle.entry(name.clone()).or_insert_with(Instant::now).elapsed();
-            let patience = if brings_rows { settings::replica_timeout() } else { LET_BE_FOR };
-            if since > patience {
+            let timeout = if brings_rows { settings::replica_timeout() } else { LET_BE_FOR };
+            if since > timeout {
                 log!("shardman: nobody receives changes by \"{name}\": they are not kept any more");
                 in_transaction(|| publisher::close(&name))?;
             }

@@ -245,12 +245,12 @@ pub fn let_go_all_of(source: NodeId) -> Result<(), Report> {
         "DELETE FROM shardman.held_replica WHERE source OPERATOR(pg_catalog.=) $1",
         &[(source.0 as i32).into()],
     )?;
-    count_anew(source)
+    reset_position(source)
 }
 
 /// What is received of a node is about to begin with the first piece. What it has decided is not
 /// known here any more.
-pub fn count_anew(source: NodeId) -> Result<(), Report> {
+pub fn reset_position(source: NodeId) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
         "UPDATE shardman.replica_source SET applied = 0, lost_life = 0
@@ -306,12 +306,12 @@ pub fn drop_all() -> Result<(), Report> {
 
 /// Drops tables of replicas that are none any more, if nobody uses them.
 pub fn sweep() -> Result<(), Report> {
-    const PATIENCE: &str = "SET LOCAL lock_timeout = '100ms'";
+    const TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
     if !are_possible() {
         return Ok(());
     }
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::run(PATIENCE)?;
+    Spi::run(TIMEOUT)?;
     // No replica begins between the two looks.
     Spi::run("LOCK TABLE shardman.held_replica IN SHARE ROW EXCLUSIVE MODE")?;
     let held = all()?;

@@ -48,7 +48,7 @@ pub use publisher::{
     streams, wait_for_holders,
 };
 pub use reads::replicas;
-pub use reconciler::{Keeper, want};
+pub use reconciler::{Reconciler, want};
 pub use schema::{
     Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of,
     wait_until_applied,

@@ -18,7 +18,7 @@ use crate::node::identity::my_identity;
 use crate::partitions::lookup::{
     Leaf, find, leaves, leaves_here, leaves_of, lock_leaves, part_name, partitions_here,
 };
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::transfer::{create_slot, drop_slot, flush_all, sleep, tell_rows_apart};
 
 /// What names of publications and slots for replicas begin with.
@@ -47,8 +47,9 @@ pub struct Sent {
 
 /// What a node sends by the stream of this name; none if it does not keep changes for it any more.
 pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
-    let mut session = Dialog::open_bounded_member_session(member, Duration::from_secs(3))?
-        .if_recognised(member)?;
+    let mut session =
+        AutonomousConnection::open_member_session_within(member, Duration::from_secs(3))?
+            .if_recognised(member)?;
     let sent = session.value(&format!(
         "SELECT pg_catalog.json_build_object('plugin', plugin, 'leaves',
                     (SELECT coalesce(pg_catalog.json_agg(tablename), '[]')

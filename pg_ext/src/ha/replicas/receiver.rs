@@ -20,7 +20,7 @@ use super::progress::{self, Progress};
 use super::publisher::{name_of, sent_by};
 use super::stream::{Message, Stream};
 use crate::catalog::{ActingAs, Member, queries, registry};
-use crate::jobs::is_passing;
+use crate::jobs::is_transient;
 use crate::node::identity::my_identity;
 use crate::node::origin::timeline;
 use crate::node::worker;
@@ -88,7 +88,7 @@ pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
     // SAFETY: guarded; copies the name.
     unsafe { pg_sys::pgstat_report_appname(name.as_ptr()) };
     local::watch();
-    let mut trouble = worker::LastTrouble::default();
+    let mut last_error = worker::LastError::default();
     loop {
         let received = catching_errors(|| {
             let received = receive(source);
@@ -99,7 +99,7 @@ pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
             }
             received
         });
-        match trouble.note(&format!("could not keep replicas of node {source}"), received) {
+        match last_error.note(&format!("could not keep replicas of node {source}"), received) {
             Some(()) => return,
             None => drop(catching_errors(|| {
                 pause(AGAIN);
@@ -234,7 +234,7 @@ fn apply(
         receiver.note_applied(applier);
     }
     if let Err(report) = &done
-        && !is_passing(report)
+        && !is_transient(report)
         && report.code != PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE
         // The main function gives the replicas up for those.
         && !journal::is_loss(report)

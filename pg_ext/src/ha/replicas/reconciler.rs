@@ -30,7 +30,7 @@ const SOON: Duration = Duration::from_millis(300);
 
 /// What one look leaves to the next.
 #[derive(Default)]
-pub struct Keeper {
+pub struct Reconciler {
     looked: Option<Instant>,
     is_busy: bool,
     nodes: Observers,
@@ -57,7 +57,7 @@ struct Due {
     surplus: Vec<Place>,
 }
 
-impl Keeper {
+impl Reconciler {
     /// Has partitions go on elsewhere whose node is down, and replicas be made and dropped, if this
     /// node is the one that does.
     pub fn look_after(&mut self, metadata: &Metadata, me: NodeId) -> Result<(), Report> {
@@ -124,8 +124,8 @@ impl Keeper {
             let held = read_answer(&answer)?;
             self.known.insert(node, (Instant::now(), held));
         }
-        let patience = settings::replica_timeout().max(2 * LOOK);
-        self.known.retain(|_, (heard, _)| heard.elapsed() <= patience);
+        let timeout = settings::replica_timeout().max(2 * LOOK);
+        self.known.retain(|_, (heard, _)| heard.elapsed() <= timeout);
         let registry = registry()?;
         self.known.retain(|node, _| registry.member(*node).is_some());
         let replicas_of = |group: TableId, number: u16, source: NodeId| {

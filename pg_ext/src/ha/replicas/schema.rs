@@ -106,7 +106,7 @@ pub fn drop_table(table: TableId) -> Result<(), Report> {
 /// After an index of a table was made or dropped on all nodes.
 pub fn align_everywhere(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some(table) = registry()?.managed_id(rel) else { return Ok(()) };
-    send::tell_all_beside(&NodeCommand::AlignReplicas { table }, || align(table))
+    send::send_to_all_while(&NodeCommand::AlignReplicas { table }, || align(table))
 }
 
 /// This node's part in it.

@@ -2,7 +2,7 @@
 
 use cluster::ddl::{DroppedReplicas, NodeCommand};
 use cluster::jobs::JobKind;
-use cluster::metadata::ReplicaHolders;
+use cluster::metadata::ReplicaNodes;
 use cluster::sharding::MAX_REPLICAS;
 use cluster::{NodeId, TableId};
 use pg::relation::printed_name;
@@ -70,7 +70,7 @@ pub fn keep(group: TableId, count: u16) -> Result<(), Report> {
 
 fn want_everywhere(group: TableId, count: u16) -> Result<(), Report> {
     want(group, count)?;
-    send::tell_all(&NodeCommand::WantReplicas { group, count })
+    send::send_to_all(&NodeCommand::WantReplicas { group, count })
 }
 
 /// Whether a job is to go on that makes a replica. One by hand may be the group's first, of which all nodes
@@ -128,7 +128,7 @@ fn drop_replica(part_name: &str, node: i32) {
 pub fn drop_everywhere(dropped: DroppedReplicas) -> Result<(), Report> {
     check_sources(&dropped)?;
     let_go(&dropped)?;
-    send::tell_all(&NodeCommand::DropReplicas(dropped))
+    send::send_to_all(&NodeCommand::DropReplicas(dropped))
 }
 
 /// The replicas of a partition whose node is down may be all that is left of it.
@@ -179,10 +179,10 @@ pub fn drop_for_change(dropped: DroppedReplicas) -> Result<(), Report> {
 #[pg_extern(sql = false)]
 fn list_replica_holders() -> TableIterator<'static, (name!(node_id, i32), name!(in_sync, Vec<i32>))>
 {
-    let holders = match log_client::ask(&Request::ReplicaHolders).or_raise() {
-        Response::ReplicaHolders(holders) => holders,
+    let holders = match log_client::ask(&Request::ReplicaNodes).or_raise() {
+        Response::ReplicaNodes(holders) => holders,
         _ => Vec::new(),
     };
-    let ids = |of: ReplicaHolders| of.in_sync.into_iter().map(|node| node.0 as i32).collect();
+    let ids = |of: ReplicaNodes| of.in_sync.into_iter().map(|node| node.0 as i32).collect();
     TableIterator::new(holders.into_iter().map(move |(node, _, of)| (node.0 as i32, ids(of))))
 }

@@ -46,7 +46,7 @@ impl Stream {
     pub fn open(member: &Member, slot: &str, plugin: &str, from: Lsn) -> Result<Stream, Report> {
         let address = Address::parse(&member.connstr)?;
         let user = NODE_ROLE.to_string_lossy();
-        let mut trouble = String::new();
+        let mut last_error = String::new();
         for credential in credentials()? {
             let conninfo = format!(
                 "{} user={user} password={}{}",
@@ -61,21 +61,21 @@ impl Stream {
                     let sends_together = plugin == output::PLUGIN;
                     let stream = Stream { connection, sends_together, confirmed, wait };
                     if let Err(problem) = stream.set_environment() {
-                        trouble = problem;
+                        last_error = problem;
                         break;
                     }
                     // SAFETY: it has just been opened.
                     unsafe { walreceiver::start(connection, slot, from.0) };
                     return Ok(stream);
                 }
-                Err(problem) => trouble = problem,
+                Err(problem) => last_error = problem,
             }
         }
         Err(Report::new(
             PgSqlErrorCode::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
             format!("could not receive changes of node \"{}\"", member.name),
         )
-        .detail(trouble))
+        .detail(last_error))
     }
 
     /// Has the source print values as this process reads and prints them. The connection string

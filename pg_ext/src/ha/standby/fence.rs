@@ -11,7 +11,7 @@ use std::ffi::{CStr, c_int};
 use pg::Report;
 use pgrx::prelude::*;
 
-use crate::node::serving::{is_shut, wait_for_return};
+use crate::node::serving::{is_fenced, wait_for_return};
 use crate::node::session_kind::is_node_session;
 
 type LoginHook = Option<unsafe extern "C-unwind" fn(port: *mut pg_sys::Port, status: c_int)>;
@@ -46,7 +46,7 @@ unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
         if let Some(previous) = PREVIOUS {
             previous(port, status);
         }
-        if is_shut() {
+        if is_fenced() {
             IS_REPORTED_READ_ONLY.set(true);
             pg_sys::DefaultXactReadOnly = true;
         }
@@ -55,7 +55,7 @@ unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
 
 /// Whether a statement has to be looked at. Raises nothing.
 pub fn is_watched() -> bool {
-    is_shut() || IS_REPORTED_READ_ONLY.get()
+    is_fenced() || IS_REPORTED_READ_ONLY.get()
 }
 
 /// Refuses a statement of a client. Other nodes are served, for they decide who has the
@@ -70,7 +70,7 @@ pub fn refuse_clients() -> Result<(), Report> {
     if is_client && takes_new_snapshot && !is_node_session() {
         wait_for_return();
     }
-    if !is_client || is_node_session() || !is_shut() {
+    if !is_client || is_node_session() || !is_fenced() {
         if IS_REPORTED_READ_ONLY.take() {
             take_back_read_only();
         }

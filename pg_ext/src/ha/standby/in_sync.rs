@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use cluster::metadata::{
-    LogVersion, MetadataCommand, Outcome, ReplicaCommand, ReplicaHolders, Standby, StandbyCommand,
+    LogVersion, MetadataCommand, Outcome, ReplicaCommand, ReplicaNodes, Standby, StandbyCommand,
 };
 use cluster::standby_sync::{Follower, Seen, Step, may_be_leased, next_step};
 use pg::strings::text_of;
@@ -19,9 +19,9 @@ use raft::{RaftError, Request, Response};
 
 use crate::ha::replicas::{self, holder_of, name_of};
 use crate::node::identity::my_identity_if_any;
-use crate::node::worker::LastTrouble;
+use crate::node::worker::LastError;
 use crate::node::{incarnation, log_client, serving, unconfirmed_commits};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::transfer;
 
 /// Between two looks if the node has a standby, and if it has none.
@@ -31,13 +31,13 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const ASKED_EVERY: Duration = Duration::from_secs(10);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 /// Longer than between two looks.
-const SHUT_FOR: Duration = Duration::from_secs(10);
+const FENCE_DURATION: Duration = Duration::from_secs(10);
 
 /// What one look leaves to the next.
 pub struct Watch {
     looked: Option<Instant>,
     interval: Duration,
-    trouble: LastTrouble,
+    last_error: LastError,
     /// Whether the node could have lost its place at the last look.
     is_cut_off: bool,
     /// Where the WAL ended at the last look.
@@ -62,7 +62,7 @@ impl Default for Watch {
         Watch {
             looked: None,
             interval: IDLE_INTERVAL,
-            trouble: LastTrouble::default(),
+            last_error: LastError::default(),
             is_cut_off: false,
             written: 0,
             seen: HashMap::new(),
@@ -78,7 +78,7 @@ impl Default for Watch {
 /// What the log knows of this node's followers.
 struct Known {
     standby: Option<Standby>,
-    holders: ReplicaHolders,
+    holders: ReplicaNodes,
     /// The names of the streams to them, and whether they bring rows of partitions.
     streams: Vec<(String, bool)>,
 }
@@ -115,7 +115,7 @@ impl Watch {
         }
         self.looked = Some(Instant::now());
         let done = in_transaction(|| self.look());
-        let has_followers = self.trouble.note("could not look after this node's standby", done);
+        let has_followers = self.last_error.note("could not look after this node's standby", done);
         if let Some(has_followers) = has_followers {
             self.interval = if has_followers { INTERVAL } else { IDLE_INTERVAL };
         }
@@ -219,8 +219,12 @@ impl Watch {
             return;
         }
         self.asked = Some(Instant::now());
-        let answer = Dialog::open_bounded_session(&standby.connstr, "the standby", ANSWERS_WITHIN)
-            .and_then(|mut session| session.value("SELECT library FROM shardman.version_info()"));
+        let answer = AutonomousConnection::open_session_within(
+            &standby.connstr,
+            "the standby",
+            ANSWERS_WITHIN,
+        )
+        .and_then(|mut session| session.value("SELECT library FROM shardman.version_info()"));
         if let Ok(release) = answer {
             self.reads = LogVersion::of_release(&release);
         }
@@ -228,7 +232,7 @@ impl Watch {
 
     fn note(&mut self, known: &Known, name: &str, is_in_sync: bool) -> Result<(), Report> {
         let Some(identity) = my_identity_if_any()? else { return Ok(()) };
-        let (node, life) = (identity.node_id, incarnation::present_life());
+        let (node, incarnation) = (identity.node_id, incarnation::current_incarnation());
         let noted = known.standby.as_ref().map_or(0, |standby| standby.note);
         self.last_note = self.last_note.max(noted).max(known.holders.note) + 1;
         self.is_note_open = true;
@@ -243,12 +247,13 @@ impl Watch {
                 };
                 MetadataCommand::Replicas {
                     node,
-                    command: ReplicaCommand::NoteSync { life, in_sync, note },
+                    command: ReplicaCommand::NoteSync { incarnation, in_sync, note },
                 }
             }
             None => {
                 let name = name.to_owned();
-                let command = StandbyCommand::NoteSync { life, name, is_in_sync, note, reads };
+                let command =
+                    StandbyCommand::NoteSync { incarnation, name, is_in_sync, note, reads };
                 MetadataCommand::Standby { node, command }
             }
         };
@@ -275,15 +280,15 @@ impl Watch {
 fn known(me: NodeId) -> Result<Option<Known>, Report> {
     let standbys = match log_client::try_ask(&Request::Standbys)? {
         Ok(Response::Standbys(standbys)) => standbys,
-        Err(RaftError::EarlierLife { .. } | RaftError::Copy { .. }) => {
+        Err(RaftError::EarlierIncarnation { .. } | RaftError::Copy { .. }) => {
             // For good: commits go on waiting for the standby that was, which confirms none.
-            serving::shut_out(SHUT_FOR);
+            serving::fence_clients(FENCE_DURATION);
             return Ok(None);
         }
         _ => return Ok(None),
     };
-    let holders = match log_client::try_ask(&Request::ReplicaHolders)? {
-        Ok(Response::ReplicaHolders(holders)) => holders,
+    let holders = match log_client::try_ask(&Request::ReplicaNodes)? {
+        Ok(Response::ReplicaNodes(holders)) => holders,
         _ => return Ok(None),
     };
     let standby = standbys.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
@@ -321,7 +326,7 @@ fn stream_to(name: &str) -> Result<Option<Stream>, Report> {
 /// Fails unless the registered standby has the WAL that was confirmed in its name, which another server may have, too.
 fn check_has_received(standby: &Standby, confirmed: u64) -> Result<(), Report> {
     let mut session =
-        Dialog::open_bounded_session(&standby.connstr, "the standby", ANSWERS_WITHIN)?;
+        AutonomousConnection::open_session_within(&standby.connstr, "the standby", ANSWERS_WITHIN)?;
     let has_it = session.value(&format!(
         "SELECT greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0' >= {confirmed}
                 AND EXISTS (SELECT FROM pg_stat_wal_receiver)"

@@ -16,8 +16,8 @@ use super::receiver;
 use crate::catalog::{Member, forget_registry, is_installed, registry};
 use crate::node::identity::{folder, my_identity_if_any};
 use crate::node::{incarnation, worker};
-use crate::rpc::autonomous::Dialog;
-use crate::rpc::autonomous_pool::Dialogs;
+use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::autonomous_pool::AutonomousPool;
 
 /// Between two questions.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -37,7 +37,7 @@ pub fn until_promoted() -> bool {
             // asked then.
             match in_transaction(|| candidate.ask()) {
                 Ok(answer) => has_place = answer,
-                Err(_) => candidate.sessions = Dialogs::default(),
+                Err(_) => candidate.sessions = AutonomousPool::default(),
             }
             if has_place {
                 log!("shardman: this standby takes the place of its node");
@@ -53,7 +53,7 @@ pub fn until_promoted() -> bool {
 
 #[derive(Default)]
 struct Candidate {
-    sessions: Dialogs,
+    sessions: AutonomousPool,
     /// How many nodes have been tried.
     tried: usize,
 }
@@ -73,32 +73,38 @@ impl Candidate {
         let Some(session) = session(&mut self.sessions, node, turn)? else { return Ok(false) };
         // One that was drawn may have been given the place: an answer was lost, or the server
         // was started again.
-        if incarnation::drawn_life().map_err(cannot_begin)?.is_none() {
+        if incarnation::drawn_incarnation().map_err(cannot_begin)?.is_none() {
             let may = session.value(&format!("SELECT shardman.may_take_place({node}, {name})"))?;
             if may != "t" {
                 self.tried = turn;
                 return Ok(false);
             }
         }
-        let life = incarnation::draw_life().map_err(cannot_begin)?;
-        let sql = format!("SELECT shardman.take_place({node}, {name}, {})", life.0);
+        let incarnation = incarnation::draw_incarnation().map_err(cannot_begin)?;
+        let sql = format!("SELECT shardman.take_place({node}, {name}, {})", incarnation.0);
         let is_given = session.value(&sql)? == "t";
         self.tried = turn;
         if !is_given {
-            incarnation::forget_drawn_life().map_err(cannot_begin)?;
+            incarnation::forget_drawn_incarnation().map_err(cannot_begin)?;
         }
         Ok(is_given)
     }
 }
 
 /// With one of the other nodes, in turns.
-fn session(sessions: &mut Dialogs, me: NodeId, turn: usize) -> Result<Option<&mut Dialog>, Report> {
+fn session(
+    sessions: &mut AutonomousPool,
+    me: NodeId,
+    turn: usize,
+) -> Result<Option<&mut AutonomousConnection>, Report> {
     // What the node's server has written since.
     forget_registry();
     let registry = registry()?;
     let others: Vec<_> = registry.members().iter().filter(|member| member.id != me).collect();
     let Some(member) = others.get(turn % others.len().max(1)) else { return Ok(None) };
-    let open = |it: &Member| Dialog::open_bounded_session(&it.connstr, &it.name, ANSWER_WITHIN);
+    let open = |it: &Member| {
+        AutonomousConnection::open_session_within(&it.connstr, &it.name, ANSWER_WITHIN)
+    };
     sessions.get(member, open).map(Some)
 }
 

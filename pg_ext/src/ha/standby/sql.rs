@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster::NodeId;
 use cluster::metadata::{MetadataCommand, NodeState, Outcome, Standby, StandbyCommand};
 use cluster::standby_sync::is_ours;
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use pg::session::{is_standby, not_in_a_block};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
@@ -16,7 +16,7 @@ use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::incarnation;
 use crate::node::log_client::{self, propose};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 
 /// For logging in to a server, and for its answers.
 const BOUND: Duration = Duration::from_secs(3);
@@ -85,13 +85,13 @@ fn may_take_place(node: i32, name: &str) -> bool {
 /// Has the log give the node's place to the standby that asks, which will live this life.
 /// False if the log refuses.
 #[pg_extern(sql = false)]
-fn take_place(node: i32, name: &str, life: i64) -> bool {
-    if !is_asking(node_id(node), name, life).or_raise() {
+fn take_place(node: i32, name: &str, incarnation: i64) -> bool {
+    if !is_asking(node_id(node), name, incarnation).or_raise() {
         log!("shardman: another server than the standby of node {node} asks for its place");
         return false;
     }
-    let (life, name) = (Life(life as u64), name.to_owned());
-    let command = StandbyCommand::TakePlace { life, name };
+    let (incarnation, name) = (Incarnation(incarnation as u64), name.to_owned());
+    let command = StandbyCommand::TakePlace { incarnation, name };
     let command = MetadataCommand::Standby { node: node_id(node), command };
     match log_client::ask(&Request::Propose(command)).or_raise() {
         Response::Proposed { outcome: Outcome::Refused(refusal), .. } => {
@@ -104,8 +104,9 @@ fn take_place(node: i32, name: &str, life: i64) -> bool {
 
 /// Whether this server has drawn that life.
 #[pg_extern(sql = false)]
-fn has_drawn(life: i64) -> bool {
-    incarnation::drawn_life().is_ok_and(|drawn| drawn == Some(Life(life as u64)))
+fn has_drawn(incarnation: i64) -> bool {
+    incarnation::drawn_incarnation()
+        .is_ok_and(|drawn| drawn == Some(Incarnation(incarnation as u64)))
 }
 
 /// Has this node's server let go of its clients, or take them back. Returns where its WAL
@@ -117,11 +118,12 @@ fn step_down(steps_down: bool) -> i64 {
 
 /// Whether the server at the standby's address has drawn this life: another one may go by the
 /// same name. Of one that has got the place nothing is registered any more.
-fn is_asking(node: NodeId, name: &str, life: i64) -> Result<bool, Report> {
+fn is_asking(node: NodeId, name: &str, incarnation: i64) -> Result<bool, Report> {
     let standby = all()?.into_iter().find(|(of, _, standby)| *of == node && standby.name == name);
     let Some((.., standby)) = standby else { return Ok(true) };
-    let mut session = Dialog::open_bounded_session(&standby.connstr, "the standby", BOUND)?;
-    Ok(session.value(&format!("SELECT shardman.has_drawn({life})"))? == "t")
+    let mut session =
+        AutonomousConnection::open_session_within(&standby.connstr, "the standby", BOUND)?;
+    Ok(session.value(&format!("SELECT shardman.has_drawn({incarnation})"))? == "t")
 }
 
 /// Registers a standby, if it is one of that node.
@@ -129,7 +131,7 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
     let registry = registry()?;
     let member = registry.member(node).ok_or_else(|| unknown(node))?;
     let connstr = Address::parse(connstr)?.encrypted_like(&member.connstr)?.for_the_log()?;
-    let mut standby = Dialog::open_bounded_session(&connstr, "the standby", BOUND)?;
+    let mut standby = AutonomousConnection::open_session_within(&connstr, "the standby", BOUND)?;
     standby.check_member(member)?;
     let name = standby.value("SELECT shardman.receiver_name()")?;
     if name.contains([',', '"']) {
@@ -146,7 +148,7 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
 
 /// Refused where a user or another tool decides which standbys commits wait for.
 fn check_names(member: &Member) -> Result<(), Report> {
-    let mut session = Dialog::open_bounded_member_session(member, BOUND)?;
+    let mut session = AutonomousConnection::open_member_session_within(member, BOUND)?;
     let names = session.value("SELECT pg_catalog.current_setting('synchronous_standby_names')")?;
     if names.is_empty() || is_ours(&names) {
         return Ok(());

@@ -15,14 +15,14 @@ use crate::catalog::{Member, registry};
 use crate::node::identity::my_identity;
 use crate::node::log_client::{self, propose};
 use crate::node::{member_list, serving};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 
 /// For logging in to a server, and for its answers.
 const BOUND: Duration = Duration::from_secs(3);
 /// For the standby to receive the last of the node's WAL.
 const RECEIVES_WITHIN: Duration = Duration::from_secs(5);
 /// The node's server keeps clients out for so long, unless it is told otherwise.
-const SHUT_FOR: Duration = Duration::from_secs(60);
+const FENCE_DURATION: Duration = Duration::from_secs(60);
 /// For the standby to serve as the node.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 /// For each look at the log.
@@ -31,7 +31,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// The node's server lets go of its clients, and the standby goes on in its place.
 pub fn switch_over(node: NodeId) -> Result<(), Report> {
     let (member, standby) = node_and_standby(node)?;
-    let mut server = Dialog::open_bounded_member_session(&member, BOUND).map_err(|report| {
+    let mut server = AutonomousConnection::open_member_session_within(&member, BOUND).map_err(|report| {
         report.replace_hint(
             "If the server is lost, its standby takes the node's place by itself; shardman.fail_over() waits for that.",
         )
@@ -43,7 +43,7 @@ pub fn switch_over(node: NodeId) -> Result<(), Report> {
 /// The same; a server that does not answer, or does not let go, is waited out.
 pub fn fail_over(node: NodeId) -> Result<(), Report> {
     let (member, standby) = node_and_standby(node)?;
-    let server = Dialog::open_bounded_member_session(&member, BOUND);
+    let server = AutonomousConnection::open_member_session_within(&member, BOUND);
     let handed_over = server.and_then(|mut server| hand_over(&member, &standby, &mut server));
     if let Err(report) = handed_over {
         notice!("waiting until node {node} is marked down: {}", report.message);
@@ -77,7 +77,11 @@ fn node_and_standby(node: NodeId) -> Result<(Member, Standby), Report> {
 }
 
 /// Has the log call the node down when the standby has everything.
-fn hand_over(member: &Member, standby: &Standby, server: &mut Dialog) -> Result<(), Report> {
+fn hand_over(
+    member: &Member,
+    standby: &Standby,
+    server: &mut AutonomousConnection,
+) -> Result<(), Report> {
     can_do_without(member.id)?;
     lead_elsewhere(member.id)?;
     let handed_over = server
@@ -99,7 +103,8 @@ fn can_do_without(node: NodeId) -> Result<(), Report> {
     let registry = registry()?;
     let is_up = |id: &&NodeId| {
         // Nobody marks a witness down.
-        let answers = |member| Dialog::open_bounded_member_session(member, BOUND).is_ok();
+        let answers =
+            |member| AutonomousConnection::open_member_session_within(member, BOUND).is_ok();
         let member = registry.member(**id).filter(|member| member.id != node);
         member.is_some_and(|member| member.is_active || (member.is_witness && answers(member)))
     };
@@ -124,7 +129,8 @@ fn lead_elsewhere(node: NodeId) -> Result<(), Report> {
 }
 
 fn wait_until_received(standby: &Standby, written: &str) -> Result<(), Report> {
-    let mut session = Dialog::open_bounded_session(&standby.connstr, "the standby", BOUND)?;
+    let mut session =
+        AutonomousConnection::open_session_within(&standby.connstr, "the standby", BOUND)?;
     let begun = Instant::now();
     let has_all = format!(
         "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
@@ -165,10 +171,10 @@ fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
 /// See [`super::sql`].
 pub fn step_down(steps_down: bool) -> Result<u64, Report> {
     if steps_down {
-        serving::shut_out(SHUT_FOR);
+        serving::fence_clients(FENCE_DURATION);
         end_clients();
     } else {
-        serving::let_in();
+        serving::unfence_clients();
     }
     // SAFETY: guarded calls; the name is a short C string. The record comes behind all others,
     // and what is flushed is sent.

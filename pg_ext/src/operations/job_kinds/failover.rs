@@ -48,7 +48,7 @@ impl Kind for ReplaceNode {
         let (message, pause) = match transaction::catching_errors(|| self.attempt()) {
             Ok(Progress::Over(left_out)) => return Ok(Next::Finished(left_out)),
             Ok(Progress::Waiting(reason)) => (reason, LOOK_AGAIN),
-            Err(report) if jobs::is_passing(&report) => return Err(report),
+            Err(report) if jobs::is_transient(&report) => return Err(report),
             Err(report) => (errors::line(&report), TRY_AGAIN),
         };
         if driving.job().message != message {
@@ -189,7 +189,7 @@ impl ReplaceNode {
         nodes.dedup();
         for node in nodes {
             match transaction::in_transaction(|| {
-                finish_on(node, self.node, metadata.life_of(self.node))
+                finish_on(node, self.node, metadata.incarnation_of(self.node))
             }) {
                 Err(report) if report.code == PgSqlErrorCode::ERRCODE_DATA_CORRUPTED => {
                     let reason = errors::line(&report);

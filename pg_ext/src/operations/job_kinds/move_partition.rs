@@ -11,7 +11,7 @@ use crate::catalog::registry;
 use crate::ddl::common::in_use::has_gone_on;
 use crate::ha::replicas;
 use crate::jobs::driver::Driving;
-use crate::jobs::is_passing;
+use crate::jobs::is_transient;
 use crate::jobs::kind::{Kind, Next};
 use crate::operations::moves::{Driver, abandon};
 use crate::schema_change::lock_ddl;
@@ -92,7 +92,7 @@ impl Kind for MovePartition {
             None => {
                 let done = Driver::begin(relocation, &mut |word| driving.tell(word))?.run();
                 // Whichever step has missed the tables: the next one finds that no replica is wanted.
-                let is_failure = done.as_ref().is_err_and(|report| !is_passing(report));
+                let is_failure = done.as_ref().is_err_and(|report| !is_transient(report));
                 if is_failure && self.stays && self.is_group_gone()? {
                     return Ok(Next::Again);
                 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use cluster::ddl::NodeCommand;
 use cluster::rebalance::Relocation;
 use cluster::sharding::{Place, Replicated, after_loss};
-use cluster::txn::Life;
+use cluster::txn::Incarnation;
 use cluster::{NodeId, PartitionNumber};
 use pg::Report;
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
-use crate::jobs::is_passing;
+use crate::jobs::is_transient;
 use crate::operations::moves::apply_promotion;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
 use crate::schema_change::send;
 
@@ -32,21 +32,26 @@ pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>,
         "SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(group_id, pnum)), '[]')
          FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) {source}"
     );
-    let session = Dialog::open_bounded_member_session(&member, ANSWERS_WITHIN);
+    let session = AutonomousConnection::open_member_session_within(&member, ANSWERS_WITHIN);
     match session.and_then(|session| session.if_recognised(&member)?.value(&query)) {
         Ok(answer) => read_replicas(&answer, node).map(Some),
-        Err(report) if is_passing(&report) => Ok(None),
+        Err(report) if is_transient(&report) => Ok(None),
         Err(report) => Err(report),
     }
 }
 
 /// Has `node` apply the last changes of `source`, and returns its complete replicas. `lost` is the
 /// incarnation in which the source has failed, or `None` for a planned switchover.
-pub fn finish_on(node: NodeId, source: NodeId, lost: Option<Life>) -> Result<Vec<Replica>, Report> {
+pub fn finish_on(
+    node: NodeId,
+    source: NodeId,
+    lost: Option<Incarnation>,
+) -> Result<Vec<Replica>, Report> {
     let member = registry()?.member(node).cloned().ok_or_else(|| peers::no_such_node(node))?;
-    let life = lost.map_or(0, |life| life.0);
-    let mut session = Dialog::open_member_session(&member)?;
-    let answer = session.value(&format!("SELECT shardman.finish_replicas({source}, {life})"))?;
+    let incarnation = lost.map_or(0, |incarnation| incarnation.0);
+    let mut session = AutonomousConnection::open_member_session(&member)?;
+    let answer =
+        session.value(&format!("SELECT shardman.finish_replicas({source}, {incarnation})"))?;
     read_replicas(&answer, node)
 }
 
@@ -107,7 +112,7 @@ pub fn relocation(Place { group, partition, source, destination }: Place) -> Rel
 /// Promotes the chosen replicas on all nodes. The current transaction must hold the DDL lock.
 pub fn promote(chosen: &[Relocation]) -> Result<(), Report> {
     chosen.iter().try_for_each(|relocation| {
-        send::tell_all_beside(&NodeCommand::PromoteReplica(*relocation), || {
+        send::send_to_all_while(&NodeCommand::PromoteReplica(*relocation), || {
             apply_promotion(relocation)
         })
     })

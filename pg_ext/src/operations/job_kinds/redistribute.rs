@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::ddl::{ForeignKey, Online, watch_here};
 use crate::jobs::driver::Driving;
 use crate::jobs::kind::{Kind, Next};
-use crate::jobs::{Tasking, is_passing};
+use crate::jobs::{Tasking, is_transient};
 use crate::node::identity::my_identity;
 
 const WATCH: &str = "watch";
@@ -104,7 +104,7 @@ impl Kind for Redistribute {
             for key in keys {
                 match key.validate() {
                     // Rows were lost, for instance, which no further attempt mends.
-                    Err(report) if !is_passing(&report) => {
+                    Err(report) if !is_transient(&report) => {
                         message =
                             format!("could not validate {key}: {}; {message}", report.message);
                     }

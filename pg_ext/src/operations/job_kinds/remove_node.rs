@@ -22,7 +22,7 @@ use crate::node::log_client::{self, confirmed_metadata, propose};
 use crate::node::member_list;
 use crate::node::role::random_hex;
 use crate::operations::moves::forget_pins_to;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 use crate::tables::replicated;
 
@@ -104,8 +104,9 @@ impl RemoveNode {
         let mut is_committed = false;
         for other in registry()?.members().iter().filter(|it| it.is_active || it.is_down) {
             if !metadata.is_given_up(other.id) {
-                is_committed |=
-                    Dialog::open_bounded_member_session(other, BOUND)?.value(&is_done)? == "t";
+                is_committed |= AutonomousConnection::open_member_session_within(other, BOUND)?
+                    .value(&is_done)?
+                    == "t";
             }
         }
         propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: node, is_committed }))
@@ -158,7 +159,7 @@ impl RemoveNode {
             format!("SELECT gid FROM shardman.in_doubt WHERE coordinator = {node} AND age > '1 s'");
         let (mut answering, mut silent) = (0, None);
         for other in registry.members().iter().filter(|it| it.id != node) {
-            let session = Dialog::open_bounded_member_session(other, BOUND);
+            let session = AutonomousConnection::open_member_session_within(other, BOUND);
             match session.and_then(|mut session| session.column(&in_doubt)) {
                 Ok(gids) if has_outcomes && !gids.is_empty() => {
                     return Ok(Some(format!(
@@ -171,8 +172,10 @@ impl RemoveNode {
             }
         }
         // At most three vote, so two keep the majority. It cannot rest on a node that does not answer.
-        let is_vote_needed =
-            || answering < 2 && Dialog::open_bounded_member_session(leaving, BOUND).is_ok();
+        let is_vote_needed = || {
+            answering < 2
+                && AutonomousConnection::open_member_session_within(leaving, BOUND).is_ok()
+        };
         Ok(silent.filter(|_| has_outcomes || is_vote_needed()).map(|(other, why)| {
             format!("waits for node {other} ({why}); start it, or cancel this job and remove that node first")
         }))
@@ -238,16 +241,23 @@ impl RemoveNode {
     }
 
     /// With the nodes that stay, by name.
-    fn sessions_with_others(&self) -> Result<Vec<(String, Dialog)>, Report> {
+    fn sessions_with_others(&self) -> Result<Vec<(String, AutonomousConnection)>, Report> {
         let me = my_identity()?.node_id;
         let registry = registry()?;
         let stays = |id: NodeId| id != me && id != self.node;
         let others = registry.members().iter().filter(|node| node.is_active && stays(node.id));
-        others.map(|other| Ok((other.name.clone(), Dialog::open_member_session(other)?))).collect()
+        others
+            .map(|other| {
+                Ok((other.name.clone(), AutonomousConnection::open_member_session(other)?))
+            })
+            .collect()
     }
 
     /// From here on no node gives it a partition.
-    fn wait_until_unlisted(&self, others: &mut [(String, Dialog)]) -> Result<(), Report> {
+    fn wait_until_unlisted(
+        &self,
+        others: &mut [(String, AutonomousConnection)],
+    ) -> Result<(), Report> {
         member_list::wait_until(
             || Ok(registry()?.member(self.node).is_none()),
             "the node to be gone",
@@ -291,7 +301,7 @@ pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
 
 /// Has the node forget the cluster. Another server may have its address by now.
 fn tell(node: NodeId, connstr: &str, name: &str) -> Result<(), Report> {
-    let mut session = Dialog::open_bounded_session(connstr, name, BOUND)?;
+    let mut session = AutonomousConnection::open_session_within(connstr, name, BOUND)?;
     session.check_former_member(node)?;
     session.rows("SELECT shardman.leave_cluster()").map(drop)
 }

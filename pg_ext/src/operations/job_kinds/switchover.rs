@@ -13,7 +13,7 @@ use crate::catalog::registry;
 use crate::jobs::driver::Driving;
 use crate::jobs::kind::{Kind, Next};
 use crate::operations::moves::{have_done, keep_users_off};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 use crate::settings;
 
@@ -48,13 +48,13 @@ impl Kind for RelieveNode {
                 self.hand_over(&holders)?;
                 self.partitions_left()
             })?;
-            let patience = CATCHES_UP_WITHIN.saturating_sub(begun.elapsed());
-            if left.with_replicas == 0 || patience.is_zero() {
+            let timeout = CATCHES_UP_WITHIN.saturating_sub(begun.elapsed());
+            if left.with_replicas == 0 || timeout.is_zero() {
                 break left.all;
             }
             driving.tell("waits for replicas to be in sync")?;
             while in_sync(driving, node) == holders && begun.elapsed() < CATCHES_UP_WITHIN {
-                driving.wait_for_news(patience)?;
+                driving.wait_for_news(timeout)?;
             }
         };
         Ok(Next::Finished(match left {
@@ -77,7 +77,7 @@ impl RelieveNode {
         if let Some(member) = member.filter(|_| !chosen.is_empty()) {
             let taking_over = chosen.iter().map(|it| it.destination).collect();
             let work = MoveWork::WaitForHolders { holders: taking_over };
-            let mut source = Dialog::open_member_session(&member)?;
+            let mut source = AutonomousConnection::open_member_session(&member)?;
             // `finish` has stopped the receivers. Commits keep their locks until those run again.
             have_done(&mut source, &work)?;
             for relocation in &chosen {

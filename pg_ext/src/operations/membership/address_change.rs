@@ -13,7 +13,7 @@ use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::log_client::{self, propose};
 use crate::node::member_list;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 
 /// For logging in at the new address, and for the answer.
 const BOUND: Duration = Duration::from_secs(3);
@@ -94,8 +94,8 @@ fn check_who_answers(member: &Member, connstr: &str) -> Result<(), Report> {
 }
 
 /// Gives the member's server at this address the cluster's present credential.
-fn meet(member: &Member, connstr: &str) -> Result<Dialog, Report> {
-    let mut session = Dialog::open_bounded_session(connstr, &member.name, BOUND)?;
+fn meet(member: &Member, connstr: &str) -> Result<AutonomousConnection, Report> {
+    let mut session = AutonomousConnection::open_session_within(connstr, &member.name, BOUND)?;
     session.check_member(member)?;
     bring_up_to_date(&mut session)?;
     Ok(session)

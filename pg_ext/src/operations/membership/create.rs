@@ -15,7 +15,7 @@ use crate::node::description::describe_this_server;
 use crate::node::identity::{my_identity_if_any, system_identifier};
 use crate::node::role::{random_hex, set_credential};
 use crate::node::{log_client, member_list, serving};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 
 /// For logging in at the new cluster's address, and for the answer.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ pub fn create_cluster(connstr: &str) -> Result<NodeId, Report> {
 /// right: a password may be missing, or the address may work only from other machines.
 fn check_leads_here(address: &Address) -> Result<(), Report> {
     let server = address.without_user();
-    match Dialog::open_within(address, Some(CHECK_TIMEOUT)).and_then(|mut it| it.leads_here()) {
+    match AutonomousConnection::open_within(address, Some(CHECK_TIMEOUT)).and_then(|mut it| it.leads_here()) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,

@@ -7,7 +7,7 @@ use pgrx::spi::quote_literal;
 use crate::catalog::registry;
 use crate::node::credential::{BOUND, credential};
 use crate::node::role::random_hex;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 
 /// Draws a new credential and has all nodes use it, one after the other. What goes on between
@@ -18,7 +18,7 @@ pub fn change() -> Result<(), Report> {
     let registry = registry()?;
     let mut sessions = Vec::new();
     for member in registry.members() {
-        let session = Dialog::open_bounded_member_session(member, BOUND).map_err(|report| {
+        let session = AutonomousConnection::open_member_session_within(member, BOUND).map_err(|report| {
             let hint = "Call the function again when all nodes are up; a node that is lost for good is removed with shardman.rm_node().";
             Report::new(report.code, "the credential is changed on all nodes or on none")
                 .detail(format!("Node {} does not answer: {}.", member.id, report.message))
@@ -44,12 +44,12 @@ pub fn change() -> Result<(), Report> {
 
 /// Has a server that was reached with an earlier credential, as one that was restored from a
 /// backup, know the present one.
-pub fn bring_up_to_date(session: &mut Dialog) -> Result<(), Report> {
+pub fn bring_up_to_date(session: &mut AutonomousConnection) -> Result<(), Report> {
     hand_over(session, &credential()?, true)
 }
 
 fn hand_over(
-    session: &mut Dialog,
+    session: &mut AutonomousConnection,
     credential: &Credential,
     is_asked_for: bool,
 ) -> Result<(), Report> {

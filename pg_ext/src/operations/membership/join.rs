@@ -42,7 +42,7 @@ use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::log_client::{self, propose, propose_any, refused};
 use crate::node::role::set_credential;
 use crate::node::{member_list, serving};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::dependencies::always;
 use crate::schema_change::{self, lock_ddl};
 use crate::tables::replicated::{self, Copying};
@@ -101,10 +101,13 @@ pub fn add_witness(connstr: &str) -> Result<NodeId, Report> {
 
 /// Has a server be a member that receives the log, and votes if there is room. Takes the DDL lock,
 /// and returns a node session with the server.
-fn add_member(connstr: &str, state: NodeState) -> Result<(NodeRecord, Dialog), Report> {
+fn add_member(
+    connstr: &str,
+    state: NodeState,
+) -> Result<(NodeRecord, AutonomousConnection), Report> {
     let identity = my_identity()?;
     let address = Address::parse(connstr)?;
-    let mut newcomer = Dialog::open(&address)?;
+    let mut newcomer = AutonomousConnection::open(&address)?;
     let theirs = describe(&mut newcomer, &address)?;
     describe_this_server()?.admits(&theirs).map_err(|why| not_admitted(&address, &why))?;
 
@@ -127,7 +130,7 @@ fn add_member(connstr: &str, state: NodeState) -> Result<(NodeRecord, Dialog), R
     if registry()?.member(record.id).is_some_and(|it| it.is_active || it.is_down) {
         return Err(refused(&Refusal::AlreadyMember { id: record.id }));
     }
-    let mut session = Dialog::open_node_session(&record)?;
+    let mut session = AutonomousConnection::open_node_session(&record)?;
     // The credential may have changed since the server got its identity.
     bring_up_to_date(&mut session)?;
     Ok((record, session))
@@ -138,7 +141,7 @@ pub fn join_cluster(member_connstr: &str, own_connstr: &str) -> Result<NodeId, R
     if let Some(identity) = my_identity_if_any()? {
         return Err(already_member(&identity));
     }
-    let mut member = Dialog::open(&Address::parse(member_connstr)?)?;
+    let mut member = AutonomousConnection::open(&Address::parse(member_connstr)?)?;
     let own = pgrx::spi::quote_literal(own_connstr);
     let id = member.value(&format!("SELECT shardman.add_node({own})"))?;
     id.parse().map(NodeId).map_err(|_| {
@@ -170,7 +173,10 @@ pub fn adopt(identity: &str) -> Result<(), Report> {
     }
 }
 
-fn describe(newcomer: &mut Dialog, address: &Address) -> Result<ServerDescription, Report> {
+fn describe(
+    newcomer: &mut AutonomousConnection,
+    address: &Address,
+) -> Result<ServerDescription, Report> {
     let description = newcomer.value("SELECT shardman.describe_server()").map_err(|report| {
         let missing = [
             PgSqlErrorCode::ERRCODE_UNDEFINED_FUNCTION,
@@ -197,7 +203,10 @@ fn describe(newcomer: &mut Dialog, address: &Address) -> Result<ServerDescriptio
 }
 
 /// Refuses a server that has a managed role which the cluster lacks: it may have been dropped since the server left.
-fn check_managed_roles(newcomer: &mut Dialog, address: &Address) -> Result<(), Report> {
+fn check_managed_roles(
+    newcomer: &mut AutonomousConnection,
+    address: &Address,
+) -> Result<(), Report> {
     const MANAGED: &str = "SELECT rolname::pg_catalog.text FROM shardman.users";
     let ours =
         Spi::get_one::<Vec<String>>(&format!("SELECT ARRAY({MANAGED})"))?.unwrap_or_default();
@@ -275,7 +284,7 @@ fn admit(
     Ok(NodeRecord { id, name, connstr: address, system_identifier, state })
 }
 
-fn adopt_there(newcomer: &mut Dialog, identity: &Identity) -> Result<(), Report> {
+fn adopt_there(newcomer: &mut AutonomousConnection, identity: &Identity) -> Result<(), Report> {
     let json = to_json(identity)?;
     let literal = pgrx::spi::quote_literal(&json);
     newcomer.keep_secret()?;
@@ -286,10 +295,10 @@ fn adopt_there(newcomer: &mut Dialog, identity: &Identity) -> Result<(), Report>
 /// have yet, each as its owner and in a transaction of its own, and gives it the
 /// rows of the latter, as of its beginning. The schema is that after `position`.
 fn copy_schema(
-    session: &mut Dialog,
+    session: &mut AutonomousConnection,
     newcomer: NodeId,
     position: DdlPosition,
-    others: &mut [(String, Dialog)],
+    others: &mut [(String, AutonomousConnection)],
 ) -> Result<Copying, Report> {
     let misses = |what: String| move |report| cannot_make(report, &what, newcomer);
     let belongings = ForNewcomer::find(|query| {
@@ -371,7 +380,11 @@ fn copy_schema(
 }
 
 /// Gives the newcomer what members have besides managed tables. It is a node without it, too.
-fn give(session: &mut Dialog, newcomer: NodeId, objects: Vec<NeededObject>) -> Result<(), Report> {
+fn give(
+    session: &mut AutonomousConnection,
+    newcomer: NodeId,
+    objects: Vec<NeededObject>,
+) -> Result<(), Report> {
     let mut give = |objects| {
         let done =
             session.apply(&current_user(), &NodeCommand::Provide { objects, is_decided: false });
@@ -420,7 +433,7 @@ fn managed_roles() -> Result<Vec<String>, Report> {
 /// From here on any node may place partitions on it, and all can reach it.
 fn wait_until_active_everywhere(
     node: NodeId,
-    others: &mut [(String, Dialog)],
+    others: &mut [(String, AutonomousConnection)],
 ) -> Result<(), Report> {
     member_list::wait_until_active(node)?;
     for (name, session) in others {
@@ -438,9 +451,11 @@ fn wait_until_active_everywhere(
 }
 
 /// With the other active nodes, by name.
-fn sessions_with_others() -> Result<Vec<(String, Dialog)>, Report> {
+fn sessions_with_others() -> Result<Vec<(String, AutonomousConnection)>, Report> {
     let me = my_identity()?.node_id;
     let registry = registry()?;
     let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
-    others.map(|other| Ok((other.name.clone(), Dialog::open_member_session(other)?))).collect()
+    others
+        .map(|other| Ok((other.name.clone(), AutonomousConnection::open_member_session(other)?)))
+        .collect()
 }

@@ -9,18 +9,18 @@ use pgrx::prelude::*;
 
 use super::join_objects::read_objects;
 use crate::catalog::ActingAs;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 
 const OBJECTS: &str = "SELECT shardman.local_schema()::text";
 
 /// Whether an earlier attempt has made tables on the newcomer.
-pub fn has_tables(newcomer: &mut Dialog) -> Result<bool, Report> {
+pub fn has_tables(newcomer: &mut AutonomousConnection) -> Result<bool, Report> {
     let any = "SELECT EXISTS (SELECT FROM shardman.sharded_table) OR EXISTS (SELECT FROM shardman.replicated_table)";
     Ok(newcomer.value(any)? == "t")
 }
 
 /// Refuses a newcomer whose managed schema is not this node's.
-pub fn check_schema(newcomer: &mut Dialog, node: NodeId) -> Result<(), Report> {
+pub fn check_schema(newcomer: &mut AutonomousConnection, node: NodeId) -> Result<(), Report> {
     let theirs = objects(newcomer.column(OBJECTS)?.pop())?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let ours = objects(Spi::get_one(OBJECTS)?)?;

@@ -41,7 +41,7 @@ fn is_removed(node: NodeId) -> Result<bool, Report> {
         ));
     };
     // The others do not take it for one, or the last that it has of the log says so.
-    let is_refused = matches!(&status.state, RaftState::Barred(_));
+    let is_refused = matches!(&status.state, RaftState::Fenced(_));
     Ok(is_refused || {
         let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
         metadata.has_removed(node)

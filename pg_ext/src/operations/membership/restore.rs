@@ -21,7 +21,7 @@ use crate::node::files::{read_if_present, write_whole};
 use crate::node::identity::{folder, my_identity, system_identifier};
 use crate::node::role::random_hex;
 use crate::node::{incarnation, log_client, serving};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change;
 use crate::tables::sequence::bounds_of;
 use crate::txn::sync_commit::wait;
@@ -35,7 +35,7 @@ const UNFINISHED: &str = "unfinished_restore";
 /// One of the servers, and a session with it.
 struct Server {
     connstr: String,
-    session: Dialog,
+    session: AutonomousConnection,
     knows: Survivor,
 }
 
@@ -84,7 +84,7 @@ pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result
     let others: Vec<_> = servers.iter().filter(|it| !is_here(it)).map(|it| it.knows.node).collect();
     write_whole(UNFINISHED, &to_json(&(&cluster_id, &others))?).map_err(file_failed)?;
     // The others first lose what they were when there is a log to receive.
-    begin_anew(identity_in(cluster_id.clone(), &known_here)?, Some(Box::new(decided)))?;
+    restart(identity_in(cluster_id.clone(), &known_here)?, Some(Box::new(decided)))?;
     log!("shardman: cluster {cluster_id} begins with schema change {schema}");
     admit_all(&others)
 }
@@ -140,7 +140,7 @@ fn file_failed(error: std::io::Error) -> Report {
 }
 
 /// Makes this server what it is in the new cluster.
-fn begin_anew(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), Report> {
+fn restart(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), Report> {
     count_markers_as_applied()?;
     serving::end_to_serve();
     incarnation::forget_earlier().map_err(|error| {
@@ -164,7 +164,7 @@ fn count_markers_as_applied() -> Result<(), Report> {
 }
 
 fn meet(connstr: String) -> Result<Server, Report> {
-    let mut session = Dialog::open_bounded_session(&connstr, &connstr, BOUND)?;
+    let mut session = AutonomousConnection::open_session_within(&connstr, &connstr, BOUND)?;
     let text = session.value("SELECT shardman.survivor()")?;
     let knows = serde_json::from_str(&text).map_err(|error| {
         Report::new(
@@ -294,5 +294,5 @@ fn sequences() -> Result<Vec<(cluster::SequenceId, metadata::SequenceBounds, Opt
 pub fn join_restored(identity: &str) -> Result<(), Report> {
     check_without_leader()?;
     let identity: Identity = serde_json::from_str(identity).map_err(unreadable)?;
-    begin_anew(identity, None)
+    restart(identity, None)
 }

@@ -160,7 +160,7 @@ fn as_json(status: RaftStatus) -> String {
         "node_id": status.node_id,
         "state": state,
         "reason": match &status.state {
-            RaftState::Stopped(reason) | RaftState::Barred(reason) => Some(reason),
+            RaftState::Stopped(reason) | RaftState::Fenced(reason) => Some(reason),
             _ => None,
         },
         "term": status.term,

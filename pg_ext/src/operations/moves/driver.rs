@@ -23,7 +23,7 @@ use super::pause::Pause;
 use crate::catalog::{Member, forget_registry, registry, replica_levels};
 use crate::ddl::common::in_use::{group_is_gone, has_gone_on};
 use crate::node::identity::my_identity;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
@@ -52,18 +52,18 @@ const TRIES_APART: Duration = Duration::from_secs(5);
 /// A move under way.
 pub struct Driver<'a> {
     relocation: Relocation,
-    source: Dialog,
-    destination: Dialog,
-    tell: Tell<'a>,
+    source: AutonomousConnection,
+    destination: AutonomousConnection,
+    tell: ReportProgress<'a>,
 }
 
 /// Tells people what the move waits for; an empty word if for nothing. An error if
 /// the move is somebody else's by now.
-pub type Tell<'a> = &'a mut dyn FnMut(&str) -> Result<(), Report>;
+pub type ReportProgress<'a> = &'a mut dyn FnMut(&str) -> Result<(), Report>;
 
 impl<'a> Driver<'a> {
     /// Reaches the two nodes.
-    pub fn begin(relocation: Relocation, tell: Tell<'a>) -> Result<Self, Report> {
+    pub fn begin(relocation: Relocation, tell: ReportProgress<'a>) -> Result<Self, Report> {
         let (source, destination) = in_transaction(|| {
             forget_registry();
             let registry = registry()?;
@@ -349,7 +349,7 @@ impl<'a> Driver<'a> {
             hold_off_failover()?;
             let everywhere = |command: MoveCommand| {
                 let for_others = NodeCommand::Move(command.clone());
-                peers::tell_several_beside(&others, &[&for_others], || cutover::apply(&command))
+                peers::send_several_while(&others, &[&for_others], || cutover::apply(&command))
             };
             everywhere(MoveCommand::GetReady(relocation))?;
             for _ in 0..LAST_ROUNDS {
@@ -389,7 +389,7 @@ fn hold_off_failover() -> Result<(), Report> {
     }
     schema_change::note_other_work();
     let nothing = NodeCommand::Provide { objects: Vec::new(), is_decided: false };
-    schema_change::tell_all_beside(&nothing, || Ok(()))
+    schema_change::send_to_all_while(&nothing, || Ok(()))
 }
 
 /// Where the partition is now. In a transaction.
@@ -431,12 +431,14 @@ fn too_late() -> Report {
     )
 }
 
-fn open(member: &Member) -> Result<Dialog, Report> {
-    let mut dialog = in_transaction(|| Dialog::open_member_session(member)?.if_recognised(member))?;
+fn open(member: &Member) -> Result<AutonomousConnection, Report> {
+    let mut connection = in_transaction(|| {
+        AutonomousConnection::open_member_session(member)?.if_recognised(member)
+    })?;
     // Ends what a driver that is gone has begun.
-    dialog
+    connection
         .rows("SET client_connection_check_interval = '1s'; SET shardman.global_snapshot = off")?;
-    Ok(dialog)
+    Ok(connection)
 }
 
 fn everywhere(command: MoveCommand) -> Result<(), Report> {
@@ -454,7 +456,7 @@ fn everywhere(command: MoveCommand) -> Result<(), Report> {
             (other, _) => other,
         };
         cutover::apply(&command)?;
-        send::tell_all(&NodeCommand::Move(command))
+        send::send_to_all(&NodeCommand::Move(command))
     })
 }
 
@@ -502,10 +504,13 @@ fn statement(work: &MoveWork) -> Result<String, Report> {
 }
 
 /// Has the node of a session do its part.
-pub fn have_done(session: &mut Dialog, work: &MoveWork) -> Result<(), Report> {
+pub fn have_done(session: &mut AutonomousConnection, work: &MoveWork) -> Result<(), Report> {
     session.rows(&statement(work)?).map(drop)
 }
 
-fn answer<T: DeserializeOwned>(session: &mut Dialog, work: &MoveWork) -> Result<T, Report> {
+fn answer<T: DeserializeOwned>(
+    session: &mut AutonomousConnection,
+    work: &MoveWork,
+) -> Result<T, Report> {
     read_answer(&session.value(&statement(work)?)?)
 }

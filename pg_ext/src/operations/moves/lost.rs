@@ -80,7 +80,7 @@ fn recreate(group: TableId) -> Result<i32, Report> {
     let lost = lost_partitions(group)?;
     for relocation in &lost {
         recreate_partition(relocation)?;
-        send::tell_all(&NodeCommand::RecreatePartition(*relocation))?;
+        send::send_to_all(&NodeCommand::RecreatePartition(*relocation))?;
     }
     Ok(i32::try_from(lost.len()).unwrap_or(i32::MAX))
 }

@@ -102,12 +102,12 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
     let deadline = Instant::now() + AGREED_WITHIN;
     loop {
         let all = nodes.ask_all("SELECT shardman.local_part_sizes()::pg_catalog.text")?;
-        if let Some(trouble) = all.troubles.first() {
+        if let Some(last_error) = all.errors.first() {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
                 "could not learn the sizes of all partitions",
             )
-            .detail(trouble.clone()));
+            .detail(last_error.clone()));
         }
         // One that is joining has no partitions, and no whole shard map yet.
         let registry = registry()?;

@@ -83,7 +83,7 @@ pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
     if objects.is_empty() {
         return Ok(());
     }
-    send::tell_all(&NodeCommand::Provide { objects, is_decided: false })
+    send::send_to_all(&NodeCommand::Provide { objects, is_decided: false })
 }
 
 /// Makes a schema on the nodes that lack it, and gives it the same rights on all. The right to change the schema is held.

@@ -16,7 +16,7 @@ use super::compare::{Rows, bytes_of, read_rows, rows_here};
 use super::referrers;
 use crate::catalog::{ActingAs, Member, ReplicatedTable, registry};
 use crate::node::worker;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 use crate::schema_change::switched::note_switch_here;
 
@@ -39,7 +39,8 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
     // Not this node itself, whatever it knows of its own state.
     let other = active.iter().find(|member| member.id != own.id);
     let Some(home) = other.filter(|_| !copies.is_empty()) else { return admit() };
-    let mut session = Dialog::open_bounded_member_session(home, BOUND)?.if_recognised(home)?;
+    let mut session =
+        AutonomousConnection::open_member_session_within(home, BOUND)?.if_recognised(home)?;
     let locks: Vec<_> = copies.iter().map(|copy| WriterLock::Table(copy.table.table_id)).collect();
     session.rows("BEGIN ISOLATION LEVEL READ COMMITTED")?;
     session.rows(&format!(
@@ -77,7 +78,10 @@ fn look_around() -> Result<(Vec<Copy>, Vec<Member>), Report> {
 }
 
 /// Makes a copy of this node equal to the one that the session sees. Whether they differed.
-pub fn bring_up_to_date(session: &mut Dialog, table: ReplicatedTable) -> Result<bool, Report> {
+pub fn bring_up_to_date(
+    session: &mut AutonomousConnection,
+    table: ReplicatedTable,
+) -> Result<bool, Report> {
     // Checks and index expressions are the owner's code, and this worker may do anything.
     let _acting = ActingAs::user(owner_of(table.rel));
     let id = table.table_id;
@@ -111,7 +115,7 @@ pub fn bring_up_to_date(session: &mut Dialog, table: ReplicatedTable) -> Result<
 }
 
 fn wait_until_noticed(own: &Member, member: &Member) -> Result<(), Report> {
-    let Ok(mut session) = Dialog::open_bounded_member_session(member, NOTICE) else {
+    let Ok(mut session) = AutonomousConnection::open_member_session_within(member, NOTICE) else {
         // Who cannot be reached cannot write either; it learns before it does.
         return Ok(());
     };

@@ -18,7 +18,7 @@ use super::key::Key;
 use super::lock::lock_table;
 use crate::catalog::{ActingAs, ReplicatedTable, queries, registry};
 use crate::node::identity::my_identity;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 
 /// Rounds without writers waiting: each is to be shorter than the one before.
@@ -60,7 +60,7 @@ impl Copying {
     /// transaction of its own, as the table's owner.
     pub fn add(
         &mut self,
-        session: &mut Dialog,
+        session: &mut AutonomousConnection,
         owner: &str,
         table: ReplicatedTable,
     ) -> Result<(), Report> {
@@ -108,7 +108,7 @@ impl Copying {
 
     /// Brings all copies nearly up to date, then has writers wait until the
     /// transaction ends, and does the rest. Returns when they began to wait.
-    pub fn finish(mut self, session: &mut Dialog) -> Result<Instant, Report> {
+    pub fn finish(mut self, session: &mut AutonomousConnection) -> Result<Instant, Report> {
         for _ in 0..MOST_ROUNDS {
             if self.follow(session)? <= FEW_CHANGES {
                 break;
@@ -126,7 +126,7 @@ impl Copying {
     }
 
     /// Sends what has changed since the last time. Returns how many rows.
-    fn follow(&mut self, session: &mut Dialog) -> Result<usize, Report> {
+    fn follow(&mut self, session: &mut AutonomousConnection) -> Result<usize, Report> {
         let now = latest_snapshot();
         let mut changes = 0;
         for copy in &mut self.copies {
@@ -144,7 +144,7 @@ impl Copy {
     /// unique index is in the way.
     fn follow(
         &mut self,
-        session: &mut Dialog,
+        session: &mut AutonomousConnection,
         before: pg_sys::Snapshot,
         now: pg_sys::Snapshot,
     ) -> Result<usize, Report> {
@@ -191,18 +191,22 @@ impl Copy {
         Ok(changes)
     }
 
-    fn begin(&self, session: &mut Dialog) -> Result<(), Report> {
+    fn begin(&self, session: &mut AutonomousConnection) -> Result<(), Report> {
         session.rows("BEGIN")?;
         let owner = pgrx::spi::quote_literal(&self.owner);
         session.rows(&format!("SET {EFFECTIVE_USER} TO {owner}")).map(drop)
     }
 
-    fn send(&self, session: &mut Dialog, changes: &[u8]) -> Result<(), Report> {
+    fn send(&self, session: &mut AutonomousConnection, changes: &[u8]) -> Result<(), Report> {
         send(session, self.table, changes)
     }
 }
 
-fn send(session: &mut Dialog, table: ReplicatedTable, changes: &[u8]) -> Result<(), Report> {
+fn send(
+    session: &mut AutonomousConnection,
+    table: ReplicatedTable,
+    changes: &[u8],
+) -> Result<(), Report> {
     if changes.is_empty() {
         return Ok(());
     }

@@ -22,7 +22,7 @@ use super::refusal::unexpected;
 use super::{buffer, copy, position};
 use crate::catalog::{ActingAs, Member, forget_registry, is_installed, last_table_id, registry};
 use crate::node::identity::my_identity_if_any;
-use crate::node::incarnation::present_life;
+use crate::node::incarnation::current_incarnation;
 use crate::node::{log_client, worker};
 use crate::tables::replicated::apply_own;
 use crate::txn::gate;
@@ -66,7 +66,7 @@ pub extern "C-unwind" fn shardman_row_log_main(_argument: pg_sys::Datum) {
     let Ok(log) = BackgroundWorker::get_extra().parse().map(RowLogId) else { return };
     let Some(slot) = progress::slot(log) else { return };
     let mut applier =
-        Applier { log, slot, seen: RowLogPosition::default(), reported: None, trouble: None };
+        Applier { log, slot, seen: RowLogPosition::default(), reported: None, last_error: None };
     let begun = catching_errors(|| {
         lock(log);
         Ok(())
@@ -110,7 +110,7 @@ struct Applier {
     seen: RowLogPosition,
     reported: Option<(RowLogPosition, Instant)>,
     /// What the log was told last.
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 impl Applier {
@@ -125,7 +125,7 @@ impl Applier {
                     Some(detail) => format!("{}: {detail}", report.message),
                     None => report.message.clone(),
                 };
-                self.note_trouble(Some(message));
+                self.note_error(Some(message));
                 catching_errors(|| {
                     pause(AGAIN);
                     Ok(())
@@ -160,7 +160,7 @@ impl Applier {
         } else {
             self.bring_about(entries, &own)?;
         }
-        self.note_trouble(None);
+        self.note_error(None);
         self.report(me)?;
         Ok(true)
     }
@@ -216,7 +216,7 @@ impl Applier {
     /// does unless something happens to it.
     fn is_about_to_commit(&self, at: RowLogPosition, accepted: &Accepted) -> Result<bool, Report> {
         let is_decided = accepted.settled == Settled::Committed;
-        let is_running = is_decided && accepted.transaction.life == present_life();
+        let is_running = is_decided && accepted.transaction.incarnation == current_incarnation();
         catching_errors(|| Ok(is_running && progress::wait_for(self.log, at, OWN_COMMIT)))
     }
 
@@ -224,7 +224,7 @@ impl Applier {
     /// for one that is at it.
     fn is_done(&self, at: RowLogPosition, accepted: &Accepted) -> Result<bool, Report> {
         let transaction = accepted.transaction;
-        if transaction.life == present_life() {
+        if transaction.incarnation == current_incarnation() {
             in_transaction(|| {
                 // SAFETY: an id of this server's present life; the guarded call
                 // answers to SIGTERM.
@@ -301,8 +301,8 @@ impl Applier {
     }
 
     /// Shows why this node does not go on, or that it does.
-    fn note_trouble(&mut self, message: Option<String>) {
-        if self.trouble == message {
+    fn note_error(&mut self, message: Option<String>) {
+        if self.last_error == message {
             return;
         }
         if let Some(message) = &message {
@@ -311,9 +311,9 @@ impl Applier {
         let Ok(Some(identity)) = my_identity_if_any() else { return };
         let (node, log) = (identity.node_id, self.log);
         // Without a majority it is told when there is one.
-        let told = propose(RowLogCommand::NoteTrouble { node, log, message: message.clone() });
+        let told = propose(RowLogCommand::NoteError { node, log, message: message.clone() });
         if told.is_ok() {
-            self.trouble = message;
+            self.last_error = message;
         }
     }
 }

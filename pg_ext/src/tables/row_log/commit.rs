@@ -31,14 +31,14 @@ use super::refusal::{no_majority, refused, unexpected};
 use super::{buffer, position, progress};
 use crate::node::backend_slot::my_place;
 use crate::node::identity::my_identity;
-use crate::node::incarnation::present_life;
+use crate::node::incarnation::current_incarnation;
 use crate::node::log_client;
 use crate::schema_change::other_than_logs;
 use crate::txn::sync_commit::wait;
 
 /// How long to ask again for an answer that was lost, and how long to wait for
 /// the entries before this one.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Before asking again: a worker that is being started refuses at once.
 const AGAIN: Duration = Duration::from_millis(50);
 
@@ -140,7 +140,7 @@ fn decide() -> Result<(), Report> {
     }
     let transaction = TransactionName {
         coordinator: my_identity()?.node_id,
-        life: present_life(),
+        incarnation: current_incarnation(),
         // SAFETY: it has written rows; guarded.
         xid: unsafe { pg_sys::GetTopFullTransactionId() }.value,
     };
@@ -188,7 +188,7 @@ fn decide() -> Result<(), Report> {
 
 /// Has the log take the changes of a large part in before the entry.
 fn bring(transaction: TransactionName, part: &mut RowPart) -> Result<(), Report> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let changes = std::mem::take(&mut part.changes.0);
     for piece in changes.chunks(PIECE_BYTES) {
         let (log, number) = (part.log, part.pieces);
@@ -220,7 +220,7 @@ fn bring(transaction: TransactionName, part: &mut RowPart) -> Result<(), Report>
 /// that it brings its own about.
 fn take_turn(positions: &[(RowLogId, RowLogPosition)]) -> Result<(), Report> {
     for (log, at) in positions {
-        if !progress::wait_for(*log, at.previous(), PATIENCE) {
+        if !progress::wait_for(*log, at.previous(), TIMEOUT) {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
                 format!(
@@ -238,7 +238,7 @@ fn append(
     request: &Request,
     kind: RowEntryKind,
 ) -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut may_be_in = false;
     loop {
         let error = match log_client::try_ask(request) {

@@ -15,7 +15,7 @@ use raft::{Request, Response};
 use super::{position, progress};
 use crate::catalog::{Member, ReplicatedTable, registry};
 use crate::node::log_client;
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 use crate::tables::replicated::bring_up_to_date;
 
@@ -68,7 +68,7 @@ fn fetch_from(
     member: &Member,
     tables: &[Owned],
 ) -> Result<Option<RowLogPosition>, Report> {
-    let mut session = Dialog::open_bounded_member_session(member, BOUND)?;
+    let mut session = AutonomousConnection::open_member_session_within(member, BOUND)?;
     session.rows("BEGIN ISOLATION LEVEL REPEATABLE READ")?;
     let there = session.value(&format!("SELECT shardman.local_log_position({log})"))?;
     let there = RowLogPosition(there.parse().unwrap_or_default());
@@ -90,7 +90,11 @@ fn fetch_from(
 }
 
 /// Images mean something only between tables of the same shape, and a table that is made here later would stay empty.
-fn check_tables(session: &mut Dialog, log: RowLogId, tables: &[Owned]) -> Result<(), Report> {
+fn check_tables(
+    session: &mut AutonomousConnection,
+    log: RowLogId,
+    tables: &[Owned],
+) -> Result<(), Report> {
     let there = session.column(&format!(
         "SELECT pg_catalog.concat(table_id, ' ', shape) FROM shardman.replicated_table
          WHERE log_id OPERATOR(pg_catalog.=) {log}"

@@ -21,7 +21,7 @@ use crate::node::log_client;
 use crate::schema_change::{self, send};
 
 /// For this node to apply what was accepted before.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The running transaction, which may change the schema, is about to change the
 /// table: no more rows are accepted, and all nodes apply those that were. To be
@@ -95,7 +95,7 @@ fn set_fence(table: ReplicatedTable, log: RowLogId, token: TokenId) -> Result<()
     };
     reach(log, table.table_id, tail, token)?;
     let table = table.table_id;
-    send::tell_all(&NodeCommand::ReachRowLog { log, table, position: tail, shape: token })
+    send::send_to_all(&NodeCommand::ReachRowLog { log, table, position: tail, shape: token })
 }
 
 /// The same if the table, or that of the index, is one with a log.
@@ -178,7 +178,7 @@ pub fn reach(
     shape: TokenId,
 ) -> Result<(), Report> {
     // A node that needs a copy of the rows gets them as the table is by then.
-    if !copy::is_due(log) && !progress::wait_for(log, tail, PATIENCE) {
+    if !copy::is_due(log) && !progress::wait_for(log, tail, TIMEOUT) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
             "timed out while waiting for a node to apply the log of the table",

@@ -17,7 +17,7 @@ use super::{applier, progress};
 use crate::catalog;
 use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::log_client;
-use crate::node::worker::{LastTrouble, end_orphans, has_ended};
+use crate::node::worker::{LastError, end_orphans, has_ended};
 use crate::txn::deadlock::{self, give_way};
 
 /// Between two looks at what logs there are.
@@ -28,7 +28,7 @@ const WATCH: Duration = Duration::from_millis(50);
 /// somebody is in its, in milliseconds.
 const LONG: u64 = 100;
 /// Who neither ends nor runs anything loses its connection after this time.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What one look leaves to the next.
 #[derive(Default)]
@@ -37,7 +37,7 @@ pub struct Launcher {
     /// Since when a process has been in the way.
     in_the_way: HashMap<i32, Instant>,
     looked: Option<Instant>,
-    trouble: LastTrouble,
+    last_error: LastError,
 }
 
 impl Launcher {
@@ -52,7 +52,7 @@ impl Launcher {
         if self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
             self.looked = Some(Instant::now());
             let done = self.look();
-            self.trouble.note("could not look at logs", done);
+            self.last_error.note("could not look at logs", done);
         }
         if self.workers.is_empty() {
             return LOOK;
@@ -114,7 +114,7 @@ impl Launcher {
             let since = *self.in_the_way.entry(pid).or_insert_with(Instant::now);
             if !is_idle {
                 give_way(pid, "A log has decided about rows that the transaction holds.");
-            } else if since.elapsed() > PATIENCE {
+            } else if since.elapsed() > TIMEOUT {
                 log!(
                     "shardman: ending process {pid}, which idles in a transaction that a log cannot wait for"
                 );

@@ -93,12 +93,12 @@ pub fn advance(log: RowLogId, to: RowLogPosition) {
 
 /// Waits until this node has applied a log up to `wanted`, and says whether it
 /// has. Answers to cancel unless interrupts are held.
-pub fn wait_for(log: RowLogId, wanted: RowLogPosition, patience: Duration) -> bool {
+pub fn wait_for(log: RowLogId, wanted: RowLogPosition, timeout: Duration) -> bool {
     if position(log) >= wanted {
         return true;
     }
     let Some(memory) = row_logs() else { return false };
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     let bell = memory.moved.get();
     // SAFETY: as above; an error on the way, or the end of the transaction, takes
     // this process off the list.

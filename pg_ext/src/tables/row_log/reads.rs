@@ -24,7 +24,7 @@ use crate::tables::replicated::{is_applying, is_referential_check};
 use crate::txn::statement_snapshot::{self, renew_snapshot};
 
 /// How long a statement waits for this node to apply what it is to see.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Logs that the transaction has looked at, while its snapshot does not change.
 #[derive(Default)]
@@ -215,7 +215,7 @@ fn roll_forward(logs: &[RowLogId]) -> Result<Vec<(RowLogId, RowLogPosition)>, Re
     }
     let tails: Vec<_> = tails()?.into_iter().filter(|(log, _)| due.contains(log)).collect();
     for (log, tail) in &tails {
-        if !progress::wait_for(*log, *tail, PATIENCE) {
+        if !progress::wait_for(*log, *tail, TIMEOUT) {
             return Err(behind(*log, *tail));
         }
     }
@@ -228,7 +228,7 @@ pub fn roll_forward_to(log: RowLogId, wanted: RowLogPosition) -> Result<RowLogPo
     let tails = tails()?;
     let tail = tails.into_iter().find(|(it, _)| *it == log).map(|(_, tail)| tail);
     let wanted = wanted.min(tail.unwrap_or_default());
-    match progress::wait_for(log, wanted, PATIENCE) {
+    match progress::wait_for(log, wanted, TIMEOUT) {
         true => Ok(progress::position(log)),
         false => Err(behind(log, wanted)),
     }
@@ -268,17 +268,17 @@ fn check_snapshot(log: RowLogId, tail: RowLogPosition) -> Result<(), Report> {
 }
 
 fn behind(log: RowLogId, tail: RowLogPosition) -> Report {
-    let trouble = match log_client::ask(&Request::RowLogs) {
+    let last_error = match log_client::ask(&Request::RowLogs) {
         Ok(Response::RowLogs(view)) => {
             let me = identity::my_identity().ok().map(|identity| identity.node_id);
             view.logs.into_iter().find(|it| it.id == log).and_then(|it| {
-                it.troubles.into_iter().find(|(node, _)| Some(*node) == me).map(|(_, why)| why)
+                it.errors.into_iter().find(|(node, _)| Some(*node) == me).map(|(_, why)| why)
             })
         }
         _ => None,
     };
     let at = progress::position(log);
-    let why = trouble.map(|why| format!(" It stands because of: {why}.")).unwrap_or_default();
+    let why = last_error.map(|why| format!(" It stands because of: {why}.")).unwrap_or_default();
     Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         "this node could not apply a log in time",

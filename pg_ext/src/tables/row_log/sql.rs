@@ -131,15 +131,15 @@ fn states() -> Result<pgrx::JsonB, Report> {
             log.applied.iter().map(|(node, at)| (node.to_string(), at.0)).collect();
         // The others tell now and then; this node knows.
         applied.insert(me.to_string(), progress::position(log.id).0);
-        let troubles = log.troubles.iter().map(|(node, why)| format!("node {node}: {why}"));
-        let troubles: Vec<_> = troubles.collect();
+        let errors = log.errors.iter().map(|(node, why)| format!("node {node}: {why}"));
+        let errors: Vec<_> = errors.collect();
         serde_json::json!({
             "log_id": log.id,
             "name": log.name,
             "last_position": log.tail,
             "truncated": log.truncated,
             "applied": applied,
-            "last_error": (!troubles.is_empty()).then(|| troubles.join("; ")),
+            "last_error": (!errors.is_empty()).then(|| errors.join("; ")),
         })
     });
     Ok(pgrx::JsonB(serde_json::Value::from_iter(logs)))

@@ -18,7 +18,7 @@ use pgrx::pg_sys::{Datum, FunctionCallInfo, Oid};
 use pgrx::prelude::*;
 
 use super::entry::{Entry, Value, check_portable, entry_of, row_of};
-use super::flush::{self, Deed};
+use super::flush::{self, Operation};
 use super::key::{Key, keys_of};
 use super::lookup::for_plans_only;
 use super::{claims, queries};
@@ -103,7 +103,7 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
     let updates = matches!(action, Action::Update | Action::UpdateInPlace);
     let mut missed = None;
     loop {
-        if flush::run(key, Deed::InsertUnlessThere, &[entry])? == 1 {
+        if flush::run(key, Operation::InsertUnlessThere, &[entry])? == 1 {
             claims::note(key, entry.clone());
             return Ok(None);
         }
@@ -125,7 +125,7 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
                 return Ok(Some(rival));
             }
             if claims::take(key, &rival) {
-                flush::run(key, Deed::Delete, &[&rival])?;
+                flush::run(key, Operation::Delete, &[&rival])?;
                 continue;
             }
         }

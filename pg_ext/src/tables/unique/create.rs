@@ -35,7 +35,7 @@ pub fn is_making() -> bool {
 }
 
 /// What keeps a key, as the catalogues have it.
-pub struct Keeper {
+pub struct KeyTrigger {
     rel: Oid,
     /// Of the trigger for rows.
     pub name: String,
@@ -51,7 +51,7 @@ pub struct Keeper {
 }
 
 /// Those of a table; for none, those of all tables whose index is gone.
-pub fn keepers(rel: Option<Oid>) -> Result<Vec<Keeper>, Report> {
+pub fn keepers(rel: Option<Oid>) -> Result<Vec<KeyTrigger>, Report> {
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,
         "SELECT t.tgrelid, k.name, k.index::pg_catalog.oid, k.kept_in, t.tgattr, shardman.changes_rows_before_update(k.rel), o.is_enabled
@@ -66,7 +66,7 @@ pub fn keepers(rel: Option<Oid>) -> Result<Vec<Keeper>, Report> {
         let text = |at: usize| row[at].as_deref().unwrap_or_default();
         let oid = |at| Oid::from(text(at).parse::<u32>().unwrap_or_default());
         let watched: Vec<_> = text(4).split(' ').filter_map(|number| number.parse().ok()).collect();
-        Keeper {
+        KeyTrigger {
             rel: oid(0),
             name: text(1).to_owned(),
             index: oid(2),
@@ -79,7 +79,7 @@ pub fn keepers(rel: Option<Oid>) -> Result<Vec<Keeper>, Report> {
     Ok(rows.iter().map(read).collect())
 }
 
-impl Keeper {
+impl KeyTrigger {
     /// The names of the trigger for rows, and of that for TRUNCATE.
     pub fn triggers(&self) -> [String; 2] {
         [self.name.clone(), format!("truncate_{}", self.kept_in)]
@@ -170,7 +170,7 @@ pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
         check(&key, row[1].clone())?;
         make(key)?;
     }
-    keepers(Some(rel))?.iter().try_for_each(Keeper::follow_triggers)
+    keepers(Some(rel))?.iter().try_for_each(KeyTrigger::follow_triggers)
 }
 
 fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
@@ -349,7 +349,7 @@ pub fn drop_lost() -> Result<(), Report> {
     if !has_schema() {
         return Ok(());
     }
-    keepers(None)?.iter().try_for_each(Keeper::remove)?;
+    keepers(None)?.iter().try_for_each(KeyTrigger::remove)?;
     let statements = queries::look_up::<Vec<String>>(
         "SELECT pg_catalog.array_agg(pg_catalog.format('DROP TABLE shardman_unique.%I', c.relname))
          FROM pg_catalog.pg_class AS c
@@ -365,7 +365,7 @@ pub fn drop_lost() -> Result<(), Report> {
 pub fn leave_out_triggers(rel: Oid, definition: &mut TableDefinition) -> Result<(), Report> {
     // Names are then quoted as in the definition, whatever `quote_all_identifiers` says.
     let _acting = ActingAs::owner_of_the_catalogs();
-    for name in keepers(Some(rel))?.iter().flat_map(Keeper::triggers) {
+    for name in keepers(Some(rel))?.iter().flat_map(KeyTrigger::triggers) {
         let trigger = format!(" TRIGGER {}", pgrx::spi::quote_identifier(name));
         let is_its =
             |sql: &str| sql.starts_with(&format!("CREATE{trigger} ")) || sql.ends_with(&trigger);

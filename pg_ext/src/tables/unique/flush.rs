@@ -28,7 +28,7 @@ const MOST_CONDITIONS: usize = 32;
 
 /// What is done with rows of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Deed {
+pub enum Operation {
     /// Fails if it is there.
     Insert,
     /// Unless it is there; waits for a transaction that is writing the same.
@@ -132,7 +132,9 @@ fn write(by_key: &[Vec<Rc<Change>>]) -> Result<(), Report> {
 
 /// Fails if another row has one of the values.
 pub fn insert(key: &Key, come: &[&Entry]) -> Result<(), Report> {
-    in_parts(come, MOST_VALUES / key.columns.len(), |rows| run(key, Deed::Insert, rows).map(drop))
+    in_parts(come, MOST_VALUES / key.columns.len(), |rows| {
+        run(key, Operation::Insert, rows).map(drop)
+    })
 }
 
 /// A row that another transaction has written may be visible while what it means for the key is
@@ -151,7 +153,9 @@ fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
     let most = if key.width == 1 { MOST_VALUES } else { MOST_CONDITIONS };
     in_parts(gone, most, |rows| {
         let found: HashSet<_> =
-            run_and_take(key, Deed::Delete, rows, || queries::entries(key))?.into_iter().collect();
+            run_and_take(key, Operation::Delete, rows, || queries::entries(key))?
+                .into_iter()
+                .collect();
         let own: HashSet<_> = rows.iter().copied().collect();
         // Entries are deleted by their keys alone, so these may be of other rows.
         insert(key, &found.iter().filter(|it| !own.contains(it)).collect::<Vec<_>>())?;
@@ -162,8 +166,8 @@ fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
 /// Deletes an entry that was not found as it is. If it has not been written yet, a running statement has
 /// still to note its row, and the value may be another row's until then.
 fn delete_one(key: &Key, gone: &Entry) -> Result<(), Report> {
-    let was_free = run(key, Deed::InsertUnlessThere, &[gone])? == 1;
-    let found = run_and_take(key, Deed::Delete, &[gone], || queries::entries(key))?;
+    let was_free = run(key, Operation::InsertUnlessThere, &[gone])? == 1;
+    let found = run_and_take(key, Operation::Delete, &[gone], || queries::entries(key))?;
     let others: Vec<_> = found.iter().filter(|it| it[key.width..] != gone[key.width..]).collect();
     if was_free || !others.is_empty() {
         missing::note(key, gone);
@@ -188,20 +192,20 @@ fn in_parts(
 }
 
 /// Returns how many rows it has changed.
-pub fn run(key: &Key, deed: Deed, rows: &[&Entry]) -> Result<u64, Report> {
-    run_and_take(key, deed, rows, queries::count)
+pub fn run(key: &Key, operation: Operation, rows: &[&Entry]) -> Result<u64, Report> {
+    run_and_take(key, operation, rows, queries::count)
 }
 
 fn run_and_take<R>(
     key: &Key,
-    deed: Deed,
+    operation: Operation,
     rows: &[&Entry],
     take: impl FnOnce() -> R,
 ) -> Result<R, Report> {
-    let width = if deed == Deed::Delete { key.width } else { key.columns.len() };
+    let width = if operation == Operation::Delete { key.width } else { key.columns.len() };
     let values = rows.iter().flat_map(|row| key.columns.iter().zip(&row[..width]));
     let acting = ActingAs::owner_of_the_catalogs();
-    queries::run_with(acting, statement(key, deed, rows), values, take)
+    queries::run_with(acting, statement(key, operation, rows), values, take)
 }
 
 /// That a row of the key's table has the key of an entry, whose values are the parameters after so many.
@@ -214,28 +218,28 @@ pub fn condition(key: &Key, entry: &Entry, before: usize) -> String {
     (1..).zip(own).map(compare).collect::<Vec<_>>().join(" AND ")
 }
 
-fn statement(key: &Key, deed: Deed, rows: &[&Entry]) -> String {
+fn statement(key: &Key, operation: Operation, rows: &[&Entry]) -> String {
     let (kept_in, count, columns) = (&key.kept_in, rows.len(), key.columns.len());
     let row = |at: usize| (1..=columns).map(move |column| at * columns + column);
     let list = |items: Vec<String>, between: &str| items.join(between);
-    match deed {
-        Deed::Delete if key.width == 1 && count > 1 && !key.columns[0].is_array => {
+    match operation {
+        Operation::Delete if key.width == 1 && count > 1 && !key.columns[0].is_array => {
             let values = list((1..=count).map(|at| format!("${at}")).collect(), ", ");
             let equals = &key.columns[0].equals;
             format!("DELETE FROM {kept_in} WHERE k1 {equals} ANY (ARRAY[{values}]) RETURNING *")
         }
-        Deed::Delete => {
+        Operation::Delete => {
             let equal = |at: usize| format!("({})", condition(key, rows[at], at * key.width));
             let wanted = list((0..count).map(equal).collect(), " OR ");
             format!("DELETE FROM {kept_in} WHERE {wanted} RETURNING *")
         }
-        Deed::Insert | Deed::InsertUnlessThere => {
+        Operation::Insert | Operation::InsertUnlessThere => {
             let values = |at| {
                 format!("({})", list(row(at).map(|value| format!("${value}")).collect(), ", "))
             };
             let rows = list((0..count).map(values).collect(), ", ");
-            let unless = match deed {
-                Deed::InsertUnlessThere => " ON CONFLICT DO NOTHING",
+            let unless = match operation {
+                Operation::InsertUnlessThere => " ON CONFLICT DO NOTHING",
                 _ => "",
             };
             format!("INSERT INTO {kept_in} VALUES {rows}{unless}")
@@ -295,7 +299,7 @@ impl Drop for Written<'_> {
 ///
 /// # Safety
 /// `report` is a copy of the open report, about a violated constraint.
-pub unsafe fn speak_the_users(report: &ErrorData) {
+pub unsafe fn rewrite_constraint_names(report: &ErrorData) {
     const SCHEMA_NAME: c_int = b's' as c_int;
     const TABLE_NAME: c_int = b't' as c_int;
     const CONSTRAINT_NAME: c_int = b'n' as c_int;

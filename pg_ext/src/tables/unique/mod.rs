@@ -33,7 +33,7 @@ pub use create::{
     computes_key_from, has_keys, keep_new_keys, leave_out_triggers, rebuild,
     rebuild_after_truncate, tables_of_keys,
 };
-pub use flush::{end_statement, is_writing, set_constraints, speak_the_users, write_down};
+pub use flush::{end_statement, is_writing, rewrite_constraint_names, set_constraints, write_down};
 pub use key::equality_of;
 pub use lookup::{begin_planning, end_planning, to_look_up};
 pub use queries::{Sees, run_kept_as};

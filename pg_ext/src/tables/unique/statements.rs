@@ -10,7 +10,9 @@ use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 
-use super::create::{Keeper, drop_lost, has_keys, has_schema, is_making, keep_new_keys, keepers};
+use super::create::{
+    KeyTrigger, drop_lost, has_keys, has_schema, is_making, keep_new_keys, keepers,
+};
 use super::flush::write_down_table;
 use super::key::keys_of;
 use crate::catalog::own_work::OwnWork;
@@ -23,7 +25,7 @@ pub enum Later {
     /// It creates this table.
     NewTable(*mut pg_sys::RangeVar),
     /// It changes a sharded table, which had these keys.
-    Table(Oid, Vec<Keeper>),
+    Table(Oid, Vec<KeyTrigger>),
     /// It may take tables or indexes.
     DropLost,
 }
@@ -151,8 +153,8 @@ fn sharded(rel: Option<Oid>) -> Result<Option<Oid>, Report> {
 unsafe fn release_columns(
     statement: *mut pg_sys::AlterTableStmt,
     rel: Oid,
-    kept: Vec<Keeper>,
-) -> Result<Vec<Keeper>, Report> {
+    kept: Vec<KeyTrigger>,
+) -> Result<Vec<KeyTrigger>, Report> {
     use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn};
     // SAFETY: the caller's; these commands name a column.
     let changed: Vec<_> = unsafe {

@@ -44,7 +44,7 @@ struct Known {
 #[derive(Default)]
 struct Look {
     /// What an operator should know.
-    troubles: Vec<String>,
+    errors: Vec<String>,
     is_beside_a_change: bool,
 }
 
@@ -68,8 +68,8 @@ fn detect_deadlocks() {
     while worker::wait(INTERVAL) {
         worker::reread_settings();
         // Sessions are opened while there is still time.
-        let patience = deadlock_timeout();
-        let waits = long_waits(patience / 2);
+        let timeout = deadlock_timeout();
+        let waits = long_waits(timeout / 2);
         if waits.iter().any(|(wait, _)| !known.contains_key(wait)) {
             prepare(&mut observers);
         }
@@ -80,24 +80,24 @@ fn detect_deadlocks() {
         }
         let waits: Vec<_> = waits
             .into_iter()
-            .filter(|(_, waited)| *waited >= patience)
+            .filter(|(_, waited)| *waited >= timeout)
             .map(|(wait, _)| wait)
             .collect();
         if !is_any_due(&mut known, &waits) {
             continue;
         }
-        let Look { troubles, is_beside_a_change } = look(&mut observers).unwrap_or_else(|report| {
-            let troubles = vec![format!("could not look for deadlocks: {}", report.message)];
-            Look { troubles, ..Look::default() }
+        let Look { errors, is_beside_a_change } = look(&mut observers).unwrap_or_else(|report| {
+            let errors = vec![format!("could not look for deadlocks: {}", report.message)];
+            Look { errors, ..Look::default() }
         });
         if is_beside_a_change {
             let due = Instant::now() + BESIDE_A_CHANGE;
             known.values_mut().for_each(|known| *known = Known { due, pause: AGAIN });
         }
         // The same trouble is told once, not with every look.
-        if troubles != told {
-            troubles.iter().for_each(|trouble| warning!("shardman: {trouble}"));
-            told = troubles;
+        if errors != told {
+            errors.iter().for_each(|last_error| warning!("shardman: {last_error}"));
+            told = errors;
         }
     }
 }
@@ -109,7 +109,7 @@ fn deadlock_timeout() -> Duration {
 
 /// The waits of this node's distributed transactions that have gone on for
 /// some time, and for how long. Raises nothing and takes no lock.
-fn long_waits(patience: Duration) -> Vec<(Wait, Duration)> {
+fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
     let mut found = Vec::new();
     // SAFETY: the first PGPROCs are the backends', as many as there are places;
     // they are never freed, and what is read of them may change any time: it
@@ -126,7 +126,7 @@ fn long_waits(patience: Duration) -> Vec<(Wait, Duration)> {
             // What it holds and what it waits for are seldom on one server.
             if let Some(since) = place.and_then(Place::schema_since).filter(|since| *since != 0) {
                 let waited = Duration::from_micros(u64::try_from(now - since).unwrap_or(0));
-                if waited >= patience {
+                if waited >= timeout {
                     found.push((((*process).pid, since), waited));
                 }
                 continue;
@@ -140,7 +140,7 @@ fn long_waits(patience: Duration) -> Vec<(Wait, Duration)> {
                 continue;
             }
             let waited = Duration::from_micros(u64::try_from(now - since).unwrap_or(0));
-            if waited < patience {
+            if waited < timeout {
                 continue;
             }
             let leader = (*process).lockGroupLeader;
@@ -182,7 +182,7 @@ fn look(observers: &mut Observers) -> Result<Look, Report> {
     let graph = WaitGraph::join(&first.reports);
     let is_beside_a_change = graph.schema_holder().is_some();
     if graph.deadlocks().is_empty() {
-        return Ok(Look { troubles: first.troubles, is_beside_a_change });
+        return Ok(Look { errors: first.errors, is_beside_a_change });
     }
     let second = round(observers)?;
     let graph = graph.standing(&WaitGraph::join(&second.reports));
@@ -200,7 +200,7 @@ fn look(observers: &mut Observers) -> Result<Look, Report> {
             );
         }
     }
-    Ok(Look { troubles: second.troubles, is_beside_a_change })
+    Ok(Look { errors: second.errors, is_beside_a_change })
 }
 
 /// Opens the sessions that a look will need.

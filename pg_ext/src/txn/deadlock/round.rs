@@ -13,11 +13,11 @@ use pgrx::spi::quote_literal;
 use super::victim;
 use crate::catalog::{Member, registry};
 use crate::node::identity::my_identity_if_any;
-use crate::rpc::autonomous::Dialog;
-use crate::rpc::autonomous_pool::Dialogs;
+use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::autonomous_pool::AutonomousPool;
 
 /// For one answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// For opening a session, which takes longer than an answer on a busy node.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that did not answer is left out for this time: its transactions wait
@@ -29,7 +29,7 @@ const LOCKS: &str = "SELECT shardman.local_locks()::pg_catalog.text";
 /// Sessions with the other nodes, kept from round to round.
 #[derive(Default)]
 pub struct Observers {
-    sessions: Dialogs,
+    sessions: AutonomousPool,
     absent: HashMap<NodeId, Instant>,
 }
 
@@ -39,7 +39,7 @@ pub struct Answers {
     /// Of each node that answered, ours too.
     pub answers: Vec<(NodeId, String)>,
     /// Nodes that did not, and why.
-    pub troubles: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// What came of a look at all locks.
@@ -48,7 +48,7 @@ pub struct Round {
     /// One report of each node that answered, ours too.
     pub reports: Vec<NodeReport>,
     /// Nodes that did not, and why.
-    pub troubles: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 impl Observers {
@@ -70,24 +70,20 @@ impl Observers {
     /// All nodes' lock waits. Must run in a transaction with a snapshot, a new
     /// one for each round.
     pub fn look(&mut self) -> Result<Round, Report> {
-        let Answers { answers, troubles } = self.ask_all(LOCKS)?;
+        let Answers { answers, errors } = self.ask_all(LOCKS)?;
         let reports =
             answers.iter().map(|(_, text)| read_answer(text)).collect::<Result<_, _>>()?;
-        Ok(Round { reports, troubles })
+        Ok(Round { reports, errors })
     }
 
     /// Asks all nodes at the same time for the one value of a query. Must run
     /// in a transaction with a snapshot.
     pub fn ask_all(&mut self, question: &str) -> Result<Answers, Report> {
-        self.ask_all_within(question, PATIENCE)
+        self.ask_all_within(question, TIMEOUT)
     }
 
     /// The same where an answer may take longer.
-    pub fn ask_all_within(
-        &mut self,
-        question: &str,
-        patience: Duration,
-    ) -> Result<Answers, Report> {
+    pub fn ask_all_within(&mut self, question: &str, timeout: Duration) -> Result<Answers, Report> {
         let mut all = Answers::default();
         let Some(identity) = my_identity_if_any()? else { return Ok(all) };
         let registry = registry()?;
@@ -99,16 +95,16 @@ impl Observers {
             }
             match self.session(member).and_then(|session| session.send(question)) {
                 Ok(ticket) => asked.push((member, ticket)),
-                Err(report) => all.troubles.push(self.note_absence(member, report)),
+                Err(report) => all.errors.push(self.note_absence(member, report)),
             }
         }
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let own = Spi::get_one::<String>(question)?.unwrap_or_default();
         all.answers.push((identity.node_id, own));
         for (member, ticket) in asked {
             match self.answer(member, ticket, question, deadline) {
                 Ok(text) => all.answers.push((member.id, text)),
-                Err(report) => all.troubles.push(self.note_absence(member, report)),
+                Err(report) => all.errors.push(self.note_absence(member, report)),
             }
         }
         Ok(all)
@@ -126,7 +122,7 @@ impl Observers {
         let detail = quote_literal(&detail);
         let sql = format!("SELECT shardman.end_wait({pid}, {since}, {detail})");
         let ticket = session.send(&sql)?;
-        let rows = session.receive(ticket, &sql, Some(Instant::now() + PATIENCE))?;
+        let rows = session.receive(ticket, &sql, Some(Instant::now() + TIMEOUT))?;
         Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
     }
 
@@ -134,9 +130,10 @@ impl Observers {
         self.absent.get(&node).is_some_and(|since| since.elapsed() < ABSENCE)
     }
 
-    fn session(&mut self, member: &Member) -> Result<&mut Dialog, Report> {
-        self.sessions
-            .get(member, |member| Dialog::open_bounded_member_session(member, LOGIN_TIMEOUT))
+    fn session(&mut self, member: &Member) -> Result<&mut AutonomousConnection, Report> {
+        self.sessions.get(member, |member| {
+            AutonomousConnection::open_member_session_within(member, LOGIN_TIMEOUT)
+        })
     }
 
     fn answer(

@@ -142,7 +142,7 @@ fn on_all_nodes(
             .raise()
     }
     let all = Observers::default().ask_all_within(&query, timeout).or_raise();
-    all.troubles.iter().for_each(|trouble| warning!("{trouble}"));
+    all.errors.iter().for_each(|last_error| warning!("{last_error}"));
     let answers = all.answers.into_iter().map(|(node, text)| {
         // An answer that is NULL comes as an empty text.
         let answer = if text.is_empty() { Value::Null } else { read_answer(&text).or_raise() };
@@ -242,7 +242,7 @@ fn all_lock_waits() -> TableIterator<
     ),
 > {
     let round = Observers::default().look().or_raise();
-    round.troubles.iter().for_each(|trouble| warning!("{trouble}"));
+    round.errors.iter().for_each(|last_error| warning!("{last_error}"));
     let graph = WaitGraph::join(&round.reports);
     let rows: Vec<Edge> = graph
         .edges()

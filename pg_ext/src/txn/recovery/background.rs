@@ -70,7 +70,7 @@ fn recover() {
             }
             pass::run(&mut sessions)
         }));
-        let troubles = match done {
+        let errors = match done {
             Ok(tally) => {
                 if tally.finished > 0 {
                     log!("shardman: finished {} prepared transactions", tally.finished);
@@ -80,14 +80,14 @@ fn recover() {
                     gate::settle(incident);
                 }
                 passes.note(begun, at_this_pass);
-                tally.troubles
+                tally.errors
             }
             Err(report) => vec![format!("recovery did not look everywhere: {}", report.message)],
         };
         // The same trouble is told once, not every two seconds.
-        if troubles != told {
-            troubles.iter().for_each(|trouble| warning!("shardman: {trouble}"));
-            told = troubles;
+        if errors != told {
+            errors.iter().for_each(|last_error| warning!("shardman: {last_error}"));
+            told = errors;
         }
     }
 }

@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 
 use cluster::NodeId;
 use cluster::sharding::REPLICA_SCHEMA;
-use cluster::txn::{Gid, Life, TransactionName};
+use cluster::txn::{Gid, Incarnation, TransactionName};
 use pg::Report;
 use pgrx::prelude::*;
 
@@ -44,7 +44,7 @@ pub fn record_commit(transaction: TransactionName, participants: &[NodeId]) -> R
         );
         let mut values = [
             pg_sys::Datum::from(transaction.coordinator.0 as i32),
-            pg_sys::Datum::from(transaction.life.0 as i64),
+            pg_sys::Datum::from(transaction.incarnation.0 as i64),
             pg_sys::Datum::from(transaction.xid as i64),
             pg_sys::Datum::from(nodes),
             pg_sys::Datum::from(0usize),
@@ -91,11 +91,11 @@ pub fn decisions() -> Result<Vec<Decision>, Report> {
 
 /// The row of one transaction, if there is one.
 pub fn decision_of(transaction: TransactionName) -> Result<Option<Decision>, Report> {
-    let TransactionName { coordinator, life, xid } = transaction;
+    let TransactionName { coordinator, incarnation, xid } = transaction;
     let found = read_decisions(&format!(
         "WHERE coordinator OPERATOR(pg_catalog.=) {coordinator}
            AND life OPERATOR(pg_catalog.=) {} AND xid OPERATOR(pg_catalog.=) {xid}",
-        life.0
+        incarnation.0
     ))?;
     Ok(found.into_iter().next())
 }
@@ -131,7 +131,7 @@ fn read_decisions_in(schema: &str, condition: &str) -> Result<Vec<Decision>, Rep
         Some(Decision {
             transaction: TransactionName {
                 coordinator: NodeId(field(0)?.parse().ok()?),
-                life: Life(field(1)?.parse().ok()?),
+                incarnation: Incarnation(field(1)?.parse().ok()?),
                 xid: field(2)?.parse().ok()?,
             },
             participants: nodes.into_iter().map(NodeId).collect(),
@@ -145,14 +145,19 @@ fn read_decisions_in(schema: &str, condition: &str) -> Result<Vec<Decision>, Rep
 /// look at [`decision_of`] afterwards. Waits for a PREPARE that is under way.
 pub fn promise_abort(gid: &Gid) -> Result<(), Report> {
     wait::wait_for_standby();
-    let TransactionName { coordinator, life, xid } = gid.transaction;
+    let TransactionName { coordinator, incarnation, xid } = gid.transaction;
     let nodes: Vec<_> = gid.participants.iter().map(|node| node.0 as i32).collect();
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
         "INSERT INTO shardman.commit_decision
          VALUES ($1, $2, $3, $4, pg_catalog.pg_current_xact_id(), pg_catalog.now())
          ON CONFLICT DO NOTHING",
-        &[(coordinator.0 as i32).into(), (life.0 as i64).into(), (xid as i64).into(), nodes.into()],
+        &[
+            (coordinator.0 as i32).into(),
+            (incarnation.0 as i64).into(),
+            (xid as i64).into(),
+            nodes.into(),
+        ],
     )?)
 }
 
@@ -174,7 +179,7 @@ pub fn forget(settled: &[TransactionName]) -> Result<(), Report> {
                 pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()))",
         &[
             column(|name| i64::from(name.coordinator.0)).into(),
-            column(|name| name.life.0 as i64).into(),
+            column(|name| name.incarnation.0 as i64).into(),
             column(|name| name.xid as i64).into(),
         ],
     )?)

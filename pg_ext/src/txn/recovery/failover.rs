@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use cluster::NodeId;
 use cluster::metadata::{FailoverOutcome, LogVersion, Metadata, MetadataCommand, ReplicaCommand};
-use cluster::txn::{Gid, Life, Listing};
+use cluster::txn::{Gid, Incarnation, Listing};
 use pg::Report;
 use pgrx::prelude::*;
 
@@ -41,19 +41,23 @@ pub fn decided_by_failover(gid: &Gid) -> Result<Option<bool>, Report> {
 
 /// Makes this node the promotion target of `failed`, unless the log has one already. Everything that
 /// was received from that node must have been applied.
-pub fn record_outcome(metadata: &Metadata, failed: NodeId, life: Life) -> Result<(), Report> {
+pub fn record_outcome(
+    metadata: &Metadata,
+    failed: NodeId,
+    incarnation: Incarnation,
+) -> Result<(), Report> {
     if metadata.version() < RECORDS_OUTCOMES || metadata.failover_outcome(failed).is_some() {
         return Ok(());
     }
     let target = my_identity()?.node_id;
-    let outcome = FailoverOutcome { target, life, committed: unfinished_commits(failed)? };
+    let outcome = FailoverOutcome { target, incarnation, committed: unfinished_commits(failed)? };
     let command = ReplicaCommand::RecordOutcome(outcome);
     propose(MetadataCommand::Replicas { node: failed, command })
 }
 
 /// The committed transactions of `failed` that may still be prepared somewhere. The others are left
 /// out to keep the log entry small.
-fn unfinished_commits(failed: NodeId) -> Result<BTreeSet<(Life, u64)>, Report> {
+fn unfinished_commits(failed: NodeId) -> Result<BTreeSet<(Incarnation, u64)>, Report> {
     let decided = replicated_decisions(failed)?;
     let (registry, mut sessions, mut listing) =
         (registry()?, Sessions::default(), Listing::default());
@@ -67,7 +71,7 @@ fn unfinished_commits(failed: NodeId) -> Result<BTreeSet<(Life, u64)>, Report> {
     let is_member = |node| registry.member(node).is_some();
     let unfinished =
         decided.iter().filter(|it| !listing.settles(it.transaction, &it.participants, is_member));
-    Ok(unfinished.map(|it| (it.transaction.life, it.transaction.xid)).collect())
+    Ok(unfinished.map(|it| (it.transaction.incarnation, it.transaction.xid)).collect())
 }
 
 /// Deletes this node's decision rows that its failover has overruled. To be committed before the node
@@ -109,7 +113,7 @@ pub fn decision_of_lost(gid: &Gid) -> Result<Option<bool>, Report> {
                  WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.>=) $2)",
         &[
             (gid.transaction.coordinator.0 as i32).into(),
-            (gid.transaction.life.0 as i64).into(),
+            (gid.transaction.incarnation.0 as i64).into(),
             (gid.transaction.xid as i64).into(),
         ],
     )?;

@@ -6,7 +6,7 @@ use pg::Report;
 use pgrx::prelude::*;
 use raft::{RaftState, Request, Response};
 
-use crate::node::incarnation::{is_remembered, present_life};
+use crate::node::incarnation::{current_incarnation, is_remembered};
 use crate::node::{log_client, serving};
 
 /// What became of a transaction that this node coordinates.
@@ -14,9 +14,9 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
     if let Some(outcome) = outcome_of_unrecognised()? {
         return Ok(outcome);
     }
-    let life = present_life();
-    let remembers_life = transaction.life == life
-        || is_remembered(transaction.life).map_err(|error| {
+    let incarnation = current_incarnation();
+    let remembers_incarnation = transaction.incarnation == incarnation
+        || is_remembered(transaction.incarnation).map_err(|error| {
             Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not read this server's lives")
                 .detail(error.to_string())
         })?;
@@ -28,7 +28,7 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
         let low = pg_sys::TransactionId::from(transaction.xid as u32);
         (next, is_recent && pg_sys::TransactionIdIsInProgress(low))
     };
-    let state = CoordinatorState { life, remembers_life, next_xid, is_running };
+    let state = CoordinatorState { incarnation, remembers_incarnation, next_xid, is_running };
     Ok(local_outcome(transaction, state))
 }
 
@@ -40,7 +40,7 @@ fn outcome_of_unrecognised() -> Result<Option<LocalOutcome>, Report> {
     }
     Ok(match log_client::try_ask(&Request::Status)? {
         Ok(Response::Status(status)) => match status.state {
-            RaftState::Barred(_) => Some(LocalOutcome::Unknown),
+            RaftState::Fenced(_) => Some(LocalOutcome::Unknown),
             RaftState::Unrecognised => Some(LocalOutcome::InProgress),
             _ => None,
         },

@@ -10,8 +10,8 @@ use pgrx::spi::quote_literal;
 
 use crate::catalog::Member;
 use crate::node::unconfirmed_commits::UNCONFIRMED_SETTING;
-use crate::rpc::autonomous::Dialog;
-use crate::rpc::autonomous_pool::Dialogs;
+use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::autonomous_pool::AutonomousPool;
 
 /// A participant younger than this is left to the backend that prepared it.
 pub const GRACE: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ pub struct Prepared {
 
 /// The sessions.
 #[derive(Default)]
-pub struct Sessions(Dialogs);
+pub struct Sessions(AutonomousPool);
 
 impl Sessions {
     /// Closes those with nodes that have left or have another address.
@@ -96,7 +96,8 @@ impl Sessions {
     }
 
     fn rows(&mut self, member: &Member, sql: &str) -> Result<Vec<Vec<Option<String>>>, Report> {
-        let open = |member: &Member| Dialog::open_bounded_member_session(member, BOUND);
+        let open =
+            |member: &Member| AutonomousConnection::open_member_session_within(member, BOUND);
         let session = self.0.get(member, open)?;
         let answer = session.rows(sql);
         // Whatever it was, the next request finds a session in good order.

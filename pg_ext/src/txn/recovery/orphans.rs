@@ -56,7 +56,7 @@ pub fn finish(pass: &mut Pass<'_>) -> Result<(), Report> {
 /// participant has, as far as anyone can tell from now on.
 pub fn decide_with_others(pass: &mut Pass<'_>, gid: &Gid) -> Verdict {
     // An unreadable file leaves it to an operator, as does a life that nobody has had.
-    if !is_forgotten(gid.transaction.life).unwrap_or(false) {
+    if !is_forgotten(gid.transaction.incarnation).unwrap_or(false) {
         return Verdict::Undecided;
     }
     let answers: Vec<_> = ask_others(pass, gid).into_iter().map(|(_, answer)| answer).collect();

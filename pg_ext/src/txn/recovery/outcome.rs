@@ -79,8 +79,10 @@ fn decided(gid: &Gid) -> Result<Option<Answer>, Report> {
 
 fn is_prepared_here(gid: &Gid) -> Result<bool, Report> {
     let transaction = gid.transaction;
-    let prefix =
-        format!("sc_{}_{}_{}_", transaction.coordinator, transaction.life.0, transaction.xid);
+    let prefix = format!(
+        "sc_{}_{}_{}_",
+        transaction.coordinator, transaction.incarnation.0, transaction.xid
+    );
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = Spi::get_one_with_args::<bool>(
         "SELECT EXISTS (SELECT FROM pg_catalog.pg_prepared_xacts

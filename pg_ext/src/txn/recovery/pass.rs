@@ -26,14 +26,14 @@ pub struct Tally {
     /// Parts committed or rolled back.
     pub finished: i64,
     /// What an operator should know, one line each.
-    pub troubles: Vec<String>,
+    pub errors: Vec<String>,
     /// What is left of this node's transactions.
     pub leftovers: Leftovers,
 }
 
 impl Default for Tally {
     fn default() -> Self {
-        Tally { finished: 0, troubles: Vec::new(), leftovers: Leftovers::None }
+        Tally { finished: 0, errors: Vec::new(), leftovers: Leftovers::None }
     }
 }
 
@@ -106,7 +106,7 @@ impl Pass<'_> {
                 if found.gid.transaction.coordinator == self.me {
                     self.tally.leftovers = Leftovers::Some;
                 }
-                self.tally.troubles.push(format!(
+                self.tally.errors.push(format!(
                     "could not finish transaction \"{}\" on node {}: {}",
                     found.gid, found.node, report.message
                 ));
@@ -133,8 +133,8 @@ impl Pass<'_> {
                     // A node that is down is looked at again in the next pass.
                     if !is_absence(&report) {
                         let Report { message, .. } = report;
-                        let trouble = format!("could not look at node {}: {message}", member.id);
-                        self.tally.troubles.push(trouble);
+                        let last_error = format!("could not look at node {}: {message}", member.id);
+                        self.tally.errors.push(last_error);
                     }
                 }
             }
@@ -191,7 +191,7 @@ impl Pass<'_> {
                 Verdict::Undecided => match orphans::decide_with_others(self, &found.gid) {
                     Verdict::Commit => self.finish(found, "COMMIT"),
                     Verdict::Rollback => self.finish(found, "ROLLBACK"),
-                    Verdict::Wait | Verdict::Undecided => self.tally.troubles.push(format!(
+                    Verdict::Wait | Verdict::Undecided => self.tally.errors.push(format!(
                         "transaction \"{}\" is prepared on node {}, and this node knows nothing of it",
                         found.gid, found.node
                     )),

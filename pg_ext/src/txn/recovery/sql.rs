@@ -13,7 +13,7 @@ use crate::node::identity::my_identity;
 #[pg_extern(sql = false)]
 fn recover_xacts() -> i64 {
     let tally = pass::run(&mut Sessions::default()).or_raise();
-    tally.troubles.iter().for_each(|trouble| warning!("{trouble}"));
+    tally.errors.iter().for_each(|last_error| warning!("{last_error}"));
     tally.finished
 }
 

@@ -98,7 +98,7 @@ impl Unblocker {
 
 /// False on a server that takes no part in the metadata log.
 fn is_any_failing_over() -> Result<bool, Report> {
-    let Ok(Response::ReplicaHolders(all)) = log_client::try_ask(&Request::ReplicaHolders)? else {
+    let Ok(Response::ReplicaNodes(all)) = log_client::try_ask(&Request::ReplicaNodes)? else {
         return Ok(false);
     };
     Ok(all.iter().any(|(.., it)| it.are_taking_over))

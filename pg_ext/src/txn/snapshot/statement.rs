@@ -15,7 +15,7 @@ use pg::transaction::isolation;
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::take::{Deed, at_one_instant, is_wanted};
+use super::take::{Operation, at_one_instant, is_wanted};
 use crate::catalog::{Registry, registry};
 use crate::node::identity;
 use crate::settings;
@@ -109,12 +109,12 @@ unsafe fn take_instant(
     at_one_instant(
         me,
         &others,
-        &Deed {
+        &Operation {
             there: &|all| Ok(all.take(&snapshot)?),
             // SAFETY: the caller's.
             here: &|| is_renewed.set(unsafe { renew_snapshot(statement) }),
             late: PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
-            may_begin_anew: node_participants() == 0,
+            may_restart: node_participants() == 0,
         },
     )?;
     // A snapshot that cannot be renewed belongs to the statement around, which has the instant.

@@ -63,7 +63,7 @@ pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
     at_one_instant(
         me,
         &others,
-        &Deed {
+        &Operation {
             // The first statement that needs a snapshot fixes it.
             there: &|all| Ok(all.send("SELECT 1")?.collect()?),
             // SAFETY: guarded; the first call in a transaction at this level fixes its snapshot.
@@ -71,13 +71,13 @@ pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
                 pg_sys::GetTransactionSnapshot();
             },
             late: PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
-            may_begin_anew: true,
+            may_restart: true,
         },
     )
 }
 
 /// What is done on all nodes while nothing is committed on any.
-pub struct Deed<'a> {
+pub struct Operation<'a> {
     /// On the other nodes.
     pub there: &'a dyn Fn(&Everywhere) -> Result<(), Report>,
     /// The same here.
@@ -86,7 +86,7 @@ pub struct Deed<'a> {
     /// again.
     pub late: PgSqlErrorCode,
     /// The transactions on the other nodes begin with it, so that they can be rolled back.
-    pub may_begin_anew: bool,
+    pub may_restart: bool,
 }
 
 /// The nodes in the order in which their gates are closed.
@@ -98,7 +98,11 @@ struct Nodes {
 }
 
 /// Closes the gates of all nodes, has it done, and opens them.
-pub fn at_one_instant(me: NodeId, others: &[NodeId], deed: &Deed<'_>) -> Result<(), Report> {
+pub fn at_one_instant(
+    me: NodeId,
+    others: &[NodeId],
+    operation: &Operation<'_>,
+) -> Result<(), Report> {
     // All sessions are opened at once; the others find them open.
     let all = Everywhere::open(others)?;
     let nodes = match others {
@@ -109,18 +113,18 @@ pub fn at_one_instant(me: NodeId, others: &[NodeId], deed: &Deed<'_>) -> Result<
         },
         _ => Nodes { turnstile: None, rest: Everywhere::open(others)?, all },
     };
-    let mut attempts = match deed.may_begin_anew {
+    let mut attempts = match operation.may_restart {
         true => SnapshotAttempts::default(),
         false => SnapshotAttempts::only_one(),
     };
     let mut last = None;
     while let Some(attempt) = attempts.next_attempt() {
         pause(attempt.pause);
-        match nodes.try_once(attempt, deed) {
+        match nodes.try_once(attempt, operation) {
             Ok(()) => return Ok(()),
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => {
                 gate::open();
-                if deed.may_begin_anew {
+                if operation.may_restart {
                     nodes.all.roll_back()?;
                 }
                 last = Some(report);
@@ -143,7 +147,7 @@ pub fn at_one_instant(me: NodeId, others: &[NodeId], deed: &Deed<'_>) -> Result<
 impl Nodes {
     /// One attempt: closes all gates, does it on each node, opens them.
     /// `lock_not_available` if it may be tried again.
-    fn try_once(&self, attempt: Attempt, deed: &Deed<'_>) -> Result<(), Report> {
+    fn try_once(&self, attempt: Attempt, operation: &Operation<'_>) -> Result<(), Report> {
         let closing =
             |is_turnstile| Closing { is_turnstile, drain: attempt.drain, lease: attempt.lease };
         let ask = |request: GateRequest| format!("SET {GATE} TO '{request}'");
@@ -162,11 +166,11 @@ impl Nodes {
         let closed_there = sent.collect();
         closed_here?;
         closed_there?;
-        (deed.there)(&self.all)?;
+        (operation.there)(&self.all)?;
         if !is_still_closed(asked.elapsed(), attempt.lease) {
-            return Err(Report::new(deed.late, "the nodes did not answer in time"));
+            return Err(Report::new(operation.late, "the nodes did not answer in time"));
         }
-        (deed.here)();
+        (operation.here)();
         self.all.tell(&ask(GateRequest::Open))?;
         gate::open();
         Ok(())

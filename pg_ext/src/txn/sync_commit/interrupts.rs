@@ -114,7 +114,7 @@ unsafe extern "C-unwind" fn check_termination() {
         let is_due = now - first.err().unwrap_or(now) >= TERMINATION_WAITS_MS;
         // It is 0 until the wait has begun, and the commit's position is not known before.
         let commit = (&raw const (*pg_sys::MyProc).waitLSN).read_volatile();
-        if commit != 0 && (is_due || serving::is_shut()) {
+        if commit != 0 && (is_due || serving::is_fenced()) {
             unconfirmed_commits::note(commit);
             raw::die(libc::SIGTERM);
         }

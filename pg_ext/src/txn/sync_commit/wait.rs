@@ -137,8 +137,8 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
                 };
                 (wants, written)
             };
-            let is_told_to_others = WAITS.replace(false);
-            let is_there = !(wants || is_told_to_others) || wait_for(written);
+            let is_forwarded_to_others = WAITS.replace(false);
+            let is_there = !(wants || is_forwarded_to_others) || wait_for(written);
             IS_UNSURE.set(!is_there);
             if !is_there {
                 // The session ends. What is prepared on other nodes is recovery's.

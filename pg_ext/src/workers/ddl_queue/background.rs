@@ -31,9 +31,9 @@ fn apply_changes() {
     gate::pass_freely();
     let mut queue = Queue::default();
     let (mut told, mut pauses) = (None, 0);
-    while !worker::is_told_to_end() {
+    while !worker::is_shutdown_requested() {
         worker::reread_settings();
-        let trouble = match queue.pass() {
+        let last_error = match queue.pass() {
             Ok(true) => {
                 pauses = 0;
                 None
@@ -49,14 +49,14 @@ fn apply_changes() {
             }
         };
         // The same trouble is told once, not every second.
-        if let Some(trouble) = &trouble
-            && told.as_ref() != Some(trouble)
-            && !worker::is_told_to_end()
+        if let Some(last_error) = &last_error
+            && told.as_ref() != Some(last_error)
+            && !worker::is_shutdown_requested()
         {
-            warning!("shardman: schema changes are not being applied: {trouble}");
+            warning!("shardman: schema changes are not being applied: {last_error}");
         }
-        if trouble.is_some() {
-            told = trouble;
+        if last_error.is_some() {
+            told = last_error;
         }
     }
 }

@@ -14,7 +14,7 @@ use super::pass::propose;
 use super::prepared;
 use crate::catalog::{ActingAs, Member};
 use crate::node::serving::{self, Serving};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::{APPLY, EFFECTIVE_USER};
 use crate::schema_change::applied;
 use crate::txn::sync_commit::wait;
@@ -22,7 +22,7 @@ use crate::txn::sync_commit::wait;
 /// Does what an entry says, if it is not done, and notes the position in the
 /// same transaction.
 pub fn run(
-    session: &mut Option<Dialog>,
+    session: &mut Option<AutonomousConnection>,
     own: &Member,
     position: DdlPosition,
     entry: &DdlEntry,
@@ -67,7 +67,7 @@ pub fn run(
 
 /// Runs a change of what is not managed, unless this node has not what it is about.
 fn run_or_leave_out(
-    session: &mut Dialog,
+    session: &mut AutonomousConnection,
     sql: &str,
     carried: &CarriedStatement,
 ) -> Result<(), Report> {

@@ -138,7 +138,7 @@ impl Queue {
             // Statements that wait have locked what is to be changed here.
             serving::set(Serving::Behind);
         }
-        while position < view.tail.position && !worker::is_told_to_end() {
+        while position < view.tail.position && !worker::is_shutdown_requested() {
             let next = match log_client::ask(&Request::NextDdl { after: position })? {
                 Response::NextDdl(next) => next,
                 other => return Err(unexpected(format!("{other:?}"))),

@@ -13,13 +13,13 @@ use raft::{Request, Response};
 
 use crate::catalog::{Member, queries};
 use crate::node::{log_client, worker};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::token::unexpected;
 
 /// What a coordinator has for finishing a part by itself before this node does.
 const COORDINATORS_TIME: Duration = Duration::from_millis(200);
 /// For one that is at it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// It may have let go of the part: each attempt is a line in the server's log.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Between two looks.
@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Rolls back what will never be committed: the log has taken the token away
 /// and nothing was accepted under it. What is committed waits for its turn.
-pub fn sweep(session: &mut Option<Dialog>, own: &Member) -> Result<(), Report> {
+pub fn sweep(session: &mut Option<AutonomousConnection>, own: &Member) -> Result<(), Report> {
     let found = in_transaction(|| list("sd_"))?;
     let tokens: Vec<TokenId> = found.iter().filter_map(|(_, gid)| gid.token).collect();
     if tokens.is_empty() {
@@ -46,7 +46,11 @@ pub fn sweep(session: &mut Option<Dialog>, own: &Member) -> Result<(), Report> {
 }
 
 /// Commits what is prepared here under a token.
-pub fn commit(session: &mut Option<Dialog>, own: &Member, token: TokenId) -> Result<(), Report> {
+pub fn commit(
+    session: &mut Option<AutonomousConnection>,
+    own: &Member,
+    token: TokenId,
+) -> Result<(), Report> {
     for (text, _) in in_transaction(|| list(&Gid::prefix_under(token)))? {
         finish(session, own, "COMMIT", &text)?;
     }
@@ -68,7 +72,12 @@ fn list(prefix: &str) -> Result<Vec<(String, Gid)>, Report> {
 /// COMMIT or ROLLBACK PREPARED. Most often the coordinator is about to do it: it
 /// has the first word, and if it is at it this waits. No event tells when a part
 /// is let go of.
-fn finish(session: &mut Option<Dialog>, own: &Member, verb: &str, gid: &str) -> Result<(), Report> {
+fn finish(
+    session: &mut Option<AutonomousConnection>,
+    own: &Member,
+    verb: &str,
+    gid: &str,
+) -> Result<(), Report> {
     let (begun, command) = (Instant::now(), format!("{verb} PREPARED {}", quote_literal(gid)));
     while begun.elapsed() < COORDINATORS_TIME {
         if !is_prepared(gid)? {
@@ -92,7 +101,7 @@ fn finish(session: &mut Option<Dialog>, own: &Member, verb: &str, gid: &str) -> 
                     if !is_prepared(gid)? {
                         return Ok(());
                     }
-                    if begun.elapsed() > PATIENCE || !worker::wait(PAUSE) {
+                    if begun.elapsed() > TIMEOUT || !worker::wait(PAUSE) {
                         return Err(report);
                     }
                 }
@@ -107,11 +116,14 @@ fn is_prepared(gid: &str) -> Result<bool, Report> {
 }
 
 /// The session with this server itself, as another node would have it.
-pub fn open<'a>(session: &'a mut Option<Dialog>, own: &Member) -> Result<&'a mut Dialog, Report> {
+pub fn open<'a>(
+    session: &'a mut Option<AutonomousConnection>,
+    own: &Member,
+) -> Result<&'a mut AutonomousConnection, Report> {
     let kept = session.take();
     let kept = match kept {
         Some(kept) => kept,
-        None => Dialog::open_member_session(own)?,
+        None => AutonomousConnection::open_member_session(own)?,
     };
     Ok(session.insert(kept))
 }

@@ -10,7 +10,7 @@ use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 
 use crate::catalog::{Member, catalog, read_latest, registry};
-use crate::rpc::autonomous::Dialog;
+use crate::rpc::autonomous::AutonomousConnection;
 
 /// For logging in to another node, and for its answer.
 const BOUND: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub fn compare(own: &Member) -> Result<(), Report> {
         Ok((others.next().cloned(), here))
     })?;
     let Some(other) = other else { return Ok(()) };
-    let there = Dialog::open_bounded_member_session(&other, BOUND)?
+    let there = AutonomousConnection::open_member_session_within(&other, BOUND)?
         .if_recognised(&other)?
         .rows(PLACEMENTS)?;
     let set = |rows: Vec<Vec<Option<String>>>| -> BTreeSet<String> {

@@ -48,8 +48,9 @@ fn serve_log() {
     config.taken_back = Box::new(incarnation::forget_earlier);
     config.others = server_state::known_members().or_raise();
     config.credentials = credential::known_credentials().or_raise();
-    config.life = incarnation::present_life();
-    config.remembers = Box::new(|life| incarnation::is_remembered(life).unwrap_or(false));
+    config.incarnation = incarnation::current_incarnation();
+    config.remembers =
+        Box::new(|incarnation| incarnation::is_remembered(incarnation).unwrap_or(false));
     config.is_wanted = Box::new(schema_change::is_wanted);
     config.renew_lease = Box::new(serving::renew_lease);
     let limits = config.limits.clone();
@@ -62,7 +63,7 @@ fn serve_log() {
     };
     let mut applier = Applier::default();
     let mut is_origin_noted = false;
-    while !worker::is_told_to_end() && !thread.is_finished() {
+    while !worker::is_shutdown_requested() && !thread.is_finished() {
         wake_up.clear();
         if worker::reread_settings() {
             limits.set_node_timeout(settings::node_timeout());
@@ -82,7 +83,7 @@ fn serve_log() {
         let timeout = applier.apply_pending().then_some(RETRY_AFTER_MS);
         wait(&wake_up, timeout);
     }
-    if worker::is_told_to_end() {
+    if worker::is_shutdown_requested() {
         server_state::say();
     }
     stop(thread);

@@ -47,8 +47,8 @@ pub fn say() {
         std::thread::sleep(PAUSE);
     }
     serving::end_to_serve();
-    let (node, life) = (identity.node_id, incarnation::present_life());
-    let command = MetadataCommand::NoteStop { node, life, written: origin::written() };
+    let (node, incarnation) = (identity.node_id, incarnation::current_incarnation());
+    let command = MetadataCommand::NoteStop { node, incarnation, written: origin::written() };
     let told = Client::connect(&folder(), ANSWER_WITHIN)
         .and_then(|mut client| client.call(&Request::Propose(command)));
     if !matches!(told, Ok(Ok(_))) {

@@ -16,16 +16,16 @@ use crate::transport::request_cancel;
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open connection; closed when dropped, and what it runs cancelled.
-pub struct Dialog {
+pub struct AutonomousConnection {
     slot: Rc<Slot>,
     bound: Option<Duration>,
 }
 
-impl Dialog {
+impl AutonomousConnection {
     /// Logs in. Answers to cancel. Logging in takes no longer than the connect
     /// timeout; `bound` shortens it and holds for each query too, after which
     /// the connection is of no more use.
-    pub fn open(login: Login, bound: Option<Duration>) -> Result<Dialog, Error> {
+    pub fn open(login: Login, bound: Option<Duration>) -> Result<AutonomousConnection, Error> {
         let is_node_role = login.has_credential;
         let mut attempt = opening::to_login(login, bound).start()?;
         let session = loop {
@@ -37,12 +37,12 @@ impl Dialog {
         // Never looked up by its target: the slot is not in the registry.
         let slot = Slot::new(Target::Node(cluster::NodeId(0)));
         slot.put(session);
-        let dialog = Dialog { slot, bound };
+        let connection = AutonomousConnection { slot, bound };
         // A session of the node role does this by itself.
         if !is_node_role {
-            dialog.query(&cluster::environment::completing_query())?;
+            connection.query(&cluster::environment::completing_query())?;
         }
-        Ok(dialog)
+        Ok(connection)
     }
 
     /// Runs one or more statements; the rows of all of them as text.
@@ -68,7 +68,7 @@ impl Dialog {
     }
 }
 
-impl Drop for Dialog {
+impl Drop for AutonomousConnection {
     fn drop(&mut self) {
         if let Ok(Some(session)) = self.slot.try_lease() {
             // Nobody waits for what still runs over there, which does not see its
