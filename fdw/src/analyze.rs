@@ -53,8 +53,7 @@ fn sampling(relid: pg_sys::Oid) -> String {
 
 fn open(relid: pg_sys::Oid) -> Result<(Rc<Slot>, RemoteRelation), Error> {
     let placement = Placement::of(relid)?;
-    // SAFETY: guarded.
-    let user = unsafe { pg_sys::GetUserId() };
+    let user = pg::session::user_id();
     let relation = RemoteRelation::of(relid, placement);
     Ok((session::acquire(placement.target(user))?, relation))
 }

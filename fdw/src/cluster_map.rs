@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use cluster::{Credential, NodeId, TableId};
-use pg::Refusal;
+use pg::Report;
 use pgrx::pg_sys;
 
 /// How a node is reached. `generation` changes with any of the rest, so that
@@ -93,7 +93,7 @@ pub enum Reading {
 pub trait ClusterMap: Sync {
     /// The node of a foreign table that is a leaf of a sharded table; `None`
     /// for a foreign table of a server that a user created.
-    fn node_of_leaf(&self, relid: pg_sys::Oid) -> Result<Option<NodeId>, Refusal>;
+    fn node_of_leaf(&self, relid: pg_sys::Oid) -> Result<Option<NodeId>, Report>;
 
     /// The family of a leaf of a sharded table; `None` for other foreign tables.
     fn family_of_leaf(&self, _relid: pg_sys::Oid) -> Option<Family> {
@@ -102,12 +102,12 @@ pub trait ClusterMap: Sync {
 
     /// The colocation group of a sharded table, by its parent; `None` for any other
     /// table.
-    fn colocation_group(&self, _parent: pg_sys::Oid) -> Result<Option<TableId>, Refusal> {
+    fn colocation_group(&self, _parent: pg_sys::Oid) -> Result<Option<TableId>, Report> {
         Ok(None)
     }
 
     /// The node for each remainder of a colocation group's greatest modulus.
-    fn placement(&self, _group: TableId) -> Result<Rc<[NodeId]>, Refusal> {
+    fn placement(&self, _group: TableId) -> Result<Rc<[NodeId]>, Report> {
         Ok(Rc::from([]))
     }
 
@@ -116,13 +116,13 @@ pub trait ClusterMap: Sync {
         &self,
         _node: NodeId,
         _tables: &[(pg_sys::Oid, pg_sys::LOCKMODE)],
-    ) -> Result<Option<String>, Refusal> {
+    ) -> Result<Option<String>, Report> {
         Ok(None)
     }
 
     /// The unique keys by which the statement that is being planned may look for rows of a sharded
     /// table.
-    fn unique_keys(&self, _parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Refusal> {
+    fn unique_keys(&self, _parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Report> {
         Ok(Vec::new())
     }
 
@@ -136,7 +136,7 @@ pub trait ClusterMap: Sync {
     /// # Safety
     /// `part` is valid and its executor started.
     #[allow(unsafe_code)]
-    unsafe fn note_started(&self, _part: *mut pg_sys::QueryDesc) -> Result<(), Refusal> {
+    unsafe fn note_started(&self, _part: *mut pg_sys::QueryDesc) -> Result<(), Report> {
         Ok(())
     }
 
@@ -144,7 +144,7 @@ pub trait ClusterMap: Sync {
     fn has_ranges(&self, parent: pg_sys::Oid) -> bool;
 
     /// The column by which the partitions of a sharded table are divided into ranges, if they are.
-    fn range_column(&self, _parent: pg_sys::Oid) -> Result<Option<String>, Refusal> {
+    fn range_column(&self, _parent: pg_sys::Oid) -> Result<Option<String>, Report> {
         Ok(None)
     }
 
@@ -154,7 +154,7 @@ pub trait ClusterMap: Sync {
     }
 
     /// Whether a table has the same rows on every node, for the statement that is being planned.
-    fn is_replicated(&self, _relid: pg_sys::Oid) -> Result<bool, Refusal> {
+    fn is_replicated(&self, _relid: pg_sys::Oid) -> Result<bool, Report> {
         Ok(false)
     }
 
@@ -197,15 +197,15 @@ pub trait ClusterMap: Sync {
     }
 
     /// How to reach a node.
-    fn endpoint(&self, node: NodeId) -> Result<Endpoint, Refusal>;
+    fn endpoint(&self, node: NodeId) -> Result<Endpoint, Report>;
 
     /// The same of one that keeps rows for this node: also for a session that works for another.
-    fn supplier(&self, node: NodeId) -> Result<Endpoint, Refusal> {
+    fn supplier(&self, node: NodeId) -> Result<Endpoint, Report> {
         self.endpoint(node)
     }
 
     /// What nodes log in to each other with, as it is by now.
-    fn latest_credentials(&self) -> Result<Vec<Credential>, Refusal>;
+    fn latest_credentials(&self) -> Result<Vec<Credential>, Report>;
 
     /// This node, if it is in a cluster.
     fn local_node(&self) -> Option<NodeId>;
@@ -229,7 +229,7 @@ pub trait ClusterMap: Sync {
 
     /// Refuses a server that is not the node it should be. `row` is the answer
     /// to the handshake query.
-    fn check_handshake(&self, _node: NodeId, _row: &[Option<String>]) -> Result<(), Refusal> {
+    fn check_handshake(&self, _node: NodeId, _row: &[Option<String>]) -> Result<(), Report> {
         Ok(())
     }
 
@@ -237,14 +237,14 @@ pub trait ClusterMap: Sync {
     fn note_use(&self, _node: NodeId) {}
 
     /// The `generation` of [`ClusterMap::endpoint`], asked for each statement.
-    fn generation(&self, node: NodeId) -> Result<u64, Refusal> {
+    fn generation(&self, node: NodeId) -> Result<u64, Report> {
         self.endpoint(node).map(|endpoint| endpoint.generation)
     }
 
     /// Refuses to begin a transaction on a node if the isolation level of the
     /// local one could not be kept. `others` counts the nodes that take part
     /// already.
-    fn check_isolation(&self, _node: NodeId, _others: &dyn Fn() -> usize) -> Result<(), Refusal> {
+    fn check_isolation(&self, _node: NodeId, _others: &dyn Fn() -> usize) -> Result<(), Report> {
         Ok(())
     }
 
@@ -275,7 +275,7 @@ pub trait ClusterMap: Sync {
 
     /// Writes the decision row(s) into the local transaction, before the first
     /// PREPARE is sent. The seam for recovery; nothing by default.
-    fn record_decision(&self, _participants: &[PreparedParticipant]) -> Result<(), Refusal> {
+    fn record_decision(&self, _participants: &[PreparedParticipant]) -> Result<(), Report> {
         Ok(())
     }
 }

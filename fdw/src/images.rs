@@ -4,7 +4,8 @@
 
 use pg::attributes::attributes;
 use pg::memory::{ContextGuard, tuple_context};
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys;
 use sha2::{Digest, Sha256};
 
@@ -261,7 +262,10 @@ fn next_field<'a>(input: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Error> {
 }
 
 fn short() -> Error {
-    Refusal::new(SqlState::PROTOCOL_VIOLATION, "changes of another node end in the middle of a row")
-        .with_hint("Compare the table's columns on both nodes.")
-        .into()
+    Report::new(
+        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+        "changes of another node end in the middle of a row",
+    )
+    .hint("Compare the table's columns on both nodes.")
+    .into()
 }

@@ -2,13 +2,14 @@
 //! table or materialised view of a schema on a user's own server.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::ffi::CString;
 use std::ptr::null_mut;
 use std::rc::Rc;
 
 use pg::lists::cells;
 use pg::strings::{bytes_of, quote_identifier, quote_literal_bytes, text_of};
-use pg::{Error, Refusal, SqlState, callback};
+use pg::{Error, Report, callback};
 use pgrx::pg_sys::{self, ImportForeignSchemaType};
 
 use crate::options::{Carrier, parse_bool, spec};
@@ -47,8 +48,8 @@ unsafe fn commands(
         exists.extend(quote_literal_bytes(&schema));
         if query(&slot, exists)?.is_empty() {
             let schema = String::from_utf8_lossy(&schema).into_owned();
-            return Err(Refusal::new(
-                SqlState::FDW_SCHEMA_NOT_FOUND,
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_FDW_SCHEMA_NOT_FOUND,
                 format!("schema \"{schema}\" is not present on foreign server \"{name}\""),
             )
             .into());
@@ -87,11 +88,11 @@ unsafe fn wanted(options: *mut pg_sys::List) -> Result<Wanted, Error> {
                 parse_bool(&text_of(pg_sys::defGetString(option)))
             };
             let Some(value) = value else {
-                return Err(Refusal::new(
-                    SqlState::INVALID_PARAMETER_VALUE,
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
                     format!("invalid value for option \"{name}\""),
                 )
-                .with_detail("It takes a Boolean value.")
+                .detail("It takes a Boolean value.")
                 .into());
             };
             match name.as_str() {

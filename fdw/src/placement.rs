@@ -5,7 +5,8 @@ use cluster::NodeId;
 use pg::attributes::Attribute;
 use pg::strings::{bytes_of, quote_identifier};
 use pg::tuples::{HEADER_COLUMNS, system_column};
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys;
 
 use crate::{cluster_map, options};
@@ -42,16 +43,16 @@ impl Placement {
     /// or a refusal after which the statement may be run again.
     pub fn of_all(relids: &[pg_sys::Oid]) -> Result<Placement, Error> {
         let Some((first, rest)) = relids.split_first() else {
-            return Err(Refusal::internal("a foreign scan reads no table").into());
+            return Err(Report::internal("a foreign scan reads no table").into());
         };
         let placement = Placement::of(*first)?;
         for relid in rest {
             if Placement::of(*relid)? != placement {
-                return Err(Refusal::new(
-                    SqlState::SERIALIZATION_FAILURE,
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                     "partitions that a plan reads together are on different nodes now",
                 )
-                .with_hint("Run the statement again.")
+                .hint("Run the statement again.")
                 .into());
             }
         }

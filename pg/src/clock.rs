@@ -1,5 +1,6 @@
 //! A monotonic clock that all processes of a server share, and that goes on while the machine is suspended.
 
+use pgrx::pg_sys;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -38,3 +39,10 @@ fn since_boot() -> Duration {
 
 /// Microseconds from PostgreSQL's epoch, 2000-01-01, to Unix's.
 pub const EPOCH: i64 = 946_684_800_000_000;
+
+/// The time of day, in microseconds since 2000. Unlike [`now`] it may go back.
+#[allow(unsafe_code)]
+pub fn timestamp() -> pg_sys::TimestampTz {
+    // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
+    unsafe { pg_sys::GetCurrentTimestamp() }
+}

@@ -5,8 +5,8 @@ use std::ffi::{CStr, CString};
 use cluster::identifier::quote_identifier;
 use pgrx::prelude::*;
 
+use crate::error::report::Report;
 use crate::lists::oids;
-use crate::report::Report;
 use crate::strings::text_of;
 
 /// The schemas in which names are looked up, also the implicit ones.

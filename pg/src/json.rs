@@ -4,7 +4,7 @@ use pgrx::prelude::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::report::Report;
+use crate::error::report::Report;
 
 /// The JSON text of a value.
 pub fn to_json(value: &impl Serialize) -> Result<String, Report> {

@@ -15,23 +15,26 @@ pub mod interrupts;
 pub mod json;
 pub mod length_checks;
 pub mod lists;
+pub mod locks;
 pub mod memory;
 pub mod nodes;
 pub mod plan_dependencies;
 pub mod plans;
 pub mod privileges;
 pub mod relation;
-mod report;
+pub mod rows;
 pub mod session;
 pub mod shared_memory;
 pub mod strings;
+pub mod syscache;
 pub mod transaction;
 pub mod tuples;
+pub mod txn_local;
 pub mod wait;
 
 // The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.
 #[allow(unused_imports)]
 use pgrx::pg_sys::ffi;
 
-pub use error::{Error, Refusal, RemoteError, SqlState, callback, emit, quietly, raise};
-pub use report::{OrRaise, Report, warn};
+pub use error::report::{OrRaise, Report, warn};
+pub use error::{Error, RemoteError, SqlState, callback, emit, quietly, raise};

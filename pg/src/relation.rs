@@ -4,7 +4,7 @@ use cluster::identifier::quote_identifier;
 use pgrx::prelude::*;
 
 use crate::compat;
-use crate::report::Report;
+use crate::error::report::Report;
 use crate::strings::text_of;
 
 /// Who owns a table; it is locked against being dropped until the transaction ends.

@@ -1,9 +1,10 @@
 //! Facts about the current process and its session.
 
+use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 use crate::compat::raw;
-use crate::report::Report;
+use crate::error::report::Report;
 use crate::strings;
 
 /// Whether this server only follows another one.
@@ -60,4 +61,32 @@ pub fn is_major_upgrade() -> bool {
 pub fn trigger_depth() -> i32 {
     // SAFETY: reads a variable of the backend.
     unsafe { raw::pg_trigger_depth(std::ptr::null_mut()).value() as i32 }
+}
+
+/// The current user.
+#[allow(unsafe_code)]
+pub fn user_id() -> Oid {
+    // SAFETY: only this process's main thread writes the variable.
+    unsafe { pg_sys::GetUserId() }
+}
+
+/// Whether the current user is a superuser.
+#[allow(unsafe_code)]
+pub fn is_superuser() -> bool {
+    // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
+    unsafe { pg_sys::superuser() }
+}
+
+/// This process's id.
+#[allow(unsafe_code)]
+pub fn process_id() -> i32 {
+    // SAFETY: only this process's main thread writes the variable.
+    unsafe { pg_sys::MyProcPid }
+}
+
+/// Whether the script of an extension is running.
+#[allow(unsafe_code)]
+pub fn is_creating_extension() -> bool {
+    // SAFETY: only this process's main thread writes the variable.
+    unsafe { pg_sys::creating_extension }
 }

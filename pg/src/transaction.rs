@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 
-use crate::report::Report;
+use crate::error::report::Report;
 
 /// Runs `work` in a transaction of its own with a snapshot. An error, returned
 /// or raised, rolls it back and is returned.
@@ -72,4 +72,67 @@ pub fn set_all(is_deferred: bool) {
         all.deferred = is_deferred;
         pg_sys::AfterTriggerSetState(all.as_ptr());
     }
+}
+
+/// The id of the current subtransaction within its transaction.
+#[allow(unsafe_code)]
+pub fn subtransaction_id() -> pg_sys::SubTransactionId {
+    // SAFETY: the function only reads this backend's transaction state.
+    unsafe { pg_sys::GetCurrentSubTransactionId() }
+}
+
+/// 1 in a transaction, and one more for each open subtransaction.
+#[allow(unsafe_code)]
+pub fn nest_level() -> i32 {
+    // SAFETY: the function only reads this backend's transaction state.
+    unsafe { pg_sys::GetCurrentTransactionNestLevel() }
+}
+
+/// Makes the changes of the current command visible to the following ones.
+#[allow(unsafe_code)]
+pub fn next_command() {
+    // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
+    unsafe { pg_sys::CommandCounterIncrement() }
+}
+
+/// Whether a transaction block is open, explicit or implicit.
+#[allow(unsafe_code)]
+pub fn is_in_block() -> bool {
+    // SAFETY: the function only reads this backend's transaction state.
+    unsafe { pg_sys::IsTransactionBlock() }
+}
+
+/// Whether a transaction is open that can read the catalogues.
+#[allow(unsafe_code)]
+pub fn is_in_progress() -> bool {
+    // SAFETY: the function only reads this backend's transaction state.
+    unsafe { pg_sys::IsTransactionState() }
+}
+
+/// Whether the transaction block has failed and waits for ROLLBACK.
+#[allow(unsafe_code)]
+pub fn has_failed() -> bool {
+    // SAFETY: the function only reads this backend's transaction state.
+    unsafe { pg_sys::IsAbortedTransactionBlockState() }
+}
+
+/// Whether the transaction is READ ONLY.
+#[allow(unsafe_code)]
+pub fn is_read_only() -> bool {
+    // SAFETY: only this process's main thread writes the variable.
+    unsafe { pg_sys::XactReadOnly }
+}
+
+/// The id of the top transaction; invalid if it has none yet.
+#[allow(unsafe_code)]
+pub fn xid_if_any() -> pg_sys::TransactionId {
+    // SAFETY: the function only reads this backend's transaction state.
+    unsafe { pg_sys::GetTopTransactionIdIfAny() }
+}
+
+/// When the client's current statement began.
+#[allow(unsafe_code)]
+pub fn statement_start() -> pg_sys::TimestampTz {
+    // SAFETY: the function only reads this backend's transaction state.
+    unsafe { pg_sys::GetCurrentStatementStartTimestamp() }
 }

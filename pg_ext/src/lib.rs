@@ -20,11 +20,11 @@ mod transfer;
 mod txn;
 mod workers;
 
-// The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.
-use pg::{clock, session, shared_memory};
 #[allow(unused_imports)]
 use pgrx::pg_sys::ffi;
 use pgrx::prelude::*;
+// The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.
+use pg::{clock, session, shared_memory};
 
 use ddl::schemas;
 use entry::hooks::{self, trigger_calls};

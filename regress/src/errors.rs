@@ -47,21 +47,26 @@ const STATES: &[(&str, &[&str], &str)] = &[
     ("23505", &["UNIQUE_VIOLATION"], ""),
     ("25001", &["ACTIVE_SQL_TRANSACTION"], "Call the function outside of a transaction block."),
     ("25006", &["READ_ONLY_SQL_TRANSACTION"], "Use a transaction that may write."),
-    ("25P01", &["NO_ACTIVE_TRANSACTION"], ""),
+    ("25P01", &["NO_ACTIVE_SQL_TRANSACTION"], ""),
     (
         "25P02",
-        &["IN_FAILED_TRANSACTION"],
+        &["IN_FAILED_SQL_TRANSACTION"],
         "The transaction has failed on another node. Roll it back.",
     ),
     ("27000", &["TRIGGERED_DATA_CHANGE_VIOLATION"], ""),
-    ("28000", &["INVALID_AUTHORIZATION"], ""),
+    ("28000", &["INVALID_AUTHORIZATION_SPECIFICATION"], ""),
     ("28P01", &["INVALID_PASSWORD"], "The password that nodes log in to each other with is wrong."),
     (
         "2F003",
-        &["PASSWORD_REQUIRED"],
+        &["S_R_E_PROHIBITED_SQL_STATEMENT_ATTEMPTED"],
         "As `postgres_fdw` has it, for [other servers](../foreign-servers.md).",
     ),
     ("39P01", &["E_R_I_E_TRIGGER_PROTOCOL_VIOLATED"], ""),
+    (
+        "40000",
+        &["TRANSACTION_ROLLBACK"],
+        "The transaction was rolled back on another node: run it again.",
+    ),
     ("3F000", &["INVALID_SCHEMA_NAME"], ""),
     (
         "40001",
@@ -228,7 +233,7 @@ fn value_of<'a>(above: &'a str, arguments: &str) -> Option<&'a str> {
 
 /// What makes an error of a message alone: `let refused = |message| Report::new(STATE, message)`.
 fn makers(source: &str) -> Vec<(String, &str)> {
-    let mut makers = vec![("Refusal::not_supported(".to_owned(), "FEATURE_NOT_SUPPORTED")];
+    let mut makers = vec![("Report::not_supported(".to_owned(), "FEATURE_NOT_SUPPORTED")];
     for (at, call) in source.match_indices("Report::new(") {
         let arguments = &source[at + call.len()..];
         let Some((first, second)) = arguments.split_once(',') else { continue };
@@ -278,7 +283,7 @@ fn errors(source: &str) -> Vec<(&str, Message)> {
         }
         found.push((state, it));
     };
-    for call in ["Report::new(", "ErrorFields::error(", "Refusal::new("] {
+    for call in ["Report::new(", "ErrorFields::error("] {
         for (at, _) in source.match_indices(call) {
             let open = at + call.len() - 1;
             let arguments = &source[open + 1..closing(source, open)];

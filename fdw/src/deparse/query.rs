@@ -4,7 +4,7 @@
 use std::ptr::null_mut;
 
 use pg::lists::cells;
-use pg::{Error, Refusal, functions};
+use pg::{Error, Report, functions};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::from::{Condition, From};
@@ -129,13 +129,13 @@ unsafe fn whole(aggregate: *mut pg_sys::Aggref) -> Result<*mut Node, Error> {
         if (*aggregate).aggsplit == AGGSPLIT_SIMPLE {
             return Ok(aggregate.cast());
         }
-        let form = state_form(aggregate).map_err(|e| Refusal::internal(e.reason))?;
+        let form = state_form(aggregate).map_err(|e| Report::internal(e.reason))?;
         (*aggregate).aggsplit = AGGSPLIT_SIMPLE;
         if form == StateForm::Result {
             return Ok(aggregate.cast());
         }
         let function = state_function()
-            .ok_or_else(|| Refusal::internal("shardman.partial_state() does not exist"))?;
+            .ok_or_else(|| Report::internal("shardman.partial_state() does not exist"))?;
         let call = pg_sys::makeFuncExpr(
             function,
             pg_sys::BYTEAOID,

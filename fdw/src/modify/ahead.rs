@@ -7,7 +7,8 @@
 
 use pg::attributes::attributes;
 use pg::lists::cells;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, CmdType, ModifyTableState, NodeTag, Plan};
 
 use super::private::ModifyPrivate;
@@ -110,10 +111,10 @@ impl ModifyState {
 /// A trigger has changed the row before its statement did, as PostgreSQL says it.
 pub fn modified_by_trigger(command: CmdType::Type) -> Error {
     let done = if command == CmdType::CMD_DELETE { "deleted" } else { "updated" };
-    Refusal::new(
-        SqlState::TRIGGERED_DATA_CHANGE_VIOLATION,
+    Report::new(
+        PgSqlErrorCode::ERRCODE_TRIGGERED_DATA_CHANGE_VIOLATION,
         format!("tuple to be {done} was already modified by an operation triggered by the current command"),
     )
-    .with_hint("Consider using an AFTER trigger instead of a BEFORE trigger to propagate changes to other rows.")
+    .hint("Consider using an AFTER trigger instead of a BEFORE trigger to propagate changes to other rows.")
     .into()
 }

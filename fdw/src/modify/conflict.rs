@@ -22,7 +22,7 @@ use std::cell::RefCell;
 
 use pg::lists::{cells, oids};
 use pg::strings::bytes_of;
-use pg::{Error, Refusal};
+use pg::{Error, Report};
 use pgrx::pg_sys;
 
 use super::readers::has_effects;
@@ -171,9 +171,9 @@ unsafe fn refuse_ambiguous_arbiters(
     if !others.any(|other| other.0 == columns && other.1 != equality) {
         return Ok(());
     }
-    Err(Refusal::not_supported("ON CONFLICT cannot choose between unique keys on the same columns")
-        .with_detail("The keys differ in NULLS NOT DISTINCT, a collation or an operator class.")
-        .with_hint("Name only the columns: then a conflict in any of these keys counts.")
+    Err(Report::not_supported("ON CONFLICT cannot choose between unique keys on the same columns")
+        .detail("The keys differ in NULLS NOT DISTINCT, a collation or an operator class.")
+        .hint("Name only the columns: then a conflict in any of these keys counts.")
         .into())
 }
 
@@ -224,12 +224,12 @@ fn beginning(estate: *mut pg_sys::EState, there: Placement) -> Result<i32, Error
         return Ok(command);
     }
     let Placement::Node(node) = there else {
-        return Err(Refusal::internal("a partition with arbiters is on no node").into());
+        return Err(Report::internal("a partition with arbiters is on no node").into());
     };
     let rows = session::for_node(node)?.query("SELECT shardman.current_command()", &[])?;
     let command = rows.into_iter().flatten().flatten().next().and_then(|text| text.parse().ok());
     let Some(command) = command else {
-        return Err(Refusal::internal("a node did not say the number of its command").into());
+        return Err(Report::internal("a node did not say the number of its command").into());
     };
     BEGINNINGS.with_borrow_mut(|all| all.push((estate, there, command)));
     Ok(command)

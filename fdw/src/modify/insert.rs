@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use pg::attributes::attributes;
 use pg::strings::name_of;
-use pg::{Error, Refusal, compat};
+use pg::{Error, Report, compat};
 use pgrx::pg_sys::OnConflictAction::{ONCONFLICT_NONE, ONCONFLICT_NOTHING, ONCONFLICT_UPDATE};
 use pgrx::pg_sys::{self, CmdType};
 
@@ -33,23 +33,21 @@ pub unsafe fn begin(
         let estate = (*node).ps.state;
         let is_update = !plan.is_null() && (*plan).operation == CmdType::CMD_UPDATE;
         if is_update && (*info).ri_usesFdwDirectModify {
-            return Err(Refusal::not_supported(
+            return Err(Report::not_supported(
                 "cannot move a row to a partition on another node that the same UPDATE changes",
             )
-            .with_detail("The moved row could be found and changed a second time.")
-            .with_hint("Delete the row with RETURNING and insert it: WITH moved AS (DELETE … RETURNING …) INSERT INTO … SELECT … FROM moved.")
+            .detail("The moved row could be found and changed a second time.")
+            .hint("Delete the row with RETURNING and insert it: WITH moved AS (DELETE … RETURNING …) INSERT INTO … SELECT … FROM moved.")
             .into());
         }
         // A row that MERGE moves arrives here like one that it inserts.
         if (*node).mt_merge_subcommands & pg_sys::MERGE_UPDATE as i32 != 0
             && !(*node).mt_transition_capture.is_null()
         {
-            return Err(Refusal::not_supported(
-                "cannot execute MERGE on partitions of other nodes",
-            )
-            .with_detail("The table has triggers with transition tables.")
-            .with_hint("Use UPDATE and INSERT.")
-            .into());
+            return Err(Report::not_supported("cannot execute MERGE on partitions of other nodes")
+                .detail("The table has triggers with transition tables.")
+                .hint("Use UPDATE and INSERT.")
+                .into());
         }
         let root = root_of(info);
         let on_conflict = match plan.as_ref() {
@@ -57,11 +55,11 @@ pub unsafe fn begin(
             None => (ONCONFLICT_NONE, true),
         };
         if on_conflict.0 == ONCONFLICT_UPDATE && compat::returns_old(info) {
-            return Err(Refusal::not_supported(
+            return Err(Report::not_supported(
                 "cannot return OLD values of rows that an INSERT updates on other nodes",
             )
-            .with_detail("They are known there only, unless the whole statement runs there.")
-            .with_hint(
+            .detail("They are known there only, unless the whole statement runs there.")
+            .hint(
                 "Insert one row at a time, with ON CONFLICT … DO UPDATE that reads no other table.",
             )
             .into());
@@ -318,7 +316,7 @@ pub unsafe fn batch_size(info: *mut pg_sys::ResultRelInfo) -> usize {
 }
 
 unsafe fn state<'a>(info: *mut pg_sys::ResultRelInfo) -> Result<&'a mut ModifyState, Error> {
-    let missing = || Refusal::internal("a foreign insert was not begun");
+    let missing = || Report::internal("a foreign insert was not begun");
     // SAFETY: the executor's pointer; `begin` set the other, which lives as long.
     unsafe {
         let state = ModifyState::of(info).ok_or_else(missing)?;

@@ -5,12 +5,13 @@
 //! counts among the rows of this statement.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::collections::HashMap;
 use std::ptr::null_mut;
 
 use pg::attributes::attributes;
 use pg::compat::{self, raw};
-use pg::{Error, Refusal, SqlState, callback};
+use pg::{Error, Report, callback};
 use pgrx::pg_sys::{self, CmdType, EState, ItemPointerData, LockClauseStrength, Oid};
 
 use super::ahead::modified_by_trigger;
@@ -211,9 +212,12 @@ impl Leaf {
 }
 
 fn second_time() -> Error {
-    Refusal::new(SqlState::CARDINALITY_VIOLATION, "MERGE command cannot affect row a second time")
-        .with_hint("Ensure that not more than one source row matches any one target row.")
-        .into()
+    Report::new(
+        PgSqlErrorCode::ERRCODE_CARDINALITY_VIOLATION,
+        "MERGE command cannot affect row a second time",
+    )
+    .hint("Ensure that not more than one source row matches any one target row.")
+    .into()
 }
 
 /// The row is locked, so it was this transaction; or a snapshot does not see it.
@@ -221,7 +225,7 @@ fn lost(command: CmdType::Type) -> Error {
     // SAFETY: reads the backend's variable.
     if unsafe { pg_sys::XactIsoLevel } >= pg_sys::XACT_REPEATABLE_READ as i32 {
         let message = "could not serialize access due to concurrent update";
-        return Refusal::new(SqlState::SERIALIZATION_FAILURE, message).into();
+        return Report::new(PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE, message).into();
     }
     modified_by_trigger(command)
 }

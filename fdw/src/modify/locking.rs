@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use cluster::txn::SnapshotName;
 use pg::attributes::attributes;
-use pg::{Error, Refusal, callback};
+use pg::{Error, Report, callback};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::returning::Returning;
@@ -161,7 +161,7 @@ pub unsafe extern "C-unwind" fn refetch(
                 (*mark).ermExtra = home.leak_and_drop_on_delete(locker).cast();
             }
             let locker = (*mark).ermExtra.cast::<RowLocker>().as_mut();
-            let locker = locker.ok_or_else(|| Refusal::internal("a row mark has no state"))?;
+            let locker = locker.ok_or_else(|| Report::internal("a row mark has no state"))?;
             Ok(locker.lock(ctid, row)? == Locked::Changed)
         });
     }

@@ -9,7 +9,7 @@
 use std::ptr::null_mut;
 
 use pg::compat::raw;
-use pg::{Error, Refusal, callback};
+use pg::{Error, Report, callback};
 use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{
     self, CmdType, EState, LockClauseStrength, ModifyTableState, ResultRelInfo, TupleTableSlot,
@@ -101,7 +101,7 @@ unsafe fn lock_newest(
 ) -> Result<(*mut ModifyTableState, *mut TupleTableSlot), Error> {
     // SAFETY: the executor's pointers; guarded.
     unsafe {
-        let missing = || Refusal::internal("a foreign modification was not begun");
+        let missing = || Report::internal("a foreign modification was not begun");
         let state = ModifyState::of(info).ok_or_else(missing)?;
         let relation = (*info).ri_RelationDesc;
         if state.looking_again.is_none() {

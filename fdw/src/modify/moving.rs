@@ -8,7 +8,7 @@
 #![allow(unsafe_code)]
 
 use pg::compat::{self, raw};
-use pg::{Error, Refusal, callback};
+use pg::{Error, Report, callback};
 use pgrx::pg_sys;
 
 use super::policies::check_updated;
@@ -65,12 +65,10 @@ pub unsafe fn take_away(
                 return Ok(false);
             }
             if pg_sys::ExecPartitionCheck(info, slot, (*state.node).ps.state, false) {
-                return Err(Refusal::not_supported(
+                return Err(Report::not_supported(
                     "cannot move a row that a BEFORE UPDATE trigger brings back to its partition",
                 )
-                .with_detail(
-                    "The triggers have run, and would run again with an UPDATE over there.",
-                )
+                .detail("The triggers have run, and would run again with an UPDATE over there.")
                 .into());
             }
         }
@@ -121,11 +119,11 @@ pub unsafe fn has_changed_range(
         return Ok(false);
     }
     if triggers.trig_delete_before_row || triggers.trig_insert_before_row {
-        return Err(Refusal::not_supported(
+        return Err(Report::not_supported(
             "a BEFORE INSERT or DELETE trigger cannot fire for a row that another node moves to another range",
         )
-        .with_detail("The table's BEFORE triggers use more than their row, so they run where the client is connected.")
-        .with_hint("Delete the row, and insert it with the new value.")
+        .detail("The table's BEFORE triggers use more than their row, so they run where the client is connected.")
+        .hint("Delete the row, and insert it with the new value.")
         .into());
     }
     Ok(true)
@@ -150,7 +148,7 @@ pub unsafe fn node_of(
     // SAFETY: per the contract.
     unsafe { ModifyState::of(info) }
         .map(|state| state.node)
-        .ok_or_else(|| Refusal::internal("a foreign modification was not begun").into())
+        .ok_or_else(|| Report::internal("a foreign modification was not begun").into())
 }
 
 /// A row as it was before the statement; `None` if the plan has left it out, since nobody

@@ -3,7 +3,7 @@
 
 use pg::attributes::{Attribute, attributes};
 use pg::lists::cells;
-use pg::{Error, Refusal, callback, compat};
+use pg::{Error, Report, callback, compat};
 use pgrx::pg_sys::{self, CmdType};
 
 use super::columns::looked_at;
@@ -137,13 +137,13 @@ pub fn conflict_action(
     match action {
         ONCONFLICT_NONE => Ok(false),
         ONCONFLICT_NOTHING if arbiters.is_null() => Ok(true),
-        ONCONFLICT_NOTHING => Err(Refusal::not_supported(
+        ONCONFLICT_NOTHING => Err(Report::not_supported(
             "cannot pass ON CONFLICT with a conflict target to another node",
         )
-        .with_hint("Use ON CONFLICT DO NOTHING without a target, or insert the rows of one partition at a time by its key.")
+        .hint("Use ON CONFLICT DO NOTHING without a target, or insert the rows of one partition at a time by its key.")
         .into()),
-        _ => Err(Refusal::not_supported("cannot pass ON CONFLICT DO UPDATE to another node")
-            .with_hint("Insert one row per statement with a constant distribution key, or use UPDATE and INSERT.")
+        _ => Err(Report::not_supported("cannot pass ON CONFLICT DO UPDATE to another node")
+            .hint("Insert one row per statement with a constant distribution key, or use UPDATE and INSERT.")
             .into()),
     }
 }

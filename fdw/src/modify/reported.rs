@@ -5,6 +5,7 @@
 //! does now (`left`).
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ptr::null_mut;
@@ -12,7 +13,7 @@ use std::ptr::null_mut;
 use pg::attributes::attributes;
 use pg::compat::{self, raw};
 use pg::memory::tuple_context;
-use pg::{Error, Refusal, SqlState, callback};
+use pg::{Error, Report, callback};
 use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{
     self, CmdType, EState, HeapTuple, ItemPointerData, Oid, ResultRelInfo, Trigger, TupleTableSlot,
@@ -239,8 +240,8 @@ impl Queue {
             self.changes.pop_front();
         }
         let Some(changes) = self.changes.front() else { return Ok(nothing) };
-        let report = Report::read(changes.present()).ok_or_else(short)?;
-        let Report { event, is_left, is_action, name, columns, place, mut images } = report;
+        let report = RowReport::read(changes.present()).ok_or_else(short)?;
+        let RowReport { event, is_left, is_action, name, columns, place, mut images } = report;
         let at = match self.leaves.iter().position(|leaf| leaf.name == name) {
             Some(at) => at,
             None => {
@@ -369,7 +370,7 @@ impl Leaf {
 }
 
 /// As [`row_triggers::report`] writes it.
-struct Report<'a> {
+struct RowReport<'a> {
     event: u32,
     is_left: bool,
     is_action: bool,
@@ -380,9 +381,9 @@ struct Report<'a> {
     images: &'a [u8],
 }
 
-impl Report<'_> {
+impl RowReport<'_> {
     /// `None` if it is cut short.
-    fn read(bytes: &[u8]) -> Option<Report<'_>> {
+    fn read(bytes: &[u8]) -> Option<RowReport<'_>> {
         let (first, rest) = bytes.split_first()?;
         let first = u32::from(*first);
         let event = first & pg_sys::TRIGGER_EVENT_OPMASK;
@@ -402,25 +403,25 @@ impl Report<'_> {
             place.ip_posid = part(4);
             images = rest;
         }
-        Some(Report { event, is_left, is_action, name, columns, place, images })
+        Some(RowReport { event, is_left, is_action, name, columns, place, images })
     }
 }
 
 fn unreadable(error: std::io::Error) -> Error {
-    Refusal::internal(format!("reports of changed rows could not be read again: {error}")).into()
+    Report::internal(format!("reports of changed rows could not be read again: {error}")).into()
 }
 
 fn short() -> Error {
     let message = "another node's report of a changed row is cut short";
-    Refusal::new(SqlState::PROTOCOL_VIOLATION, message).into()
+    Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, message).into()
 }
 
 fn unknown(leaf: &[u8]) -> Error {
     let leaf = String::from_utf8_lossy(leaf);
-    Refusal::new(
-        SqlState::SERIALIZATION_FAILURE,
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("triggers of partition \"{leaf}\" on another node are not known here"),
     )
-    .with_hint("They may have just been changed: try the transaction again. If the error stays, make their functions, and those that they call, the same on all nodes.")
+    .hint("They may have just been changed: try the transaction again. If the error stays, make their functions, and those that they call, the same on all nodes.")
     .into()
 }

@@ -12,7 +12,7 @@ use pg::attributes::attributes;
 use pg::compat::{self, raw};
 use pg::lists::ints;
 use pg::strings::bytes_of;
-use pg::{Error, Refusal, SqlState, callback};
+use pg::{Error, Report, callback};
 use pgrx::pg_sys::{self, CmdType, EState, ModifyTableState, ResultRelInfo, TupleTableSlot};
 
 use super::conflict::{Conflict, VIEW_CONFLICT_CHECK};
@@ -191,11 +191,9 @@ impl Resolver {
         // SAFETY: the caller's; the state lives as long as the statement.
         unsafe {
             if !pg_sys::ExecPartitionCheck(info, new, (*self.node).ps.state, false) {
-                return Err(Refusal::new(
-                    SqlState::FEATURE_NOT_SUPPORTED,
-                    "invalid ON UPDATE specification",
+                return Err(Report::not_supported("invalid ON UPDATE specification",
                 )
-                .with_detail("The result tuple would appear in a different partition than the original tuple.")
+                .detail("The result tuple would appear in a different partition than the original tuple.")
                 .into());
             }
             let update = &mut *self.update;
@@ -287,7 +285,7 @@ unsafe fn resolver<'a>(info: *mut ResultRelInfo) -> Result<&'a mut Resolver, Err
     // SAFETY: the caller's.
     unsafe { ModifyState::of(info) }
         .and_then(|state| state.resolver.as_mut())
-        .ok_or_else(|| Refusal::internal("a row in the way of an INSERT was not asked for").into())
+        .ok_or_else(|| Report::internal("a row in the way of an INSERT was not asked for").into())
 }
 
 /// In the memory of a row, as the executor does. SAFETY: a prepared expression.

@@ -373,7 +373,7 @@ impl ModifyState {
             }
         };
         if is_null {
-            return Err(pg::Refusal::internal("ctid is null").into());
+            return Err(pg::Report::internal("ctid is null").into());
         }
         Ok(ctid)
     }

@@ -1,10 +1,11 @@
 //! TRUNCATE: one statement per node, sent to all before any is waited for.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::rc::Rc;
 
 use pg::lists::cells;
-use pg::{Error, Refusal, SqlState, callback};
+use pg::{Error, Report, callback};
 use pgrx::pg_sys;
 
 use crate::deparse::truncate_statement;
@@ -31,16 +32,15 @@ pub unsafe extern "C-unwind" fn truncate(
 }
 
 fn run(relids: &[pg_sys::Oid], cascades: bool, restarts: bool) -> Result<(), Error> {
-    // SAFETY: guarded.
-    let user = unsafe { pg_sys::GetUserId() };
+    let user = pg::session::user_id();
     let mut groups: Vec<(Target, Vec<RemoteRelation>)> = Vec::new();
     for relid in relids {
         let placement = Placement::of(*relid)?;
         let relation = RemoteRelation::of(*relid, placement);
         let (server, own) = options::table_options(*relid);
         if own.or(options::server_options(server)).get_bool("truncatable") == Some(false) {
-            return Err(Refusal::new(
-                SqlState::WRONG_STATE,
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "cannot truncate a foreign table whose option truncatable is off",
             )
             .into());

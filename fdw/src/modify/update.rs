@@ -3,7 +3,7 @@
 
 use std::ptr::null_mut;
 
-use pg::{Error, Refusal, compat};
+use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType};
 
 use super::ahead;
@@ -34,7 +34,7 @@ pub unsafe fn begin(
             let number =
                 pg_sys::ExecFindJunkAttributeInTlist((*subplan).targetlist, c"ctid".as_ptr());
             if number == 0 {
-                return Err(Refusal::internal("the plan has no ctid column").into());
+                return Err(Report::internal("the plan has no ctid column").into());
             }
             Some(number)
         } else {
@@ -107,9 +107,8 @@ pub unsafe fn one(
 ) -> Result<Done, Error> {
     // SAFETY: per the contract.
     unsafe {
-        let state = ModifyState::of(info).ok_or_else(|| {
-            Error::from(Refusal::internal("a foreign modification was not begun"))
-        })?;
+        let state = ModifyState::of(info)
+            .ok_or_else(|| Error::from(Report::internal("a foreign modification was not begun")))?;
         if belongs_elsewhere(state, info, slot)? {
             let was_there = take_away(state, info, slot, plan_slot)?;
             if was_there {

@@ -1,18 +1,21 @@
 //! Properties of a query that decide whether a rewrite may move it or send it to the nodes.
 
+use pgrx::PgSqlErrorCode;
 use std::ffi::c_void;
 
 use pg::compat::{Clause, Clauses};
 use pg::lists::cells;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use crate::router::column_ref::ColumnRef;
 
 /// A refusal to divide a query; other errors are errors.
-pub fn refused(error: Error) -> Result<Refusal, Error> {
+pub fn refused(error: Error) -> Result<Report, Error> {
     match error {
-        Error::Refused(refusal) if refusal.sqlstate == SqlState::FEATURE_NOT_SUPPORTED => {
+        Error::Refused(refusal)
+            if refusal.code == PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED =>
+        {
             Ok(*refusal)
         }
         error => Err(error),

@@ -4,7 +4,7 @@
 use std::ffi::c_void;
 
 use pg::lists::cells;
-use pg::{Error, Refusal, compat};
+use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLinkType};
 
 use super::asked_once::ask_once;
@@ -23,7 +23,7 @@ use crate::router::plan::{names_relation, row_marks};
 pub enum Rewritten {
     /// There is no sharded table in it, or none of its queries can be divided; why the whole was
     /// not.
-    No(Option<Refusal>),
+    No(Option<Report>),
     /// A copy in which fragments stand for all of it, or for some of its queries.
     Yes(*mut Query),
     /// Each node changes its own partitions.
@@ -45,7 +45,7 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
         }
         if !may_name_tables(query) {
             let reason = "a view or policy reads a table in a schema that the user may not use";
-            return Ok(Rewritten::No(Some(Refusal::not_supported(reason))));
+            return Ok(Rewritten::No(Some(Report::not_supported(reason))));
         }
         let has_set_operation =
             Levels::of(query).iter().any(|(_, level)| !(*level.query).setOperations.is_null());

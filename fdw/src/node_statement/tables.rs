@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::ptr::null_mut;
 
 use pg::lists::cells;
-use pg::{Error, Refusal, compat};
+use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::exchange::Closed;
@@ -233,7 +233,7 @@ pub fn rows_of(relid: pg_sys::Oid) -> f64 {
 /// The number of partitions that are here, and of all.
 pub fn partitions(fragment: &Fragment) -> Result<(f64, f64), Error> {
     let Some(map) = cluster_map::map() else {
-        return Err(Refusal::internal("a fragment is planned outside of a cluster").into());
+        return Err(Report::internal("a fragment is planned outside of a cluster").into());
     };
     let placement = map.placement(fragment.group)?;
     let here = map.local_node();

@@ -1,11 +1,12 @@
 //! How a server that a user created is reached, and who may.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use pg::Report;
 use pg::strings::text_of;
-use pg::{Refusal, SqlState};
 use pgrx::pg_sys;
 
 use super::lookup::OptionList;
@@ -48,7 +49,7 @@ const LEAVES_SERVER: &str = "shardman";
 
 /// Resolves a server for a local user. A user who is no superuser must bring a
 /// password, so that the local server's own identity is never lent.
-pub fn connection(server: pg_sys::Oid, user: pg_sys::Oid) -> Result<ServerConnection, Refusal> {
+pub fn connection(server: pg_sys::Oid, user: pg_sys::Oid) -> Result<ServerConnection, Report> {
     // SAFETY: guarded look-ups; results are copied at once.
     let (server_name, local_user, options, mapping, is_superuser) = unsafe {
         let found = pg_sys::GetForeignServer(server);
@@ -63,21 +64,24 @@ pub fn connection(server: pg_sys::Oid, user: pg_sys::Oid) -> Result<ServerConnec
     };
     if server_name == LEAVES_SERVER {
         let message = format!("server \"{server_name}\" has no tables but partitions");
-        return Err(Refusal::new(SqlState::INSUFFICIENT_PRIVILEGE, message)
-            .with_hint("Use CREATE SERVER for tables on other servers."));
+        return Err(Report::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+            .hint("Use CREATE SERVER for tables on other servers."));
     }
     let mut hasher = DefaultHasher::new();
     (&options, &mapping).hash(&mut hasher);
     let password = mapping.get("password").filter(|p| !p.is_empty()).map(str::to_string);
     let is_exempt = is_superuser || mapping.get_bool("password_required") == Some(false);
     if password.is_none() && !is_exempt {
-        return Err(Refusal::new(SqlState::PASSWORD_REQUIRED, "password is required")
-            .with_detail("Users who are no superusers must give a password in the user mapping."));
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_S_R_E_PROHIBITED_SQL_STATEMENT_ATTEMPTED,
+            "password is required",
+        )
+        .detail("Users who are no superusers must give a password in the user mapping."));
     }
     let mut tls = tls::Options::default();
     for keyword in tls::KEYWORDS {
         let value = mapping.get(keyword).or_else(|| options.get(keyword)).unwrap_or_default();
-        tls.set(keyword, value).map_err(|problem| Refusal::internal(problem.to_string()))?;
+        tls.set(keyword, value).map_err(|problem| Report::internal(problem.to_string()))?;
     }
     if let Some(home) = std::env::home_dir() {
         tls.fill_from_folder(&home.join(".postgresql"));

@@ -3,14 +3,15 @@
 #![allow(unsafe_code)]
 
 use cluster::identifier;
-use pg::{Refusal, SqlState};
+use pg::Report;
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys;
 
 use super::table::{ABSENT, Carrier, Kind, OPTIONS, OptionSpec};
 
 /// The body of the wrapper's validator function. `options` are `name=value` as
 /// PostgreSQL passes them; `catalog` is the catalogue they go into.
-pub fn validate_options(options: &[String], catalog: pg_sys::Oid) -> Result<(), Refusal> {
+pub fn validate_options(options: &[String], catalog: pg_sys::Oid) -> Result<(), Report> {
     for option in options {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         let carrier = Carrier::of_catalog(catalog);
@@ -21,7 +22,7 @@ pub fn validate_options(options: &[String], catalog: pg_sys::Oid) -> Result<(), 
             && ["sslcert", "sslkey"].contains(&name)
             && !is_superuser()
         {
-            return Err(superusers_only(format!("option \"{name}\" is superuser-only")).with_hint(
+            return Err(superusers_only(format!("option \"{name}\" is superuser-only")).hint(
                 "User mappings with the sslcert or sslkey options set may only be created or changed by a superuser.",
             ));
         }
@@ -30,16 +31,18 @@ pub fn validate_options(options: &[String], catalog: pg_sys::Oid) -> Result<(), 
 }
 
 /// The option of that name that may stand there, or a refusal that says which may.
-pub fn spec(name: &str, carrier: Option<Carrier>) -> Result<&'static OptionSpec, Refusal> {
+pub fn spec(name: &str, carrier: Option<Carrier>) -> Result<&'static OptionSpec, Report> {
     let valid: Vec<&OptionSpec> =
         OPTIONS.iter().filter(|o| carrier.is_some_and(|c| o.carriers.contains(&c))).collect();
     if let Some(spec) = valid.iter().find(|o| o.name == name) {
         return Ok(spec);
     }
-    let refusal =
-        Refusal::new(SqlState::FDW_INVALID_OPTION_NAME, format!("invalid option \"{name}\""));
+    let refusal = Report::new(
+        PgSqlErrorCode::ERRCODE_FDW_INVALID_OPTION_NAME,
+        format!("invalid option \"{name}\""),
+    );
     if let Some((_, reason)) = ABSENT.iter().find(|(names, _)| names.contains(&name)) {
-        return Err(refusal.with_detail(*reason));
+        return Err(refusal.detail(*reason));
     }
     let elsewhere: Vec<&str> = OPTIONS
         .iter()
@@ -48,17 +51,17 @@ pub fn spec(name: &str, carrier: Option<Carrier>) -> Result<&'static OptionSpec,
         .map(|c| c.command())
         .collect();
     if !elsewhere.is_empty() {
-        return Err(refusal.with_hint(format!("It belongs to {}.", elsewhere.join(" or "))));
+        return Err(refusal.hint(format!("It belongs to {}.", elsewhere.join(" or "))));
     }
     let near: Vec<&str> =
         valid.iter().map(|o| o.name).filter(|n| distance(name, n) <= 1 + name.len() / 4).collect();
     Err(if !near.is_empty() {
-        refusal.with_hint(format!("Perhaps you meant {}.", quoted(&near, " or ")))
+        refusal.hint(format!("Perhaps you meant {}.", quoted(&near, " or ")))
     } else if valid.is_empty() {
-        refusal.with_hint("There are no valid options in this context.")
+        refusal.hint("There are no valid options in this context.")
     } else {
         let names: Vec<&str> = valid.iter().map(|o| o.name).collect();
-        refusal.with_hint(format!("Valid options in this context are: {}.", names.join(", ")))
+        refusal.hint(format!("Valid options in this context are: {}.", names.join(", ")))
     })
 }
 
@@ -66,21 +69,21 @@ fn quoted(names: &[&str], between: &str) -> String {
     names.iter().map(|n| format!("\"{n}\"")).collect::<Vec<_>>().join(between)
 }
 
-fn check(spec: &OptionSpec, value: &str) -> Result<(), Refusal> {
+fn check(spec: &OptionSpec, value: &str) -> Result<(), Report> {
     // The value is left out of messages: it may be a secret in the wrong place.
     let refuse = |what: String| {
-        Err(Refusal::new(
-            SqlState::INVALID_PARAMETER_VALUE,
+        Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
             format!("invalid value for option \"{}\"", spec.name),
         )
-        .with_detail(what))
+        .detail(what))
     };
     match spec.kind {
         Kind::Text => {}
         Kind::Boolean => match parse_bool(value) {
             None => return refuse("It takes a Boolean value.".into()),
             Some(false) if spec.name == "password_required" && !is_superuser() => {
-                return Err(superusers_only("password_required=false is superuser-only").with_hint("User mappings with the password_required option set to false may only be created or changed by a superuser."));
+                return Err(superusers_only("password_required=false is superuser-only").hint("User mappings with the password_required option set to false may only be created or changed by a superuser."));
             }
             Some(_) => {}
         },
@@ -108,13 +111,12 @@ fn check(spec: &OptionSpec, value: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn superusers_only(message: impl Into<String>) -> Refusal {
-    Refusal::new(SqlState::INSUFFICIENT_PRIVILEGE, message)
+fn superusers_only(message: impl Into<String>) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
 }
 
 fn is_superuser() -> bool {
-    // SAFETY: guarded catalogue look-up.
-    unsafe { pg_sys::superuser() }
+    pg::session::is_superuser()
 }
 
 /// The spellings that boolin takes, abbreviations aside.

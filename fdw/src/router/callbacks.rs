@@ -4,7 +4,7 @@
 
 use std::ptr::null_mut;
 
-use pg::{Error, Refusal, callback};
+use pg::{Error, Report, callback};
 use pgrx::pg_sys::{self, CustomExecMethods, CustomScan, CustomScanMethods, EState};
 
 use super::running::{Running, Step};
@@ -175,7 +175,7 @@ unsafe extern "C-unwind" fn rescan(_node: *mut pg_sys::CustomScanState) {
     // SAFETY: no destructor is live here.
     unsafe {
         callback(|| -> Result<(), Error> {
-            Err(Refusal::internal("a routed statement cannot be run again").into())
+            Err(Report::internal("a routed statement cannot be run again").into())
         })
     }
 }

@@ -4,7 +4,7 @@
 
 use std::cell::RefCell;
 
-use pg::Refusal;
+use pg::Report;
 use pg::compat::{Clause, Clauses};
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Node};
@@ -55,7 +55,7 @@ pub struct ColumnPins<'a> {
 impl ColumnPins<'_> {
     /// # Safety
     /// The statement that `levels` is of lives as long as the result.
-    pub unsafe fn of(levels: &Levels) -> Result<ColumnPins<'_>, Refusal> {
+    pub unsafe fn of(levels: &Levels) -> Result<ColumnPins<'_>, Report> {
         // SAFETY: per the contract.
         unsafe { Ok(ColumnPins { levels, equalities: Equalities::of(levels, false)? }) }
     }
@@ -65,7 +65,7 @@ impl ColumnPins<'_> {
     ///
     /// # Safety
     /// As for [`ColumnPins::of`].
-    pub unsafe fn with_full_joins(levels: &Levels) -> Result<ColumnPins<'_>, Refusal> {
+    pub unsafe fn with_full_joins(levels: &Levels) -> Result<ColumnPins<'_>, Report> {
         // SAFETY: per the contract.
         unsafe { Ok(ColumnPins { levels, equalities: Equalities::of(levels, true)? }) }
     }

@@ -1,11 +1,12 @@
 //! Whether the router takes a statement, and if not, why.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::ffi::c_char;
 
 use cluster::TableId;
 use pg::lists::cells;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::pg_sys::{self, CmdType, NodeTag, RTEKind};
 
 use super::column_pins::{ColumnPins, same_for_all_rows};
@@ -29,7 +30,7 @@ pub enum Decision {
     NotOurs,
     /// It does, and is planned otherwise. The flag: some table of it is fixed to a
     /// value of its distribution column, so that whoever wrote it may wonder.
-    Refused(Refusal, bool),
+    Refused(Report, bool),
     /// It is the router's.
     Taken(Routed),
 }
@@ -73,7 +74,7 @@ impl Named {
 
 /// An answer of one of the checks: the router leaves the statement alone.
 pub fn refuse<T>(message: &'static str) -> Result<T, Error> {
-    Err(Refusal::not_supported(message).into())
+    Err(Report::not_supported(message).into())
 }
 
 /// Looks at an analysed and rewritten statement.
@@ -99,7 +100,9 @@ pub unsafe fn decide(query: *mut pg_sys::Query) -> Result<Decision, Error> {
         };
         match taken {
             Ok(routed) => Ok(Decision::Taken(routed)),
-            Err(Error::Refused(refusal)) if refusal.sqlstate == SqlState::FEATURE_NOT_SUPPORTED => {
+            Err(Error::Refused(refusal))
+                if refusal.code == PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED =>
+            {
                 let is_point = some_table_is_fixed(query, &tables);
                 Ok(Decision::Refused(*refusal, is_point))
             }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::cells;
-use pg::{Refusal, nodes};
+use pg::{Report, nodes};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::column_ref::ColumnRef;
@@ -77,7 +77,7 @@ impl Equalities<'_> {
     ///
     /// # Safety
     /// The statement that `levels` is of lives as long as the result.
-    pub unsafe fn of(levels: &Levels, takes_full_joins: bool) -> Result<Equalities<'_>, Refusal> {
+    pub unsafe fn of(levels: &Levels, takes_full_joins: bool) -> Result<Equalities<'_>, Report> {
         let mut found = Equalities {
             levels,
             level: 0,
@@ -111,7 +111,7 @@ impl Equalities<'_> {
         Ok(found)
     }
 
-    unsafe fn look_at_join(&mut self, node: *mut Node, reach: &Reach) -> Result<(), Refusal> {
+    unsafe fn look_at_join(&mut self, node: *mut Node, reach: &Reach) -> Result<(), Report> {
         // SAFETY: a join tree of an analysed query; casts follow the tags.
         unsafe {
             if node.is_null() {
@@ -162,11 +162,11 @@ impl Equalities<'_> {
                             }
                             self.keep_links_across(known.2, &entries_of(right));
                         }
-                        _ => return Err(Refusal::not_supported("it contains a full join")),
+                        _ => return Err(Report::not_supported("it contains a full join")),
                     }
                     Ok(())
                 }
-                _ => Err(Refusal::not_supported("its FROM contains more than tables and joins")),
+                _ => Err(Report::not_supported("its FROM contains more than tables and joins")),
             }
         }
     }

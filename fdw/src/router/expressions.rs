@@ -5,7 +5,7 @@ use std::ffi::c_char;
 
 use pg::lists::cells;
 use pg::nodes::has_parameter;
-use pg::{Error, Refusal, compat};
+use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
 use super::column_ref::ColumnRef;
@@ -49,7 +49,7 @@ pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
                 return Ok(());
             }
             is_shippable_query(node, relids, SOME_NODE)
-                .map_err(|no| Error::from(Refusal::not_supported(no.reason)))
+                .map_err(|no| Error::from(Report::not_supported(no.reason)))
         };
         for entry in cells::<pg_sys::TargetEntry>(q.targetList) {
             let expression: *mut Node = (*entry).expr.cast();

@@ -3,7 +3,7 @@
 
 use std::ffi::CString;
 
-use pg::Refusal;
+use pg::Report;
 use pgrx::pg_sys;
 
 use crate::types::is_builtin;
@@ -75,8 +75,8 @@ pub fn is_hash_family(family: pg_sys::Oid) -> bool {
 }
 
 /// The hash partition key of a table, in order; a refusal for any other.
-pub fn hash_key(relid: pg_sys::Oid) -> Result<Vec<KeyColumn>, Refusal> {
-    let not_by_hash = || Refusal::not_supported("the table is not partitioned by hash of columns");
+pub fn hash_key(relid: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
+    let not_by_hash = || Report::not_supported("the table is not partitioned by hash of columns");
     // SAFETY: guarded look-ups; vectors are read before the tuple is released;
     // none of the four columns is ever null.
     unsafe {
@@ -146,13 +146,13 @@ pub struct TextHash {
 
 impl TextHash {
     /// Of a sharded table.
-    pub fn of(table: pg_sys::Oid) -> Result<TextHash, Refusal> {
+    pub fn of(table: pg_sys::Oid) -> Result<TextHash, Report> {
         let mut hash =
             TextHash { inputs: Vec::new(), functions: Vec::new(), collations: Vec::new() };
         for column in hash_key(table)? {
             let function = column
                 .hash_function(column.input_type)
-                .ok_or_else(|| Refusal::internal("a distribution column has no hash function"))?;
+                .ok_or_else(|| Report::internal("a distribution column has no hash function"))?;
             // SAFETY: guarded look-ups of a column that exists; zeroed memory that is filled in.
             unsafe {
                 let (mut input, mut parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);

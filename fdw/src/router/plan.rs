@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 
 use pg::lists::cells;
 use pg::plan_dependencies::plan_expression;
-use pg::{Error, Refusal, compat};
+use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
 use super::callbacks::SCAN_METHODS;
@@ -25,7 +25,7 @@ pub enum Planned {
     NotOurs,
     /// It does, and is to be planned otherwise. The flag: it could be taken for a
     /// point statement.
-    Refused(Refusal, bool),
+    Refused(Report, bool),
     /// Its plan.
     Statement(*mut pg_sys::PlannedStmt),
     /// The same: it is run for one partition after the other.
@@ -62,7 +62,7 @@ pub unsafe fn plan(
             },
             Decision::Taken(_) if !(*query).rowMarks.is_null() && is_for_cursor(cursor_options) => {
                 let reason = "it is a cursor's, which locks each row when it is fetched";
-                Planned::Refused(Refusal::not_supported(reason), false)
+                Planned::Refused(Report::not_supported(reason), false)
             }
             Decision::Taken(routed) => {
                 let repetition = routed.repetition;
@@ -308,7 +308,7 @@ pub unsafe fn partitions(parent: pg_sys::Oid) -> Result<u32, Error> {
     };
     match u32::try_from(remainders) {
         Ok(n) if n > 0 && is_whole => Ok(n),
-        _ => Err(Refusal::not_supported("the table's partitions are not all there").into()),
+        _ => Err(Report::not_supported("the table's partitions are not all there").into()),
     }
 }
 
@@ -328,7 +328,7 @@ pub unsafe fn leaf_of(parent: pg_sys::Oid, remainder: u32) -> Result<pg_sys::Oid
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         leaf
     };
-    found.ok_or_else(|| Refusal::internal("a partition of a routed statement is missing").into())
+    found.ok_or_else(|| Report::internal("a partition of a routed statement is missing").into())
 }
 
 /// Whether a remainder has the same leaf as a smaller one. Moduli differ by powers of two.

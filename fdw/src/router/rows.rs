@@ -10,7 +10,7 @@ use std::ptr::null_mut;
 
 use pg::lists::{cells, list_of};
 use pg::nodes::depends_on_rows;
-use pg::{Error, Refusal, strings};
+use pg::{Error, Report, strings};
 use pgrx::pg_sys::{self, CmdType, List, Node, NodeTag, RTEKind, TargetEntry};
 
 use super::column_ref::OwnColumn;
@@ -80,7 +80,7 @@ pub unsafe fn complete(query: *mut pg_sys::Query) -> Result<*mut pg_sys::Query, 
             let calls = turns.iter().zip(volatile).filter_map(|(turn, is)| is.then_some(turn));
             if is_reordered && !calls.is_sorted() {
                 let reason = "its volatile functions would be called in another order";
-                return Err(Refusal::not_supported(reason).into());
+                return Err(Report::not_supported(reason).into());
             }
             rows = pg_sys::lappend(rows, all.cast());
         }
@@ -246,7 +246,7 @@ unsafe fn cell(row: *mut List, index: i32, expression: *mut Node) -> Result<*mut
             return Ok(pg_sys::list_nth(row, i32::from(column.number) - 1).cast());
         }
         if depends_on_rows(expression) {
-            return Err(Refusal::not_supported("it computes something from its rows").into());
+            return Err(Report::not_supported("it computes something from its rows").into());
         }
         Ok(pg_sys::copyObjectImpl(expression.cast()).cast())
     }

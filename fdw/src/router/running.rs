@@ -2,13 +2,14 @@
 //! either a remote statement or a plan over local leaves.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::ptr::null_mut;
 use std::rc::Rc;
 
 use pg::attributes::{Attribute, attributes};
 use pg::lists::cells;
 use pg::nodes::mentions_of;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::callbacks::RouterScan;
@@ -280,7 +281,7 @@ impl Running {
             return Ok(Known::Local { leaves, plan: None });
         }
         if here > 0 {
-            return Err(Refusal::internal("partitions of one group are on different nodes").into());
+            return Err(Report::internal("partitions of one group are on different nodes").into());
         }
         // SAFETY: the plan's query and the node's own slot; guarded.
         unsafe {
@@ -525,9 +526,9 @@ fn violated(violation: &Violation) -> Error {
     let policy = policy.as_ref().map(|name| format!(" \"{name}\"")).unwrap_or_default();
     let message =
         format!("new row violates row-level security policy{policy} for table \"{relation}\"");
-    Refusal::new(SqlState::INSUFFICIENT_PRIVILEGE, message).into()
+    Report::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message).into()
 }
 
 fn out_of_order() -> Error {
-    Refusal::internal("a routed statement was run out of order").into()
+    Report::internal("a routed statement was run out of order").into()
 }

@@ -5,7 +5,7 @@
 //! partition, which is looked up when it runs.
 #![allow(unsafe_code)]
 
-use pg::Refusal;
+use pg::Report;
 use pgrx::pg_sys::{self, Datum, Node, Oid};
 
 use super::column_pins::{ColumnPins, constant};
@@ -20,7 +20,7 @@ pub struct Found(Option<(Table, Vec<KeyColumn>, Vec<KeyPart>)>);
 impl Found {
     /// # Safety
     /// The statement that `pins` is of lives; `tables` are its own.
-    pub unsafe fn among(tables: &[Table], pins: &ColumnPins<'_>) -> Result<Found, Refusal> {
+    pub unsafe fn among(tables: &[Table], pins: &ColumnPins<'_>) -> Result<Found, Report> {
         for table in tables {
             let columns = hash_key(table.relid)?;
             // SAFETY: per the contract.
@@ -57,7 +57,7 @@ unsafe fn keys_by_unique_key(
     pins: &ColumnPins<'_>,
     table: &Table,
     columns: &[KeyColumn],
-) -> Result<Option<Vec<KeyPart>>, Refusal> {
+) -> Result<Option<Vec<KeyPart>>, Report> {
     let Some(map) = cluster_map::map() else { return Ok(None) };
     for key in map.unique_keys(table.relid)? {
         let own = hash_key(key.kept_in)?;

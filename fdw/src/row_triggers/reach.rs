@@ -1,6 +1,7 @@
 //! Which trigger functions need the client's session.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, c_void};
@@ -70,8 +71,7 @@ unsafe extern "C-unwind" fn forget(_arg: Datum, _cache: i32, _hash: u32) {
     });
     // A plan says where triggers fire, but PostgreSQL does not count their functions among what it depends on.
     if was_any_known {
-        // SAFETY: only marks plans as invalid, as PostgreSQL's own callbacks of this kind do.
-        unsafe { pg_sys::ResetPlanCache() };
+        syscache::invalidate_plans();
     }
 }
 

@@ -12,7 +12,7 @@ use std::ffi::c_char;
 
 use pg::attributes::attributes;
 use pg::strings::bytes_of;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::pg_sys::{self, ResultRelInfo, Trigger, TriggerData};
 
 use super::{AFTER, BEFORE, FiredBySender, columns_of, is_disabled, is_users, parent_of};
@@ -121,9 +121,7 @@ pub unsafe fn report(data: &TriggerData, is_action: bool) -> Result<Vec<u8>, Err
             false => bytes_of((&raw mut (*(*relation).rd_rel).relname.data).cast()),
             true if when == 0 => bytes_of(pg_sys::get_rel_name(parent)),
             true => {
-                return Err(Refusal::new(
-                    SqlState::FEATURE_NOT_SUPPORTED,
-                    "a BEFORE trigger of a table with ranges cannot fire for rows that another node changes by itself",
+                return Err(Report::not_supported("a BEFORE trigger of a table with ranges cannot fire for rows that another node changes by itself",
                 ).into());
             }
         };

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
-use pg::{Error, Refusal};
+use pg::{Error, Report};
 
 use crate::transport::Changes;
 
@@ -30,7 +30,7 @@ pub fn forget() {
 /// Refuses to commit changes whose triggers have not fired.
 pub fn check_all_fired() -> Result<(), Error> {
     match are_any() {
-        true => Err(Refusal::internal("triggers of rows on other nodes have not fired").into()),
+        true => Err(Report::internal("triggers of rows on other nodes have not fired").into()),
         false => Ok(()),
     }
 }

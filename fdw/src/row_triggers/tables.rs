@@ -1,6 +1,7 @@
 //! Properties of a trigger's table that decide where the trigger fires.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::cell::RefCell;
 use std::collections::HashMap;
 
@@ -47,8 +48,7 @@ fn root_table_of(trigger: Oid) -> Option<Oid> {
     let known = TABLES.with_borrow(|tables| tables.get(&trigger).copied());
     let mut table = known.or_else(|| table_of(trigger))?;
     TABLES.with_borrow_mut(|tables| tables.insert(trigger, table));
-    // SAFETY: a guarded catalogue look-up.
-    while unsafe { pg_sys::get_rel_relispartition(table) } {
+    while syscache::is_partition(table) {
         table = parent_of(table);
     }
     Some(table)

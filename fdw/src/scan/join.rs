@@ -19,7 +19,7 @@ use std::ptr::null_mut;
 
 use pg::compat::{self, ForeignPath};
 use pg::lists::cells;
-use pg::{Error, Refusal, callback};
+use pg::{Error, Report, callback};
 use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{self, JoinType};
 
@@ -344,7 +344,7 @@ pub unsafe fn plan_join(
     // SAFETY: per the contract; guarded.
     unsafe {
         if (*rel).fdw_private.is_null() {
-            return Err(Refusal::internal("a joined relation has no plan of its own").into());
+            return Err(Report::internal("a joined relation has no plan of its own").into());
         }
         let source = &*(*rel).fdw_private.cast::<Source>();
         // Columns only. By now the target may hold any expression of the query:
@@ -357,7 +357,7 @@ pub unsafe fn plan_join(
         let scan_list = pg_sys::add_to_flat_tlist(scan_list, columns(source.local_conditions));
         let pathkeys = (*best_path).path.pathkeys;
         let order = join_order(root, rel, pathkeys)
-            .ok_or_else(|| Refusal::internal("a foreign join cannot have its path's order"))?;
+            .ok_or_else(|| Report::internal("a foreign join cannot have its path's order"))?;
         let limit = match source.local_conditions.is_null() {
             true => path_limit(root, rel, pathkeys),
             false => None,

@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 use pg::attributes::{Attribute, attributes};
 use pg::lists::{cells, ints};
 use pg::tuples::HEADER_COLUMNS;
-use pg::{Error, Refusal, callback, compat};
+use pg::{Error, Report, callback, compat};
 use pgrx::pg_sys;
 
 use super::ScanPrivate;
@@ -85,7 +85,7 @@ unsafe fn plan(
         let order = match pathkeys.is_null() {
             true => Vec::new(),
             false => relation_order(root, rel, pathkeys)
-                .ok_or_else(|| Refusal::internal("a foreign scan cannot have its path's order"))?,
+                .ok_or_else(|| Report::internal("a foreign scan cannot have its path's order"))?,
         };
         let mut parameters = match is_parameterised {
             true => Parameters::of_plan(root).of_all_but((*rel).relid),

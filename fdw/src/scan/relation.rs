@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use pg::attributes::{Attribute, attributes};
 use pg::lists::cells;
-use pg::{Error, Refusal, callback};
+use pg::{Error, Report, callback};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::asynchronous::{may_run_asynchronously, must_repeat_its_rows};
@@ -190,7 +190,7 @@ unsafe fn refuse_sample(rte: *const pg_sys::RangeTblEntry) -> Result<(), Error> 
     if unsafe { (*rte).tablesample.is_null() } {
         return Ok(());
     }
-    Err(Refusal::not_supported("cannot take a TABLESAMPLE of rows on another node")
-        .with_hint("Use a condition such as random() < 0.01 instead.")
+    Err(Report::not_supported("cannot take a TABLESAMPLE of rows on another node")
+        .hint("Use a condition such as random() < 0.01 instead.")
         .into())
 }

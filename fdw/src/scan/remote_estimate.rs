@@ -2,11 +2,12 @@
 //! there has them.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::ptr::null_mut;
 
 use pg::attributes::attributes;
 use pg::lists::cells;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::pg_sys;
 
 use crate::analyze::ask;
@@ -63,9 +64,12 @@ pub unsafe fn remote_estimate(
         let rows = ask(relid, String::from_utf8_lossy(&explain).into_owned())?;
         let first = rows.first().and_then(|row| row.first()).and_then(Option::as_deref);
         first.and_then(read).map(Some).ok_or_else(|| {
-            Refusal::new(SqlState::PROTOCOL_VIOLATION, "could not read the plan of another server")
-                .with_detail(first.unwrap_or_default().to_owned())
-                .into()
+            Report::new(
+                PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+                "could not read the plan of another server",
+            )
+            .detail(first.unwrap_or_default().to_owned())
+            .into()
         })
     }
 }

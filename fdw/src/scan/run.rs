@@ -1,9 +1,10 @@
 //! A portal that a scan reads: chunks of rows that grow, the next one asked for
 //! while the present one is consumed.
 
+use pgrx::PgSqlErrorCode;
 use std::rc::Rc;
 
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 
 use super::effort::Effort;
 use crate::session::{self, Look, Slot, Statement, Waiting};
@@ -102,8 +103,8 @@ impl Run {
         let session = self.slot.try_lease()?;
         match session {
             Some(session) if (session.id, session.transaction) == self.owner => Ok(()),
-            _ => Err(Refusal::new(
-                SqlState::CONNECTION_FAILURE,
+            _ => Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
                 "the remote transaction that a scan was reading in has ended",
             )
             .into()),
@@ -121,5 +122,5 @@ impl Run {
 
 /// The refusal to go on with a scan that has none.
 pub fn not_running() -> Error {
-    Refusal::internal("a foreign scan has no portal").into()
+    Report::internal("a foreign scan has no portal").into()
 }

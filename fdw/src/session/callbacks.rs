@@ -2,10 +2,11 @@
 //! with an xid an error there is a PANIC: their bodies run `quietly`.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::ffi::c_void;
 
 use pg::error::{self, ErrorFields};
-use pg::{Error, Refusal, SqlState, callback, emit, quietly};
+use pg::{Error, Report, callback, emit, quietly};
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use super::{commit, definitions, flight, handing_on, idle, properties, registry, subtransaction};
@@ -14,11 +15,11 @@ use crate::row_triggers;
 /// Registers callbacks of the caches, and makes what all processes share; once, at load.
 pub fn init() {
     if let Err(error) = handing_on::init() {
-        let refusal = Refusal::new(
-            SqlState::SYSTEM_ERROR,
+        let refusal = Report::new(
+            PgSqlErrorCode::ERRCODE_SYSTEM_ERROR,
             "backends cannot share their sessions with other nodes",
         );
-        emit(&ErrorFields::from(Error::from(refusal.with_detail(error.to_string()))).as_warning());
+        emit(&ErrorFields::from(Error::from(refusal.detail(error.to_string()))).as_warning());
     }
     definitions::init();
     properties::init();
@@ -129,9 +130,7 @@ fn refuse_prepare() -> Result<(), Error> {
     if registry::participants().is_empty() {
         return Ok(());
     }
-    Err(Refusal::not_supported("cannot PREPARE a transaction that has used tables of other nodes")
-        .with_hint(
-            "COMMIT it: a transaction over several nodes is committed in two phases by itself.",
-        )
+    Err(Report::not_supported("cannot PREPARE a transaction that has used tables of other nodes")
+        .hint("COMMIT it: a transaction over several nodes is committed in two phases by itself.")
         .into())
 }

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use cluster::txn::SECOND_PHASE_TIMEOUT;
 use pg::error::ErrorFields;
 use pg::strings::quote_literal;
-use pg::{Error, SqlState, emit};
-use pgrx::pg_sys;
+use pg::{Error, SqlState, emit, transaction};
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::exchange::{collect, collect_until};
 use super::properties::{Look, still_name};
@@ -36,8 +36,7 @@ const ABORT_GRACE: Duration = Duration::from_millis(50);
 
 /// PRE_COMMIT. May raise.
 pub fn before_commit() -> Result<(), Error> {
-    // SAFETY: the backend's own variable on its main thread.
-    let isolation = unsafe { pg_sys::XactIsoLevel } as u32;
+    let isolation = transaction::isolation();
     let (mut writers, mut lockers, mut readers) = (Vec::new(), Vec::new(), Vec::new());
     for slot in participants() {
         let mut session = slot.lease()?;
@@ -217,8 +216,7 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
     }
     let gid = |n: usize| match cluster_map::map() {
         Some(map) => map.gid(xid, n as u32, &nodes),
-        // SAFETY: reads the process id.
-        None => format!("sc_0_{xid}_{n}_{}", unsafe { pg_sys::MyProcPid }),
+        None => format!("sc_0_{xid}_{n}_{}", pg::session::process_id()),
     };
     let mut prepared = Vec::with_capacity(writers.len());
     for (n, slot) in writers.iter().enumerate() {
@@ -265,8 +263,8 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
 
 fn not_ended(node: &str, sql: &str) -> Error {
     let command = sql.split_whitespace().next().unwrap_or(sql);
-    pg::Refusal::new(
-        SqlState::parse("40000").unwrap_or(SqlState::INTERNAL),
+    pg::Report::new(
+        PgSqlErrorCode::ERRCODE_TRANSACTION_ROLLBACK,
         format!("the transaction on node \"{node}\" was rolled back at {command}"),
     )
     .into()

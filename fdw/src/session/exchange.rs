@@ -185,7 +185,7 @@ pub(super) fn finish(
     }
     check_handshake(session)?;
     let Some(mut reply) = session.take(ticket) else {
-        return Err(pg::Refusal::internal("a reply was collected twice").into());
+        return Err(pg::Report::internal("a reply was collected twice").into());
     };
     if let Some(mut error) = reply.error.take() {
         session.told = None;

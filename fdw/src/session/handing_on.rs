@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut};
 use cluster::NodeId;
-use pg::{Error, Refusal};
+use pg::{Error, Report};
 
 use super::Session;
 use super::opening::Destination;
@@ -114,7 +114,7 @@ pub fn take(
     while let Some((handed_on, note)) = take_from_pool(node.0 as usize, timeout) {
         timeout = Timeout::None;
         let Some(note) = read(&note) else {
-            return Err(Refusal::internal("the note of a session could not be read").into());
+            return Err(Report::internal("the note of a session could not be read").into());
         };
         if (note.node, note.generation) != (node, destination.generation) {
             continue;

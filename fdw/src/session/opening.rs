@@ -1,6 +1,7 @@
 //! From a target to an open session.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use cluster::NodeId;
 use cluster::environment::{self, OLDEST_MAJOR, Setting};
 use pg::strings::text_of;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report, SqlState};
 use pgrx::pg_sys;
 
 use super::{Session, Target};
@@ -148,8 +149,8 @@ pub fn to_supplier(node: NodeId) -> Result<Destination, Error> {
     Ok(to_node(map, map.supplier(node)?))
 }
 
-fn known_map() -> Result<&'static dyn ClusterMap, Refusal> {
-    cluster_map::map().ok_or_else(|| Refusal::internal("no cluster map is registered"))
+fn known_map() -> Result<&'static dyn ClusterMap, Report> {
+    cluster_map::map().ok_or_else(|| Report::internal("no cluster map is registered"))
 }
 
 fn to_node(map: &dyn ClusterMap, endpoint: Endpoint) -> Destination {
@@ -346,12 +347,12 @@ impl Attempt {
             Err(OpeningError::Failed { reason, error }) => {
                 Err(Error::CouldNotConnect { node: node(), reason, error })
             }
-            Err(OpeningError::PasswordNotUsed) => Err(Refusal::new(
-                SqlState::PASSWORD_REQUIRED,
+            Err(OpeningError::PasswordNotUsed) => Err(Report::new(
+                PgSqlErrorCode::ERRCODE_S_R_E_PROHIBITED_SQL_STATEMENT_ATTEMPTED,
                 format!("password of server \"{}\" was not asked for", d.name),
             )
-            .with_detail("A user who is no superuser may only use servers that authenticate the user mapping's password.")
-            .with_hint("Change the target server's authentication method, or let a superuser set password_required to false in the user mapping.")
+            .detail("A user who is no superuser may only use servers that authenticate the user mapping's password.")
+            .hint("Change the target server's authentication method, or let a superuser set password_required to false in the user mapping.")
             .into()),
         }
     }

@@ -6,7 +6,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::ffi::CStr;
 use std::rc::Rc;
 
-use pg::Refusal;
+use pg::Report;
 use pg::strings::{bytes_of, quote_literal};
 use pgrx::pg_sys;
 
@@ -148,7 +148,7 @@ unsafe extern "C-unwind" fn at_change_of_roles(_arg: pg_sys::Datum, _cache: i32,
 /// path, so that functions find there what they find here; then the names and values
 /// of all that this session has set. Values are texts, to be set as they are. All of it
 /// stays in force there for transactions to come, until one fails.
-pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>, Refusal> {
+pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>, Report> {
     // SAFETY: guarded; the setting's variable is a valid C string, which lives on
     // while it is compared and copied here.
     let (user, path) =

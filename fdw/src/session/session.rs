@@ -1,13 +1,15 @@
 //! One connection with its remote transaction.
 #![allow(unsafe_code)]
 
+use pg::transaction;
+use pgrx::PgSqlErrorCode;
 use std::io;
 use std::rc::{Rc, Weak};
 use std::time::Instant;
 
 use bytes::BufMut;
 use cluster::NodeId;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::pg_sys;
 use postgres_protocol::message::frontend;
 
@@ -209,8 +211,8 @@ impl Session {
     pub fn enter_transaction(&mut self, properties: &Rc<str>) -> Result<(), Error> {
         self.check_usable()?;
         if self.ending != Ending::None {
-            return Err(Refusal::new(
-                SqlState::WRONG_STATE,
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("the transaction on node \"{}\" is already ending", self.name),
             )
             .into());
@@ -255,7 +257,7 @@ impl Session {
     pub fn enter_alone(&mut self, properties: &Rc<str>) -> Result<(), Error> {
         self.check_usable()?;
         if self.depth != 0 {
-            return Err(Refusal::internal("a remote transaction is already open").into());
+            return Err(Report::internal("a remote transaction is already open").into());
         }
         self.connection.begin_use();
         // What an error kept from being sent.
@@ -521,17 +523,19 @@ impl Session {
     }
 
     pub(super) fn not_sendable(&self, error: &io::Error) -> Error {
-        Refusal::new(SqlState::PROTOCOL_VIOLATION, "could not compose a message to another node")
-            .with_detail(error.to_string())
-            .into()
+        Report::new(
+            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+            "could not compose a message to another node",
+        )
+        .detail(error.to_string())
+        .into()
     }
 }
 
 /// Naming the level costs the other side more than the rest of BEGIN. A session
 /// that was told whom it works for has READ COMMITTED for its default.
 fn begin(has_default: bool) -> &'static str {
-    // SAFETY: the backend's own variable on its main thread.
-    match unsafe { pg_sys::XactIsoLevel } as u32 {
+    match transaction::isolation() {
         pg_sys::XACT_SERIALIZABLE => "BEGIN ISOLATION LEVEL SERIALIZABLE",
         pg_sys::XACT_REPEATABLE_READ => "BEGIN ISOLATION LEVEL REPEATABLE READ",
         _ if has_default => "BEGIN",

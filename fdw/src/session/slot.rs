@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pg::{Error, Refusal};
+use pg::{Error, Report};
 
 use super::{Session, Statement, Target};
 use crate::transport::ConnectionsLeft;
@@ -87,14 +87,14 @@ impl Slot {
                 Ok(None)
             }
             Content::Leased => {
-                Err(Refusal::internal("a remote session was used while it was in use").into())
+                Err(Report::internal("a remote session was used while it was in use").into())
             }
         }
     }
 
     /// The session; an error if there is none.
     pub fn lease(self: &Rc<Slot>) -> Result<Lease, Error> {
-        self.try_lease()?.ok_or_else(|| Refusal::internal("a remote session is missing").into())
+        self.try_lease()?.ok_or_else(|| Report::internal("a remote session is missing").into())
     }
 
     /// Fills the slot.

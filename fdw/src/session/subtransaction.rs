@@ -1,6 +1,7 @@
 //! Savepoints, mirrored.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -52,8 +53,7 @@ pub fn after_abort() -> Result<(), Error> {
         let mut session = slot.lease()?;
         session.depth = level - 1;
         session.told = None;
-        // SAFETY: reads the backend's transaction state.
-        let aborted = unsafe { pg_sys::GetCurrentSubTransactionId() };
+        let aborted = transaction::subtransaction_id();
         session.users.retain(|(_, since, _)| *since < aborted);
         session.snapshots.forget();
         // Failures of commands inside the savepoint are undone with it.

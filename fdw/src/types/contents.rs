@@ -1,6 +1,7 @@
 //! What values of a type are made of, and which settings their text therefore depends on.
 
 use cluster::environment::{self, Setting};
+use pg::syscache;
 use pgrx::{PgTupleDesc, pg_sys};
 
 use super::format::{base_type, is_builtin, names_an_object};
@@ -53,8 +54,7 @@ fn parts_of(base: pg_sys::Oid) -> Option<Vec<pg_sys::Oid>> {
 /// Whether values of a scalar type are made of OIDs, which differ between nodes for the same value.
 #[allow(unsafe_code)]
 pub fn is_stored_as_oid(base: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded catalogue look-up.
-    has_names(base) || unsafe { pg_sys::get_typtype(base) } as u8 == pg_sys::TYPTYPE_ENUM
+    has_names(base) || syscache::type_kind(base) == pg_sys::TYPTYPE_ENUM
 }
 
 /// Whether the text of a scalar type's values has names of objects or roles.

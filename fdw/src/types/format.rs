@@ -1,6 +1,7 @@
 //! Which types travel in binary.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use pgrx::pg_sys;
 
 /// How a value is sent.
@@ -90,8 +91,7 @@ fn is_common(type_oid: pg_sys::Oid) -> bool {
 }
 
 fn is_binary(base: pg_sys::Oid) -> bool {
-    // SAFETY: guarded catalogue look-up.
-    let kind = unsafe { pg_sys::get_typtype(base) } as u8;
+    let kind = syscache::type_kind(base);
     if kind == pg_sys::TYPTYPE_ENUM {
         // Its label, in either form.
         return true;

@@ -1,10 +1,11 @@
 //! From the wire to Datums.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::mem::MaybeUninit;
 
 use cluster::environment::{ARRAY_NULLS, Setting};
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::pg_sys::{self, Datum};
 
 use super::contents::{Audience, has_domain, settings_to_read};
@@ -259,7 +260,10 @@ fn exactly<const N: usize>(bytes: &[u8]) -> Result<[u8; N], Error> {
 }
 
 fn malformed() -> Error {
-    Refusal::new(SqlState::PROTOCOL_VIOLATION, "a value from another node has an unexpected length")
-        .with_hint("Compare the column's type on both nodes.")
-        .into()
+    Report::new(
+        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+        "a value from another node has an unexpected length",
+    )
+    .hint("Compare the column's type on both nodes.")
+    .into()
 }

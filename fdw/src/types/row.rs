@@ -4,7 +4,8 @@
 use pg::attributes::{Attribute, column_type};
 use pg::memory::{ContextGuard, tuple_context};
 use pg::tuples::SystemColumns;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys;
 
 use super::{ColumnReader, EncodingGuard};
@@ -130,5 +131,9 @@ impl RowReader {
 }
 
 fn short() -> Error {
-    Refusal::new(SqlState::PROTOCOL_VIOLATION, "a row from another node has too few columns").into()
+    Report::new(
+        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+        "a row from another node has too few columns",
+    )
+    .into()
 }

@@ -4,11 +4,13 @@
 //! values that are older than a NOT VALID constraint, and run the code of a domain's owner with the rights of
 //! each reader. So such values are taken apart here, and their parts are read as base types.
 
+use pg::syscache;
+use pgrx::PgSqlErrorCode;
 use std::ffi::{CStr, CString};
 use std::ptr::null_mut;
 
 use pg::lists::list_of;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::PgTupleDesc;
 use pgrx::pg_sys::{self, Datum, Oid};
 
@@ -22,8 +24,7 @@ pub(super) fn read(type_oid: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Err
         return by_input_function(base, typmod, text);
     }
     #[allow(unsafe_code)]
-    // SAFETY: a guarded catalogue look-up.
-    match unsafe { pg_sys::get_typtype(base) } as u8 {
+    match syscache::type_kind(base) {
         pg_sys::TYPTYPE_COMPOSITE => composite(base, text),
         pg_sys::TYPTYPE_RANGE => range(base, text),
         pg_sys::TYPTYPE_MULTIRANGE => multirange(base, text),
@@ -214,7 +215,10 @@ fn read_item(type_oid: Oid, typmod: i32, item: &[u8]) -> Result<Option<Datum>, E
 }
 
 fn mismatch() -> Error {
-    Refusal::new(SqlState::PROTOCOL_VIOLATION, "a value from another node does not fit its type")
-        .with_hint("Compare the column's type on both nodes.")
-        .into()
+    Report::new(
+        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+        "a value from another node does not fit its type",
+    )
+    .hint("Compare the column's type on both nodes.")
+    .into()
 }

@@ -155,7 +155,7 @@ impl From<Error> for ErrorFields {
             Error::Refused(refusal) => ErrorFields {
                 detail: refusal.detail.map(String::into_bytes),
                 hint: refusal.hint.map(String::into_bytes),
-                ..ErrorFields::error(refusal.sqlstate, refusal.message)
+                ..ErrorFields::error(SqlState::from_packed(refusal.code as i32), refusal.message)
             },
             Error::Remote { node, command, error } => ErrorFields::of_remote(
                 *error,

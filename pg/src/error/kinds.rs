@@ -1,14 +1,14 @@
 //! What can go wrong between a callback and the other server.
 
-use super::refusal::Refusal;
 use super::remote::RemoteError;
+use super::report::Report;
 use super::sqlstate::SqlState;
 
 /// A failure on its way to the border.
 #[derive(Clone, Debug)]
 pub enum Error {
     /// Refused here, before anything was sent.
-    Refused(Box<Refusal>),
+    Refused(Box<Report>),
     /// The remote server answered with an error.
     Remote {
         /// Node or server name.
@@ -48,11 +48,5 @@ impl Error {
     pub fn is_too_many_connections(&self) -> bool {
         matches!(self, Error::CouldNotConnect { error: Some(error), .. }
             if error.sqlstate == Some(SqlState::TOO_MANY_CONNECTIONS))
-    }
-}
-
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Error {
-        Error::Refused(Box::new(refusal))
     }
 }

@@ -6,13 +6,12 @@
 mod border;
 mod fields;
 mod kinds;
-mod refusal;
 mod remote;
+pub mod report;
 mod sqlstate;
 
 pub use border::{callback, emit, quietly, raise};
 pub use fields::{ErrorFields, note_names};
 pub use kinds::Error;
-pub use refusal::Refusal;
 pub use remote::RemoteError;
 pub use sqlstate::SqlState;

@@ -2,17 +2,16 @@
 #![allow(unsafe_code)]
 
 use pg::Report;
-use pg::strings::text_of;
+use pg::syscache;
 use pgrx::prelude::*;
 
 /// Refuses a type that has no hash, or whose hash is that of an OID: OIDs of
 /// the same thing differ between nodes. Looks inside containers.
 pub fn check_key_type(column: &str, type_oid: pg_sys::Oid) -> Result<(), Report> {
     if let Some(culprit) = fdw::find_within(type_oid, &fdw::is_stored_as_oid) {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("column \"{column}\" cannot be a distribution column"),
-        )
+        return Err(Report::not_supported(format!(
+            "column \"{column}\" cannot be a distribution column"
+        ))
         .detail(format!(
             "Values of type {} are hashed by OID, and OIDs differ between nodes.",
             type_name(culprit)
@@ -35,6 +34,5 @@ pub fn check_key_type(column: &str, type_oid: pg_sys::Oid) -> Result<(), Report>
 }
 
 fn type_name(type_oid: pg_sys::Oid) -> String {
-    // SAFETY: returns a palloc'd string.
-    unsafe { text_of(pg_sys::format_type_be(type_oid)) }
+    syscache::type_name(type_oid)
 }

@@ -14,8 +14,7 @@ use super::user_switch::ActingAs;
 /// query must use qualified names only: the user's search_path is in force.
 pub fn read_latest(source: pg_sys::Oid, query: &str) -> Result<Vec<Vec<Option<String>>>, Report> {
     let failed = |what: &str| {
-        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read the shardman catalogs")
-            .detail(format!("{what} failed."))
+        Report::internal("could not read the shardman catalogs").detail(format!("{what} failed."))
     };
     let query = CString::new(query).map_err(|_| failed("The query"))?;
     let _acting = ActingAs::owner_of_the_catalogs();

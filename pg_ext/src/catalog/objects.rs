@@ -52,7 +52,6 @@ pub fn query_json_array<T: DeserializeOwned>(
     let json = queries::look_up::<String>(query, arguments)?;
     json.as_deref().map_or(Ok(()), table_definition::check_literals)?;
     serde_json::from_str(json.as_deref().unwrap_or("[]")).map_err(|error| {
-        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read what tables need")
-            .detail(error.to_string())
+        Report::internal("could not read what tables need").detail(error.to_string())
     })
 }

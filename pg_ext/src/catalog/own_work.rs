@@ -1,8 +1,7 @@
 //! Telling the extension's own statements from a user's.
 
+use pg::session;
 use std::cell::Cell;
-
-use pgrx::prelude::*;
 
 use super::user_switch::ActingAs;
 
@@ -36,6 +35,5 @@ impl Drop for OwnWork {
 /// Whether what runs is the extension's own work.
 #[allow(unsafe_code)]
 pub fn is_own_work() -> bool {
-    // SAFETY: reads a variable of the backend.
-    OwnWork::is_going_on() || ActingAs::is_anyone() || unsafe { pg_sys::creating_extension }
+    OwnWork::is_going_on() || ActingAs::is_anyone() || session::is_creating_extension()
 }

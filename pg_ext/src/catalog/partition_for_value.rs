@@ -2,6 +2,7 @@
 //! that is.
 #![allow(unsafe_code)]
 
+use pg::locks;
 use std::ffi::CString;
 use std::num::NonZeroUsize;
 
@@ -45,11 +46,8 @@ unsafe fn answer(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report
             return Ok(pg_sys::Datum::from(0));
         }
         if pg_sys::get_fn_expr_variadic((*call).flinfo) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                "VARIADIC arguments are not supported here",
-            )
-            .hint("Give the values one by one."));
+            return Err(Report::not_supported("VARIADIC arguments are not supported here")
+                .hint("Give the values one by one."));
         }
         let rel = pg_sys::Oid::from(arguments[0].value.value() as u32);
         let known = registry()?;
@@ -123,8 +121,7 @@ pub unsafe fn partition_of_key(
     // Without a transaction id, for which moves would wait.
     let found = Spi::connect(|client| client.select(&sql, Some(1), &[])?.first().get_one::<i32>())?;
     // It has locked the table once, and whoever waits for a move of it must not.
-    // SAFETY: the lock belongs to the present resource owner, under which SPI has run the query.
-    unsafe { pg_sys::UnlockRelationOid(table.rel, pg_sys::AccessShareLock as i32) };
+    locks::unlock_relation(table.rel, pg_sys::AccessShareLock);
     let number = found.and_then(|number| u16::try_from(number).ok());
     number.map(PartitionNumber).ok_or_else(|| {
         let code = PgSqlErrorCode::ERRCODE_INTERNAL_ERROR;

@@ -100,16 +100,13 @@ pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
         return Ok(());
     }
     if let Some(reason) = of_names {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        return Err(Report::not_supported(
             "cannot send a definition with this query to other nodes",
         )
         .detail(format!("PostgreSQL may print it with another meaning, because {reason}."))
         .hint("Give the columns different names, or join with ON instead of USING."));
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot send a definition with this row constructor to other nodes",
+    Err(Report::not_supported("cannot send a definition with this row constructor to other nodes",
     )
     .detail("PostgreSQL prints it so that null fields would be compared differently, or a value that is too long would be cut.")
     .hint("Cast each ROW(...) to a composite type, or compare the fields one by one."))

@@ -157,6 +157,5 @@ unsafe fn plan(
 }
 
 fn failed(what: &str) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read the shardman catalogs")
-        .detail(format!("{what} failed."))
+    Report::internal("could not read the shardman catalogs").detail(format!("{what} failed."))
 }

@@ -308,10 +308,10 @@ pub fn refuse_replicas(group: TableId) -> Result<(), Report> {
     let registry = registry()?;
     for table in registry.tables().iter().filter(|table| table.group_id == group) {
         if of(table.table_id)?.is_some() {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("partitions of {} cannot have replicas", printed_name(table.rel)),
-            )
+            return Err(Report::not_supported(format!(
+                "partitions of {} cannot have replicas",
+                printed_name(table.rel)
+            ))
             .detail("They are partitioned by ranges."));
         }
     }

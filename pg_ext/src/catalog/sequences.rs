@@ -4,6 +4,7 @@
 use cluster::SequenceId;
 use cluster::metadata::SequenceBounds;
 use cluster::sharding::SequenceDefinition;
+use pg::syscache;
 use pg::{Report, relation};
 use pgrx::prelude::*;
 use serde::Deserialize;
@@ -33,8 +34,7 @@ fn describe(rel: pg_sys::Oid) -> Result<String, Report> {
 }
 
 fn unreadable(error: serde_json::Error) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read a sequence definition")
-        .detail(error.to_string())
+    Report::internal("could not read a sequence definition").detail(error.to_string())
 }
 
 /// A sequence that is managed.
@@ -149,8 +149,7 @@ pub fn register_sequence(
         &[rel.into()],
     )?;
     // Plans that draw from it by PostgreSQL's function alone are void.
-    // SAFETY: the relation exists.
-    unsafe { pg_sys::CacheInvalidateRelcacheByRelid(rel) };
+    syscache::invalidate_relation(rel);
     note_changed_tables()
 }
 
@@ -209,10 +208,7 @@ pub fn new_sequence_id() -> Result<SequenceId, Report> {
     // SAFETY: eight bytes of our own.
     let is_drawn = unsafe { pg_sys::pg_strong_random(bytes.as_mut_ptr().cast(), bytes.len()) };
     if !is_drawn {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-            "could not generate a random sequence id",
-        ));
+        return Err(Report::internal("could not generate a random sequence id"));
     }
     Ok(SequenceId(u64::from_ne_bytes(bytes) >> 1))
 }

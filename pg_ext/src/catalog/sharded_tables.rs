@@ -7,6 +7,7 @@ use cluster::row_log::TableLog;
 use cluster::sharding::TableDefinition;
 use cluster::{TableId, TokenId};
 use pg::Report;
+use pg::syscache;
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
@@ -159,8 +160,7 @@ pub fn move_partition(relocation: &Relocation) -> Result<(), Report> {
 /// The same of the shard map, where groups that there are have changed.
 pub fn note_changed_placement() -> Result<(), Report> {
     let placement = super::catalog(MOVES_SIGNAL)?;
-    // SAFETY: the index exists.
-    unsafe { pg_sys::CacheInvalidateRelcacheByRelid(placement) };
+    syscache::invalidate_relation(placement);
     invalidate()
 }
 

@@ -54,10 +54,10 @@ pub fn read_definition(
     refuse_sequences(&described)?;
     check_printable_table(rel)?;
     let Some(columns) = described.columns else {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot replicate table \"{}\" because it has no columns", described.name),
-        )
+        return Err(Report::not_supported(format!(
+            "cannot replicate table \"{}\" because it has no columns",
+            described.name
+        ))
         .hint("Give the table a column."));
     };
     let grantors = grantors_of_relations(&[vec![rel], owned_sequences(rel)?].concat())?;
@@ -135,8 +135,7 @@ fn describe(rel: pg_sys::Oid) -> Result<Described, Report> {
     )?;
     json.as_deref().map_or(Ok(()), check_literals)?;
     serde_json::from_str(&json.unwrap_or_default()).map_err(|error| {
-        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read a table definition")
-            .detail(error.to_string())
+        Report::internal("could not read a table definition").detail(error.to_string())
     })
 }
 
@@ -148,9 +147,7 @@ pub fn check_literals(definition: &str) -> Result<(), Report> {
     if unsafe { pg_sys::standard_conforming_strings } || !definition.contains(r"\\") {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot send a definition with a backslash to other nodes while standard_conforming_strings is off",
+    Err(Report::not_supported("cannot send a definition with a backslash to other nodes while standard_conforming_strings is off",
     )
     .detail("Its string constants would have other values there.")
     .hint("Run the statement after SET standard_conforming_strings = on."))
@@ -162,9 +159,7 @@ fn managed_among(sequences: Vec<serde_json::Value>) -> Vec<SequenceDefinition> {
 
 fn refuse_sequences(described: &Described) -> Result<(), Report> {
     let Some(column) = described.local_sequence_columns.first() else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("column \"{column}\" of a sharded table cannot draw from a sequence of one node"),
+    Err(Report::not_supported(format!("column \"{column}\" of a sharded table cannot draw from a sequence of one node"),
     )
     .detail("Two nodes would give the same value.")
     .hint("Create the sequence while shardman.broadcast_ddl is on, or use serial or GENERATED AS IDENTITY."))

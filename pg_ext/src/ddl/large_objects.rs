@@ -85,9 +85,7 @@ fn refuse_second_node(table: pg_sys::Oid) -> Result<(), Report> {
     for sign in SIGNS {
         if let Some(node) = others.call(Call::new(sign), false)?.answers()?.first() {
             let table = printed_name(table);
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("cannot create a large object here while node {node} has large objects"),
+            return Err(Report::not_supported(format!("cannot create a large object here while node {node} has large objects"),
             )
             .detail(format!("Each node counts OIDs by itself, so an OID in {table} could find a large object of the wrong node."))
             .hint("Store the data in a bytea column, or use all large objects through one node."));

@@ -4,6 +4,7 @@
 use pg::Report;
 use pg::lists::cells;
 use pg::relation::printed_name;
+use pg::session;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
@@ -28,8 +29,7 @@ pub unsafe fn is_dropped(statement: *mut pg_sys::DropStmt) -> bool {
 /// Refuses to drop it while other nodes count on this one, or rows would go with it.
 pub fn before_drop() -> Result<Step, Report> {
     // PostgreSQL refuses others.
-    // SAFETY: reads backend state.
-    if !unsafe { pg_sys::superuser() } {
+    if !session::is_superuser() {
         return Ok(Step::Pass);
     }
     let registry = registry()?;
@@ -57,8 +57,7 @@ pub fn before_drop() -> Result<Step, Report> {
 
 /// Keeps everybody out of the extension's tables before it changes.
 pub fn before_alter() -> Result<Step, Report> {
-    // SAFETY: reads backend state.
-    if unsafe { pg_sys::superuser() } {
+    if session::is_superuser() {
         lock_catalogs()?;
     }
     Ok(Step::Pass)

@@ -1,6 +1,7 @@
 //! What the wrapper asks of the cluster, answered from this node's catalogues.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::ffi::CString;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
@@ -12,7 +13,7 @@ use cluster::txn::{Gid, SECOND_PHASE_TIMEOUT, TransactionName, WAIT_BESIDE_REPLI
 use cluster::{Credential, NodeId, PartitionNumber, TableId};
 use fdw::{ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey};
 use pg::strings::text_of;
-use pg::{OrRaise, Refusal};
+use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, loaded_registry, ranges, registry, table_readers};
@@ -38,16 +39,16 @@ pub struct Catalogs;
 /// A session that works for another node opens none itself: what it did there
 /// would be a transaction of its own, which neither sees what the distributed
 /// transaction has done nor ends with it, and would wait for its locks.
-fn reach_from_a_participant(node: NodeId) -> Refusal {
-    Refusal::not_supported(format!(
+fn reach_from_a_participant(node: NodeId) -> Report {
+    Report::not_supported(format!(
         "cannot reach node {node} from a function that another node's statement runs here"
     ))
-    .with_detail("A function in a constraint, index, generated column or trigger runs on the node of the row. So does MERGE, which meets this if a distribution column rounds or cuts an inserted value.")
-    .with_hint("Let the function use only tables of which the rows are on that node, or call it in a statement of its own. In MERGE, cast the source's column to the type of the distribution column.")
+    .detail("A function in a constraint, index, generated column or trigger runs on the node of the row. So does MERGE, which meets this if a distribution column rounds or cuts an inserted value.")
+    .hint("Let the function use only tables of which the rows are on that node, or call it in a statement of its own. In MERGE, cast the source's column to the type of the distribution column.")
 }
 
 impl ClusterMap for Catalogs {
-    fn node_of_leaf(&self, relid: pg_sys::Oid) -> Result<Option<NodeId>, Refusal> {
+    fn node_of_leaf(&self, relid: pg_sys::Oid) -> Result<Option<NodeId>, Report> {
         if let Some(node) = loaded_registry().and_then(|registry| registry.foreign_leaf(relid)) {
             return Ok(Some(node));
         }
@@ -60,7 +61,7 @@ impl ClusterMap for Catalogs {
             return Ok(None);
         }
         let Some(leaf) = LeafName::parse(&name) else { return Ok(None) };
-        let registry = registry().map_err(Refusal::from)?;
+        let registry = registry()?;
         let node = registry.table(leaf.table).and_then(|table| {
             let placement = registry.placement(table.group_id)?;
             placement.get(usize::from(leaf.partition.0)).copied()
@@ -81,8 +82,7 @@ impl ClusterMap for Catalogs {
         let own = self.local_node()?;
         let placement = registry.placement(table.group_id)?;
         let here = placement.iter().position(|node| *node == own).and_then(|number| {
-            // SAFETY: as above.
-            let table_name = unsafe { text_of(pg_sys::get_rel_name(table.rel)) };
+            let table_name = syscache::relation_name(table.rel);
             let number = PartitionNumber(u16::try_from(number).ok()?);
             let sibling = LeafName::new(leaf.table, &table_name, number);
             let name = CString::new(sibling.as_str()).ok()?;
@@ -97,8 +97,8 @@ impl ClusterMap for Catalogs {
         Some(Family { table: table.table_id.0, here })
     }
 
-    fn colocation_group(&self, parent: pg_sys::Oid) -> Result<Option<TableId>, Refusal> {
-        let registry = registry().map_err(Refusal::from)?;
+    fn colocation_group(&self, parent: pg_sys::Oid) -> Result<Option<TableId>, Report> {
+        let registry = registry()?;
         Ok(registry.table_of(parent).map(|table| table.group_id))
     }
 
@@ -110,38 +110,38 @@ impl ClusterMap for Catalogs {
         &self,
         node: NodeId,
         tables: &[(pg_sys::Oid, pg_sys::LOCKMODE)],
-    ) -> Result<Option<String>, Refusal> {
+    ) -> Result<Option<String>, Report> {
         Ok(table_locks::ask_to_wait(node, tables)?)
     }
 
-    fn unique_keys(&self, parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Refusal> {
-        unique::to_look_up(parent).map_err(Refusal::from)
+    fn unique_keys(&self, parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Report> {
+        unique::to_look_up(parent)
     }
 
-    fn placement(&self, group: TableId) -> Result<Rc<[NodeId]>, Refusal> {
-        let registry = registry().map_err(Refusal::from)?;
+    fn placement(&self, group: TableId) -> Result<Rc<[NodeId]>, Report> {
+        let registry = registry()?;
         Ok(registry.nodes_by_remainder(group))
     }
 
-    unsafe fn note_started(&self, part: *mut pg_sys::QueryDesc) -> Result<(), Refusal> {
+    unsafe fn note_started(&self, part: *mut pg_sys::QueryDesc) -> Result<(), Report> {
         // SAFETY: the caller has started the executor.
-        unsafe { row_moves::watch(part) }.map_err(Refusal::from)
+        unsafe { row_moves::watch(part) }
     }
 
     fn has_ranges(&self, parent: pg_sys::Oid) -> bool {
         ranges::range_column(parent).or_raise().is_some()
     }
 
-    fn range_column(&self, parent: pg_sys::Oid) -> Result<Option<String>, Refusal> {
-        ranges::range_column(parent).map_err(Refusal::from)
+    fn range_column(&self, parent: pg_sys::Oid) -> Result<Option<String>, Report> {
+        ranges::range_column(parent)
     }
 
     fn are_in_one_range(&self, rows: [pg_sys::ItemPointerData; 2]) -> bool {
         range_ctids::are_in_one_range(rows)
     }
 
-    fn is_replicated(&self, relid: pg_sys::Oid) -> Result<bool, Refusal> {
-        let registry = registry().map_err(Refusal::from)?;
+    fn is_replicated(&self, relid: pg_sys::Oid) -> Result<bool, Report> {
+        let registry = registry()?;
         // A statement that reads one with a log is to roll it forward first, here.
         Ok(registry.triggered_of(relid).is_some() && replicated::may_read_elsewhere(relid))
     }
@@ -176,9 +176,9 @@ impl ClusterMap for Catalogs {
         coordinator::number_for(node)
     }
 
-    fn generation(&self, node: NodeId) -> Result<u64, Refusal> {
+    fn generation(&self, node: NodeId) -> Result<u64, Report> {
         check_missed_locks(node)?;
-        let registry = registry().map_err(Refusal::from)?;
+        let registry = registry()?;
         if let Some(known) = registry.generation(node) {
             return Ok(known);
         }
@@ -187,22 +187,22 @@ impl ClusterMap for Catalogs {
         Ok(generation)
     }
 
-    fn endpoint(&self, node: NodeId) -> Result<Endpoint, Refusal> {
+    fn endpoint(&self, node: NodeId) -> Result<Endpoint, Report> {
         if is_node_session() && !moves::is_mover() && !is_maintaining() {
             return Err(reach_from_a_participant(node));
         }
         check_missed_locks(node)?;
-        serving::wait_until_confirmed().map_err(Refusal::from)?;
+        serving::wait_until_confirmed()?;
         self.supplier(node)
     }
 
-    fn supplier(&self, node: NodeId) -> Result<Endpoint, Refusal> {
-        let identity = identity::my_identity().map_err(Refusal::from)?;
-        let registry = registry().map_err(Refusal::from)?;
+    fn supplier(&self, node: NodeId) -> Result<Endpoint, Report> {
+        let identity = identity::my_identity()?;
+        let registry = registry()?;
         let Some(member) = registry.member(node) else {
             return Err(peers::no_such_node(node).into());
         };
-        let address = Address::parse(&member.connstr).map_err(Refusal::from)?;
+        let address = Address::parse(&member.connstr)?;
         let mut generation = DefaultHasher::new();
         (&member.connstr, member.system_identifier, &identity.cluster_id.0).hash(&mut generation);
         Ok(Endpoint {
@@ -213,15 +213,15 @@ impl ClusterMap for Catalogs {
             tls: address.tls,
             dbname: address.dbname,
             user: NODE_ROLE.to_string_lossy().into_owned(),
-            passwords: credential::credentials().map_err(Refusal::from)?,
+            passwords: credential::credentials()?,
             generation: generation.finish(),
         })
     }
 
-    fn latest_credentials(&self) -> Result<Vec<Credential>, Refusal> {
+    fn latest_credentials(&self) -> Result<Vec<Credential>, Report> {
         // SAFETY: guarded; takes in what others have committed.
         unsafe { pg_sys::AcceptInvalidationMessages() };
-        credential::credentials().map_err(Refusal::from)
+        credential::credentials()
     }
 
     fn local_node(&self) -> Option<NodeId> {
@@ -252,8 +252,8 @@ impl ClusterMap for Catalogs {
         }
     }
 
-    fn record_decision(&self, participants: &[PreparedParticipant]) -> Result<(), Refusal> {
-        replicated::check_before_decision()?;
+    fn record_decision(&self, participants: &[PreparedParticipant]) -> Result<(), Report> {
+        replicated::check_before_decision().map_err(Report::into_local)?;
         wait::wait_for_standby();
         let gid = participants.first().and_then(|first| Gid::parse(&first.gid));
         let nodes: Vec<_> =
@@ -273,8 +273,8 @@ impl ClusterMap for Catalogs {
         schema_change::may_roll_back_prepared()
     }
 
-    fn check_isolation(&self, node: NodeId, others: &dyn Fn() -> usize) -> Result<(), Refusal> {
-        Ok(snapshot::check_access(node, others)?)
+    fn check_isolation(&self, node: NodeId, others: &dyn Fn() -> usize) -> Result<(), Report> {
+        snapshot::check_access(node, others).map_err(Report::into_local)
     }
 
     fn leave_to_recovery(&self, deadline: Instant) -> bool {

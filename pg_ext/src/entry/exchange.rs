@@ -53,8 +53,7 @@ pub unsafe extern "C-unwind" fn exchanged_wrapper(
     _call: pg_sys::FunctionCallInfo,
 ) -> pg_sys::Datum {
     let refusal = || -> Result<pg_sys::Datum, Report> {
-        Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        Err(Report::not_supported(
             "cannot call exchanged() outside of a statement from another node",
         ))
     };
@@ -68,8 +67,7 @@ fn begin_exchange(colocation_group: i64) -> String {
     let mut id = [0u8; 8];
     // SAFETY: fills so many bytes.
     if !unsafe { pg_sys::pg_strong_random(id.as_mut_ptr().cast(), id.len()) } {
-        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not draw a random number")
-            .raise()
+        Report::internal("could not draw a random number").raise()
     }
     let registry = registry().or_raise();
     let placement = registry.nodes_by_remainder(TableId(colocation_group as u64));

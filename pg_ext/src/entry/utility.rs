@@ -1,6 +1,7 @@
 //! Which utility statements concern us.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::ffi::CStr;
 
 use cluster::ddl::NodeCommand;
@@ -75,8 +76,7 @@ unsafe fn decide(
         // SAFETY: the caller's.
         return unsafe { keyless::around_restored(pstmt, || pg_upgrade::before(pstmt)) };
     }
-    // SAFETY: reads backend state.
-    let aborted = unsafe { pg_sys::IsAbortedTransactionBlockState() };
+    let aborted = transaction::has_failed();
     // In an aborted block only ROLLBACK and the like get here, and catalogues
     // cannot be read.
     if !aborted

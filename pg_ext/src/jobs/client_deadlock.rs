@@ -2,6 +2,7 @@
 //! this, because waiting for a job is not a lock wait.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::time::{Duration, Instant};
 
 use cluster::jobs::{Job, JobId, JobKind, JobStatus, Jobs};
@@ -54,8 +55,7 @@ impl Holdings {
     pub fn find() -> Result<Self, Report> {
         let mut written_on = session::node_writers();
         let changes_tables = changes_tables()?;
-        // SAFETY: reads backend state.
-        let has_id = unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId;
+        let has_id = transaction::xid_if_any() != pg_sys::InvalidTransactionId;
         let me = my_identity()?.node_id;
         if has_id || changes_tables {
             written_on.push(me);

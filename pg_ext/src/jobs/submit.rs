@@ -1,6 +1,7 @@
 //! Submitting a job and waiting for it.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
@@ -58,8 +59,7 @@ pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Res
 
 /// Refuses to start a schema change in a read-only transaction. The job's own transactions are not read-only.
 pub fn check_read_only(kind: &JobKind) -> Result<(), Report> {
-    // SAFETY: reads a variable of the backend.
-    if kind.changes_definitions() && unsafe { pg_sys::XactReadOnly } {
+    if kind.changes_definitions() && transaction::is_read_only() {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION,
             "cannot change the schema in a read-only transaction",

@@ -1,6 +1,7 @@
 //! What each backend tells the others of its transaction.
 #![allow(unsafe_code)]
 
+use pg::session;
 use std::ffi::CString;
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
 
@@ -147,8 +148,7 @@ pub fn now() -> i64 {
 
 /// This process's id.
 pub fn my_pid() -> i32 {
-    // SAFETY: reads a variable that does not change.
-    unsafe { pg_sys::MyProcPid }
+    session::process_id()
 }
 
 /// When this process was started, in microseconds of the Unix epoch.

@@ -1,6 +1,7 @@
 //! Waiting until this node's catalogues show what the log has decided.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
@@ -35,8 +36,7 @@ pub fn wait_until(
 ) -> Result<(), Report> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        // SAFETY: takes in what other backends have committed.
-        unsafe { pg_sys::AcceptInvalidationMessages() };
+        syscache::accept_invalidations();
         forget_registry();
         if is_so()? {
             return Ok(());

@@ -3,6 +3,8 @@
 //! cut off since.
 #![allow(unsafe_code)]
 
+use pg::session;
+use pg::syscache;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -107,8 +109,7 @@ pub fn wait_for_names() {
         has_waited = true;
     }
     if has_waited {
-        // SAFETY: in a transaction: takes in what has been applied.
-        unsafe { pg_sys::AcceptInvalidationMessages() };
+        syscache::accept_invalidations();
     }
 }
 
@@ -447,8 +448,7 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
 /// read old rows, and write rows that the cluster never gets. What the server holds can still be saved.
 fn refuse_former_tables(relations: &[pg_sys::Oid]) -> Result<(), Report> {
     let registry = registry()?;
-    // SAFETY: a guarded look-up of the current user.
-    let is_superuser = || unsafe { pg_sys::superuser() };
+    let is_superuser = || session::is_superuser();
     let is_refused = |rel: &pg_sys::Oid| {
         registry.table_of(*rel).is_some()
             || registry.replicated_of(*rel).is_some() && !is_superuser()

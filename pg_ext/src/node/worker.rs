@@ -1,5 +1,6 @@
 //! What all background workers of the extension have in common.
 
+use pg::session;
 use std::cell::RefCell;
 use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,8 +52,7 @@ pub fn start(name: &str, kind: &str, main: &str, part: &str) -> Option<DynamicBa
         .enable_spi_access()
         .set_extra(part)
         .set_restart_time(None)
-        // SAFETY: reads a variable of the process.
-        .set_notify_pid(unsafe { pg_sys::MyProcPid });
+        .set_notify_pid(session::process_id());
     // SAFETY: the handle must outlive every transaction.
     unsafe {
         let before = pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);

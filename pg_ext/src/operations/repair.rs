@@ -4,6 +4,7 @@
 //! queries say (`catalog_sql/schema/repair.sql`).
 #![allow(unsafe_code)]
 
+use pg::session;
 use std::collections::HashMap;
 
 use cluster::identifier::quote_identifier;
@@ -210,8 +211,7 @@ fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {
     // gives tables to their owners when they are there.
     let (name, owner) = (qualified_name(*rel), owner_of(*rel));
     let owner_name = owner_name(*rel);
-    // SAFETY: a variable of the backend.
-    let me = unsafe { pg_sys::GetUserId() };
+    let me = session::user_id();
     make_sharded(*rel, me, distribution, storage, leaves)?;
     if owner == me {
         return Ok(());

@@ -8,6 +8,7 @@
 #![allow(unsafe_code)]
 
 use pg::Report;
+use pg::locks;
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, queries};
@@ -31,8 +32,7 @@ impl Hidden {
     }
 
     fn hide_kinds(parent: pg_sys::Oid, kinds: &str) -> Result<Self, Report> {
-        // SAFETY: takes a lock, answering to cancel.
-        unsafe { pg_sys::LockRelationOid(parent, pg_sys::AccessExclusiveLock as i32) };
+        locks::lock_relation(parent, pg_sys::AccessExclusiveLock);
         let _acting = ActingAs::owner_of_the_catalogs();
         let leaves = Spi::connect_mut(|client| -> Result<Vec<pg_sys::Oid>, Report> {
             let hidden = client.update(

@@ -1,6 +1,7 @@
 //! The leaves of one partition on this node.
 #![allow(unsafe_code)]
 
+use pg::locks;
 use std::ffi::CString;
 
 use cluster::identifier::quote_identifier;
@@ -193,8 +194,7 @@ pub fn lock_all(
 ) -> Result<(), Report> {
     Spi::run(&format!("SET LOCAL lock_timeout = '{timeout_ms}ms'"))?;
     for rel in relations {
-        // SAFETY: waits, answering to cancel and lock_timeout.
-        unsafe { pg_sys::LockRelationOid(rel, mode as i32) };
+        locks::lock_relation(rel, mode);
     }
     Ok(())
 }

@@ -84,8 +84,7 @@ pub fn wait_in_recv() {
 /// Once a transaction, before anything of it runs.
 pub fn begin_transaction() {
     report_connection_shortage();
-    // SAFETY: reads a variable of the backend.
-    let is_block = unsafe { pg_sys::IsTransactionBlock() };
+    let is_block = transaction::is_in_block();
     // What is locked here is not to outlive the other server for long. PostgreSQL sees that
     // the socket is shut down when it waits for it, and now and then while it does not.
     if let Some(socket) = compat::client_socket()
@@ -254,8 +253,5 @@ pub unsafe extern "C-unwind" fn at_transaction(
 
 /// For a function that [`is_called_by_node`] has not let in.
 pub fn for_nodes_only() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "this function is for sessions of other nodes only",
-    )
+    Report::not_supported("this function is for sessions of other nodes only")
 }

@@ -37,8 +37,7 @@ pub fn lock_ddl() -> Result<(), Report> {
         return Ok(());
     }
     let has_let_go = let_go_of_snapshot();
-    // SAFETY: reads the backend's state.
-    let is_alone = has_let_go && !unsafe { pg_sys::IsTransactionBlock() };
+    let is_alone = has_let_go && !pg::transaction::is_in_block();
     if is_alone {
         applied::let_index_builds_go_on();
     }

@@ -25,8 +25,7 @@ pub fn note_other_work() {
 
 /// Whether the running transaction has.
 pub fn is_done() -> bool {
-    // SAFETY: reads a variable of the backend.
-    let isolation = unsafe { pg_sys::XactIsoLevel } as u32;
+    let isolation = pg::transaction::isolation();
     // A serializable transaction may still fail when everything is decided.
     DONE_IN.get() == compat::local_transaction_id()
         || isolation == pg_sys::XACT_SERIALIZABLE

@@ -4,6 +4,7 @@
 //! intent, which costs an entry more and is always right.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::cell::Cell;
 
 use pg::compat;
@@ -19,8 +20,7 @@ thread_local! {
 
 /// Whether the running transaction has.
 pub fn is_done() -> bool {
-    // SAFETY: reads a variable of the backend.
-    let isolation = unsafe { pg_sys::XactIsoLevel } as u32;
+    let isolation = transaction::isolation();
     // A serializable transaction may still fail when everything is decided.
     DONE_IN.get() == compat::local_transaction_id() || isolation == pg_sys::XACT_SERIALIZABLE
 }

@@ -1,6 +1,7 @@
 //! What this backend's transaction has done to the schema so far.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::cell::RefCell;
 
 use cluster::ddl_log::{DdlStep, DdlTail};
@@ -156,8 +157,7 @@ impl Change {
 }
 
 fn subtransaction() -> pg_sys::SubTransactionId {
-    // SAFETY: reads the backend's transaction state.
-    unsafe { pg_sys::GetCurrentSubTransactionId() }
+    transaction::subtransaction_id()
 }
 
 /// Called when a subtransaction is rolled back; raises nothing.

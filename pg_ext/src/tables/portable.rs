@@ -81,22 +81,17 @@ impl Column {
     }
 
     fn dropped_object(&self) -> Report {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot change a row of table {} that names a dropped object", printed_name(self.table)),
+        Report::not_supported(format!("cannot change a row of table {} that names a dropped object", printed_name(self.table)),
         )
         .detail(format!("Other nodes find the row by column \"{}\", which holds another OID there.", self.name))
         .hint("Give the table a primary key without that column, or change the row after shardman.unreplicate_table().")
     }
 
     fn regrouped_query(&self) -> Report {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!(
-                "cannot use this tsquery in a unique key of table {}",
-                printed_name(self.table)
-            ),
-        )
+        Report::not_supported(format!(
+            "cannot use this tsquery in a unique key of table {}",
+            printed_name(self.table)
+        ))
         .detail(format!(
             "The value of column \"{}\" would lose parentheses on other nodes.",
             self.name

@@ -80,9 +80,7 @@ fn not_on_a_participant() -> Result<(), Report> {
     if !is_node_session() && !apply::is_applying() {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot write a replicated table from a function that another node's statement runs here",
+    Err(Report::not_supported("cannot write a replicated table from a function that another node's statement runs here",
     )
     .detail("A trigger or function of a sharded table runs on the node of the row, and from there the write could not reach all nodes.")
     .hint("Write the replicated table in a statement of its own."))

@@ -68,10 +68,7 @@ pub fn has_generated(table: pg_sys::Oid, kind: char) -> Result<bool, Report> {
 /// PostgreSQL would refuse every UPDATE and DELETE meanwhile.
 fn keyless(table: pg_sys::Oid) -> Report {
     let name = printed_name(table);
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot copy a partition of table {name}"),
-    )
-    .detail("It has virtual generated columns, and no primary key to tell its rows apart by.")
-    .hint(format!("ALTER TABLE {name} ADD PRIMARY KEY; then try again."))
+    Report::not_supported(format!("cannot copy a partition of table {name}"))
+        .detail("It has virtual generated columns, and no primary key to tell its rows apart by.")
+        .hint(format!("ALTER TABLE {name} ADD PRIMARY KEY; then try again."))
 }

@@ -10,7 +10,7 @@ use pg::attributes::attributes;
 use pg::compat::copy_datum;
 use pg::lists::cells;
 use pg::strings::text_of;
-use pg::{Error, Refusal, SqlState};
+use pg::{Error, Report};
 use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::super::kept::{Plans, Ready};
@@ -106,7 +106,7 @@ impl Running {
             let types: Vec<_> =
                 cells::<pg_sys::Node>(expressions).map(|e| pg_sys::exprType(e)).collect();
             let Some(claim) = Claim::from_list((*plan).custom_private) else {
-                return Err(Refusal::internal("a claim has lost its queries").into());
+                return Err(Report::internal("a claim has lost its queries").into());
             };
             let writer = |at: &i32| ParameterWriter::new(types[*at as usize], context);
             let snapshot = StatementSnapshot::of(estate);
@@ -160,8 +160,8 @@ impl Running {
                 if is_null { i64::MAX } else { (*self.values.values.add(last)).value() as i64 }
             };
             if wanted < 0 {
-                let code = SqlState::INVALID_ROW_COUNT_IN_LIMIT_CLAUSE;
-                return Err(Refusal::new(code, "LIMIT must not be negative").into());
+                let code = pgrx::PgSqlErrorCode::ERRCODE_INVALID_ROW_COUNT_IN_LIMIT_CLAUSE;
+                return Err(Report::new(code, "LIMIT must not be negative").into());
             }
             self.wanted = wanted as u64;
         }

@@ -3,7 +3,7 @@
 
 use cluster::NodeId;
 use cluster::sharding::{Exchange, Kept};
-use pg::{Error, Refusal};
+use pg::{Error, Report};
 use pgrx::pg_sys;
 
 use super::kept::Part;
@@ -59,7 +59,7 @@ impl Incoming {
     ) -> Result<Incoming, Error> {
         let here = cluster_map::map().and_then(|map| map.local_node());
         let here =
-            here.ok_or_else(|| Refusal::internal("rows are exchanged outside of a cluster"))?;
+            here.ok_or_else(|| Report::internal("rows are exchanged outside of a cluster"))?;
         let mut supplies = Vec::new();
         for kept in kept.iter().filter(|kept| kept.rows_for(here) > 0) {
             let from = if kept.node == here {
@@ -177,5 +177,5 @@ impl Stream {
 }
 
 fn damaged() -> Error {
-    Refusal::internal("rows that the nodes exchange are not what was kept").into()
+    Report::internal("rows that the nodes exchange are not what was kept").into()
 }

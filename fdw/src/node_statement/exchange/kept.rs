@@ -12,7 +12,7 @@ use std::sync::Once;
 use cluster::NodeId;
 use cluster::sharding::Exchange;
 use pg::memory::ContextGuard;
-use pg::{Error, Refusal, quietly};
+use pg::{Error, Report, quietly};
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use crate::{cluster_map, session};
@@ -109,7 +109,7 @@ pub fn forget(id: u64) {
 /// The same on all nodes, when its statement is over.
 pub fn end(exchange: &str) -> Result<(), Error> {
     let Some(Exchange { id, placement: mut nodes }) = Exchange::parse(exchange) else {
-        return Err(Refusal::internal("an exchange has no name").into());
+        return Err(Report::internal("an exchange has no name").into());
     };
     forget(id);
     nodes.sort_unstable();
@@ -295,5 +295,5 @@ impl Part {
 }
 
 fn cut_short() -> Error {
-    Refusal::internal("a file of exchanged rows is cut short").into()
+    Report::internal("a file of exchanged rows is cut short").into()
 }

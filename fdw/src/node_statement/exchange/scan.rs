@@ -7,7 +7,7 @@ use cluster::sharding::{Exchange, Kept};
 use pg::compat::raw;
 use pg::lists::{self, cells, int_list, ints, list_of};
 use pg::strings::text_of;
-use pg::{Error, Refusal, callback};
+use pg::{Error, Report, callback};
 use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{
     self, CustomExecMethods, CustomPath, CustomPathMethods, CustomScan, CustomScanMethods,
@@ -97,7 +97,7 @@ pub unsafe fn add_path(
         let call: *mut pg_sys::FuncExpr = (*item).funcexpr.cast();
         let arguments: Vec<*mut Node> = cells((*call).args).collect();
         let [_, _, kept, estimate] = arguments[..] else {
-            return Err(Refusal::internal("exchanged rows are asked for wrongly").into());
+            return Err(Report::internal("exchanged rows are asked for wrongly").into());
         };
         let here = cluster_map::map().and_then(|map| map.local_node());
         let kept = known_text(kept).and_then(|kept| Kept::parse_all(&kept));
@@ -156,7 +156,7 @@ unsafe fn make_plan(
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*(*root).parse).rtable, index - 1).cast();
         let Some(item) = call_in(entry) else {
             return Err(
-                Refusal::internal("exchanged rows are planned without their function").into()
+                Report::internal("exchanged rows are planned without their function").into()
             );
         };
         let call: *mut pg_sys::FuncExpr = (*item).funcexpr.cast();
@@ -274,7 +274,7 @@ unsafe fn advance(node: *mut ExchangeScan) -> Result<bool, Error> {
                 let value = (*node).values[at];
                 (!(*node).nulls[at]).then(|| text_of(pg_sys::text_to_cstring(value.cast_mut_ptr())))
             };
-            let wrong = || Refusal::internal("exchanged rows are asked for wrongly");
+            let wrong = || Report::internal("exchanged rows are asked for wrongly");
             let exchange = text(0).and_then(|text| Exchange::parse(&text)).ok_or_else(wrong)?;
             let kept = Kept::parse_all(&text(1).unwrap_or_default()).ok_or_else(wrong)?;
             let plan: *mut CustomScan = (*node).scan.ss.ps.plan.cast();

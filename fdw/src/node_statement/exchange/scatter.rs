@@ -5,6 +5,7 @@
 //! family, as values of which type.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
@@ -13,7 +14,7 @@ use cluster::sharding::{Exchange, Kept, MAX_PARTITIONS};
 use pg::compat::{self, raw};
 use pg::memory::ContextGuard;
 use pg::strings::text_of;
-use pg::{Error, Refusal, SqlState, callback};
+use pg::{Error, Report, callback};
 use pgrx::varlena::{varatt_is_1b_e, varatt_is_4b_c};
 use pgrx::{PgMemoryContexts, pg_sys};
 
@@ -137,8 +138,8 @@ unsafe fn write(part: &mut Part) {
 }
 
 fn wrong(what: &str) -> Error {
-    Refusal::new(
-        SqlState::INVALID_PARAMETER_VALUE,
+    Report::new(
+        PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
         format!("{what} of shardman.scatter() is not valid"),
     )
     .into()
@@ -197,7 +198,7 @@ unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error
         }
         let node = cluster_map::map().and_then(|map| map.local_node());
         let node =
-            node.ok_or_else(|| Refusal::internal("rows are scattered outside of a cluster"))?;
+            node.ok_or_else(|| Report::internal("rows are scattered outside of a cluster"))?;
         let mut nodes = exchange.placement.clone();
         nodes.sort_unstable();
         nodes.dedup();

@@ -3,7 +3,7 @@
 
 use cluster::NodeId;
 use cluster::sharding::Share;
-use pg::{Error, Refusal};
+use pg::{Error, Report};
 use pgrx::pg_sys;
 
 use super::Running;
@@ -88,7 +88,7 @@ impl Running {
     /// may have rows, too.
     pub fn shares(&self) -> Result<(Vec<(NodeId, Share)>, bool), Error> {
         let Some(map) = cluster_map::map() else {
-            return Err(Refusal::internal("a fragment is run outside of a cluster").into());
+            return Err(Report::internal("a fragment is run outside of a cluster").into());
         };
         let group = self.fragment.group;
         let placement = map.placement(group)?;

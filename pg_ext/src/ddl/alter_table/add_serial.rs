@@ -193,11 +193,8 @@ unsafe fn parse(text: &str) -> Result<*mut pg_sys::Node, Report> {
     unsafe {
         let parsed = pg_sys::raw_parser(text.as_ptr(), pg_sys::RawParseMode::RAW_PARSE_DEFAULT);
         let first = cells::<pg_sys::RawStmt>(parsed).next();
-        first.map(|raw| (*raw).stmt).ok_or_else(|| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-                "could not write out serial columns",
-            )
-        })
+        first
+            .map(|raw| (*raw).stmt)
+            .ok_or_else(|| Report::internal("could not write out serial columns"))
     }
 }

@@ -165,5 +165,5 @@ unsafe fn is_key(
 }
 
 fn refused(what: &str) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, format!("cannot {what}"))
+    Report::not_supported(format!("cannot {what}"))
 }

@@ -61,9 +61,7 @@ pub struct OfEachNode {
 impl OfEachNode {
     /// The error where the values cannot be made equal afterwards.
     pub fn refusal(&self) -> Report {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot compute the values of column \"{}\" on other nodes", self.column),
+        Report::not_supported(format!("cannot compute the values of column \"{}\" on other nodes", self.column),
         )
         .detail(self.reason.clone())
         .hint("Add a column without a default and fill it by UPDATE. Declare a function IMMUTABLE if it depends on its arguments alone.")

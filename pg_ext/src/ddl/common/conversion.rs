@@ -1,6 +1,7 @@
 //! What distributing a table and redistributing one have in common.
 
 use pg::Report;
+use pg::transaction;
 use pgrx::prelude::*;
 
 use super::broadcast_state::is_broadcasting;
@@ -12,11 +13,9 @@ use crate::node::session_kind::is_node_session;
 #[allow(unsafe_code)]
 pub fn check_session() -> Result<(), Report> {
     identity::my_identity()?;
-    // SAFETY: a variable of the backend.
-    let level = unsafe { pg_sys::XactIsoLevel } as u32;
+    let level = transaction::isolation();
     if is_node_session() || is_broadcasting() {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        return Err(Report::not_supported(
             "cannot distribute a table in a statement that runs on another node or in a broadcast",
         ));
     }

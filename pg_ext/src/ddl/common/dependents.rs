@@ -4,6 +4,7 @@
 use cluster::sql_text::literal;
 use pg::guc::with_settings;
 use pg::relation::{printed_name, qualified_name};
+use pg::syscache;
 use pg::{Report, warn};
 use pgrx::prelude::*;
 
@@ -45,8 +46,7 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
          TABLE relations UNION ALL TABLE columns",
         &[rels.to_vec().into()],
     )?;
-    // SAFETY: takes in what those transactions have committed.
-    unsafe { pg_sys::AcceptInvalidationMessages() };
+    syscache::accept_invalidations();
     Ok(())
 }
 

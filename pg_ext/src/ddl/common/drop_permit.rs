@@ -1,5 +1,6 @@
 //! The managed tables that the running statement drops on every node. Any other drop of one is refused.
 
+use pg::transaction;
 use std::cell::RefCell;
 
 use pg::compat;
@@ -19,8 +20,7 @@ thread_local! {
 
 #[allow(unsafe_code)]
 pub fn permit(rels: Vec<pg_sys::Oid>) {
-    // SAFETY: reads the backend's transaction state.
-    let subtransaction = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let subtransaction = transaction::subtransaction_id();
     PERMIT.set(Some(Permit { transaction: compat::local_transaction_id(), subtransaction, rels }));
 }
 

@@ -7,6 +7,8 @@
 //! another if they are gone.
 #![allow(unsafe_code)]
 
+use pg::locks;
+use pg::transaction;
 use std::cell::Cell;
 
 use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
@@ -65,8 +67,7 @@ impl Keyless {
     fn begin(parent: pg_sys::Oid) -> Result<Self, Report> {
         let is_whole = can_change_key(parent)?;
         let lock = if is_whole { pg_sys::AccessExclusiveLock } else { pg_sys::ShareLock };
-        // SAFETY: takes a lock, answering to cancel.
-        unsafe { pg_sys::LockRelationOid(parent, lock as i32) };
+        locks::lock_relation(parent, lock);
         let key = key_of(parent)?;
         if is_whole { write_key(parent, &[]) } else { write_width(parent, 0) }?;
         Ok(Keyless { parent, key, is_whole })
@@ -74,8 +75,7 @@ impl Keyless {
 
     /// Gives it a key again.
     pub fn back(&self) -> Result<(), Report> {
-        // SAFETY: makes visible what the statement did.
-        unsafe { pg_sys::CommandCounterIncrement() };
+        transaction::next_command();
         if !self.is_whole {
             return write_width(self.parent, self.key.len() as i16);
         }
@@ -86,13 +86,10 @@ impl Keyless {
             key.extend(columns.first());
         }
         if key.is_empty() {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!(
-                    "table {} must keep a column that can be hashed",
-                    printed_name(self.parent)
-                ),
-            )
+            return Err(Report::not_supported(format!(
+                "table {} must keep a column that can be hashed",
+                printed_name(self.parent)
+            ))
             .hint("Add one first, such as an identity column."));
         }
         write_key(self.parent, &key)

@@ -7,6 +7,7 @@ use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::session::is_background_worker;
 use pg::strings::text_of;
+use pg::syscache;
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -31,8 +32,7 @@ pub fn leaf_by_hand(rel: pg_sys::Oid) -> Report {
     let parent = LeafName::parse(&name).and_then(|leaf| {
         let registry = registry().ok()?;
         let parent = registry.table(leaf.table)?.rel;
-        // SAFETY: as above.
-        Some(unsafe { text_of(pg_sys::get_rel_name(parent)) })
+        Some(syscache::relation_name(parent))
     });
     let report = Report::new(
         PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,

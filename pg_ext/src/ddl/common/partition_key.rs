@@ -52,10 +52,10 @@ pub fn check_range_type(rel: Oid, type_oid: Oid) -> Result<(), Report> {
 }
 
 fn refusal(rel: Oid, reason: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("the partition key of table {} would differ between nodes", printed_name(rel)),
-    )
+    Report::not_supported(format!(
+        "the partition key of table {} would differ between nodes",
+        printed_name(rel)
+    ))
     .detail(reason)
     .hint("Partition by a column of another type, such as text.")
 }

@@ -24,9 +24,7 @@ pub fn missing_in_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Repo
     )?;
     let Some(key) = found else { return Ok(()) };
     let column = &level.column;
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("unique constraint \"{key}\" must include column \"{column}\""),
+    Err(Report::not_supported(format!("unique constraint \"{key}\" must include column \"{column}\""),
     )
     .detail("The table is partitioned by ranges of the column, and PostgreSQL checks each range by itself.")
     .hint("Add the column to the constraint."))
@@ -37,10 +35,10 @@ pub fn refuse_reference(referenced: pg_sys::Oid) -> Result<(), Report> {
     if !has_ranges(referenced)? {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot reference {} in a foreign key", printed_name(referenced)),
-    )
+    Err(Report::not_supported(format!(
+        "cannot reference {} in a foreign key",
+        printed_name(referenced)
+    ))
     .detail("Its partitions are partitioned by ranges."))
 }
 
@@ -50,10 +48,10 @@ pub fn refuse_reference_between_nodes(rel: pg_sys::Oid) -> Result<(), Report> {
     if !has_ranges(rel)? {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot reference rows of other nodes from {}", printed_name(rel)),
-    )
+    Err(Report::not_supported(format!(
+        "cannot reference rows of other nodes from {}",
+        printed_name(rel)
+    ))
     .detail("Its partitions are partitioned by ranges.")
     .hint(
         "Reference a replicated table, or a colocated one by a key with the distribution columns.",

@@ -283,10 +283,10 @@ pub unsafe fn check_alone(
     tag: &'static std::ffi::CStr,
 ) -> Result<(), Report> {
     if is_node_session() {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot run {} from another node's session", tag.to_string_lossy()),
-        ));
+        return Err(Report::not_supported(format!(
+            "cannot run {} from another node's session",
+            tag.to_string_lossy()
+        )));
     }
     let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
     // SAFETY: guarded; a NUL-terminated constant.

@@ -45,10 +45,9 @@ pub unsafe fn refuse_cascade(statement: *mut pg_sys::Node) -> Result<(), Report>
         &[changed.into(), managed.into()],
     )?;
     let Some(table) = typed.map(printed_name) else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot change the columns of table {table} through its type"),
-    )
+    Err(Report::not_supported(format!(
+        "cannot change the columns of table {table} through its type"
+    ))
     .detail("The table is sharded or replicated.")
     .hint(format!(
         "Run ALTER TABLE {table} NOT OF, and then alter the table and the type separately."

@@ -27,8 +27,7 @@ pub unsafe fn check_unique_key(
     };
     // SAFETY: the caller's.
     if unsafe { !(*constraint).indexname.is_null() } {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        return Err(Report::not_supported(
             "ADD CONSTRAINT USING INDEX is not supported on sharded tables",
         )
         .detail("PostgreSQL has it for tables without partitions only.")
@@ -64,10 +63,9 @@ fn must_include(kind: &str, keys: &[String], distribution: &[String]) -> Result<
         [] => "An index of expressions".to_owned(),
         keys => format!("Constraint on ({})", keys.join(", ")),
     };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("{kind} constraint on a sharded table must include all distribution columns"),
-    )
+    Err(Report::not_supported(format!(
+        "{kind} constraint on a sharded table must include all distribution columns"
+    ))
     .detail(format!("{lacking} lacks column \"{missing}\"."))
     .hint("Add the column to the key. Other keys are made while shardman.sync_schema is on."))
 }

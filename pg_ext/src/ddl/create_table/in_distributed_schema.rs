@@ -43,10 +43,9 @@ pub unsafe fn by_default(
             return Ok(Some(within(schema, column.into_iter().collect())));
         };
         let name = text_of((*(*statement).relation).relname);
-        Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot create table \"{name}\" in distributed schema \"{schema}\""),
-        )
+        Err(Report::not_supported(format!(
+            "cannot create table \"{name}\" in distributed schema \"{schema}\""
+        ))
         .detail(obstacle)
         .hint("Create it WITH (is_local) to have it on this node only."))
     }

@@ -4,6 +4,7 @@
 pub mod in_distributed_schema;
 pub mod polarx;
 
+use pg::syscache;
 use std::ffi::CString;
 
 use cluster::ddl::NodeCommand;
@@ -226,8 +227,7 @@ impl CreatedTable {
         let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
         root.as_ref().map_or(Ok(()), Root::make_room)?;
         let num_parts = num_parts(&distribution, root.as_ref())?;
-        // SAFETY: a syscache look-up.
-        let namespace = unsafe { pg_sys::get_rel_namespace(rel) };
+        let namespace = syscache::schema_of(rel);
         let (name, foreign_keys) = (CString::default(), Taken::default());
         let RequestedDistribution { columns, expression, replicas, ranges, .. } = distribution;
         Ok(CreatedTable {
@@ -591,9 +591,7 @@ unsafe fn take_partition_key(
             distribution.ranges = Some(RequestedRanges { column: column.clone(), ranges: Vec::new() });
             Ok(())
         }
-        _ => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "PARTITION BY of a sharded table must be RANGE of one column, or HASH of its distribution columns",
+        _ => Err(Report::not_supported("PARTITION BY of a sharded table must be RANGE of one column, or HASH of its distribution columns",
         )
         .hint("Take ranges, or leave out PARTITION BY.")),
     }

@@ -65,8 +65,7 @@ fn add_keys_among(changes: &mut [Change]) -> Result<(), Report> {
     )?;
     let keys: Vec<Described> =
         serde_json::from_str(&keys.unwrap_or_default()).map_err(|error| {
-            Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read foreign keys")
-                .detail(error.to_string())
+            Report::internal("could not read foreign keys").detail(error.to_string())
         })?;
 
     let ids = changes.iter().map(|it| (it.rel.to_u32(), it.definition.table_id));
@@ -219,10 +218,10 @@ fn check_keys(rel: pg_sys::Oid, definition: &TableDefinition) -> Result<(), Repo
         &[rel.into(), definition.distribution_columns.clone().into()],
     )?;
     let Some([index, column]) = lacking.as_deref() else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot distribute table {} by column \"{column}\"", printed_name(rel)),
-    )
+    Err(Report::not_supported(format!(
+        "cannot distribute table {} by column \"{column}\"",
+        printed_name(rel)
+    ))
     .detail(format!(
         "Its unique index {index} lacks the column, and each partition can check its own rows only."
     ))

@@ -141,9 +141,7 @@ fn check_in_broadcast(table: pg_sys::Oid, is_column_or_index: bool) -> Result<()
         return Ok(());
     }
     let name = printed_name(table);
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot drop a part of table {name} in a broadcast"),
+    Err(Report::not_supported(format!("cannot drop a part of table {name} in a broadcast"),
     )
     .detail("The table has replicas or a log, or it is a replicated table that a foreign key references.")
     .hint(format!("Drop that part of {name} by a statement of its own first.")))
@@ -211,12 +209,9 @@ pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
         let registry = registry()?;
         if registry.logged_of(rel).is_some_and(|(table, _)| !row_log::is_ready_for_change(table)) {
             let name = printed_name(rel);
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!(
-                    "cannot change table {name}, which has a log, together with another object"
-                ),
-            )
+            return Err(Report::not_supported(format!(
+                "cannot change table {name}, which has a log, together with another object"
+            ))
             .detail("All nodes must change it at the same entry of the log.")
             .hint(format!("Change {name} with ALTER TABLE first.")));
         }

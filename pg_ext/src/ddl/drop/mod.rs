@@ -11,6 +11,7 @@ use pg::Report;
 use pg::guc::set_setting;
 use pg::lists::cells;
 use pg::relation::{is_temporary_relation, qualified_name, relation_of, table_of_index};
+use pg::session;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
@@ -135,8 +136,7 @@ fn drop_replicas(rels: &[pg_sys::Oid]) -> Result<(), Report> {
 
 /// Whether what is not managed is to go on every node, too.
 fn is_broadcast() -> bool {
-    // SAFETY: reads a variable of the backend.
-    let is_script = unsafe { pg_sys::creating_extension };
+    let is_script = session::is_creating_extension();
     settings::broadcast_ddl()
         && !is_script
         && !is_broadcasting()

@@ -7,6 +7,7 @@ use cluster::identifier::quote_identifier;
 use cluster::sharding::{ForeignKeyDefinition, NOT_VALID};
 use pg::lists::list_of;
 use pg::relation::{qualified_name, relation_of};
+use pg::transaction;
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
@@ -139,8 +140,7 @@ fn add_to_parent(
         let _own_work = OwnWork::begin();
         run()?;
     }
-    // SAFETY: makes visible what the statement did.
-    unsafe { pg_sys::CommandCounterIncrement() };
+    transaction::next_command();
     own.show()?;
     other.map_or(Ok(()), |other| other.show())?;
     for constraint in constraint_oids(rel)?.into_iter().filter(|oid| !before.contains(oid)) {

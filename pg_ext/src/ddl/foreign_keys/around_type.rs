@@ -49,9 +49,7 @@ pub unsafe fn drop_around_type_change(
             cascades || going.iter().any(|(of, names)| *of == referencing && names.contains(name))
         };
         if let Some(name) = names.iter().find(may_go) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("cannot change the type of a column of foreign key \"{name}\" in a statement that may drop the key"),
+            return Err(Report::not_supported(format!("cannot change the type of a column of foreign key \"{name}\" in a statement that may drop the key"),
             )
             .hint("Use one ALTER TABLE for what is dropped and another for the type, in the same transaction."));
         }

@@ -83,10 +83,9 @@ pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), R
         &[rel.into(), known.to_vec().into()],
     )?;
     let Some([name, event]) = found.as_deref() else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot create foreign key constraint \"{name}\" on a sharded table"),
-    )
+    Err(Report::not_supported(format!(
+        "cannot create foreign key constraint \"{name}\" on a sharded table"
+    ))
     .detail(format!(
         "ON {event} would change the distribution column, and so move rows to other partitions."
     ))
@@ -109,9 +108,7 @@ pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Res
         }
         // SAFETY: a valid foreign-key Constraint.
         let name = unsafe { referenced_name(constraint) };
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot reference sharded table \"{name}\" from a table that is not sharded"),
+        return Err(Report::not_supported(format!("cannot reference sharded table \"{name}\" from a table that is not sharded"),
         )
         .detail("The referenced rows are on many nodes, and a node can check its own only.")
         .hint(format!("Create the table WITH (distributed_by = …, colocate_with = '{name}'). With num_parts = 1 instead its rows stay together on one node.")));
@@ -128,10 +125,9 @@ pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Re
     for (_, referenced) in unsafe { references_in(statement) } {
         if registry()?.logged_of(referenced).is_some() {
             let name = relation::printed_name(referenced);
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("cannot reference table {name}, which has a log, from an ordinary table"),
-            )
+            return Err(Report::not_supported(format!(
+                "cannot reference table {name}, which has a log, from an ordinary table"
+            ))
             .detail("Other nodes would delete referenced rows without a look at this node's table.")
             .hint("Create both tables with the same log."));
         }
@@ -240,5 +236,5 @@ pub fn check_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 pub fn refused_for_replicated(what: &str) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, format!("cannot {what}"))
+    Report::not_supported(format!("cannot {what}"))
 }

@@ -45,8 +45,7 @@ pub unsafe fn create_index(
         }
         check_owner(parent)?;
         if (*statement).unique && registry()?.logged_of(parent).is_some() {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+            return Err(Report::not_supported(
                 "cannot create a unique index concurrently on a table with a log",
             )
             .detail("All nodes must begin to compare its keys at the same entry of the log.")
@@ -98,10 +97,7 @@ pub unsafe fn before_drop(
     // SAFETY: the caller's.
     unsafe {
         if (*statement).behavior == pg_sys::DropBehavior::DROP_CASCADE {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                "DROP INDEX CONCURRENTLY does not support CASCADE",
-            ));
+            return Err(Report::not_supported("DROP INDEX CONCURRENTLY does not support CASCADE"));
         }
         check_alone(context, c"DROP INDEX CONCURRENTLY")?;
     }
@@ -300,14 +296,12 @@ unsafe fn describe(
         (name, (*statement).unique, text_of((*statement).tableSpace))
     };
     if !tablespace.is_empty() {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        return Err(Report::not_supported(
             "TABLESPACE is not supported with CONCURRENTLY on sharded tables",
         ));
     }
     let definition = definition.ok_or_else(|| {
-        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read the index's definition")
-            .detail(described.clone())
+        Report::internal("could not read the index's definition").detail(described.clone())
     })?;
     Ok(IndexBuild { table, relation: qualified_name(parent), name, is_unique, definition })
 }

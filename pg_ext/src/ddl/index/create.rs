@@ -5,6 +5,7 @@ use cluster::ddl::{NodeCommand, TableLock};
 use pg::Report;
 use pg::relation::relation_of;
 use pg::strings::text_of;
+use pg::transaction;
 use pgrx::prelude::*;
 
 use super::concurrently;
@@ -93,8 +94,7 @@ impl CreatedIndex {
     /// Shows what was hidden and makes the index on the other nodes, under the
     /// name it got here.
     pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: makes the new index visible.
-        unsafe { pg_sys::CommandCounterIncrement() };
+        transaction::next_command();
         self.rights.give_back()?;
         if let Some(hidden) = &self.hidden {
             hidden.show()?;

@@ -4,6 +4,7 @@
 use pg::guc::search_path;
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
+use pg::syscache;
 use pg::{Report, warn};
 use pgrx::pg_sys::PublicationObjSpecType::{PUBLICATIONOBJ_TABLE, PUBLICATIONOBJ_TABLES_IN_SCHEMA};
 use pgrx::prelude::*;
@@ -47,8 +48,7 @@ pub unsafe fn warn_of_sharded_table(statement: *mut pg_sys::Node) -> Result<(), 
             }
         }
     }
-    // SAFETY: a syscache look-up.
-    let schema_of = |rel| unsafe { pg_sys::get_rel_namespace(rel) };
+    let schema_of = |rel| syscache::schema_of(rel);
     let is_published =
         |rel: &pg_sys::Oid| has_all || tables.contains(rel) || schemas.contains(&schema_of(*rel));
     if let Some(rel) = registry()?.tables().iter().map(|table| table.rel).find(is_published) {

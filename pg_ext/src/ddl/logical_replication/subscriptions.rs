@@ -72,9 +72,7 @@ impl Subscription {
         if self.creates_slot {
             self.drop_with_slot();
         }
-        Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("subscription \"{name}\" cannot write table {}", printed_name(rel)),
+        Err(Report::not_supported(format!("subscription \"{name}\" cannot write table {}", printed_name(rel)),
         )
         .detail("The table is sharded or replicated, and a subscription writes on its own node only.")
         .hint("Subscribe to an ordinary table. When it has caught up, drop the subscription and distribute or replicate the table."))

@@ -35,10 +35,9 @@ pub fn check_field_change(rel: pg_sys::Oid) -> Result<(), Report> {
     let change = TypeChange::of_fields(rel)?;
     let code = PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED;
     if let Some(table) = distributed_by(&change.containing)?.map(printed_name) {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot change the fields of a type by which table {table} is distributed"),
-        )
+        return Err(Report::not_supported(format!(
+            "cannot change the fields of a type by which table {table} is distributed"
+        ))
         .detail("Its rows would belong to other partitions.")
         .hint("Distribute the table by another column first."));
     }

@@ -36,14 +36,11 @@ pub unsafe fn check_grantor(statement: *mut pg_sys::Node) -> Result<(), Report> 
         queries::read_latest(pg_sys::RelationRelationId, query, &arguments)
     })?;
     let Some([Some(object), Some(roles)]) = found.first().map(Vec::as_slice) else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot choose a grantor for {object}"),
-    )
-    .detail(format!(
-        "You have grant options of the roles {roles}, and each node might take another one."
-    ))
-    .hint("Choose one with SET ROLE."))
+    Err(Report::not_supported(format!("cannot choose a grantor for {object}"))
+        .detail(format!(
+            "You have grant options of the roles {roles}, and each node might take another one."
+        ))
+        .hint("Choose one with SET ROLE."))
 }
 
 /// The objects that are named by one word, and their kind as `possible_grantors.sql` calls it.

@@ -148,7 +148,7 @@ impl TypeChange {
     /// by itself, so it cannot wait for them.
     pub fn check_in_broadcast(&self) -> Result<(), Report> {
         let Some(rel) = self.table_to_prepare()? else { return Ok(()) };
-        Err(Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, self.refusal(rel))
+        Err(Report::not_supported(self.refusal(rel))
             .detail("A broadcast does not wait for changes that other nodes apply later, and does not change bounds of ranges.")
             .hint("Run the statement directly. It reaches every node by itself."))
     }

@@ -2,6 +2,7 @@
 //! that runs on every node, as the user who asks and in the user's transaction.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::ffi::CString;
 use std::ptr::null_mut;
 
@@ -57,8 +58,7 @@ fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
 /// Makes the transaction read-only on a node if it is here. Other statements need none of this, since this node's
 /// executor sees them before they are sent.
 fn pass_on_read_only(node: NodeId) -> Result<(), Report> {
-    // SAFETY: reads a variable of the backend.
-    if unsafe { pg_sys::XactReadOnly } {
+    if transaction::is_read_only() {
         let remote = session::for_node(node)?;
         remote.mark_writer()?;
         remote.query("SET TRANSACTION READ ONLY", &[])?;
@@ -91,11 +91,8 @@ fn run_here(statement: &str) -> Result<(), Report> {
 }
 
 pub fn not_in_a_function() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot run this statement on other nodes",
-    )
-    .hint("Transaction control and COPY are not possible here.")
+    Report::not_supported("cannot run this statement on other nodes")
+        .hint("Transaction control and COPY are not possible here.")
 }
 
 /// The rows of a statement, each as a JSON array of texts and nulls.

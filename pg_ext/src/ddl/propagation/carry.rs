@@ -1,6 +1,7 @@
 //! A user's statement that runs on every node as it was written.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::ffi::CStr;
 
 use cluster::TableId;
@@ -204,9 +205,7 @@ unsafe fn carry(
         return Ok(Step::Pass);
     }
     if is_node_session() || is_broadcasting() {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot run {tag} on a sharded table inside a statement that runs on another node or in a broadcast"),
+        return Err(Report::not_supported(format!("cannot run {tag} on a sharded table inside a statement that runs on another node or in a broadcast"),
         )
         .detail("It would have to reach every node from here.")
         .hint("Run it from the session that the client is connected to."));
@@ -408,8 +407,7 @@ impl CarriedHere {
 
     /// Brings the leaves in line and runs the same on the other nodes.
     pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: makes visible what the statement did.
-        unsafe { pg_sys::CommandCounterIncrement() };
+        transaction::next_command();
         if let Some(rel) = self.table {
             one_value::take_defaults_back(rel, &self.carried.computed)?;
         }
@@ -502,8 +500,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
         overloads::keep_to(carried.overloads.as_ref(), &carried.statement, run)?;
     }
     rel.map_or(Ok(()), |rel| one_value::take_defaults_back(rel, &carried.computed))?;
-    // SAFETY: makes visible what the statement did.
-    unsafe { pg_sys::CommandCounterIncrement() };
+    transaction::next_command();
     shadowed::check_resolved(&carried.names_after)?;
     // While replicas are attached.
     rel.map_or(Ok(()), |rel| name_alike(rel, &before, &carried.new_constraints))?;
@@ -618,9 +615,6 @@ unsafe fn statement_text(
 }
 
 fn not_on_sharded(tag: &str, why: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("{tag} is not supported on sharded tables"),
-    )
-    .detail(format!("Reason: {why}."))
+    Report::not_supported(format!("{tag} is not supported on sharded tables"))
+        .detail(format!("Reason: {why}."))
 }

@@ -39,12 +39,11 @@ pub unsafe fn check(statement: *mut pg_sys::Node, is_part: bool) -> Result<(), R
         }
     };
     match detail {
-        Some(detail) if !registry()?.members().is_empty() => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot run this statement as an element of CREATE SCHEMA",
-        )
-        .detail(detail)
-        .hint("Create the schema first, and run the statement by itself.")),
+        Some(detail) if !registry()?.members().is_empty() => {
+            Err(Report::not_supported("cannot run this statement as an element of CREATE SCHEMA")
+                .detail(detail)
+                .hint("Create the schema first, and run the statement by itself."))
+        }
         _ => Ok(()),
     }
 }

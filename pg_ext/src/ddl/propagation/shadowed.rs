@@ -1,6 +1,7 @@
 //! Names that mean one object in this session and another on other nodes.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::collections::BTreeSet;
 use std::ffi::CString;
 
@@ -8,7 +9,6 @@ use cluster::ddl::ResolvedName;
 use cluster::sql_text::unqualified_names;
 use pg::Report;
 use pg::guc::search_path;
-use pg::strings::text_of;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::SysCacheIdentifier::{
     self, COLLNAMEENCNSP, PROCNAMEARGSNSP, RELNAMENSP, TSCONFIGNAMENSP, TYPENAMENSP,
@@ -59,9 +59,7 @@ pub fn check(statement: &str) -> Result<(), Report> {
     let Some(name) = unqualified_names(statement).into_iter().find(is_shadowed) else {
         return Ok(());
     };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot use the name \"{name}\" on all nodes while a temporary object has it"),
+    Err(Report::not_supported(format!("cannot use the name \"{name}\" on all nodes while a temporary object has it"),
     )
     .detail("It hides a permanent table or type in this session only, so other nodes would find another object.")
     .hint("Write the name with its schema, or run the statement in a session without the temporary object."))
@@ -108,8 +106,7 @@ fn is_temporary(schema: Oid) -> bool {
 }
 
 fn name_of(schema: Oid) -> String {
-    // SAFETY: a guarded look-up, which returns a palloc'd name or null.
-    unsafe { text_of(pg_sys::get_namespace_name(schema)) }
+    syscache::schema_name(schema)
 }
 
 impl Kind {

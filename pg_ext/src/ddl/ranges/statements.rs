@@ -104,8 +104,7 @@ pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, 
         return Ok(false);
     }
     if found.contains(&None) {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        return Err(Report::not_supported(
             "cannot drop ranges of a sharded table together with other tables",
         )
         .hint("Give them a statement of their own."));
@@ -145,10 +144,10 @@ pub unsafe fn refuse_range_as_table(statement: *mut Node) -> Result<(), Report> 
         (named(name)?, text_of((*name).relname))
     };
     let Some((rel, _)) = found.first() else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot alter range \"{name}\" of table {}", printed_name(*rel)),
-    )
+    Err(Report::not_supported(format!(
+        "cannot alter range \"{name}\" of table {}",
+        printed_name(*rel)
+    ))
     .detail("A range of a sharded table has its bounds and its name, and all else from the table.")
     .hint("Alter the table. A range can be detached, attached and dropped."))
 }
@@ -252,8 +251,7 @@ unsafe fn value_of(rel: Oid, value: *mut Node, open: &str) -> Result<Option<Stri
 }
 
 fn only_bounds() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+    Report::not_supported(
         "a partition of a sharded table has two bounds, and all else from the table",
     )
     .hint("Write PARTITION OF table FOR VALUES FROM (…) TO (…), in the table's schema.")

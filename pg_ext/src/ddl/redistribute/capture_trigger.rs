@@ -103,7 +103,7 @@ fn note_all(partition: pg_sys::Oid, changes: pg_sys::Oid, columns: &str) -> Resu
 fn run_with_latest_snapshot(statement: &str) -> Result<(), Report> {
     let failed = || {
         let message = "could not write down which rows are truncated";
-        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, message)
+        Report::internal(message)
     };
     let statement = CString::new(statement).map_err(|_| failed())?;
     // SAFETY: guarded calls in the order that SPI asks for; an error on the way unwinds, and the

@@ -3,6 +3,7 @@
 
 use cluster::metadata::LogVersion;
 use pg::relation::qualified_name;
+use pg::transaction;
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
@@ -22,8 +23,7 @@ const LARGE: i64 = 8 << 20;
 
 /// It can if the transaction is this statement alone, and something tells rows apart.
 pub fn is_online(rels: &[pg_sys::Oid]) -> Result<bool, Report> {
-    // SAFETY: reads backend state.
-    let is_block = unsafe { pg_sys::IsTransactionBlock() };
+    let is_block = transaction::is_in_block();
     // In a function that has changed the schema the job would wait for this transaction.
     let is_part = is_block || schema_change::is_going_on() || has_done_more()?;
     if is_part || !serving::all_have(LogVersion(2)) {
@@ -114,8 +114,7 @@ fn notice_writers_wait(rel: pg_sys::Oid, why: &str) {
 /// Whether this transaction has used tables before: a job might wait for it, and what it does would stay if the
 /// transaction is rolled back.
 fn has_done_more() -> Result<bool, Report> {
-    // SAFETY: reads backend state.
-    if unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId {
+    if transaction::xid_if_any() != pg_sys::InvalidTransactionId {
         return Ok(true);
     }
     let found = queries::look_up::<bool>(

@@ -10,6 +10,7 @@ use cluster::sharding::{
 };
 use pg::Report;
 use pg::relation::{owner_of, printed_name};
+use pg::syscache;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -46,8 +47,7 @@ pub fn concerned(wanted: &Redistribution) -> Result<Vec<pg_sys::Oid>, Report> {
 
 /// Whether a table is in one.
 pub fn is_in_distributed_schema(rel: pg_sys::Oid) -> Result<bool, Report> {
-    // SAFETY: a syscache look-up.
-    Ok(distributed_schemas::find_home(unsafe { pg_sys::get_rel_namespace(rel) })?.is_some())
+    Ok(distributed_schemas::find_home(syscache::schema_of(rel))?.is_some())
 }
 
 /// The new partitions, if they come of the present ones by splitting or merging.
@@ -148,10 +148,7 @@ fn shared_sequences(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
 
 /// Why a table stays as it is.
 pub fn refused(rel: pg_sys::Oid, why: &str, hint: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot redistribute table {}", printed_name(rel)),
-    )
-    .detail(why.to_owned())
-    .hint(hint.to_owned())
+    Report::not_supported(format!("cannot redistribute table {}", printed_name(rel)))
+        .detail(why.to_owned())
+        .hint(hint.to_owned())
 }

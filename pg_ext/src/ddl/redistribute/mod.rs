@@ -63,10 +63,10 @@ pub fn change(rel: pg_sys::Oid, options: &[StorageParameter]) -> Result<(), Repo
     };
     const CHANGED: [&str; 4] = ["distributed_by", "num_parts", "colocate_with", "replicas"];
     if let Some(other) = options.iter().find(|it| !CHANGED.contains(&it.name.as_str())) {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("option \"{}\" of a table cannot be changed", other.name),
-        )
+        return Err(Report::not_supported(format!(
+            "option \"{}\" of a table cannot be changed",
+            other.name
+        ))
         .hint("Make another table with the option, and copy the rows."));
     }
     let (key, root) = (value("distributed_by"), value("colocate_with"));
@@ -139,13 +139,10 @@ pub fn with_index(rel: pg_sys::Oid, index: IndexBuild) -> Result<JobKind, Report
     let colocate_with = Some(qualified_name(rel));
     let wanted = Redistribution { colocate_with, ..of_sharded(rel, Goal::Indexed(index))? };
     if let Some(why) = eligibility::obstacle(rel)? {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!(
-                "cannot give table {} a unique key without the distribution columns concurrently",
-                printed_name(rel)
-            ),
-        )
+        return Err(Report::not_supported(format!(
+            "cannot give table {} a unique key without the distribution columns concurrently",
+            printed_name(rel)
+        ))
         .detail(why)
         .hint("Leave out CONCURRENTLY."));
     }

@@ -1,6 +1,7 @@
 //! What `ALTER TABLE` may do to a replicated table.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::ptr::null_mut;
 
 use pg::lists::cells;
@@ -164,8 +165,7 @@ pub fn check_key_values(rel: pg_sys::Oid, values: &Values) -> Result<(), Report>
     for rel in with_rows(rel)? {
         let key = Key::of_table(rel);
         for &number in key.columns.iter().filter(|_| key.index.is_some()) {
-            // SAFETY: a syscache look-up of a column of the table's key.
-            let column = unsafe { text_of(pg_sys::get_attname(rel, number, false)) };
+            let column = syscache::column_name(rel, number);
             if let Some(values) = values.of_each_node.iter().find(|it| it.column == column) {
                 return Err(values.refusal());
             }

@@ -7,6 +7,7 @@ use cluster::identifier::quote_identifier;
 use cluster::jobs::Goal;
 use cluster::row_log::{RowLogId, TableLog};
 use cluster::sharding::SequenceDefinition;
+use pg::locks;
 use pg::relation::{self, check_owner, printed_name, qualified_name};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
@@ -60,8 +61,7 @@ pub fn replicate_under(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Re
     if is_partitioned(rel) {
         check_partitions(log.is_some())?;
     }
-    // SAFETY: waits, answering to cancel.
-    unsafe { pg_sys::LockRelationOid(rel, pg_sys::AccessExclusiveLock as i32) };
+    locks::lock_relation(rel, pg_sys::AccessExclusiveLock);
     let tables = with_partitions(rel)?;
     dependents::hold_definitions(&tables)?;
     tables.into_iter().try_for_each(|rel| replicate_one(rel, log))
@@ -264,12 +264,9 @@ fn refuse_references(rel: pg_sys::Oid) -> Result<(), Report> {
         &[rel.into()],
     )?;
     let Some(referenced) = referenced.map(printed_name) else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot make table {} a local one", printed_name(rel)),
-    )
-    .detail(format!("It references table {referenced}, which has a log."))
-    .hint("Drop the foreign key first."))
+    Err(Report::not_supported(format!("cannot make table {} a local one", printed_name(rel)))
+        .detail(format!("It references table {referenced}, which has a log."))
+        .hint("Drop the foreign key first."))
 }
 
 #[pg_extern(sql = false)]

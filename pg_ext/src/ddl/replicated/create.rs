@@ -137,11 +137,8 @@ pub fn make_elsewhere(table: ReplicatedTable) -> Result<(), Report> {
 /// Refuses partitions where they cannot be kept.
 pub fn check_partitions(has_log: bool) -> Result<(), Report> {
     if has_log {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "a table with a log cannot be partitioned",
-        )
-        .hint("Leave out PARTITION BY, or the log."));
+        return Err(Report::not_supported("a table with a log cannot be partitioned")
+            .hint("Leave out PARTITION BY, or the log."));
     }
     needs_upgrade("a replicated table with partitions")
 }

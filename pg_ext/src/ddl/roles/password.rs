@@ -59,11 +59,8 @@ impl Password {
         )?;
         let hidden = verifier.and_then(|v| replace_password(&statement, self.offset, &v));
         hidden.ok_or_else(|| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                "cannot send the password of a role to other nodes in clear text",
-            )
-            .hint("Write the password as a plain string literal.")
+            Report::not_supported("cannot send the password of a role to other nodes in clear text")
+                .hint("Write the password as a plain string literal.")
         })
     }
 }

@@ -21,12 +21,9 @@ pub unsafe fn check(statement: *mut Node) -> Result<(), Report> {
     if roles.all(|role| role.roletype != pg_sys::RoleSpecType::ROLESPEC_SESSION_USER) {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot name a role by SESSION_USER in a statement for all nodes",
-    )
-    .detail("The sessions between nodes have another session user.")
-    .hint("Write the name of the role, or CURRENT_USER."))
+    Err(Report::not_supported("cannot name a role by SESSION_USER in a statement for all nodes")
+        .detail("The sessions between nodes have another session user.")
+        .hint("Write the name of the role, or CURRENT_USER."))
 }
 
 /// SAFETY: `node` is a valid utility statement.

@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use pg::Report;
+use pg::locks;
 use pg::relation::{check_owner, owner_of, printed_name, qualified_name};
 use pg::strings::text_of;
 use pgrx::prelude::*;
@@ -48,8 +49,7 @@ pub fn convert_tables(schema: pg_sys::Oid, tables: &[pg_sys::Oid]) -> Result<(),
     schema_change::note_other_work();
     for table in tables {
         check_owner(*table)?;
-        // SAFETY: a guarded call.
-        unsafe { pg_sys::LockRelationOid(*table, pg_sys::ShareRowExclusiveLock as i32) };
+        locks::lock_relation(*table, pg_sys::ShareRowExclusiveLock);
     }
     dependents::hold_definitions(tables)?;
     // SAFETY: a syscache look-up; the schema exists.
@@ -58,12 +58,9 @@ pub fn convert_tables(schema: pg_sys::Oid, tables: &[pg_sys::Oid]) -> Result<(),
     let views = views_over(tables, refused)?;
     let changes = tables.iter().map(|table| {
         let column = possible_columns(*table)?.into_iter().next().ok_or_else(|| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("cannot distribute table {}", printed_name(*table)),
-            )
-            .detail("It has no column that can be hashed.")
-            .hint("Add one, such as an identity column.")
+            Report::not_supported(format!("cannot distribute table {}", printed_name(*table)))
+                .detail("It has no column that can be hashed.")
+                .hint("Add one, such as an identity column.")
         })?;
         let distribution = within(name.clone(), vec![column]);
         Change::prepare(*table, owner_of(*table), distribution, storage_of(*table)?, &[])

@@ -1,6 +1,8 @@
 //! Statements in and about distributed schemas.
 #![allow(unsafe_code)]
 
+use pg::session;
+use pg::syscache;
 use std::ffi::CString;
 
 use pg::Report;
@@ -41,8 +43,7 @@ pub unsafe fn reaches_every_node(
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<bool, Report> {
     let is_part = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
-    // SAFETY: a variable of the backend.
-    let is_script = unsafe { pg_sys::creating_extension };
+    let is_script = session::is_creating_extension();
     // SAFETY: the caller's.
     if is_part || is_script || !is_ddl(unsafe { (*statement).type_ }) || !is_users_own()? {
         return Ok(false);
@@ -129,8 +130,7 @@ pub unsafe fn after(statement: *mut pg_sys::Node, step: Step) -> Result<Step, Re
             _ => None,
         }
     };
-    // SAFETY: a variable of the backend.
-    let is_script = unsafe { pg_sys::creating_extension };
+    let is_script = session::is_creating_extension();
     let Some(created) = created.filter(|_| !is_script) else { return Ok(step) };
     if !is_users_own()? {
         return Ok(step);
@@ -180,8 +180,7 @@ unsafe fn table_that_comes(
         let Some(rel) = relation_of((*statement).relation) else { return Ok(None) };
         (rel, pg_sys::get_namespace_oid((*statement).newschema, true))
     };
-    // SAFETY: a syscache look-up.
-    let is_table = unsafe { pg_sys::get_rel_relkind(rel) } as u8 == pg_sys::RELKIND_RELATION;
+    let is_table = syscache::relation_kind(rel) == pg_sys::RELKIND_RELATION;
     let is_own = is_table && registry()?.managed_id(rel).is_none();
     Ok(if is_own && find_home(schema)?.is_some() { Some(rel) } else { None })
 }

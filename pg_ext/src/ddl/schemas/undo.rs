@@ -6,6 +6,7 @@ use cluster::sharding::TableDefinition;
 use pg::Report;
 use pg::guc::set_setting;
 use pg::relation::{check_owner, owner_of, printed_name};
+use pg::syscache;
 use pgrx::prelude::*;
 
 use super::convert::views_over;
@@ -45,8 +46,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         known.tables().iter().filter(|table| table.group_id == home.group).collect();
     let rels: Vec<_> = sharded.iter().map(|table| table.rel).collect();
     for rel in &rels {
-        // SAFETY: a syscache look-up.
-        if unsafe { pg_sys::get_rel_namespace(*rel) } != schema {
+        if syscache::schema_of(*rel) != schema {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("cannot make the tables of schema \"{name}\" those of one node"),
@@ -56,9 +56,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         }
         check_owner(*rel)?;
         if ranges::has_ranges(*rel)? {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("cannot make the tables of schema \"{name}\" those of one node"),
+            return Err(Report::not_supported(format!("cannot make the tables of schema \"{name}\" those of one node"),
             )
             .detail(format!("Table {} is divided into ranges.", printed_name(*rel)))
             .hint("Copy its rows, also those of detached ranges, into a table without partition_by, and then drop it."));

@@ -13,6 +13,7 @@ use pg::Report;
 use pg::lists::cells;
 use pg::relation::{self, qualified_name, relation_of};
 use pg::strings::text_of;
+use pg::transaction;
 use pgrx::prelude::*;
 
 use super::common::broadcast_state::is_broadcasting;
@@ -317,12 +318,9 @@ pub unsafe fn check_in_broadcast(statement: *mut pg_sys::Node) -> Result<(), Rep
     if !changes_values {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot alter a managed sequence in a broadcast",
-    )
-    .detail("Several nodes would give the same values.")
-    .hint("Run the statement directly. It reaches every node by itself."))
+    Err(Report::not_supported("cannot alter a managed sequence in a broadcast")
+        .detail("Several nodes would give the same values.")
+        .hint("Run the statement directly. It reaches every node by itself."))
 }
 
 /// The managed sequences that these tables own.
@@ -366,8 +364,7 @@ pub unsafe fn named_sequences(statement: *mut pg_sys::Node) -> Result<bool, Repo
 impl SequenceChange {
     /// On this node and all others. The DDL lock is held.
     pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: makes visible what the statement did.
-        unsafe { pg_sys::CommandCounterIncrement() };
+        transaction::next_command();
         match self {
             SequenceChange::Created { namespace, name } => {
                 // SAFETY: a syscache look-up.
@@ -440,10 +437,7 @@ pub fn forget_dropped_sequences() -> Result<(), Report> {
 
 fn not_managed(rel: pg_sys::Oid) -> Report {
     let name = qualified_name(rel);
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("sequence {name} cannot belong to a sharded table"),
-    )
-    .detail("It exists on this node only.")
-    .hint("Create it while shardman.broadcast_ddl is on.")
+    Report::not_supported(format!("sequence {name} cannot belong to a sharded table"))
+        .detail("It exists on this node only.")
+        .hint("Create it while shardman.broadcast_ddl is on.")
 }

@@ -49,10 +49,10 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
         pg_sys::LockRelationOid(rel, pg_sys::ShareRowExclusiveLock as i32);
         match (registry()?.sequence(rel).is_some(), wanted) {
             (true, Wanted { is_global: Some(false), .. }) => {
-                return Err(Report::new(
-                    PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                    format!("sequence {} cannot become one of this node", qualified_name(rel)),
-                )
+                return Err(Report::not_supported(format!(
+                    "sequence {} cannot become one of this node",
+                    qualified_name(rel)
+                ))
                 .detail("It exists on every node.")
                 .hint("Create another sequence."));
             }

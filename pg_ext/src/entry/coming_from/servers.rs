@@ -4,6 +4,7 @@
 use cluster::coming_from::servers::{Problem, Statement, read};
 use cluster::conninfo::quoted;
 use cluster::jobs::{JobId, JobStatus};
+use pg::session;
 use pg::session::not_in_a_block;
 use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
@@ -43,8 +44,7 @@ fn run(text: &str) -> Result<Vec<Member>, Report> {
         run_sql(&sql)?;
         return Ok(Vec::new());
     }
-    // SAFETY: reads backend state.
-    if !unsafe { pg_sys::superuser() } {
+    if !session::is_superuser() {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "must be superuser to discover, join or leave a cluster",

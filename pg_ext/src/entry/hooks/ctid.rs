@@ -104,12 +104,9 @@ fn has_several_partitions(table: Oid) -> Result<bool, Report> {
 }
 
 fn ambiguous(table: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("ctid does not identify a row of sharded table \"{table}\""),
-    )
-    .detail("Each partition can have a row with the same ctid.")
-    .hint("Use the primary key, or compare (tableoid, ctid).")
+    Report::not_supported(format!("ctid does not identify a row of sharded table \"{table}\""))
+        .detail("Each partition can have a row with the same ctid.")
+        .hint("Use the primary key, or compare (tableoid, ctid).")
 }
 
 /// Other nodes give the ctid of such a table in a form that only their session understands: see `subparts::places`.

@@ -128,8 +128,7 @@ pub unsafe extern "C-unwind" fn partial_state_wrapper(
     _call: pg_sys::FunctionCallInfo,
 ) -> pg_sys::Datum {
     let refusal = || -> Result<pg_sys::Datum, Report> {
-        Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        Err(Report::not_supported(
             "cannot call partial_state() outside of a statement from another node",
         ))
     };

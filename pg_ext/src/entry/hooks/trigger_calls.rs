@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use pg::compat::raw;
-use pg::{Refusal, functions};
+use pg::{Report, functions};
 use pgrx::pg_sys::{self, Datum, FmgrHookEventType, FmgrInfo, FunctionCallInfo, Oid, TriggerData};
 
 use crate::ddl;
@@ -186,7 +186,7 @@ unsafe fn call_deferred(
     // SAFETY: the caller's; no destructor in this frame.
     unsafe {
         let (change, is_over) = pg::callback(|| {
-            let missing = || Refusal::internal("a trigger was put off for a row that is not known");
+            let missing = || Report::internal("a trigger was put off for a row that is not known");
             Ok(deferred::take((*(*data).tg_trigger).tgoid).ok_or_else(missing)?)
         });
         let mut seen = *data;

@@ -1,6 +1,7 @@
 //! Replicas that are on this node.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -67,8 +68,7 @@ pub fn note_missed() {
 /// Tells the processes that watch, also of other owners.
 pub fn note_change() {
     if let Some(source) = find_catalog(c"held_replica") {
-        // SAFETY: the table exists.
-        unsafe { pg_sys::CacheInvalidateRelcacheByRelid(source) };
+        syscache::invalidate_relation(source);
     }
 }
 

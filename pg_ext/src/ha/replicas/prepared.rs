@@ -36,10 +36,10 @@ fn check() -> Result<(), Report> {
     // SAFETY: the one pushed above.
     unsafe { pg_sys::PopActiveSnapshot() };
     let Some(used) = used else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot PREPARE a transaction that has used table {}", printed_name(used)),
-    )
+    Err(Report::not_supported(format!(
+        "cannot PREPARE a transaction that has used table {}",
+        printed_name(used)
+    ))
     .detail("The table has replicas, and a failover would lose the prepared transaction.")
     .hint("Use COMMIT instead."))
 }

@@ -1,6 +1,7 @@
 //! A stream of changes from a node whose partitions have replicas here.
 #![allow(unsafe_code)]
 
+use pg::clock;
 use std::ptr::null_mut;
 use std::time::Duration;
 
@@ -152,8 +153,7 @@ impl Stream {
     pub fn confirm(&mut self, until: Lsn) {
         self.confirmed = self.confirmed.max(until);
         let at = self.confirmed.0.to_be_bytes();
-        // SAFETY: reads the clock.
-        let now = unsafe { pg_sys::GetCurrentTimestamp() }.to_be_bytes();
+        let now = clock::timestamp().to_be_bytes();
         // Written, on disk, applied: for a commit they mean the same.
         let message = [b"r".as_slice(), &at, &at, &at, &now, &[0]].concat();
         // SAFETY: it streams.

@@ -27,11 +27,9 @@ const LOOK: Duration = Duration::from_secs(1);
 pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
     let (mut address, known) = (Address::parse(connstr)?, registry()?);
     if address.tls.revocations.is_some() {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "the address of a node cannot have sslcrl",
-        )
-        .hint("Put the revocation lists into shardman/root.crl in each node's data directory."));
+        return Err(Report::not_supported("the address of a node cannot have sslcrl").hint(
+            "Put the revocation lists into shardman/root.crl in each node's data directory.",
+        ));
     }
     let member = known.member(node);
     if let Some(member) = member {

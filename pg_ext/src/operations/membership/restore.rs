@@ -269,8 +269,7 @@ fn row_logs() -> Result<Vec<(row_log::RowLogId, row_log::RowLogPosition)>, Repor
 }
 
 fn unreadable(error: serde_json::Error) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read the shardman catalogs")
-        .detail(error.to_string())
+    Report::internal("could not read the shardman catalogs").detail(error.to_string())
 }
 
 /// Each sequence behind the block that it may be in. Its position is in the WAL before a

@@ -13,6 +13,7 @@ use cluster::jobs::JobId;
 use cluster::rebalance::{MoveCommand, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
 use pg::Report;
+use pg::syscache;
 use pgrx::prelude::*;
 
 use super::destination::{IS_IT, key};
@@ -155,8 +156,7 @@ fn switch(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Repor
     } else {
         // Plans that were made of where it was.
         for leaf in leaves {
-            // SAFETY: the relation exists.
-            unsafe { pg_sys::CacheInvalidateRelcacheByRelid(leaf.oid) };
+            syscache::invalidate_relation(leaf.oid);
         }
     }
     move_partition(relocation)?;

@@ -157,11 +157,8 @@ fn make_index(leaf: &Leaf, index: &Index) -> Result<(), Report> {
             // " ON schema.table USING …"
             let at_source = format!(" ON {} ", leaf.within_unquoted(LEAF_SCHEMA));
             let rest = index.definition.strip_prefix(&at_source).ok_or_else(|| {
-                Report::new(
-                    PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-                    "could not read an index definition",
-                )
-                .detail(index.definition.clone())
+                Report::internal("could not read an index definition")
+                    .detail(index.definition.clone())
             })?;
             let unique = if index.is_unique { "UNIQUE " } else { "" };
             Spi::run(&format!("CREATE {unique}INDEX {name} ON {table} {rest}"))?;

@@ -166,7 +166,7 @@ fn flush() -> Result<Lsn, Report> {
 }
 
 fn unexpected_position() -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not read a WAL position")
+    Report::internal("could not read a WAL position")
 }
 
 /// Lets the slot forget what was applied, and makes it possible for decoding to

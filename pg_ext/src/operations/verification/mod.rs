@@ -68,12 +68,9 @@ fn check_isolation() -> Result<(), Report> {
     if transaction::isolation() < pg_sys::XACT_REPEATABLE_READ {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot verify tables under REPEATABLE READ or SERIALIZABLE",
-    )
-    .detail("Replicas get changes later than their partitions, so no snapshot has both alike.")
-    .hint("Call it after BEGIN ISOLATION LEVEL READ COMMITTED, or use shardmanctl verify."))
+    Err(Report::not_supported("cannot verify tables under REPEATABLE READ or SERIALIZABLE")
+        .detail("Replicas get changes later than their partitions, so no snapshot has both alike.")
+        .hint("Call it after BEGIN ISOLATION LEVEL READ COMMITTED, or use shardmanctl verify."))
 }
 
 fn checked_effort(effort: Option<f64>) -> Result<f64, Report> {

@@ -164,8 +164,7 @@ fn unreadable(reason: impl ToString) -> Report {
 /// Verification reads every row, whatever the rights and policies, and runs as tables' owners.
 #[allow(unsafe_code)]
 pub fn check_caller() -> Result<(), Report> {
-    // SAFETY: a catalogue look-up of the current user, within a transaction.
-    if unsafe { pg_sys::superuser() } {
+    if pg::session::is_superuser() {
         return Ok(());
     }
     let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;

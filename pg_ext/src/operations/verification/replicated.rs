@@ -1,5 +1,6 @@
 //! `shardman.check_replicated()` and `shardman.repair_replicated()`.
 
+use pg::transaction;
 use std::hash::Hasher;
 
 use cluster::NodeId;
@@ -131,8 +132,7 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
 /// Keeps writers off until the transaction ends. A read-only transaction cannot do so for a table with a log.
 #[allow(unsafe_code)]
 fn hold(table: ReplicatedTable) -> Result<(), Report> {
-    // SAFETY: reads a variable of the backend.
-    if let Some(log) = table.log.filter(|_| !unsafe { pg_sys::XactReadOnly }) {
+    if let Some(log) = table.log.filter(|_| !transaction::is_read_only()) {
         row_log::hold_still(table, log)?;
     }
     lock_table(table.table_id)

@@ -195,12 +195,9 @@ fn refuse_temporary(needs: &[Need]) -> Result<(), Report> {
         pg_sys::ObjectAddress { classId: need.2.into(), objectId: need.3.into(), objectSubId: 0 };
     // SAFETY: a guarded look-up of an object that pg_depend has just named.
     let object = unsafe { text_of(pg_sys::getObjectDescription(&address, false)) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "a sharded or replicated table cannot depend on a temporary object",
-    )
-    .detail(format!("Other nodes do not have {object}."))
-    .hint("If a permanent object of the same name is meant, write the name with its schema."))
+    Err(Report::not_supported("a sharded or replicated table cannot depend on a temporary object")
+        .detail(format!("Other nodes do not have {object}."))
+        .hint("If a permanent object of the same name is meant, write the name with its schema."))
 }
 
 /// How to make objects, in order.

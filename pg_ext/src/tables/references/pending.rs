@@ -1,6 +1,7 @@
 //! What changed rows mean for foreign keys, until it is settled.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::ffi::c_void;
@@ -93,8 +94,7 @@ fn next_place() -> usize {
 
 /// The batch of a trigger that runs.
 fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
-    // SAFETY: as above.
-    let noted_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let noted_in = transaction::subtransaction_id();
     let depth = trigger_depth();
     NOTED.with_borrow_mut(|noted| {
         let is_one = |it: &Batch| {

@@ -89,9 +89,7 @@ pub unsafe fn name_the_violated() {
 
 /// A trigger writes a reference to a key that its statement has given up.
 pub fn referenced_before_action(key: &ForeignKey) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "a trigger cannot write a reference to a key that its statement has deleted or changed",
+    Report::not_supported("a trigger cannot write a reference to a key that its statement has deleted or changed",
     )
     .detail(format!("The action of foreign key constraint \"{}\" runs after the trigger, and would change or delete that row, too.", key.name))
     .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
@@ -99,9 +97,7 @@ pub fn referenced_before_action(key: &ForeignKey) -> Report {
 
 /// A trigger gives up a key that the action of its statement has yet to take rows from, or to.
 pub fn changed_before_action(key: &ForeignKey) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "a trigger cannot delete or change a referenced key that its statement has deleted or changed",
+    Report::not_supported("a trigger cannot delete or change a referenced key that its statement has deleted or changed",
     )
     .detail(format!("The action of foreign key constraint \"{}\" would run for the trigger's change before that of the statement.", key.name))
     .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
@@ -109,9 +105,7 @@ pub fn changed_before_action(key: &ForeignKey) -> Report {
 
 /// A key passes from one row to another, and the cascade of `other` changes the same referencing column.
 pub fn reused_under_two_keys(key: &ForeignKey, other: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot pass a referenced key from one row to another in one statement",
+    Report::not_supported("cannot pass a referenced key from one row to another in one statement",
     )
     .detail(format!("The action of foreign key constraint \"{}\" could apply to rows that the cascade of \"{other}\" has just changed.", key.name))
     .hint("Free the key in one statement and give it to the other row in the next.")

@@ -9,6 +9,7 @@
 //! that are checked late.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::cell::Cell;
 use std::ffi::CStr;
 
@@ -20,7 +21,6 @@ use fdw::{ImageReader, RowDigest};
 use pg::guc::with_settings;
 use pg::lists::list_of;
 use pg::relation::printed_name;
-use pg::strings::text_of;
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
@@ -122,8 +122,7 @@ pub fn apply_own(table: TableId, changes: &[u8]) -> Result<(), Report> {
     APPLYING.set(true);
     let _applying = Applying(());
     let rel = registry()?.managed_rel(table).ok_or_else(|| no_such_table(table))?;
-    // SAFETY: guarded syscache look-ups, which give a palloc'd name or null.
-    let schema = unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) };
+    let schema = syscache::schema_name_of(rel);
     // The writer's search path is not known. An error of a function would stop the log, or keep this node down.
     let path = format!("{}, {}", quote_identifier(&schema), default_search_path());
     with_settings(&[("search_path", &path)], || apply(table, changes, Checks::Unique))

@@ -1,6 +1,7 @@
 //! Whether copies are equal, and making them so.
 #![allow(unsafe_code)]
 
+use pg::locks;
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::CStr;
 use std::hash::{DefaultHasher, Hasher};
@@ -127,8 +128,7 @@ pub fn replicated(rel: pg_sys::Oid) -> Result<ReplicatedTable, Report> {
         .hint("Look at shardman.global_tables.")
     })?;
     check_owner(rel)?;
-    // SAFETY: waits, answering to cancel.
-    unsafe { pg_sys::LockRelationOid(rel, pg_sys::AccessShareLock as i32) };
+    locks::lock_relation(rel, pg_sys::AccessShareLock);
     Ok(table)
 }
 

@@ -8,6 +8,7 @@
 //! it waited for writers at another home than this one did.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::cell::Cell;
 
 use pg::{Report, compat};
@@ -92,9 +93,7 @@ pub fn check_before_prepare() -> Result<(), Report> {
 
 fn check(epoch: Option<u64>) -> Result<(), Report> {
     let Some(epoch) = epoch else { return Ok(()) };
-    // SAFETY: in a transaction, with nothing open that a change of the catalogues
-    // could pull away.
-    unsafe { pg_sys::AcceptInvalidationMessages() };
+    syscache::accept_invalidations();
     if registry()?.epoch() > epoch { Err(changed()) } else { Ok(()) }
 }
 

@@ -234,9 +234,7 @@ unsafe fn written_by(
 
 fn refusal(table: Oid) -> Report {
     let table = printed_name(table);
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot delete or change a key of replicated table {table} to which the same statement has written a reference"),
+    Report::not_supported(format!("cannot delete or change a key of replicated table {table} to which the same statement has written a reference"),
     )
     .detail("A trigger or function has written the referencing row on another node, where the action of the foreign key would now change or delete it.")
     .hint("Write the referencing rows in a statement of their own, or in a deferred constraint trigger.")

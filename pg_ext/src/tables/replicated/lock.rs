@@ -12,7 +12,7 @@ use cluster::replication::WriterLock;
 use cluster::{NodeId, TableId};
 use fdw::session::{self, Call, Calling, Everywhere};
 use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::prelude::*;
 
 use super::lock_release::LetGo;
@@ -250,8 +250,7 @@ fn lock_for_another(coordinator: NodeId, tables: &str, waits: bool) -> Result<bo
     serving::check(coordinator)?;
     let is_taken = take_here(&locks, waits);
     // It may have been marked down while it waited.
-    // SAFETY: in a transaction.
-    unsafe { pg_sys::AcceptInvalidationMessages() };
+    syscache::accept_invalidations();
     serving::check(coordinator)?;
     Ok(is_taken)
 }

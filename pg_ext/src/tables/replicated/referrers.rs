@@ -40,9 +40,7 @@ pub fn refuse_actions(
 ) -> Result<(), Report> {
     let Some(constraint) = key_with_action(rel, nodes, is_concerned)? else { return Ok(()) };
     let table = printed_name(rel);
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot change or reuse a key of replicated table {table} while another write of the table is under way"),
+    Err(Report::not_supported(format!("cannot change or reuse a key of replicated table {table} while another write of the table is under way"),
     )
     .detail(format!("Other nodes could not tell updated rows from deleted ones, and foreign key constraint \"{constraint}\" has an ON DELETE or ON UPDATE action."))
     .hint("Change the key in a statement of its own, whose triggers and functions do not write the table."))
@@ -128,16 +126,13 @@ pub fn distrust_own_keys(rel: pg_sys::Oid, has_all_keys: bool) -> Result<(), Rep
 /// see the foreign key nor empty the table, and here the rows would be deleted, with the key's action.
 pub fn refuse_truncate_for_own_table(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some(own) = own_keys(rel)?.first().map(|key| key.table) else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot truncate a table referenced in a foreign key constraint",
-    )
-    .detail(format!(
-        "Table {}, which only one node has, references {}.",
-        printed_name(own),
-        printed_name(rel)
-    ))
-    .hint("Truncate both tables through that node, or use DELETE."))
+    Err(Report::not_supported("cannot truncate a table referenced in a foreign key constraint")
+        .detail(format!(
+            "Table {}, which only one node has, references {}.",
+            printed_name(own),
+            printed_name(rel)
+        ))
+        .hint("Truncate both tables through that node, or use DELETE."))
 }
 
 /// The columns that they reference.

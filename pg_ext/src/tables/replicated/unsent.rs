@@ -3,10 +3,11 @@
 //! Other nodes get a statement's changes when it ends. Until then the planners treat the table like one that only this
 //! node has, and kept plans that would read it elsewhere are made again.
 
+use pg::syscache;
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 
-use pgrx::pg_sys::{self, Oid};
+use pgrx::pg_sys::Oid;
 
 use super::overlap;
 use super::partitions::root_of;
@@ -38,7 +39,6 @@ pub fn may_read_elsewhere(rel: Oid) -> bool {
 pub fn invalidate_plans(rel: Oid) {
     let root = root_of(rel).unwrap_or(rel);
     if READ_ELSEWHERE.with_borrow_mut(|tables| tables.remove(&root)) {
-        // SAFETY: only marks plans as invalid, which PostgreSQL does in the middle of statements, too.
-        unsafe { pg_sys::ResetPlanCache() };
+        syscache::invalidate_plans();
     }
 }

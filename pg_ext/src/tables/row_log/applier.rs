@@ -2,6 +2,8 @@
 //! order, and tells the log how far it is.
 #![allow(unsafe_code)]
 
+use pg::session;
+use pg::transaction;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -76,8 +78,7 @@ pub extern "C-unwind" fn shardman_row_log_main(_argument: pg_sys::Datum) {
         Ok(at) => progress::advance(log, at.unwrap_or_default()),
         Err(report) => return log!("shardman: log {log} is not applied: {}", report.message),
     }
-    // SAFETY: reads a variable of the process.
-    slot.worker.store(unsafe { pg_sys::MyProcPid }, Ordering::Release);
+    slot.worker.store(session::process_id(), Ordering::Release);
     while applier.pass() {}
     slot.worker.store(0, Ordering::Release);
 }
@@ -363,8 +364,7 @@ fn make(accepted: &Accepted) -> Result<(), Report> {
         last_owner = Some(owner);
         let _acting = ActingAs::user(owner);
         apply_own(table, &bytes)?;
-        // SAFETY: what comes next sees it.
-        unsafe { pg_sys::CommandCounterIncrement() };
+        transaction::next_command();
     }
     // What they evaluate is users' code, too.
     let _acting = last_owner.map(ActingAs::user);

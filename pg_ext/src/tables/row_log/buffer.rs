@@ -87,8 +87,7 @@ thread_local! {
 }
 
 fn subtransaction() -> pg_sys::SubTransactionId {
-    // SAFETY: reads the backend's transaction state.
-    unsafe { pg_sys::GetCurrentSubTransactionId() }
+    transaction::subtransaction_id()
 }
 
 fn with<R>(work: impl FnOnce(&mut Buffer) -> R) -> R {

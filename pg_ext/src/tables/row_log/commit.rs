@@ -109,8 +109,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 }
 
 fn not_prepared() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+    Report::not_supported(
         "cannot PREPARE a transaction that has written or locked rows of a table with a log",
     )
     .hint("Use COMMIT: it is atomic on all nodes.")

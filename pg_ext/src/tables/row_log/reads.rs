@@ -246,8 +246,7 @@ fn tails() -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
 /// The first `tail` that the client's statement has found. That covers all that was acknowledged before the statement
 /// began, so later entries need not fail its stable functions.
 fn first_tail_of_statement(log: RowLogId, tail: RowLogPosition) -> RowLogPosition {
-    // SAFETY: reads a variable of the backend.
-    let start = unsafe { pg_sys::GetCurrentStatementStartTimestamp() };
+    let start = transaction::statement_start();
     LOOKED.with_borrow_mut(|looked| {
         looked.first_tails.retain(|_, (found_in, _)| *found_in == start);
         looked.first_tails.entry(log).or_insert((start, tail)).1

@@ -230,9 +230,7 @@ pub fn check_table(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 fn no_foreign_key(rel: pg_sys::Oid, constraint: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("table {} has a log and cannot have foreign key \"{constraint}\"", printed_name(rel)),
+    Report::not_supported(format!("table {} has a log and cannot have foreign key \"{constraint}\"", printed_name(rel)),
     )
     .detail("Both tables must have the same log, and the columns the same types without nondeterministic collations: otherwise a node would not see that another has taken away what a row refers to.")
     .hint("Create both tables with the same log, or both WITH (replicated) alone.")

@@ -5,6 +5,7 @@
 //! is of the block that was looked at.
 #![allow(unsafe_code)]
 
+use pg::session;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use cluster::SequenceId;
@@ -114,8 +115,7 @@ pub fn take_up(
         slot.id.store(id.0, Ordering::Relaxed);
         slot.file.store(file, Ordering::Relaxed);
         let begun = begin();
-        // SAFETY: this process's id.
-        let ours = TAKING_UP + i64::from(unsafe { pg_sys::MyProcPid });
+        let ours = TAKING_UP + i64::from(session::process_id());
         slot.left.store(ours, Ordering::Relaxed);
         held.release();
         begun?;

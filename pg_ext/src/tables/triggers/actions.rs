@@ -14,7 +14,6 @@ use pg::lists::cells;
 use pg::relation::printed_name;
 use pg::strings::text_of;
 use pgrx::pg_sys::{self, Bitmapset, CmdType, Oid, Relation, Trigger, TriggerData};
-use pgrx::prelude::*;
 
 use crate::catalog::{registry, relation};
 
@@ -106,9 +105,7 @@ fn is_for_statement(trigger: &Trigger, command: CmdType::Type) -> bool {
 }
 
 fn refusal(table: Oid, trigger: &str) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot fire trigger \"{trigger}\" of table {} for the action of a foreign key", printed_name(table)),
+    Report::not_supported(format!("cannot fire trigger \"{trigger}\" of table {} for the action of a foreign key", printed_name(table)),
     )
     .detail("The action of a key that references a colocated or replicated table runs on each partition by itself, where triggers FOR EACH STATEMENT do not fire.")
     .hint("Delete or update the referencing rows first, or use a trigger FOR EACH ROW.")

@@ -4,6 +4,7 @@
 //! may lack those that users have made. The coordinator decides alone and passes its decision on: if a row's node went
 //! by its own catalogues, each of the two could leave a trigger to the other.
 
+use pg::syscache;
 use std::cell::Cell;
 use std::ptr::null_mut;
 
@@ -46,8 +47,7 @@ pub fn init() {
 unsafe extern "C-unwind" fn forget(_arg: Datum, _cache: i32, _hash: u32) {
     // Plans say where triggers fire.
     if CACHED.take().is_some() {
-        // SAFETY: only marks plans as invalid, as PostgreSQL's own callbacks of this kind do.
-        unsafe { pg_sys::ResetPlanCache() };
+        syscache::invalidate_plans();
     }
 }
 

@@ -7,8 +7,8 @@
 use std::cell::Cell;
 
 use fdw::FiredBySender;
+use pg::Report;
 use pg::compat::raw;
-use pg::{Refusal, SqlState};
 use pgrx::pg_sys::{self, HeapTuple, Oid, TriggerData};
 
 thread_local! {
@@ -25,14 +25,13 @@ pub fn forget() {
 ///
 /// # Safety
 /// The leaf is open.
-pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), Refusal> {
+pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), Report> {
     // SAFETY: the caller's; there are as many triggers as it says.
     let (rel, triggers) =
         unsafe { ((*leaf).rd_id, (*leaf).trigdesc.as_ref().map(|it| fdw::of_description(it))) };
     // At the commit nothing tells which statement a call is for.
     if triggers.unwrap_or_default().iter().any(|it| it.tgdeferrable && fired.has(it)) {
-        return Err(Refusal::new(
-            SqlState::FEATURE_NOT_SUPPORTED,
+        return Err(Report::not_supported(
             "a deferrable trigger of a table with ranges cannot fire for rows of other nodes",
         ));
     }
@@ -47,11 +46,9 @@ pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), R
         .skip_while(|it| !changes_row.contains(it))
         .any(|it| it >= pg_sys::FirstNormalObjectId)
     {
-        return Err(Refusal::new(
-            SqlState::FEATURE_NOT_SUPPORTED,
-            "a built-in trigger function of a table with ranges cannot fire before other triggers for rows of other nodes",
+        return Err(Report::not_supported("a built-in trigger function of a table with ranges cannot fire before other triggers for rows of other nodes",
         )
-        .with_hint("Give its trigger a name that sorts last, or use a generated column."));
+        .hint("Give its trigger a name that sorts last, or use a generated column."));
     }
     FIRED.set(Some((rel, fired)));
     Ok(())

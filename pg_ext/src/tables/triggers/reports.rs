@@ -7,13 +7,14 @@
 //! refers to them.
 #![allow(unsafe_code)]
 
+use pgrx::PgSqlErrorCode;
 use std::cell::RefCell;
 use std::ffi::c_char;
 use std::ptr::null_mut;
 
 use fdw::FiredBySender;
+use pg::Report;
 use pg::compat::{self, raw};
-use pg::{Refusal, SqlState};
 use pgrx::pg_sys::{self, Oid, TriggerData};
 
 use super::{actions, ranges};
@@ -92,7 +93,9 @@ pub unsafe fn send(data: &TriggerData) -> Result<(), pg::Error> {
     unsafe {
         if !compat::has_begun_block() {
             let message = "triggers of changed rows fire on another node, in the same transaction";
-            return Err(Refusal::new(SqlState::NO_ACTIVE_TRANSACTION, message).into());
+            return Err(
+                Report::new(PgSqlErrorCode::ERRCODE_NO_ACTIVE_SQL_TRANSACTION, message).into()
+            );
         }
         // What a statement does by itself calls its triggers from outside of any other.
         let is_action = raw::pg_trigger_depth(null_mut()).value() > 1;

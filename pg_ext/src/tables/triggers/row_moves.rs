@@ -191,10 +191,7 @@ unsafe fn check_move(estate: *mut EState, partition: *mut ResultRelInfo) -> Resu
     let Some(table) = registry.table_of(unsafe { table_of(partition) }) else { return Ok(()) };
     let refused = || {
         let (column, table) = (table.distribution_columns.join("\", \""), printed_name(table.rel));
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot change distribution column \"{column}\" of {table}"),
-        )
+        Report::not_supported(format!("cannot change distribution column \"{column}\" of {table}"))
     };
     if let Some(constraint) = references::key_against_moves(table.rel)? {
         return Err(refused()
@@ -241,10 +238,9 @@ unsafe fn can_move_rows(
 
 fn moved_by_merge(table: pg_sys::Oid) -> Report {
     let table = printed_name(table);
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("MERGE cannot move a row of replicated table {table} to another partition"),
-    )
+    Report::not_supported(format!(
+        "MERGE cannot move a row of replicated table {table} to another partition"
+    ))
     .detail("PostgreSQL does not report such a row to the triggers that keep the copies equal.")
     .hint("Change the partition key with UPDATE.")
 }

@@ -173,13 +173,10 @@ unsafe fn check(
             return Ok(());
         }
     };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!(
-            "ON CONFLICT cannot use \"{}\", which lacks the distribution columns",
-            keys[0].name()
-        ),
-    )
+    Err(Report::not_supported(format!(
+        "ON CONFLICT cannot use \"{}\", which lacks the distribution columns",
+        keys[0].name()
+    ))
     .detail(why)
     .hint("Name a key that has the distribution columns."))
 }

@@ -2,6 +2,7 @@
 //! written down.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::c_void;
@@ -74,8 +75,7 @@ thread_local! {
 
 /// Notes a change of the statement whose triggers run at this depth. Returns how many of its key wait to be written down.
 pub fn note(change: Change, depth: i32) -> usize {
-    // SAFETY: reads a variable of the backend.
-    let noted_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let noted_in = transaction::subtransaction_id();
     enqueue(Noted { change: Rc::new(change), depth, noted_in, written_in: None })
 }
 
@@ -124,8 +124,7 @@ pub fn only_arrivals(index: pg_sys::Oid) -> bool {
 
 /// For each of `keys` the changes that are not written down, which they are from now on. Those of keys that wait are put off.
 pub fn take(keys: Keys<'_>, waits: impl Fn(&Key) -> bool) -> Vec<Vec<Rc<Change>>> {
-    // SAFETY: reads a variable of the backend.
-    let here = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let here = transaction::subtransaction_id();
     let mut taken = Vec::new();
     change_queues(|queue| {
         let is_meant = match keys {

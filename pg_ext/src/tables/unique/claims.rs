@@ -1,11 +1,12 @@
 //! Entries that ON CONFLICT has written ahead of their rows.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use pgrx::pg_sys::{self, MemoryContext, Oid, SubTransactionId};
+use pgrx::pg_sys::{MemoryContext, Oid, SubTransactionId};
 
 use super::entry::Entry;
 use super::key::Key;
@@ -28,8 +29,7 @@ thread_local! {
 
 /// A statement may make some from now on.
 pub fn begin(statement: MemoryContext) {
-    // SAFETY: reads a variable of the backend.
-    let made_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let made_in = transaction::subtransaction_id();
     CLAIMS.with_borrow_mut(|all| {
         if all.last().is_none_or(|it| it.statement != statement) {
             all.push(Claims { statement, made_in, entries: HashMap::new(), taken: Vec::new() });
@@ -61,8 +61,7 @@ pub fn has(key: &Key, entry: &Entry) -> bool {
 
 /// The same; it is none from now on.
 pub fn take(key: &Key, entry: &Entry) -> bool {
-    // SAFETY: reads a variable of the backend.
-    let here = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let here = transaction::subtransaction_id();
     CLAIMS.with_borrow_mut(|all| {
         all.iter_mut().any(|it| {
             let Some(key) = it.entries.remove(&(key.index, entry.clone())) else { return false };

@@ -5,6 +5,7 @@
 //! PostgreSQL does the rest.
 #![allow(unsafe_code)]
 
+use pg::session;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -150,8 +151,7 @@ fn has_row(key: &Key, entry: &Entry, locking: &str) -> Result<bool, Report> {
     let query = query_for_row(key, entry, locking)?;
     let acting = match key.is_computed {
         // Functions of an index run as the user that writes, under that user's search path.
-        // SAFETY: reads a variable of the backend.
-        true => ActingAs::client(unsafe { pg_sys::GetUserId() }),
+        true => ActingAs::client(session::user_id()),
         false => ActingAs::keeping_keys(owner_of(key.rel)),
     };
     Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
@@ -229,9 +229,7 @@ unsafe fn beside(
 }
 
 fn is_elsewhere(key: &Key) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "ON CONFLICT DO UPDATE cannot read distribution columns of EXCLUDED that differ from those of the row",
+    Report::not_supported("ON CONFLICT DO UPDATE cannot read distribution columns of EXCLUDED that differ from those of the row",
     )
     .detail(format!("The two rows have the same values of \"{}\".", key.name()))
     .hint("Leave the distribution columns out of DO UPDATE, and out of the expressions of the key.")

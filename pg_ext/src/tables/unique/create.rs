@@ -180,10 +180,10 @@ fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
     let ranges = ranges::has_ranges(key.rel)?
         .then(|| "The table's partitions are divided into ranges.".to_owned());
     let Some(why) = obstacle.or(nested).or(ranges) else { return Ok(()) };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("unique key \"{}\" must include all distribution columns", key.name()),
-    )
+    Err(Report::not_supported(format!(
+        "unique key \"{}\" must include all distribution columns",
+        key.name()
+    ))
     .detail(why)
     .hint("Add the distribution columns to the key."))
 }

@@ -1,10 +1,11 @@
 //! Which DEFERRABLE keys are deferred now. PostgreSQL keeps what SET CONSTRAINTS has said to itself.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::cell::{Cell, RefCell};
 
 use pg::session;
-use pgrx::pg_sys::{self, SubTransactionId};
+use pgrx::pg_sys::SubTransactionId;
 
 use super::key::Key;
 
@@ -24,8 +25,7 @@ thread_local! {
 
 /// SET CONSTRAINTS has run.
 pub fn note(names: Option<Vec<String>>, is_deferred: bool) {
-    // SAFETY: reads a variable of the backend.
-    let set_in = unsafe { pg_sys::GetCurrentSubTransactionId() };
+    let set_in = transaction::subtransaction_id();
     MODES.with_borrow_mut(|modes| modes.push(Mode { names, is_deferred, set_in }));
 }
 

@@ -1,6 +1,7 @@
 //! A key as its index and its trigger describe it.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -210,8 +211,7 @@ impl Column {
             pg_sys::getBaseType(type_oid)
         };
         let equals = equality_of(type_oid)?;
-        // SAFETY: a guarded syscache look-up.
-        let is_array = unsafe { pg_sys::get_element_type(type_oid) } != pg_sys::InvalidOid;
+        let is_array = syscache::element_type(type_oid) != pg_sys::InvalidOid;
         let has_tsquery = fdw::find_within(type_oid, &|it| it == pg_sys::TSQUERYOID).is_some();
         Ok(Column {
             number,

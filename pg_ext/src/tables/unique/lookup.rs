@@ -158,8 +158,5 @@ fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {
 
 /// For a call by hand.
 pub fn for_plans_only() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "this function is for the plans of shardman only",
-    )
+    Report::not_supported("this function is for the plans of shardman only")
 }

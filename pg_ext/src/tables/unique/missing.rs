@@ -4,10 +4,11 @@
 //! row before that. The entry must not be written afterwards: nothing would ever delete it.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use pgrx::pg_sys::{self, Oid, SubTransactionId};
+use pgrx::pg_sys::{Oid, SubTransactionId};
 
 use super::entry::Entry;
 use super::key::Key;
@@ -24,8 +25,7 @@ thread_local! {
 }
 
 fn subtransaction() -> SubTransactionId {
-    // SAFETY: reads a variable of the backend.
-    unsafe { pg_sys::GetCurrentSubTransactionId() }
+    transaction::subtransaction_id()
 }
 
 /// A row is gone whose entry was not there.

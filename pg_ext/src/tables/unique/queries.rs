@@ -160,6 +160,5 @@ unsafe fn plan(wanted: Prepared) -> Result<SPIPlanPtr, Report> {
 }
 
 fn failed(what: &str) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "could not check a key")
-        .detail(format!("{what} failed."))
+    Report::internal("could not check a key").detail(format!("{what} failed."))
 }

@@ -6,6 +6,7 @@ use pg::Report;
 use pg::lists::{cells, list_of};
 use pg::relation::{check_owner, printed_name, relation_of, table_of_index};
 use pg::strings::text_of;
+use pg::transaction;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
@@ -120,8 +121,7 @@ fn warn_of_computed_keys(rel: Oid, named: Option<Oid>) -> Result<(), Report> {
 impl Later {
     /// Does it.
     pub fn run(&self) -> Result<(), Report> {
-        // SAFETY: makes visible what the statement did.
-        unsafe { pg_sys::CommandCounterIncrement() };
+        transaction::next_command();
         let (rel, kept) = match self {
             // SAFETY: the statement's own, which lives as long as it runs.
             Later::NewTable(name) => (unsafe { relation_of(*name) }, &[][..]),

@@ -342,13 +342,11 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 
 #[allow(unsafe_code)]
 fn nesting_level() -> i32 {
-    // SAFETY: reads the state of this backend's transaction.
-    unsafe { pg_sys::GetCurrentTransactionNestLevel() }
+    transaction::nest_level()
 }
 
 /// A procedure has several transactions in one statement, and a transaction block several statements.
 #[allow(unsafe_code)]
 fn present_statement() -> (pg_sys::LocalTransactionId, pg_sys::TimestampTz) {
-    // SAFETY: reads a variable of the backend.
-    (compat::local_transaction_id(), unsafe { pg_sys::GetCurrentStatementStartTimestamp() })
+    (compat::local_transaction_id(), transaction::statement_start())
 }

@@ -1,6 +1,7 @@
 //! The participants in doubt on this node.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -34,8 +35,7 @@ pub fn is_look_due() -> bool {
 /// Whether a snapshot of the client's statement may be older than the look that
 /// found nothing more in doubt: what ended just before that look is not in it.
 fn began_before_last_look() -> bool {
-    // SAFETY: reads the backend's own variable.
-    let began = unsafe { pg_sys::GetCurrentStatementStartTimestamp() };
+    let began = transaction::statement_start();
     gate::looks().is_some_and(|looks| began <= looks.last.load(Ordering::Relaxed))
 }
 
@@ -116,8 +116,7 @@ fn oldest() -> Result<Option<Duration>, Report> {
         None => Ok(age),
         Some(pause) => {
             if let Some(looks) = gate::looks() {
-                // SAFETY: reads the clock.
-                let ended_at = unsafe { pg_sys::GetCurrentTimestamp() };
+                let ended_at = clock::timestamp();
                 looks.last.fetch_max(ended_at, Ordering::Relaxed);
                 // Who sees this one sees the other.
                 looks.next.store(began_at + pause.as_millis() as u64, Ordering::Release);

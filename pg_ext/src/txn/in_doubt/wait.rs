@@ -1,11 +1,11 @@
 //! Before a statement reads.
 #![allow(unsafe_code)]
 
+use pg::syscache;
 use std::time::{Duration, Instant};
 
 use cluster::txn::IN_DOUBT_WAIT;
 use pg::lists::cells;
-use pg::strings::text_of;
 use pg::{Report, plans, transaction};
 use pgrx::prelude::*;
 
@@ -114,9 +114,7 @@ unsafe fn tables_of(plan: *mut pg_sys::PlannedStmt) -> Vec<pg_sys::Oid> {
 
 /// The extension's own tables do not count: recovery reads them to end what is in doubt, which has locked them too.
 fn is_of_users(rel: pg_sys::Oid) -> bool {
-    rel.to_u32() >= pg_sys::FirstNormalObjectId
-        // SAFETY: guarded look-ups, which give a name or null.
-        && unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) } != "shardman"
+    rel.to_u32() >= pg_sys::FirstNormalObjectId && syscache::schema_name_of(rel) != "shardman"
 }
 
 /// Waits for its end as for any transaction's, so that the deadlock detector

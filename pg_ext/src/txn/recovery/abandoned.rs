@@ -3,6 +3,7 @@
 //! A frozen server's machine goes on acknowledging packets, so its connections never break by
 //! themselves. To the node it is as if they had: what was prepared stays, and the rest is rolled back.
 
+use pg::clock;
 use std::collections::HashMap;
 
 use cluster::NodeId;
@@ -24,8 +25,7 @@ impl Abandoned {
     /// Takes one look. Call it outside a transaction.
     #[allow(unsafe_code)]
     pub fn look(&mut self) -> Result<(), Report> {
-        // SAFETY: reads the clock.
-        let now = unsafe { pg_sys::GetCurrentTimestamp() };
+        let now = clock::timestamp();
         let since = |outage| (outage, self.since.get(&outage).copied().unwrap_or(now));
         self.since = outages::going_on().map(since).collect();
         self.since.iter().try_for_each(|((node, _), since)| in_transaction(|| end(*node, *since)))

@@ -1,6 +1,7 @@
 //! Where an isolation level cannot be kept: refused, with what to do instead.
 #![allow(unsafe_code)]
 
+use pg::transaction;
 use std::ffi::c_void;
 
 use cluster::NodeId;
@@ -21,8 +22,7 @@ pub fn check_access(node: NodeId, others: &dyn Fn() -> usize) -> Result<(), Repo
     if level < pg_sys::XACT_REPEATABLE_READ {
         return Ok(());
     }
-    // SAFETY: reads the backend's transaction state.
-    if is_sending_ddl() && !unsafe { pg_sys::IsTransactionBlock() } {
+    if is_sending_ddl() && !transaction::is_in_block() {
         return Ok(());
     }
     let current = current();
@@ -51,9 +51,7 @@ pub fn check_import() -> Result<(), Report> {
     if !matches!(current(), Current::Cluster(_)) {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot import a snapshot into a transaction that has a snapshot of the cluster",
+    Err(Report::not_supported("cannot import a snapshot into a transaction that has a snapshot of the cluster",
     )
     .detail("REPEATABLE READ took it when it came into force; an exported snapshot is of one node only.")
     .hint("SET shardman.global_snapshot = off before the transaction begins."))
@@ -99,12 +97,9 @@ fn several_nodes(level: u32) -> Report {
 }
 
 fn imported() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot use other nodes with an imported snapshot",
-    )
-    .detail("An exported snapshot is of one node only.")
-    .hint("Use BEGIN ISOLATION LEVEL REPEATABLE READ, which takes a snapshot of the cluster.")
+    Report::not_supported("cannot use other nodes with an imported snapshot")
+        .detail("An exported snapshot is of one node only.")
+        .hint("Use BEGIN ISOLATION LEVEL REPEATABLE READ, which takes a snapshot of the cluster.")
 }
 
 fn is_new(node: NodeId) -> Report {

@@ -136,9 +136,7 @@ fn before_commit(is_prepare: bool) -> Result<(), Report> {
         Some(catalog) if needs_followers => {
             // SAFETY: a syscache look-up in a transaction; the name is copied.
             let name = unsafe { text_of(pg_sys::get_rel_name(catalog)) };
-            Err(Report::new(
-                PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("cannot commit changes while system catalog \"{name}\" is locked exclusively"),
+            Err(Report::not_supported(format!("cannot commit changes while system catalog \"{name}\" is locked exclusively"),
             )
             .detail("The commit has to wait for this node's replicas or standby, and replication needs the catalog.")
             .hint("Lock, cluster or reindex system catalogs in a transaction of their own."))

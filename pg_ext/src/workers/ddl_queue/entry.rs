@@ -96,8 +96,7 @@ fn apply_text(command: &str) -> String {
 
 fn check(entry: &DdlEntry) -> Result<(), Report> {
     if entry.format != DDL_FORMAT {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
+        return Err(Report::not_supported(
             "a schema change was written by another version of shardman",
         )
         .detail(format!("It has format {}; this node reads {DDL_FORMAT}.", entry.format))

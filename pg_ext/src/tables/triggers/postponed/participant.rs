@@ -5,7 +5,7 @@ use std::ffi::{CStr, c_char, c_void};
 use std::ptr::null_mut;
 
 use fdw::session::POSTPONING_STATEMENT;
-use pg::Refusal;
+use pg::Report;
 use pg::compat::raw;
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Datum, ItemPointerData, Oid, QueryDesc, ResultRelInfo, SubTransactionId};
@@ -137,7 +137,7 @@ pub unsafe fn fire_if_asked(request: *mut QueryDesc) {
 ///
 /// SAFETY: `estate` is a running statement's, between AfterTriggerBeginQuery and AfterTriggerEndQuery.
 #[allow(unsafe_code)]
-unsafe fn enqueue(estate: *mut pg_sys::EState, event: Event) -> Result<(), Refusal> {
+unsafe fn enqueue(estate: *mut pg_sys::EState, event: Event) -> Result<(), Report> {
     let [mut old, mut new] = event.rows;
     // SAFETY: guarded calls. The transaction has locked the partition and has written the rows, so they are still
     // there. The result relation has its own copy of the triggers.
@@ -151,7 +151,7 @@ unsafe fn enqueue(estate: *mut pg_sys::EState, event: Event) -> Result<(), Refus
             fetch.is_some_and(|it| it(relation, &raw mut new, any, row))
         });
         let Some(triggers) = (*info).ri_TrigDesc.as_ref().filter(|_| is_there) else {
-            return Err(Refusal::internal("could not find the row of a postponed trigger"));
+            return Err(Report::internal("could not find the row of a postponed trigger"));
         };
         for trigger in
             std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize)
@@ -204,7 +204,7 @@ pub unsafe extern "C-unwind" fn at_transaction(
         // SAFETY: these events may raise, and this frame has nothing to drop.
         unsafe {
             pg::callback(|| {
-                Err(Refusal::internal("postponed triggers of foreign keys have not fired").into())
+                Err(Report::internal("postponed triggers of foreign keys have not fired").into())
             })
         }
     }

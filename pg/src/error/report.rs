@@ -4,7 +4,7 @@
 use pgrx::pg_sys::panic::{CaughtError, ErrorReport};
 use pgrx::prelude::*;
 
-use crate::error;
+use super::{Error, ErrorFields, SqlState};
 
 /// A complete refusal or failure.
 #[derive(Clone, Debug)]
@@ -19,13 +19,28 @@ pub struct Report {
     pub hint: Option<String>,
     /// What another node answered, with the fields that only a hook's border
     /// can pass on: schema, table, constraint, context.
-    remote: Option<Box<error::Error>>,
+    remote: Option<Box<Error>>,
 }
 
 impl Report {
     /// A report without detail and hint.
     pub fn new(code: PgSqlErrorCode, message: impl Into<String>) -> Self {
         Report { code, message: message.into(), detail: None, hint: None, remote: None }
+    }
+
+    /// A report with SQLSTATE 0A000. A planner that fails with it leaves the statement to the next one.
+    pub fn not_supported(message: impl Into<String>) -> Self {
+        Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+    }
+
+    /// A report with SQLSTATE XX000, for what only a bug can cause.
+    pub fn internal(message: impl Into<String>) -> Self {
+        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, message)
+    }
+
+    /// Makes another node's error this node's own, so that no caller takes it for a failure of its connection.
+    pub fn into_local(self) -> Self {
+        Report { remote: None, ..self }
     }
 
     /// Replaces the SQLSTATE.
@@ -45,7 +60,7 @@ impl Report {
 
     /// Replaces the advice, also where another node's answer is passed on.
     pub fn replace_hint(mut self, hint: &str) -> Self {
-        if let Some(error::Error::Remote { error, .. }) = self.remote.as_deref_mut() {
+        if let Some(Error::Remote { error, .. }) = self.remote.as_deref_mut() {
             error.hint = Some(hint.as_bytes().to_vec());
         }
         self.hint(hint)
@@ -54,17 +69,17 @@ impl Report {
     /// The SQLSTATE that the other server gave, or ours if it gave none.
     pub fn first_code(&self) -> String {
         let theirs = match self.remote.as_deref() {
-            Some(error::Error::CouldNotConnect { error: Some(error), .. }) => error.sqlstate,
+            Some(Error::CouldNotConnect { error: Some(error), .. }) => error.sqlstate,
             _ => None,
         };
-        let code = theirs.unwrap_or(error::SqlState::from_packed(self.code as i32));
+        let code = theirs.unwrap_or(SqlState::from_packed(self.code as i32));
         code.as_str().to_owned()
     }
 
     /// The node that answered so.
     pub fn remote_node(&self) -> Option<&str> {
         match self.remote.as_deref()? {
-            error::Error::Remote { node, .. } => Some(node),
+            Error::Remote { node, .. } => Some(node),
             _ => None,
         }
     }
@@ -105,9 +120,9 @@ impl From<pgrx::spi::Error> for Report {
     }
 }
 
-impl From<error::Error> for Report {
-    fn from(error: error::Error) -> Self {
-        let report = error::ErrorFields::from(error.clone());
+impl From<Error> for Report {
+    fn from(error: Error) -> Self {
+        let report = ErrorFields::from(error.clone());
         Report {
             code: PgSqlErrorCode::from(report.packed_sqlstate()),
             message: report.message(),
@@ -135,28 +150,11 @@ impl From<CaughtError> for Report {
     }
 }
 
-impl From<error::Refusal> for Report {
-    fn from(refusal: error::Refusal) -> Self {
-        error::Error::from(refusal).into()
-    }
-}
-
-impl From<Report> for error::Refusal {
-    fn from(report: Report) -> Self {
-        error::Refusal {
-            sqlstate: error::SqlState::from_packed(report.code as i32),
-            message: report.message,
-            detail: report.detail,
-            hint: report.hint,
-        }
-    }
-}
-
-impl From<Report> for error::Error {
+impl From<Report> for Error {
     fn from(report: Report) -> Self {
         match report.remote {
             Some(remote) => *remote,
-            None => error::Refusal::from(report).into(),
+            None => Error::Refused(Box::new(report)),
         }
     }
 }
