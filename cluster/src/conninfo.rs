@@ -11,7 +11,7 @@ fn pairs(conninfo: &str) -> Result<Vec<(String, String)>, String> {
     let mut pairs = Vec::new();
     let mut rest = conninfo.trim_start();
     while !rest.is_empty() {
-        // What stands there may be a password.
+        // The error does not quote the text, which may be a password.
         let (name, after) = rest.split_once('=').ok_or("\"=\" is missing after a keyword")?;
         let (value, after) = first_value(after.trim_start())?;
         pairs.push((name.trim_end().to_owned(), value));
@@ -73,7 +73,7 @@ fn decoded(value: &str) -> Result<String, String> {
     String::from_utf8(bytes).map_err(|_| "a value is not UTF-8".into())
 }
 
-/// Quoted or up to a space; a backslash takes the next character as it is.
+/// Splits off the first value, which is quoted or ends at a space. A backslash escapes the next character.
 fn first_value(text: &str) -> Result<(String, &str), String> {
     let is_quoted = text.starts_with('\'');
     let mut value = String::new();

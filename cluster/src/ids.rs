@@ -27,9 +27,8 @@ pub struct TableId(pub u64);
 #[serde(transparent)]
 pub struct PartitionNumber(pub u16);
 
-/// A life of a managed sequence: drawn at random when the sequence is created
-/// or begins anew, the same on every node. Random, so that what the log keeps of
-/// one that was rolled back is never taken for another's.
+/// A generation of a managed sequence: drawn at random when the sequence is created or restarted, the same on every
+/// node. Random, so that what the log keeps of one that was rolled back is never taken for another's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SequenceId(pub u64);
@@ -66,8 +65,8 @@ display_as_number!(
     LogIndex
 );
 
-/// A token's number: larger than that of every token before, so that it fences
-/// off their holders. It names the transaction that holds it, for ever.
+/// A token's number: larger than that of every token before, so that it fences off their holders. It names the
+/// transaction that holds it, forever.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -1,4 +1,4 @@
-//! What shardman decides, as pure functions of what it is told.
+//! What shardman decides, as pure functions of their input.
 //!
 //! Nothing here does I/O, reads a clock or links a PostgreSQL symbol, so every
 //! decision of the cluster is a unit test that runs in microseconds.

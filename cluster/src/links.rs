@@ -3,7 +3,7 @@
 /// A node as others reach it.
 #[derive(Clone, Debug)]
 pub struct End {
-    /// Its id.
+    /// The node's id.
     pub id: u32,
     /// Host name or address.
     pub host: String,
@@ -15,7 +15,7 @@ pub struct End {
     pub is_encrypted: bool,
 }
 
-/// What came of an attempt.
+/// A failed connection attempt.
 #[derive(Clone, Debug, Default)]
 pub struct Failure {
     /// SQLSTATE.
@@ -82,7 +82,7 @@ pub fn explain(from: u32, to: &End, failure: &Failure) -> Explanation {
             format!("the name {host} is not known on node {from}"),
             format!("Add it to DNS, or to /etc/hosts on node {from}."),
         ),
-        // The system's numbers: its words come in any language.
+        // Match the error numbers, since the system's messages may be translated.
         _ if says(&["os error 111"]) => (
             format!("nothing listens at {host} port {port}"),
             format!(

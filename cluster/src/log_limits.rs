@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 pub struct LogLimits {
     /// Jobs that are over and still known: the metadata travels whole.
     pub ended_jobs: usize,
-    /// Row logs.
+    /// The maximum number of row logs.
     pub row_logs: usize,
     /// Row images of one transaction, in bytes, all logs together.
     pub entry_bytes: usize,
     /// Entries of one row log that are kept for members that have not applied them. Beyond it the oldest
     /// go, and a node that needs them gets a copy of the tables.
     pub kept_entries: usize,
-    /// Their row images, in bytes, all logs together: they travel in snapshots.
+    /// The row images of kept entries, in bytes, all logs together: they travel in snapshots.
     pub kept_bytes: usize,
     /// Entries of one row log that are kept though all members have applied them: for programs that read the
     /// log, and for a node that comes back from an old state.
     pub spare_entries: usize,
-    /// Their row images, in bytes.
+    /// The row images of spare entries, in bytes.
     pub spare_bytes: usize,
     /// Changes of keys that a row log remembers for certification. A transaction that looked before the
     /// oldest of them is refused.
@@ -29,8 +29,8 @@ pub struct LogLimits {
 }
 
 impl LogLimits {
-    /// In force where a log does not say: these were constants of earlier versions, and never change. A
-    /// version that wants others gives them to the clusters that it creates.
+    /// The limits of a log that specifies none: these were constants of earlier versions, and never change. A version
+    /// that wants others gives them to the clusters that it creates.
     pub const UNSPECIFIED: LogLimits = LogLimits {
         ended_jobs: 200,
         row_logs: 64,

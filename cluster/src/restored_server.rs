@@ -1,9 +1,8 @@
-//! Copies of a node's data directory: whether one has all that the node had.
+//! Restored servers: whether a copy of a node's data directory has all that the node had.
 //!
-//! A copy's rows are as good as its WAL. A promoted standby and a server that was
-//! recovered from an archive have left the timeline of the server that they come from,
-//! and PostgreSQL notes where. The log knows how far a node's WAL had come when its
-//! server was last stopped in order; of one that crashed it knows nothing.
+//! A copy's rows are as good as its WAL. A promoted standby and a server that was recovered from an archive have left
+//! the timeline of the server that they come from, and PostgreSQL records where. The log knows how far a node's WAL had
+//! come when its server was last shut down cleanly; of one that crashed it knows nothing.
 
 use std::fmt;
 
@@ -17,7 +16,7 @@ use crate::txn::Incarnation;
 pub struct WalPosition {
     /// PostgreSQL's number of the history that it belongs to.
     pub timeline: u32,
-    /// Where in it.
+    /// The position within the timeline.
     pub lsn: u64,
 }
 
@@ -27,15 +26,15 @@ impl fmt::Display for WalPosition {
     }
 }
 
-/// A server that says to be a node, with another data directory than the node had.
+/// A server that claims to be a node, with another data directory than the node had.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// Which node.
+    /// The node concerned.
     pub node: NodeId,
-    /// The server's present life.
+    /// The server's current incarnation.
     #[serde(rename = "life")]
     pub incarnation: Incarnation,
-    /// Where it has left each timeline that it was on, in order.
+    /// Where the server has left each timeline that it was on, in order.
     pub left: Vec<WalPosition>,
 }
 
@@ -43,7 +42,7 @@ pub struct Claim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Lack {
-    /// What the node wrote after this place, at least up to the other.
+    /// The WAL after `copied` is missing, at least up to `written`.
     Known {
         /// Where the copy has left the node's history.
         copied: WalPosition,
@@ -76,7 +75,7 @@ impl fmt::Display for Lack {
     }
 }
 
-/// Nothing if the copy has all that the node had `written` when it was stopped in order.
+/// What a restored server lacks; `None` if it has all that the node had `written` at its clean shutdown.
 pub fn lack(left: &[WalPosition], written: Option<WalPosition>) -> Option<Lack> {
     let same = |written: &WalPosition| left.iter().find(|it| it.timeline == written.timeline);
     match written.and_then(|written| Some((*same(&written)?, written))) {

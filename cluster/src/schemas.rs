@@ -3,8 +3,8 @@
 use crate::sharding::place;
 use crate::{NodeId, TableId};
 
-/// One of those that hold the fewest. `homes` are the nodes of all distributed schemas that there
-/// are, `group` is the new one's. `None` if there are no nodes.
+/// Chooses one of the nodes with the fewest schemas. `homes` are the nodes of all distributed schemas that there are,
+/// `group` is the new one's. `None` if there are no nodes.
 pub fn choose_node(group: TableId, homes: &[NodeId], nodes: &[NodeId]) -> Option<NodeId> {
     let held = |node: &NodeId| homes.iter().filter(|home| *home == node).count();
     let fewest = nodes.iter().map(held).min()?;

@@ -16,7 +16,7 @@ pub fn without_passwords(text: &str) -> Option<String> {
     is_changed.then_some(clean)
 }
 
-/// Where the next one begins, and how long it is.
+/// The offset and length of the next password.
 fn next_password(text: &str) -> Option<(usize, usize)> {
     let by_keyword = text.match_indices("password").find_map(|(at, word)| {
         let after = &text[at + word.len()..];

@@ -8,21 +8,21 @@ use crate::{ClusterId, SystemIdentifier};
 /// The version of this library, and of the objects that it makes in a new database.
 const LIBRARY: &str = env!("CARGO_PKG_VERSION");
 
-/// A server that may join. Everything that decides how values hash, sort and
-/// travel is in it: nodes must agree on it for ever.
+/// A server that may join. Everything that decides how values hash, sort and travel is in it: nodes must agree on it
+/// forever.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerDescription {
     /// `server_version_num`, 150020 for 15.20.
     pub server_version_num: i32,
-    /// Of the extension.
+    /// The version of the extension.
     pub extension_version: String,
-    /// Of the data directory.
+    /// The system identifier of the data directory.
     pub system_identifier: SystemIdentifier,
     /// The database that the cluster lives in.
     pub database: String,
-    /// Its encoding.
+    /// The database's encoding.
     pub encoding: String,
-    /// Its locale provider as `pg_database` has it: `b`, `c` or `i`.
+    /// The database's locale provider as `pg_database` has it: `b`, `c` or `i`.
     pub locale_provider: String,
     /// `LC_COLLATE`.
     pub collate: String,
@@ -44,7 +44,7 @@ pub struct ServerDescription {
     pub max_prepared_transactions: i32,
     /// The cluster it already belongs to.
     pub member_of: Option<ClusterId>,
-    /// It has tables of a cluster.
+    /// The server has tables of a cluster.
     #[serde(default)]
     pub has_managed_tables: bool,
 }
@@ -55,23 +55,23 @@ pub enum Mismatch {
     /// Something that must be equal is not.
     #[error("{what} is \"{theirs}\" there and \"{ours}\" here")]
     Differs {
-        /// Named for a user.
+        /// The property, as named in messages.
         what: &'static str,
-        /// The member's.
+        /// The member's value.
         ours: String,
-        /// The newcomer's.
+        /// The joining server's value.
         theirs: String,
     },
     /// Statements travel between nodes as UTF-8.
     #[error("the encoding of the database is \"{0}\"")]
     Encoding(String),
-    /// It would not be able to prepare.
+    /// The server cannot prepare transactions.
     #[error("max_prepared_transactions is 0 there")]
     CannotPrepare,
-    /// It is a member of another cluster.
+    /// The server is a member of another cluster.
     #[error("it is a member of cluster {0}")]
     OtherCluster(ClusterId),
-    /// Its tables are those of a cluster that it has left.
+    /// The server's tables are those of a cluster that it has left.
     #[error("it has tables of a cluster that it has left")]
     Remains,
 }
@@ -121,7 +121,7 @@ impl ServerDescription {
         }
     }
 
-    /// As CREATE DATABASE names it.
+    /// The locale provider as CREATE DATABASE names it.
     fn provider_name(&self) -> &str {
         match self.locale_provider.as_str() {
             "b" => "builtin",

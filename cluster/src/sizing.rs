@@ -5,7 +5,7 @@
 /// Background workers that run on every node: PostgreSQL's launcher of logical replication, and of shardman
 /// those for the metadata log, the schema, jobs, recovery, deadlocks and the standby.
 const PERMANENT_WORKERS: u32 = 7;
-/// Sessions that these keep on each other node.
+/// Sessions that the permanent workers keep on each other node.
 const SESSIONS_OF_WORKERS: u32 = 10;
 /// One for the job itself and one for this node's part of it, which can take turns.
 const WORKERS_OF_A_JOB: u32 = 2;
@@ -15,7 +15,7 @@ const JOBS: u32 = 2;
 /// What a cluster is to carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Load {
-    /// Its nodes, those that are to come included.
+    /// The cluster's nodes, those that are to come included.
     pub nodes: u32,
     /// Clients of each node at a time.
     pub clients: u32,
@@ -26,11 +26,11 @@ pub struct Load {
 /// A setting of PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// Its name.
+    /// The setting's name.
     pub name: &'static str,
-    /// With less something never goes on.
+    /// The value below which some work never proceeds.
     pub minimum: u32,
-    /// With less something waits.
+    /// The value below which some work has to wait.
     pub recommended: u32,
 }
 

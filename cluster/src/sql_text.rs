@@ -19,7 +19,7 @@ pub enum Piece<'a> {
 }
 
 impl Piece<'_> {
-    /// Whether it is that key word.
+    /// Whether the piece is that key word.
     pub fn is(&self, key_word: &str) -> bool {
         matches!(self, Piece::Word(word) if word.eq_ignore_ascii_case(key_word))
     }
@@ -143,7 +143,7 @@ pub fn unqualified_names(text: &str) -> Vec<String> {
     names_in(text, false)
 }
 
-/// The same with the names that follow a dot.
+/// Like [`unqualified_names`], but includes the names that follow a dot.
 pub fn names(text: &str) -> Vec<String> {
     names_in(text, true)
 }
@@ -179,7 +179,7 @@ pub fn literal(text: &str) -> String {
     }
 }
 
-/// Of a comment, which may hold others; `None` if it does not end.
+/// The length of a comment, which may hold others; `None` if it does not end.
 fn length_of_comment(text: &str) -> Option<usize> {
     let (mut at, mut depth) = (2, 1);
     while depth > 0 {
@@ -195,8 +195,8 @@ fn length_of_comment(text: &str) -> Option<usize> {
     Some(at)
 }
 
-/// Of a string with its quotes; `None` if it does not end. A quote within is written twice, which
-/// reads as two strings.
+/// The length of a string with its quotes; `None` if it does not end. A quote within is written twice, which reads as
+/// two strings.
 fn length_of_string(text: &str, has_escapes: bool) -> Option<usize> {
     let mut is_escaped = false;
     for (at, c) in text.char_indices().skip(1) {
@@ -228,7 +228,7 @@ fn length_of_constant(text: &str, has_escapes: bool) -> Option<usize> {
     }
 }
 
-/// Of `$tag$ … $tag$`, or of the dollar alone; `None` if the string does not end.
+/// The length of `$tag$ … $tag$`, or of the dollar alone; `None` if the string does not end.
 fn length_of_dollars(text: &str) -> Option<usize> {
     let end = text[1..].find(|c| !is_of_word(c) || c == '$').map(|at| at + 1);
     let Some(tag) = end.and_then(|end| text.get(..=end)).filter(|tag| tag.ends_with('$')) else {

@@ -1,58 +1,58 @@
 //! What a node's server does about those that receive its changes, step by step: its standby, and
 //! nodes with replicas of its partitions.
 //!
-//! The order is what keeps commits safe: commits wait for a follower before the log calls
-//! it in sync, and the log calls it so no more before they go on without it.
+//! The order keeps commits safe: they wait for a follower before the log marks it as in sync, and the log removes that
+//! mark before they stop waiting for it.
 
 use std::time::Duration;
 
 use crate::digits::parse_digits;
 
-/// A node goes on without a follower that has confirmed nothing for so long.
-pub const GIVEN_UP_AFTER: Duration = Duration::from_secs(3);
-/// The same if it is not connected.
-const MISSED_AFTER: Duration = Duration::from_secs(1);
+/// A node continues without a follower that has confirmed nothing for this long.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node continues without a disconnected follower after this time.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A follower that lacks more than this many bytes of WAL catches up before commits wait for it.
-const CLOSE: u64 = 16 * 1024 * 1024;
+const MAX_LAG: u64 = 16 * 1024 * 1024;
 
-/// How the server and its followers stand.
+/// The observed state of the server and its followers.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen<'a> {
     /// PostgreSQL's setting `synchronous_standby_names`.
     pub names: &'a str,
     /// Where the server's WAL ends.
     pub written: u64,
-    /// Whether the log may still come to say that one is in sync: the answer was lost.
+    /// Whether the log may yet mark a follower as in sync, because the answer to a report was lost.
     pub is_note_open: bool,
-    /// Those that there are to be.
+    /// The followers that the server should have.
     pub followers: &'a [Follower<'a>],
 }
 
 /// A server that receives the changes.
 #[derive(Clone, Copy, Debug)]
 pub struct Follower<'a> {
-    /// The name under which it does.
+    /// The name under which the follower connects.
     pub name: &'a str,
     /// Whether commits are to wait for it once it has caught up.
     pub is_wanted: bool,
     /// Whether the log calls it in sync.
     pub is_in_sync: bool,
-    /// Whether the log is to hear something else of it.
+    /// Whether something else about the follower has to be reported to the log.
     pub has_news: bool,
     /// Whether commits have waited for it since a moment that this server remembers, and where its
     /// WAL ended then.
     pub waits_since: Option<u64>,
     /// Up to where it has the changes on disk; none while it does not receive any.
     pub flushed: Option<u64>,
-    /// For how long it has not confirmed what was written.
+    /// For how long the follower has not confirmed what was written.
     pub silent: Duration,
-    /// Whether it answers readers by itself: it was told that commits wait for it a moment longer.
+    /// Whether the follower answers readers by itself: it was told that commits wait for it a moment longer.
     pub is_leased: bool,
 }
 
 impl Follower<'_> {
     fn is_lost(&self) -> bool {
-        let timeout = if self.flushed.is_some() { GIVEN_UP_AFTER } else { MISSED_AFTER };
+        let timeout = if self.flushed.is_some() { SILENCE_TIMEOUT } else { DISCONNECT_TIMEOUT };
         !self.is_wanted || self.silent > timeout
     }
 }
@@ -70,7 +70,7 @@ pub enum Step {
     Wait,
     /// Give `synchronous_standby_names` this value; none for PostgreSQL's default.
     SetNames(Option<String>),
-    /// Have the log call this follower in sync, or not in sync.
+    /// Record in the log that this follower is in sync, or not in sync.
     Note(String, bool),
 }
 
@@ -120,7 +120,7 @@ pub fn next_step(seen: &Seen) -> Step {
         (false, true) => !follower.is_lost(),
         (false, false) => {
             let is_close =
-                follower.flushed.is_some_and(|it| it.saturating_add(CLOSE) >= seen.written);
+                follower.flushed.is_some_and(|it| it.saturating_add(MAX_LAG) >= seen.written);
             is_close && !follower.is_lost()
         }
     };
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_follower_that_is_far_behind_holds_up_nobody() {
-        let written = 1000 + 2 * CLOSE;
+        let written = 1000 + 2 * MAX_LAG;
         let far = Seen { written, followers: &[FOLLOWER], ..SEEN };
         assert_eq!(next_step(&far), Step::Wait);
         assert_eq!(step("", &[Follower { flushed: None, ..FOLLOWER }]), Step::Wait);

@@ -1,5 +1,5 @@
-//! What the text of a function in PL/pgSQL tells: which names it uses, and of a trigger function whether
-//! it looks at nothing but its row, and whether it lets all rows pass.
+//! What the text of a function in PL/pgSQL shows: which names it uses, and of a trigger function whether it looks at
+//! nothing but its row, and whether it lets all rows pass.
 
 use crate::sharding::LONGEST_NAME;
 use crate::sql_text::{Piece, pieces};

@@ -5,13 +5,13 @@ use crate::NodeId;
 /// A member of the log as its leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogMember {
-    /// Which.
+    /// The member's node id.
     pub id: NodeId,
-    /// Whether it is a voter; a learner otherwise.
+    /// Whether the member is a voter; a learner otherwise.
     pub votes: bool,
     /// Whether the log has marked it down.
     pub is_down: bool,
-    /// Whether it has nearly all of the log, so that others would not wait for it.
+    /// Whether the member has nearly all of the log, so that others would not wait for it.
     pub is_near: bool,
 }
 
@@ -20,7 +20,7 @@ pub struct LogMember {
 pub enum VoterChange {
     /// This learner is to vote.
     Promote(NodeId),
-    /// This voter is to learn only: a learner stands ready for its place.
+    /// This voter becomes a learner, so that another learner can replace it.
     Dismiss(NodeId),
 }
 

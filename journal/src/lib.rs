@@ -14,31 +14,31 @@ use std::path::{Path, PathBuf};
 use segment::{Header, Segment};
 use synced::Synced;
 
-/// A file has so many bytes, or those of one record that is larger.
+/// The size of a segment file, unless a single record needs more.
 const SEGMENT: u64 = 16 * 1024 * 1024;
 
 /// An open journal. No other process has it.
 #[derive(Debug)]
 pub struct Journal {
     dir: PathBuf,
-    /// Which one of its kind this is: another one begins anew.
+    /// The checksum of the owner's name. A different owner starts with an empty journal.
     owner: u64,
     segments: VecDeque<Segment>,
     /// The last mark that was written.
     mark: u64,
-    /// Behind the record with it.
+    /// The number that follows the last record with a mark.
     complete: u64,
     synced: Synced,
-    /// Locked as long as it is open.
+    /// The lock file, locked while the journal is open.
     _lock: File,
 }
 
 /// Why a journal could not be opened.
 #[derive(Debug)]
 pub enum OpenError {
-    /// Another process has it.
+    /// Another process has the journal open.
     InUse,
-    /// Anything else.
+    /// An I/O error, or a damaged journal.
     Io(io::Error),
 }
 
@@ -53,19 +53,19 @@ fn damaged(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// What was written.
+/// One record of a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The writer's own number for how far it has come with this record, if it ends something.
     pub mark: Option<u64>,
-    /// Its content.
+    /// The record's content.
     pub bytes: Vec<u8>,
 }
 
 impl Journal {
-    /// Opens the journal in a directory, which is made if there is none. What an earlier owner has
-    /// written is dropped, and so are records behind the last one with a mark. Fails, and changes
-    /// nothing, if a record is missing that was synced and has not been forgotten.
+    /// Opens the journal in a directory, which is made if there is none. What an earlier owner has written is dropped,
+    /// and so are records after the last one with a mark. Fails, and changes nothing, if a record is missing that was
+    /// synced and has not been forgotten.
     pub fn open(dir: &Path, owner: &str) -> Result<Journal, OpenError> {
         if !dir.exists() {
             fs::create_dir_all(dir)?;
@@ -85,7 +85,7 @@ impl Journal {
         for path in journal.files()? {
             let next = journal.segments.back().map(Segment::end);
             match Segment::open(&path)? {
-                // It was forgotten, and a crash has undone its removal.
+                // The segment was forgotten, and a crash has undone its removal.
                 Some(segment)
                     if expected.as_ref().is_some_and(|it| segment.header().first < it.start) =>
                 {
@@ -121,7 +121,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Takes the journal in a directory away, if there is one and no process has it.
+    /// Removes the journal in a directory, if there is one and no process has it open.
     pub fn remove(dir: &Path) -> io::Result<()> {
         if !dir.exists() {
             return Ok(());
@@ -148,12 +148,12 @@ impl Journal {
         self.segments.front().map_or(1, |segment| segment.header().first)
     }
 
-    /// For the next record.
+    /// The number of the next record.
     pub fn end(&self) -> u64 {
         self.segments.back().map_or(1, Segment::end)
     }
 
-    /// Behind the last record with a mark.
+    /// The number that follows the last record with a mark.
     pub fn complete(&self) -> u64 {
         self.complete
     }
@@ -186,7 +186,7 @@ impl Journal {
         segment.map_or(Ok(None), |segment| segment.read(number))
     }
 
-    /// Takes away the records behind the last one with a mark.
+    /// Removes the records after the last one with a mark.
     pub fn drop_open_end(&mut self) -> io::Result<()> {
         let complete = self.complete;
         while self.segments.len() > 1
@@ -226,7 +226,7 @@ impl Journal {
         }
     }
 
-    /// In the order of their records.
+    /// The segment files, in the order of their records.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
@@ -266,7 +266,7 @@ mod tests {
             assert_eq!(journal.read(number).expect("read").as_ref(), Some(record));
         }
         assert_eq!(journal.read(4).expect("read"), None);
-        // What takes the place of a record that was dropped is not mixed up with its rest.
+        // What replaces a record that was dropped is not mixed up with its rest.
         journal.append(&[record(Some(11), 1)]).expect("written");
         drop(journal);
         let journal = open(dir.path());

@@ -23,7 +23,7 @@ pub(crate) struct Header {
     pub owner: u64,
     /// The number of its first record.
     pub first: u64,
-    /// The last mark before it.
+    /// The last mark before this segment.
     pub mark: u64,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Segment {
     header: Header,
     /// Where each record begins, its length and its mark.
     records: Vec<(u64, u64, Option<u64>)>,
-    /// Where the next one begins.
+    /// Where the next record begins.
     end: u64,
     is_synced: bool,
 }
@@ -61,7 +61,7 @@ impl Segment {
         Ok(Segment { path, file, size, header, records, end: HEADER, is_synced: true })
     }
 
-    /// None if the file was not finished.
+    /// Opens a segment; `None` if its creation was not finished.
     pub(crate) fn open(path: &Path) -> io::Result<Option<Segment>> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         // A process that was killed may have written what never reached the disk.
@@ -95,7 +95,7 @@ impl Segment {
         self.header
     }
 
-    /// The number behind its last record.
+    /// The number after its last record.
     pub(crate) fn end(&self) -> u64 {
         self.header.first + self.records.len() as u64
     }
@@ -109,7 +109,7 @@ impl Segment {
         Some(self.header.first + at as u64)
     }
 
-    /// What a file needs to have for this record alone.
+    /// The size of a file that holds only this record.
     pub(crate) fn size(record: &Record) -> u64 {
         HEADER + PREFIX + record.bytes.len() as u64
     }
@@ -147,7 +147,7 @@ impl Segment {
         }
     }
 
-    /// Takes away the records from this number on.
+    /// Removes the records from this number on.
     pub(crate) fn truncate(&mut self, number: u64) -> io::Result<()> {
         let keep = number.saturating_sub(self.header.first) as usize;
         let Some((begin, ..)) = self.records.get(keep).copied() else { return Ok(()) };
@@ -159,7 +159,7 @@ impl Segment {
         self.sync()
     }
 
-    /// None where none was written whole.
+    /// Reads the record at offset `begin`; `None` if none was completely written there.
     fn read_at(&self, begin: u64, number: u64) -> io::Result<Option<Record>> {
         let mut bytes = [0; PREFIX as usize];
         if begin + PREFIX > self.size {
@@ -178,7 +178,7 @@ impl Segment {
     }
 }
 
-/// Its checksum covers the record's number, too: what was there before is no record.
+/// Builds a record's prefix. The checksum covers the record's number, too, so that stale bytes do not pass as a record.
 fn prefix(number: u64, record: &Record) -> [u8; PREFIX as usize] {
     let mut bytes = [0; PREFIX as usize];
     bytes[..4].copy_from_slice(&(record.bytes.len() as u32).to_le_bytes());

@@ -21,7 +21,7 @@ pub struct Config {
     /// is below the working directory, its path must leave room for the socket's name:
     /// a Unix socket's path is short (about 100 bytes).
     pub dir: PathBuf,
-    /// Of this data directory: an identity made for another is not run.
+    /// The system identifier of this data directory: an identity made for another is not run.
     pub system_identifier: SystemIdentifier,
     /// PostgreSQL's major version.
     pub major: u32,
@@ -30,23 +30,23 @@ pub struct Config {
     /// A snapshot is taken after this many entries, and half as many are kept
     /// behind it for peers that lag.
     pub snapshot_after: u64,
-    /// The server's present life.
+    /// The server's current incarnation.
     pub incarnation: Incarnation,
-    /// Whether this data directory has had a life of the server. One that has
-    /// not, and is known to the log, was had by another copy of it.
+    /// Whether this data directory has run an incarnation. If the log knows one that it has not, another copy of the
+    /// directory ran it.
     pub remembers: Box<dyn Fn(Incarnation) -> bool + Send + Sync>,
     /// Whether the data directory was made from a copy since it last took part: by a
     /// promotion or a restore.
     pub is_copy: bool,
-    /// Where its WAL has left each timeline that it was on.
+    /// Where the server's WAL has left each timeline that it was on.
     pub left: Vec<WalPosition>,
     /// Called when the cluster has given the node's place to this server, with a copy,
     /// before it takes part.
     pub taken_back: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
     /// The other nodes as the database knows them, and where they are reached.
     pub others: Vec<(NodeId, String)>,
-    /// What peers may let this node in with, the likeliest first; the credential of its
-    /// identity need not be there. [`crate::Request::LogInWith`] changes it.
+    /// The credentials for logging in to peers, the likeliest first; the credential of its identity need not be there.
+    /// [`crate::Request::LogInWith`] changes it.
     pub credentials: Vec<Credential>,
     /// Whether a transaction of this server still wants what it asked the log
     /// for under this number. Called from the Raft thread.
@@ -104,11 +104,11 @@ impl Config {
 #[derive(Debug)]
 pub struct Limits {
     node_timeout_ms: AtomicU64,
-    /// [`AUTO`] for what the cluster's size asks for.
+    /// The lease in milliseconds, or [`AUTO`].
     lease_ms: AtomicU64,
 }
 
-/// No number of milliseconds that somebody sets.
+/// Stands for a lease that depends on the cluster's size.
 const AUTO: u64 = u64::MAX;
 /// Fewer nodes have no majority without each of them: a lease would stop them all
 /// when one is lost.
@@ -121,33 +121,32 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// A member that the leader has not heard for so long is marked down; never
-    /// if it is zero.
+    /// A member that the leader has not heard for this long is marked down; never if it is zero.
     pub fn node_timeout(&self) -> Duration {
         Duration::from_millis(self.node_timeout_ms.load(Ordering::Relaxed))
     }
 
-    /// The same for a member whose standby takes its place then: it is waited for less.
+    /// The shorter node timeout of a member that can fail over.
     pub fn replaceable_node_timeout(&self) -> Duration {
         self.node_timeout() * 3 / 5
     }
 
-    /// How long one of so many voters may go by what a majority has last confirmed;
-    /// `None` for ever. Less if a standby takes its place when it is silent.
+    /// How long a majority's confirmation stays valid with this many voters; `None` for no limit. It is shorter for a
+    /// node that can fail over.
     pub fn lease(&self, voters: usize, is_replaceable: bool) -> Option<Duration> {
         let node_timeout =
             if is_replaceable { self.replaceable_node_timeout() } else { self.node_timeout() };
         let lease = match self.lease_ms.load(Ordering::Relaxed) {
             AUTO if voters < LEAST_VOTERS => Duration::ZERO,
-            // Over well before the others go on without the node.
+            // Over well before the others continue without the node.
             AUTO => node_timeout * 3 / 5,
             millis => Duration::from_millis(millis),
         };
         (!lease.is_zero()).then_some(lease)
     }
 
-    /// Changes that: zero for no lease, `None` for three fifths of the time after
-    /// which a node is marked down, if there are three voters.
+    /// Sets the lease: zero for no lease, `None` for three fifths of the time after which a node is marked down, if
+    /// there are three voters.
     pub fn set_lease(&self, lease: Option<Duration>) {
         let millis = lease.map(|lease| u64::try_from(lease.as_millis()).unwrap_or(AUTO - 1));
         self.lease_ms.store(millis.unwrap_or(AUTO), Ordering::Relaxed);
@@ -173,7 +172,7 @@ mod tests {
         assert_eq!([1, 2, 3, 5].map(seconds), [None, None, Some(6), Some(6)]);
         let with_standby = limits.lease(3, true);
         assert!(with_standby < Some(limits.replaceable_node_timeout()), "{with_standby:?}");
-        // Nobody goes on without a node that is cut off.
+        // Nobody continues without a node that is cut off.
         limits.set_node_timeout(Duration::ZERO);
         assert_eq!(limits.lease(3, false), None);
         limits.set_lease(Some(Duration::from_secs(2)));

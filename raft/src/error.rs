@@ -19,7 +19,7 @@ pub enum RaftError {
     AlreadyMember {
         /// The cluster it belongs to.
         cluster_id: ClusterId,
-        /// Its id there.
+        /// The node's id there.
         node_id: NodeId,
     },
     /// `Forget` on a node that the log has reached.
@@ -37,7 +37,7 @@ pub enum RaftError {
     /// that does no harm twice.
     #[error("timed out while {waiting_for}")]
     Timeout {
-        /// In the words "timed out while …".
+        /// The activity, worded to follow "timed out while".
         waiting_for: String,
     },
     /// The command may be in the log or may not. Look at the metadata before
@@ -47,9 +47,9 @@ pub enum RaftError {
     /// The frame or the request names another cluster than this node's.
     #[error("this node belongs to cluster {ours}, not to {theirs}")]
     WrongCluster {
-        /// Of this node.
+        /// This node's cluster.
         ours: ClusterId,
-        /// Named in the frame.
+        /// The cluster named in the frame.
         theirs: ClusterId,
     },
     /// The frame is for another node: an address leads to the wrong server.
@@ -57,15 +57,15 @@ pub enum RaftError {
     WrongNode {
         /// This node.
         ours: NodeId,
-        /// Named in the frame.
+        /// The node named in the frame.
         theirs: NodeId,
     },
     /// The identity was made for another data directory.
     #[error("this data directory has system identifier {ours}, not {theirs}")]
     WrongDataDirectory {
-        /// Of this data directory.
+        /// The system identifier of this data directory.
         ours: SystemIdentifier,
-        /// In the identity.
+        /// The system identifier in the identity.
         theirs: SystemIdentifier,
     },
     /// The sender speaks another version of the protocol.
@@ -76,10 +76,10 @@ pub enum RaftError {
         /// What the frame says.
         theirs: u32,
     },
-    /// Some member could not read it in the log. Nothing was appended.
+    /// Some member could not read the command in the log. Nothing was appended.
     #[error("this has to wait until all nodes have shardman {}", since.release())]
     NotYet {
-        /// The first version that can.
+        /// The first version that can read the command.
         since: LogVersion,
     },
     /// Not a request, or not a frame.
@@ -91,7 +91,7 @@ pub enum RaftError {
     /// More bytes than a frame or a command may have.
     #[error("message of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Its size.
+        /// The message's size.
         bytes: u64,
         /// What is allowed.
         limit: u64,
@@ -99,7 +99,7 @@ pub enum RaftError {
     /// The membership would be left without a voter.
     #[error("node {node} is the only voter")]
     LastVoter {
-        /// That node.
+        /// The only voter.
         node: NodeId,
     },
     /// The node cannot lead the log.
@@ -108,13 +108,13 @@ pub enum RaftError {
         None => "no other node can lead the metadata log".to_owned(),
     })]
     Unfit {
-        /// The one that was asked for, or any.
+        /// The requested leader; `None` for any.
         node: Option<NodeId>,
     },
     /// The node was taken out of the cluster; its messages count no more.
     #[error("node {node} was removed from the cluster")]
     Removed {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// The sender's server has been started again since.
@@ -124,7 +124,7 @@ pub enum RaftError {
         /// The sender.
         node: NodeId,
     },
-    /// The frame was here before, or is so old that it may have been.
+    /// The frame was received before, or is so old that it may have been.
     #[error("the message of node {node} was received before")]
     Replayed {
         /// The sender.
@@ -136,7 +136,7 @@ pub enum RaftError {
     /// that its data directory is the one it had last.
     #[error("node {node} waits for a majority to recognise it")]
     Unrecognised {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// The data directory is older than what the cluster knows of this node: it
@@ -175,7 +175,7 @@ pub enum RaftError {
     /// The server is not where the cluster looks for the node, and nobody else is.
     #[error("the cluster looks for node {node} at {address}, and nobody answers there")]
     Elsewhere {
-        /// Which node.
+        /// The node concerned.
         node: NodeId,
         /// Where, as a connection string.
         address: String,
@@ -183,7 +183,7 @@ pub enum RaftError {
     /// The peer could not be connected to. Nothing was sent.
     #[error("could not reach node {node}: {reason}")]
     Unreachable {
-        /// That peer.
+        /// The unreachable peer.
         node: NodeId,
         /// What the connection answered.
         reason: String,
@@ -197,7 +197,7 @@ pub enum RaftError {
     /// The file system refused something.
     #[error("could not access the metadata log's files: {reason}")]
     Storage {
-        /// What it said.
+        /// The error message.
         reason: String,
     },
 }

@@ -1,4 +1,4 @@
-//! What the Raft thread tells the worker's main thread.
+//! The events that the Raft thread sends to the worker's main thread.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -7,10 +7,10 @@ use cluster::metadata::Metadata;
 use cluster::{Identity, LogIndex};
 use crossbeam_channel::Sender;
 
-/// How loud a [`Event::Log`] is, in PostgreSQL's words.
+/// The severity of an [`Event::Log`], as in PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// `LOG`: what an operator would want in the morning.
+    /// `LOG`: information for the operator.
     Log,
     /// `WARNING`: the thread went on in spite of it.
     Warning,
@@ -32,14 +32,13 @@ pub enum Event {
     /// This node is a member: sent at start if it is one, and after `Found` and
     /// `Adopt`, before the first `Applied`.
     Adopted(Identity),
-    /// This node is no member any more, after `Forget` and `Leave`. What was
-    /// applied before is void.
+    /// This node is no longer a member, after `Forget` and `Leave`. What was applied before is void.
     Left,
     /// A line for the server's log.
     Log {
-        /// How loud.
+        /// The severity.
         level: Level,
-        /// Without a full stop, lower case start.
+        /// The message, in lower case and without a full stop.
         message: String,
     },
     /// Raft does not run on this data directory and a restart would not help:

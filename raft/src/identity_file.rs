@@ -1,6 +1,5 @@
-//! The identity on disk: `identity.json`, mode 0600. Its presence is what makes
-//! a data directory a member: it is written last when joining and removed first
-//! when leaving, so that a log without it is nobody's.
+//! The identity on disk: `identity.json`, mode 0600. Its presence is what makes a data directory a member: it is
+//! written last when joining and removed first when leaving, so that a log without it is ignored.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -29,7 +28,7 @@ pub(crate) fn read(dir: &Path) -> io::Result<Option<Identity>> {
 /// Puts `identity` in place; on return it survives a crash of the machine.
 pub(crate) fn write(dir: &Path, identity: &Identity) -> io::Result<()> {
     let temporary = dir.join(TEMPORARY_NAME);
-    // One that a crash left may have another mode.
+    // A file that a crash left may have another mode.
     remove_if_present(&temporary)?;
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(&serde_json::to_vec_pretty(identity)?)?;
@@ -38,7 +37,7 @@ pub(crate) fn write(dir: &Path, identity: &Identity) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Takes the identity away; on return it stays away after a crash.
+/// Removes the identity durably.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     remove_if_present(&dir.join(NAME))?;
     File::open(dir)?.sync_all()

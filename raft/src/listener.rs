@@ -15,8 +15,8 @@ use crate::identity_file::remove_if_present;
 use crate::local::{FrameReader, Request, decode_request, encode_response, socket_path};
 use crate::node::Service;
 
-/// After a failed accept (no file descriptor left, usually).
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// The pause after a failed accept (no file descriptor left, usually).
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Creates `dir` (mode 0700) and the socket in it (mode 0600).
 ///
@@ -41,16 +41,15 @@ pub(crate) async fn serve(listener: UnixListener, service: Arc<Service>) {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let service = service.clone();
-                // A client that goes away, in the middle of a frame or not, is
-                // its own affair.
+                // A client may disconnect at any time, even within a frame.
                 tokio::spawn(async move { serve_client(stream, &service).await.ok() });
             }
-            Err(_) => tokio::time::sleep(ACCEPT_AGAIN_AFTER).await,
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
         }
     }
 }
 
-/// One request after the other, in the order in which they came.
+/// Serves a client's requests one at a time, in order.
 async fn serve_client(mut stream: UnixStream, service: &Service) -> io::Result<()> {
     let mut reader = FrameReader::new();
     let mut chunk = vec![0; 16 * 1024];

@@ -1,4 +1,4 @@
-//! The thread itself.
+//! Starting and stopping the Raft thread.
 
 use std::io;
 use std::os::unix::net::UnixListener as StdUnixListener;
@@ -17,14 +17,14 @@ use crate::listener::{bind, serve};
 use crate::local::SOCKET_NAME;
 use crate::node::Service;
 
-/// For Raft to end, and then for what its disk is still writing.
+/// How long to wait for Raft to end, and then for what its disk is still writing.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The running thread. Dropping it tells the thread to end without waiting.
 #[derive(Debug)]
 pub struct RaftThread {
-    /// Dropped, like sent, it ends the thread.
+    /// Sending on this channel, or dropping it, ends the thread.
     stop: Option<oneshot::Sender<()>>,
     /// Disconnected once the thread has let go of everything.
     ended: Receiver<()>,

@@ -1,12 +1,11 @@
-//! How long things may take.
+//! The timeouts and intervals of the metadata log.
 
 use std::time::Duration;
 
-/// How long things may take.
+/// The timeouts and intervals of the metadata log.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// Between two signs of life of the leader, and how long it waits for the
-    /// answer to one.
+    /// The interval between the leader's heartbeats, and the timeout for the answer to one.
     pub heartbeat: Duration,
     /// A follower that has heard nothing for `election_max`, and then for a random
     /// time between this and `election_max`, stands for election. Two seconds at
@@ -14,21 +13,19 @@ pub struct Timing {
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,
-    /// For connecting to a peer and logging in.
+    /// The timeout for connecting to a peer and logging in.
     pub connect: Duration,
-    /// For a peer's answer to a message of Raft; the connection is dropped
-    /// after that.
+    /// The timeout for a peer's answer to a message of Raft; the connection is dropped after that.
     pub call: Duration,
-    /// For sending a snapshot and having it installed.
+    /// The timeout for sending a snapshot and having it installed.
     pub snapshot: Duration,
-    /// For `Propose`, `Confirm` and `Found` as a whole.
+    /// The timeout for `Propose`, `Confirm` and `Found` as a whole.
     pub proposal: Duration,
-    /// A holder of the token for DDL renews it this often.
+    /// The interval at which the holder of the DDL lock renews it.
     pub token_renewal: Duration,
-    /// A token that was not renewed for so long is taken away.
+    /// The DDL lock is revoked if it is not renewed for this long.
     pub token_lifetime: Duration,
-    /// For `AddMember` and `RemoveMember` as a whole: a newcomer may have to
-    /// receive a snapshot.
+    /// The timeout for `AddMember` and `RemoveMember` as a whole: a newcomer may have to receive a snapshot.
     pub membership: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! What a server's certificate says, beyond what the library tells.
+//! Reading the parts of a certificate that rustls does not expose.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use sha2::{Digest, Sha256, Sha384, Sha512};

@@ -16,17 +16,17 @@ use crate::{Binding, Options, Problem, Way};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
     driver: tokio_postgres::Config,
-    /// The rest.
+    /// The TLS options.
     pub tls: Options,
 }
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// What the driver says.
+    /// An error of tokio-postgres.
     #[error(transparent)]
     Driver(#[from] tokio_postgres::Error),
-    /// The options ask for what cannot be.
+    /// The TLS options are invalid or unusable.
     #[error(transparent)]
     Options(#[from] Problem),
 }
@@ -89,7 +89,7 @@ impl Config {
 
 async fn open(driver: &tokio_postgres::Config, tls: &Options) -> Result<(Client, Driving), Error> {
     let client = match driver.get_ssl_mode() {
-        // It may name files that are not there.
+        // The options may name files that are not there.
         SslMode::Disable => Options::default().client()?,
         _ => tls.client()?,
     };

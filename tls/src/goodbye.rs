@@ -6,11 +6,11 @@ use std::io;
 use crate::{Keys, Records};
 
 const TERMINATE: [u8; 5] = [b'X', 0, 0, 0, 4];
-/// With the header of a record in front, and its type and seal behind.
+/// The size of an encrypted Terminate message, with record header, content type and authentication tag.
 const LONGEST: usize = 5 + TERMINATE.len() + 1 + 16;
 const WORDS: usize = 4;
 
-/// As the server expects it next.
+/// A Terminate message, encoded as the server expects the next message.
 #[derive(Clone, Copy)]
 pub struct Goodbye {
     length: usize,
@@ -18,7 +18,7 @@ pub struct Goodbye {
 }
 
 impl Goodbye {
-    /// Of a connection with these keys, which stay as they are: nothing else is sent after it.
+    /// Builds the message without advancing the keys' counters: nothing is sent after it.
     pub fn new(records: Option<&mut Records>) -> io::Result<Goodbye> {
         let mut bytes = [0; LONGEST];
         let Some(records) = records else {
@@ -31,7 +31,7 @@ impl Goodbye {
         Ok(Goodbye { length: sealed.len(), bytes })
     }
 
-    /// The same with keys that another process had.
+    /// Builds the message with keys received from another process.
     pub fn with_keys(keys: Option<Keys>) -> io::Result<Goodbye> {
         Goodbye::new(keys.map(Records::new).transpose()?.as_mut())
     }
@@ -41,7 +41,7 @@ impl Goodbye {
         &self.bytes[..self.length]
     }
 
-    /// For atomics, which a signal handler may read.
+    /// Packs the message for atomics, which a signal handler may read.
     pub fn to_words(self) -> [u64; WORDS] {
         let mut words = [[0; 8]; WORDS];
         words.as_flattened_mut()[0] = self.length as u8;

@@ -1,4 +1,4 @@
-//! Agreeing with a server on keys, by whoever has a socket of his own.
+//! The TLS handshake, for callers that do their own socket I/O.
 
 use std::io;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use crate::Problem;
 use crate::certificate::end_point;
 use crate::records::{HEADER, Keys, body_length};
 
-/// Takes what the server sends, a record at a time, so that nothing behind the last one is read.
+/// Takes what the server sends, a record at a time, so that nothing after the last one is read.
 pub struct Handshake {
     connection: ClientConnection,
     record: Vec<u8>,
 }
 
 impl Handshake {
-    /// Begins one with a host.
+    /// Begins a handshake with a host.
     pub fn new(client: Arc<ClientConfig>, host: &str) -> Result<Handshake, Problem> {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|_| Problem::Host(host.to_owned()))?;
@@ -33,7 +33,7 @@ impl Handshake {
         Ok(())
     }
 
-    /// Whether all has been said.
+    /// Whether the handshake is complete and nothing is left to send.
     pub fn is_over(&self) -> bool {
         !self.connection.is_handshaking() && !self.connection.wants_write()
     }

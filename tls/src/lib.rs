@@ -1,9 +1,8 @@
 //! Encrypted connections to PostgreSQL servers, as libpq means them.
 //!
-//! [`Options`] are what a connection string says of encryption; they make the configuration of a
-//! client. Whoever has a runtime connects with `driver`. Whoever has sockets of his own feeds a
-//! [`Handshake`] and has [`Records`] then: two keys and two counters, which can go on to another
-//! process with the socket.
+//! [`Options`] are the TLS keywords of a connection string, and produce a client's configuration. Callers with a tokio
+//! runtime connect through `driver`. Callers with their own sockets drive a [`Handshake`] and then use [`Records`]: two
+//! keys and two counters, which can be passed to another process with the socket.
 
 mod certificate;
 mod chain;

@@ -44,9 +44,9 @@ pub enum Mode {
     Prefer,
     /// Always encrypted.
     Require,
-    /// And the server's certificate comes from a known authority.
+    /// Always encrypted, and the server's certificate comes from a known authority.
     VerifyCa,
-    /// And names the host that was asked for.
+    /// Like `VerifyCa`, and the certificate names the requested host.
     VerifyFull,
 }
 
@@ -75,9 +75,9 @@ impl Mode {
 pub enum Way {
     /// Without encryption.
     Plain,
-    /// With it, unless the server has none.
+    /// With encryption, unless the server does not offer it.
     EncryptedIfOffered,
-    /// With it or not at all.
+    /// With encryption only.
     Encrypted,
 }
 
@@ -100,12 +100,12 @@ impl FromStr for Mode {
 /// libpq's `channel_binding`: whether the password also proves that nobody is in between.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Binding {
-    /// No.
+    /// Channel binding is not used.
     Disable,
-    /// Where the server can.
+    /// Channel binding is used if the server supports it.
     #[default]
     Prefer,
-    /// A server that does not is refused.
+    /// A server without channel binding is refused.
     Require,
 }
 
@@ -128,15 +128,15 @@ pub enum Problem {
     /// A keyword with a value that it cannot have.
     #[error("{0} has no such value")]
     Value(&'static str),
-    /// A connection string that is none.
+    /// The connection string is malformed.
     #[error("{0}")]
     Connstr(String),
-    /// Without it the server's certificate cannot be checked.
+    /// The root certificate is missing, so the server's certificate cannot be checked.
     #[error("there is no root certificate \"{}\", which sslmode={mode} needs", root.display())]
     NoRoot {
-        /// Where it was looked for.
+        /// The path that was tried.
         root: PathBuf,
-        /// What asks for it.
+        /// The mode that needs the root certificate.
         mode: Mode,
     },
     /// Anybody can get a certificate from a public authority, so only the host name proves something.
@@ -182,7 +182,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Takes them out of a connection string; returns its rest.
+    /// Extracts the TLS options from a connection string, and returns the rest with them.
     pub fn take_out(connstr: &str) -> Result<(String, Options), Problem> {
         let (rest, values) = conninfo::take_out(connstr, &KEYWORDS).map_err(Problem::Connstr)?;
         let mut options = Options::default();
@@ -192,7 +192,7 @@ impl Options {
         Ok((rest, options))
     }
 
-    /// Gives a keyword a value; an empty one leaves it open. Other keywords are not there.
+    /// Sets a keyword; an empty value unsets it. Unknown keywords are ignored.
     pub fn set(&mut self, keyword: &str, value: &str) -> Result<(), Problem> {
         let path = || (!value.is_empty()).then(|| PathBuf::from(value));
         match keyword {
@@ -209,7 +209,7 @@ impl Options {
         Ok(())
     }
 
-    /// Adds what is left open.
+    /// Fills the unset options from `more`.
     pub fn fill(&mut self, more: &Options) {
         self.mode = self.mode.or(more.mode);
         self.binding = self.binding.or(more.binding);
@@ -237,7 +237,7 @@ impl Options {
         });
     }
 
-    /// As they are written in a connection string, each with a space in front.
+    /// The options as they are written in a connection string, each with a space in front.
     pub fn conninfo(&self) -> String {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let binding = self.binding.map(|binding| match binding {
@@ -269,9 +269,9 @@ impl Options {
         self.mode.or(self.trusts_system().then_some(Mode::VerifyFull))
     }
 
-    /// How to try, one after the other. Clear text may follow encryption only if the server has
-    /// refused the login, never because the handshake has failed: libpq speaks more versions of TLS
-    /// than we do, and might have encrypted the connection.
+    /// The ways to connect, in the order in which to try them. Clear text may follow encryption only if the server has
+    /// refused the login, never because the handshake has failed: libpq speaks more versions of TLS than we do, and
+    /// might have encrypted the connection.
     pub fn ways(&self) -> Result<&'static [Way], Problem> {
         match self.mode() {
             mode if self.trusts_system() && mode != Mode::VerifyFull => {
@@ -299,7 +299,7 @@ impl Options {
         self.binding.unwrap_or_default()
     }
 
-    /// The client that does what they say. Reads the files.
+    /// Builds the client's configuration, reading the files that the options name.
     pub fn client(&self) -> Result<Arc<ClientConfig>, Problem> {
         let provider = Arc::new(default_provider());
         let verifier = Verifier::new(self.trust()?, &provider).map_err(|error| {

@@ -8,12 +8,12 @@ use aws_lc_rs::aead::{
 use aws_lc_rs::error::Unspecified;
 use rustls::{AlertDescription, ConnectionTrafficSecrets, ExtractedSecrets};
 
-/// Of a record: its type, a version and the length of its body.
+/// The size of a record's header: its type, a version and the length of its body.
 pub const HEADER: usize = 5;
-/// Bytes that fit into one.
+/// The most plaintext bytes in one record.
 const LONGEST: usize = 16 * 1024;
-/// Records with one key, behind which its ciphers are less safe (RFC 8446, 5.5).
-const MOST: u64 = 1 << 24;
+/// The number of records after which a key becomes less safe (RFC 8446, 5.5).
+const MAX_RECORDS_PER_KEY: u64 = 1 << 24;
 /// Types of records, as RFC 8446 numbers them.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
@@ -41,10 +41,10 @@ impl Cipher {
     }
 }
 
-/// One direction.
+/// The key and counter of one direction.
 #[derive(Clone)]
 struct Half {
-    /// As long as the cipher has it.
+    /// The key, padded with zeros if the cipher's is shorter.
     key: [u8; LONGEST_KEY],
     vector: [u8; VECTOR],
     /// Records so far.
@@ -58,7 +58,7 @@ impl Half {
         Ok(LessSafeKey::new(key))
     }
 
-    /// For the next record: each has its own.
+    /// The nonce of the next record. Advances the counter.
     fn nonce(&mut self) -> Nonce {
         let mut nonce = self.vector;
         for (byte, count) in nonce[VECTOR - 8..].iter_mut().zip(self.count.to_be_bytes()) {
@@ -73,7 +73,7 @@ fn failed(_: Unspecified) -> io::Error {
     io::Error::other("an encrypted message is damaged")
 }
 
-/// All that another process needs to go on with a connection.
+/// All that another process needs to continue with a connection.
 #[derive(Clone)]
 pub struct Keys {
     cipher: Cipher,
@@ -82,7 +82,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Their length as bytes.
+    /// The length of the serialized keys.
     pub const LENGTH: usize = 1 + 2 * HALF;
 
     pub(crate) fn of(secrets: ExtractedSecrets) -> io::Result<Keys> {
@@ -91,7 +91,7 @@ impl Keys {
         Ok(Keys { cipher, sending, receiving })
     }
 
-    /// For [`Keys::from_bytes`].
+    /// Serializes the keys for [`Keys::from_bytes`].
     pub fn to_bytes(&self) -> [u8; Self::LENGTH] {
         let mut bytes = [0; Self::LENGTH];
         bytes[0] = self.cipher as u8;
@@ -152,21 +152,21 @@ pub struct Records {
 }
 
 impl Records {
-    /// Goes on where the keys' counters stand.
+    /// Continues where the keys' counters stand.
     pub fn new(keys: Keys) -> io::Result<Records> {
         let sealing = keys.sending.cipher(keys.cipher)?;
         let opening = keys.receiving.cipher(keys.cipher)?;
         Ok(Records { keys, sealing, opening })
     }
 
-    /// For whoever goes on with the connection. Here it is over then.
+    /// The keys, for handing the connection over. This object must not be used afterwards.
     pub fn keys(&self) -> &Keys {
         &self.keys
     }
 
     /// Whether the connection had better be replaced by another, with new keys.
     pub fn are_worn(&self) -> bool {
-        self.keys.sending.count.max(self.keys.receiving.count) >= MOST
+        self.keys.sending.count.max(self.keys.receiving.count) >= MAX_RECORDS_PER_KEY
     }
 
     /// Appends the records for some bytes.
@@ -188,8 +188,8 @@ impl Records {
         Ok(())
     }
 
-    /// A record for the bytes that end the connection. It may be thrown away and the connection go
-    /// on: the next record takes its place.
+    /// A record for the bytes that end the connection. It may be thrown away and the connection continue: the next
+    /// record takes its place.
     pub fn encrypt_ahead(&mut self, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut last = Vec::new();
         let count = self.keys.sending.count;
@@ -209,7 +209,7 @@ impl Records {
             record.split_first_chunk_mut::<HEADER>().ok_or(Unspecified).map_err(failed)?;
         let nonce = self.keys.receiving.nonce();
         let opened = self.opening.open_in_place(nonce, Aad::from(*header), body).map_err(failed)?;
-        // The type is behind the content, and zeros may be behind that.
+        // The type is after the content, and zeros may be after that.
         let end = opened.iter().rposition(|byte| *byte != 0).unwrap_or_default();
         let kind = opened.get(end).copied();
         match (kind, &opened[..end]) {
@@ -225,7 +225,7 @@ impl Records {
     }
 }
 
-/// What the header at the beginning of some bytes says, if it is there whole.
+/// The body length in the record header at the start of `bytes`, if the header is complete.
 pub fn body_length(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(3..HEADER)?;
     Some(usize::from(u16::from_be_bytes([length[0], length[1]])))

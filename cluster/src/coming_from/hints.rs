@@ -1,17 +1,17 @@
-//! Hints for errors that PostgreSQL raises because it does not know a word of another system.
+//! Hints for errors that PostgreSQL raises because it does not know a keyword or name of another system.
 
 use std::ffi::CStr;
 
 use super::servers;
 use crate::sql_text::{Piece, pieces};
 
-/// Extensions whose work is done here.
+/// Extensions that shardman replaces.
 const EXTENSIONS: [&str; 4] = ["pg_shardman", "polarx", "pg_zlog", "pg_paxos"];
 
-/// Functions and views whose work something else does here. Others may have some of these names, too:
-/// those that begin with a dot count in schema `shardman` alone, those that end with a parenthesis as
+/// Functions and views of other systems, each with a hint at its replacement. Unrelated objects may have some of these
+/// names, too: those that begin with a dot count in schema `shardman` alone, those that end with a parenthesis as
 /// functions alone.
-const ELSEWHERE: [(&str, &CStr); 34] = [
+const REPLACEMENTS: [(&str, &CStr); 34] = [
     ("mv_partition", c"Use shardman.move_part(part_name, dest)."),
     ("mv_replica", REPLICAS),
     ("rebalance_replicas", REPLICAS),
@@ -59,7 +59,7 @@ const REPLICAS: &CStr =
 const LOG: &CStr =
     c"Nodes agree on rows alone: write a table of the log, see shardman.replicate_table().";
 
-/// For a syntax error in a client's message.
+/// The hint for a syntax error in a client's message.
 pub fn after_syntax_error(message: &str) -> Option<&'static CStr> {
     if servers::is_one(message) {
         return Some(
@@ -80,7 +80,7 @@ pub fn after_syntax_error(message: &str) -> Option<&'static CStr> {
     }
 }
 
-/// For a function or a relation that does not exist.
+/// The hint for a function or a relation that does not exist.
 pub fn after_missing_name(message: &str) -> Option<&'static CStr> {
     let mut before = None;
     let mut is_of_schema = false;
@@ -94,7 +94,7 @@ pub fn after_missing_name(message: &str) -> Option<&'static CStr> {
                     && (is_of_schema || of_schema.is_none())
                     && (is_function || of_function.is_none())
             };
-            if let Some((_, hint)) = ELSEWHERE.iter().find(is) {
+            if let Some((_, hint)) = REPLACEMENTS.iter().find(is) {
                 return Some(hint);
             }
         }
@@ -105,7 +105,7 @@ pub fn after_missing_name(message: &str) -> Option<&'static CStr> {
     None
 }
 
-/// For an extension that is not installed.
+/// The hint for an extension that is not installed.
 pub fn after_missing_extension(message: &str) -> Option<&'static CStr> {
     let mut pieces = pieces(message).map(|(_, piece)| piece);
     let begins = |piece: Option<Piece<'_>>, word| piece.is_some_and(|piece| piece.is(word));

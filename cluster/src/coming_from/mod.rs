@@ -1,8 +1,8 @@
-//! What people write who come from systems like this one: read, and put into our words.
+//! Parsing the statements of similar systems, and translating them into shardman's.
 //!
-//! - [`servers`]: statements of a cluster of servers that PostgreSQL cannot parse.
-//! - [`polarx`]: options of CREATE TABLE; [`polarx_server`]: CREATE SERVER.
-//! - [`hints`]: what leads from an error to the word for it here.
+//! - [`servers`]: cluster statements that PostgreSQL cannot parse.
+//! - [`polarx_server`]: CREATE SERVER of polarx.
+//! - [`hints`]: hints that lead from an error to shardman's equivalent.
 
 pub mod hints;
 pub mod polarx_server;

@@ -9,23 +9,23 @@ use crate::conninfo::quoted;
 pub enum Entry {
     /// The list itself: `cluster_server`.
     List,
-    /// The one that runs the statement, reached there by others.
+    /// The server that runs the statement, with the address at which others reach it.
     Own(Place),
-    /// Another one.
+    /// Another server.
     Other(Place),
 }
 
 /// Where a server is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// As given.
+    /// The option `host`.
     pub host: String,
-    /// As given, else PostgreSQL's own.
+    /// The option `port`, or PostgreSQL's default.
     pub port: u16,
 }
 
 impl Place {
-    /// As a connection string.
+    /// The address as a connection string.
     pub fn connstr(&self) -> String {
         format!("host={} port={}", quoted(&self.host), self.port)
     }
@@ -34,7 +34,7 @@ impl Place {
 /// What is wrong with the options.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Problem {
-    /// None that polarx has.
+    /// An option that polarx does not have.
     #[error("invalid option \"{0}\"")]
     Unknown(String),
     /// `TYPE 'X'`.

@@ -11,45 +11,45 @@ use crate::sql_text::{Piece, literal, pieces};
 /// What a statement asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Statement {
-    /// Who the members of a server's cluster are.
+    /// List the members of a server's cluster.
     Discover {
         /// The server, as a connection string.
         server: String,
     },
-    /// To be a member of that server's cluster.
+    /// Join a server's cluster.
     Join {
         /// The server, as a connection string.
         server: String,
     },
-    /// To be a member no more.
+    /// Leave the cluster.
     Leave,
     /// A new table.
     Create {
-        /// The same with options that PostgreSQL can parse.
+        /// The statement, rewritten with options that PostgreSQL can parse.
         sql: String,
     },
     /// Tables that are to be dropped if all of them are distributed.
     Drop {
-        /// Their names as they are written.
+        /// The tables' names as they are written.
         tables: Vec<String>,
-        /// The same for PostgreSQL.
+        /// The equivalent DROP TABLE.
         sql: String,
     },
 }
 
-/// Why a text is no such statement.
+/// Why a text is not a valid cluster statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Problem {
-    /// It begins otherwise.
+    /// The text begins with other keywords.
     #[error("this is no statement about a cluster or its tables")]
     Other,
-    /// Another one follows.
+    /// A second statement follows.
     #[error("the text has more than one statement")]
     Several,
     /// ON and what follows it is missing.
     #[error("the statement names no server")]
     NoServer,
-    /// LEAVE CLUSTER says more.
+    /// More text follows LEAVE CLUSTER.
     #[error("LEAVE CLUSTER takes nothing else")]
     TooMuch,
     /// BY HASH is missing.
@@ -60,7 +60,7 @@ pub enum Problem {
     Incomplete,
 }
 
-/// The words that begin one.
+/// The keywords that begin each kind of statement.
 const BEGINNINGS: [(&[&str], Kind); 7] = [
     (&["discover", "cluster"], Kind::Discover),
     (&["join", "cluster"], Kind::Join),
@@ -101,7 +101,7 @@ fn beginning(text: &str) -> Option<(Kind, usize)> {
 
 /// Reads a statement.
 pub fn read(text: &str) -> Result<Statement, Problem> {
-    let text = alone(text)?;
+    let text = single_statement(text)?;
     let (kind, end) = beginning(text).ok_or(Problem::Other)?;
     let rest = &text[end..];
     Ok(match kind {
@@ -122,7 +122,7 @@ pub fn read(text: &str) -> Result<Statement, Problem> {
 }
 
 /// The one statement of a text, without its semicolon.
-fn alone(text: &str) -> Result<&str, Problem> {
+fn single_statement(text: &str) -> Result<&str, Problem> {
     let mut end = None;
     let mut depth = 0u32;
     for (at, piece) in pieces(text) {
@@ -231,7 +231,7 @@ fn with_option(definition: &str, option: &str) -> String {
     format!("{} WITH ({option}){gap}{after}", before.trim_end())
 }
 
-/// Which pieces are the first name, behind IF NOT EXISTS.
+/// Which pieces are the first name, after IF NOT EXISTS.
 fn name(outer: &[(usize, Piece<'_>)]) -> Range<usize> {
     let conditions = ["if", "not", "exists"];
     let begin = outer.iter().take_while(|(_, piece)| conditions.iter().any(|it| piece.is(it)));

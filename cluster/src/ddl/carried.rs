@@ -8,16 +8,16 @@ use super::Subject;
 use crate::TableId;
 use crate::sql_text::{Piece, pieces};
 
-/// How a statement about a parent treats its foreign leaves.
+/// How a statement about a parent treats its remote partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ForeignLeaves {
-    /// It changes them like any leaf.
+    /// The statement changes remote partitions like any leaf.
     Reach,
-    /// It must not reach them: they are hidden while it runs.
+    /// Remote partitions are hidden while the statement runs.
     Hide,
-    /// It changes their columns, but PostgreSQL refuses it while there are any, or replicas
-    /// take their places: they are hidden while it runs, then dropped and made anew.
+    /// The statement changes the columns of remote partitions, but PostgreSQL refuses it while there are any, or
+    /// replicas take their places: they are hidden while it runs, then dropped and rebuilt.
     Remake,
 }
 
@@ -31,19 +31,19 @@ pub struct CarriedStatement {
     pub settings: Vec<(String, String)>,
     /// The sharded table that it changes.
     pub table: Option<TableId>,
-    /// Whether it may change others, too.
-    #[serde(default = "unless_told")]
+    /// Whether the statement may change other tables, too.
+    #[serde(default = "assume_several")]
     pub is_about_several: bool,
-    /// What becomes of them meanwhile.
+    /// How remote partitions are treated while the statement runs.
     pub foreign_leaves: ForeignLeaves,
-    /// Whether it leaves something behind: LOCK TABLE does not.
+    /// Whether the statement has a lasting effect: LOCK TABLE has none.
     pub is_schema_change: bool,
-    /// Whether it can fail because of rows, or destroys some.
+    /// Whether the statement can fail because of rows, or destroys some.
     pub needs_every_node: bool,
-    /// Whether it makes, changes or drops a managed role.
+    /// Whether the statement makes, changes or drops a managed role.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_about_managed_role: bool,
-    /// What it is about besides managed tables.
+    /// What the statement is about besides managed tables.
     #[serde(default, skip_serializing_if = "Subject::is_everywhere")]
     pub subject: Subject,
     /// The constraints that it added to the table on the coordinator, in the
@@ -57,13 +57,13 @@ pub struct CarriedStatement {
     /// What the client's session has computed for the rows that are there, in the order of the commands.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub computed: Vec<ComputedValue>,
-    /// What its names without a schema meant on the coordinator before it ran.
+    /// What the statement's names without a schema meant on the coordinator before it ran.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names_before: Vec<ResolvedName>,
-    /// The same afterwards, which includes what it has created.
+    /// What the statement's unqualified names meant after it ran, including those of the objects that it created.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names_after: Vec<ResolvedName>,
-    /// `None` if they are not to be compared, or the coordinator is of a release that did not tell.
+    /// The coordinator's overloads; `None` if they are not to be compared, or its release does not send them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overloads: Option<Overloads>,
 }
@@ -71,7 +71,7 @@ pub struct CarriedStatement {
 /// The functions and operators of users among which the coordinator could choose for a statement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overloads {
-    /// As `pg_identify_object()` prints them.
+    /// The functions and operators, as `pg_identify_object()` prints them.
     pub known: BTreeSet<String>,
     /// Whether the statement computes values for rows with an object that a user has made.
     pub fills_rows: bool,
@@ -80,15 +80,15 @@ pub struct Overloads {
 /// The first schema of the search path that has an object of some kind and name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolvedName {
-    /// As messages call it: "relation", "type" and so on.
+    /// The kind of object as messages call it: "relation", "type" and so on.
     pub kind: String,
-    /// Without quotes.
+    /// The object's name, unquoted.
     pub name: String,
-    /// Without quotes.
+    /// The schema's name, unquoted.
     pub schema: String,
 }
 
-/// What takes the place of a new column's default, or of USING, while ALTER TABLE fills the rows.
+/// What replaces a new column's default, or USING, while ALTER TABLE fills the rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComputedValue {
     /// Which of the statement's commands, from 0.
@@ -99,15 +99,15 @@ pub struct ComputedValue {
     pub without_default: Option<String>,
 }
 
-/// Releases before this field did not tell.
-fn unless_told() -> bool {
+/// The default of `is_about_several`, which earlier releases do not send.
+fn assume_several() -> bool {
     true
 }
 
 impl CarriedStatement {
-    /// Whether a node that was away when it was decided goes on without it after an error of this
-    /// SQLSTATE. It has not, or has otherwise, what the statement names, and that is no managed
-    /// table or role: all other changes would wait for it for ever.
+    /// Whether a node that was down when the statement was decided skips it after an error with this SQLSTATE. It does
+    /// if a named object is missing or different there, and is not a managed table or role: otherwise all later changes
+    /// would wait forever.
     pub fn may_be_left_out(&self, sqlstate: &str) -> bool {
         // Names, dependencies, schemas.
         let classes = ["42", "2B", "3F"];
@@ -120,7 +120,8 @@ impl CarriedStatement {
     }
 }
 
-/// Whether a REVOKE names several objects or roles. If a node left it out because it lacks one, the others would keep their rights.
+/// Whether a REVOKE names several objects or roles. If a node left it out because it lacks one, the others would keep
+/// their privileges.
 fn revokes_several(statement: &str) -> bool {
     let mut rest = pieces(statement).map(|(_, piece)| piece);
     let mut depth = 0;

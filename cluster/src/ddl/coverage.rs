@@ -8,11 +8,11 @@ use super::TableLock;
 /// What a statement about a sharded table does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnSharded {
-    /// The same on every node, in the user's transaction.
+    /// The statement runs on every node, in the user's transaction.
     EveryNode,
-    /// On the nodes that hold the rows, outside managed DDL.
+    /// The statement runs on the nodes that hold the rows, outside managed DDL.
     Owners,
-    /// On this node's own partitions only.
+    /// The statement runs on this node's own partitions only.
     ThisNode,
     /// An error that says why.
     Refused,
@@ -20,7 +20,7 @@ pub enum OnSharded {
     NotApplicable,
 }
 
-/// What the same statement does about anything else.
+/// What a statement does that is not about a sharded table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Elsewhere {
     /// Local; the same on every node under `shardman.broadcast_ddl`.
@@ -36,22 +36,22 @@ pub enum Elsewhere {
 /// node that is down to do later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rows {
-    /// It concerns the catalogues alone.
+    /// The statement concerns the catalogues alone.
     Untouched,
-    /// It does, or may.
+    /// The statement may check or destroy rows.
     Touched,
-    /// Some forms do.
+    /// Only some forms of the statement check or destroy rows.
     AsWritten,
 }
 
 /// What a statement locks the table with that it is about, on every node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Locks {
-    /// Nothing that keeps writers off.
+    /// No lock that blocks writers.
     Nothing,
-    /// This in any case.
+    /// Every form of the statement takes this lock.
     With(TableLock),
-    /// That depends on the form.
+    /// The lock depends on the form of the statement.
     AsWritten,
 }
 
@@ -60,16 +60,16 @@ pub enum Locks {
 pub struct Coverage {
     /// PostgreSQL's command tag.
     pub tag: &'static str,
-    /// About a sharded table, its columns, indexes, constraints, triggers, ….
+    /// The effect on a sharded table, its columns, indexes, constraints, triggers, ….
     pub on_sharded: OnSharded,
-    /// About anything else.
+    /// The effect on other objects.
     pub elsewhere: Elsewhere,
     /// What a reader should know; why, where something is refused or local.
     pub note: &'static str,
 }
 
 impl Coverage {
-    /// Whether it needs every node.
+    /// Whether the statement touches rows, and so needs every node.
     pub fn rows(&self) -> Rows {
         match self.tag {
             "ALTER FOREIGN TABLE"
@@ -87,7 +87,7 @@ impl Coverage {
         }
     }
 
-    /// Whom it keeps off the table that it is about.
+    /// The lock that the statement takes on its table.
     pub fn locks(&self) -> Locks {
         match self.tag {
             "ALTER INDEX" | "ALTER TABLE" | "LOCK TABLE" | "VACUUM" => Locks::AsWritten,
@@ -114,7 +114,7 @@ impl Coverage {
         .contains(&self.tag)
     }
 
-    /// Whether it leaves something behind when its transaction is over.
+    /// Whether the statement has an effect that outlasts its transaction.
     pub fn is_schema_change(&self) -> bool {
         self.tag != "LOCK TABLE"
     }

@@ -7,7 +7,7 @@ use super::Subject;
 /// A statement that cannot be part of a transaction of several nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Maintenance {
-    /// Who has it run.
+    /// The role that runs the statement.
     pub user: String,
     /// VACUUM, ANALYZE, CLUSTER or REINDEX, of sharded tables by their names; or a
     /// CONCURRENTLY form, of others.
@@ -15,7 +15,7 @@ pub struct Maintenance {
     /// Whether ANALYZE is for the tables, partitions of other nodes included,
     /// rather than for the node's own partitions.
     pub is_whole: bool,
-    /// What it is about besides managed tables.
+    /// What the statement is about besides managed tables.
     #[serde(default)]
     pub subject: Subject,
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// An object, and how to make it on a server that lacks it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeededObject {
-    /// For people: `function s.f(integer)`.
+    /// The name for messages: `function s.f(integer)`.
     pub name: String,
     /// An SQL expression over the catalogues: its OID on a server, or NULL if that lacks it.
     /// Without one the statements are run in any case.
@@ -18,9 +18,9 @@ pub struct NeededObject {
     pub catalog: Option<u32>,
     /// The role that makes it, and so owns it; without one the server does.
     pub owner: Option<String>,
-    /// What makes it, in order.
+    /// The statements that create the object, in order.
     pub definition: Vec<String>,
-    /// Rights and comments, and a view's rules, triggers and defaults.
+    /// Privileges and comments, and a view's rules, triggers and defaults.
     #[serde(default)]
     pub attachments: Vec<String>,
     /// Whether what a server has under the name must also [act like](Self::acts_like) it.
@@ -49,7 +49,7 @@ pub fn in_order_of_need(needs: &[(ObjectAddress, ObjectAddress)]) -> Vec<ObjectA
     }
     let (mut begun, mut order) = (BTreeSet::new(), Vec::new());
     for (object, _) in needs {
-        // Each with whether all that it needs has had its turn.
+        // The flag says whether the object's dependencies have been visited.
         let mut stack = vec![(*object, false)];
         while let Some((object, is_done)) = stack.pop() {
             if is_done {
@@ -64,7 +64,7 @@ pub fn in_order_of_need(needs: &[(ObjectAddress, ObjectAddress)]) -> Vec<ObjectA
     order
 }
 
-/// Those of `missing`, and whatever needs one of them, directly or not.
+/// The objects in `missing`, and whatever needs one of them, directly or not.
 pub fn with_what_needs(
     missing: BTreeSet<ObjectAddress>,
     needs: &[(ObjectAddress, ObjectAddress)],

@@ -1,4 +1,4 @@
-//! What a coordinator tells another node inside the user's transaction.
+//! The commands that a coordinator sends to another node inside the user's transaction.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ use crate::{NodeId, PartitionNumber, SequenceId, TableId};
 pub enum NodeCommand {
     /// Apply what was decided about the schema up to `after`: a change begins.
     ReachDdl {
-        /// What was decided before.
+        /// The last schema change decided before this one.
         after: DdlTail,
         /// Whether the client's transaction is this one statement, which has locked nothing yet.
         #[serde(default)]
@@ -28,16 +28,16 @@ pub enum NodeCommand {
     /// Take part in a transaction that changes the schema, once everything up to
     /// `after` has been applied.
     BeginDdl {
-        /// Whose.
+        /// The transaction's fencing token.
         token: TokenId,
-        /// What was decided before.
+        /// The last schema change decided before this one.
         after: DdlTail,
-        /// See [`crate::metadata::DdlEntry::now`].
+        /// See [`crate::ddl_log::DdlEntry::now`].
         now: i64,
     },
     /// `now()` is this until the transaction ends.
     PinTime {
-        /// See [`crate::metadata::DdlEntry::now`].
+        /// See [`crate::ddl_log::DdlEntry::now`].
         now: i64,
     },
     /// The schema that this node has been given is that after `position`.
@@ -47,12 +47,12 @@ pub enum NodeCommand {
     },
     /// Table ids up to this one have been given.
     NoteTableId {
-        /// The last one.
+        /// The highest id assigned.
         last: TableId,
     },
     /// Make what the next command needs and the node lacks.
     Provide {
-        /// In an order in which they can be made.
+        /// The objects, in dependency order.
         objects: Vec<NeededObject>,
         /// It is too late to refuse: the log has decided, and what the node has of its own
         /// under a name makes room.
@@ -63,23 +63,23 @@ pub enum NodeCommand {
     CreateTable(TableDefinition),
     /// Run `CREATE INDEX` on a sharded table.
     CreateIndex {
-        /// Of the table.
+        /// The table's schema.
         schema: String,
         /// The table.
         table: String,
-        /// Whether it is a unique index.
+        /// Whether the index is a unique index.
         is_unique: bool,
-        /// Complete and qualified.
+        /// The complete statement, with qualified names.
         statement: String,
     },
     /// Run `DROP` of sharded tables or of their indexes.
     Drop {
         /// The sharded tables that it removes.
         tables: Vec<TableId>,
-        /// Complete and qualified.
+        /// The complete statement, with qualified names.
         statement: String,
     },
-    /// Give a sharded table that was just filled what hangs on it.
+    /// Run the attachments (triggers, policies, grants, …) of a sharded table that was just filled.
     Attach(TableDefinition),
     /// Make a managed sequence and register it.
     CreateSequence(SequenceDefinition),
@@ -87,14 +87,14 @@ pub enum NodeCommand {
     AlignSequences {
         /// The table.
         table: TableId,
-        /// All of them.
+        /// All sequences of the table.
         sequences: Vec<SequenceDefinition>,
     },
-    /// Keep others off a sharded table's parent until the transaction ends.
+    /// Lock a sharded table's parent until the transaction ends.
     LockTable {
-        /// Which.
+        /// The table.
         table: TableId,
-        /// Whom.
+        /// The lock mode.
         lock: TableLock,
         /// For how many milliseconds to wait for transactions that use it; 0 for as long as it takes.
         #[serde(default)]
@@ -105,19 +105,19 @@ pub enum NodeCommand {
         /// What the statement has locked on its own node.
         locks: Vec<StatementLock>,
     },
-    /// Have nobody draw from a sequence until the transaction ends.
+    /// Block the use of a sequence until the transaction ends.
     LockSequence {
-        /// Its present life.
+        /// The sequence's current generation.
         sequence: SequenceId,
     },
-    /// A sequence begins anew.
+    /// Restart a sequence as a new generation.
     #[serde(rename = "begin_sequence_anew")]
     RestartSequence {
-        /// Its life until now.
+        /// The sequence's current generation.
         sequence: SequenceId,
-        /// From now on.
+        /// The new generation.
         new: SequenceId,
-        /// Its first value.
+        /// The sequence's first value.
         first: i64,
         /// Values that a node takes at a time.
         block_size: u32,
@@ -126,7 +126,7 @@ pub enum NodeCommand {
     AddForeignKeys {
         /// The referencing table.
         table: TableId,
-        /// Those that it has already are left alone.
+        /// The keys to add. Those that the table already has are skipped.
         foreign_keys: Vec<ForeignKeyDefinition>,
     },
     /// Drop foreign keys of a sharded table.
@@ -136,7 +136,7 @@ pub enum NodeCommand {
         /// The constraints.
         names: Vec<String>,
     },
-    /// Change the storage parameters of a sharded table's real leaves.
+    /// Change the storage parameters of a sharded table's local partitions.
     SetStorage {
         /// The table.
         table: TableId,
@@ -149,7 +149,7 @@ pub enum NodeCommand {
     ChangeSubpart {
         /// The table.
         table: TableId,
-        /// What becomes of it.
+        /// The change of the range.
         change: SubpartChange,
     },
     /// Run `SET CONSTRAINTS` for leaves.
@@ -171,8 +171,8 @@ pub enum NodeCommand {
         #[serde(default)]
         is_partial: bool,
     },
-    /// A table with a log is about to change: apply what the log has about it,
-    /// and note that from here on its rows are of another shape.
+    /// A table with a log is about to change: apply what the log has about it, and record that from here on its rows
+    /// are of another shape.
     ReachRowLog {
         /// The log.
         log: RowLogId,
@@ -180,14 +180,14 @@ pub enum NodeCommand {
         table: TableId,
         /// The last entry that may be about it.
         position: RowLogPosition,
-        /// From now on.
+        /// The table's new shape.
         shape: TokenId,
     },
     /// Part of moving a partition.
     Move(MoveCommand),
-    /// Make a partition anew, empty, that was lost with its node.
+    /// Recreate, empty, a partition that was lost with its node.
     RecreatePartition(Relocation),
-    /// Have a partition, of a node that is down, go on from its replica.
+    /// Promote the replica of a partition whose node is down.
     PromoteReplica(Relocation),
     /// Drop replicas of a colocation group's partitions.
     DropReplicas(DroppedReplicas),
@@ -196,11 +196,11 @@ pub enum NodeCommand {
         /// The sharded table.
         table: TableId,
     },
-    /// Keep so many replicas of each partition from now on.
+    /// Set the number of replicas wanted for each partition of a group.
     WantReplicas {
         /// The colocation group.
         group: TableId,
-        /// How many.
+        /// The number of replicas.
         count: u16,
     },
 }
@@ -209,44 +209,44 @@ pub enum NodeCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SubpartChange {
-    /// There is one more, empty.
+    /// Create an empty range.
     Create(Subpart),
-    /// Its tables are part of the sharded one again.
+    /// Attach the tables of a range to the sharded table again.
     Attach(Subpart),
-    /// Its tables go on by themselves.
+    /// Detach the tables of a range.
     Detach {
-        /// Its number.
+        /// The range's number.
         number: u32,
     },
-    /// It goes with its rows.
+    /// Drop a range with its rows.
     Drop {
-        /// Its number.
+        /// The range's number.
         number: u32,
     },
-    /// Ranges come and go by this rule from now on; by none if there is none.
+    /// Set or remove the rule by which ranges are created and dropped automatically.
     Retain(Option<Retention>),
 }
 
-/// Which replicas go.
+/// The replicas to drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedReplicas {
     /// The colocation group.
     pub group: TableId,
-    /// Of this partition; of all of them if none.
+    /// The partition; `None` for all.
     pub partition: Option<PartitionNumber>,
-    /// On this node; on all of them if none.
+    /// The replica node; `None` for all.
     pub node: Option<NodeId>,
 }
 
-/// PostgreSQL's lock of this name, of those that keep writers off.
+/// The lock modes of PostgreSQL that block writers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TableLock {
-    /// As CREATE INDEX takes it.
+    /// The mode that CREATE INDEX takes.
     Share,
-    /// As CREATE TRIGGER takes it.
+    /// The mode that CREATE TRIGGER takes.
     ShareRowExclusive,
-    /// Readers, too.
+    /// The mode that also blocks readers.
     AccessExclusive,
 }
 
@@ -262,8 +262,7 @@ pub struct StatementLock {
 }
 
 impl NodeCommand {
-    /// Whether it belongs into the metadata log: it changes the schema and
-    /// means the same whenever it runs.
+    /// Whether the command belongs into the metadata log: it changes the schema and means the same whenever it runs.
     pub fn is_schema_change(&self) -> bool {
         match self {
             NodeCommand::ReachDdl { .. }
@@ -282,8 +281,7 @@ impl NodeCommand {
         }
     }
 
-    /// Whether it can fail because of rows, or destroys some: then no node may
-    /// be left to do it later.
+    /// Whether the command can fail because of rows, or destroys some: then no node may be left to do it later.
     pub fn needs_every_node(&self) -> bool {
         match self {
             NodeCommand::Provide { .. }

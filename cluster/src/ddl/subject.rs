@@ -7,26 +7,26 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Subject {
-    /// A node that lacks one of them is passed over.
+    /// A node that lacks one of these relations is skipped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub relations: Vec<String>,
-    /// Likewise.
+    /// A node that lacks one of these schemas is skipped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub schemas: Vec<String>,
-    /// A node that has none of them is passed over.
+    /// A node that has none of these roles is skipped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<String>,
     /// The statement names relations that it could name one by one: a node leaves out of the list
     /// what is neither managed nor among `relations`, or what it lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_list: bool,
-    /// A view that the statement replaces. A node that has it is not passed over: it would keep the old one.
+    /// A view that the statement replaces. A node that has it is not skipped: it would keep the old one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced: Option<String>,
 }
 
 impl Subject {
-    /// Whether every node has it.
+    /// Whether the statement applies to every node.
     pub fn is_everywhere(&self) -> bool {
         let Self { relations, schemas, roles, is_list, replaced: _ } = self;
         relations.is_empty() && schemas.is_empty() && roles.is_empty() && !is_list

@@ -14,49 +14,48 @@ use crate::txn::Incarnation;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DdlCommand {
-    /// Asks for the token once, as release 0.1.0 did: it may stand in a log. Answers
-    /// [`DdlAnswer::Granted`], or `TokenHeld` or `IntentPending`.
+    /// Requests the DDL lock without queuing, as found in logs of release 0.1.0. Answers [`DdlAnswer::Granted`], or
+    /// `TokenHeld` or `IntentPending`.
     TakeToken {
         /// The node that asks.
         holder: TokenHolder,
     },
-    /// Asks for the token, and stands in line for it if it is held. Answers
-    /// [`DdlAnswer::Granted`] or [`DdlAnswer::InLine`].
+    /// Requests the DDL lock, and queues for it if it is held. Answers [`DdlAnswer::Granted`] or [`DdlAnswer::InLine`].
     StandInLine {
         /// The node that asks.
         holder: TokenHolder,
     },
-    /// The asker wants the token no more, whether it is still in line or has just got it.
+    /// Withdraws a request for the DDL lock, whether it is still queued or has just been granted.
     LeaveLine {
         /// The node that asked.
         holder: TokenHolder,
     },
     /// The holder is still at work.
     RenewToken {
-        /// What it holds.
+        /// The holder's fencing token.
         token: TokenId,
     },
     /// The holder's transaction is over; nothing will be appended any more.
     GiveUpToken {
-        /// What it held.
+        /// The holder's fencing token.
         token: TokenId,
-        /// Lives of sequences that it had begun, and that nobody will know.
+        /// Sequence generations that the transaction began and that will never be used.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         void: Vec<SequenceId>,
     },
     /// A token was not renewed in time. Without effect if it has been since.
     ExpireToken {
-        /// Which.
+        /// The fencing token.
         token: TokenId,
-        /// How often it had been renewed when it was last looked at.
+        /// The number of renewals at the last check.
         renewals: u64,
     },
-    /// A server was started: what earlier lives of it held is void.
+    /// A server was started: what earlier incarnations of it held is void.
     #[serde(rename = "begin_life")]
     BeginIncarnation {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
-        /// Its present life.
+        /// The server's current incarnation.
         #[serde(rename = "life")]
         incarnation: Incarnation,
     },
@@ -65,50 +64,50 @@ pub enum DdlCommand {
     Append(DdlEntry),
     /// How the transaction of an intent ended.
     Settle {
-        /// Whose intent.
+        /// The fencing token of the intent.
         token: TokenId,
         /// The coordinator's node, or any other once that one is no member.
         by: NodeId,
-        /// Whether it is committed.
+        /// Whether the transaction is committed.
         is_committed: bool,
     },
     /// A member has brought all entries up to here into its database.
     NoteApplied {
-        /// Which member.
+        /// The reporting member.
         node: NodeId,
-        /// The last of them.
+        /// The last entry applied.
         position: DdlPosition,
     },
 }
 
-/// What applying one answered, besides "done".
+/// The result of a [`DdlCommand`] that returns a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DdlAnswer {
-    /// The token is the asker's.
+    /// The DDL lock is granted.
     Granted {
-        /// Its number.
+        /// The fencing token.
         token: TokenId,
         /// What every node that takes part must have applied first.
         after: DdlTail,
     },
-    /// The asker gets the token when all that asked before are through.
+    /// The request is queued behind the earlier ones.
     InLine,
     /// The entry is in the log. A complete one is thereby committed.
     Accepted {
-        /// Where.
+        /// The entry's position.
         position: DdlPosition,
     },
 }
 
-/// Why nothing changed.
+/// Why a [`DdlCommand`] had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DdlRefusal {
     /// Another transaction changes the schema.
     #[error("a transaction of node {} is changing the schema", holder.node)]
     TokenHeld {
-        /// Whose.
+        /// The holder of the DDL lock.
         holder: TokenHolder,
     },
     /// A transaction that did more than change the schema has not ended.
@@ -117,31 +116,31 @@ pub enum DdlRefusal {
         /// The coordinator's node.
         node: NodeId,
     },
-    /// The right to change the schema has been given away.
+    /// The DDL lock has been revoked.
     #[error("the right to change the schema was taken from the transaction")]
     TokenRevoked,
     /// A checksum does not fit.
     #[error("the schema change is damaged")]
     Damaged,
-    /// This node is not the one that may say so.
+    /// The node may not settle this intent.
     #[error("node {node} does not decide about this schema change")]
     NotYours {
-        /// Who tried.
+        /// The node that tried.
         node: NodeId,
     },
-    /// Settled before, the other way.
+    /// The intent was already settled with the opposite outcome.
     #[error("the schema change has been settled otherwise")]
     SettledOtherwise,
     /// The servers are being upgraded.
     #[error("the schema cannot change while nodes run different major versions of PostgreSQL")]
     SeveralMajors {
-        /// Those that they run.
+        /// The major versions in use.
         majors: BTreeSet<u32>,
     },
     /// The node has not applied what was decided.
     #[error("node {node} has not applied all schema changes")]
     Behind {
-        /// Which node.
+        /// The node concerned.
         node: NodeId,
     },
 }

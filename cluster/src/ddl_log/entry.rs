@@ -29,9 +29,9 @@ impl fmt::Display for DdlPosition {
 /// The last entry that was accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DdlTail {
-    /// Where it is; 0 if there is none.
+    /// The entry's position; 0 if there is none.
     pub position: DdlPosition,
-    /// Whose it is.
+    /// The entry's fencing token.
     pub token: TokenId,
 }
 
@@ -47,11 +47,11 @@ pub struct DdlStep {
     pub command: String,
 }
 
-/// Whether the log alone can bring an entry about.
+/// Whether acceptance by the log is enough to commit an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EntryKind {
-    /// The transaction was nothing else: accepted means committed.
+    /// The transaction did nothing else: accepted means committed.
     Complete,
     /// The transaction did more, which the log does not have: its own commit
     /// decides, and the coordinator's node says how it ended.
@@ -72,15 +72,15 @@ pub struct DdlEntry {
     pub now: i64,
     /// What is to be done.
     pub steps: Vec<DdlStep>,
-    /// Over all of the above.
+    /// The checksum of `format`, `token`, `kind`, `now` and `steps`.
     pub checksum: u64,
-    /// Lives of sequences that end with it: nobody asks for their values afterwards.
+    /// Sequence generations that end with it: nobody asks for their values afterwards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended: Vec<SequenceId>,
 }
 
 impl DdlEntry {
-    /// With this version's format and the checksum that belongs to it.
+    /// Creates an entry in the current format, with its checksum.
     pub fn new(token: TokenId, kind: EntryKind, now: i64, steps: Vec<DdlStep>) -> Self {
         let (format, checksum, ended) = (DDL_FORMAT, 0, Vec::new());
         let mut entry = DdlEntry { format, token, kind, now, steps, checksum, ended };
@@ -88,7 +88,7 @@ impl DdlEntry {
         entry
     }
 
-    /// Whether it is as it was written.
+    /// Whether the checksum matches.
     pub fn is_intact(&self) -> bool {
         self.checksum == self.sum()
     }

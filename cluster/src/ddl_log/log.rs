@@ -1,4 +1,4 @@
-//! The state that the commands drive.
+//! The state machine of the DDL lock and of schema changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,16 +11,16 @@ use super::token::{Token, TokenHolder};
 use crate::ids::{NodeId, SequenceId, TokenId};
 use crate::txn::Incarnation;
 
-/// More than were given since any copy of a log was made.
+/// More tokens than can have been granted since any copy of the log was made.
 const UNKNOWN_TOKENS: u64 = 1 << 32;
 
-/// How an accepted entry stands.
+/// The outcome of an accepted entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Settlement {
     /// An intent whose transaction has not ended.
     Pending,
-    /// It is to be on every node.
+    /// The entry is to be applied on every node.
     Committed,
     /// An intent whose transaction was rolled back.
     Aborted,
@@ -29,11 +29,11 @@ pub enum Settlement {
 /// An entry that the log has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accepted {
-    /// What it says.
+    /// The schema change.
     pub entry: Arc<DdlEntry>,
-    /// Whose it is.
+    /// The node that coordinated the transaction.
     pub coordinator: NodeId,
-    /// How it stands.
+    /// The transaction's outcome.
     pub settlement: Settlement,
 }
 
@@ -41,11 +41,11 @@ pub struct Accepted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fate {
-    /// Nothing yet.
+    /// The outcome is not decided yet.
     Open,
     /// Committed, when the queue has reached the entry.
     Commit(DdlPosition),
-    /// Never: the token is void and nothing was accepted under it.
+    /// Rolled back: the token is void and nothing was accepted under it.
     Void,
 }
 
@@ -53,34 +53,34 @@ pub enum Fate {
 /// has applied them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DdlLog {
-    /// Numbers up to this one have been given.
+    /// The last fencing token granted.
     last_token: TokenId,
     current: Option<Token>,
-    /// The backends that get the token next, in order.
+    /// The queue for the DDL lock.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     line: VecDeque<TokenHolder>,
     entries: BTreeMap<DdlPosition, Accepted>,
-    /// At most one: no token is granted meanwhile.
+    /// The unsettled intent. The DDL lock is not granted while there is one.
     pending: Option<DdlPosition>,
     tail: DdlTail,
     applied: BTreeMap<NodeId, DdlPosition>,
-    /// Of entries that have just been let go of.
+    /// The sequence generations that have ended since the last call of `take_ended`.
     #[serde(skip)]
     ended: Vec<SequenceId>,
 }
 
 impl DdlLog {
-    /// The token that is held.
+    /// The current grant of the DDL lock.
     pub fn token(&self) -> Option<Token> {
         self.current
     }
 
-    /// Whether somebody waits for the token.
-    pub fn is_in_line(&self, holder: TokenHolder) -> bool {
+    /// Whether `holder` is queued for the DDL lock.
+    pub fn is_queued(&self, holder: TokenHolder) -> bool {
         self.line.contains(&holder)
     }
 
-    /// Backends that wait for the token, in order.
+    /// Backends that wait for the DDL lock, in order.
     pub fn line(&self) -> impl Iterator<Item = TokenHolder> + '_ {
         self.line.iter().copied()
     }
@@ -96,7 +96,7 @@ impl DdlLog {
         self.tail
     }
 
-    /// The first entry behind a position.
+    /// The first entry after a position.
     pub fn after(&self, position: DdlPosition) -> Option<(DdlPosition, &Accepted)> {
         let next = DdlPosition(position.0 + 1);
         self.entries.range(next..).next().map(|(position, accepted)| (*position, accepted))
@@ -107,7 +107,7 @@ impl DdlLog {
         self.entries.len()
     }
 
-    /// How far a member has come.
+    /// The last entry that a member has applied.
     pub fn applied(&self, node: NodeId) -> DdlPosition {
         self.applied.get(&node).copied().unwrap_or_default()
     }
@@ -135,7 +135,7 @@ impl DdlLog {
     ) -> Result<Option<DdlAnswer>, DdlRefusal> {
         match command {
             DdlCommand::TakeToken { holder } => self.take(holder).map(Some),
-            DdlCommand::StandInLine { holder } => Ok(Some(self.stand_in_line(holder))),
+            DdlCommand::StandInLine { holder } => Ok(Some(self.enqueue(holder))),
             DdlCommand::LeaveLine { holder } => {
                 self.line.retain(|waiting| *waiting != holder);
                 self.revoke(|current| current.holder == holder);
@@ -164,14 +164,14 @@ impl DdlLog {
                 self.settle(token, by, is_committed, members).map(|()| None)
             }
             DdlCommand::NoteApplied { node, position } => {
-                self.note_applied(node, position);
+                self.record_applied(node, position);
                 self.purge(members);
                 Ok(None)
             }
         }
     }
 
-    /// What earlier lives of the node's server held is void.
+    /// Revokes the DDL lock and the queued requests of the node's earlier incarnations.
     pub(crate) fn begin_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
         self.line.retain(|waiting| waiting.node != node || waiting.incarnation >= incarnation);
         self.revoke(|current| {
@@ -179,20 +179,20 @@ impl DdlLog {
         });
     }
 
-    /// The node holds nothing any more: it is down or no member.
+    /// Revokes the DDL lock and the queued requests of a node that is down or removed.
     pub(crate) fn revoke_of(&mut self, node: NodeId) {
         self.line.retain(|waiting| waiting.node != node);
         self.revoke(|current| current.holder.node == node);
     }
 
-    /// The node is no member: nothing is kept for it.
+    /// Forgets a removed node, and the entries that were kept for it.
     pub(crate) fn forget(&mut self, node: NodeId, members: &[NodeId]) {
         self.revoke_of(node);
         self.applied.remove(&node);
         self.purge(members);
     }
 
-    /// The node got the schema as it is under the token that is current.
+    /// Records that a joining node has the current schema. `token` must still hold the DDL lock.
     pub(crate) fn start_at_tail(&mut self, node: NodeId, token: TokenId) -> Result<(), DdlRefusal> {
         if self.current.is_none_or(|current| current.id != token) {
             return Err(DdlRefusal::TokenRevoked);
@@ -201,9 +201,9 @@ impl DdlLog {
         Ok(())
     }
 
-    /// Goes on behind a change that is in the databases and not in this copy of the log. What
-    /// tokens were asked for since it was made is not known: numbers go on far above.
-    pub(crate) fn go_on_after(&mut self, position: DdlPosition) {
+    /// Continues after a change that is in the databases and not in this copy of the log. What tokens were asked for
+    /// since it was made is not known: numbers continue far above.
+    pub(crate) fn advance_past(&mut self, position: DdlPosition) {
         let token = TokenId(self.last_token.0 + UNKNOWN_TOKENS);
         let applied = self.applied.keys().map(|node| (*node, position)).collect();
         let tail = DdlTail { position, token };
@@ -230,11 +230,11 @@ impl DdlLog {
         self.last_token
     }
 
-    fn stand_in_line(&mut self, holder: TokenHolder) -> DdlAnswer {
+    fn enqueue(&mut self, holder: TokenHolder) -> DdlAnswer {
         let is_held = |current: &Token| current.holder == holder;
         if !self.current.as_ref().is_some_and(is_held) && !self.line.contains(&holder) {
             self.line.push_back(holder);
-            self.serve_line();
+            self.grant_to_next();
         }
         match self.current.filter(is_held) {
             Some(current) => DdlAnswer::Granted { token: current.id, after: self.tail },
@@ -242,8 +242,8 @@ impl DdlLog {
         }
     }
 
-    /// The first in line gets the token if it is free.
-    fn serve_line(&mut self) {
+    /// Grants the DDL lock to the first queued request, if the lock is free.
+    fn grant_to_next(&mut self) {
         if self.current.is_none()
             && self.pending.is_none()
             && let Some(next) = self.line.pop_front()
@@ -254,7 +254,7 @@ impl DdlLog {
 
     fn revoke(&mut self, is_meant: impl Fn(&Token) -> bool) {
         self.current = self.current.take().filter(|current| !is_meant(current));
-        self.serve_line();
+        self.grant_to_next();
     }
 
     fn append(&mut self, entry: DdlEntry) -> Result<DdlAnswer, DdlRefusal> {
@@ -281,7 +281,7 @@ impl DdlLog {
         let coordinator = current.holder.node;
         let accepted = Accepted { entry: Arc::new(entry), coordinator, settlement };
         self.entries.insert(position, accepted);
-        self.serve_line();
+        self.grant_to_next();
         Ok(DdlAnswer::Accepted { position })
     }
 
@@ -302,7 +302,7 @@ impl DdlLog {
                 }
                 accepted.settlement = wanted;
                 self.pending = None;
-                self.serve_line();
+                self.grant_to_next();
                 Ok(())
             }
             settled if settled == wanted => Ok(()),
@@ -311,12 +311,12 @@ impl DdlLog {
     }
 
     fn accepted(&self, token: TokenId) -> Option<(DdlPosition, &Accepted)> {
-        // Those asked about are young.
+        // The entry is usually a recent one.
         let found = self.entries.iter().rev().find(|(_, accepted)| accepted.entry.token == token);
         found.map(|(position, accepted)| (*position, accepted))
     }
 
-    fn note_applied(&mut self, node: NodeId, position: DdlPosition) {
+    fn record_applied(&mut self, node: NodeId, position: DdlPosition) {
         let reached = self.applied.entry(node).or_default();
         *reached = position.min(self.tail.position).max(*reached);
     }
@@ -335,7 +335,7 @@ impl DdlLog {
         }
     }
 
-    /// Lives of sequences that are over on every member since the last call.
+    /// Sequence generations that are over on every member since the last call.
     pub(crate) fn take_ended(&mut self) -> Vec<SequenceId> {
         std::mem::take(&mut self.ended)
     }
@@ -397,7 +397,7 @@ mod tests {
         let accepted = Ok(Some(DdlAnswer::Accepted { position: DdlPosition(1) }));
         assert_eq!(append(&mut log, new), accepted);
         assert_eq!(log.token(), None);
-        // Told again, it is the same decision.
+        // Repeated, it is the same decision.
         assert_eq!(append(&mut log, new), accepted);
         assert_eq!(log.fate(new), Fate::Commit(DdlPosition(1)));
         assert_eq!(log.tail(), DdlTail { position: DdlPosition(1), token: new });
@@ -471,7 +471,7 @@ mod tests {
         let second = log.token().expect("the next has it");
         assert_eq!(second.holder, holder(2, 1));
         assert_eq!(ask(&mut log, holder(2, 1)), Some(second.id));
-        // A backend that leaves is passed over, and one that has just got it gives it back.
+        // A backend that leaves is skipped, and one that has just got it gives it back.
         log.apply(DdlCommand::LeaveLine { holder: holder(1, 2) }, &MEMBERS).unwrap();
         log.apply(DdlCommand::LeaveLine { holder: holder(2, 1) }, &MEMBERS).unwrap();
         assert_eq!(log.token().map(|token| token.holder), Some(holder(3, 1)));

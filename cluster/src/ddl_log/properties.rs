@@ -63,7 +63,7 @@ proptest! {
                 }
                 (DdlCommand::Append(entry), Ok(Some(DdlAnswer::Accepted { position }))) => {
                     if before.tail() == log.tail() {
-                        // Told again.
+                        // Repeated.
                         prop_assert_eq!(honoured.get(&entry.token), Some(&position));
                     } else {
                         let held = before.token().map(|held| held.id);

@@ -8,24 +8,23 @@ use crate::txn::{DistributedId, Gid};
 
 type Processes<'a> = HashMap<(NodeId, i32), &'a Process>;
 
-/// Whose lock it is that somebody waits for.
+/// The holder of an awaited lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Holder {
-    /// A process of the node where the wait is, in a local transaction of its.
+    /// A process on the node of the wait: its process id and local transaction id.
     Process(i32, u32),
-    /// A transaction prepared there.
+    /// A prepared transaction on the node of the wait, by its gid.
     Prepared(String),
-    /// The process, of the blocker's node, that has the right to change the schema, in a
-    /// local transaction of its.
+    /// The process on the blocker's node that holds the DDL lock: its process id and local transaction id.
     Token(i32, u32),
 }
 
 /// One transaction waits for another.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Edge {
-    /// Who waits.
+    /// The waiting transaction.
     pub waiter: DistributedId,
-    /// Who holds it up.
+    /// The blocking transaction.
     pub blocker: DistributedId,
     /// The node whose lock it is.
     pub at: NodeId,
@@ -33,13 +32,13 @@ pub struct Edge {
     pub pid: i32,
     /// What holds the lock there on the blocker's behalf.
     pub holder: Holder,
-    /// Since when, in microseconds by that node's clock.
+    /// When the wait began, in microseconds by that node's clock.
     pub since: i64,
     /// The mode asked for.
     pub mode: String,
     /// What is to be locked, in words.
     pub object: String,
-    /// The table that it is about, if it is about one.
+    /// The table that the lock concerns, if any.
     pub relation: Option<String>,
 }
 
@@ -49,9 +48,9 @@ pub struct WaitGraph {
     edges: Vec<Edge>,
     /// Start of each coordinator's transaction.
     started: HashMap<DistributedId, i64>,
-    /// Those that work on other nodes than their coordinator's.
+    /// Transactions that work on other nodes than their coordinator's.
     distributed: BTreeSet<DistributedId>,
-    /// The transaction that has the right to change the schema.
+    /// The transaction that has the DDL lock.
     schema_holder: Option<DistributedId>,
 }
 
@@ -64,7 +63,7 @@ impl WaitGraph {
             .iter()
             .flat_map(|report| report.processes.iter().map(|p| ((report.node, p.pid), p)))
             .collect();
-        let identity = |node, pid| whose(&processes, node, pid);
+        let identity = |node, pid| transaction_of(&processes, node, pid);
         for report in reports {
             for process in &report.processes {
                 let id = identity(report.node, process.pid);
@@ -91,8 +90,7 @@ impl WaitGraph {
                         processes.get(&(report.node, *pid)).map_or(0, |p| p.transaction);
                     (identity(report.node, *pid), Holder::Process(*pid, transaction))
                 });
-                // Without a live coordinator a prepared transaction waits for
-                // nobody: it is recovery's.
+                // Without a live coordinator a prepared transaction waits for nobody: recovery will finish it.
                 let by_prepared = wait
                     .prepared
                     .iter()
@@ -115,15 +113,15 @@ impl WaitGraph {
                 }
             }
         }
-        graph.join_line(reports, &processes);
+        graph.add_ddl_lock_waits(reports, &processes);
         graph.edges.sort_by(|a, b| {
             (a.waiter, a.blocker, a.at, a.pid).cmp(&(b.waiter, b.blocker, b.at, b.pid))
         });
         graph
     }
 
-    /// A process that waits for the right to change the schema waits for the one that has it.
-    fn join_line(&mut self, reports: &[NodeReport], processes: &Processes<'_>) {
+    /// A process that waits for the DDL lock waits for the one that has it.
+    fn add_ddl_lock_waits(&mut self, reports: &[NodeReport], processes: &Processes<'_>) {
         let all =
             || reports.iter().flat_map(|report| report.processes.iter().map(|p| (report.node, p)));
         let asked = |wanted: fn(i64) -> bool| {
@@ -132,11 +130,11 @@ impl WaitGraph {
             })
         };
         for (there, holder, _) in asked(|since| since == 0) {
-            self.schema_holder = Some(whose(processes, there, holder.pid));
+            self.schema_holder = Some(transaction_of(processes, there, holder.pid));
             for (at, process, since) in asked(|since| since != 0) {
                 self.edges.push(Edge {
-                    waiter: whose(processes, at, process.pid),
-                    blocker: whose(processes, there, holder.pid),
+                    waiter: transaction_of(processes, at, process.pid),
+                    blocker: transaction_of(processes, there, holder.pid),
                     at,
                     pid: process.pid,
                     holder: Holder::Token(holder.pid, holder.transaction),
@@ -154,8 +152,7 @@ impl WaitGraph {
         &self.edges
     }
 
-    /// What of this round is there in a later one too: the same wait of the
-    /// same transaction for the same one, begun at the same time.
+    /// Keeps the waits that a later round also shows, with the same waiter, blocker and start time.
     pub fn standing(mut self, later: &WaitGraph) -> WaitGraph {
         self.edges.retain(|edge| later.edges.contains(edge));
         self
@@ -167,28 +164,27 @@ impl WaitGraph {
         self.edges.retain(keeps);
     }
 
-    /// The transaction that has the right to change the schema, if one has. It waits for a table
-    /// in short tries, so a look between two of them misses a deadlock.
+    /// The transaction that has the DDL lock, if one has. It waits for a table in short tries, so a check between two
+    /// of them misses a deadlock.
     pub fn schema_holder(&self) -> Option<DistributedId> {
         self.schema_holder
     }
 
-    /// Whether it works on other nodes than its coordinator's.
+    /// Whether the transaction works on other nodes than its coordinator's.
     pub fn is_distributed(&self, transaction: DistributedId) -> bool {
         self.distributed.contains(&transaction)
     }
 
     /// The order of age, youngest greatest. One whose start is not known counts
     /// as older than all others.
-    pub(super) fn youth(&self, transaction: DistributedId) -> (i64, DistributedId) {
+    pub(super) fn start_order(&self, transaction: DistributedId) -> (i64, DistributedId) {
         (self.started.get(&transaction).copied().unwrap_or(i64::MIN), transaction)
     }
 }
 
-/// The transaction that a process works for: its own, unless it serves another
-/// node's. A session whose coordinator has gone on to another transaction, and
-/// has not turned to this node in it, still has the former one's end to see.
-fn whose(processes: &Processes<'_>, node: NodeId, pid: i32) -> DistributedId {
+/// The transaction that a process works for: its own, unless it serves another node's. A session whose coordinator has
+/// begun another transaction, and has not used this node in it, is still ending the previous one.
+fn transaction_of(processes: &Processes<'_>, node: NodeId, pid: i32) -> DistributedId {
     let process = processes.get(&(node, pid));
     let own = DistributedId { node, pid, transaction: process.map_or(0, |p| p.transaction) };
     let Some(coordinator) = process.and_then(|p| p.serves) else { return own };

@@ -1,4 +1,4 @@
-//! What one node tells of its locks.
+//! One node's report of its lock waits.
 
 use serde::Deserialize;
 
@@ -7,9 +7,9 @@ use crate::NodeId;
 /// One node's processes and lock waits, read at about one time.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct NodeReport {
-    /// Which node.
+    /// The node concerned.
     pub node: NodeId,
-    /// Its backends that are in a transaction.
+    /// The node's backends that are in a transaction.
     pub processes: Vec<Process>,
     /// The lock requests that wait there.
     pub waits: Vec<Wait>,
@@ -26,14 +26,13 @@ pub struct Process {
     pub started: i64,
     /// When the backend itself was started, in microseconds.
     pub backend_started: i64,
-    /// Its transaction id, if it has one: the low 32 bits.
+    /// The backend's transaction id, if it has one: the low 32 bits.
     pub xid: Option<u32>,
-    /// The nodes that its transaction has turned to, see [`residue`].
+    /// The nodes that its transaction has used, see [`residue`].
     pub coordinates: Vec<u32>,
-    /// If another node opened this session: for whom.
+    /// The backend that this session serves, if another node opened it.
     pub serves: Option<Coordinator>,
-    /// Since when it has been waiting for the right to change the schema, in microseconds; 0
-    /// if it has it.
+    /// Since when it has been waiting for the DDL lock, in microseconds; 0 if it has it.
     #[serde(default)]
     pub schema_since: Option<i64>,
 }
@@ -41,17 +40,16 @@ pub struct Process {
 /// The backend that opened a session on another node, for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct Coordinator {
-    /// Its node.
+    /// The backend's node.
     pub node: NodeId,
-    /// Its process id.
+    /// The backend's process id.
     pub pid: i32,
     /// When it was started, in microseconds: tells it from later processes of
     /// that id.
     pub started: i64,
 }
 
-/// The number that a node is noted by where there is room for 256 only: a rare
-/// mistake makes one look closer.
+/// A node's index in a set that has room for only 256. A rare collision only causes a closer check.
 pub fn residue(node: NodeId) -> u32 {
     node.0 % 256
 }
@@ -67,7 +65,7 @@ pub struct Wait {
     pub mode: String,
     /// What is to be locked, in words, like `transaction 745`.
     pub object: String,
-    /// The table that it is about, if it is about one.
+    /// The table that the lock concerns, if any.
     pub relation: Option<String>,
     /// Processes that hold it up: holders, and those ahead in the queue.
     pub blockers: Vec<i32>,

@@ -10,7 +10,7 @@ use crate::txn::DistributedId;
 /// A cycle over several nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deadlock {
-    /// Each one's blocker is the next one's waiter; the first is the victim's.
+    /// The waits of the cycle, the victim's first. Each one's blocker is the next one's waiter.
     edges: Vec<Edge>,
 }
 
@@ -56,7 +56,7 @@ impl Deadlock {
 
     /// Whether one server sees the whole cycle between its own processes, and
     /// so ends it by itself.
-    fn is_one_servers_own(&self) -> bool {
+    fn is_local_to_one_server(&self) -> bool {
         let next = self.edges.iter().cycle().skip(1);
         self.edges.iter().zip(next).all(|(edge, next)| {
             edge.at == next.at && matches!(edge.holder, Holder::Process(pid, _) if pid == next.pid)
@@ -75,8 +75,8 @@ impl WaitGraph {
         let mut skipped = HashSet::new();
         while let Some(cycle) = self.find_cycle(&gone, &skipped) {
             let edges: Vec<&Edge> = cycle.iter().map(|at| &self.edges()[*at]).collect();
-            let deadlock = self.turned_to_its_victim(&edges);
-            if deadlock.is_one_servers_own() {
+            let deadlock = self.rotate_to_victim(&edges);
+            if deadlock.is_local_to_one_server() {
                 skipped.insert(cycle[0]);
             } else {
                 gone.insert(deadlock.victim());
@@ -95,13 +95,13 @@ impl WaitGraph {
         wait.is_none_or(|wait| wait.at == me && wait.since <= before_any_try)
     }
 
-    /// Turns a cycle so that it begins with the youngest of its distributed
-    /// transactions; of all, if none is known to be distributed.
-    fn turned_to_its_victim(&self, cycle: &[&Edge]) -> Deadlock {
+    /// Rotates a cycle so that it begins with the youngest of its distributed transactions; of all, if none is known to
+    /// be distributed.
+    fn rotate_to_victim(&self, cycle: &[&Edge]) -> Deadlock {
         let first = (0..cycle.len())
             .max_by_key(|at| {
                 let waiter = cycle[*at].waiter;
-                (self.is_distributed(waiter), self.youth(waiter))
+                (self.is_distributed(waiter), self.start_order(waiter))
             })
             .unwrap_or(0);
         let turned = cycle[first..].iter().chain(&cycle[..first]);

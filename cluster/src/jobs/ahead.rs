@@ -3,12 +3,12 @@
 use super::{IndexBuild, Job, JobId, JobKind, Jobs, Present, Redistribution};
 use crate::{PartitionNumber, TableId};
 
-/// A sharded table as a job names it.
+/// A reference from a job to a sharded table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Named<'a> {
-    /// By its id.
+    /// The table's id.
     Table(TableId),
-    /// By one of its indexes, qualified and quoted.
+    /// One of the table's indexes, qualified and quoted.
     Index(&'a str),
 }
 
@@ -17,16 +17,16 @@ pub enum Named<'a> {
 pub struct Member {
     /// The table.
     pub table: TableId,
-    /// Its group.
+    /// The table's group.
     pub group: TableId,
 }
 
-/// What a job works at, as far as others must keep away from it.
+/// The objects that a job needs for itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
     /// The place of a partition of a group.
     Place(TableId, PartitionNumber),
-    /// Its replicas.
+    /// The replicas of a partition of a group.
     Replicas(TableId, PartitionNumber),
     /// Indexes of a table, on all nodes.
     Indexes(Member),
@@ -34,12 +34,11 @@ enum Work {
     Group(TableId),
 }
 
-/// The job that has to end before this one begins. An index build and a move of the
-/// same colocation group: the index would be missing where the partition arrives, and
-/// be made there while everybody waits. Tables that get other partitions, and anything else that is
-/// done with partitions or indexes of their group. Two jobs about indexes of one table: one
-/// would find what the other has half-made. Two moves of one partition. The older job goes first, so that none
-/// waits in a circle, and what cleans up waits for nobody; `find` looks a table up.
+/// Returns the job that must end before `job` begins; `find` looks a table up. An index build conflicts with a move in
+/// the same colocation group, since the missing index would be built on the destination while everybody waits. A
+/// redistribution conflicts with other work on the partitions or indexes of its group. Two index jobs on one table
+/// conflict, since one would find the other's unfinished work; so do two moves of one partition. The older job goes
+/// first, which prevents cycles. A job that is cleaning up never waits.
 pub fn ahead_of(
     job: &Job,
     jobs: &Jobs,
@@ -79,8 +78,8 @@ fn work_of(kind: &JobKind, find: &impl Fn(Named<'_>) -> Option<Member>) -> Optio
     }
 }
 
-/// Moves of different partitions go on beside each other, and a group whose tables get other partitions has
-/// replicas meanwhile.
+/// Moves of different partitions run concurrently, and a group whose tables get other partitions has replicas
+/// meanwhile.
 fn collides(one: Work, other: Work) -> bool {
     use Work::{Group, Indexes, Place, Replicas};
     match (one, other) {

@@ -28,20 +28,20 @@ pub enum JobCommand {
     /// A node takes the job over from the attempt that it knows; answers the
     /// new attempt.
     Claim {
-        /// Which.
+        /// The job.
         job: JobId,
-        /// Who.
+        /// The node that claims the job.
         node: NodeId,
         /// The attempt that is to end.
         after: u64,
         /// The proposer's clock.
         at: i64,
     },
-    /// The driver keeps where it is.
+    /// The driver saves its progress.
     Save {
-        /// Which.
+        /// The job.
         job: JobId,
-        /// The driver's.
+        /// The driver's attempt number.
         attempt: u64,
         /// As in [`super::Job::state`].
         state: String,
@@ -50,56 +50,56 @@ pub enum JobCommand {
     },
     /// The driver gives nodes something to do; answers the round.
     Assign {
-        /// Which.
+        /// The job.
         job: JobId,
-        /// The driver's.
+        /// The driver's attempt number.
         attempt: u64,
-        /// In place of all tasks before.
+        /// The tasks, which replace all earlier ones.
         tasks: BTreeMap<NodeId, String>,
     },
-    /// A node tells how far its task is.
+    /// A node reports the progress of its task.
     Report {
-        /// Which.
+        /// The job.
         job: JobId,
-        /// The task's.
+        /// The round of tasks.
         round: u64,
-        /// Who.
+        /// The reporting node.
         node: NodeId,
-        /// How far.
+        /// The task's progress.
         status: TaskStatus,
         /// As in [`super::Task::detail`].
         detail: String,
     },
-    /// The driver cannot go on: from here on the job cleans up.
+    /// The driver cannot continue: from here on the job cleans up.
     Fail {
-        /// Which.
+        /// The job.
         job: JobId,
-        /// The driver's.
+        /// The driver's attempt number.
         attempt: u64,
-        /// Why.
+        /// The error message.
         message: String,
     },
-    /// The driver is through: with the work, or with cleaning up.
+    /// The driver has finished the work or the cleanup.
     Finish {
-        /// Which.
+        /// The job.
         job: JobId,
-        /// The driver's.
+        /// The driver's attempt number.
         attempt: u64,
         /// What was left out; empty if nothing.
         left_out: String,
         /// The proposer's clock.
         at: i64,
     },
-    /// Somebody wants the job to stop. Whoever works at it loses its attempt.
+    /// Cancels a job, which invalidates its driver's attempt.
     Cancel {
-        /// Which.
+        /// The job.
         job: JobId,
         /// The proposer's clock.
         at: i64,
     },
-    /// Somebody wants the job to be tried again.
+    /// Runs an ended job again.
     Resume {
-        /// Which.
+        /// The job.
         job: JobId,
     },
 }
@@ -110,17 +110,17 @@ pub enum JobCommand {
 pub enum JobAnswer {
     /// The job exists.
     Submitted {
-        /// Its id.
+        /// The job's id.
         id: JobId,
     },
     /// The node drives the job.
     Claimed {
-        /// Under this number.
+        /// The driver's attempt number.
         attempt: u64,
     },
     /// The nodes have their tasks.
     Assigned {
-        /// Under this number.
+        /// The round of tasks.
         round: u64,
     },
 }
@@ -132,29 +132,29 @@ pub enum JobRefusal {
     /// There is no such job, or it ended long ago.
     #[error("job {id} does not exist")]
     Unknown {
-        /// What was asked for.
+        /// The job.
         id: JobId,
     },
     /// The attempt or the round was replaced.
     #[error("job {id} was taken over or canceled")]
     Outdated {
-        /// Which.
+        /// The job.
         id: JobId,
     },
     /// Nothing can be done with a job that is over, except resuming it.
     #[error("job {id} is over: {}", .status.as_str())]
     Over {
-        /// Which.
+        /// The job.
         id: JobId,
-        /// How it ended.
+        /// How the job ended.
         status: JobStatus,
     },
     /// Only what failed, was canceled or left something out can be resumed.
     #[error("job {id} cannot be resumed: {}", .status.as_str())]
     NotResumable {
-        /// Which.
+        /// The job.
         id: JobId,
-        /// How it stands.
+        /// The job's status.
         status: JobStatus,
     },
 }

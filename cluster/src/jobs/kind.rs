@@ -4,9 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, PartitionNumber, TableId};
 
-/// What a job is to do. Variants are only ever added: an old log must replay
-/// under a new version. What each does is in a file of its own under
-/// `pg_ext/src/jobs`.
+/// What a job is to do. Variants are only ever added: an old log must replay under a new version. What each does is in
+/// a file of its own under `pg_ext/src/operations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobKind {
@@ -14,56 +13,56 @@ pub enum JobKind {
     CreateIndex(IndexBuild),
     /// REINDEX CONCURRENTLY of a sharded table, or of one of its indexes.
     Reindex {
-        /// Which table.
+        /// The table.
         table: TableId,
-        /// Its name when the job was submitted, for people.
+        /// The table's name when the job was submitted, for display.
         relation: String,
         /// The index, qualified; all of the table if none.
         index: Option<String>,
     },
     /// DROP INDEX CONCURRENTLY of a sharded table's index.
     DropIndex {
-        /// Qualified and quoted.
+        /// The index, qualified and quoted.
         index: String,
     },
     /// CREATE TABLESPACE on every node.
     CreateTablespace {
-        /// Its name.
+        /// The tablespace's name.
         name: String,
         /// The role that is to own it.
         owner: String,
-        /// With `{rgid}` where the node's id is to stand.
+        /// The directory, with `{rgid}` in place of the node's id.
         location: String,
-        /// Its options as elements of a WITH list.
+        /// The tablespace's options as elements of a WITH list.
         options: Vec<String>,
     },
     /// DROP TABLESPACE on every node.
     DropTablespace {
-        /// Its name.
+        /// The tablespace's name.
         name: String,
     },
     /// Moves a partition of a colocation group to another node.
     MovePartition {
-        /// What people call it: the leaf of one table of the group.
+        /// The name for display: that of the leaf of one table of the group.
         part_name: String,
-        /// The group.
+        /// The colocation group.
         group: TableId,
-        /// Of every table of the group.
+        /// The partition number, the same in every table of the group.
         partition: PartitionNumber,
-        /// Where it is.
+        /// The node that holds the partition.
         source: NodeId,
-        /// Where it goes.
+        /// The node that receives the partition.
         destination: NodeId,
     },
-    /// Moves partitions so that nodes hold alike, or some hold none.
+    /// Moves partitions to balance the nodes, or to drain some of them.
     Rebalance(RebalanceGoal),
     /// Gives a partition of a colocation group a replica on another node.
     CreateReplica {
-        /// What people call it: the leaf of one table of the group.
+        /// The name for display: that of the leaf of one table of the group.
         part_name: String,
-        /// The group.
+        /// The colocation group.
         group: TableId,
-        /// Of every table of the group.
+        /// The partition number, the same in every table of the group.
         partition: PartitionNumber,
         /// Where the partition is.
         source: NodeId,
@@ -73,28 +72,28 @@ pub enum JobKind {
         #[serde(default)]
         is_by_hand: bool,
     },
-    /// Has the partitions of a node that is down go on from their replicas.
+    /// Failover: promotes the replicas of the partitions of a node that is down.
     ReplaceNode {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
-    /// The same for one that is there.
+    /// Switchover: promotes the replicas of the partitions of a running node.
     RelieveNode {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// Takes an empty node out of the cluster.
     RemoveNode {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
-        /// Even if it holds partitions, which are lost.
+        /// Remove the node even if it holds partitions, which are lost.
         force: bool,
     },
     /// Makes a table of one node a sharded one.
     DistributeTable {
         /// The node that holds it.
         node: NodeId,
-        /// Qualified and quoted.
+        /// The table, qualified and quoted.
         relation: String,
         /// The distribution columns, as a list.
         columns: String,
@@ -105,17 +104,17 @@ pub enum JobKind {
     },
     /// Brings a partition of a colocation group to a node, where it stays.
     PinPartition {
-        /// What people call it: the leaf of one table of the group.
+        /// The name for display: that of the leaf of one table of the group.
         part_name: String,
-        /// The group.
+        /// The colocation group.
         group: TableId,
-        /// Of every table of the group.
+        /// The partition number, the same in every table of the group.
         partition: PartitionNumber,
-        /// Where it stays.
+        /// The node that the partition is pinned to.
         node: NodeId,
         /// Whether only pinned partitions may be there.
         is_alone: bool,
-        /// The same two of the pin that it had, for a cancel.
+        /// The `node` and `is_alone` of the previous pin, for when the job is canceled.
         before: Option<(NodeId, bool)>,
     },
     /// Marks one instant in the WAL of all nodes.
@@ -127,43 +126,43 @@ pub enum JobKind {
 /// What becomes of a sharded table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redistribution {
-    /// Which.
+    /// The table.
     pub table: Present,
-    /// What it becomes.
+    /// What a rebuilt table becomes.
     pub goal: Goal,
-    /// Its name when that was asked for, for people.
+    /// The table's name when the job was submitted, for display.
     pub relation: String,
     /// Other distribution columns, as a list.
     pub distributed_by: Option<String>,
     /// Another number of partitions.
     pub num_parts: Option<i32>,
-    /// The table to whose partitions its own come.
+    /// The table to colocate with.
     pub colocate_with: Option<String>,
     /// How many replicas each partition is to have.
     pub replicas: Option<i32>,
 }
 
-/// A table that is to be made anew.
+/// A table that is to be rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Present {
-    /// A sharded one.
+    /// A sharded table.
     Sharded(TableId),
-    /// An ordinary one of a node, by its OID there.
+    /// An ordinary table of a node, by its OID there.
     Ordinary(NodeId, u32),
 }
 
-/// What it becomes.
+/// What a rebuilt table becomes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Goal {
     /// A sharded table, as the options say.
     Sharded,
-    /// The same with a partition in two halves, the second one perhaps on another node.
+    /// A sharded table with one partition split in two, the second half perhaps on another node.
     Split(PartitionNumber, Option<NodeId>),
-    /// The same with a partition and its other half as one.
+    /// A sharded table with one partition merged with its other half.
     Merged(PartitionNumber),
-    /// The same with one more unique index.
+    /// A sharded table with one more unique index.
     Indexed(IndexBuild),
     /// A replicated table.
     Replicated,
@@ -172,13 +171,13 @@ pub enum Goal {
 }
 
 impl Redistribution {
-    /// Without options.
+    /// Creates a redistribution without options.
     pub fn new(table: Present, relation: String, goal: Goal) -> Redistribution {
         let (distributed_by, num_parts, colocate_with, replicas) = (None, None, None, None);
         Redistribution { table, goal, relation, distributed_by, num_parts, colocate_with, replicas }
     }
 
-    /// The node that has to do it, if one alone has the present table or the new one.
+    /// The node that has to do it, if one alone has the current table or the new one.
     pub fn node(&self) -> Option<NodeId> {
         match (self.table, &self.goal) {
             (Present::Ordinary(node, _), _) | (_, &Goal::Ordinary(node)) => Some(node),
@@ -209,31 +208,31 @@ impl Redistribution {
 pub struct RebalanceGoal {
     /// Only this colocation group; all if none.
     pub group: Option<TableId>,
-    /// Bytes are to be alike, not the number of partitions.
+    /// Balance bytes instead of the number of partitions.
     pub by_size: bool,
     /// Nodes that are to hold nothing.
     pub without: Vec<NodeId>,
-    /// Partitions of other nodes move, too, so that all hold alike.
+    /// Partitions of other nodes move, too, so that all are balanced.
     pub evens_out: bool,
 }
 
 /// An index as the statement described it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexBuild {
-    /// Of which table.
+    /// The indexed table.
     pub table: TableId,
-    /// Its name when the job was submitted, for people.
+    /// The table's name when the job was submitted, for display.
     pub relation: String,
-    /// Without it PostgreSQL chooses one.
+    /// The index's name; PostgreSQL chooses one if it is `None`.
     pub name: Option<String>,
-    /// Whether it is unique.
+    /// Whether the index is unique.
     pub is_unique: bool,
-    /// From USING on, every name qualified.
+    /// The definition from USING on, every name qualified.
     pub definition: String,
 }
 
 impl JobKind {
-    /// Whether it changes what users have defined, and not merely where and how that is stored.
+    /// Whether the job changes what users have defined, and not merely where and how that is stored.
     pub fn changes_definitions(&self) -> bool {
         match self {
             JobKind::CreateIndex(_)

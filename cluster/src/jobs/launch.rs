@@ -7,14 +7,14 @@ use crate::NodeId;
 /// A worker's part in a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// It drives the job.
+    /// The worker drives the job.
     Driver {
-        /// As the log gave it.
+        /// The driver's attempt number.
         attempt: u64,
     },
-    /// It does this node's task.
+    /// The worker does this node's task.
     Task {
-        /// As the log gave it.
+        /// The round of tasks.
         round: u64,
     },
 }
@@ -28,9 +28,9 @@ impl Role {
 /// A worker of this node that has not ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Running {
-    /// At which job.
+    /// The worker's job.
     pub job: JobId,
-    /// As what.
+    /// The worker's role in the job.
     pub role: Role,
 }
 
@@ -39,7 +39,7 @@ pub struct Running {
 pub enum Action {
     /// Propose to drive the job in place of an attempt.
     Claim {
-        /// Which.
+        /// The job.
         job: JobId,
         /// The attempt that is to end.
         after: u64,
@@ -52,11 +52,11 @@ pub enum Action {
 
 /// What a node sees.
 pub struct Outlook<'a> {
-    /// Itself.
+    /// This node.
     pub me: NodeId,
-    /// The metadata's.
+    /// The jobs in the metadata log.
     pub jobs: &'a Jobs,
-    /// Its workers.
+    /// This node's workers.
     pub running: &'a [Running],
     /// Members, in ascending order, without those that it cannot reach.
     pub reachable: &'a [NodeId],
@@ -110,8 +110,8 @@ pub fn decide(outlook: &Outlook<'_>) -> Vec<Action> {
     actions
 }
 
-/// Which worker is to end if none is free for `wanted`: a driver that only waits
-/// meanwhile, and goes on where it was when its job is claimed anew.
+/// Which worker is to end if none is free for `wanted`: a driver that only waits meanwhile, and continues where it was
+/// when its job is claimed again.
 pub fn makes_room(outlook: &Outlook<'_>, wanted: Running) -> Option<Running> {
     let job_of = |worker: &Running| outlook.jobs.get(worker.job);
     let has_tasks = |job: &Job| job.tasks.values().any(|task| !task.status.is_over());
@@ -139,14 +139,14 @@ fn only_waits(job: &Job) -> bool {
     )
 }
 
-/// Those that are driven may all wait for an older one: that has to find a place.
+/// Whether this node may drive `job`, too. The oldest job always fits, since all driven jobs may be waiting for it.
 fn has_room(outlook: &Outlook<'_>, driven: &[JobId], job: &Job) -> bool {
     let is_oldest = driven.iter().all(|id| job.id < *id);
     outlook.max_driven > 0 && (driven.len() < outlook.max_driven || is_oldest || only_waits(job))
 }
 
-/// A driver's worker is started together with its claim; one that the log
-/// names without a worker was lost, so the job is claimed anew.
+/// A driver's worker is started together with its claim; one that the log names without a worker was lost, so the job
+/// is claimed again.
 fn is_mine_to_claim(outlook: &Outlook<'_>, job: &Job) -> bool {
     let stands_for = job.driver.unwrap_or(job.home);
     if stands_for == outlook.me {

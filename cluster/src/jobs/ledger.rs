@@ -19,7 +19,7 @@ use crate::{NodeId, TableId};
 pub struct Jobs {
     jobs: BTreeMap<JobId, Job>,
     last_id: u64,
-    /// Made by a job on every node, so DROP TABLESPACE is one, too.
+    /// The tablespaces that a job created on every node. Dropping one of them is a job, too.
     tablespaces: BTreeSet<String>,
 }
 
@@ -74,7 +74,7 @@ impl Jobs {
     }
 
     /// Counts the jobs up to one that a database knows as ended, as far as this copy of the log lacks them.
-    pub(crate) fn go_on_after(&mut self, job: JobId) {
+    pub(crate) fn advance_past(&mut self, job: JobId) {
         self.last_id = self.last_id.max(job.0);
     }
 
@@ -87,11 +87,11 @@ impl Jobs {
             let kind = JobKind::Redistribute(wanted);
             let job = submitted(id, format!("restored {id}"), kind, owner.to_owned(), home, 0);
             self.jobs.insert(id, Job { ending: Some(Ending::Canceled), ..job });
-            self.go_on_after(id);
+            self.advance_past(id);
         }
     }
 
-    /// Cancels the jobs that must not go on from a copy of the log that may be older than the databases. They may
+    /// Cancels the jobs that must not continue from a copy of the log that may be older than the databases. They may
     /// have ended or begun again since, and their names may mean other objects by now.
     pub(crate) fn cancel_unrepeatable(&mut self) {
         let is_unrepeatable = |kind: &JobKind| {
@@ -187,7 +187,7 @@ impl Jobs {
                 job.driver = None;
                 job.ended_at = Some(at);
                 let (kind, status) = (job.kind.clone(), job.status);
-                self.note_effect(&kind, status);
+                self.record_effect(&kind, status);
                 self.forget_old(limits.ended_jobs);
                 Ok(None)
             }
@@ -242,7 +242,7 @@ impl Jobs {
         Ok(job)
     }
 
-    fn note_effect(&mut self, kind: &JobKind, status: JobStatus) {
+    fn record_effect(&mut self, kind: &JobKind, status: JobStatus) {
         if status != JobStatus::Success {
             return;
         }
@@ -267,7 +267,7 @@ impl Jobs {
 }
 
 impl Job {
-    /// Whoever is at a task finds it gone.
+    /// Revokes the unfinished tasks by beginning a new round.
     fn void_tasks(&mut self) {
         self.round += 1;
         self.tasks.retain(|_, task| task.status.is_over());

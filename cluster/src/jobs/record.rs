@@ -19,7 +19,7 @@ impl fmt::Display for JobId {
     }
 }
 
-/// Where a job stands, in pg_shardman's words.
+/// The status of a job, in pg_shardman's words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobStatus {
@@ -29,9 +29,9 @@ pub enum JobStatus {
     InProgress,
     /// Everything was done.
     Success,
-    /// It went to its end, but something was left out: `message` says what.
+    /// The job went to its end, but something was left out: `message` says what.
     Done,
-    /// It could not be done, and what it had made is gone again.
+    /// The job could not be done, and what it had made is gone again.
     Failed,
     /// Somebody asked for it to stop, and what it had made is gone again.
     Canceled,
@@ -60,9 +60,9 @@ impl JobStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ending {
-    /// It failed, for the reason in `message`.
+    /// The job failed, for the reason in `message`.
     Failed,
-    /// Somebody asked for it.
+    /// The job was canceled.
     Canceled,
 }
 
@@ -76,7 +76,7 @@ pub enum TaskStatus {
     InProgress,
     /// Done.
     Done,
-    /// It could not be done: the detail says why.
+    /// The task could not be done: the detail says why.
     Failed,
 }
 
@@ -100,11 +100,11 @@ impl TaskStatus {
 /// What one node is to do for a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// For the job's kind to read.
+    /// The task's description, which the job's kind interprets.
     pub what: String,
-    /// How far it is.
+    /// The task's progress.
     pub status: TaskStatus,
-    /// For people; why, if it failed.
+    /// A message for display; the reason if the task failed.
     pub detail: String,
 }
 
@@ -112,30 +112,29 @@ pub struct Task {
 /// of the node that proposed the change: for people, nothing is decided by them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// Given by the log.
+    /// The id that the log assigned.
     pub id: JobId,
-    /// Drawn by who submitted it: a proposal that is repeated makes no second
-    /// job.
+    /// A key chosen by the submitter: a proposal that is repeated makes no second job.
     pub key: String,
-    /// What it is to do.
+    /// What the job is to do.
     pub kind: JobKind,
-    /// The role that submitted it and whose rights it has.
+    /// The role that submitted it and whose privileges it has.
     pub owner: String,
-    /// The node that is to drive it as long as it is there.
+    /// The node that drives the job while it is reachable.
     pub home: NodeId,
-    /// Where it stands.
+    /// The job's status.
     pub status: JobStatus,
     /// Set while it only cleans up.
     pub ending: Option<Ending>,
     /// What went wrong last.
     pub message: String,
-    /// Who drives it; none before the first claim and after a cancel.
+    /// Who drives the job; none before the first claim and after a cancel.
     pub driver: Option<NodeId>,
     /// How often it was claimed or revoked.
     pub attempt: u64,
-    /// For the job's kind to read; empty at first.
+    /// The saved progress, which the job's kind interprets; empty at first.
     pub state: String,
-    /// The number of the present tasks.
+    /// The number of the current tasks.
     pub round: u64,
     /// What nodes do now or did last.
     pub tasks: BTreeMap<NodeId, Task>,

@@ -1,4 +1,4 @@
-//! Jobs that come by themselves.
+//! Scheduling of automatic jobs.
 
 use super::{Job, JobKind, JobStatus, Jobs};
 use crate::{PartitionNumber, TableId};
@@ -6,7 +6,7 @@ use crate::{PartitionNumber, TableId};
 /// Replicas that are made at the same time.
 const REPLICAS_AT_ONCE: usize = 2;
 /// A replica that could not be made is tried again after this time, in microseconds.
-const REPLICA_AGAIN: i64 = 30_000_000;
+const REPLICA_RETRY_MICROS: i64 = 30_000_000;
 
 /// The key of the restore point that is due `now`, if one is to be created every `interval`;
 /// both in microseconds, counted from the beginning of 1970. All nodes submit it under the
@@ -37,7 +37,7 @@ pub fn may_make_replica(jobs: &Jobs, group: TableId, partition: PartitionNumber,
         _ => false,
     };
     jobs.all().filter(is_about_it).all(|job| match job.status {
-        JobStatus::Failed => job.ended_at.is_some_and(|at| at + REPLICA_AGAIN < now),
+        JobStatus::Failed => job.ended_at.is_some_and(|at| at + REPLICA_RETRY_MICROS < now),
         status => status.is_over(),
     })
 }
@@ -79,7 +79,7 @@ mod tests {
         let left_out = String::new();
         let finish = JobCommand::Finish { job, attempt: 1, left_out, at: 10 };
         jobs.apply_as_usual(finish).expect("accepted");
-        assert!(!is_due(&jobs, 11) && is_due(&jobs, 11 + REPLICA_AGAIN));
+        assert!(!is_due(&jobs, 11) && is_due(&jobs, 11 + REPLICA_RETRY_MICROS));
     }
 
     #[test]

@@ -25,13 +25,13 @@ pub enum MetadataCommand {
     CreateCluster {
         /// Drawn by the node that creates the cluster.
         cluster_id: ClusterId,
-        /// Its record, active from the start.
+        /// The node's record, active from the start.
         first: NodeRecord,
-        /// In force as long as there is the cluster.
+        /// The limits for the lifetime of the cluster.
         #[serde(default)]
         limits: LogLimits,
     },
-    /// The first entry of a log that begins anew: everything is as this says.
+    /// The first entry of a restored log, with the whole state.
     Restore(Box<Decided>),
     /// Admits a node in state joining; the outcome carries its id.
     AddNode {
@@ -51,30 +51,30 @@ pub enum MetadataCommand {
     },
     /// The node holds the schema and serves from now on.
     ActivateNode {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
-    /// The node is no member any more. Its id is not given again.
+    /// The node is no longer a member. Its id is not given again.
     RemoveNode {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// Hands out the next values of a sequence: never the same ones again,
     /// unless it cycles or is set back. A sequence that was never asked about
     /// stands at its first value.
     TakeSequenceBlock {
-        /// Which.
+        /// The sequence.
         sequence: SequenceId,
-        /// As the asking node has it.
+        /// The sequence's parameters on the requesting node.
         bounds: SequenceBounds,
         /// How many values at most.
         count: u32,
     },
     /// Puts a sequence elsewhere and hands out the values from there.
     SetSequence {
-        /// Which.
+        /// The sequence.
         sequence: SequenceId,
-        /// As the asking node has it.
+        /// The sequence's parameters on the requesting node.
         bounds: SequenceBounds,
         /// The next value to be given; none if it is at its end.
         next: Option<i64>,
@@ -84,64 +84,63 @@ pub enum MetadataCommand {
     /// The node got the schema from the holder of this token and serves from
     /// now on. Refused if the schema may have changed meanwhile.
     AdmitNode {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
         /// The token under which the schema was copied.
         token: TokenId,
     },
-    /// A majority cannot reach an active node: changes of the schema go on
-    /// without it, and what it holds is void.
+    /// A majority cannot reach an active node: schema changes continue without it, and what it holds is void.
     MarkDown {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// A node that was down is back.
     ReturnNode {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
-        /// What it has applied; it must be everything.
+        /// What the node has applied; it must be everything.
         position: DdlPosition,
     },
     /// The node is reached elsewhere from now on.
     SetAddress {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
         /// As in [`NodeRecord::connstr`].
         connstr: String,
     },
-    /// The node's server is being stopped in order: nothing more is committed there.
+    /// The node's server is being shut down cleanly: nothing more is committed there.
     NoteStop {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
-        /// The life that ends.
+        /// The incarnation that ends.
         #[serde(rename = "life")]
         incarnation: Incarnation,
         /// How far its WAL has come.
         written: WalPosition,
     },
-    /// An operator has decided that a copy takes a node's place, whatever it lacks.
+    /// An operator lets a restored server replace a node, whatever data it lacks.
     AcceptCopy {
-        /// Which node.
+        /// The node concerned.
         node: NodeId,
-        /// The present life of the copy's server.
+        /// The current incarnation of the restored server.
         #[serde(rename = "life")]
         incarnation: Incarnation,
     },
-    /// A server with a copy of the node's data directory takes the node's place, if it
-    /// lacks nothing or was accepted. It has to catch up like a node that was down.
+    /// A server with a copy of the node's data directory replaces the node, if it lacks nothing or was accepted. It has
+    /// to catch up like a node that was down.
     TakeBack(Claim),
     /// About the standby of a node.
     Standby {
-        /// Which node.
+        /// The node concerned.
         node: NodeId,
-        /// What about it.
+        /// The change to apply.
         command: StandbyCommand,
     },
     /// About replicas of a node's partitions.
     Replicas {
-        /// Which node.
+        /// The node concerned.
         node: NodeId,
-        /// What about them.
+        /// The change to apply.
         command: ReplicaCommand,
     },
     /// Changes of the schema.
@@ -153,7 +152,7 @@ pub enum MetadataCommand {
     /// What a node's server is: another data directory and PostgreSQL version than before after
     /// `pg_upgrade`.
     NoteServer {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
         /// As in [`NodeRecord::system_identifier`].
         system_identifier: SystemIdentifier,
@@ -162,7 +161,7 @@ pub enum MetadataCommand {
     },
     /// All members can read entries of this version.
     RaiseVersion {
-        /// Without effect if the log has a later one.
+        /// The new version; ignored if the log has a later one.
         to: LogVersion,
     },
 }
@@ -180,7 +179,7 @@ pub enum Outcome {
     },
     /// What a job's command answered.
     Job(JobAnswer),
-    /// These values of a sequence are the asker's.
+    /// These values of a sequence are the requester's.
     SequenceBlock(SequenceBlock),
     /// Nothing changed, for this reason.
     Refused(Refusal),
@@ -223,60 +222,60 @@ pub enum Refusal {
     /// No such member.
     #[error("node {id} does not exist")]
     UnknownNode {
-        /// What was asked for.
+        /// The node.
         id: NodeId,
     },
-    /// A later life of its server has begun.
+    /// A later incarnation of its server has begun.
     #[error("a later start of the server of node {id} is known")]
     #[serde(rename = "earlier_life")]
     EarlierIncarnation {
-        /// Which.
+        /// The node.
         id: NodeId,
     },
-    /// The node's place is not given to a copy that may lack something.
+    /// A restored server that may lack data cannot replace the node.
     #[error("the data directory of node {id} comes from a copy: {lack}")]
     Incomplete {
-        /// Which node.
+        /// The node concerned.
         id: NodeId,
-        /// What it lacks.
+        /// What the copy lacks.
         lack: Lack,
     },
-    /// It has none, or another one.
+    /// The node has no standby, or a different one.
     #[error("node {id} has no such standby")]
     NoStandby {
-        /// Which node.
+        /// The node concerned.
         id: NodeId,
     },
-    /// The node's last commits may be missing there.
+    /// The node's last commits may be missing on its standby.
     #[error("the standby of node {id} is not in sync")]
     StandbyBehind {
-        /// Which node.
+        /// The node concerned.
         id: NodeId,
     },
-    /// Other nodes go on with its partitions.
+    /// The node is failing over to its replicas.
     #[error("replicas take over the partitions of node {id}")]
     TakenOver {
-        /// Which node.
+        /// The node concerned.
         id: NodeId,
     },
     /// No value of the sequence is left.
     #[error("the sequence is at its end")]
     SequenceExhausted,
-    /// It is not in the state that the command is about.
+    /// The node is not in the state that the command requires.
     #[error("node {id} is not {wanted}")]
     NotInState {
-        /// Which.
+        /// The node.
         id: NodeId,
         /// The state it should be in.
         wanted: NodeState,
     },
-    /// About the schema.
+    /// A [`DdlCommand`] was refused.
     #[error(transparent)]
     Ddl(#[from] DdlRefusal),
     /// A job's command was refused.
     #[error(transparent)]
     Job(JobRefusal),
-    /// About row logs.
+    /// A [`RowLogCommand`] was refused.
     #[error(transparent)]
     RowLog(RowLogRefusal),
 }

@@ -14,9 +14,9 @@ use crate::row_log::{ClusterState, RowLogs};
 /// users and hold rows, while the metadata is looked at as a whole and copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
-    /// Shared with whoever looks at it.
+    /// The metadata, shared with its readers.
     pub metadata: Arc<Metadata>,
-    /// Not shared.
+    /// The row logs, which are not shared.
     #[serde(default)]
     pub row_logs: RowLogs,
 }

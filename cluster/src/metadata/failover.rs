@@ -51,7 +51,7 @@ impl Metadata {
 
     /// Whether a failover of the node has begun and not ended. The node cannot return meanwhile.
     pub fn is_failing_over(&self, id: NodeId) -> bool {
-        self.replica_nodes(id).is_some_and(|holders| holders.are_taking_over)
+        self.replica_nodes(id).is_some_and(|replicas| replicas.are_taking_over)
     }
 
     /// The nodes whose replicas of the node's partitions are in sync.
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn a_copy_of_the_failed_node_does_not_stop_a_failover_whose_outcome_is_recorded() {
         let mut metadata = failing_over();
-        metadata.doubt_replicas(FAILED);
+        metadata.mark_replicas_out_of_sync(FAILED);
         assert_eq!(metadata.in_sync_replica_nodes(FAILED), [TARGET]);
     }
 

@@ -4,7 +4,7 @@ use super::{Metadata, MetadataCommand, NodeRecord, NodeState};
 use crate::log_limits::LogLimits;
 use crate::{ClusterId, NodeId, SystemIdentifier};
 
-/// Node 1 has founded it.
+/// The metadata of a cluster that node 1 has just created.
 pub fn founded() -> Metadata {
     let mut metadata = Metadata::default();
     let first = NodeRecord {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, SystemIdentifier};
 
-/// Where a node stands in its life as a member.
+/// The membership state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
@@ -49,14 +49,14 @@ impl NodeState {
 /// One row of `shardman.nodes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Given by the log.
+    /// The id that the log assigned.
     pub id: NodeId,
-    /// Unique in the cluster; shown in messages and EXPLAIN.
+    /// A name that is unique in the cluster; shown in messages and EXPLAIN.
     pub name: String,
     /// libpq keywords `host`, `port` and `dbname` only: no user, no secret.
     pub connstr: String,
-    /// Of the data directory that joined.
+    /// The system identifier of the data directory that joined.
     pub system_identifier: SystemIdentifier,
-    /// Where it stands.
+    /// The membership state of a node.
     pub state: NodeState,
 }

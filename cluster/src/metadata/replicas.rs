@@ -1,8 +1,8 @@
 //! Nodes that have replicas of a node's partitions, as the metadata log knows them.
 //!
-//! Those *in sync* have every change of these partitions that the node has acknowledged: it waits
-//! for them with each commit, and goes on without one only after the log has noted that. So they
-//! may go on in the place of a node that is down.
+//! Replica nodes *in sync* have every change of these partitions that the node has acknowledged: it waits for them at
+//! each commit, and continues without one only after the log has recorded that. So their replicas may be promoted when
+//! the node is down.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use super::{FailoverOutcome, Metadata, NodeState, Outcome, Refusal};
 use crate::NodeId;
 use crate::txn::Incarnation;
 
-/// Those with replicas of one node's partitions.
+/// The replica nodes of one node's partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaNodes {
-    /// The node waits for these with each commit.
+    /// The replica nodes that each commit waits for.
     pub in_sync: BTreeSet<NodeId>,
-    /// Of the last note about that.
+    /// The number of the last report that set `in_sync`.
     pub note: u64,
-    /// The node's partitions are about to go on from their replicas.
+    /// Whether a failover to these nodes is in progress.
     pub are_taking_over: bool,
 }
 
@@ -27,18 +27,17 @@ pub struct ReplicaNodes {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaCommand {
-    /// The node waits for these from now on, and for no others.
+    /// Reports which replica nodes the node's commits wait for from now on.
     NoteSync {
-        /// Of the node's server.
+        /// The incarnation of the node's server.
         #[serde(rename = "life")]
         incarnation: Incarnation,
-        /// As in [`ReplicaHolders::in_sync`].
+        /// As in [`ReplicaNodes::in_sync`].
         in_sync: BTreeSet<NodeId>,
-        /// Notes are numbered: one that was under way for long changes nothing after a later one.
+        /// The report's number, so that a delayed report cannot override a later one.
         note: u64,
     },
-    /// The node is down, and its partitions go on from their replicas. It does not come back
-    /// before that is done.
+    /// Begins the failover of a node that is down. The node cannot return before it ends.
     BeginTakeover,
     /// Settles the transactions that the node has coordinated. Accepted only during its failover.
     RecordOutcome(FailoverOutcome),
@@ -47,18 +46,18 @@ pub enum ReplicaCommand {
 }
 
 impl Metadata {
-    /// Those with replicas of the node's partitions.
+    /// The replica nodes of one node's partitions.
     pub fn replica_nodes(&self, id: NodeId) -> Option<&ReplicaNodes> {
         self.replica_nodes.get(&id)
     }
 
-    /// Whether others go on in the node's place by themselves when it is down.
+    /// Whether the node fails over automatically when it is down.
     pub fn is_replaceable(&self, id: NodeId) -> bool {
         self.has_standby_in_sync(id)
-            || self.replica_nodes(id).is_some_and(|holders| !holders.in_sync.is_empty())
+            || self.replica_nodes(id).is_some_and(|replicas| !replicas.in_sync.is_empty())
     }
 
-    /// Whether the node's partitions are to go on from their replicas: nothing else takes its place.
+    /// Whether the node must fail over to its replicas: it is down and has no standby in sync.
     pub fn needs_takeover(&self, id: NodeId) -> bool {
         let is_down = self.node(id).is_some_and(|member| member.state == NodeState::Down);
         is_down && self.is_replaceable(id) && !self.has_standby_in_sync(id)
@@ -77,12 +76,12 @@ impl Metadata {
                 if self.incarnation_of(id) != Some(incarnation) {
                     return Err(Refusal::EarlierIncarnation { id });
                 }
-                let holders = self.replica_nodes.entry(id).or_default();
-                if holders.are_taking_over {
+                let replicas = self.replica_nodes.entry(id).or_default();
+                if replicas.are_taking_over {
                     return Err(Refusal::TakenOver { id });
                 }
-                if note > holders.note {
-                    (holders.in_sync, holders.note) = (in_sync, note);
+                if note > replicas.note {
+                    (replicas.in_sync, replicas.note) = (in_sync, note);
                 }
             }
             ReplicaCommand::BeginTakeover => {
@@ -93,29 +92,30 @@ impl Metadata {
             }
             ReplicaCommand::RecordOutcome(outcome) => self.record_outcome(id, outcome)?,
             ReplicaCommand::EndTakeover => {
-                let holders = self.replica_nodes.entry(id).or_default();
-                holders.are_taking_over = false;
-                holders.in_sync.clear();
+                let replicas = self.replica_nodes.entry(id).or_default();
+                replicas.are_taking_over = false;
+                replicas.in_sync.clear();
             }
         }
         Ok(Outcome::Applied)
     }
 
-    /// Another server has the node's place: it may lack replicas, and nobody receives from it.
-    pub(super) fn doubt_replicas(&mut self, id: NodeId) {
+    /// Marks replicas of and on a node as out of sync when its server is replaced: the new one may lack them, and
+    /// streams to nobody.
+    pub(super) fn mark_replicas_out_of_sync(&mut self, id: NodeId) {
         // Once participants follow the outcome of a failover, only the replicas agree with them.
         let must_fail_over = self.is_failing_over(id) && self.failover_outcome(id).is_some();
-        if !must_fail_over && let Some(holders) = self.replica_nodes.get_mut(&id) {
-            holders.in_sync.clear();
+        if !must_fail_over && let Some(replicas) = self.replica_nodes.get_mut(&id) {
+            replicas.in_sync.clear();
         }
-        for holders in self.replica_nodes.values_mut() {
-            holders.in_sync.remove(&id);
+        for replicas in self.replica_nodes.values_mut() {
+            replicas.in_sync.remove(&id);
         }
     }
 
-    /// The node is no member any more.
+    /// Forgets the replicas of and on a removed node.
     pub(super) fn forget_replicas(&mut self, id: NodeId) {
-        self.doubt_replicas(id);
+        self.mark_replicas_out_of_sync(id);
         self.replica_nodes.remove(&id);
     }
 }
@@ -128,7 +128,7 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    /// A cluster whose first node is in its life 10.
+    /// A cluster whose first node is in its incarnation 10.
     fn cluster() -> Metadata {
         let mut metadata = founded();
         metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
@@ -185,10 +185,10 @@ mod tests {
     fn a_copy_of_a_data_directory_holds_no_replica_in_sync() {
         let mut metadata = cluster();
         tell(&mut metadata, note(10, 1, &[2, 3]));
-        metadata.doubt_replicas(NodeId(2));
-        let holders = metadata.replica_nodes(NODE).expect("there are some");
-        assert_eq!(holders.in_sync, BTreeSet::from([NodeId(3)]));
-        metadata.doubt_replicas(NODE);
+        metadata.mark_replicas_out_of_sync(NodeId(2));
+        let replicas = metadata.replica_nodes(NODE).expect("there are some");
+        assert_eq!(replicas.in_sync, BTreeSet::from([NodeId(3)]));
+        metadata.mark_replicas_out_of_sync(NODE);
         assert!(!metadata.is_replaceable(NODE));
     }
 }

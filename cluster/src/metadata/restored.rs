@@ -1,5 +1,5 @@
-//! The state with which a metadata log begins anew, if the old one is lost or older than
-//! the databases: what a copy of it says, brought up to what the databases know.
+//! The state with which a metadata log restarts, if the old one is lost or older than the databases: what a copy of it
+//! says, brought up to what the databases know.
 
 use std::collections::BTreeMap;
 
@@ -19,19 +19,19 @@ pub struct Survivor {
     pub cluster_id: ClusterId,
     /// Which node it is.
     pub node: NodeId,
-    /// Of its data directory.
+    /// The system identifier of its data directory.
     pub system_identifier: SystemIdentifier,
-    /// The changes of the schema that it has applied.
+    /// The schema changes that it has applied.
     pub schema: DdlPosition,
     /// How far it has applied row logs.
     pub row_logs: Vec<(RowLogId, RowLogPosition)>,
-    /// Its blocks of sequences: what they count through, and where the next one that is
-    /// free for sure begins, if there is one.
+    /// The server's blocks of sequences: what they count through, and where the next one that is free for sure begins,
+    /// if there is one.
     pub sequences: Vec<(SequenceId, SequenceBounds, Option<i64>)>,
     /// The nodes that its database lists as down.
     #[serde(default)]
     pub down: Vec<NodeId>,
-    /// Those that it lists as joining.
+    /// The nodes that its database lists as joining.
     #[serde(default)]
     pub joining: Vec<NodeId>,
     /// The row logs of its tables.
@@ -43,11 +43,11 @@ pub struct Survivor {
     /// The jobs whose new tables are in its database, each with the role that owns these.
     #[serde(default)]
     pub redistributions: Vec<(JobId, String)>,
-    /// Its copy of the log, and how far that goes.
+    /// The server's copy of the log, and how far that goes.
     pub log: Option<(LogIndex, Decided)>,
 }
 
-/// Why a log cannot begin anew.
+/// Why the metadata log cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Unrestorable {
     /// Nobody has a copy that can be read.
@@ -56,25 +56,25 @@ pub enum Unrestorable {
     /// Two servers are one node.
     #[error("two of the servers are node {node}")]
     Twice {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// A server of another cluster.
     #[error("the server of node {node} belongs to another cluster")]
     OtherCluster {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
-    /// A node that is not said to be lost.
+    /// A node's server is missing and was not declared lost.
     #[error("the server of node {node} is missing")]
     Missing {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
-    /// What was decided between the two is nowhere any more.
+    /// A node lacks schema changes that no copy of the log has.
     #[error("node {node} lacks changes of the schema that others have")]
     Behind {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
 }
@@ -104,7 +104,7 @@ pub fn restore(
         if let Some((server, _)) = servers.iter().find(|(server, _)| is_behind(server)) {
             return Err(Unrestorable::Behind { node: server.node });
         }
-        metadata.ddl.go_on_after(schema);
+        metadata.ddl.advance_past(schema);
     }
     let behind = behind(metadata, servers, &joining);
     metadata.jobs.cancel_unrepeatable();
@@ -140,7 +140,7 @@ pub fn restore(
             decided.row_logs.add_if_missing(*log);
         }
         for (log, position) in &server.row_logs {
-            decided.row_logs.go_on_after(*log, *position);
+            decided.row_logs.advance_past(*log, *position);
         }
     }
     let is_there = |id| servers.iter().any(|(server, _)| server.node == id);
@@ -160,8 +160,8 @@ pub fn restore(
     metadata.standbys.clear();
     // Replicas of lost nodes are all that is left of their partitions: the failover promotes them.
     metadata.replica_nodes.retain(|id, _| !is_there(*id));
-    for holders in metadata.replica_nodes.values_mut() {
-        holders.in_sync.retain(|id| is_there(*id));
+    for replicas in metadata.replica_nodes.values_mut() {
+        replicas.in_sync.retain(|id| is_there(*id));
     }
     metadata.forget_outcomes_of_active_nodes();
     metadata.epoch += 1;
@@ -188,7 +188,7 @@ fn add_later_jobs(metadata: &mut Metadata, servers: &[(Survivor, String)]) {
         metadata.jobs.cancel_unknown_redistribution(job, owner, home);
     }
     for job in servers().filter_map(|server| server.last_job) {
-        metadata.jobs.go_on_after(job);
+        metadata.jobs.advance_past(job);
     }
 }
 
@@ -197,7 +197,7 @@ fn add_later_jobs(metadata: &mut Metadata, servers: &[(Survivor, String)]) {
 fn behind(metadata: &Metadata, servers: &[(Survivor, String)], joining: &[NodeId]) -> Vec<NodeId> {
     let is = |node, state| metadata.node(node).is_some_and(|it| it.state == state);
     let servers = || servers.iter().map(|(server, _)| server);
-    let holders = || {
+    let data_nodes = || {
         servers().filter(|server| {
             !is(server.node, NodeState::Witness) && !joining.contains(&server.node)
         })
@@ -205,9 +205,9 @@ fn behind(metadata: &Metadata, servers: &[(Survivor, String)], joining: &[NodeId
     let was_down = |node: &NodeId| {
         is(*node, NodeState::Down) || servers().any(|server| server.down.contains(node))
     };
-    let mut behind: Vec<_> = holders().map(|server| server.node).filter(was_down).collect();
-    if behind.len() == holders().count() {
-        let newest = holders().max_by_key(|server| {
+    let mut behind: Vec<_> = data_nodes().map(|server| server.node).filter(was_down).collect();
+    if behind.len() == data_nodes().count() {
+        let newest = data_nodes().max_by_key(|server| {
             (is(server.node, NodeState::Active), server.log.as_ref().map(|(index, _)| *index))
         });
         behind.retain(|node| Some(*node) != newest.map(|server| server.node));

@@ -87,7 +87,7 @@ fn the_first_to_commit_wins() {
     assert_eq!(append(&mut logs, 1, footprint(0, &[1, 2])), Ok(1));
     assert_eq!(append(&mut logs, 2, footprint(0, &[3])), Ok(2));
     assert_eq!(append(&mut logs, 3, footprint(0, &[2, 4])), Err(conflict(1)));
-    // Who has seen it may go on from there.
+    // Who has seen it may continue from there.
     assert_eq!(append(&mut logs, 3, footprint(1, &[2, 4])), Ok(3));
 }
 
@@ -291,7 +291,7 @@ fn a_large_entry_comes_in_pieces_and_is_refused_if_one_is_missing() {
         logs.get(LOG).unwrap().entry(RowLogPosition(1)).unwrap().part.changes.0.clone()
     };
     assert_eq!(changes(&logs), [1, 1, 2, 2, 7, 7, 7]);
-    // Told again.
+    // Repeated.
     assert_eq!(append_as(&mut logs, of_pieces(1, 2)), Ok(1));
     let lost = Err(RowLogRefusal::PiecesLost);
     assert_eq!(logs.apply(bring(2, 1, 0), &metadata(3)).map(drop), lost.clone().map(drop));

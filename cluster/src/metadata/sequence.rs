@@ -3,27 +3,27 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// What a sequence counts through, as its nodes have it in their catalogues.
+/// A sequence's parameters, as its nodes have it in their catalogues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequenceBounds {
     /// The first value of all.
     pub first: i64,
-    /// Never 0.
+    /// The step between values; never 0.
     pub increment: i64,
     /// The smallest value.
     pub min: i64,
     /// The largest value.
     pub max: i64,
-    /// Whether it begins again at its end.
+    /// Whether the sequence begins again at its end.
     pub cycle: bool,
 }
 
 /// Values for one node alone: `first`, `first + increment`, …
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequenceBlock {
-    /// The first of them.
+    /// The block's first value.
     pub first: i64,
-    /// How many; 0 only as the answer to a set sequence that is at its end.
+    /// The number of values; 0 only as the answer to a set sequence that is at its end.
     pub count: u32,
 }
 
@@ -93,7 +93,7 @@ impl SequenceBounds {
 }
 
 impl SequencePosition {
-    /// Where a sequence stands that nobody has asked about yet.
+    /// The position of an unused sequence.
     pub fn at_start(bounds: &SequenceBounds) -> Self {
         SequencePosition(Some(bounds.first))
     }
@@ -103,7 +103,7 @@ impl SequencePosition {
         self.0 = next;
     }
 
-    /// Goes on from `next`, unless it stands behind that already; `None` is the end.
+    /// Advances to `next`, unless the position is already past it; `None` is the end.
     pub fn raise(&mut self, bounds: &SequenceBounds, next: Option<i64>) {
         let is_behind =
             |next: i64, at: i64| if bounds.increment > 0 { at < next } else { at > next };

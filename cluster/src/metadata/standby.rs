@@ -1,8 +1,7 @@
 //! The standbys of nodes, as the metadata log knows them.
 //!
-//! A standby *in sync* has everything that its node has acknowledged: the node waits for it
-//! with each commit, and goes on without it only after the log has noted that. So the
-//! standby may take the node's place by itself.
+//! A standby *in sync* has everything that its node has acknowledged: the node waits for it with each commit, and
+//! continues without it only after the log has recorded that. So the standby may be promoted automatically.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +20,9 @@ pub struct Standby {
     pub name: String,
     /// Whether the node waits for it with each commit.
     pub is_in_sync: bool,
-    /// Of the last note about that.
+    /// The number of the last report that set `is_in_sync`.
     pub note: u64,
-    /// What the library there can read of the log, as far as the node has told.
+    /// The log version that the standby's library can read, as last reported by the node.
     #[serde(default = "first_with_standbys")]
     pub reads: LogVersion,
 }
@@ -36,36 +35,36 @@ fn first_with_standbys() -> LogVersion {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StandbyCommand {
-    /// It has one, or another one than before.
+    /// Adds or replaces the node's standby.
     Add {
         /// As in [`Standby::connstr`].
         connstr: String,
         /// As in [`Standby::name`].
         name: String,
     },
-    /// It has none any more.
+    /// Removes the node's standby.
     Remove,
-    /// The node waits for it from now on, or goes on without it.
+    /// Reports whether the node's commits wait for the standby from now on.
     NoteSync {
-        /// Of the node's server.
+        /// The incarnation of the node's server.
         #[serde(rename = "life")]
         incarnation: Incarnation,
-        /// Which standby.
+        /// The standby's name.
         name: String,
         /// As in [`Standby::is_in_sync`].
         is_in_sync: bool,
-        /// Notes are numbered: one that was under way for long changes nothing after a later one.
+        /// The report's number, so that a delayed report cannot override a later one.
         note: u64,
         /// As in [`Standby::reads`].
         #[serde(default = "first_with_standbys")]
         reads: LogVersion,
     },
-    /// The standby takes the place of its node, which is down.
+    /// Promotes the standby of a node that is down.
     TakePlace {
-        /// That its server will live once it is promoted.
+        /// The incarnation that the standby will have once it is promoted.
         #[serde(rename = "life")]
         incarnation: Incarnation,
-        /// Which standby.
+        /// The standby's name.
         name: String,
     },
 }
@@ -81,7 +80,7 @@ impl Metadata {
         &self.standbys
     }
 
-    /// Whether a standby takes the node's place by itself when it is down.
+    /// Whether the node fails over to its standby automatically when it is down.
     pub fn has_standby_in_sync(&self, id: NodeId) -> bool {
         self.standbys.get(&id).is_some_and(|standby| standby.is_in_sync)
     }
@@ -119,15 +118,14 @@ impl Metadata {
                 }
             }
             StandbyCommand::TakePlace { incarnation, name } => {
-                self.take_place(id, incarnation, &name)?
+                self.promote_standby(id, incarnation, &name)?
             }
         }
         Ok(Outcome::Applied)
     }
 
-    /// The node's server is of an earlier life from now on, and the standby's is a copy that
-    /// lacks nothing.
-    fn take_place(
+    /// Fences the node's server as an earlier incarnation, and accepts the standby's as complete.
+    fn promote_standby(
         &mut self,
         id: NodeId,
         incarnation: Incarnation,
@@ -151,15 +149,16 @@ impl Metadata {
         }
         member.connstr.clone_from(&standby.connstr);
         self.standbys.remove(&id);
-        self.doubt_replicas(id);
+        self.mark_replicas_out_of_sync(id);
         self.incarnations.insert(id, incarnation);
         self.stopped.remove(&id);
         self.accepted.insert(id, incarnation);
         Ok(())
     }
 
-    /// Another server has the node's place, or the node is reached elsewhere.
-    pub(super) fn doubt_standby(&mut self, id: NodeId) {
+    /// Marks the standby as out of sync, or forgets it if it became the node, after the node's server or address
+    /// changed.
+    pub(super) fn mark_standby_out_of_sync(&mut self, id: NodeId) {
         let address = self.nodes.get(&id).map(|member| &member.connstr);
         self.standbys.retain(|of, standby| *of != id || Some(&standby.connstr) != address);
         if let Some(standby) = self.standbys.get_mut(&id) {
@@ -177,7 +176,7 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    /// A cluster of one node, in its life 10.
+    /// A cluster of one node, in its incarnation 10.
     fn cluster() -> Metadata {
         let mut metadata = founded();
         metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
@@ -200,7 +199,7 @@ mod tests {
         StandbyCommand::NoteSync { incarnation, name, is_in_sync, note: number, reads }
     }
 
-    fn take_place(incarnation: u64, name: &str) -> StandbyCommand {
+    fn promote_standby(incarnation: u64, name: &str) -> StandbyCommand {
         StandbyCommand::TakePlace { incarnation: Incarnation(incarnation), name: name.into() }
     }
 
@@ -210,12 +209,12 @@ mod tests {
         tell(&mut metadata, add("host=two"));
         tell(&mut metadata, note(1, true));
         let active = Refusal::NotInState { id: NODE, wanted: NodeState::Down };
-        assert_eq!(tell(&mut metadata, take_place(20, "s")), Outcome::Refused(active));
+        assert_eq!(tell(&mut metadata, promote_standby(20, "s")), Outcome::Refused(active));
         metadata.apply(MetadataCommand::MarkDown { node: NODE });
         let stranger = Outcome::Refused(Refusal::NoStandby { id: NODE });
-        assert_eq!(tell(&mut metadata, take_place(20, "t")), stranger);
+        assert_eq!(tell(&mut metadata, promote_standby(20, "t")), stranger);
         for _ in 0..2 {
-            assert_eq!(tell(&mut metadata, take_place(20, "s")), Outcome::Applied);
+            assert_eq!(tell(&mut metadata, promote_standby(20, "s")), Outcome::Applied);
         }
         assert_eq!(metadata.node(NODE).map(|it| it.connstr.as_str()), Some("host=two"));
         assert_eq!(metadata.standby_of(NODE), None);
@@ -236,7 +235,7 @@ mod tests {
         assert_eq!(tell(&mut metadata, note(2, true)), Outcome::Applied, "it comes late");
         metadata.apply(MetadataCommand::MarkDown { node: NODE });
         let behind = Outcome::Refused(Refusal::StandbyBehind { id: NODE });
-        assert_eq!(tell(&mut metadata, take_place(20, "s")), behind);
+        assert_eq!(tell(&mut metadata, promote_standby(20, "s")), behind);
     }
 
     #[test]
@@ -272,7 +271,7 @@ mod tests {
         tell(&mut metadata, add("host=two"));
         tell(&mut metadata, note(1, true));
         metadata.apply(MetadataCommand::MarkDown { node: NODE });
-        tell(&mut metadata, take_place(20, "s"));
+        tell(&mut metadata, promote_standby(20, "s"));
         let claim = Claim { node: NODE, incarnation: Incarnation(21), left: Vec::new() };
         let lack = Lack::Unknown { copied: None };
         let refused = Outcome::Refused(Refusal::Incomplete { id: NODE, lack });

@@ -37,28 +37,27 @@ pub struct Metadata {
     /// How far each sequence has been handed out.
     #[serde(default)]
     pub(super) sequences: BTreeMap<SequenceId, SequencePosition>,
-    /// The last start of each member's server that it has told of.
+    /// The last incarnation that each member has reported.
     #[serde(default)]
     #[serde(rename = "lives")]
     pub(super) incarnations: BTreeMap<NodeId, Incarnation>,
-    /// Where the WAL of those ended whose servers were stopped in order and have not been
-    /// started since.
+    /// The end of the WAL of each node that was shut down cleanly and has not started since.
     #[serde(default)]
     pub(super) stopped: BTreeMap<NodeId, WalPosition>,
-    /// PostgreSQL's major versions there, as far as the nodes have told.
+    /// The major version of PostgreSQL that each node has reported.
     #[serde(default)]
     majors: BTreeMap<NodeId, u32>,
-    /// Copies that an operator has accepted, by the lives of their servers.
+    /// The incarnations of the restored servers that an operator has accepted.
     #[serde(default)]
     pub(super) accepted: BTreeMap<NodeId, Incarnation>,
-    /// Those that nodes have.
+    /// The standby of each node that has one.
     #[serde(default)]
     pub(super) standbys: BTreeMap<NodeId, Standby>,
-    /// Those that have replicas of nodes' partitions.
+    /// The replica nodes of each node.
     #[serde(default)]
     #[serde(rename = "replica_holders")]
     pub(super) replica_nodes: BTreeMap<NodeId, ReplicaNodes>,
-    /// By failed node, until it is active again.
+    /// The failover outcome of each failed node, until it is active again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) failover_outcomes: BTreeMap<NodeId, FailoverOutcome>,
     #[serde(default)]
@@ -120,36 +119,33 @@ impl Metadata {
         id < self.next_node_id && !self.nodes.contains_key(&id)
     }
 
-    /// One more with each change of the set of active nodes: who writes to all of
-    /// them says with it which ones he means.
+    /// Counts the changes of the set of active nodes. A writer to all of them uses it to say which set it means.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The last life that a member has begun, as far as it has told.
+    /// The last incarnation that a member has reported.
     pub fn incarnation_of(&self, id: NodeId) -> Option<Incarnation> {
         self.incarnations.get(&id).copied()
     }
 
-    /// Whether the log knows this of the node's server.
+    /// Whether the log knows this system identifier and major version of the node's server.
     pub fn knows_server(&self, id: NodeId, system: SystemIdentifier, major: u32) -> bool {
         self.majors.get(&id) == Some(&major)
             && self.node(id).is_some_and(|node| node.system_identifier == system)
     }
 
-    /// Whether the member's server has said that it is being stopped, and has not begun
-    /// another life since.
+    /// Whether the member's server has said that it is being stopped, and has not begun another incarnation since.
     pub fn has_stopped(&self, id: NodeId) -> bool {
         self.stopped.contains_key(&id)
     }
 
-    /// Whether there are notes about the end of the member's last life, which the beginning
-    /// of one takes away.
+    /// Whether a shutdown or an accepted restored server is recorded for the member. A new incarnation clears both.
     pub fn has_end_of(&self, id: NodeId) -> bool {
         self.has_stopped(id) || self.accepted.contains_key(&id)
     }
 
-    /// What a copy may lack; nothing if it may take its node's place.
+    /// What a restored server may lack; `None` if it may replace its node.
     pub fn lacks(&self, claim: &Claim) -> Option<Lack> {
         if self.accepted.get(&claim.node) == Some(&claim.incarnation) {
             return None;
@@ -222,7 +218,7 @@ impl Metadata {
             MetadataCommand::ReturnNode { node, position } => self.return_node(node, position),
             MetadataCommand::SetAddress { node, connstr } => self.set_address(node, connstr),
             MetadataCommand::NoteStop { node, incarnation, written } => {
-                self.note_stop(node, incarnation, written)
+                self.record_stop(node, incarnation, written)
             }
             MetadataCommand::AcceptCopy { node, incarnation } => {
                 self.accept_copy(node, incarnation)
@@ -238,7 +234,7 @@ impl Metadata {
                     .into())
             }
             MetadataCommand::Ddl(command) => {
-                let members = self.holders_of_the_schema();
+                let members = self.members_with_schema();
                 let answer = self.ddl.apply(command, &members);
                 answer
                     .map(|answer| answer.map_or(Outcome::Applied, Outcome::Ddl))
@@ -248,7 +244,7 @@ impl Metadata {
             // Their rows are kept apart: see `Decided`.
             MetadataCommand::RowLog(_) => Ok(Outcome::Applied),
             MetadataCommand::NoteServer { node, system_identifier, major } => {
-                self.note_server(node, system_identifier, major)
+                self.record_server(node, system_identifier, major)
             }
             MetadataCommand::RaiseVersion { to } => {
                 self.version = self.version.max(to);
@@ -258,7 +254,7 @@ impl Metadata {
         applied.unwrap_or_else(Outcome::Refused)
     }
 
-    /// Lives only grow: an earlier one is a server that should be gone.
+    /// Incarnations only grow: an earlier one is a server that should be gone.
     fn begin_incarnation(
         &mut self,
         id: NodeId,
@@ -272,18 +268,18 @@ impl Metadata {
             return Err(Refusal::EarlierIncarnation { id });
         }
         *known = incarnation;
-        self.forget_copies(id);
+        self.forget_incarnation_end(id);
         self.ddl.begin_incarnation(id, incarnation);
         Ok(Outcome::Applied)
     }
 
-    /// What was known of the end of a life ends with the next.
-    fn forget_copies(&mut self, id: NodeId) {
+    /// Forgets what was recorded about the end of the node's last incarnation.
+    fn forget_incarnation_end(&mut self, id: NodeId) {
         self.stopped.remove(&id);
         self.accepted.remove(&id);
     }
 
-    fn note_stop(
+    fn record_stop(
         &mut self,
         id: NodeId,
         incarnation: Incarnation,
@@ -296,7 +292,7 @@ impl Metadata {
         Ok(Outcome::Applied)
     }
 
-    fn note_server(
+    fn record_server(
         &mut self,
         id: NodeId,
         system_identifier: SystemIdentifier,
@@ -308,8 +304,8 @@ impl Metadata {
         Ok(Outcome::Applied)
     }
 
-    /// While the servers are upgraded one by one. Definitions of one major version may mean
-    /// nothing, or something else, to another.
+    /// Whether the nodes run different major versions, as they do while the servers are upgraded one by one.
+    /// Definitions of one major version may mean nothing, or something else, to another.
     fn has_several_majors(&self) -> bool {
         let first = self.majors.values().next();
         self.majors.values().any(|major| Some(major) != first)
@@ -337,10 +333,10 @@ impl Metadata {
             return Err(Refusal::Incomplete { id, lack });
         }
         member.state = NodeState::Down;
-        // From now on the server that had the place is of an earlier life.
+        // From now on the server that had the place is of an earlier incarnation.
         self.incarnations.insert(id, incarnation);
-        self.doubt_standby(id);
-        self.doubt_replicas(id);
+        self.mark_standby_out_of_sync(id);
+        self.mark_replicas_out_of_sync(id);
         self.ddl.revoke_of(id);
         Ok(Outcome::Applied)
     }
@@ -398,7 +394,7 @@ impl Metadata {
         }
         let member = self.nodes.get_mut(&id).ok_or(Refusal::UnknownNode { id })?;
         member.connstr = connstr;
-        self.doubt_standby(id);
+        self.mark_standby_out_of_sync(id);
         Ok(Outcome::Applied)
     }
 
@@ -436,7 +432,7 @@ impl Metadata {
         Outcome::SequenceBlock(block.unwrap_or(SequenceBlock { first: bounds.first, count: 0 }))
     }
 
-    /// Goes on behind a value that may have been given: `next` is free, if there is one.
+    /// Advances a sequence past the values that may have been used; `next` is the first free one, if any.
     pub(super) fn raise_sequence(
         &mut self,
         sequence: SequenceId,
@@ -453,8 +449,8 @@ impl Metadata {
         self.majors.remove(&id);
         self.standbys.remove(&id);
         self.forget_replicas(id);
-        self.forget_copies(id);
-        let members = self.holders_of_the_schema();
+        self.forget_incarnation_end(id);
+        let members = self.members_with_schema();
         self.ddl.forget(id, &members);
         Ok(Outcome::Applied)
     }
@@ -484,7 +480,7 @@ impl Metadata {
         if member.state != NodeState::Down {
             return Err(Refusal::NotInState { id, wanted: NodeState::Down });
         }
-        if self.replica_nodes.get(&id).is_some_and(|holders| holders.are_taking_over) {
+        if self.replica_nodes.get(&id).is_some_and(|replicas| replicas.are_taking_over) {
             return Err(Refusal::TakenOver { id });
         }
         if position < self.ddl.tail().position {
@@ -494,8 +490,8 @@ impl Metadata {
         Ok(Outcome::Applied)
     }
 
-    /// Those that entries are kept for, up or down.
-    fn holders_of_the_schema(&self) -> Vec<NodeId> {
+    /// The members that have the schema, up or down. Entries are kept for them.
+    fn members_with_schema(&self) -> Vec<NodeId> {
         let members = self.nodes.values().filter(|member| member.state.holds_schema());
         members.map(|member| member.id).collect()
     }

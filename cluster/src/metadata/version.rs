@@ -1,8 +1,7 @@
 //! Which entries the log may carry.
 //!
-//! Nodes get a new version of the library one after the other, and one that finds an entry of a
-//! kind that it does not know cannot go on. So new kinds wait: the log says what all members can
-//! read, and nobody proposes anything else.
+//! Nodes get a new version of the library one after the other, and one that finds an entry of a kind that it does not
+//! know cannot continue. So new kinds wait: the log says what all members can read, and nobody proposes anything else.
 
 use std::fmt;
 
@@ -18,13 +17,13 @@ use crate::jobs::{JobCommand, JobKind};
 #[serde(transparent)]
 pub struct LogVersion(pub u32);
 
-/// Which can read version 1, 2, …
+/// The first release that can read version 1, 2, …
 const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 impl LogVersion {
-    /// Of release 0.1.0, which does not tell.
+    /// The version of release 0.1.0, which does not report one.
     pub const FIRST: LogVersion = LogVersion(1);
-    /// Of this library.
+    /// The version of this library.
     pub const OURS: LogVersion = LogVersion(RELEASES.len() as u32);
 
     /// The first release that can read it.
@@ -40,7 +39,7 @@ impl LogVersion {
     }
 }
 
-/// A log or a peer that does not tell is of release 0.1.0.
+/// A log or a peer that reports no version is of release 0.1.0.
 impl Default for LogVersion {
     fn default() -> Self {
         LogVersion::FIRST
@@ -117,8 +116,7 @@ impl MetadataCommand {
 }
 
 impl Metadata {
-    /// What every member can read, and every standby that may become one; none while one of them
-    /// has not told.
+    /// The highest version that every member and every standby can read; `None` while one has not reported its own.
     pub fn readable_by_all(
         &self,
         version_of: impl Fn(NodeId) -> Option<LogVersion>,
@@ -136,7 +134,7 @@ mod tests {
     use crate::metadata::StandbyCommand;
     use crate::metadata::founded::founded;
 
-    /// Of nodes 1 and 2.
+    /// A cluster of nodes 1 and 2.
     fn cluster() -> Metadata {
         let mut metadata = founded();
         let (name, connstr) = (String::new(), "host=two".into());

@@ -1,5 +1,5 @@
-//! A rebalancing as it goes on: rounds of moves, each planned from where
-//! partitions are then, until nothing is left to move.
+//! A rebalancing in progress: rounds of moves, each planned from where partitions are then, until nothing is left
+//! to move.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use super::{PlannedMove, choose_next};
 use crate::jobs::{JobId, JobStatus};
 use crate::{PartitionNumber, TableId};
 
-/// So often a partition is tried whose moves fail.
+/// How often a failing move of a partition is attempted.
 const TRIES: usize = 3;
-/// So many plans are made at most: tables come and go meanwhile.
+/// The maximum number of plans, since tables are created and dropped meanwhile.
 const ROUNDS: u32 = 8;
 
 /// What was planned and tried. A job keeps it from one attempt to the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Campaign {
     rounds: u32,
-    /// Where the present round begins among `moves`.
+    /// Where the current round begins among `moves`.
     #[serde(default)]
     present: usize,
     moves: Vec<Try>,
@@ -42,14 +42,14 @@ pub enum CampaignStep {
     /// Make a plan from where partitions are now and give it to
     /// [`Campaign::take`]; after a pause, if moves have failed.
     Plan {
-        /// Whether some have.
+        /// Whether a move of the last round has failed.
         has_failed: bool,
     },
-    /// Begin these moves, each under its number, and tell [`Campaign::begun`].
+    /// Begin these moves, each under its number, and call [`Campaign::begun`].
     Begin(Vec<(usize, PlannedMove)>),
     /// Wait for a job to end.
     Wait,
-    /// It is over but for these, each with the job that tried it last.
+    /// The rebalancing is over. Lists the abandoned moves, each with the job that tried it last.
     Finish(Vec<(PlannedMove, Option<JobId>)>),
 }
 
@@ -114,7 +114,7 @@ impl Campaign {
         self.rounds == 0
     }
 
-    /// A job does the move of this number.
+    /// Records that `job` performs the move of this number.
     pub fn begun(&mut self, number: usize, job: JobId) {
         if let Some(one) = self.moves.get_mut(number) {
             one.job = Some(job);

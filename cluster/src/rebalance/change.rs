@@ -11,51 +11,51 @@ pub enum Change {
     Begin {
         /// The transaction.
         xid: u32,
-        /// Where its commit record is.
+        /// Where the transaction's commit record is.
         at: Lsn,
     },
-    /// The changes of a transaction follow that is prepared.
+    /// The changes of a prepared transaction follow.
     BeginPrepare,
-    /// They were all.
+    /// The end of a prepared transaction's changes.
     Prepare {
-        /// Where its record ends.
+        /// Where the transaction's record ends.
         end: Lsn,
         /// The transaction.
         gid: String,
     },
     /// A prepared transaction is committed.
     CommitPrepared {
-        /// Where its commit record is.
+        /// Where the transaction's commit record is.
         at: Lsn,
-        /// Where that ends.
+        /// Where the commit record ends.
         end: Lsn,
         /// The transaction.
         gid: String,
     },
     /// A prepared transaction is rolled back.
     RollbackPrepared {
-        /// Where its record ends.
+        /// Where the transaction's record ends.
         end: Lsn,
         /// The transaction.
         gid: String,
     },
-    /// They were all.
+    /// The end of a committed transaction's changes.
     Commit {
         /// Where the commit record ends.
         end: Lsn,
     },
-    /// What later messages name by number.
+    /// Describes a relation that later messages refer to by number.
     Relation(Relation),
     /// A new row.
     Insert {
-        /// Which relation.
+        /// The relation's number.
         relation: u32,
         /// The row.
         new: Tuple,
     },
     /// A changed row.
     Update {
-        /// Which relation.
+        /// The relation's number.
         relation: u32,
         /// The former row, or its key; absent if the key did not change.
         old: Option<Tuple>,
@@ -64,14 +64,14 @@ pub enum Change {
     },
     /// A row that is gone.
     Delete {
-        /// Which relation.
+        /// The relation's number.
         relation: u32,
         /// The row, or its key.
         old: Tuple,
     },
     /// All rows are gone.
     Truncate {
-        /// Which relations.
+        /// The relations' numbers.
         relations: Vec<u32>,
     },
     /// Something that changes no row.
@@ -81,24 +81,24 @@ pub enum Change {
 /// A relation as the source knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Relation {
-    /// Its number in other messages.
+    /// The relation's number in other messages.
     pub id: u32,
-    /// Its name.
+    /// The relation's name.
     pub name: String,
     /// Whether rows are told apart by all of their columns.
     pub is_full: bool,
     /// The copy is several tables; not part of the message.
     pub has_ranges: bool,
-    /// In the order of tuples: generated ones are there only if the source publishes them.
+    /// The columns in the order of tuples: generated ones are there only if the source publishes them.
     pub columns: Vec<Column>,
 }
 
-/// One of its columns.
+/// A column of a [`Relation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// Whether it tells rows apart.
+    /// Whether the column is part of the replica identity.
     pub is_key: bool,
     /// OID of its type; means something for built-in types only.
     pub type_oid: u32,
@@ -115,14 +115,14 @@ pub enum Value {
     Null,
     /// A long value that is stored apart and did not change.
     Unchanged,
-    /// As the type's output function prints it.
+    /// The value as the type's output function prints it.
     Text(String),
 }
 
 /// A row, or those of its columns that tell it from others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuple {
-    /// By the relation's columns.
+    /// One value for each column of the relation.
     pub values: Vec<Value>,
     /// Only key columns are filled.
     pub is_key: bool,

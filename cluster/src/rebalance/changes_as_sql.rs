@@ -20,7 +20,7 @@ const PLAINLY_EQUAL: [u32; 13] = [16, 17, 20, 21, 23, 25, 26, 1042, 1043, 1082, 
 /// One statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statement {
-    /// Its text.
+    /// The statement's text.
     pub sql: String,
     /// The name of the partition that it changes.
     pub relation: String,
@@ -36,14 +36,14 @@ pub struct Statement {
 pub struct DomainValue {
     /// The domain's OID on this node.
     pub domain: u32,
-    /// As the source has printed it; `None` for NULL.
+    /// The value as the source has printed it; `None` for NULL.
     pub text: Option<String>,
 }
 
 /// Turns messages into statements, in their order.
 #[derive(Debug)]
 pub struct ChangesAsSql {
-    /// Where the copies are.
+    /// The schema of the transfer targets.
     schema: &'static str,
     relations: HashMap<u32, Relation>,
     insert: Option<Insert>,
@@ -55,7 +55,7 @@ struct Insert {
     relation: u32,
     statement: Statement,
     rows: u64,
-    /// Of the values in it.
+    /// The total size of the values.
     bytes: usize,
 }
 
@@ -81,7 +81,7 @@ fn bytes_of(row: &Tuple) -> usize {
 }
 
 impl ChangesAsSql {
-    /// For copies in this schema.
+    /// Creates a converter for transfer targets in `schema`.
     pub fn within(schema: &'static str) -> Self {
         ChangesAsSql { schema, relations: HashMap::new(), insert: None }
     }
@@ -113,7 +113,7 @@ impl ChangesAsSql {
                 let sql = format!(
                     "DELETE FROM {} WHERE {}",
                     self.name(relation),
-                    which(relation, &old, &self.name(relation))?
+                    row_condition(relation, &old, &self.name(relation))?
                 );
                 ready.push(statement(relation, sql, Some(1)));
             }
@@ -132,7 +132,7 @@ impl ChangesAsSql {
         Ok(ready)
     }
 
-    /// The statement that would have taken more rows.
+    /// Returns the INSERT that is still collecting rows, if any.
     pub fn finish(&mut self) -> Option<Statement> {
         let Insert { statement, rows, .. } = self.insert.take()?;
         Some(Statement { rows: Some(rows), ..statement })
@@ -175,7 +175,7 @@ impl ChangesAsSql {
             return Ok(None);
         }
         let table = self.name(relation);
-        let which = which(relation, &old.unwrap_or(Tuple { is_key: true, ..new }), &table)?;
+        let which = row_condition(relation, &old.unwrap_or(Tuple { is_key: true, ..new }), &table)?;
         let sql = format!("UPDATE {table} SET {} WHERE {which}", assignments.join(", "));
         Ok(Some(Statement { parameters, ..statement(relation, sql, Some(1)) }))
     }
@@ -197,7 +197,7 @@ fn columns<'a>(
 
 /// The condition that finds one row: by its key, or the first of those that look
 /// the same.
-fn which(relation: &Relation, tuple: &Tuple, table: &str) -> Result<String, Malformed> {
+fn row_condition(relation: &Relation, tuple: &Tuple, table: &str) -> Result<String, Malformed> {
     let mut conditions = Vec::new();
     for (column, value) in columns(relation, tuple)? {
         if !column.is_key || *value == Value::Unchanged {

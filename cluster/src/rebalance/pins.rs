@@ -8,25 +8,25 @@ use crate::{NodeId, PartitionNumber, TableId};
 /// A partition of every table of a colocation group, and its place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pin {
-    /// The group.
+    /// The colocation group.
     pub group: TableId,
-    /// Its partition.
+    /// The partition number.
     pub partition: PartitionNumber,
-    /// Where it stays.
+    /// The node that the partition is pinned to.
     pub node: NodeId,
     /// Whether only pinned partitions may be there.
     pub is_alone: bool,
 }
 
-/// Those of the nodes that take partitions that are not pinned. All of them, if none would be left.
+/// The nodes that take partitions that are not pinned. All of them, if none would be left.
 pub fn open_nodes(pins: &[Pin], nodes: &[NodeId]) -> Vec<NodeId> {
     let is_taken = |node: &&NodeId| pins.iter().any(|pin| pin.is_alone && pin.node == **node);
     let open: Vec<_> = nodes.iter().filter(|node| !is_taken(node)).copied().collect();
     if open.is_empty() { nodes.to_vec() } else { open }
 }
 
-/// The moves after which pinned partitions are in their places, if these `stay`, and the nodes that
-/// take others hold alike of those.
+/// Plans the moves that bring pinned partitions to their nodes, if these `stay`, and balance the other partitions over
+/// the nodes that accept them.
 pub fn plan_around(
     pins: &[Pin],
     groups: &[Group],

@@ -1,4 +1,4 @@
-//! What to move so that nodes hold alike.
+//! Planning the moves that balance the nodes.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, PartitionNumber, TableId};
 
-/// What is to be alike.
+/// The quantity to balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Balance {
     /// The number of partitions of each group.
@@ -18,7 +18,7 @@ pub enum Balance {
 /// A colocation group as it is placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Which.
+    /// The group's id.
     pub id: TableId,
     /// Node and bytes of each partition, by its number.
     pub partitions: Vec<(NodeId, u64)>,
@@ -27,22 +27,21 @@ pub struct Group {
 /// One move of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedMove {
-    /// The group.
+    /// The colocation group.
     pub group: TableId,
-    /// Its partition.
+    /// The partition number.
     pub partition: PartitionNumber,
-    /// Where it is.
+    /// The node that holds the partition.
     pub source: NodeId,
-    /// Where it should be.
+    /// The node that receives the partition.
     pub destination: NodeId,
-    /// What travels.
+    /// The amount of data to copy.
     pub bytes: u64,
 }
 
-/// The moves after which the nodes `stay` hold alike and every other node holds
-/// nothing. No partition moves twice. By count the spread of each group is at
-/// most one, with no more moves than that takes; by size each move makes two
-/// nodes more alike. Empty if no node stays. `load` is what nodes hold besides, in bytes.
+/// The moves after which the nodes `stay` are balanced and every other node holds nothing. No partition moves twice. By
+/// count the spread of each group is at most one, with no more moves than that takes; by size each move makes two nodes
+/// more alike. Empty if no node stays. `load` is what nodes hold besides, in bytes.
 pub(super) fn plan(
     load: &BTreeMap<NodeId, u64>,
     groups: &[Group],
@@ -58,9 +57,8 @@ pub(super) fn plan(
     }
 }
 
-/// Which of the moves that wait to begin beside those that run: no node copies to
-/// or from another twice at a time, and no more than `most` go on. The order of the
-/// plan is kept as far as that goes.
+/// Chooses the waiting moves to start: one at a time for each source and destination, and `most` in all, including
+/// those that run. The plan's order is kept where possible.
 pub fn choose_next(
     waiting: &[PlannedMove],
     running: &[PlannedMove],
@@ -82,7 +80,7 @@ pub fn choose_next(
 }
 
 fn by_count(groups: &[Group], stay: &[NodeId]) -> Vec<PlannedMove> {
-    // Over all groups: it decides who gets the odd ones.
+    // The count over all groups decides which nodes get the remainder.
     let mut total: BTreeMap<NodeId, usize> = stay.iter().map(|node| (*node, 0)).collect();
     let mut moves = Vec::new();
     for group in groups {

@@ -15,19 +15,19 @@ pub struct Relocation {
     pub job: i64,
     /// The colocation group.
     pub group: TableId,
-    /// Of every table of the group.
+    /// The partition number, the same in every table of the group.
     pub partition: PartitionNumber,
-    /// Where it is.
+    /// The node that holds the partition.
     pub source: NodeId,
-    /// Where it goes.
+    /// The node that receives the partition.
     pub destination: NodeId,
-    /// It stays where it is, and the copy becomes a replica.
+    /// The partition stays where it is, and the copy becomes a replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays: bool,
 }
 
 impl Relocation {
-    /// Of the slot and of the publication on the source.
+    /// The name of the slot and of the publication on the source.
     pub fn name(&self) -> String {
         Self::name_of(self.place())
     }
@@ -42,7 +42,7 @@ impl Relocation {
         format!("{}{group}_{partition}", Self::PREFIX)
     }
 
-    /// The inverse; `None` for other names.
+    /// The inverse of [`Relocation::name_of`]; `None` for other names.
     pub fn place_of(name: &str) -> Option<(TableId, PartitionNumber)> {
         let (group, partition) = name.strip_prefix(Self::PREFIX)?.split_once('_')?;
         let place = (TableId(group.parse().ok()?), PartitionNumber(partition.parse().ok()?));

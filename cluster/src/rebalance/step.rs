@@ -1,8 +1,7 @@
 //! Which step of a move comes next.
 //!
-//! It follows from what is there, not from what somebody remembers to have done:
-//! so a move goes on after any crash, whoever drives it, and each step may be
-//! done twice.
+//! It follows from what is there, not from what somebody remembers to have done: so a move continues after any crash,
+//! whoever drives it, and each step may be done twice.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,11 +19,11 @@ pub struct ObservedSource {
 pub struct ObservedDestination {
     /// Tables to copy to.
     pub has_leaves: bool,
-    /// Their rows, as of the copy's snapshot at least.
+    /// Whether the tables have their rows, as of the copy's snapshot at least.
     pub is_copied: bool,
-    /// Their indexes and their check of the partition bound.
+    /// Whether the tables have their indexes and their check of the partition bound.
     pub is_indexed: bool,
-    /// They are a replica by now.
+    /// Whether the tables have become a replica.
     #[serde(default)]
     pub is_held: bool,
 }
@@ -36,16 +35,16 @@ pub struct Observed {
     pub is_registered: bool,
     /// The shard map has the partition on the destination.
     pub is_there: bool,
-    /// On the source.
+    /// The state of the source.
     pub source: ObservedSource,
-    /// On the destination.
+    /// The state of the destination.
     pub destination: ObservedDestination,
 }
 
 /// What is to be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Tell all nodes, which from then on refuse DDL on the tables.
+    /// Register the move on all nodes, which from then on refuse DDL on the tables.
     Register,
     /// Give the leaves a replica identity and a publication.
     Publish,
@@ -59,11 +58,11 @@ pub enum Step {
     Copy,
     /// Make indexes, check the rows.
     MakeIndexes,
-    /// Apply changes until few are left, then switch.
+    /// Apply changes until few are left, then cut over.
     CatchUp,
     /// Remove slot and publication.
     CleanUp,
-    /// Nothing.
+    /// The move is complete.
     Finish,
 }
 

@@ -17,16 +17,16 @@ const PIECE: usize = 1024 * 1024;
 pub struct Piece {
     /// Messages, for [`messages`].
     pub bytes: Vec<u8>,
-    /// Of the last piece: up to where the changes of the server are known with it.
+    /// In a unit's last piece, the position up to which the server's changes are then known.
     pub end: Option<Lsn>,
 }
 
 /// Makes pieces of messages.
 #[derive(Debug, Default)]
 pub struct Cutter {
-    /// As they were described last.
+    /// The latest Relation message of each relation.
     relations: HashMap<u32, Vec<u8>>,
-    /// Those that the present unit describes.
+    /// The relations that the current unit describes.
     described: BTreeSet<u32>,
     bytes: Vec<u8>,
     is_open: bool,

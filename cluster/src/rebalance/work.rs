@@ -10,27 +10,25 @@ use crate::ddl_log::DdlTail;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "move")]
 pub enum MoveCommand {
-    /// Every node: note the move, unless the partition is on the move or not on
-    /// its source.
+    /// Every node: record the move, unless the partition is on the move or not on its source.
     Register {
         /// The move.
         relocation: Relocation,
         /// The schema change that the node must have applied before.
         after: Option<DdlTail>,
     },
-    /// Every node: forget it.
+    /// Every node: forget the move.
     Forget(Relocation),
-    /// Every node: read the catalogs that the switch will use. Nobody waits for it yet.
+    /// Every node: read the catalogs that the cutover will use. Nobody waits for it yet.
     GetReady(Relocation),
-    /// Source and destination: keep others away from the tables.
+    /// Source and destination: lock the tables.
     Lock {
         /// The move.
         relocation: Relocation,
-        /// The bound of each wait, in milliseconds.
+        /// The timeout of each lock wait, in milliseconds.
         timeout_ms: u32,
     },
-    /// Every node: the shard map; source and destination: real and foreign leaf
-    /// change places.
+    /// The cutover: every node updates the shard map; source and destination swap local and remote partition.
     Switch(Relocation),
 }
 
@@ -42,26 +40,26 @@ pub enum MoveWork {
     ObserveSource(Relocation),
     /// Returns an [`ObservedDestination`](super::ObservedDestination).
     ObserveDestination(Relocation),
-    /// On the source.
+    /// On the source: creates the publication.
     Publish(Relocation),
-    /// On the source.
+    /// On the source: creates the replication slot.
     MakeSlot(Relocation),
     /// On the source: returns a [`SourceDescription`].
     Describe(Relocation),
-    /// On the destination.
+    /// On the destination: creates the transfer targets.
     MakeLeaves {
         /// The move.
         relocation: Relocation,
-        /// The source's.
+        /// The description of the source's leaves.
         description: SourceDescription,
     },
-    /// On the destination, as fast as its settings allow.
+    /// On the destination: copies the rows, as fast as its settings allow.
     Copy(Relocation),
-    /// On the destination.
+    /// On the destination: builds the indexes.
     MakeIndexes {
         /// The move.
         relocation: Relocation,
-        /// The source's.
+        /// The description of the source's leaves.
         description: SourceDescription,
     },
     /// On the destination: returns a [`CaughtUp`].
@@ -76,27 +74,27 @@ pub enum MoveWork {
     HoldersOfLocks(Relocation),
     /// On the source: returns the transactions that a slot waits for, a line each.
     OldTransactions,
-    /// On the destination.
+    /// On the destination: discards the copy.
     Discard(Relocation),
-    /// On the source and on the destination.
+    /// On the source and on the destination: removes what the move has left behind.
     CleanUp(Relocation),
     /// On the destination: returns the name of the stream that brings it the source's changes.
     NameStream(Relocation),
     /// On the source: there is to be a stream of this name.
     OpenStream {
-        /// Its name.
+        /// The stream's name.
         name: String,
     },
     /// On the source: it keeps changes for the stream.
     KeepChanges {
-        /// Its name.
+        /// The stream's name.
         name: String,
     },
-    /// On the source: keeps writers off until the transaction ends. Returns an [`Lsn`].
+    /// On the source: blocks writers until the transaction ends. Returns an [`Lsn`].
     Hold {
         /// The move.
         relocation: Relocation,
-        /// The bound of each wait, in milliseconds.
+        /// The timeout of each lock wait, in milliseconds.
         timeout_ms: u32,
     },
     /// On the destination: the copies are a replica.
@@ -115,7 +113,7 @@ pub enum MoveWork {
     },
     /// On the source: what it has decided as a coordinator, as JSON.
     Decisions,
-    /// On the destination: the source does.
+    /// On the destination: completes the replica, now that the source streams its changes.
     Complete {
         /// The move.
         relocation: Relocation,
@@ -124,14 +122,14 @@ pub enum MoveWork {
     },
     /// On the source: waits until nodes with replicas have received everything.
     WaitForHolders {
-        /// They.
+        /// The replica nodes.
         holders: Vec<NodeId>,
     },
-    /// Takes note of a step for who looks on. On the destination.
+    /// On the destination: records the current step, for monitoring.
     Note {
         /// The move.
         relocation: Relocation,
-        /// A word.
+        /// The step's name.
         phase: String,
     },
 }
@@ -139,20 +137,20 @@ pub enum MoveWork {
 /// What there is to move.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceDescription {
-    /// By table id.
+    /// The leaves, by table id.
     pub leaves: Vec<LeafDescription>,
 }
 
 /// One leaf.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeafDescription {
-    /// Its name.
+    /// The leaf's name.
     pub name: String,
-    /// Of its rows and TOAST.
+    /// The size of the leaf's rows and TOAST.
     pub bytes: i64,
-    /// As the planner believes; unknown before the first ANALYZE or VACUUM.
+    /// The planner's row estimate; unknown before the first ANALYZE or VACUUM.
     pub rows: Option<i64>,
-    /// Of the table itself, those of constraints first.
+    /// The indexes of the table itself, those of constraints first.
     pub indexes: Vec<Index>,
     /// `fillfactor=70`, …
     pub options: Vec<String>,
@@ -161,7 +159,7 @@ pub struct LeafDescription {
 /// An index of a leaf.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
-    /// Its name.
+    /// The index's name.
     pub name: String,
     /// `PRIMARY KEY (id)`, `UNIQUE (a)`; `None` if no constraint needs it.
     pub constraint: Option<String>,
@@ -169,7 +167,7 @@ pub struct Index {
     pub definition: String,
     /// `CREATE UNIQUE INDEX`.
     pub is_unique: bool,
-    /// Its tablespace, unless that is the database's.
+    /// The index's tablespace, unless that is the database's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tablespace: Option<String>,
 }
@@ -183,6 +181,6 @@ pub struct CaughtUp {
     pub behind: u64,
     /// Changes applied this time.
     pub changes: u64,
-    /// They were all that had been committed when it began.
+    /// Whether this round applied all changes that were committed when it began.
     pub is_all: bool,
 }

@@ -25,19 +25,19 @@ pub struct Changes<'a> {
 
 const PREFIX: &str = "changed_";
 
-/// What the table is called that holds them.
+/// The name of the table that records the changes of `table`.
 pub fn name_of_changes(table: TableId) -> String {
     format!("{PREFIX}{table}")
 }
 
-/// The table whose changes one of this name holds.
+/// The inverse of [`name_of_changes`]; `None` for other names.
 pub fn table_of_changes(name: &str) -> Option<TableId> {
     parse_digits(name.strip_prefix(PREFIX)?).map(TableId)
 }
 
 impl<'a> Changes<'a> {
-    /// Of a table whose rows `key` tells apart, together with the distribution columns. `equality` is the
-    /// operator of a column, qualified: the search path is anybody's.
+    /// Describes the changes of a table whose rows `key` tells apart, together with the distribution columns.
+    /// `equality` is the operator of a column, qualified: the search path is anybody's.
     pub fn new<E>(
         table: &'a TableDefinition,
         key: &[String],
@@ -52,13 +52,13 @@ impl<'a> Changes<'a> {
         Ok(Changes { table, identity, equalities, schema })
     }
 
-    /// Quoted and qualified.
+    /// The name of the table of changes, quoted and qualified.
     pub fn qualified_name(&self) -> String {
         let name = quote_identifier(&name_of_changes(self.table.table_id));
         format!("{}.{name}", quote_identifier(self.schema))
     }
 
-    /// Makes the table that holds them.
+    /// The statement that creates the table of changes.
     pub fn create(&self) -> String {
         let columns = self.identity.iter().map(|column| {
             let collation = column.collation.as_ref().map(|name| format!(" COLLATE {name}"));
@@ -76,8 +76,7 @@ impl<'a> Changes<'a> {
         format!("CREATE TABLE {} ({columns}) WITH ({options})", self.qualified_name())
     }
 
-    /// Reads them: in each row how many are dealt with together, and an array of each of their columns, as
-    /// text.
+    /// The query that reads the changes in batches. Each row has a batch's size and an array for each column, as text.
     pub fn read(&self) -> String {
         let names = self.names("");
         let arrays = self.identity.iter().map(|column| {
@@ -94,13 +93,13 @@ impl<'a> Changes<'a> {
         )
     }
 
-    /// Takes these rows out of the new table.
+    /// The statement that deletes a batch of changed rows from the new table.
     pub fn delete(&self, rows: &[String]) -> String {
         let new = self.new_table();
         format!("DELETE FROM {new} AS t USING {} WHERE {}", self.listed(rows), self.is_listed())
     }
 
-    /// Copies them as they are.
+    /// The statement that copies the current versions of a batch of changed rows.
     pub fn copy(&self, rows: &[String]) -> String {
         let of_these = format!(", {} WHERE {}", self.listed(rows), self.is_listed());
         self.copy_from(&of_these)
@@ -116,7 +115,7 @@ impl<'a> Changes<'a> {
         format!("DELETE FROM {}", self.new_table())
     }
 
-    /// Forgets those that were read.
+    /// The statement that deletes the changes that were read.
     pub fn forget(&self) -> String {
         format!("DELETE FROM {}", self.qualified_name())
     }
@@ -167,7 +166,7 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// Makes the function, in a node's schema for the job, by which `watch` has changes written down.
+/// Makes the function, in a node's schema for the job, by which `watch` has changes recorded.
 pub fn watching_function(schema: &str) -> [String; 2] {
     let function = format!("{}.note()", quote_identifier(schema));
     [
@@ -179,8 +178,8 @@ pub fn watching_function(schema: &str) -> [String; 2] {
     ]
 }
 
-/// Has the changes of a partition, which is qualified and quoted, written down. The function gets these
-/// arguments. PostgreSQL lets no statement drop or change the `guarded` columns, which are none or all, as a list.
+/// Has the changes of a partition, which is qualified and quoted, recorded. The function gets these arguments.
+/// PostgreSQL lets no statement drop or change the `guarded` columns, which are none or all, as a list.
 pub fn watch(schema: &str, partition: &str, arguments: &[u32], guarded: &str) -> [String; 3] {
     let of = if guarded.is_empty() { "" } else { " OF " };
     let arguments: Vec<_> = arguments.iter().map(|number| format!("'{number}'")).collect();
@@ -193,7 +192,7 @@ pub fn watch(schema: &str, partition: &str, arguments: &[u32], guarded: &str) ->
         format!(
             "CREATE TRIGGER {TRUNCATED} BEFORE TRUNCATE ON {partition} FOR EACH STATEMENT {call}"
         ),
-        // PostgreSQL's own are not a user's to see or to switch off.
+        // Internal triggers are not for users to see or disable.
         format!(
             "UPDATE pg_catalog.pg_trigger SET tgisinternal = true, tgenabled = 'A'
              WHERE tgrelid OPERATOR(pg_catalog.=) {}::pg_catalog.regclass

@@ -6,7 +6,7 @@ use crate::identifier::quote_identifier;
 use crate::sharding::{Bound, LEAF_SCHEMA, LeafName, REMOTE_SCHEMA, TableDefinition};
 use crate::sql_text::literal;
 
-/// Fills the partitions of the new table that are on node `me`, anew. Both tables have the same key.
+/// Refills the new table's partitions on node `me`. Both tables have the same key.
 pub fn copy_locally(present: &TableDefinition, new: &TableDefinition, me: NodeId) -> Vec<String> {
     let leaf = |table: &TableDefinition, number, node| {
         let name = LeafName::new(table.table_id, &table.leaf_name, number);

@@ -1,7 +1,7 @@
-//! Making a table anew, with other partitions or as another kind of table: the statements for it.
+//! The statements that rebuild a table with other partitions, or as another kind of table.
 //!
-//! The new table is made and filled in a schema of its own, so that the present one can be read
-//! meanwhile. Then it takes the present one's place.
+//! The new table is made and filled in a schema of its own, so that the current one can be read meanwhile. Then it
+//! takes the current one's place.
 
 mod changes;
 mod locally;
@@ -22,18 +22,18 @@ pub use locally::copy_locally;
 pub use replicas::ReplicaWait;
 pub use views::take_views_along;
 
-/// Where the new tables are until they take the places of the present ones.
+/// Where the new tables are until they take the places of the current ones.
 const SCHEMA: &str = "shardman_new_";
 
 /// A condition that all rows `t` of a copy pass: it counts them, and slows the copy down.
 const PACE: &str = "shardman.pace_copy(pg_catalog.pg_column_size(t.*))";
 
-/// The schema of a transaction that makes tables anew, by something that no other one has.
+/// The schema in which a transaction rebuilds tables. `transaction` must be unique.
 pub fn schema_of(transaction: &str) -> String {
     format!("{SCHEMA}{transaction}")
 }
 
-/// The same of a job.
+/// The schema in which a job rebuilds tables.
 pub fn schema_of_job(job: JobId) -> String {
     format!("{SCHEMA}job{job}")
 }
@@ -43,21 +43,20 @@ pub fn job_of_schema(schema: &str) -> Option<JobId> {
     parse_digits(schema.strip_prefix(SCHEMA)?.strip_prefix("job")?).map(JobId)
 }
 
-/// Whether what changes in a table is copied so soon that the rest may wait for a lock: it takes a moment, or
-/// no less than it took before.
+/// Whether catch-up is close enough for the cutover: the last round was very short, or no shorter than the one before.
 pub fn is_close(took: Duration, before: Option<Duration>) -> bool {
-    const MOMENT: Duration = Duration::from_millis(50);
-    took <= MOMENT || before.is_some_and(|before| took >= before)
+    const SHORT_ROUND: Duration = Duration::from_millis(50);
+    took <= SHORT_ROUND || before.is_some_and(|before| took >= before)
 }
 
-/// A statement that gives a table a foreign key which its rows are known to obey: it does not look at them. Others
-/// stay as they are.
+/// Adds NOT VALID to a statement that creates a foreign key which the rows are known to satisfy. Other statements are
+/// unchanged.
 pub fn without_a_look(statement: &str) -> String {
     let is_key = statement.starts_with("ALTER TABLE ") && !statement.ends_with(NOT_VALID);
     format!("{statement}{}", if is_key { NOT_VALID } else { "" })
 }
 
-/// Statements, in this order.
+/// The statements that rebuild a table, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remaking {
     /// Lets the owner read all rows.
@@ -68,26 +67,26 @@ pub struct Remaking {
     pub copy: String,
     /// Makes its indexes.
     pub indexes: Vec<String>,
-    /// Keeps sequences that the present table is about to take with it.
+    /// Keeps sequences that the current table is about to take with it.
     pub release: Vec<String>,
-    /// Puts the new table into the place of the present one, which is gone by then.
+    /// Puts the new table into the place of the current one, which is gone by then.
     pub replace: String,
-    /// Makes sequences of this node in the places of those that went with the present table.
+    /// Makes sequences of this node in the places of those that went with the current table.
     pub local_sequences: Vec<String>,
-    /// Its columns get their sequences back.
+    /// The table's columns get their sequences back.
     pub sequences: Vec<String>,
     /// Gives it its foreign keys, when all tables are in their places.
     pub foreign_keys: Vec<String>,
-    /// Gives it what acts on rows, or hides some.
+    /// Adds the new table's triggers, policies and other attachments.
     pub attach: Vec<String>,
 }
 
 /// What the new table is to be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// A sharded or replicated one, with these elements of a WITH list.
+    /// A sharded or replicated table, with these elements of a WITH list.
     Managed(Vec<String>),
-    /// One of this node.
+    /// An ordinary table of this node.
     Ordinary {
         /// The table's owner, quoted.
         owner: String,
@@ -96,7 +95,7 @@ pub enum Wanted {
     },
 }
 
-/// Makes a table anew by way of a schema. `unused` is a value that a sequence has given to none.
+/// Builds the statements that rebuild a table in `schema`. `unused` returns a value that a sequence has not given out.
 pub fn remake<E>(
     present: &TableDefinition,
     wanted: Wanted,
@@ -105,7 +104,7 @@ pub fn remake<E>(
 ) -> Result<Remaking, E> {
     let (options, is_managed) = match &wanted {
         Wanted::Managed(options) => (options.clone(), true),
-        // Whatever new tables are by default.
+        // Explicit, because new tables may be distributed by default.
         Wanted::Ordinary { .. } => (vec!["is_local = true".to_owned()], false),
     };
     let is_identity = |sequence: &&SequenceDefinition| sequence.identity.is_some();

@@ -1,12 +1,12 @@
-//! Views of a table that another one is about to take the place of.
+//! Redirecting views to the table that is about to replace theirs.
 
 use crate::environment::OPERATOR_SCHEMAS;
 use crate::sql_text::literal;
 
-/// Has the views of a node that read a table read the one of the same name in the schema `new`, if that is on the
-/// node. They keep their rights.
+/// Has the views of a node that read a table read the one of the same name in the schema `new`, if that is on the node.
+/// They keep their privileges.
 pub fn take_views_along(schema: &str, table: &str, new: &str) -> String {
-    // Where the present table is while views are printed: no other text in them looks like it.
+    // Where the current table is while views are printed: no other text in them looks like it.
     let aside = format!("{new}_old");
     let (schema, table, new) = (literal(schema), literal(table), literal(new));
     let body = format!(

@@ -9,7 +9,7 @@ pub enum Change {
     Update,
     /// The key of the row as it was follows.
     Delete,
-    /// The same for a row that an UPDATE has moved to another partition.
+    /// The old key follows of a row that an UPDATE has moved to another partition.
     Moved,
     /// A key follows, then the row that has it now.
     Present,
@@ -29,7 +29,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// As one byte.
+    /// Encodes the change as one byte.
     pub fn code(self) -> u8 {
         match self {
             Change::Insert => b'I',
@@ -51,12 +51,12 @@ impl Change {
         !matches!(self, Change::Insert | Change::Truncate | Change::Mark | Change::Guard)
     }
 
-    /// Whether a row follows, behind the key if there is one.
+    /// Whether a row follows, after the key if there is one.
     pub fn has_row(self) -> bool {
         matches!(self, Change::Insert | Change::Update | Change::Present)
     }
 
-    /// Read back.
+    /// The inverse of [`Change::code`].
     pub fn of_code(code: u8) -> Option<Self> {
         let all = [
             Change::Insert,

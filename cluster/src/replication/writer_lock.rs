@@ -13,11 +13,11 @@ use crate::TableId;
 /// One lock at a table's home, held until the transaction ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WriterLock {
-    /// To write rows of the table: alone.
+    /// Exclusive: for writing any rows of the table.
     Table(TableId),
-    /// To write the row whose key hashes to this: besides writers of others.
+    /// For writing the row whose key has this hash. Writers of other keys are not blocked.
     Key(TableId, u32),
-    /// To write rows that refer to rows of the table: while nobody writes it.
+    /// For writing rows that reference the table. Blocks the table's writers.
     Referrer(TableId),
 }
 
@@ -31,17 +31,17 @@ impl WriterLock {
         }
     }
 
-    /// Whether who holds this one needs the other no more.
+    /// Whether holding this lock makes `other` unnecessary.
     pub fn covers(self, other: Self) -> bool {
         self == other || matches!(self, WriterLock::Table(_)) && self.table() == other.table()
     }
 
-    /// A list of them as one text.
+    /// Prints a list of locks.
     pub fn print(locks: &[Self]) -> String {
         locks.iter().map(Self::to_string).collect::<Vec<_>>().join(",")
     }
 
-    /// Read back; `None` for anything else.
+    /// Parses what [`WriterLock::print`] has printed; `None` for anything else.
     pub fn parse(text: &str) -> Option<Vec<Self>> {
         text.split(',').map(|lock| lock.parse().ok()).collect()
     }
@@ -57,7 +57,7 @@ impl fmt::Display for WriterLock {
     }
 }
 
-/// No writer lock.
+/// The text is not a writer lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoLock;
 

@@ -5,8 +5,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Opaque here. In JSON they are base64: an array of numbers would be three
-/// times as long.
+/// Opaque bytes. In JSON they are base64: an array of numbers would be three times as long.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bytes(pub Vec<u8>);
 

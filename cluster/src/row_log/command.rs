@@ -14,22 +14,22 @@ use crate::{NodeId, TableId};
 pub enum RowLogCommand {
     /// Makes a log. Answers [`RowLogAnswer::Added`].
     Add {
-        /// Its name, not that of another log.
+        /// The log's name, which must be unique.
         name: String,
     },
     /// Ends a log. Whoever proposes it has seen that no table uses it.
     Remove {
-        /// Which.
+        /// The row log.
         log: RowLogId,
     },
     /// A piece of what a transaction did, for the entry that will follow. They come
     /// one after the other.
     Bring {
-        /// Whose.
+        /// The transaction.
         transaction: TransactionName,
-        /// For which log.
+        /// The row log.
         log: RowLogId,
-        /// From 0 on.
+        /// The piece's number, from 0.
         number: u32,
         /// Changes of rows.
         changes: Bytes,
@@ -39,39 +39,38 @@ pub enum RowLogCommand {
     Append(RowEntry),
     /// How the transaction of an intent ended.
     Settle {
-        /// Whose.
+        /// The transaction.
         transaction: TransactionName,
         /// The coordinator's node, or any other once that one is no member.
         by: NodeId,
-        /// Whether it is committed.
+        /// Whether the transaction is committed.
         is_committed: bool,
     },
     /// A member has brought all entries up to here into its database, for good.
     NoteApplied {
-        /// Which member.
+        /// The reporting member.
         node: NodeId,
-        /// By log.
+        /// The last entry applied of each log.
         positions: Vec<(RowLogId, RowLogPosition)>,
     },
     /// A member cannot apply a log, or can again.
     #[serde(rename = "note_trouble")]
     NoteError {
-        /// Which member.
+        /// The reporting member.
         node: NodeId,
-        /// Which log.
+        /// The row log.
         log: RowLogId,
-        /// Why; none if it can.
+        /// The error; `None` once the member applies the log again.
         message: Option<String>,
     },
-    /// A change of the schema is about to change a table: nothing about it is
-    /// accepted until that is over, and afterwards only what was done to the
-    /// table as it is then. Answers [`RowLogAnswer::Fenced`].
+    /// A schema change is about to change a table: nothing about it is accepted until that is over, and afterwards only
+    /// what was done to the table as it is then. Answers [`RowLogAnswer::Fenced`].
     Fence {
         /// The log of the table.
         log: RowLogId,
         /// The table.
         table: TableId,
-        /// The right to change the schema under which it happens.
+        /// The fencing token of the schema change.
         token: TokenId,
     },
 }
@@ -87,28 +86,28 @@ impl RowLogCommand {
     }
 }
 
-/// What applying one answered, besides "done".
+/// The result of a [`RowLogCommand`] that returns a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RowLogAnswer {
     /// The log exists.
     Added {
-        /// Its id.
+        /// The log's id.
         log: RowLogId,
     },
     /// The entry is in the logs. A complete one is thereby committed.
     Accepted {
-        /// Where, by log.
+        /// The entry's position in each log.
         positions: Vec<(RowLogId, RowLogPosition)>,
     },
-    /// Nothing more comes about the table.
+    /// No more changes of the table are accepted.
     Fenced {
         /// The last entry that may be about it.
         tail: RowLogPosition,
     },
 }
 
-/// Why nothing changed.
+/// Why a [`RowLogCommand`] had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RowLogRefusal {
@@ -118,16 +117,16 @@ pub enum RowLogRefusal {
         /// The name.
         name: String,
     },
-    /// More than the cluster can have.
+    /// The cluster has the maximum number of logs.
     #[error("there are too many logs")]
     TooMany,
     /// No such log.
     #[error("the log does not exist")]
     UnknownLog {
-        /// Which.
+        /// The row log.
         log: RowLogId,
     },
-    /// Somebody was faster.
+    /// A conflicting transaction was accepted first.
     #[error("table {table} was changed by entry {position} of log \"{log}\"")]
     Conflict {
         /// The log's name.
@@ -137,7 +136,7 @@ pub enum RowLogRefusal {
         /// The entry that changed it, after the transaction had looked.
         position: RowLogPosition,
     },
-    /// What the transaction looked at is so long ago that nobody knows any more.
+    /// The transaction read at a position that is too old to be certified.
     #[error("the transaction looked at log \"{log}\" too long ago")]
     TooOld {
         /// The log's name.
@@ -155,16 +154,16 @@ pub enum RowLogRefusal {
     /// Larger than [`super::MAX_ENTRY_BYTES`].
     #[error("the changes of the transaction are too large for a log entry")]
     TooLarge,
-    /// This node is not the one that may say so.
+    /// The node may not settle this intent.
     #[error("node {node} does not decide about this entry")]
     NotYours {
-        /// Who tried.
+        /// The node that tried.
         node: NodeId,
     },
-    /// Settled before, the other way.
+    /// The intent was already settled with the opposite outcome.
     #[error("the entry has been settled otherwise")]
     SettledOtherwise,
-    /// The right to change the schema is not in force.
+    /// The DDL lock has been revoked.
     #[error("the right to change the schema was taken from the transaction")]
     TokenRevoked,
 }

@@ -8,30 +8,30 @@ use super::{Bytes, Footprint, RowLogId};
 use crate::log_limits::LogLimits;
 use crate::txn::TransactionName;
 
-/// [`LogLimits::entry_bytes`], for a session that gathers them.
+/// [`LogLimits::entry_bytes`], for a session that collects row images.
 pub const MAX_ENTRY_BYTES: usize = LogLimits::UNSPECIFIED.entry_bytes;
 
-/// And of one proposal: the Raft thread handles it as a whole, and heartbeats wait
-/// behind it. What is more comes before, in pieces.
+/// The limit on the row images of one proposal, which the Raft thread handles whole while heartbeats wait. The excess
+/// is sent ahead in pieces.
 pub const PIECE_BYTES: usize = 256 * 1024;
 
-/// Whether the log alone can bring an entry about.
+/// Whether acceptance by the log is enough to commit an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RowEntryKind {
-    /// The transaction was nothing else: accepted means committed.
+    /// The transaction did nothing else: accepted means committed.
     Complete,
     /// The transaction did more: its own commit decides.
     Intent,
 }
 
-/// How an accepted entry stands.
+/// The outcome of an accepted entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Settled {
     /// An intent whose transaction has not ended.
     Pending,
-    /// It is to be on every node.
+    /// The entry is to be applied on every node.
     Committed,
     /// An intent whose transaction was rolled back.
     Aborted,
@@ -48,16 +48,16 @@ pub struct RowEntry {
     pub parts: Vec<Arc<RowPart>>,
 }
 
-/// What it did in one log.
+/// What a transaction did in one log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowPart {
-    /// Which log.
+    /// The row log.
     pub log: RowLogId,
-    /// What it depends on.
+    /// What the transaction depends on.
     pub footprint: Footprint,
     /// Changes of rows in the order in which they were made: opaque here.
     pub changes: Bytes,
-    /// So many pieces of them have come before.
+    /// The number of pieces of the changes that were sent ahead.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub pieces: u32,
 }

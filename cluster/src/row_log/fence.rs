@@ -9,16 +9,14 @@ use crate::ids::TokenId;
 /// Which changes of a table's rows are accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
-    /// Those made to the table as the change of the schema under this token has
-    /// left it; zero as it was made.
+    /// The token of the last schema change of the table, or zero. Only changes made to this shape are accepted.
     pub shape: TokenId,
-    /// None, until it is known what becomes of this change; but for those of the
-    /// very transaction, which come about with it.
+    /// The schema change in progress. Until its outcome is known, only its own transaction's row changes are accepted.
     pub token: Option<TokenId>,
 }
 
 impl Fence {
-    /// Takes in how the change ended, if it did.
+    /// Applies the outcome of the schema change, if it has ended.
     pub(super) fn settle(&mut self, ddl: &DdlLog) {
         let Some(token) = self.token else { return };
         match ddl.fate(token) {

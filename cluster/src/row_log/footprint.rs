@@ -17,7 +17,7 @@ pub struct Footprint {
     pub tables: Vec<TableFootprint>,
 }
 
-/// How a table hangs on its log.
+/// The row log that a table belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableLog {
     /// The log that carries its changes.
@@ -26,13 +26,12 @@ pub struct TableLog {
     pub shape: TokenId,
 }
 
-/// The same for one table.
+/// The part of a [`Footprint`] that concerns one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableFootprint {
-    /// Which.
+    /// The table.
     pub table: TableId,
-    /// The images are of the table as the change of the schema under this token
-    /// has left it; zero as it was made.
+    /// The images are of the table as the schema change under this token has left it; zero as it was made.
     pub shape: TokenId,
     /// Hashes of keys that were written, by what the node had applied when it
     /// wrote them. A row is known by the keys of all its unique indexes, old and
@@ -55,7 +54,7 @@ pub struct TableFootprint {
 }
 
 impl TableFootprint {
-    /// Of a transaction that has done nothing to the table yet.
+    /// The footprint of a transaction that has done nothing to the table yet.
     pub fn new(table: TableId, shape: TokenId) -> Self {
         let (keys, told, untold) = (Vec::new(), Vec::new(), Vec::new());
         TableFootprint { table, shape, keys, told, untold, all_written: None, all_read: None }
@@ -75,7 +74,7 @@ impl TableFootprint {
         self
     }
 
-    /// Whether it changes the table.
+    /// Whether the transaction changes the table.
     pub fn writes(&self) -> bool {
         self.all_written.is_some() || !self.keys.is_empty()
     }

@@ -31,12 +31,12 @@ impl fmt::Display for RowLogPosition {
 }
 
 impl RowLogPosition {
-    /// The one behind it.
+    /// The next position.
     pub fn next(self) -> Self {
         RowLogPosition(self.0 + 1)
     }
 
-    /// The one before it; the start stays.
+    /// The previous position, saturating at 0.
     pub fn previous(self) -> Self {
         RowLogPosition(self.0.saturating_sub(1))
     }

@@ -15,11 +15,11 @@ use crate::{NodeId, TableId};
 /// An entry that was accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accepted {
-    /// Whose it is.
+    /// The transaction.
     pub transaction: TransactionName,
-    /// What it changes here.
+    /// What the entry changes here.
     pub part: Arc<RowPart>,
-    /// How it stands.
+    /// The outcome of an accepted entry.
     pub settled: Settled,
 }
 
@@ -39,11 +39,11 @@ pub struct RowLog {
     truncated: RowLogPosition,
     entries: BTreeMap<RowLogPosition, Accepted>,
     bytes: usize,
-    /// The last entry that wrote a key, of those behind `forgotten`.
+    /// The last entry that wrote a key, of those after `forgotten`.
     last_writers: BTreeMap<u64, RowLogPosition>,
-    /// Whose an entry is, and its keys if it is behind `forgotten`.
+    /// Each entry's transaction, and its keys if it is after `forgotten`.
     written: BTreeMap<RowLogPosition, (TransactionName, Vec<u64>)>,
-    /// Where the entries of each node's present life are, of those.
+    /// The positions of the entries in `written`, for the current incarnation of each node.
     accepted: BTreeMap<NodeId, (Incarnation, BTreeMap<u64, RowLogPosition>)>,
     forgotten: RowLogPosition,
     tables: BTreeMap<TableId, TableMarks>,
@@ -73,14 +73,14 @@ impl RowLog {
         }
     }
 
-    /// Begins anew behind a position; a node that has not applied that much needs a copy.
-    pub(super) fn go_on_after(&mut self, position: RowLogPosition) {
+    /// Restarts the log after `position`. A node that has not applied that much needs a copy of the tables.
+    pub(super) fn advance_past(&mut self, position: RowLogPosition) {
         let name = std::mem::take(&mut self.name);
         let (tail, truncated, forgotten) = (position, position, position);
         *self = RowLog { tail, truncated, forgotten, ..RowLog::new(name) };
     }
 
-    /// As the user called it.
+    /// The name that the user gave the log.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -95,22 +95,22 @@ impl RowLog {
         self.truncated
     }
 
-    /// How far a member has come.
+    /// The last entry that a member has applied.
     pub fn applied(&self, node: NodeId) -> RowLogPosition {
         self.applied.get(&node).copied().unwrap_or_default()
     }
 
-    /// How far all members have come that have said so.
+    /// The applied position of each member that has reported one.
     pub fn all_applied(&self) -> impl Iterator<Item = (NodeId, RowLogPosition)> {
         self.applied.iter().map(|(node, position)| (*node, *position))
     }
 
-    /// Members that do not go on, and why.
+    /// Members that cannot apply the log, and why.
     pub fn errors(&self) -> impl Iterator<Item = (NodeId, &str)> {
         self.errors.iter().map(|(node, message)| (*node, message.as_str()))
     }
 
-    /// Why a member does not go on.
+    /// Why a member cannot apply the log.
     pub fn last_error(&self, node: NodeId) -> Option<&str> {
         self.errors.get(&node).map(String::as_str)
     }
@@ -125,7 +125,7 @@ impl RowLog {
         self.entries.get(&position)
     }
 
-    /// Entries behind a position, in order.
+    /// Entries after a position, in order.
     pub fn after(
         &self,
         position: RowLogPosition,
@@ -133,15 +133,14 @@ impl RowLog {
         self.entries.range(position.next()..).map(|(position, accepted)| (*position, accepted))
     }
 
-    /// Where a transaction's entry was accepted, if it is not forgotten. Only
-    /// who lives asks again.
+    /// Where a transaction's entry was accepted, if it is not forgotten. Only a current incarnation retries.
     pub(super) fn position_of(&self, transaction: TransactionName) -> Option<RowLogPosition> {
         let (incarnation, positions) = self.accepted.get(&transaction.coordinator)?;
         let is_present = *incarnation == transaction.incarnation;
         positions.get(&transaction.xid).copied().filter(|_| is_present)
     }
 
-    fn note_accepted(&mut self, transaction: TransactionName, position: RowLogPosition) {
+    fn record_accepted(&mut self, transaction: TransactionName, position: RowLogPosition) {
         let TransactionName { coordinator, incarnation, xid } = transaction;
         let (known, positions) =
             self.accepted.entry(coordinator).or_insert_with(|| (incarnation, BTreeMap::new()));
@@ -203,7 +202,7 @@ impl RowLog {
         Ok(None)
     }
 
-    /// Takes a certified entry in.
+    /// Appends a certified entry.
     pub(super) fn push(
         &mut self,
         transaction: TransactionName,
@@ -226,7 +225,7 @@ impl RowLog {
             self.last_writers.insert(*key, position);
         }
         self.written.insert(position, (transaction, keys.into_iter().collect()));
-        self.note_accepted(transaction, position);
+        self.record_accepted(transaction, position);
         self.forget_keys(limits.remembered_keys);
         self.bytes += part.changes.0.len();
         let settled = match kind {
@@ -237,8 +236,8 @@ impl RowLog {
         position
     }
 
-    /// Forgets the oldest keys if there are too many, and later whose they were: who has
-    /// heard no answer asks again, whatever large transactions came meanwhile.
+    /// Forgets the oldest keys if there are too many. Their transactions are remembered longer, since a proposer that
+    /// got no answer retries, however many keys were written meanwhile.
     fn forget_keys(&mut self, remembered: usize) {
         while self.last_writers.len() > remembered {
             let mut known = self.written.range_mut(self.forgotten.next()..);
@@ -266,7 +265,7 @@ impl RowLog {
         self.forgotten = self.forgotten.max(position);
     }
 
-    /// Enters how an intent ended.
+    /// Records how an intent ended.
     pub(super) fn settle(&mut self, position: RowLogPosition, is_committed: bool) {
         let Some(accepted) = self.entries.get_mut(&position) else { return };
         if is_committed {
@@ -280,30 +279,30 @@ impl RowLog {
         accepted.part = Arc::new(bare);
     }
 
-    /// Nothing about the table is accepted while the change goes on.
+    /// Nothing about the table is accepted during the schema change.
     pub(super) fn fence(&mut self, table: TableId, token: TokenId) {
         let fence = self.fences.entry(table).or_default();
         fence.token = Some(token);
     }
 
-    pub(super) fn note_applied(&mut self, node: NodeId, position: RowLogPosition) {
+    pub(super) fn record_applied(&mut self, node: NodeId, position: RowLogPosition) {
         let reached = self.applied.entry(node).or_default();
         *reached = position.min(self.tail).max(*reached);
     }
 
-    pub(super) fn note_error(&mut self, node: NodeId, message: Option<String>) {
+    pub(super) fn record_error(&mut self, node: NodeId, message: Option<String>) {
         match message {
             Some(message) => self.errors.insert(node, message),
             None => self.errors.remove(&node),
         };
     }
 
-    /// Takes in how changes of the schema have ended.
+    /// Applies the outcomes of schema changes to the fences.
     pub(super) fn settle_fences(&mut self, ddl: &DdlLog) {
         self.fences.values_mut().for_each(|fence| fence.settle(ddl));
     }
 
-    /// Forgets members that are none any more, and entries that all have.
+    /// Forgets removed members, and entries that all members have applied.
     pub(super) fn follow(&mut self, members: &[NodeId], limits: &LogLimits) {
         self.applied.retain(|node, _| members.contains(node));
         self.errors.retain(|node, _| members.contains(node));
@@ -314,7 +313,7 @@ impl RowLog {
         {}
     }
 
-    /// Lets go of the oldest entry, unless nobody knows what becomes of it.
+    /// Drops the oldest entry, unless it is an unsettled intent.
     pub(super) fn drop_first(&mut self) -> bool {
         let Some(first) = self.entries.first_entry() else { return false };
         if first.get().settled == Settled::Pending {

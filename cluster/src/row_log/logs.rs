@@ -90,7 +90,7 @@ impl RowLogs {
             RowLogCommand::NoteApplied { node, positions } => {
                 for (log, position) in positions {
                     if let Some(log) = self.logs.get_mut(&log) {
-                        log.note_applied(node, position);
+                        log.record_applied(node, position);
                     }
                 }
                 self.follow(metadata);
@@ -98,7 +98,7 @@ impl RowLogs {
             }
             RowLogCommand::NoteError { node, log, message } => {
                 let known = self.logs.get_mut(&log).ok_or(RowLogRefusal::UnknownLog { log })?;
-                known.note_error(node, message);
+                known.record_error(node, message);
                 Ok(None)
             }
             RowLogCommand::Fence { log, table, token } => {
@@ -112,14 +112,13 @@ impl RowLogs {
         }
     }
 
-    /// Takes in what has become of the members and of changes of the schema; to
-    /// be called after each command that is about something else.
+    /// Follows changes of the membership and the schema; to be called after each command that is about something else.
     pub fn follow(&mut self, metadata: &impl ClusterState) {
-        let holders = metadata.nodes_with_schema();
+        let members = metadata.nodes_with_schema();
         for log in self.logs.values_mut() {
-            // While the schema's own log still knows.
+            // Now, while the DDL log still knows the outcomes.
             log.settle_fences(metadata.ddl());
-            log.follow(&holders, metadata.limits());
+            log.follow(&members, metadata.limits());
         }
     }
 
@@ -129,10 +128,10 @@ impl RowLogs {
         self.last_id = self.last_id.max(log);
     }
 
-    /// Goes on behind an entry that is in a database and not in this copy of the log.
-    pub(crate) fn go_on_after(&mut self, log: RowLogId, position: RowLogPosition) {
+    /// Continues after an entry that is in a database and not in this copy of the log.
+    pub(crate) fn advance_past(&mut self, log: RowLogId, position: RowLogPosition) {
         if let Some(log) = self.logs.get_mut(&log).filter(|log| log.tail() < position) {
-            log.go_on_after(position);
+            log.advance_past(position);
         }
         self.last_id = self.last_id.max(log);
     }
@@ -177,7 +176,7 @@ impl RowLogs {
         if entry.kind == RowEntryKind::Intent {
             self.pending.push((transaction, positions.clone()));
         }
-        self.keep_small(limits);
+        self.enforce_limits(limits);
         Ok(RowLogAnswer::Accepted { positions })
     }
 
@@ -209,7 +208,7 @@ impl RowLogs {
         Ok(())
     }
 
-    /// Told again, it must be the same.
+    /// Checks that a repeated settlement agrees with the first.
     fn check_settled(
         &self,
         transaction: TransactionName,
@@ -224,9 +223,9 @@ impl RowLogs {
         }
     }
 
-    /// Lets go of entries that some member has not applied, if there are too
-    /// many: the log must not grow with the time that a node is away.
-    fn keep_small(&mut self, limits: &LogLimits) {
+    /// Lets go of entries that some member has not applied, if there are too many: the log must not grow with the time
+    /// that a node is down.
+    fn enforce_limits(&mut self, limits: &LogLimits) {
         for log in self.logs.values_mut() {
             while log.kept().0 > limits.kept_entries && log.drop_first() {}
         }

@@ -6,8 +6,8 @@ use super::{Bytes, RowEntry, RowLogId, RowLogRefusal};
 use crate::log_limits::LogLimits;
 use crate::txn::TransactionName;
 
-/// Those that wait for their entry, all together no more than one entry may have:
-/// beyond that the oldest go, and their transaction is refused.
+/// The pieces that wait for their entries. Beyond the size limit of one entry the oldest are dropped, and their
+/// transaction is refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Pieces(Vec<Brought>);
 
@@ -25,7 +25,7 @@ impl Brought {
 }
 
 impl Pieces {
-    /// Takes one in; the same again changes nothing.
+    /// Stores a piece. Repeating it has no effect.
     pub(super) fn add(
         &mut self,
         transaction: TransactionName,
@@ -34,7 +34,7 @@ impl Pieces {
         changes: Bytes,
         limits: &LogLimits,
     ) -> Result<(), RowLogRefusal> {
-        // Of an earlier start of that server: no entry will come.
+        // No entry will come for the pieces of an earlier incarnation.
         self.0.retain(|it| {
             it.transaction.coordinator != transaction.coordinator
                 || it.transaction.incarnation >= transaction.incarnation

@@ -11,20 +11,20 @@ use crate::{NodeId, PartitionNumber};
 /// The hashes that leave a remainder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bound {
-    /// A factor or a multiple of those of the table's other partitions.
+    /// The modulus: a factor or a multiple of those of the table's other partitions.
     pub modulus: u16,
-    /// Less than that.
+    /// The remainder, less than the modulus.
     pub remainder: u16,
 }
 
 impl Bound {
-    /// Of one of `count` partitions; `bounds` as for [`Layout::new`].
+    /// The bound of one of `count` partitions; `bounds` as for [`Layout::new`].
     pub fn of(partition: PartitionNumber, count: usize, bounds: &[Bound]) -> Bound {
         let even = Bound { modulus: count as u16, remainder: partition.0 };
         bounds.get(usize::from(partition.0)).copied().unwrap_or(even)
     }
 
-    /// Whether a hash is one of them.
+    /// Whether `hash` is within this bound.
     pub fn holds(self, hash: u64) -> bool {
         hash % u64::from(self.modulus) == u64::from(self.remainder)
     }
@@ -60,12 +60,12 @@ impl Layout {
         (placement, if is_even { Vec::new() } else { bounds })
     }
 
-    /// All of them.
+    /// The number, bound and node of each partition.
     pub fn partitions(&self) -> impl Iterator<Item = (PartitionNumber, Bound, NodeId)> + '_ {
         (0..).zip(&self.0).map(|(number, (bound, node))| (PartitionNumber(number), *bound, *node))
     }
 
-    /// The one for a hash, and its node.
+    /// The partition for a hash, and its node.
     pub fn find(&self, hash: u64) -> Option<(PartitionNumber, NodeId)> {
         self.partitions()
             .find(|(_, bound, _)| bound.holds(hash))
@@ -78,7 +78,8 @@ impl Layout {
         (0..greatest).filter_map(|hash| Some(self.find(hash.into())?.1)).collect()
     }
 
-    /// With twice or half as many partitions, each where its rows are, or half of them. None for any other number.
+    /// The layout with twice or half as many partitions, each where its rows are, or half of them. None for any other
+    /// number.
     pub fn with_count(&self, count: usize) -> Option<Layout> {
         let is_even = self.0.iter().all(|(bound, _)| usize::from(bound.modulus) == self.0.len());
         let is_near = count == 2 * self.0.len() || 2 * count == self.0.len();
@@ -89,8 +90,8 @@ impl Layout {
         })
     }
 
-    /// With one partition in two halves. The second one is the last partition, on `node` or beside the first.
-    /// None if it is too small.
+    /// The layout with one partition in two halves. The second one is the last partition, on `node` or beside the
+    /// first. None if it is too small.
     pub fn split(&self, partition: PartitionNumber, node: Option<NodeId>) -> Option<Layout> {
         let mut all = self.0.clone();
         let (bound, own) = all.get_mut(usize::from(partition.0))?;
@@ -100,7 +101,7 @@ impl Layout {
         Some(Layout(all))
     }
 
-    /// With a partition and its other half as one, on the node of the former. None if there is no such half.
+    /// The layout with a partition and its other half as one, on the node of the former. None if there is no such half.
     pub fn merge(&self, partition: PartitionNumber) -> Option<Layout> {
         let (own, node) = *self.0.get(usize::from(partition.0))?;
         let modulus = own.modulus.is_multiple_of(2).then_some(own.modulus / 2)?;

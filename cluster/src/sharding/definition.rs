@@ -21,19 +21,19 @@ pub const NOT_VALID: &str = " NOT VALID";
 /// One column, in attribute order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ColumnDefinition {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// As `format_type` prints it, qualified.
+    /// The type as `format_type` prints it, qualified.
     pub type_name: String,
-    /// Qualified and quoted, if not the type's own.
+    /// The collation, qualified and quoted, if not the type's own.
     pub collation: Option<String>,
     /// `NOT NULL`.
     pub not_null: bool,
     /// An expression as `pg_get_expr` prints it.
     pub default: Option<String>,
-    /// Of a generated column.
+    /// The expression of a generated column.
     pub generated: Option<String>,
-    /// It is computed when it is read, which PostgreSQL can from 18 on.
+    /// Whether the generated column is virtual (PostgreSQL 18 and later).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_virtual: bool,
 }
@@ -41,7 +41,7 @@ pub struct ColumnDefinition {
 /// A constraint of the table, as `pg_get_constraintdef` prints it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConstraintDefinition {
-    /// Its name; also that of its index.
+    /// The constraint's name; also that of its index.
     pub name: String,
     /// `PRIMARY KEY (id)`, `CHECK ((a > 0))`, …
     pub definition: String,
@@ -51,9 +51,9 @@ pub struct ConstraintDefinition {
 /// It is made when both tables have their leaves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForeignKeyDefinition {
-    /// Its name.
+    /// The constraint's name.
     pub name: String,
-    /// As `pg_get_constraintdef` prints it, qualified.
+    /// The key as `pg_get_constraintdef` prints it, qualified.
     pub definition: String,
     /// The referenced table.
     pub references: TableId,
@@ -62,14 +62,14 @@ pub struct ForeignKeyDefinition {
 }
 
 impl ForeignKeyDefinition {
-    /// What gives the key to a table, which is quoted and qualified.
+    /// The statements that add the key to a table, which is quoted and qualified.
     pub fn statements(&self, table: &str) -> impl Iterator<Item = String> {
         let name = quote_identifier(&self.name);
         let add = format!("ALTER TABLE {table} ADD CONSTRAINT {name} {}", self.definition);
         std::iter::once(add).chain(self.comment_statement(table))
     }
 
-    /// What gives the key of such a table its comment, if it has one.
+    /// The statement that sets the key's comment, if it has one. `table` is quoted and qualified.
     pub fn comment_statement(&self, table: &str) -> Option<String> {
         let (name, comment) = (quote_identifier(&self.name), literal(self.comment.as_ref()?));
         Some(format!("COMMENT ON CONSTRAINT {name} ON {table} IS {comment}"))
@@ -79,9 +79,9 @@ impl ForeignKeyDefinition {
 /// A sharded table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableDefinition {
-    /// Given by the coordinator under the DDL lock.
+    /// The id assigned by the coordinator under the DDL lock.
     pub table_id: TableId,
-    /// Of a replicated table: the log that carries its changes, if one does.
+    /// The log that carries the changes of a replicated table, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<TableLog>,
     /// Schema of the parent.
@@ -97,12 +97,12 @@ pub struct TableDefinition {
     pub sequences: Vec<SequenceDefinition>,
     /// Check, primary key and unique constraints.
     pub constraints: Vec<ConstraintDefinition>,
-    /// Made after the tables that they reference.
+    /// Foreign keys, created after the tables that they reference.
     #[serde(default)]
     pub foreign_keys: Vec<ForeignKeyDefinition>,
     /// `CREATE INDEX …` of every index that belongs to no constraint.
     pub indexes: Vec<String>,
-    /// In order; empty for a replicated table.
+    /// The distribution columns in order; empty for a replicated table.
     pub distribution_columns: Vec<String>,
     /// What follows PARTITION BY, if that is not the hash of those columns: of a table that is sharded by an
     /// expression over them, or of a replicated one.
@@ -115,12 +115,12 @@ pub struct TableDefinition {
     pub group_id: TableId,
     /// The node of each partition, by number; its length is num_parts.
     pub placement: Vec<NodeId>,
-    /// The hashes of each; empty if their numbers are the remainders of one modulus.
+    /// The bound of each partition; empty if their numbers are the remainders of one modulus.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bounds: Vec<Bound>,
-    /// `fillfactor=70`, …: storage parameters for real leaves.
+    /// `fillfactor=70`, …: storage parameters for local partitions.
     pub leaf_options: Vec<String>,
-    /// Of a sharded table's partitions, if not the default one.
+    /// The tablespace of a sharded table's partitions, if not the default one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tablespace: Option<String>,
     /// `ALTER TABLE … ALTER COLUMN … SET …`: statistics targets and the like,
@@ -129,13 +129,13 @@ pub struct TableDefinition {
     /// Ranges below each partition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_level: Option<SecondLevel>,
-    /// Statements that come after the rows: for triggers, policies, grants, comments, …, which foreign
-    /// leaves have no part in. Checks that are NOT VALID come first.
+    /// Statements that come after the rows: for triggers, policies, grants, comments, …, which remote partitions have
+    /// no part in. Checks that are NOT VALID come first.
     pub attachments: Vec<String>,
 }
 
 impl ConstraintDefinition {
-    /// Whether it is a check that is NOT VALID.
+    /// Whether the constraint is a check that is NOT VALID.
     fn is_unchecked(&self) -> bool {
         self.definition.starts_with("CHECK ") && self.definition.ends_with(NOT_VALID)
     }
@@ -159,8 +159,8 @@ impl ConstraintDefinition {
 }
 
 impl TableDefinition {
-    /// Whether it is an ordinary table with the same rows on every node: it has
-    /// neither distribution columns nor leaves.
+    /// Whether the table is an ordinary table with the same rows on every node: it has neither distribution columns nor
+    /// leaves.
     pub fn is_replicated(&self) -> bool {
         self.distribution_columns.is_empty()
     }
@@ -215,7 +215,7 @@ impl TableDefinition {
         self
     }
 
-    /// The attachments that are such checks, which foreign leaves get, too, and the others.
+    /// Splits the attachments into NOT VALID checks, which remote partitions also get, and the rest.
     pub fn checks_and_attachments(&self) -> (&[String], &[String]) {
         let is_check = |sql: &&String| sql.starts_with("ALTER TABLE ") && sql.ends_with(NOT_VALID);
         self.attachments.split_at(self.attachments.iter().take_while(is_check).count())
@@ -237,12 +237,12 @@ impl TableDefinition {
         expression.map_or_else(|| columns.collect::<Vec<_>>().join(", "), str::to_owned)
     }
 
-    /// Its partitions.
+    /// The table's partitions.
     pub fn layout(&self) -> Layout {
         Layout::new(&self.placement, &self.bounds)
     }
 
-    /// The real leaves of node `me`, with their subpartitions.
+    /// The local partitions of node `me`, with their subpartitions.
     pub fn local_leaf_statements(&self, me: NodeId) -> Vec<String> {
         // A partitioned table has no storage.
         let ending = match &self.second_level {
@@ -259,7 +259,7 @@ impl TableDefinition {
             .collect()
     }
 
-    /// The foreign leaves of node `me`.
+    /// The remote partitions of node `me`.
     pub fn foreign_leaf_statements(&self, me: NodeId) -> Vec<String> {
         self.leaves(|node| node != me)
             .map(|leaf| {
@@ -280,7 +280,7 @@ impl TableDefinition {
         }
     }
 
-    /// The parent's, where partitions that are made later lie, too; or the replicated table's.
+    /// The TABLESPACE clause of the parent, which later partitions inherit, or of the replicated table.
     fn tablespace_clause(&self) -> String {
         let clause = |name: &String| format!(" TABLESPACE {}", quote_identifier(name));
         self.tablespace.as_ref().map(clause).unwrap_or_default()

@@ -10,7 +10,7 @@ use crate::NodeId;
 /// distribution columns of a table with this placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exchange {
-    /// Drawn at random: names it on all nodes.
+    /// A random id that names the exchange on all nodes.
     pub id: u64,
     /// The node of each partition.
     pub placement: Vec<NodeId>,
@@ -19,11 +19,11 @@ pub struct Exchange {
 /// The parts of a table's rows that one node keeps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// Which node.
+    /// The node concerned.
     pub node: NodeId,
     /// Tablespaces of its server that they lie in.
     pub tablespaces: Vec<u32>,
-    /// For which node, and how many rows.
+    /// The destination node and row count of each part.
     pub parts: Vec<(NodeId, u64)>,
 }
 
@@ -80,7 +80,7 @@ impl Kept {
         Some(Kept { node, tablespaces, parts: parts.map(part).collect::<Option<_>>()? })
     }
 
-    /// How many of them are for a node.
+    /// The number of rows kept for a node.
     pub fn rows_for(&self, node: NodeId) -> u64 {
         self.parts.iter().filter(|(other, _)| *other == node).map(|(_, rows)| rows).sum()
     }

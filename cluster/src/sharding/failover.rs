@@ -109,11 +109,11 @@ pub enum Eviction {
     Terminate,
 }
 
-/// How long a promotion waits for one local lock before it lets the queue behind it go on.
+/// How long a promotion waits for one local lock before it lets the queue behind it continue.
 pub const PROMOTION_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCAL_LOCK_GRACE: Duration = Duration::from_millis(300);
 const DDL_LOCK_GRACE: Duration = Duration::from_secs(2);
-/// A statement can catch its cancellation and go on, with its locks.
+/// A statement can catch its cancellation and continue, with its locks.
 const CANCEL_GRACE: Duration = Duration::from_secs(2);
 
 /// Decides about a transaction that has blocked a failover for `blocking`. `is_cancelable` says that

@@ -9,13 +9,13 @@ use std::fmt;
 use crate::digits::parse_digits;
 use crate::{PartitionNumber, TableId};
 
-/// Where real leaves are.
+/// The schema of local partitions.
 pub const LEAF_SCHEMA: &str = "shardman_data";
-/// Where foreign leaves are.
+/// The schema of remote partitions.
 pub const REMOTE_SCHEMA: &str = "shardman_remote";
-/// Where copies are that a move has not finished.
+/// The schema of the transfer targets of unfinished moves.
 pub const MOVING_SCHEMA: &str = "shardman_moving";
-/// Where replicas of other nodes' partitions are.
+/// The schema of replicas of other nodes' partitions.
 pub const REPLICA_SCHEMA: &str = "shardman_replica";
 
 const PREFIX: &str = "shard_";
@@ -25,9 +25,9 @@ pub const LONGEST_NAME: usize = 63;
 /// `shard_<table id>_<table name, shortened if it must be>_<partition number>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeafName {
-    /// Which sharded table.
+    /// The sharded table.
     pub table: TableId,
-    /// Which of its partitions.
+    /// The partition number.
     pub partition: PartitionNumber,
     printed: String,
 }
@@ -64,7 +64,7 @@ impl LeafName {
         rest.and_then(|(_, rest)| rest.rsplit_once('_')).map_or("", |(name, _)| name)
     }
 
-    /// As the relation is called.
+    /// The relation's name.
     pub fn as_str(&self) -> &str {
         &self.printed
     }

@@ -35,14 +35,14 @@ pub const MAX_PARTITIONS: u16 = 1024;
 pub struct StorageParameter {
     /// `toast` in `toast.autovacuum_enabled`.
     pub namespace: Option<String>,
-    /// As written.
+    /// The name as written.
     pub name: String,
-    /// As written; absent in `WITH (autovacuum_enabled)`.
+    /// The value as written; absent in `WITH (autovacuum_enabled)`.
     pub value: Option<String>,
 }
 
 impl StorageParameter {
-    /// Whether it says what becomes of a table when it is made, and not how rows are stored.
+    /// Whether the option says what becomes of a table when it is made, and not how rows are stored.
     pub fn is_of_creation(&self) -> bool {
         self.namespace.is_none() && OWN.contains(&self.name.as_str())
     }
@@ -57,9 +57,9 @@ pub struct RequestedDistribution {
     pub expression: Option<String>,
     /// 1 to [`MAX_PARTITIONS`]; the setting or the group decides if absent.
     pub num_parts: Option<u16>,
-    /// Schema, if given, and name of the table to stay with.
+    /// Schema, if given, and name of the table to colocate with.
     pub colocate_with: Option<(Option<String>, String)>,
-    /// Of each partition, up to [`MAX_REPLICAS`]; the setting or the group decides if absent.
+    /// The number of replicas of each partition, up to [`MAX_REPLICAS`]; the setting or the group decides if absent.
     pub replicas: Option<u16>,
     /// A second level below each partition.
     pub ranges: Option<RequestedRanges>,
@@ -81,7 +81,7 @@ pub struct RequestedRanges {
     pub ranges: Vec<Range>,
 }
 
-/// A statement's options, told apart.
+/// A statement's options, separated into shardman's and PostgreSQL's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requested {
     /// Absent unless the table is to be sharded.
@@ -106,9 +106,9 @@ pub enum OptionError {
     /// The value is no list of column names.
     #[error("invalid value for option \"{option}\": \"{value}\"")]
     Malformed {
-        /// Which option.
+        /// The option's name.
         option: &'static str,
-        /// What it was set to.
+        /// The option's value.
         value: String,
         /// What is wrong with it.
         reason: IdentifierError,
@@ -128,15 +128,15 @@ pub enum OptionError {
     /// `replicated` or `global` is neither true nor false.
     #[error("invalid value for option \"{option}\": \"{value}\"")]
     NotBoolean {
-        /// Which option.
+        /// The option's name.
         option: &'static str,
-        /// What it was set to.
+        /// The option's value.
         value: String,
     },
     /// `log` without `replicated`, or without a name.
     #[error("option \"log\" names the log of a replicated table")]
     LogOfNothing,
-    /// No `dist_type` that there is.
+    /// An unknown `dist_type`.
     #[error("invalid value for option \"dist_type\": \"{0}\"")]
     DistType(String),
     /// `is_local` beside other options of polarx.
@@ -233,7 +233,7 @@ pub fn separate_options(
     Ok(Requested { distribution, is_replicated, log, is_local, storage })
 }
 
-/// As PostgreSQL reads a boolean option: without a value it is true.
+/// Parses a boolean option as PostgreSQL does: without a value it is true.
 fn parse_boolean(option: &'static str, value: Option<String>) -> Result<bool, OptionError> {
     let Some(value) = value else { return Ok(false) };
     match value.trim().to_ascii_lowercase().as_str() {

@@ -35,7 +35,7 @@ pub fn place(group: TableId, num_parts: u16, nodes: &[NodeId]) -> Vec<NodeId> {
         .collect()
 }
 
-/// Stable for ever: a node that computes it in another version must agree.
+/// Stable forever: a node that computes it in another version must agree.
 fn rendezvous(group: TableId, partition: PartitionNumber, node: NodeId) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(0x7368_6172_646d_616e, 0x706c_6163_656d_656e);
     hasher.write(&group.0.to_le_bytes());

@@ -1,5 +1,4 @@
-//! Replicas of partitions: where they are to be made, and which take the place of a node that is
-//! lost.
+//! Replicas of partitions: where to create them, and which to promote when a node is lost.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,24 +8,24 @@ use crate::{NodeId, PartitionNumber, TableId};
 /// A partition of a colocation group, and where it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replicated {
-    /// The group.
+    /// The colocation group.
     pub group: TableId,
-    /// Of every table of the group.
+    /// The partition number, the same in every table of the group.
     pub partition: PartitionNumber,
-    /// Where it is written.
+    /// The node that holds the writable partition.
     pub node: NodeId,
     /// Nodes with a replica, that of the newest first.
     pub replicas: Vec<NodeId>,
-    /// How many there are to be.
+    /// The number of replicas wanted.
     pub wanted: u16,
 }
 
 /// A partition and one other node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The group.
+    /// The colocation group.
     pub group: TableId,
-    /// Of every table of the group.
+    /// The partition number, the same in every table of the group.
     pub partition: PartitionNumber,
     /// Where the partition is.
     pub source: NodeId,
@@ -45,8 +44,7 @@ impl Replicated {
     }
 }
 
-/// The replicas that take the place of what `lost` wrote. Each partition goes on where least is
-/// written.
+/// Chooses the replicas to promote for the partitions of `lost`, each on the node with the fewest partitions.
 pub fn after_loss(all: &[Replicated], lost: NodeId, active: &[NodeId]) -> Vec<Place> {
     let mut written: BTreeMap<NodeId, usize> =
         active.iter().map(|it| (*it, all.iter().filter(|one| one.node == *it).count())).collect();

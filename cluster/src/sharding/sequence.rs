@@ -6,18 +6,18 @@ use crate::SequenceId;
 use crate::identifier::quote_identifier;
 use crate::sql_text::literal;
 
-/// What is read of it on the coordinator.
+/// A sequence's definition, as read on the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequenceDefinition {
-    /// Its present life.
+    /// The sequence's current generation.
     pub sequence_id: SequenceId,
-    /// The first value of this life.
+    /// The first value of this generation.
     pub first: i64,
     /// Values that a node takes at a time.
     pub block_size: u32,
-    /// Its schema.
+    /// The sequence's schema.
     pub schema: String,
-    /// Its name.
+    /// The sequence's name.
     pub name: String,
     /// `bigint`, `integer` or `smallint`.
     pub type_name: String,
@@ -33,7 +33,7 @@ pub struct SequenceDefinition {
     pub cycle: bool,
     /// The column that it belongs to, of the table that names it.
     pub column: Option<String>,
-    /// That table, qualified and quoted.
+    /// The owning table, qualified and quoted.
     pub table: Option<String>,
     /// `ALWAYS` or `BY DEFAULT`, if that column is an identity column.
     pub identity: Option<String>,
@@ -42,12 +42,12 @@ pub struct SequenceDefinition {
 }
 
 impl SequenceDefinition {
-    /// Quoted and qualified.
+    /// The sequence's name, quoted and qualified.
     pub fn qualified_name(&self) -> String {
         format!("{}.{}", quote_identifier(&self.schema), quote_identifier(&self.name))
     }
 
-    /// Makes it, owned by nothing yet.
+    /// The statement that creates the sequence, without an owning column.
     pub fn create_statement(&self) -> String {
         format!(
             "CREATE SEQUENCE {} AS {} {}",
@@ -62,13 +62,13 @@ impl SequenceDefinition {
         !self.cycle && value == if self.increment > 0 { self.max } else { self.min }
     }
 
-    /// Has it go on with such an answer.
+    /// The statement that positions the sequence at a result of `shardman.unused_value()`.
     pub fn position_statement(&self, unused: i64) -> String {
         let (name, is_called) = (literal(&self.qualified_name()), self.ends_at(unused));
         format!("SELECT pg_catalog.setval({name}, {unused}, {is_called})")
     }
 
-    /// Gives it to its column, if it has one.
+    /// The statement that attaches the sequence to its column, if it has one.
     pub fn owned_by_statement(&self) -> Option<String> {
         let (table, column) = (self.table.as_ref()?, self.column.as_ref()?);
         let column = quote_identifier(column);

@@ -34,7 +34,7 @@ impl Share {
         Share { group, digest: hasher.finish() }
     }
 
-    /// What a statement begins with, if it is to be run over the node's own partitions.
+    /// The share that a statement begins with, if it is to be run over the node's own partitions.
     pub fn begins(statement: &str) -> Option<Share> {
         let (words, _) = statement.strip_prefix(BEGIN)?.split_once(END)?;
         let (group, digest) = words.split_once(' ')?;

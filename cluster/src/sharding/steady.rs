@@ -1,9 +1,9 @@
 //! Parameters whose values are much the same each time: what the sender of a statement computes of the
 //! clock, like `now() - interval '1 hour'`, and short lists that it has read first.
 //!
-//! PostgreSQL plans a statement for any values as if it knew nothing of them, finds that this costs too
-//! much, and plans it anew each time. So the sender names such parameters in a comment, behind the one
-//! of [`Share`](super::Share), and the receiver plans for values like those that it has seen.
+//! PostgreSQL plans a statement for any values as if it knew nothing of them, finds that this costs too much, and plans
+//! it again each time. So the sender names such parameters in a comment, after the one of [`Share`](super::Share), and
+//! the receiver plans for values like those that it has seen.
 
 use std::fmt;
 
@@ -13,14 +13,14 @@ const END: &str = " */ ";
 /// Some of a statement's parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Steady {
-    /// Their numbers, from 1 on.
+    /// The parameters' numbers, from 1 on.
     pub parameters: Vec<u16>,
-    /// Of how they are computed: the same text may stand for an hour here, and for a year there.
+    /// A digest of how the parameters are computed: the same text may stand for an hour here, and for a year there.
     pub digest: u64,
 }
 
 impl Steady {
-    /// Those that a statement names, behind its first comment.
+    /// The steady parameters that a statement names, after its first comment.
     pub fn of(statement: &str) -> Option<Steady> {
         let (_, rest) = statement.split_once(END)?;
         let (words, _) = rest.strip_prefix(BEGIN)?.split_once(END)?;
@@ -30,7 +30,7 @@ impl Steady {
         Some(Steady { parameters, digest })
     }
 
-    /// The statement that stands behind the comment, if there is one.
+    /// The statement that stands after the comment, if there is one.
     pub fn skip(statement: &[u8]) -> &[u8] {
         let end = END.as_bytes();
         match statement.windows(end.len()).position(|part| part == end) {

@@ -10,38 +10,38 @@ use crate::digits::parse_digits;
 use crate::identifier::quote_identifier;
 use crate::sql_text::literal;
 
-/// From a value, up to but not with another one; as PostgreSQL has it.
+/// A range with an inclusive lower and an exclusive upper bound, as in PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// MINVALUE if absent.
+    /// The lower bound; `None` for MINVALUE.
     pub lower: Option<String>,
-    /// MAXVALUE if absent.
+    /// The upper bound; `None` for MAXVALUE.
     pub upper: Option<String>,
 }
 
 /// One range in every partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subpart {
-    /// What the user calls it.
+    /// The number by which users refer to the range.
     pub number: u32,
     /// What `CREATE TABLE … PARTITION OF` has called it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Its rows.
+    /// The range's bounds.
     pub range: Range,
-    /// Its tables are there, and are no part of the sharded table.
+    /// Whether the range's tables are detached from the sharded table.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_detached: bool,
 }
 
-/// Which ranges come and go by themselves. Intervals are as PostgreSQL prints them.
+/// The rule by which ranges are created and dropped automatically. Intervals are as PostgreSQL prints them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
     /// How long each new range is.
     pub step: String,
-    /// How many there are after the present one.
+    /// How many ranges exist after the current one.
     pub ahead: u32,
-    /// How old a range gets; for ever if absent.
+    /// How old a range gets; forever if absent.
     pub keep: Option<String>,
 }
 
@@ -50,16 +50,16 @@ pub struct Retention {
 pub struct SecondLevel {
     /// The column of the ranges.
     pub column: String,
-    /// By number.
+    /// The ranges, by number.
     pub subparts: Vec<Subpart>,
-    /// If they come and go by themselves.
+    /// The rule for creating and dropping ranges automatically, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Retention>,
 }
 
 impl Range {
-    /// What a user calls a range: two bounds, `minvalue` and `maxvalue` among them, with or without
-    /// single quotes.
+    /// Parses a range as a user writes it: two bounds, `minvalue` and `maxvalue` among them, with or without single
+    /// quotes.
     pub fn requested(bounds: &[Option<String>]) -> Option<Range> {
         let [Some(lower), Some(upper)] = bounds else { return None };
         let bound = |text: &str, open: &str| match text.trim() {
@@ -84,7 +84,7 @@ impl Range {
 }
 
 impl SecondLevel {
-    /// What makes a partition one of ranges.
+    /// The PARTITION BY RANGE clause of each partition.
     pub fn clause(&self) -> String {
         format!(" PARTITION BY RANGE ({})", quote_identifier(&self.column))
     }
@@ -171,7 +171,7 @@ impl LeafName {
 }
 
 impl TableDefinition {
-    /// What gives the table `parent` of this leaf, qualified as SQL, its ranges.
+    /// The statements that create the ranges of a leaf. `parent` is its qualified name as SQL.
     pub fn subpart_statements(&self, leaf: &LeafName, parent: &str) -> Vec<String> {
         let subparts = self.second_level.iter().flat_map(SecondLevel::attached);
         subparts
@@ -180,7 +180,7 @@ impl TableDefinition {
     }
 }
 
-/// What makes the table of one range.
+/// The statement that creates the table of one range.
 pub fn subpart_statement(
     subpart: &Subpart,
     leaf: &LeafName,

@@ -1,21 +1,16 @@
 //! The commit gate: how a snapshot of the whole cluster is taken.
 //!
-//! Each node has a gate. A transaction that wrote passes its *own* node's gate
-//! just before its commit record, and has left it when all its participants
-//! acknowledged COMMIT PREPARED. Who wants a snapshot of the cluster closes the
-//! gates of all nodes, waits until nobody is inside any of them, takes a snapshot
-//! on each node and opens them again. While all are closed and empty no decision
-//! falls anywhere and none is half carried out, so the snapshots are of one
-//! instant. Nobody who is inside a gate waits for another one: there is no
-//! deadlock between commits and snapshots. Two snapshots do not hinder each
-//! other, and to keep their stream from shutting commits out, all pass the
-//! *turnstile* first: the gate of the node with the lowest id, which may only be
-//! joined shortly after it was closed.
+//! Each node has a gate. A transaction that wrote passes its *own* node's gate just before its commit record, and has
+//! left it when all its participants acknowledged COMMIT PREPARED. A session that wants a snapshot of the cluster
+//! closes the gates of all nodes, waits until nobody is inside any of them, takes a snapshot on each node and opens
+//! them again. While all are closed and empty no decision falls anywhere and none is half carried out, so the snapshots
+//! are of one instant. Nobody who is inside a gate waits for another one: there is no deadlock between commits and
+//! snapshots. Two snapshots do not hinder each other, and to keep their stream from shutting commits out, all pass the
+//! *turnstile* first: the gate of the node with the lowest id, which may only be joined shortly after it was closed.
 //!
-//! A closed gate opens by itself after its lease, so that who closed it and then
-//! stood still stops nobody. The lease is counted by the taker from before it
-//! asked, by the gate from after it heard: what the taker believes to be closed
-//! is closed.
+//! A closed gate opens by itself after its lease, so that a session that closed it and then stalled blocks nobody. The
+//! session counts the lease from before its request, the gate from after receiving it: so a gate that the session
+//! believes to be closed is closed.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,20 +18,20 @@ use std::time::Duration;
 /// What is asked of another node's gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GateRequest {
-    /// Close it and wait until nobody is inside.
+    /// Close the gate and wait until nobody is inside.
     Close(Closing),
-    /// Open it again.
+    /// Open the gate again.
     Open,
 }
 
 /// How a gate is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Closing {
-    /// Whether it is the turnstile.
+    /// Whether the gate is the turnstile.
     pub is_turnstile: bool,
     /// How long to wait until nobody is inside.
     pub drain: Duration,
-    /// After this it opens by itself.
+    /// The time after which the gate opens by itself.
     pub lease: Duration,
 }
 
@@ -71,7 +66,7 @@ impl fmt::Display for GateRequest {
 /// What a gate's state says about a further closing.
 #[derive(Clone, Copy, Debug)]
 pub struct Turnstile {
-    /// How many keep it closed.
+    /// The number of sessions that keep the gate closed.
     pub closers: u32,
     /// How long it has been closed, if it is.
     pub closed_for: Duration,
@@ -83,8 +78,8 @@ pub struct Turnstile {
 const JOIN_WINDOW: Duration = Duration::from_millis(2);
 
 impl Turnstile {
-    /// Whether one more may close it: who comes late waits until it was open
-    /// once and those who had waited went through.
+    /// Whether another session may close the turnstile. A late one waits until it has opened and the waiting commits
+    /// have passed.
     pub fn lets_in(self) -> bool {
         match self.closers {
             0 => self.waiting == 0,
@@ -97,14 +92,14 @@ impl Turnstile {
 #[derive(Debug, Default)]
 pub struct SnapshotAttempts {
     made: usize,
-    /// How many of the short ones are left out.
+    /// How many of the short attempts are left out.
     skipped: usize,
 }
 
 /// One attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// To be waited first, with all gates open.
+    /// The pause before the attempt, with all gates open.
     pub pause: Duration,
     /// How long each gate may take to become empty.
     pub drain: Duration,
@@ -112,8 +107,8 @@ pub struct Attempt {
     pub lease: Duration,
 }
 
-/// A commit rarely takes longer than the first; the last is for recovery, which
-/// looks every two seconds.
+/// The drain timeout of each attempt. A commit rarely takes longer than the first; the last allows for recovery, which
+/// polls every two seconds.
 const DRAINS: [Duration; 5] = [
     Duration::from_millis(100),
     Duration::from_millis(300),
@@ -123,7 +118,7 @@ const DRAINS: [Duration; 5] = [
 ];
 
 impl SnapshotAttempts {
-    /// For a transaction that cannot try again: its one attempt is the most patient.
+    /// For a transaction that cannot try again: its one attempt has the longest timeout.
     pub fn only_one() -> Self {
         SnapshotAttempts { made: 0, skipped: DRAINS.len() - 1 }
     }
@@ -155,9 +150,9 @@ pub enum Leftovers {
     None,
 }
 
-/// Up to which incident (a second phase that was left unfinished; they are
-/// numbered) everything is finished. `at_this_pass` is the last incident when this pass
-/// began, `long_ago` when one did before which nothing was prepared that is young now.
+/// The number of the last incident (an unfinished second phase) up to which everything is finished. `at_this_pass` is
+/// the last incident when this pass began; `long_ago` is the last one at the start of a pass that preceded all parts
+/// that are young now.
 pub fn settled_up_to(found: Leftovers, long_ago: u64, at_this_pass: u64) -> Option<u64> {
     match found {
         Leftovers::Some => None,

@@ -8,35 +8,33 @@ use crate::NodeId;
 use crate::digits::parse_digits;
 use crate::ids::TokenId;
 
-/// What PostgreSQL takes, without the final zero.
+/// The maximum length of a gid in PostgreSQL, without the terminating zero.
 const LONGEST_GID: usize = 199;
 
-/// One life of a node: from one start of its shared memory to the next. Drawn
-/// then, in microseconds of its clock, and larger than the one before. A server
-/// that crashes may give a transaction id again that never reached its disk;
-/// with the life it names one transaction for ever.
+/// One incarnation of a node: from one start of its shared memory to the next. Drawn then, in microseconds of its
+/// clock, and larger than the one before. A server that crashes may give a transaction id again that never reached its
+/// disk; with the incarnation it names one transaction forever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
 
-/// A distributed transaction, for ever: node ids are not given again.
+/// A distributed transaction, forever: node ids are not given again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TransactionName {
     /// The node whose transaction record decides.
     pub coordinator: NodeId,
-    /// That node's life at the time.
+    /// That node's incarnation at the time.
     #[serde(rename = "life")]
     pub incarnation: Incarnation,
-    /// Its full transaction id.
+    /// The transaction's full transaction id.
     pub xid: u64,
 }
 
-/// `sc_<coordinator>_<life>_<xid8>_<n>_<participant>.<participant>…`: tells
-/// every node who decides, and whom else to ask. If the metadata log decides,
-/// because the transaction changes the schema, `sd_<token>_<coordinator>_…`.
+/// `sc_<coordinator>_<incarnation>_<xid8>_<n>_<participant>.<participant>…`: tells every node who decides, and whom
+/// else to ask. If the metadata log decides, because the transaction changes the schema, `sd_<token>_<coordinator>_…`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Gid {
-    /// Whose part this is.
+    /// The transaction that this part belongs to.
     pub transaction: TransactionName,
     /// Tells the parts of one transaction apart.
     pub number: u32,
@@ -60,7 +58,7 @@ impl Gid {
         }
     }
 
-    /// The same for a transaction that changes the schema.
+    /// Adds the fencing token of a transaction that changes the schema.
     pub fn under(self, token: TokenId) -> Gid {
         let gid = Gid { token: Some(token), ..self };
         if gid.to_string().len() <= LONGEST_GID {

@@ -1,27 +1,24 @@
 //! Participants whose coordinator does not come back to them.
 //!
-//! COMMIT answers its client when all participants have committed, or after
-//! [`SECOND_PHASE_TIMEOUT`] with recovery in charge. So a participant that was
-//! prepared for less than [`IN_DOUBT_AFTER`] belongs to a client that has not been
-//! answered, and readers may pass over its rows. An older one may have been
-//! committed for all the world: who reads what it has locked waits for it, and
-//! fails after [`IN_DOUBT_WAIT`] rather than miss its rows.
+//! COMMIT answers its client when all participants have committed, or after [`SECOND_PHASE_TIMEOUT`] with recovery in
+//! charge. So a participant that was prepared for less than [`IN_DOUBT_AFTER`] belongs to a client that has not been
+//! answered, and readers may pass over its rows. An older one may have been committed and reported to its client: a
+//! reader of what it has locked waits for it, and fails after [`IN_DOUBT_WAIT`] rather than miss its rows.
 
 use std::time::Duration;
 
 /// How long COMMIT waits for the acknowledgements of the second phase.
 pub const SECOND_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long it waits for a node that is lost where there are replicas. They take over after about this time, and
-/// need the locks of the transaction for that.
+/// How long COMMIT waits for a lost node that has replicas. The failover begins after about this time, and needs the
+/// transaction's locks.
 pub const WAIT_BESIDE_REPLICAS: Duration = Duration::from_secs(6);
 
-/// The age at which a prepared participant is in doubt. Less than the timeout:
-/// the participant's clock began earlier than the coordinator's, and looks are
-/// not taken at every moment.
+/// The age at which a prepared participant is in doubt. Less than the timeout: the participant's clock began earlier
+/// than the coordinator's, and checks are only periodic.
 pub const IN_DOUBT_AFTER: Duration = Duration::from_secs(5);
 
-/// How long a reader waits for one in doubt.
+/// How long a reader waits for a participant in doubt.
 pub const IN_DOUBT_WAIT: Duration = Duration::from_secs(5);
 
 /// After how long to look at the prepared participants of this node again, given

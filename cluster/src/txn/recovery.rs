@@ -16,7 +16,7 @@ use super::{Incarnation, TransactionName};
 pub enum LocalOutcome {
     /// A live backend still works on it: it will finish its participants.
     InProgress,
-    /// It is over, or so old that nobody remembers.
+    /// The transaction is over, or too old to be remembered.
     Over,
     /// The coordinator never had this transaction: its data directory is a copy
     /// that is older.
@@ -26,9 +26,9 @@ pub enum LocalOutcome {
 /// What the coordinator says of itself when it looks at a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoordinatorState {
-    /// Its present life.
+    /// The coordinator's current incarnation.
     pub incarnation: Incarnation,
-    /// Whether its data directory remembers the transaction's life.
+    /// Whether the coordinator's data directory remembers the transaction's incarnation.
     pub remembers_incarnation: bool,
     /// The next transaction id that it will give.
     pub next_xid: u64,
@@ -36,8 +36,8 @@ pub struct CoordinatorState {
     pub is_running: bool,
 }
 
-/// What became of the coordinator's own transaction. One of a former life is
-/// over whatever its id stands for now: the id may have been given again.
+/// What became of the coordinator's own transaction. One of a former incarnation is over whatever its id stands for
+/// now: the id may have been given again.
 pub fn local_outcome(transaction: TransactionName, state: CoordinatorState) -> LocalOutcome {
     if transaction.incarnation != state.incarnation {
         return if state.remembers_incarnation {
@@ -58,7 +58,7 @@ pub fn local_outcome(transaction: TransactionName, state: CoordinatorState) -> L
 /// What the coordinator knows of a transaction, read after the listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoordinatorRecord {
-    /// Of its own transaction.
+    /// The outcome of the coordinator's own transaction.
     pub outcome: LocalOutcome,
     /// Whether the decision row is visible.
     pub has_decision: bool,
@@ -67,7 +67,7 @@ pub struct CoordinatorRecord {
 /// What is to be done with a prepared participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing yet: someone live is at it.
+    /// Wait: a live backend is handling the transaction.
     Wait,
     /// `COMMIT PREPARED`.
     Commit,
@@ -77,8 +77,8 @@ pub enum Verdict {
     Undecided,
 }
 
-/// The fate of a participant. `seen_before` says that an earlier look, long
-/// enough ago for a live backend to have sent its second phase, found it too.
+/// The fate of a participant. `seen_before` says that an earlier check, long enough ago for a live backend to have sent
+/// its second phase, found it too.
 pub fn decide(record: CoordinatorRecord, seen_before: bool) -> Verdict {
     match (record.outcome, record.has_decision) {
         (LocalOutcome::InProgress, _) => Verdict::Wait,

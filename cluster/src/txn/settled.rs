@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::TransactionName;
 use crate::NodeId;
 
-/// What nodes said is prepared there, in one look at all of them. Nodes that did
-/// not answer are missing.
+/// What nodes said is prepared there, in one poll at all of them. Nodes that did not answer are missing.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     prepared: BTreeMap<NodeId, BTreeSet<TransactionName>>,
@@ -14,13 +13,13 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Notes what a node answered.
+    /// Records what a node answered.
     pub fn note(&mut self, node: NodeId, prepared: impl IntoIterator<Item = TransactionName>) {
         self.prepared.insert(node, prepared.into_iter().collect());
     }
 
-    /// Notes that a node's followers may lack the end of a part that it does not list. After a
-    /// failover that part would be prepared again.
+    /// Records that a node's followers may lack the end of a part that it does not list. After a failover that part
+    /// would be prepared again.
     pub fn note_unconfirmed(&mut self, node: NodeId) {
         self.unconfirmed.insert(node);
     }
@@ -30,9 +29,8 @@ impl Listing {
         self.prepared.contains_key(&node)
     }
 
-    /// Whether nobody has a part of a transaction prepared any more, so that its
-    /// decision can be forgotten. The decision must have been visible before the
-    /// look began. Participants that are no members any more do not count.
+    /// Whether nobody has a part of a transaction prepared any more, so that its decision can be forgotten. The
+    /// decision must have been visible before the poll began. Participants that are no members any more do not count.
     pub fn settles(
         &self,
         transaction: TransactionName,

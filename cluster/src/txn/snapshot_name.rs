@@ -6,10 +6,10 @@ const PREFIX: &str = "shardman_";
 const NEWEST: &str = "_newest";
 const CHANGE: &str = "_change";
 
-/// Of the snapshot that a statement has on another node.
+/// The name of the snapshot that a statement has on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotName {
-    /// Where the other node keeps it: so many are in use at a time.
+    /// The slot in which the other node keeps the snapshot; one for each snapshot in use.
     pub place: usize,
     /// Never given twice in a session; the snapshot before it at this place is out of use.
     pub number: u64,
@@ -21,23 +21,23 @@ impl SnapshotName {
         format!("{PREFIX}{}_{}_{portal}", self.place, self.number)
     }
 
-    /// The same for a portal that locks one row, found where the statement has read it, in
-    /// whatever version it is by now.
+    /// The name of a portal that locks one row, found where the statement has read it, in whatever version it is by
+    /// now.
     pub fn portal_for_newest(self, portal: &str) -> String {
         self.portal(portal) + NEWEST
     }
 
-    /// Whether a portal has such a name.
+    /// Whether a portal was named by [`SnapshotName::portal_for_newest`].
     pub fn is_for_newest(portal: &str) -> bool {
         portal.ends_with(NEWEST) && SnapshotName::of_portal(portal).is_some()
     }
 
-    /// The same for a portal that writes, and finds its rows with this snapshot. Others that write take a new one.
+    /// The name of a portal that writes, and finds its rows with this snapshot. Others that write take a new one.
     pub fn portal_for_change(self, portal: &str) -> String {
         self.portal(portal) + CHANGE
     }
 
-    /// Whether a portal has such a name.
+    /// Whether a portal was named by [`SnapshotName::portal_for_change`].
     pub fn is_for_change(portal: &str) -> bool {
         portal.ends_with(CHANGE) && SnapshotName::of_portal(portal).is_some()
     }
@@ -45,7 +45,7 @@ impl SnapshotName {
     /// The snapshot that a portal of this name reads with, if it says so.
     pub fn of_portal(name: &str) -> Option<SnapshotName> {
         let mut parts = name.strip_prefix(PREFIX)?.splitn(3, '_');
-        let place = parts.next()?.parse().ok().filter(|place| *place < MOST)?;
+        let place = parts.next()?.parse().ok().filter(|place| *place < MAX_PLACES)?;
         let number = parts.next()?.parse().ok()?;
         parts.next()?;
         Some(SnapshotName { place, number })
@@ -54,7 +54,7 @@ impl SnapshotName {
 
 /// So many statements of one session inside each other share snapshots; more would have
 /// run out of stack.
-const MOST: usize = 65_536;
+const MAX_PLACES: usize = 65_536;
 
 #[cfg(test)]
 mod tests {

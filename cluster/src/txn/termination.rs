@@ -14,18 +14,18 @@ use super::Verdict;
 /// What a participant knows of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Its part is committed.
+    /// The participant's part is committed.
     Committed,
-    /// It has no part and never will.
+    /// The participant has no part and never will.
     Aborted,
-    /// Its part is prepared, or still at work.
+    /// The participant's part is prepared, or still at work.
     Prepared,
-    /// It could not be asked, is no member any more, or takes no part.
+    /// The participant could not be asked, is no longer a member, or takes no part.
     Unknown,
 }
 
 impl Answer {
-    /// The word for it between nodes.
+    /// The answer as it is sent between nodes.
     pub fn as_str(self) -> &'static str {
         match self {
             Answer::Committed => "committed",
@@ -35,7 +35,7 @@ impl Answer {
         }
     }
 
-    /// Reads the word; anything else is no knowledge.
+    /// Parses an answer; any other text is [`Answer::Unknown`].
     pub fn parse(word: &str) -> Answer {
         let known = [Answer::Committed, Answer::Aborted, Answer::Prepared];
         known.into_iter().find(|answer| answer.as_str() == word).unwrap_or(Answer::Unknown)

@@ -13,15 +13,15 @@ use super::buckets::{Bucket, bucket_of};
 
 /// In how many readings in a row both sides must be unchanged.
 const UNCHANGED_READINGS: u32 = 3;
-/// Rows that are rewritten all the time never are. They differ if they did in this many readings.
+/// Rows that are rewritten constantly are never unchanged. They count as different after this many readings.
 const MOST_READINGS: u32 = 30;
 
 /// The rows of one side that have one digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// How many they are.
+    /// The number of rows.
     pub count: u64,
-    /// Their key, or their values, for a person.
+    /// The rows' key or values, for display.
     pub label: String,
     /// Changes when one of them is written.
     pub versions: String,
@@ -52,7 +52,7 @@ pub struct Difference {
     pub label: String,
     /// How many of the rows with this label the left side has, and the right side not as often.
     pub left: u64,
-    /// The same number for the right side.
+    /// How many of the rows with this label the right side has, and the left side not as often.
     pub right: u64,
     /// Whether the sides have rows with this label and other values.
     pub has_other_values: bool,
@@ -89,7 +89,7 @@ pub struct Suspects {
 }
 
 impl Suspects {
-    /// After the first reading.
+    /// Finds the suspects of the first reading.
     pub fn new(left: &Observation, right: &Observation) -> Suspects {
         let suspect = |digest: &i64| {
             let sides = (left.of(*digest), right.of(*digest));

@@ -17,9 +17,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the worker whose directory is `dir`. A read that takes
-    /// longer than `patience` fails; requests that change the membership take
-    /// up to [`crate::Timing::membership`].
+    /// Connects to the worker whose directory is `dir`. A read that takes longer than `timeout` fails; requests that
+    /// change the membership take up to [`crate::Timing::membership`].
     pub fn connect(dir: &Path, timeout: Duration) -> io::Result<Self> {
         let stream = UnixStream::connect(socket_path(dir)?)?;
         stream.set_read_timeout(Some(timeout))?;

@@ -6,14 +6,14 @@ use cluster::metadata::{Metadata, NodeState};
 use cluster::{LogIndex, NodeId, TokenId};
 use serde::{Deserialize, Serialize};
 
-/// How managed DDL stands on a node.
+/// The state of managed DDL on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DdlView {
     /// What of the log has been applied here.
     pub index: LogIndex,
-    /// The token that is held.
+    /// The current grant of the DDL lock.
     pub token: Option<Token>,
-    /// Backends that wait for it, in order.
+    /// Backends that wait for the DDL lock, in order.
     pub line: Vec<TokenHolder>,
     /// The intent that is not settled, and its coordinator's node.
     pub pending: Option<(TokenId, NodeId)>,
@@ -21,14 +21,14 @@ pub struct DdlView {
     pub tail: DdlTail,
     /// Entries that some member has not applied.
     pub kept: u64,
-    /// Lives of sequences of which values were handed out.
+    /// Sequence generations of which values were handed out.
     pub sequences: u64,
-    /// Each member, its state, and how far it says it is.
+    /// Each member, its state, and the position that it has reported as applied.
     pub members: Vec<(NodeId, NodeState, DdlPosition)>,
 }
 
 impl DdlView {
-    /// Of the metadata after `index`.
+    /// The view of the metadata after `index`.
     pub(crate) fn of(index: LogIndex, metadata: &Metadata) -> Self {
         let ddl = metadata.ddl();
         let pending = ddl.pending();
@@ -45,12 +45,12 @@ impl DdlView {
         }
     }
 
-    /// Where a member stands.
+    /// A member's state.
     pub fn state_of(&self, node: NodeId) -> Option<NodeState> {
         self.members.iter().find(|(id, ..)| *id == node).map(|(_, state, _)| *state)
     }
 
-    /// How far a member says it is.
+    /// The position that a member has reported as applied.
     pub fn applied(&self, node: NodeId) -> DdlPosition {
         let member = self.members.iter().find(|(id, ..)| *id == node);
         member.map(|(.., position)| *position).unwrap_or_default()

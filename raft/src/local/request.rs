@@ -32,20 +32,19 @@ pub enum Request {
     /// Makes this node a member whose log is to come from the leader. Answers
     /// [`Response::Done`], or `AlreadyMember`.
     Adopt {
-        /// As given by the cluster: `AddNode` was accepted under its node id.
+        /// The identity assigned by the cluster: `AddNode` was accepted under its node id.
         identity: Identity,
     },
     /// What this node's copy of the log says, and how far it goes, whether Raft runs or not.
     /// Answers [`Response::Decided`].
     Recollect,
-    /// Peers may let this node in with these from now on, the likeliest first. Answers
-    /// [`Response::Done`].
+    /// Sets the credentials for logging in to peers, the likeliest first. Answers [`Response::Done`].
     LogInWith(Vec<Credential>),
     /// Has this node leave the cluster that it is in and be a member of another one, whose
     /// log it begins with `decided`, or gets from the leader. Either all of it happens or
     /// nothing. Answers [`Response::Done`].
     Restore {
-        /// Of this data directory in the new cluster.
+        /// The identity of this data directory in the new cluster.
         identity: Identity,
         /// The state that the log begins with.
         decided: Option<Box<Decided>>,
@@ -53,7 +52,7 @@ pub enum Request {
     /// Takes an `Adopt` back, as long as nothing of the log has arrived.
     /// Answers [`Response::Done`], or `LogReceived`.
     Forget {
-        /// Of the identity that is to go.
+        /// The cluster of the identity to remove.
         cluster_id: ClusterId,
     },
     /// Drops the identity and the log of a node that the cluster has removed:
@@ -61,7 +60,7 @@ pub enum Request {
     /// that the votes which are forgotten here do not count anywhere. Answers
     /// [`Response::Done`].
     Leave {
-        /// Of the identity that is to go.
+        /// The cluster of the identity to remove.
         cluster_id: ClusterId,
     },
     /// Appends a command, through the leader, and waits until it is applied
@@ -74,14 +73,14 @@ pub enum Request {
     /// a `Timeout` the node is still a learner or may become one: repeat, or
     /// `RemoveMember`.
     AddMember {
-        /// Its id and where it is reached.
+        /// The node's id and where it is reached.
         node: NodeRecord,
     },
     /// Takes a node out of the log's membership; a learner that has caught up
     /// takes a voter's place. May be repeated; a node that is no member counts
     /// as removed. Answers [`Response::Done`], or `LastVoter`.
     RemoveMember {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// Gives a node's place to a server with a copy of its data directory, if the copy
@@ -92,49 +91,48 @@ pub enum Request {
     /// Sends the log to a server that was taken back and has emptied its store; otherwise
     /// as `AddMember`.
     SendLog(Claim),
-    /// Accepts the copy that answers where the cluster looks for the node, whatever it
-    /// lacks. Answers [`Response::Done`], or `Elsewhere`.
+    /// Accepts the restored server that answers where the cluster looks for the node, whatever it lacks. Answers
+    /// [`Response::Done`], or `Elsewhere`.
     AcceptCopy {
-        /// Which.
+        /// The node concerned.
         node: NodeId,
     },
     /// Makes another voter the leader of the log: `to`, or the next that is fit. What is
     /// proposed meanwhile waits for it. Answers [`Response::Leader`], or `Unfit`.
     TransferLeadership {
-        /// Which; none for any.
+        /// The new leader; `None` for any.
         to: Option<NodeId>,
     },
     /// What this node has applied, which may be behind the cluster. Answers
     /// [`Response::Metadata`].
     Metadata,
-    /// The same as soon as this node has applied something behind `beyond`, or
-    /// the time is over. Answers [`Response::Metadata`].
+    /// The metadata, once this node has applied an entry after `beyond` or the timeout expires. Answers
+    /// [`Response::Metadata`].
     AwaitMetadata {
         /// What the caller has seen.
         beyond: LogIndex,
-        /// In milliseconds.
+        /// The timeout in milliseconds.
         timeout_ms: u64,
     },
-    /// The standbys of all nodes, as far as this node has applied the log. Answers
-    /// [`Response::Standbys`], or `EarlierLife` if another server has this node's place.
+    /// The standbys of all nodes, as far as this node has applied the log. Answers [`Response::Standbys`], or
+    /// `EarlierIncarnation` if another server has this node's place.
     Standbys,
-    /// Nodes with replicas of others' partitions, as far as this node has applied the log.
-    /// Answers [`Response::ReplicaHolders`].
+    /// Nodes with replicas of others' partitions, as far as this node has applied the log. Answers
+    /// [`Response::ReplicaNodes`].
     #[serde(rename = "replica_holders")]
     ReplicaNodes,
     /// Waits until this node has applied everything that was committed anywhere
     /// when the request came. Answers [`Response::Confirmed`].
     Confirm,
-    /// How managed DDL stands here, once this node has applied more than
-    /// `after`, or when the time is over. Answers [`Response::Ddl`].
+    /// The state of managed DDL here, once this node has applied more than `after`, or when the time is over. Answers
+    /// [`Response::Ddl`].
     WatchDdl {
         /// What the caller has seen.
         after: LogIndex,
         /// How long to wait for more.
         limit_ms: u64,
     },
-    /// The first entry behind a position, as far as this node has applied the
-    /// log. Answers [`Response::NextDdl`].
+    /// The first entry after a position, as far as this node has applied the log. Answers [`Response::NextDdl`].
     NextDdl {
         /// What the caller has done.
         after: DdlPosition,
@@ -146,26 +144,22 @@ pub enum Request {
     /// knows them: whatever was acknowledged before the request came is in.
     /// Answers [`Response::RowLogTails`].
     RowLogTails,
-    /// Entries of a row log behind a position, some at a time, as soon as there
-    /// are any or the time is over. The last may be an intent that is not
-    /// settled; asked again behind the entries before it, the answer comes when
-    /// it is. Answers [`Response::RowEntries`].
+    /// Entries of a row log after a position, some at a time, as soon as there are any or the time is over. The last
+    /// may be an intent that is not settled; asked again after the entries before it, the answer comes when it is.
+    /// Answers [`Response::RowEntries`].
     RowEntries {
-        /// Which log.
+        /// The row log.
         log: RowLogId,
         /// What the caller has applied.
         after: RowLogPosition,
         /// How long to wait for more.
         limit_ms: u64,
     },
-    /// How all row logs stand, as far as this node has applied the log. Answers
-    /// [`Response::RowLogs`].
+    /// The state of all row logs, as far as this node has applied the log. Answers [`Response::RowLogs`].
     RowLogs,
-    /// How Raft stands on this node. Always answered, with
-    /// [`Response::Status`].
+    /// The state of Raft on this node. Always answered, with [`Response::Status`].
     Status,
-    /// The same of the leader, which knows how far everybody is. Answers
-    /// [`Response::Status`].
+    /// The state of Raft on the leader, which knows how far everybody is. Answers [`Response::Status`].
     LeaderStatus,
     /// A frame from a peer, as `shardman.raft_rpc` got it. Answers
     /// [`Response::Rpc`]: refusals are inside of that frame.
@@ -174,7 +168,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Whether it may take long.
+    /// Whether the request may take long.
     pub(crate) fn changes_membership(&self) -> bool {
         matches!(
             self,
@@ -209,14 +203,14 @@ impl Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Response {
-    /// Nothing more to say.
+    /// The request succeeded and has no result.
     Done,
     /// This node leads the log now.
     Leader(NodeId),
     /// The command is committed, and applied on the leader. This node may apply
     /// it a moment later.
     Proposed {
-        /// Where it is in the log.
+        /// Where the command is in the log.
         index: LogIndex,
         /// What the state machine answered, possibly a refusal.
         outcome: Outcome,
@@ -228,9 +222,9 @@ pub enum Response {
         /// The state after it.
         metadata: Arc<Metadata>,
     },
-    /// Nodes, how they stand, and their standbys.
+    /// Nodes with their states and standbys.
     Standbys(Vec<(NodeId, NodeState, Standby)>),
-    /// Nodes, how they stand, and those with replicas of their partitions.
+    /// Nodes with their states and replica nodes.
     #[serde(rename = "replica_holders")]
     ReplicaNodes(Vec<(NodeId, NodeState, ReplicaNodes)>),
     /// All that the log has decided up to `index`.
@@ -245,11 +239,11 @@ pub enum Response {
         /// What was committed when the request came.
         index: LogIndex,
     },
-    /// How managed DDL stands.
+    /// The state of managed DDL on a node.
     Ddl(DdlView),
     /// An entry and its position, if there is one.
     NextDdl(Option<(DdlPosition, Accepted)>),
-    /// One for each token.
+    /// The outcome for each token.
     Fates(Vec<Fate>),
     /// The last entry of each row log.
     RowLogTails(Vec<(RowLogId, RowLogPosition)>),
@@ -260,14 +254,14 @@ pub enum Response {
         truncated: RowLogPosition,
         /// The log's last entry.
         tail: RowLogPosition,
-        /// Settled ones, and then perhaps one that is not.
+        /// Settled entries, and then perhaps one that is not.
         entries: Vec<(RowLogPosition, AcceptedRows)>,
         /// The log is gone.
         is_gone: bool,
     },
-    /// How row logs stand.
+    /// The state of the row logs.
     RowLogs(RowLogsView),
-    /// How Raft stands.
+    /// The state of Raft.
     Status(RaftStatus),
     /// What goes back to the peer.
     #[serde(skip)]

@@ -1,4 +1,4 @@
-//! How row logs stand: what `shardman.logs` is made of.
+//! The state of the row logs: what `shardman.logs` is made of.
 
 use cluster::NodeId;
 use cluster::row_log::{RowLogId, RowLogPosition, RowLogs};
@@ -7,30 +7,30 @@ use serde::{Deserialize, Serialize};
 /// All row logs, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowLogsView {
-    /// One for each.
+    /// One view for each log.
     pub logs: Vec<RowLogView>,
 }
 
 /// One row log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowLogView {
-    /// Its id.
+    /// The log's id.
     pub id: RowLogId,
-    /// Its name.
+    /// The log's name.
     pub name: String,
-    /// Its last entry.
+    /// The log's last entry.
     pub tail: RowLogPosition,
     /// Entries up to here are gone.
     pub truncated: RowLogPosition,
-    /// How far members have told that they are.
+    /// The position that each member has reported as applied.
     pub applied: Vec<(NodeId, RowLogPosition)>,
-    /// Why members do not go on.
+    /// Why members cannot apply the log.
     #[serde(rename = "troubles")]
     pub errors: Vec<(NodeId, String)>,
 }
 
 impl RowLogsView {
-    /// Of all row logs, without their entries.
+    /// The view of all row logs, without their entries.
     pub(crate) fn of(logs: &RowLogs) -> Self {
         let logs = logs.all().map(|(id, log)| RowLogView {
             id,

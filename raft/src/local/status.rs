@@ -1,4 +1,4 @@
-//! How Raft stands on a node: what `shardman.health()` is made of.
+//! The state of Raft on a node: what `shardman.health()` is made of.
 
 use cluster::{ClusterId, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
@@ -9,22 +9,21 @@ use serde::{Deserialize, Serialize};
 pub enum RaftState {
     /// No identity: the node belongs to no cluster.
     NotMember,
-    /// It was started and waits for a majority to recognise its data directory.
+    /// The node was started and waits for a majority to recognise its data directory.
     Unrecognised,
     /// The node has its identity and waits for the leader to send the log.
     Uninitialized,
-    /// It receives the log and does not vote.
+    /// The node receives the log and does not vote.
     Learner,
-    /// It votes and follows.
+    /// The node votes and follows.
     Follower,
-    /// It stands for election.
+    /// The node stands for election.
     Candidate,
-    /// It leads.
+    /// The node is the leader.
     Leader,
     /// Raft does not run, for this reason.
     Stopped(String),
-    /// Neither does it here, for the cluster has removed this node, or does not
-    /// take its data directory.
+    /// Raft does not run, because the cluster has removed this node or rejects its data directory.
     #[serde(rename = "barred")]
     Fenced(String),
 }
@@ -34,25 +33,25 @@ pub enum RaftState {
 pub struct RaftStatus {
     /// The node's part.
     pub state: RaftState,
-    /// Its cluster.
+    /// The node's cluster.
     pub cluster_id: Option<ClusterId>,
-    /// Its id.
+    /// The node's id.
     pub node_id: Option<NodeId>,
     /// The term it has seen.
     pub term: u64,
-    /// Whom it takes for the leader.
+    /// The leader, as far as the node knows.
     pub leader: Option<NodeId>,
     /// The end of its log.
     pub last_log: LogIndex,
-    /// What it knows to be committed.
+    /// What the node knows to be committed.
     pub committed: LogIndex,
-    /// What its state machine has applied.
+    /// What the node's state machine has applied.
     pub applied: LogIndex,
     /// Up to here the log is in a snapshot.
     pub snapshot: LogIndex,
-    /// Who votes, in ascending order.
+    /// The voters, in ascending order.
     pub voters: Vec<NodeId>,
-    /// Who only receives the log, in ascending order.
+    /// The learners, in ascending order.
     pub learners: Vec<NodeId>,
     /// On the leader: how far each member is, itself included.
     pub matched: Vec<MatchedIndex>,

@@ -18,7 +18,7 @@ pub struct PeerAddress {
     pub origin: NodeId,
     /// As in [`cluster::metadata::NodeRecord::connstr`].
     pub connstr: String,
-    /// The cluster's; behind it others that the peer may have while that is changed.
+    /// The cluster's credential, followed by others that the peer may have while it is being changed.
     pub credentials: Vec<Credential>,
 }
 

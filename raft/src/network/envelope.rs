@@ -15,9 +15,8 @@ use crate::error::RaftError;
 use crate::local::{MAX_FRAME_BYTES, Request, Response};
 use crate::type_config::{RaftNodeId, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// The last version of what is in this file, and the first that nodes still speak: while a cluster
-/// is upgraded its nodes have different ones. A frame has the first that can say it, and one of
-/// another format is refused. Release 0.1.0 speaks 3.
+/// The newest frame format. `FIRST_FORMAT`, that of release 0.1.0, is still accepted, since versions differ during an
+/// upgrade. A frame uses the oldest format that can express it; unknown formats are refused.
 const FORMAT: u32 = 4;
 const FIRST_FORMAT: u32 = 3;
 
@@ -30,17 +29,17 @@ pub(crate) struct Envelope {
     format: u32,
     cluster_id: ClusterId,
     pub(super) from: NodeId,
-    /// Of the sender's server.
+    /// The incarnation of the sender's server.
     #[serde(rename = "life")]
     pub(super) incarnation: Incarnation,
-    /// Tells the frames of one life apart; mostly growing.
+    /// Tells the frames of one incarnation apart; mostly growing.
     pub(super) number: u64,
     to: NodeId,
     pub(super) ask: Ask,
 }
 
-/// The answer to it. It needs no address: it comes back on the connection of
-/// the question, whose address the answering node has checked.
+/// The answer to an [`Envelope`]. It needs no address: it comes back on the connection of the question, whose address
+/// the answering node has checked.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Answer {
     format: u32,
@@ -56,13 +55,12 @@ pub(crate) struct Answer {
 pub(crate) enum Ask {
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<RaftNodeId>),
-    /// The same of a node that the leader has asked to take its place: the leader's lease
-    /// is no reason to refuse it.
+    /// A vote request of the successor that the leader has chosen. The leader's lease is no reason to refuse it.
     #[serde(rename = "vote_for_heir")]
     VoteForSuccessor(VoteRequest<RaftNodeId>),
     /// The peer is to connect with all voters: it may have to ask them for their votes.
     MeetVoters,
-    /// The leader of this term asks the peer to stand for election, and be its heir.
+    /// The leader of this term asks the peer to stand for election, and be its successor.
     StandForElection {
         term: u64,
     },
@@ -76,13 +74,13 @@ pub(crate) enum Ask {
     /// What the peer knows of the sender, which has been started and does not
     /// take part yet.
     Introduce,
-    /// Which life the peer's server is in. Asked at the address of a node, to find
-    /// out whether a server that says to be that node is the one that runs there.
+    /// Which incarnation the peer's server is in. Asked at the address of a node, to find out whether a server that
+    /// says to be that node is the one that runs there.
     WhoIsThere,
     /// The sender has a copy of a node's data directory and asks for the node's place.
     TakeBack(Claim),
-    /// It has the place, and asks for the log. Like the question before, the node that is asked passes
-    /// it on: the sender may not know where the leader is reached now.
+    /// The sender has replaced the node, and asks for the log. As with `TakeBack`, the node that is asked passes it on:
+    /// the sender may not know where the leader is reached now.
     SendLog(Claim),
 }
 
@@ -99,19 +97,19 @@ impl Ask {
 /// directory is the one that it had last.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Acquaintance {
-    /// The last life that the log has of it.
+    /// The last incarnation that the log has of it.
     #[serde(rename = "life")]
     pub(crate) incarnation: Option<Incarnation>,
-    /// Whoever leads knows how much of the log it had, in this term.
+    /// How much of the log the node had in this term. Only the leader knows it.
     pub(crate) matched: Option<LogIndex>,
     /// The term of the answering node.
     pub(crate) term: u64,
-    /// Who is in the log there.
+    /// The log's membership on the answering node.
     pub(crate) membership: StoredMembership,
-    /// The life of the server that answers at the node's address: another one's if
-    /// the sender is a copy of a server that runs.
+    /// The incarnation of the server that answers at the node's address: another one's if the sender is a copy of a
+    /// server that runs.
     pub(crate) at_address: Option<Incarnation>,
-    /// Release 0.1.0 does not look which server is there.
+    /// Whether the address was probed. Release 0.1.0 does not do that.
     #[serde(default)]
     pub(crate) has_looked: bool,
 }
@@ -124,7 +122,7 @@ pub(crate) struct SnapshotBody {
     pub(crate) decided: Decided,
 }
 
-/// What it answers.
+/// A peer's reply to an [`Ask`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 // One at a time, on its way to the wire.
@@ -151,8 +149,8 @@ struct Header {
 }
 
 impl Envelope {
-    /// `ask` from a member to another of the same cluster; `stamp` is the
-    /// sender's life and the frame's number in it.
+    /// `ask` from a member to another of the same cluster; `stamp` is the sender's incarnation and the frame's number
+    /// in it.
     pub(crate) fn new(
         identity: &Identity,
         (incarnation, number): (Incarnation, u64),

@@ -1,5 +1,5 @@
-//! Which frames are looked at: those that a member of this cluster has sent to
-//! this node, in the present life of its server, and that were not here before.
+//! Admission of frames: they must come from the current incarnation of a member, be addressed to this node, and not be
+//! replays.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, PoisonError};
@@ -57,14 +57,14 @@ impl Gatekeeper {
         if peer.incarnation != incarnation {
             *peer = news();
         }
-        peer.note(number).map_err(|last| RaftError::Replayed { node: from, last })?;
+        peer.record(number).map_err(|last| RaftError::Replayed { node: from, last })?;
         Ok((from, ask))
     }
 }
 
 impl Seen {
-    /// The last number that has come if this one has, too, or may have.
-    fn note(&mut self, number: u64) -> Result<(), u64> {
+    /// Records a frame's number. Fails with the highest number seen if the frame may be a replay.
+    fn record(&mut self, number: u64) -> Result<(), u64> {
         let is_too_old = number.saturating_add(WINDOW) <= self.last;
         if is_too_old || !self.recent.insert(number) {
             return Err(self.last);
@@ -138,7 +138,7 @@ mod tests {
         let node = NodeId(1);
         let earlier = Some(RaftError::EarlierIncarnation { node });
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 10)), None);
-        // A new life counts anew.
+        // A new incarnation counts again.
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(6, 1)), None);
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 11)), earlier);
         // What the log knows counts, whether anything came from there or not.

@@ -25,13 +25,12 @@ use crate::event::{Announcer, Level};
 /// that a slow one does not hold up heartbeats.
 const RAFT_CALLS: usize = 4;
 const FORWARDED_CALLS: usize = 8;
-/// Each is a backend on the peer. Two are kept in any case, for replication and
-/// the rest; more while they are used.
+/// The most idle connections to a peer, each of which is a backend on the peer. Two are kept in any case, for
+/// replication and the rest; more while they are used.
 const IDLE_CONNECTIONS: usize = 6;
 const KEPT_CONNECTIONS: usize = 2;
 const KEPT_UNUSED: Duration = Duration::from_secs(10);
-/// While a peer is in trouble, a reason other than the last is logged this
-/// often at most.
+/// While a peer keeps failing, a reason other than the last is logged this often at most.
 const ERROR_REPEATED_AFTER: Duration = Duration::from_secs(60);
 
 /// What a call is for.
@@ -65,7 +64,7 @@ pub(crate) type Credentials = Arc<RwLock<Vec<Credential>>>;
 
 pub(crate) struct Peers {
     connector: Arc<dyn PeerConnector>,
-    /// Behind all of `credentials`.
+    /// The identity's credential, tried after all of `credentials`.
     first_credential: Credential,
     credentials: Credentials,
     origin: NodeId,
@@ -73,13 +72,12 @@ pub(crate) struct Peers {
     announcer: Arc<Announcer>,
     lines: Mutex<ByPlace<Arc<Line>>>,
     heard: Mutex<HashMap<NodeId, Instant>>,
-    /// What each can read of the log, as of its last answer.
+    /// What each peer can read of the log, as of its last answer.
     versions: Mutex<HashMap<NodeId, LogVersion>>,
     incarnation: Incarnation,
-    /// Frames sent so far, in a manner of speaking: the worker may have been
-    /// started several times in one life of the server.
+    /// The last frame number. It starts from the clock, since the worker may restart within one incarnation.
     sent: AtomicU64,
-    /// A member has said that this node is none any more.
+    /// Whether a member has reported that this node was removed.
     is_removed: AtomicBool,
 }
 
@@ -90,7 +88,7 @@ struct Line {
     /// What went wrong last, if the peer has not answered since, and when that
     /// was logged.
     last_error: Mutex<Option<(String, Instant)>>,
-    /// The one used last is at the end.
+    /// Idle connections, the most recently used last.
     idle: Mutex<Vec<(Instant, Box<dyn PeerConnection>)>>,
     raft: Arc<Semaphore>,
     forwarded: Arc<Semaphore>,
@@ -122,48 +120,48 @@ impl Peers {
         }
     }
 
-    /// What a new frame is stamped with: this server's life and its number there.
+    /// What a new frame is stamped with: this server's incarnation and its number there.
     pub(crate) fn stamp(&self) -> (Incarnation, u64) {
         (self.incarnation, self.sent.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Goes on counting behind a number that a peer has seen: the clock may have
-    /// been set back between two starts of the worker.
+    /// Continues counting after a number that a peer has seen: the clock may have been set back between two starts of
+    /// the worker.
     pub(crate) fn count_from(&self, number: u64) {
         self.sent.fetch_max(number, Ordering::Relaxed);
     }
 
-    /// Notes that a member has said that this node is none any more.
-    pub(crate) fn note_removal(&self) {
+    /// Records that a member has reported this node's removal.
+    pub(crate) fn record_removal(&self) {
         if !self.is_removed.swap(true, Ordering::Relaxed) {
             let message = "this node was removed from the cluster".to_owned();
             self.announcer.log(Level::Warning, message);
         }
     }
 
-    /// Whether one has.
+    /// Whether a member has reported that this node was removed.
     pub(crate) fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Relaxed)
     }
 
-    /// Notes a sign of life of a peer: its question or its answer.
+    /// Records that a request or a reply has arrived from a peer.
     pub(crate) fn heard(&self, node: NodeId) {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         heard.insert(node, Instant::now());
     }
 
-    /// When the last one was.
+    /// When a request or a reply last arrived from a peer.
     pub(crate) fn last_heard(&self, node: NodeId) -> Option<Instant> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
     }
 
-    /// Notes what a peer can read of the log.
-    pub(crate) fn note_version(&self, node: NodeId, version: LogVersion) {
+    /// Records what a peer can read of the log.
+    pub(crate) fn record_version(&self, node: NodeId, version: LogVersion) {
         let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
         versions.insert(node, version);
     }
 
-    /// What it can read, if it has answered since this process runs.
+    /// The log version that a peer can read, if it has answered since this process started.
     pub(crate) fn version_of(&self, node: NodeId) -> Option<LogVersion> {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
     }
@@ -174,10 +172,9 @@ impl Peers {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).keep(members);
     }
 
-    /// Notes how a peer took a frame, for the server's log: it answered, or
-    /// refused it for a reason.
-    pub(crate) fn note(&self, node: NodeId, connstr: &str, refusal: Option<String>) {
-        self.line(node, connstr).note(refusal);
+    /// Records how a peer took a frame, for the server's log: it answered, or refused it for a reason.
+    pub(crate) fn log_outcome(&self, node: NodeId, connstr: &str, refusal: Option<String>) {
+        self.line(node, connstr).log_outcome(refusal);
     }
 
     /// Sends a frame and answers the reply, which the peer has `limit` to give.
@@ -210,7 +207,7 @@ impl Peers {
             let reply = line.call(&*connector, address, connect_timeout, frame, limit).await;
             drop(permit);
             if let Err(e) = &reply {
-                line.note(Some(e.to_string()));
+                line.log_outcome(Some(e.to_string()));
             }
             // Nobody waits any more if the caller gave up.
             answer.send(reply).ok();
@@ -258,8 +255,8 @@ impl Line {
         Ok(reply)
     }
 
-    /// Logs the beginning and the end of trouble with the peer.
-    fn note(&self, reason: Option<String>) {
+    /// Logs when calls to the peer begin to fail, and when they succeed again.
+    fn log_outcome(&self, reason: Option<String>) {
         let mut last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
         let (node, now) = (self.node, Instant::now());
         match (reason, &*last_error) {

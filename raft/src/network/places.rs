@@ -12,8 +12,8 @@ pub(super) struct ByPlace<T> {
     kept: HashMap<Place, T>,
     /// Where the members are.
     present: HashSet<Place>,
-    /// Where members were. A call that comes late must leave no connection there: it would
-    /// stay for ever, and with the sslmode from before.
+    /// Where members were. A call that comes late must leave no connection there: it would stay forever, and with the
+    /// sslmode from before.
     former: HashSet<Place>,
 }
 

@@ -15,8 +15,7 @@ use super::{BoxFuture, PeerAddress, PeerConnection, PeerConnector};
 /// The role that nodes log in as.
 const NODE_ROLE: &str = "shardman_node";
 const CALL: &str = "SELECT shardman.raft_rpc($1)";
-/// For the TCP connection alone; logging in counts against
-/// [`crate::Timing::connect`].
+/// The timeout for the TCP connection alone; logging in counts against [`crate::Timing::connect`].
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Logs in to peers as the node role, and calls `shardman.raft_rpc(bytea) RETURNS bytea`.
@@ -42,8 +41,7 @@ impl PeerConnector for PostgresConnector {
 struct PostgresConnection {
     client: Client,
     statement: Statement,
-    /// Moves the bytes; it would outlive the client for as long as an answer
-    /// is missing.
+    /// The task that drives the socket. Unless aborted, it outlives the client while an answer is outstanding.
     driver: JoinHandle<()>,
 }
 
@@ -71,7 +69,7 @@ impl PostgresConnection {
     }
 }
 
-/// With the first credential that the peer has.
+/// Logs in with the first credential that the peer accepts.
 async fn log_in(config: &mut Config, address: &PeerAddress) -> Result<(Client, Driving), Error> {
     let mut left = address.credentials.iter();
     loop {

@@ -28,8 +28,8 @@ use crate::type_config::{LogId, RaftNodeId, Snapshot, TypeConfig, node_id};
 type OpenraftError<E> = openraft::error::RaftError<RaftNodeId, E>;
 type CallError<E> = RPCError<RaftNodeId, BasicNode, OpenraftError<E>>;
 
-/// After a peer could not be reached: soon at first, for a server that is being
-/// restarted, but always within an election timeout.
+/// The pause after a peer was unreachable: short at first, for a server that is being restarted, but always within an
+/// election timeout.
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_FIRST_TIMES: usize = 10;
 const BACKOFF_LATER: Duration = Duration::from_millis(1000);
@@ -57,21 +57,21 @@ pub(crate) async fn ask(
     match answer.map(|answer| answer.reply) {
         Ok(Reply::Refused(e)) => {
             if e == (RaftError::Removed { node: identity.node_id }) {
-                peers.note_removal();
+                peers.record_removal();
             }
             if let RaftError::Replayed { last, .. } = &e {
                 peers.count_from(*last);
             }
-            peers.note(node, connstr, Some(e.to_string()));
+            peers.log_outcome(node, connstr, Some(e.to_string()));
             Ok(Err(e))
         }
         Ok(reply) => {
-            // A copy that waits for the node's place names itself, too.
+            // A restored server that waits to replace the node reports its incarnation, too.
             if !matches!(reply, Reply::Incarnation(_)) {
                 peers.heard(node);
-                peers.note_version(node, reads);
+                peers.record_version(node, reads);
             }
-            peers.note(node, connstr, None);
+            peers.log_outcome(node, connstr, None);
             Ok(Ok(reply))
         }
         // The peer did get the frame, and what it did with it is not known.
@@ -84,7 +84,7 @@ pub(crate) struct Network {
     pub(crate) identity: Arc<Identity>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) timing: Timing,
-    /// The last term in which this node is the leader's heir.
+    /// The last term in which this node is the leader's successor.
     pub(crate) successor_in: Arc<AtomicU64>,
     pub(crate) journal: Journal,
 }
@@ -124,7 +124,7 @@ pub(crate) struct PeerNetwork {
 struct Unanswered {
     last: LogId,
     sent: Instant,
-    /// They are sent again after this long. It doubles, so that a slow peer is not flooded with copies.
+    /// The entries are sent again after this long. It doubles, so that a slow peer is not flooded with copies.
     timeout: Duration,
 }
 
@@ -147,7 +147,7 @@ impl PeerNetwork {
         }
         match self.ask(Ask::Append(rpc), self.timing.call).await {
             Ok(Reply::Append(response)) => Ok(response),
-            Ok(_) => Err(beside_the_point()),
+            Ok(_) => Err(unexpected_reply()),
             Err(Silence::Refused(RaftError::TooLarge { .. })) if entries > 1 => {
                 Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
             }
@@ -177,7 +177,7 @@ impl Silence {
 }
 
 /// The peer answered something else than it was asked.
-fn beside_the_point<E: std::error::Error>() -> CallError<E> {
+fn unexpected_reply<E: std::error::Error>() -> CallError<E> {
     Unreachable::new(&RaftError::malformed("reply of another kind")).into()
 }
 
@@ -241,7 +241,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         let body = if is_successor { Ask::VoteForSuccessor(rpc) } else { Ask::Vote(rpc) };
         match self.ask(body, self.timing.call).await {
             Ok(Reply::Vote(response)) => Ok(response),
-            Ok(_) => Err(beside_the_point()),
+            Ok(_) => Err(unexpected_reply()),
             Err(e) => Err(e.into_rpc()),
         }
     }

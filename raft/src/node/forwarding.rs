@@ -16,15 +16,14 @@ use crate::error::RaftError;
 use crate::local::{Request, Response};
 use crate::network::{Ask, Lane, PeerError, Peers, Reply, ask};
 
-/// Each is a backend on the leader.
+/// The limit on concurrent calls with proposals. Each call takes a backend on the leader.
 pub(super) const PROPOSING_CALLS: usize = 4;
 pub(super) const ASKING_CALLS: usize = 2;
-/// Of rows in one call, unless one request has more.
+/// The most bytes of rows in one call, unless one request has more.
 const CALL_BYTES: usize = 1024 * 1024;
 
-/// The leader is told to be done so much sooner than the asking node gives up,
-/// so that its answer arrives.
-const ANSWER_ON_ITS_WAY: Duration = Duration::from_millis(200);
+/// The leader's deadline is this much earlier than the requesting node's, so that its answer arrives in time.
+const REPLY_MARGIN: Duration = Duration::from_millis(200);
 
 /// Who leads, and where it is reached.
 pub(super) type Leader = (NodeId, String);
@@ -47,7 +46,7 @@ struct Waiting {
 }
 
 impl Forwarding {
-    /// With so many calls at a time.
+    /// Creates a queue that makes up to `most_calls` concurrent calls.
     pub(super) fn new(
         identity: &Arc<Identity>,
         peers: &Arc<Peers>,
@@ -93,7 +92,7 @@ impl Forwarding {
         request: &Request,
         deadline: Instant,
     ) -> Result<Response, Attempt> {
-        // Those take their time, and nobody is to wait for them.
+        // Membership changes are slow, so they are not batched with other requests.
         if request.changes_membership() {
             let answers = self.call_leader(&leader, vec![request.clone()], deadline).await;
             return answers.into_iter().next().unwrap_or(Err(Attempt::Again));
@@ -110,7 +109,7 @@ impl Forwarding {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(waiting);
         // In a task of its own: whoever gives up must not take the others along.
         let forwarding = self.clone();
-        tokio::spawn(async move { forwarding.carry(leader).await });
+        tokio::spawn(async move { forwarding.send_batch(leader).await });
         match timeout_at(deadline, answered).await {
             Ok(Ok(answer)) => answer,
             _ if is_sent.load(Ordering::Relaxed) => Err(Attempt::Final(unanswered(request))),
@@ -118,7 +117,7 @@ impl Forwarding {
         }
     }
 
-    /// Answers one for each request.
+    /// Sends a batch of requests to the leader, and returns an answer for each.
     async fn call_leader(
         &self,
         (leader, connstr): &Leader,
@@ -126,7 +125,7 @@ impl Forwarding {
         deadline: Instant,
     ) -> Vec<Result<Response, Attempt>> {
         let limit = deadline.saturating_duration_since(Instant::now());
-        let leaders_limit = limit.saturating_sub(ANSWER_ON_ITS_WAY).as_millis();
+        let leaders_limit = limit.saturating_sub(REPLY_MARGIN).as_millis();
         let timeout_ms = u64::try_from(leaders_limit).unwrap_or(u64::MAX);
         let body = Ask::Forward { requests: requests.clone(), timeout_ms };
         let peer = (*leader, connstr.as_str());
@@ -163,7 +162,7 @@ impl Forwarding {
     }
 
     /// Makes one call, if there is anything to carry.
-    async fn carry(&self, leader: Leader) {
+    async fn send_batch(&self, leader: Leader) {
         let Ok(_call) = self.calls_to(leader.0).acquire_owned().await else { return };
         let taken = self.take(&leader);
         let Some(deadline) = taken.iter().map(|it| it.deadline).max() else { return };
@@ -176,7 +175,7 @@ impl Forwarding {
     }
 }
 
-/// Whether doing it twice is doing it once.
+/// Whether the request is idempotent.
 fn is_repeatable(request: &Request) -> bool {
     !matches!(request, Request::Propose(_))
 }

@@ -3,10 +3,9 @@
 //! forgotten votes that it gave and entries that it has acknowledged, and a
 //! majority may have counted on them.
 //!
-//! The log knows the last life of every member's server, and the data directory
-//! which lives it has had. One life that is not among them was that of the
-//! directory which this is a copy of. The leader also knows how much of the log
-//! the node had, which tells a copy that was made within a life.
+//! The log knows the last incarnation of every member, and a data directory knows the incarnations that it has run. If
+//! it lacks the log's, it is a copy. The leader also knows how much of the log the node had, which reveals a copy made
+//! within one incarnation.
 //!
 //! A copy may be started beside the server that it was made of. So those who are
 //! asked look who answers at the address that they have for the node: only the
@@ -32,12 +31,12 @@ use crate::store::{Owner, Recollection, StoreFile};
 use crate::timing::Timing;
 use crate::type_config::{RaftNodeId, StoredMembership, node_id, raft_id};
 
-/// Between two rounds of questions.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
-/// For one answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// For the look at the node's address that it takes.
-pub(super) const LOOK_WITHIN: Duration = Duration::from_secs(1);
+/// The pause between two rounds of questions.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout for one answer to an introduction.
+const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for probing which server answers at a node's address.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the others take a server for.
 pub(super) enum Recognised {
@@ -56,7 +55,7 @@ pub(super) struct Newcomer {
     pub(super) timing: Timing,
     /// The other members, and where they are reached.
     pub(super) others: Vec<(NodeId, String)>,
-    /// What it says if the others take its data directory for a copy.
+    /// What the server says if the others take its data directory for a copy.
     pub(super) claim: Claim,
     recollection: Recollection,
     is_copy: bool,
@@ -73,7 +72,7 @@ impl Newcomer {
         Self::open_in(&surroundings.dir, identity, surroundings, announcer)
     }
 
-    /// The same in another folder.
+    /// Opens the store in `dir`.
     pub(super) fn open_in(
         dir: &Path,
         identity: Identity,
@@ -137,7 +136,7 @@ impl Newcomer {
             let found = incarnation_at(&self.peers, &self.identity, (me, address)).await;
             self.check_address(&membership, found)?;
         }
-        let (mut known_by, mut told) = (BTreeSet::from([me]), None);
+        let (mut known_by, mut reported) = (BTreeSet::from([me]), None);
         while !is_majority(&membership, &known_by) {
             let mut asked = self.ask_all(&membership);
             let mut is_at_address = true;
@@ -152,7 +151,7 @@ impl Newcomer {
                         self.check_address(&acquaintance.membership, found)?;
                         if found.is_none() {
                             is_at_address = false;
-                        } else if !self.is_what(&acquaintance, remembers) {
+                        } else if !self.agrees_with(&acquaintance, remembers) {
                             return Err(RaftError::OldCopy { node: me });
                         } else {
                             known_by.insert(node);
@@ -169,7 +168,7 @@ impl Newcomer {
             if is_majority(&membership, &known_by) {
                 break;
             }
-            if told.replace(is_at_address) != Some(is_at_address) {
+            if reported.replace(is_at_address) != Some(is_at_address) {
                 let address = address_of(membership.membership(), me);
                 let message = match address.filter(|_| !is_at_address) {
                     None => format!("node {me} waits until a majority knows its data directory"),
@@ -179,7 +178,7 @@ impl Newcomer {
                 };
                 announcer.log(Level::Log, message);
             }
-            tokio::time::sleep(ASK_AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         Ok(Recognised::AsNode)
     }
@@ -213,7 +212,7 @@ impl Newcomer {
             let (peers, identity) = (self.peers.clone(), self.identity.clone());
             asked.spawn(async move {
                 let peer = (node, connstr.as_str());
-                let limit = ANSWER_WITHIN;
+                let limit = INTRODUCTION_TIMEOUT;
                 let asked = ask(&peers, &identity, peer, Lane::Raft, Ask::Introduce, limit);
                 let answer = match tokio::time::timeout(limit, asked).await {
                     Ok(Ok(Ok(Reply::Introduced(acquaintance)))) => Some(Ok(acquaintance)),
@@ -227,7 +226,7 @@ impl Newcomer {
     }
 
     /// Whether this data directory has had what a peer knows of it.
-    fn is_what(
+    fn agrees_with(
         &self,
         known: &Acquaintance,
         remembers: &dyn Fn(cluster::txn::Incarnation) -> bool,
@@ -269,8 +268,8 @@ impl Newcomer {
         }
     }
 
-    /// The same once the others have taken this server for a copy: it only says that it is
-    /// there, which decides whether it gets the node's place.
+    /// Serves a frame while this server is fenced. It only reports its incarnation, which decides whether it may
+    /// replace the node.
     pub(super) fn receive_fenced(&self, frame: &[u8], reason: RaftError) -> Reply {
         match self.gatekeeper.admit(frame, &self.identity, &self.recollection.metadata) {
             Ok((_, Ask::WhoIsThere)) => Reply::Incarnation(self.incarnation),
@@ -278,7 +277,7 @@ impl Newcomer {
         }
     }
 
-    /// How this node stands.
+    /// The status of a node that is not recognised yet.
     pub(super) fn status(&self) -> RaftStatus {
         RaftStatus {
             cluster_id: Some(self.identity.cluster_id.clone()),
@@ -307,22 +306,22 @@ pub(super) fn address_of(
     membership.get_node(&raft_id(node)).map(|node| node.addr.clone())
 }
 
-/// The life of the server that answers at a node's address, if one does.
+/// The incarnation of the server that answers at a node's address, if one does.
 pub(super) async fn incarnation_at(
     peers: &Peers,
     identity: &Identity,
     peer: (NodeId, &str),
 ) -> Option<Incarnation> {
     // Not in Raft's lane, which is full of what it has sent to the node in vain.
-    let asked = ask(peers, identity, peer, Lane::Forward, Ask::WhoIsThere, LOOK_WITHIN);
-    match tokio::time::timeout(LOOK_WITHIN, asked).await {
+    let asked = ask(peers, identity, peer, Lane::Forward, Ask::WhoIsThere, PROBE_TIMEOUT);
+    match tokio::time::timeout(PROBE_TIMEOUT, asked).await {
         Ok(Ok(Ok(Reply::Incarnation(incarnation)))) => Some(incarnation),
         _ => None,
     }
 }
 
-/// Whether these are a majority of the voters, of both groups while one takes
-/// the place of the other. A log without voters has not begun.
+/// Whether these are a majority of the voters, of both groups while one replaces the other. A log without voters has
+/// not begun.
 fn is_majority(membership: &StoredMembership, nodes: &BTreeSet<NodeId>) -> bool {
     membership.membership().get_joint_config().iter().all(|voters| {
         let here = nodes.iter().filter(|node| voters.contains(&raft_id(**node))).count();

@@ -1,5 +1,5 @@
-//! What the state machine has no clock for: a holder renews its token, and the
-//! leader takes away what is not renewed and marks members down that are silent.
+//! The timers that the state machine lacks: a node renews its DDL lock and its lease, and the leader revokes a lock
+//! that is not renewed and marks silent members down.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::event::{Announcer, Event, Level};
 use crate::local::{Request, Response};
 use crate::store::Applied;
 
-/// Between two looks.
+/// The interval between two checks.
 const TICK: Duration = Duration::from_millis(250);
 
 /// What the leader has seen since it leads.
@@ -32,16 +32,16 @@ struct Watch {
 }
 
 impl Member {
-    /// Looks after tokens and members until [`Member::stop`].
-    pub(super) fn keep_order(self: &Arc<Self>, announcer: &Arc<Announcer>) {
-        let renewing = tokio::spawn(renew(self.clone()));
-        let leading = tokio::spawn(lead(self.clone(), announcer.clone()));
-        let leasing = tokio::spawn(lease(self.clone()));
-        let living = tokio::spawn(begin_incarnation(self.clone(), announcer.clone()));
+    /// Starts the tasks that supervise the DDL lock, leases and members until [`Member::stop`].
+    pub(super) fn start_supervision(self: &Arc<Self>, announcer: &Arc<Announcer>) {
+        let renewing = tokio::spawn(renew_ddl_lock(self.clone()));
+        let leading = tokio::spawn(supervise_members(self.clone(), announcer.clone()));
+        let leasing = tokio::spawn(maintain_lease(self.clone()));
+        let registering = tokio::spawn(begin_incarnation(self.clone(), announcer.clone()));
         let mut watchers = self.watchers.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let telling = tokio::spawn(announce_server(self.clone()));
+        let announcing = tokio::spawn(announce_server(self.clone()));
         let reachable = tokio::spawn(stay_reachable(self.clone(), announcer.clone()));
-        watchers.extend([renewing, leading, leasing, living, telling, reachable]);
+        watchers.extend([renewing, leading, leasing, registering, announcing, reachable]);
     }
 
     fn is_down(&self) -> bool {
@@ -50,7 +50,7 @@ impl Member {
         own.is_some_and(|own| own.state == NodeState::Down)
     }
 
-    /// Whether others may take this node's place when it is silent.
+    /// Whether this node may fail over when it is silent.
     fn is_replaceable(&self) -> bool {
         let (node, metadata) = (self.identity.node_id, self.applied.borrow().metadata.clone());
         metadata.standby_of(node).is_some() || metadata.replica_nodes(node).is_some()
@@ -65,9 +65,8 @@ impl Member {
     }
 }
 
-/// Renews the token that a transaction of this node holds, and gives up one
-/// that nobody here wants any more.
-async fn renew(member: Arc<Member>) {
+/// Renews the DDL lock while a transaction of this node holds it, and releases it if none wants it.
+async fn renew_ddl_lock(member: Arc<Member>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut renewed = StdInstant::now();
@@ -87,16 +86,16 @@ async fn renew(member: Arc<Member>) {
         } else {
             continue;
         };
-        // Without a leader the next look tries again; if it comes too late the
-        // token is lost, and the log says so when its holder wants to use it.
+        // Without a leader the next check tries again; if it comes too late the token is lost, and the log says so when
+        // its holder wants to use it.
         if member.propose(MetadataCommand::Ddl(command)).await.is_ok() {
             renewed = StdInstant::now();
         }
     }
 }
 
-/// Tells the log of this start of the server. It may know better: whoever
-/// recognised this node may have been behind.
+/// Records this incarnation in the log. The log may know better: the peers that recognised this node may have been
+/// behind.
 async fn begin_incarnation(member: Arc<Member>, announcer: Arc<Announcer>) {
     let (node, incarnation) = (member.identity.node_id, member.server.incarnation);
     loop {
@@ -122,39 +121,37 @@ async fn begin_incarnation(member: Arc<Member>, announcer: Arc<Announcer>) {
                 return announcer.send(Event::Failed(reason.to_string()));
             }
             let begin = MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation });
-            // Looked at again: an answer may be lost, or the node not be in the
-            // log yet.
+            // The loop checks again: an answer may be lost, or the node not be in the log yet.
             member.propose(begin).await.ok();
         }
         tokio::time::sleep(TICK).await;
     }
 }
 
-/// Tells the log which server has the node's place, if it knows another one, as soon as all members
-/// can read that.
+/// Records this server's system identifier and major version in the log if they differ, once all members can read that
+/// entry.
 async fn announce_server(member: Arc<Member>) {
     let (node, major) = (member.identity.node_id, member.server.major);
     let system_identifier = member.identity.system_identifier;
     let mut applied = member.applied.clone();
-    let is_to_be_told = |applied: &Applied| {
+    let is_unrecorded = |applied: &Applied| {
         let metadata = &applied.metadata;
         metadata.version() >= LogVersion(2)
             && metadata.node(node).is_some()
             && !metadata.knows_server(node, system_identifier, major)
     };
     // The state machine ends with Raft, and with it this task.
-    while applied.wait_for(is_to_be_told).await.is_ok() {
+    while applied.wait_for(is_unrecorded).await.is_ok() {
         let note = MetadataCommand::NoteServer { node, system_identifier, major };
-        // Looked at again: an answer may be lost.
+        // The loop checks again: an answer may be lost.
         member.propose(note).await.ok();
         tokio::time::sleep(TICK).await;
     }
 }
 
-/// Asks the leader, who asks a majority, for as long as leases are wanted. The
-/// lease counts from the question on. A node that finds itself marked down, in what
-/// was decided by then, gets none.
-async fn lease(member: Arc<Member>) {
+/// Renews this node's lease through the leader, which asks a majority, for as long as leases are wanted. The lease
+/// counts from the question on. A node that finds itself marked down, in what was decided by then, gets none.
+async fn maintain_lease(member: Arc<Member>) {
     loop {
         let voters = member.voters_wanted();
         let lease = member.server.limits.lease(voters, member.is_replaceable());
@@ -170,47 +167,47 @@ async fn lease(member: Arc<Member>) {
             (member.server.renew_lease)(Some(asked + lease));
             tokio::time::sleep((lease / 4).max(TICK)).await;
         } else {
-            // Clients wait for it.
+            // Retry soon: clients wait for the lease.
             tokio::time::sleep(TICK).await;
         }
     }
 }
 
-async fn lead(member: Arc<Member>, announcer: Arc<Announcer>) {
+async fn supervise_members(member: Arc<Member>, announcer: Arc<Announcer>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut watch: Option<Watch> = None;
     let mut pauses = Pauses::default();
-    let mut last_look = StdInstant::now();
+    let mut last_check = StdInstant::now();
     loop {
         ticks.tick().await;
         let now = StdInstant::now();
-        pauses.note(now, now.duration_since(last_look).saturating_sub(TICK));
-        last_look = now;
+        pauses.record(now, now.duration_since(last_check).saturating_sub(TICK));
+        last_check = now;
         if member.check_leading().is_err() {
             watch = None;
             continue;
         }
-        member.keep_addresses().await;
-        member.keep_voters().await;
+        member.reconcile_addresses().await;
+        member.reconcile_voters().await;
         let watch =
             watch.get_or_insert_with(|| Watch { since: now, token: None, active: HashMap::new() });
         let Applied { metadata, .. } = member.applied.borrow().clone();
-        for command in watch.look(&member, &metadata, &pauses, now) {
+        for command in watch.check(&member, &metadata, &pauses, now) {
             if let MetadataCommand::MarkDown { node } = &command {
                 let message =
                     format!("node {node} has been silent for too long: it is marked down");
                 announcer.log(Level::Warning, message);
             }
-            // Who leads no more has nothing to say; the next leader looks itself.
+            // If the leadership was lost, the next leader checks for itself.
             member.propose(command).await.ok();
-            last_look = StdInstant::now();
+            last_check = StdInstant::now();
         }
     }
 }
 
 impl Watch {
-    fn look(
+    fn check(
         &mut self,
         member: &Member,
         metadata: &Metadata,

@@ -16,7 +16,7 @@ use crate::type_config::{log_index, raft_id};
 /// A command that is larger would make frames that peers refuse.
 const MAX_COMMAND_BYTES: usize = 16 * 1024 * 1024;
 
-/// What a majority was asked last, for all that had come by then.
+/// The last read index that a majority confirmed, shared by all requests that had arrived by then.
 #[derive(Default)]
 pub(super) struct ReadIndex {
     arrivals: AtomicU64,
@@ -25,7 +25,7 @@ pub(super) struct ReadIndex {
 
 #[derive(Default)]
 struct Confirmation {
-    /// Those that had come when it was asked, by number.
+    /// The number of the last request that had arrived when the majority was asked.
     covers: u64,
     index: LogIndex,
 }

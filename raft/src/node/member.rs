@@ -24,9 +24,9 @@ use crate::type_config::{Raft, RaftMetrics, raft_id};
 
 /// Entries per message to a peer; their bytes have a limit of their own.
 const ENTRIES_PER_MESSAGE: u64 = 300;
-/// For who only wants to know how things are.
-const LOOK: Duration = Duration::from_secs(1);
-/// For a client that waits for something to happen.
+/// The timeout of a request for the leader's status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time that a client may wait for a change.
 const LONGEST_WATCH: Duration = Duration::from_secs(60);
 
 pub(crate) struct Member {
@@ -40,10 +40,9 @@ pub(crate) struct Member {
     pub(super) decided: Shared,
     pub(super) server: Arc<Server>,
     pub(super) read_index: ReadIndex,
-    /// Held by whoever appends, and alone by the leader that hands over: nothing is under
-    /// way then.
+    /// Held shared while appending, and exclusively while the leadership is handed over.
     pub(super) appending: tokio::sync::RwLock<()>,
-    /// The last term in which this node stands for election as the leader's heir.
+    /// The last term in which this node stands for election as the leader's successor.
     pub(super) successor_in: Arc<AtomicU64>,
     /// When a peer's message last reached this node.
     pub(super) called: Mutex<std::time::Instant>,
@@ -52,8 +51,7 @@ pub(crate) struct Member {
     /// Held by the leader while it changes the membership: openraft refuses a
     /// second change during a first.
     pub(super) membership: tokio::sync::Mutex<()>,
-    /// What announces events; ended before Raft is, so that an orderly stop
-    /// looks like no failure.
+    /// The background tasks; ended before Raft is, so that an orderly stop looks like no failure.
     pub(super) watchers: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -114,7 +112,7 @@ impl Member {
         let watchers =
             std::mem::take(&mut *self.watchers.lock().unwrap_or_else(PoisonError::into_inner));
         watchers.iter().for_each(JoinHandle::abort);
-        self.transfer_before_the_end().await;
+        self.transfer_at_shutdown().await;
         timeout(limit, self.raft.shutdown()).await.ok();
         timeout(limit, self.journal.end()).await.ok();
     }
@@ -137,7 +135,7 @@ impl Member {
                 self.through_leader(request, now + self.timing.proposal).await
             }
             Request::Confirm => self.confirm(now + self.timing.proposal).await,
-            Request::LeaderStatus => self.through_leader(request, now + LOOK).await,
+            Request::LeaderStatus => self.through_leader(request, now + STATUS_TIMEOUT).await,
             Request::RowLogTails => self.row_log_tails(now + self.timing.proposal).await,
             Request::RowEntries { log, after, limit_ms } => {
                 Ok(self.row_entries(log, after, limit_ms).await)
@@ -164,15 +162,15 @@ impl Member {
             Request::ReplicaNodes => {
                 let metadata = self.applied.borrow().metadata.clone();
                 let of = |member: &NodeRecord| {
-                    let holders = metadata.replica_nodes(member.id)?;
-                    Some((member.id, member.state, holders.clone()))
+                    let replicas = metadata.replica_nodes(member.id)?;
+                    Some((member.id, member.state, replicas.clone()))
                 };
                 Ok(Response::ReplicaNodes(metadata.nodes().filter_map(of).collect()))
             }
             Request::WatchDdl { after, limit_ms } => {
                 let mut applied = self.applied.clone();
                 let limit = Duration::from_millis(limit_ms).min(LONGEST_WATCH);
-                // Past the limit the state is what it is.
+                // After a timeout the current state is returned.
                 timeout(limit, applied.wait_for(|applied| applied.news > after)).await.ok();
                 let Applied { index, metadata, .. } = applied.borrow().clone();
                 Ok(Response::Ddl(DdlView::of(index, &metadata)))
@@ -227,7 +225,7 @@ impl Member {
         });
         match tokio::time::timeout_at(deadline, reached).await {
             Ok(Ok(_)) => Ok(confirmed),
-            Ok(Err(_)) => Err(self.death()),
+            Ok(Err(_)) => Err(self.stop_reason()),
             Err(_) => Err(RaftError::timeout("applying the metadata log")),
         }
     }
@@ -256,11 +254,11 @@ impl Member {
         }
         let metrics = self.raft.metrics();
         let died = metrics.borrow().running_state.is_err() || metrics.has_changed().is_err();
-        if died { Err(self.death()) } else { Ok(()) }
+        if died { Err(self.stop_reason()) } else { Ok(()) }
     }
 
     /// Why Raft does not run any more.
-    pub(super) fn death(&self) -> RaftError {
+    pub(super) fn stop_reason(&self) -> RaftError {
         match self.metrics().running_state {
             Ok(()) => RaftError::stopped("its task ended"),
             Err(fatal) => RaftError::stopped(fatal),
@@ -280,8 +278,8 @@ fn openraft_config(surroundings: &Surroundings) -> Result<openraft::Config, Raft
         max_payload_entries: ENTRIES_PER_MESSAGE,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(*snapshot_after),
         max_in_snapshot_log_to_keep: snapshot_after / 2,
-        // Above the distance of two snapshots, or a snapshot would not bring a
-        // peer near enough to go on with entries.
+        // Above the distance of two snapshots, or a snapshot would not bring a peer near enough to continue with
+        // entries.
         replication_lag_threshold: snapshot_after.saturating_mul(2),
         ..openraft::Config::default()
     };

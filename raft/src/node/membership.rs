@@ -14,7 +14,7 @@ use crate::error::RaftError;
 use crate::local::Response;
 use crate::type_config::{RaftMetrics, RaftNodeId, node_id, raft_id};
 
-/// One of three may fail, and a learner takes the place of one that is removed or down.
+/// The maximum number of voters. One of three may fail, and a learner replaces one that is removed or down.
 ///
 /// Not more: openraft 0.9 counts acknowledgements wrongly as soon as a quorum takes
 /// more than one voter beside the slowest two (its issue 1802, mended for 0.10). With
@@ -24,8 +24,8 @@ pub const MAX_VOTERS: usize = 3;
 
 /// Entries that a member may lack and still be made a voter, or the leader.
 const CAUGHT_UP_WITHIN: u64 = 16;
-/// After another change was found under way.
-const CHANGE_AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// The pause after another change was found under way.
+const CHANGE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Member {
     /// See [`crate::Request::AddMember`].
@@ -72,8 +72,8 @@ impl Member {
         Ok(Response::Done)
     }
 
-    /// Has the log's members reached where the metadata says that they are.
-    pub(super) async fn keep_addresses(&self) {
+    /// Updates the addresses in Raft's membership from the metadata.
+    pub(super) async fn reconcile_addresses(&self) {
         let metadata = self.applied.borrow().metadata.clone();
         let members = self.members();
         let moved = members.nodes().filter_map(|(id, node)| {
@@ -84,7 +84,7 @@ impl Member {
         if moved.is_empty() {
             return;
         }
-        // Another change of the membership now is followed by another look.
+        // If another membership change is running, the next check tries again.
         let Ok(_one_at_a_time) = self.membership.try_lock() else { return };
         if self.settle().await.is_ok() {
             // The addresses of one member are those of one server, whichever node knows them:
@@ -96,7 +96,7 @@ impl Member {
     /// Fills places among the voters that are free because the leader left with one, or
     /// because no learner was near enough when it became free, and gives those of voters
     /// that are down to learners.
-    pub(super) async fn keep_voters(&self) {
+    pub(super) async fn reconcile_voters(&self) {
         // An earlier leader may have left a change half-way: both groups vote then.
         let is_settled = self.members().get_joint_config().len() <= 1;
         if is_settled && next_voter_change(&self.log_members(), MAX_VOTERS).is_none() {
@@ -104,7 +104,7 @@ impl Member {
         }
         // Whoever changes the membership now does it.
         let Ok(_one_at_a_time) = self.membership.try_lock() else { return };
-        // A change that fails is tried again with the next look.
+        // A change that fails is tried again with the next check.
         if self.settle().await.is_ok() {
             self.improve_voters(None).await.ok();
         }
@@ -149,7 +149,7 @@ impl Member {
         let has_it = |metrics: &RaftMetrics| {
             !metrics.state.is_leader() || matched(metrics, id).is_some_and(|at| at >= goal)
         };
-        metrics.wait_for(has_it).await.map_err(|_| self.death())?;
+        metrics.wait_for(has_it).await.map_err(|_| self.stop_reason())?;
         self.check_leading()
     }
 
@@ -175,8 +175,7 @@ impl Member {
         members.nodes().map(|(id, _)| log_member(*id)).collect()
     }
 
-    /// How many voters there are, or will be in a moment: while one takes the place of
-    /// another there is one less.
+    /// How many voters there are, or will be in a moment: while one replaces another there is one less.
     pub(super) fn voters_wanted(&self) -> usize {
         let members = self.members();
         let (voters, all) = (members.voter_ids().count(), members.nodes().count());
@@ -198,11 +197,11 @@ impl Member {
             let changed = self.raft.change_membership(change.clone(), retain).await;
             return match changed {
                 Ok(_) => Ok(()),
-                // One that was given up by its client and is not committed yet.
+                // A change that was given up by its client and is not committed yet.
                 Err(OpenraftError::APIError(ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::InProgress(_),
                 ))) => {
-                    tokio::time::sleep(CHANGE_AGAIN_AFTER).await;
+                    tokio::time::sleep(CHANGE_RETRY_INTERVAL).await;
                     continue;
                 }
                 // Appended or not: whoever leads now does it over.

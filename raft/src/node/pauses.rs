@@ -1,19 +1,18 @@
-//! When this process stood still.
+//! The periods in which this process was stalled.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// So many are remembered; earlier ones count for nobody any more.
+/// The number of pauses that are remembered.
 const REMEMBERED: usize = 256;
 
-/// What was late in this process, because it was stopped or its machine had no
-/// time for it. It has heard nothing meanwhile, and that is nobody else's fault.
+/// The periods in which this process was stopped or got no CPU. They do not count as silence of its peers.
 #[derive(Default)]
 pub(super) struct Pauses(VecDeque<(Instant, Duration)>);
 
 impl Pauses {
-    /// It stood still for `length` until now.
-    pub(super) fn note(&mut self, now: Instant, length: Duration) {
+    /// Records a pause of `length` that has just ended.
+    pub(super) fn record(&mut self, now: Instant, length: Duration) {
         if length.is_zero() {
             return;
         }
@@ -42,7 +41,7 @@ mod tests {
     fn a_pause_makes_nobody_silent() {
         let start = Instant::now();
         let mut pauses = Pauses::default();
-        pauses.note(start + 30 * SECOND, 25 * SECOND);
+        pauses.record(start + 30 * SECOND, 25 * SECOND);
         assert_eq!(pauses.silence(start, start + 31 * SECOND), 6 * SECOND);
         assert_eq!(pauses.silence(start + 30 * SECOND, start + 31 * SECOND), SECOND);
         // Only what of the pause came after the last word.
@@ -55,7 +54,7 @@ mod tests {
         let mut pauses = Pauses::default();
         // Every look is half as late again as it should be.
         for look in 1..=100 {
-            pauses.note(start + look * SECOND, SECOND / 2);
+            pauses.record(start + look * SECOND, SECOND / 2);
         }
         assert_eq!(pauses.silence(start, start + 100 * SECOND), 50 * SECOND);
     }

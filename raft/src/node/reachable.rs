@@ -12,12 +12,12 @@ use cluster::NodeId;
 use tokio::time::{sleep, timeout};
 
 use super::Member;
-use super::introduction::LOOK_WITHIN;
+use super::introduction::PROBE_TIMEOUT;
 use crate::event::{Announcer, Level};
 use crate::network::{Ask, Lane, Reply, ask};
 use crate::type_config::node_id;
 
-/// Between two checks.
+/// The interval between two checks.
 const TICK: Duration = Duration::from_millis(250);
 /// How long a leader may go without being called where nodes ask for no leases.
 const QUIET_WITHOUT_LEASES: Duration = Duration::from_secs(3);
@@ -51,7 +51,7 @@ pub(super) async fn stay_reachable(member: Arc<Member>, announcer: Arc<Announcer
 
 impl Member {
     /// Records that a peer's message has reached this node.
-    pub(super) fn note_call(&self) {
+    pub(super) fn record_call(&self) {
         *self.called.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
@@ -90,7 +90,7 @@ impl Member {
         let peer = (node_id(others[0]), members.get_node(&others[0])?.addr.as_str());
         let asked_at = Instant::now();
         // A node answers an introduction after it has called the address of the one that asks.
-        let (lane, limit) = (Lane::Forward, 2 * LOOK_WITHIN);
+        let (lane, limit) = (Lane::Forward, 2 * PROBE_TIMEOUT);
         let reply = ask(&self.peers, &self.identity, peer, lane, Ask::Introduce, limit).await;
         let has_tried = matches!(reply, Ok(Ok(Reply::Introduced(it))) if it.has_looked);
         (has_tried && self.last_called() < asked_at).then_some(peer.0)

@@ -20,7 +20,7 @@ impl Member {
     /// Serves a frame; whatever is wrong with it is in the reply, and in the
     /// server's log.
     pub(super) async fn receive(self: &Arc<Self>, frame: &[u8], announcer: &Announcer) -> Reply {
-        self.note_call();
+        self.record_call();
         let metadata = self.applied.borrow().metadata.clone();
         match self.gatekeeper.admit(frame, &self.identity, &metadata) {
             Ok((from, Ask::Introduce)) => Reply::Introduced(self.acquaintance(from).await),
@@ -72,7 +72,7 @@ impl Member {
             Ask::Append(rpc) => {
                 let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
                 let response = self.raft.append_entries(rpc).await.map_err(RaftError::stopped)?;
-                // The leader will count on this node's having it.
+                // The leader relies on acknowledged entries being on disk.
                 let on_disk = self.journal.on_disk(last.map_or(0, |last| last.index)).await;
                 on_disk.map_err(RaftError::storage)?;
                 Ok(Reply::Append(response))
@@ -109,14 +109,14 @@ impl Member {
         }
     }
 
-    /// Serves all at the same time; answers in their order.
+    /// Serves forwarded requests concurrently, and answers in their order.
     async fn lead_all(
         self: &Arc<Self>,
         requests: Vec<Request>,
         limit: Duration,
     ) -> Vec<Result<Response, RaftError>> {
         let begun = requests.into_iter().map(|request| {
-            let deadline = Instant::now() + limit.min(self.longest(&request));
+            let deadline = Instant::now() + limit.min(self.timeout_of(&request));
             let member = self.clone();
             tokio::spawn(async move { member.lead(request, deadline).await })
         });
@@ -127,7 +127,7 @@ impl Member {
         answers
     }
 
-    fn longest(&self, request: &Request) -> Duration {
+    fn timeout_of(&self, request: &Request) -> Duration {
         match request {
             request if request.changes_membership() => self.timing.membership,
             _ => self.timing.proposal,

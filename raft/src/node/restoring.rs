@@ -1,5 +1,4 @@
-//! The folder in which a node's part in another cluster is made, before it takes the place
-//! of what the node was.
+//! The staging folder for a restored node's log and identity, before they replace the old ones.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -8,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 const FOLDER: &str = "restoring";
 const STORE: &str = "raft.redb";
-/// Comes last: without it the folder is nobody's.
+/// The file that is written last: without it the folder is discarded.
 const IDENTITY: &str = "identity.json";
 
-/// An empty folder. What an earlier attempt has left is gone.
+/// Creates an empty staging folder, removing what an earlier attempt left.
 pub(super) fn begin(dir: &Path) -> io::Result<PathBuf> {
     let new = dir.join(FOLDER);
     clear(&new)?;
@@ -19,7 +18,7 @@ pub(super) fn begin(dir: &Path) -> io::Result<PathBuf> {
     Ok(new)
 }
 
-/// Puts what is complete in its place, and removes what is not. May be repeated.
+/// Installs the staging folder's files if they are complete, and removes the folder. May be repeated.
 pub(super) fn finish(dir: &Path) -> io::Result<()> {
     let new = dir.join(FOLDER);
     if new.join(IDENTITY).exists() {

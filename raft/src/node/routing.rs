@@ -1,4 +1,4 @@
-//! Brings a request to whoever leads, and is honest about what came of it.
+//! Routing a request to the leader, and reporting when its outcome is unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::error::RaftError;
 use crate::local::{Request, Response};
 use crate::type_config::node_id;
 
-/// Between two attempts, unless something changes sooner.
+/// The pause between two attempts, unless something changes sooner.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// How an attempt ended that brought no response.
@@ -59,7 +59,7 @@ impl Member {
                     let asked = leader.0;
                     let forwarded = tokio::select! {
                         biased;
-                        answer = self.way(&request).forward(leader, &request, deadline) => answer,
+                        answer = self.queue_for(&request).forward(leader, &request, deadline) => answer,
                         // A leader that cannot be reached would use up the time that a lease has left.
                         () = self.is_replaced(asked), if matches!(request, Request::Confirm) => {
                             Err(Attempt::Again)
@@ -102,7 +102,7 @@ impl Member {
         if since > version { Err(RaftError::NotYet { since }) } else { Ok(()) }
     }
 
-    fn way(&self, request: &Request) -> &Arc<Forwarding> {
+    fn queue_for(&self, request: &Request) -> &Arc<Forwarding> {
         match request {
             Request::Propose(_) => &self.proposals,
             _ => &self.questions,

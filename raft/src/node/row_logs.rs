@@ -15,7 +15,7 @@ const ANSWER_ENTRIES: usize = 500;
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 impl Member {
-    /// What is applied here when a majority has confirmed that this is all.
+    /// The tails of all row logs, after a majority has confirmed that this node is up to date.
     pub(super) async fn row_log_tails(&self, deadline: Instant) -> Result<Response, RaftError> {
         self.confirm(deadline).await?;
         let tails = |logs: &RowLogs| logs.all().map(|(id, log)| (id, log.tail())).collect();
@@ -32,7 +32,7 @@ impl Member {
         let mut applied = self.applied.clone();
         loop {
             applied.borrow_and_update();
-            let (answer, is_news) = self.decided.row_logs(|logs| look(logs, log, after));
+            let (answer, is_news) = self.decided.row_logs(|logs| entries_after(logs, log, after));
             if is_news || !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
                 return answer;
             }
@@ -40,8 +40,8 @@ impl Member {
     }
 }
 
-/// The entries behind a position, and whether there is anything to do.
-fn look(logs: &RowLogs, log: RowLogId, after: RowLogPosition) -> (Response, bool) {
+/// The entries after a position, and whether there is anything to do.
+fn entries_after(logs: &RowLogs, log: RowLogId, after: RowLogPosition) -> (Response, bool) {
     let Some(log) = logs.get(log) else {
         let start = RowLogPosition::default();
         let (truncated, tail, entries) = (start, start, Vec::new());

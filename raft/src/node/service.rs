@@ -41,7 +41,7 @@ pub(crate) struct Surroundings {
     pub(crate) server: Arc<Server>,
 }
 
-/// What is to be known of the server around.
+/// What the Raft thread knows of its PostgreSQL server.
 pub(crate) struct Server {
     pub(crate) incarnation: Incarnation,
     pub(crate) major: u32,
@@ -55,7 +55,7 @@ pub(crate) struct Server {
     pub(crate) limits: Arc<Limits>,
 }
 
-/// Where this data directory stands.
+/// How this data directory takes part in a cluster.
 #[derive(Clone)]
 enum Participation {
     /// No identity.
@@ -65,8 +65,7 @@ enum Participation {
     Member(Arc<Member>),
     /// Raft does not run, for this reason.
     Stopped(String),
-    /// The cluster does not take this server for the node that it says to be, for this
-    /// reason.
+    /// The cluster does not take this server for the node that it claims to be, for this reason.
     Fenced(Arc<Newcomer>, RaftError),
 }
 
@@ -147,7 +146,7 @@ impl Service {
         match self.open(&identity) {
             Ok(newcomer) => {
                 let newcomer = Arc::new(newcomer);
-                self.stand(Participation::Newcomer(newcomer.clone()));
+                self.set_participation(Participation::Newcomer(newcomer.clone()));
                 tokio::spawn(introduce(self.clone(), newcomer));
             }
             Err(e) => self.failed(e.to_string()),
@@ -167,7 +166,7 @@ impl Service {
         })
     }
 
-    /// Until the cluster says otherwise.
+    /// Fences this server until the cluster accepts it.
     fn fenced(&self, newcomer: Arc<Newcomer>, reason: RaftError) {
         let says_no_more = |known: &RaftError| {
             let unknown = Lack::Unknown { copied: None };
@@ -177,18 +176,18 @@ impl Service {
         if !matches!(self.participation(), Participation::Fenced(_, known) if says_no_more(&known))
         {
             self.announcer.send(Event::Stopped(reason.to_string()));
-            self.stand(Participation::Fenced(newcomer, reason));
+            self.set_participation(Participation::Fenced(newcomer, reason));
         }
     }
 
-    /// Whether that is so still: the server may have left its cluster.
+    /// Whether `newcomer` is still fenced: the server may have left its cluster.
     fn is_fenced(&self, newcomer: &Arc<Newcomer>) -> bool {
         matches!(self.participation(), Participation::Fenced(fenced, _) if Arc::ptr_eq(&fenced, newcomer))
     }
 
-    /// Nothing more can be done in this process.
+    /// Reports a failure after which the worker must restart.
     pub(crate) fn failed(&self, reason: String) {
-        self.stand(Participation::Stopped(reason.clone()));
+        self.set_participation(Participation::Stopped(reason.clone()));
         self.announcer.send(Event::Failed(reason));
     }
 
@@ -245,7 +244,7 @@ impl Service {
         }
         let member = self.restart(&identity).await?;
         let founded = match self.create_cluster(&member, first).await {
-            // The identity comes last: without it the log is nobody's.
+            // The identity comes last: without it the log is ignored.
             Ok(()) => self.write_identity(&identity),
             Err(e) => Err(e),
         };
@@ -329,7 +328,7 @@ impl Service {
         if let Participation::Member(member) = self.participation() {
             member.stop(STOP_TIMEOUT).await;
         }
-        self.stand(Participation::Outside);
+        self.set_participation(Participation::Outside);
         match self.begin_restored(&identity, decided).await {
             Ok(member) => {
                 self.admit(member);
@@ -398,20 +397,20 @@ impl Service {
     fn admit(&self, member: Arc<Member>) {
         self.announcer.send(Event::Adopted((*member.identity).clone()));
         member.announce(&self.announcer);
-        member.keep_order(&self.announcer);
-        self.stand(Participation::Member(member));
+        member.start_supervision(&self.announcer);
+        self.set_participation(Participation::Member(member));
     }
 
     async fn dismiss(&self, member: &Member) -> Result<Response, RaftError> {
         // From here on nothing is accepted, not even if removing the files
         // fails: a restart finds the identity then and the node is back.
-        self.stand(Participation::Outside);
+        self.set_participation(Participation::Outside);
         member.stop(STOP_TIMEOUT).await;
         self.forget_everything()
     }
 
     fn forget_everything(&self) -> Result<Response, RaftError> {
-        self.stand(Participation::Outside);
+        self.set_participation(Participation::Outside);
         identity_file::remove(&self.surroundings.dir).map_err(RaftError::storage)?;
         self.remove_log()?;
         self.announcer.send(Event::Left);
@@ -421,14 +420,14 @@ impl Service {
     fn stopped(&self, reason: String) {
         self.announcer.log(Level::Warning, format!("metadata log not started: {reason}"));
         self.announcer.send(Event::Stopped(reason.clone()));
-        self.stand(Participation::Stopped(reason));
+        self.set_participation(Participation::Stopped(reason));
     }
 
     fn participation(&self) -> Participation {
         self.participation.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn stand(&self, participation: Participation) {
+    fn set_participation(&self, participation: Participation) {
         *self.participation.write().unwrap_or_else(PoisonError::into_inner) = participation;
     }
 
@@ -502,30 +501,30 @@ async fn introduce(service: Arc<Service>, newcomer: Arc<Newcomer>) {
                 Err(e) => service.failed(e.to_string()),
             };
         }
-        Ok(Recognised::AsCopy) => return take_place(&service, newcomer).await,
+        Ok(Recognised::AsCopy) => return replace_node(&service, newcomer).await,
         Err(reason) => reason,
     };
     let is_final = matches!(reason, RaftError::Removed { .. });
     service.fenced(newcomer.clone(), reason);
     drop(changing);
-    let tell = |reason: Option<RaftError>| {
+    let on_refusal = |reason: Option<RaftError>| {
         let is_fenced = service.is_fenced(&newcomer);
         if let Some(reason) = reason.filter(|_| is_fenced) {
             service.fenced(newcomer.clone(), reason);
         }
         is_fenced
     };
-    if is_final || !newcomer.be_taken_back(tell).await {
+    if is_final || !newcomer.be_taken_back(on_refusal).await {
         return;
     }
     let _changing = service.changing.lock().await;
     if service.is_fenced(&newcomer) {
-        take_place(&service, newcomer).await;
+        replace_node(&service, newcomer).await;
     }
 }
 
-/// Goes on as the node, with a log that begins anew.
-async fn take_place(service: &Arc<Service>, newcomer: Arc<Newcomer>) {
+/// Continues as the node, with an empty log.
+async fn replace_node(service: &Arc<Service>, newcomer: Arc<Newcomer>) {
     let noted = (service.surroundings.server.taken_back)().map_err(RaftError::storage);
     let begun = match noted {
         Ok(()) => service.restart(&newcomer.identity).await,

@@ -1,4 +1,4 @@
-//! openraft's metrics in our words.
+//! Converting openraft's metrics to a [`RaftStatus`].
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::type_config::{log_index, node_id};
 
 /// Raft's own task answers at once, unless it is stuck on its disk; then the
 /// status is the last one known.
-const TIMEOUT: Duration = Duration::from_millis(500);
+const STATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Member {
-    /// How Raft stands here.
+    /// The state of Raft on this node.
     pub(super) async fn status(&self) -> RaftStatus {
         let committed = self.raft.with_raft_state(|state| state.committed);
-        let committed = timeout(TIMEOUT, committed).await.ok().and_then(Result::ok).flatten();
+        let committed = timeout(STATE_TIMEOUT, committed).await.ok().and_then(Result::ok).flatten();
         let state = match self.check_running() {
             Ok(()) => self.state(),
             Err(e @ RaftError::Removed { .. }) => RaftState::Fenced(e.to_string()),

@@ -1,11 +1,10 @@
-//! A server with a copy of a node's data directory takes the node's place: a standby
-//! that was promoted, or what was restored from a backup.
+//! A server with a copy of a node's data directory replaces the node: a standby that was promoted, or what was restored
+//! from a backup.
 //!
-//! A data directory is two things. Its log is that of a member that may have voted and
-//! acknowledged more since: the copy forgets it whole, and begins as one that learns.
-//! Its rows are as good as its WAL, and [`cluster::copies`] says whether that is all of
-//! it. So the copy asks for the place again and again, and gets it when it lacks nothing
-//! or an operator has accepted it. Then the node leaves the log's membership, the copy
+//! A data directory is two things. Its log is that of a member that may have voted and acknowledged more since: the
+//! copy forgets it whole, and begins as one that learns. Its rows are as good as its WAL, and
+//! [`cluster::restored_server`] says whether that is all of it. So the copy asks for the place again and again, and
+//! gets it when it lacks nothing or an operator has accepted it. Then the node leaves the log's membership, the copy
 //! empties its store, and the leader takes it in as a new member under the old id.
 
 use std::sync::Arc;
@@ -21,29 +20,32 @@ use crate::error::RaftError;
 use crate::local::Response;
 use crate::network::{Ask, Lane, Reply, ask};
 
-/// Between two rounds of questions.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// The pause between two rounds of questions.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Newcomer {
-    /// Asks for the node's place until it is given to this server. `tell` is told why it is
-    /// not, as far as that is known, and says whether to go on.
-    pub(super) async fn be_taken_back(&self, tell: impl Fn(Option<RaftError>) -> bool) -> bool {
-        while tell(None) {
+    /// Asks to replace the node until that is granted. `on_refusal` gets the reason for a refusal, if known, and
+    /// returns whether to continue.
+    pub(super) async fn be_taken_back(
+        &self,
+        on_refusal: impl Fn(Option<RaftError>) -> bool,
+    ) -> bool {
+        while on_refusal(None) {
             for answer in self.ask_for_place().await {
                 let reason = match answer {
                     Ok(_) => return true,
                     Err(reason) if is_reason(&reason) => reason,
                     Err(_) => continue,
                 };
-                tell(Some(reason));
+                on_refusal(Some(reason));
                 break;
             }
-            tokio::time::sleep(ASK_AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         false
     }
 
-    /// An error is the first reason that somebody gives, or that nobody does.
+    /// Asks once to replace the node. The error is the first reason given, or `Abandoned` if there is none.
     pub(super) async fn ask_once(&self) -> Result<(), RaftError> {
         let answers = self.ask_for_place().await;
         if answers.iter().any(Result::is_ok) {
@@ -85,13 +87,13 @@ impl Newcomer {
                     return;
                 }
             }
-            tokio::time::sleep(ASK_AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-/// Whether it says why a copy does not get the place. Otherwise there is no leader yet, or
-/// the node has not been silent for long enough.
+/// Whether the error says why a copy does not get the place. Otherwise there is no leader yet, or the node has not been
+/// silent for long enough.
 fn is_reason(error: &RaftError) -> bool {
     matches!(
         error,

@@ -1,9 +1,8 @@
-//! How the lead of the log passes to another voter without anybody missing it.
+//! Transferring the leadership to another voter without an interruption.
 //!
-//! openraft 0.9 has no word for it, and its voters refuse whoever stands for election while
-//! they have heard a leader lately. That lease keeps a node that was cut off from disturbing
-//! the others; Raft is right without it. So the leader asks its heir to stand, and the heir's
-//! requests for votes say why they come early.
+//! openraft 0.9 has no leadership transfer, and its voters refuse whoever stands for election while they have heard a
+//! leader lately. That lease keeps a node that was cut off from disturbing the others; Raft is right without it. So the
+//! leader asks its successor to stand, and the successor's requests for votes say why they come early.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,12 +19,12 @@ use crate::local::Response;
 use crate::network::{Ask, Lane, PeerError, Reply, ask};
 use crate::type_config::{LogId, RaftMetrics, RaftNodeId, node_id, raft_id};
 
-/// A server that is shut down waits no longer for its heir.
-const AT_THE_END: Duration = Duration::from_millis(2500);
+/// How long a server that shuts down waits for its successor's election.
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Member {
-    /// See [`crate::Request::TransferLeadership`]. Runs on the leader, which goes on leading if the heir
-    /// is not elected.
+    /// See [`crate::Request::TransferLeadership`]. Runs on the leader, which continues leading if the successor is not
+    /// elected.
     pub(super) async fn transfer_leadership(
         &self,
         to: Option<NodeId>,
@@ -42,8 +41,8 @@ impl Member {
 
     /// Has another voter, `to` or any, stand for election, and returns the new leader.
     pub(super) async fn hand_over(&self, to: Option<NodeId>) -> Result<Response, RaftError> {
-        // Neither voters nor entries change meanwhile. What waits here finds this node not
-        // leading, and goes to the heir.
+        // Neither voters nor entries change meanwhile. What waits here finds this node not leading, and goes to the
+        // successor.
         let _one_at_a_time = self.membership.lock().await;
         let _alone = self.appending.write().await;
         self.check_leading()?;
@@ -54,13 +53,13 @@ impl Member {
         let is_over = |now: &RaftMetrics| now.current_term > term && now.current_leader.is_some();
         let mut news = self.raft.metrics();
         let elected = news.wait_for(is_over).await.map(|now| now.current_leader);
-        match elected.map_err(|_| self.death())? {
+        match elected.map_err(|_| self.stop_reason())? {
             Some(leader) => Ok(Response::Leader(node_id(leader))),
             None => Err(RaftError::NoLeader),
         }
     }
 
-    /// Who can take the place of this node: `to`, or any.
+    /// Chooses the next leader: `to`, or any fit voter.
     fn successor(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let mut members = self.log_members();
         members.retain(|member| to.is_none_or(|to| member.id == to));
@@ -77,7 +76,7 @@ impl Member {
             Ok(Ok(Reply::Done)) => Ok(()),
             Ok(Ok(_)) => Err(RaftError::malformed("reply of another kind")),
             Ok(Err(refusal)) => Err(refusal),
-            // It may stand, or not: the election tells.
+            // The request may have arrived: the election will show.
             Err(PeerError::Broken(_) | PeerError::TimedOut) => Ok(()),
             Err(e @ (PeerError::Unreachable(_) | PeerError::Busy)) => {
                 Err(RaftError::Unreachable { node: successor, reason: e.to_string() })
@@ -85,16 +84,16 @@ impl Member {
         }
     }
 
-    /// Leaves the log to another voter if this node leads and the others can go on without it;
-    /// if nobody takes it in time they will notice by themselves.
-    pub(super) async fn transfer_before_the_end(&self) {
+    /// Leaves the log to another voter if this node leads and the others can continue without it; if nobody takes it in
+    /// time they will notice by themselves.
+    pub(super) async fn transfer_at_shutdown(&self) {
         let voters = self.members().voter_ids().count();
         if self.metrics().state.is_leader() && voters > 2 {
-            timeout(AT_THE_END, self.transfer_leadership(None)).await.ok();
+            timeout(SHUTDOWN_TRANSFER_TIMEOUT, self.transfer_leadership(None)).await.ok();
         }
     }
 
-    /// Has a connection to each voter that can be reached.
+    /// Opens a connection to each voter that can be reached.
     pub(super) async fn meet_voters(&self) {
         let members = self.members();
         let mut met = JoinSet::new();
@@ -121,7 +120,7 @@ impl Member {
         self.raft.trigger().elect().await.map_err(RaftError::stopped)
     }
 
-    /// Answers an heir's request for this node's vote.
+    /// Answers a successor's request for this node's vote.
     pub(super) async fn vote_for_successor(
         &self,
         rpc: VoteRequest<RaftNodeId>,
@@ -136,8 +135,8 @@ impl Member {
 /// hears of, and with that forgets the leader that it has heard. Whether it gives the candidate
 /// its vote is decided as ever.
 ///
-/// It is one of replication behind an entry that does not exist: openraft looks at the vote,
-/// finds nothing to do with the log and refuses the rest.
+/// It is an AppendEntries request that follows an entry that does not exist: openraft looks at the vote, finds nothing
+/// to do with the log and refuses the rest.
 pub fn release_lease<C: RaftTypeConfig<NodeId = u64>>(vote: Vote<u64>) -> AppendEntriesRequest<C> {
     let term = CommittedLeaderId::new(vote.leader_id().term, vote.leader_id().node_id);
     let prev_log_id = Some(LogId::new(term, u64::MAX));

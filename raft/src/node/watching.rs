@@ -14,8 +14,7 @@ use crate::store::{Applied, Journal};
 use crate::type_config::{RaftMetrics, node_id};
 
 impl Member {
-    /// Announces what is applied, from the present state on, who leads, and
-    /// the end of Raft, until [`Member::stop`].
+    /// Announces what is applied, from the current state on, who leads, and the end of Raft, until [`Member::stop`].
     pub(super) fn announce(&self, announcer: &Arc<Announcer>) {
         let applied =
             announce_applied(self.applied.clone(), self.journal.clone(), announcer.clone());
@@ -46,7 +45,7 @@ async fn announce_applied(
             announcer.send(Event::Applied { index, metadata });
         }
         if applied.changed().await.is_err() {
-            // The state machine ends with Raft, which is the other's news.
+            // The state machine ends with Raft, which `watch_raft` reports.
             return;
         }
         let news = applied.wait_for(|applied| applied.news > announced);

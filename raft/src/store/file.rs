@@ -30,7 +30,7 @@ pub(super) const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefini
 pub(super) const VALUES: TableDefinition<'static, &'static str, &'static [u8]> =
     TableDefinition::new("values");
 
-/// For a snapshot that the leader has sent to come on disk.
+/// How long to wait for a snapshot from the leader to reach the disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const OWNER: &str = "owner";
@@ -123,13 +123,13 @@ impl StoreFile {
         Ok(StoreFile { database, owner, snapshotted: Arc::default() })
     }
 
-    /// Whose it is.
+    /// The node whose log the file holds.
     pub(super) fn owner(&self) -> RaftNodeId {
         self.owner
     }
 
-    /// Notes that a snapshot of everything up to `index` is on disk.
-    pub(super) fn note_snapshot(&self, index: u64) {
+    /// Records that a snapshot of everything up to `index` is on disk.
+    pub(super) fn record_snapshot(&self, index: u64) {
         self.snapshotted.send_if_modified(|known| {
             let is_news = index > *known;
             *known = index.max(*known);
@@ -142,7 +142,7 @@ impl StoreFile {
         self.snapshotted.subscribe()
     }
 
-    /// Waits until everything up to `index` is.
+    /// Waits until everything up to `index` is in the snapshot on disk.
     pub(super) async fn snapshotted(&self, index: u64) -> Result<(), StoreError> {
         let mut known = self.snapshots();
         let reached = timeout(SNAPSHOT_TIMEOUT, known.wait_for(|known| *known >= index));
@@ -171,7 +171,7 @@ impl StoreFile {
         written.await.map_err(|_| StoreError::GivenUp)?
     }
 
-    /// The same on the calling thread, which may take as long as the disk.
+    /// Commits what `change` writes, blocking the calling thread until it is on disk.
     pub(super) fn commit<T>(
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<T, StoreError>,

@@ -1,14 +1,12 @@
-//! The log on its way to disk. What is written can be read at once, and comes on
-//! disk behind it: everything that has come by then goes in one sync.
+//! The log's write-behind buffer. An entry can be read at once and reaches the disk later, in one sync with all that
+//! have arrived by then.
 //!
-//! openraft waits for each write, and would begin to replicate an entry when it is
-//! on the leader's disk, one entry after the other. So it is told that an entry is
-//! written when it is in memory, and whoever relies on the disk waits for that
-//! ([`Journal::on_disk`]): a follower before it acknowledges entries, everybody
-//! before an entry is applied, the leader before it tells others that it is
-//! committed. So what is committed is on disk at a majority. Three things are
-//! written before openraft goes on: votes; changes of the membership, which it acts
-//! upon when a majority has them; and snapshots.
+//! openraft waits for each write, and would begin to replicate an entry when it is on the leader's disk, one entry
+//! after the other. So it is told that an entry is written when it is in memory, and whoever relies on the disk waits
+//! for that ([`Journal::on_disk`]): a follower before it acknowledges entries, everybody before an entry is applied,
+//! the leader before it tells others that it is committed. So what is committed is on disk at a majority. Three things
+//! are written before openraft continues: votes; changes of the membership, which it acts upon when a majority has
+//! them; and snapshots.
 //!
 //! A leader that crashes forgets entries that others may have. It must not give
 //! their places in its term to others: it leads no more when it is back
@@ -34,8 +32,8 @@ use crate::type_config::{Entry, LogId, RaftNodeId, TypeConfig};
 const KEPT_BYTES: usize = 8 * 1024 * 1024;
 /// What nobody waits for goes with the next write that somebody waits for, or
 /// after this time.
-const LEISURE: Duration = Duration::from_millis(50);
-/// Of an entry besides its rows, about.
+const FLUSH_DELAY: Duration = Duration::from_millis(50);
+/// The approximate size of an entry without its rows.
 const ENTRY_BYTES: usize = 256;
 
 /// A change of the file.
@@ -47,7 +45,7 @@ enum Change {
     Purge(LogId),
     Vote(Vote<RaftNodeId>),
     Committed(Option<LogId>),
-    /// None: nothing comes behind it.
+    /// Stops the writer.
     End,
 }
 
@@ -80,7 +78,7 @@ struct Present {
     /// Entries, each with the number of the change that writes it.
     tail: VecDeque<(Arc<Entry>, u64)>,
     tail_bytes: usize,
-    /// So far.
+    /// The number of changes queued so far.
     changes: u64,
 }
 
@@ -94,8 +92,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Goes on with what is in the file. Must be called inside a runtime, on whose
-    /// threads for blocking work it writes.
+    /// Continues with what is in the file. Must be called inside a runtime, on whose threads for blocking work it
+    /// writes.
     ///
     /// A node that led when the file was written last stands as a candidate of that
     /// term instead: what it had sent to others it may have forgotten.
@@ -133,7 +131,7 @@ impl Journal {
         self.present.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a change; its number.
+    /// Queues a change and returns its number.
     fn change(&self, present: &mut Present, change: Change) -> u64 {
         present.changes += 1;
         // A writer that is gone has said why.
@@ -182,7 +180,7 @@ impl Journal {
     /// end before that, and the file is not closed.
     pub(crate) async fn end(&self) {
         let number = self.change(&mut self.present(), Change::End);
-        // A failure has been told to whoever relied on it.
+        // A failure has been reported to whoever relied on it.
         self.reach(number).await.ok();
     }
 
@@ -206,7 +204,7 @@ impl Journal {
         }
     }
 
-    /// Takes away what is from `log_id` on.
+    /// Removes the entries from `log_id` on.
     pub(super) fn truncate(&self, log_id: LogId) -> Result<(), StoreError> {
         let mut present = self.present();
         let before = match log_id.index.checked_sub(1) {
@@ -222,7 +220,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Takes away what is up to `log_id`, which a snapshot on disk has.
+    /// Removes the entries up to `log_id`, which a snapshot on disk has.
     pub(super) fn purge(&self, log_id: LogId) {
         let mut present = self.present();
         while present.tail.front().is_some_and(|(entry, _)| entry.log_id.index <= log_id.index) {
@@ -355,7 +353,7 @@ fn weight(entry: &Entry) -> usize {
         EntryPayload::Normal(MetadataCommand::RowLog(command)) => command.size(),
         _ => 0,
     };
-    // In JSON.
+    // Rows are base64 in JSON.
     rows / 3 * 4 + ENTRY_BYTES
 }
 
@@ -377,9 +375,9 @@ fn write_all(file: &StoreFile, queue: &Receiver<(u64, Change)>, progress: &watch
     }
 }
 
-/// A change with all that have come until somebody waits for one of them.
+/// Collects a batch of changes, until one of them is urgent or the flush delay is over.
 fn gather(first: (u64, Change), queue: &Receiver<(u64, Change)>) -> Vec<(u64, Change)> {
-    let due = Instant::now() + LEISURE;
+    let due = Instant::now() + FLUSH_DELAY;
     let mut batch = vec![first];
     loop {
         batch.extend(queue.try_iter());

@@ -17,7 +17,7 @@ const BATCH_BYTES: usize = 1024 * 1024;
 #[derive(Clone)]
 pub(crate) struct LogStore {
     journal: Journal,
-    /// Whose snapshots hold what is purged.
+    /// The file whose snapshots hold what is purged.
     snapshots: Option<StoreFile>,
 }
 
@@ -26,7 +26,7 @@ impl LogStore {
         LogStore { journal, snapshots: Some(file) }
     }
 
-    /// One that purges what no snapshot holds, as openraft's suite does.
+    /// A store that purges what no snapshot holds, as openraft's suite does.
     #[cfg(test)]
     pub(super) fn without_snapshots(journal: Journal) -> Self {
         LogStore { journal, snapshots: None }

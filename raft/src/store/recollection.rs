@@ -14,12 +14,12 @@ use super::snapshot::StoredSnapshot;
 use super::{StoreError, StoreFile};
 use crate::type_config::{Entry, LogId, RaftNodeId, StoredMembership, log_index};
 
-/// The end of what a node knew when it last wrote something down.
+/// What a node knew when it last wrote to its store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recollection {
-    /// As of the last snapshot.
+    /// The metadata as of the last snapshot.
     pub(crate) metadata: Metadata,
-    /// Who is in the log, committed or not.
+    /// The log's membership, committed or not.
     pub(crate) membership: StoredMembership,
     /// The end of the log.
     pub(crate) last_log: cluster::LogIndex,
@@ -34,8 +34,7 @@ impl Recollection {
         self.last_log == cluster::LogIndex(0) && self.membership.nodes().next().is_none()
     }
 
-    /// The last life of a member that the log has, committed or not: whoever
-    /// said so was in it.
+    /// The last incarnation of a member that the log has, committed or not: the server that proposed it did run.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
         self.incarnations.get(&node).copied().max(self.metadata.incarnation_of(node))
     }
@@ -65,7 +64,7 @@ impl StoreFile {
         Ok((log_index(committed), decided))
     }
 
-    /// Reads all of it.
+    /// Reads the snapshot, the vote and all log entries.
     pub(crate) fn recollect(&self) -> Result<Recollection, StoreError> {
         let mut found = Recollection::default();
         if let Some(StoredSnapshot { meta, decided }) = StoredSnapshot::load(self)? {
@@ -77,7 +76,7 @@ impl StoreFile {
         self.read(|transaction| {
             for entry in transaction.open_table(LOG)?.iter()? {
                 let (_, json) = entry?;
-                found.take_in(serde_json::from_slice(json.value())?);
+                found.add_entry(serde_json::from_slice(json.value())?);
             }
             Ok(())
         })?;
@@ -86,7 +85,7 @@ impl StoreFile {
 }
 
 impl Recollection {
-    fn take_in(&mut self, entry: Entry) {
+    fn add_entry(&mut self, entry: Entry) {
         self.last_log = self.last_log.max(log_index(Some(entry.log_id)));
         match entry.payload {
             EntryPayload::Normal(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {

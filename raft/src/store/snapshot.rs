@@ -24,9 +24,8 @@ impl StoredSnapshot {
         file.value(SNAPSHOT)
     }
 
-    /// Keeps this snapshot, unless a later one is kept already: one that is
-    /// being built may be overtaken by one that the leader sends, behind which
-    /// the log is gone.
+    /// Keeps this snapshot, unless a later one is kept already: one that is being built may be overtaken by one that
+    /// the leader sends, up to which the log is gone.
     pub(super) async fn save(self: Arc<Self>, file: &StoreFile) -> Result<(), StoreError> {
         let index = self.meta.last_log_id.map_or(0, |id| id.index);
         let save = file.write(move |transaction| {
@@ -42,18 +41,18 @@ impl StoredSnapshot {
             }
         });
         save.await?;
-        file.note_snapshot(index);
+        file.record_snapshot(index);
         Ok(())
     }
 
-    /// As openraft hands snapshots around: bytes.
+    /// Serializes the snapshot for openraft.
     pub(super) fn to_snapshot(&self) -> Result<Snapshot, StoreError> {
         let bytes = serde_json::to_vec(&self.decided)?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: Box::new(Cursor::new(bytes)) })
     }
 }
 
-/// Writes down the state that it was made from, while the log goes on.
+/// Saves the state that it was created from, while the log advances.
 pub(crate) struct SnapshotBuilder {
     pub(super) file: StoreFile,
     pub(super) state: Arc<StoredSnapshot>,

@@ -31,7 +31,7 @@ pub(crate) struct Applied {
 pub(crate) struct Shared(Arc<Mutex<Decided>>);
 
 impl Shared {
-    /// Looks at row logs.
+    /// Calls `look` with the row logs.
     pub(crate) fn row_logs<R>(&self, look: impl FnOnce(&RowLogs) -> R) -> R {
         look(&self.lock().row_logs)
     }
@@ -63,7 +63,7 @@ impl StateMachine {
     pub(crate) fn open(file: StoreFile, journal: Journal) -> Result<Self, StoreError> {
         let (last_applied, membership, decided) = match StoredSnapshot::load(&file)? {
             Some(StoredSnapshot { meta, decided }) => {
-                file.note_snapshot(meta.last_log_id.map_or(0, |id| id.index));
+                file.record_snapshot(meta.last_log_id.map_or(0, |id| id.index));
                 (meta.last_log_id, meta.last_membership, decided)
             }
             None => Default::default(),

@@ -267,7 +267,7 @@ proptest! {
                 prop_assert_eq!(edge.blocker, next.waiter);
             }
             let youngest = deadlock.edges().iter().map(|e| e.waiter)
-                .filter(|id| graph.is_distributed(*id)).max_by_key(|id| graph.youth(*id));
+                .filter(|id| graph.is_distributed(*id)).max_by_key(|id| graph.start_order(*id));
             prop_assert_eq!(Some(deadlock.victim()), youngest);
         }
     }

@@ -86,7 +86,7 @@ fn a_witness_is_never_active_nor_down_and_nothing_is_kept_for_it() {
     let active = Outcome::Refused(Refusal::NotInState { id, wanted: NodeState::Active });
     assert_eq!(metadata.apply(MetadataCommand::MarkDown { node: id }), active);
     assert_eq!(metadata.node(id).map(|node| node.state), Some(NodeState::Witness));
-    assert_eq!(metadata.holders_of_the_schema(), [NodeId(1)]);
+    assert_eq!(metadata.members_with_schema(), [NodeId(1)]);
     assert_eq!(metadata.epoch(), epoch);
 }
 
