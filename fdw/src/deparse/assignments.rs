@@ -19,7 +19,7 @@ pub unsafe extern "C-unwind" fn order_assignments(node: *mut Node, context: *mut
     if node.is_null() {
         return false;
     }
-    // SAFETY: per the contract; casts follow the tags; guarded.
+    // SAFETY: `node` is NULL or a part of the caller's own copy of a query; casts follow the tags.
     unsafe {
         match (*node).type_ {
             NodeTag::T_Query => {
@@ -39,7 +39,7 @@ pub unsafe extern "C-unwind" fn order_assignments(node: *mut Node, context: *mut
 
 /// Sorts a target list by [`output_of`]. The other entries stay in their order.
 unsafe fn order(targets: &mut *mut List) {
-    // SAFETY: a target list holds TargetEntries; guarded.
+    // SAFETY: a target list holds TargetEntries.
     unsafe {
         let mut entries: Vec<_> =
             cells::<TargetEntry>(*targets).map(|entry| (output_of(entry), entry)).collect();
@@ -50,7 +50,8 @@ unsafe fn order(targets: &mut *mut List) {
     }
 }
 
-/// Whether an entry is one of the columns of `SET (a, b) = (SELECT …)`. Its expression has a value only within that list.
+/// Whether an entry is one of the columns of `SET (a, b) = (SELECT …)`. Its expression has a value only within that
+/// list.
 ///
 /// # Safety
 /// `entry` is of an analysed query.
@@ -62,7 +63,7 @@ pub unsafe fn is_assigned_by_sub_select(entry: *const TargetEntry) -> bool {
 /// The sub-select's output that an entry assigns, if any: the number of the sub-select in the upper
 /// half, and that of the output in the lower one.
 unsafe fn output_of(entry: *const TargetEntry) -> Option<i32> {
-    // SAFETY: an entry has an expression; the cast follows the tag; guarded.
+    // SAFETY: an entry has an expression; the cast follows the tag.
     unsafe {
         let value = pg_sys::strip_implicit_coercions((*entry).expr.cast());
         let parameter =

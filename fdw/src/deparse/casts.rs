@@ -26,7 +26,7 @@ pub unsafe fn show_casts(expression: *mut Node) {
 #[allow(unsafe_code)]
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn show(node: *mut Node, top: *mut c_void) -> bool {
-    // SAFETY: the walker passes null or a node of that copy; casts follow the tags; guarded.
+    // SAFETY: the walker passes null or a node of that copy; casts follow the tags.
     unsafe {
         // The operand of a simple CASE and the element of an array are not printed at all.
         if node.is_null()

@@ -1,10 +1,9 @@
 //! `ON CONFLICT` of an INSERT whose rows go to a leaf on another node.
 //!
-//! The clause is made from the executor's plan, which has it over the parent.
-//! Names of columns are the same on leaves, so it is printed over two range table
-//! entries with the parent's columns: the leaf and `excluded`. What is the same
-//! for all rows (parameters, stable functions, sub-selects that ran) becomes a
-//! parameter; the rest must mean the same over there.
+//! The clause is made from the executor's plan, which has it over the parent. Names of columns are the same on leaves,
+//! so it is printed over two range table entries with the parent's columns: the leaf and `excluded`. What is the same
+//! for all rows (parameters, stable functions, sub-selects that ran) becomes a parameter; the rest must mean the same
+//! on the remote side.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_char, c_void};
@@ -29,9 +28,9 @@ pub const ALIAS: &CStr = c"r1";
 /// The clause of an INSERT.
 #[derive(Clone, Default)]
 pub struct OnConflict {
-    /// As SQL, with a space in front; empty for none.
+    /// The clause as SQL, with a leading space; empty for none.
     pub clause: Vec<u8>,
-    /// Whether it names the leaf by [`ALIAS`], which the INSERT is to say.
+    /// Whether the clause names the leaf by [`ALIAS`], which the INSERT must then declare.
     pub has_alias: bool,
     /// Parameters that it takes, in front of those of rows.
     pub parameters: usize,
@@ -45,13 +44,12 @@ impl OnConflict {
     }
 }
 
-/// The clause of a plan with conflict action and arbiters, over the parent
-/// `root`. Takes its parameters from `parameters`; `is_guarded` adds one more, an
-/// integer: the command of the transaction over there with which the user's
-/// statement began.
+/// The clause of a plan with conflict action and arbiters, over the parent `root`. Takes its parameters from
+/// `parameters`; `is_guarded` adds one more, an integer: the command of the transaction on the remote side with which
+/// the user's statement began.
 ///
 /// # Safety
-/// The executor's plan and open relation.
+/// `plan` belongs to the executor, and `root` is open.
 pub unsafe fn conflict_clause(
     plan: *mut pg_sys::ModifyTable,
     root: pg_sys::Relation,
@@ -60,7 +58,7 @@ pub unsafe fn conflict_clause(
     is_guarded: bool,
     parameters: &mut Parameters,
 ) -> Result<OnConflict, NotShippable> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `plan` belongs to the executor, and `root` is open.
     unsafe {
         let mut clause = b" ON CONFLICT".to_vec();
         clause.extend(conflict_target((*plan).arbiterIndexes, root));
@@ -88,7 +86,7 @@ pub unsafe fn conflict_clause(
             clause.extend(printer.expression((**entry).expr.cast())?);
         }
         let mut conditions = Vec::new();
-        // An implicit AND of the planner's.
+        // The planner has turned the condition into an implicitly ANDed list.
         for condition in cells::<Node>((*plan).onConflictWhere.cast()) {
             conditions.push([b"(", printer.expression(condition)?.as_slice(), b")"].concat());
         }
@@ -107,23 +105,22 @@ pub unsafe fn conflict_clause(
     }
 }
 
-/// The clause in place of a DO UPDATE that is computed on this node: it locks the row
-/// in the way, has it noted over there and leaves it as it is. Takes one parameter,
-/// that of `is_guarded` above. `alias` is what the INSERT calls the leaf, if it has a name for
-/// it already.
+/// The clause that replaces a DO UPDATE which is computed on this node: it locks the conflicting row, has the remote
+/// node record it, and leaves it unchanged. Its one parameter is the guard's of [`conflict_clause`]. `alias` is the
+/// INSERT's name for the leaf, if it has one already.
 ///
 /// # Safety
-/// As [`conflict_clause`].
+/// `plan` belongs to the executor, and `root` is open.
 pub unsafe fn noting_clause(
     plan: *mut pg_sys::ModifyTable,
     root: pg_sys::Relation,
     alias: Option<&CStr>,
 ) -> OnConflict {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `plan` belongs to the executor, and `root` is open.
     unsafe {
         let relid = (*root).rd_id;
         let all = (1..=i32::from((*(*root).rd_rel).relnatts)).map(|number| number as i16);
-        // The lock is as strong as the columns demand that are assigned.
+        // The strength of the lock depends on the columns that are assigned.
         let assigned = ints((*plan).onConflictCols).into_iter().map(|number| number as i16);
         let name = assigned
             .chain(all)
@@ -147,7 +144,7 @@ pub unsafe fn noting_clause(
 /// `(columns) WHERE predicate` of the arbiters; nothing if there are none. Several
 /// have the same columns and expressions; one without a predicate speaks for all.
 unsafe fn conflict_target(arbiters: *mut pg_sys::List, root: pg_sys::Relation) -> Vec<u8> {
-    // SAFETY: the plan's list of indexes of `root`; guarded.
+    // SAFETY: the plan's list of indexes of `root`.
     unsafe {
         let mut chosen: Option<(pg_sys::Oid, Vec<u8>)> = None;
         for index in oids(arbiters) {
@@ -185,12 +182,12 @@ unsafe fn printed(print: impl FnOnce() -> *mut c_char) -> Vec<u8> {
     let modes = TransmissionModes::enter(Some("pg_catalog"));
     let text = print();
     modes.leave();
-    // SAFETY: the caller's.
+    // SAFETY: `print` returns a C string.
     unsafe { bytes_of(text) }
 }
 
 struct Printer<'a> {
-    /// Of PostgreSQL's printer.
+    /// The context for PostgreSQL's printer.
     context: *mut pg_sys::List,
     /// The parent's number in the plan's range table.
     target: i32,
@@ -199,17 +196,17 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    /// SAFETY: a valid expression of the plan.
+    /// SAFETY: `expression` is a valid expression of the plan.
     unsafe fn expression(&mut self, expression: *mut Node) -> Result<Vec<u8>, NotShippable> {
-        // SAFETY: the caller's; a copy is changed and printed.
+        // SAFETY: `expression` is a valid expression of the plan; a copy is changed and printed.
         unsafe {
-            let mut numbering = Numbering { target: self.target, is_odd: false };
+            let mut numbering = Numbering { target: self.target, has_unsupported_column: false };
             let copy: *mut Node = pg_sys::copyObjectImpl(expression.cast()).cast();
             renumber(copy, (&raw mut numbering).cast());
-            if numbering.is_odd {
+            if numbering.has_unsupported_column {
                 return Err(NotShippable { reason: "it refers to a whole row or a system column" });
             }
-            // A value of the user's type has the column's type over there, too.
+            // A value of the user's type has the column's type on the remote side, too.
             let is_foreign_value = (*copy).type_ == NodeTag::T_Const
                 && !is_builtin((*copy.cast::<pg_sys::Const>()).consttype);
             if is_foreign_value {
@@ -232,7 +229,7 @@ impl Printer<'_> {
 
 struct Numbering {
     target: i32,
-    is_odd: bool,
+    has_unsupported_column: bool,
 }
 
 /// Gives Vars the numbers of the two entries, in place.
@@ -251,7 +248,7 @@ unsafe extern "C-unwind" fn renumber(node: *mut Node, context: *mut c_void) -> b
                 pg_sys::INNER_VAR => 2,
                 _ => 0,
             };
-            numbering.is_odd |= variable.varattno <= 0 || variable.varno == 0;
+            numbering.has_unsupported_column |= variable.varattno <= 0 || variable.varno == 0;
             variable.varnosyn = 0;
             variable.varattnosyn = 0;
             return false;
@@ -304,7 +301,7 @@ fn is_value(tag: NodeTag) -> bool {
 /// Two entries with the parent's columns, of the kind whose names PostgreSQL
 /// takes as they are given.
 unsafe fn context(root: pg_sys::Relation) -> *mut pg_sys::List {
-    // SAFETY: nodes made here; the descriptor is the open relation's; guarded.
+    // SAFETY: nodes made here; the descriptor is the open relation's.
     unsafe {
         let (mut table, mut names) = (null_mut(), null_mut());
         for alias in [ALIAS.to_owned(), CString::from(c"excluded")] {

@@ -12,6 +12,7 @@ use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
 use super::casts::show_casts;
 use super::leaf_schema::at_owner;
+use super::select::make;
 use crate::placement::{Placement, RemoteRelation};
 use crate::types::TransmissionModes;
 
@@ -19,17 +20,17 @@ use crate::types::TransmissionModes;
 pub struct Direct<'a> {
     /// UPDATE or DELETE.
     pub operation: CmdType::Type,
-    /// Where it will run.
+    /// Where the statement will run.
     pub placement: Placement,
     /// The relation here.
     pub relid: pg_sys::Oid,
-    /// Its range table index in the expressions.
+    /// The relation's range table index in the expressions.
     pub index: u32,
-    /// All its columns.
+    /// All columns of the relation.
     pub attributes: &'a [Attribute],
     /// Attribute numbers and their new values.
     pub assignments: &'a [(i16, *mut Node)],
-    /// Conditions, AND between them.
+    /// The conditions, implicitly ANDed.
     pub conditions: *mut pg_sys::List,
     /// Attribute numbers to return, in order; negative for system columns.
     pub returning: &'a [i32],
@@ -37,8 +38,7 @@ pub struct Direct<'a> {
     pub rte: *const pg_sys::RangeTblEntry,
 }
 
-/// The SQL; `None` if it cannot be written because columns are called
-/// otherwise over there.
+/// The SQL; `None` if it cannot be written because columns are called otherwise on the remote side.
 ///
 /// # Safety
 /// The pointers in `direct` are valid; the expressions may be changed.
@@ -62,15 +62,6 @@ pub unsafe fn direct_statement(direct: &Direct<'_>) -> Option<Vec<u8>> {
         };
         modes.leave();
         sql
-    }
-}
-
-unsafe fn make<T>(tag: NodeTag) -> *mut T {
-    // SAFETY: zeroed memory of the node's size; every node begins with its tag.
-    unsafe {
-        let node = pg_sys::palloc0(size_of::<T>());
-        (*node.cast::<Node>()).type_ = tag;
-        node.cast()
     }
 }
 
@@ -124,7 +115,7 @@ unsafe fn written_out(direct: &Direct<'_>) -> Option<Vec<u8>> {
     if direct.attributes.iter().any(|a| relation.column(a) != quote_identifier(&a.name)) {
         return None;
     }
-    // SAFETY: guarded; the context names the one relation of the expressions.
+    // SAFETY: the context names the one relation of the expressions.
     let printed = |expression: *mut Node| unsafe {
         let context = pg_sys::deparse_context_for(c"r1".as_ptr(), direct.relid);
         bytes_of(pg_sys::deparse_expression(expression, context, false, false))
@@ -150,7 +141,7 @@ unsafe fn written_out(direct: &Direct<'_>) -> Option<Vec<u8>> {
     }
     if !direct.conditions.is_null() {
         sql.extend(b" WHERE ");
-        // SAFETY: guarded; a list of expressions.
+        // SAFETY: the list holds valid expressions.
         sql.extend(printed(unsafe { pg_sys::make_ands_explicit(direct.conditions) }.cast()));
     }
     if !direct.returning.is_empty() {

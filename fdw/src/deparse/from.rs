@@ -1,7 +1,6 @@
 //! What stands behind FROM and WHERE of a remote query.
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::Node;
+use pgrx::pg_sys::{self, Node};
 
 /// A condition of the query; expressions are over relations of the plan.
 #[derive(Clone)]
@@ -10,16 +9,16 @@ pub enum Condition {
     Expression(*mut Node),
     /// `[NOT] EXISTS (SELECT FROM from WHERE conditions)`: a semi or anti join.
     Exists {
-        /// NOT.
+        /// Whether the condition is NOT EXISTS.
         is_negated: bool,
-        /// What is looked at.
+        /// The relations that the sub-select reads.
         from: From,
-        /// AND between them; they see the outer rows too.
+        /// The sub-select's conditions, implicitly ANDed. They may refer to outer rows.
         conditions: Vec<Condition>,
     },
 }
 
-/// The words of a join.
+/// The type of a join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinKind {
     /// INNER
@@ -33,7 +32,7 @@ pub enum JoinKind {
 }
 
 impl JoinKind {
-    /// As SQL.
+    /// The join's key words.
     pub fn sql(self) -> &'static [u8] {
         match self {
             JoinKind::Inner => b"INNER JOIN",
@@ -49,15 +48,15 @@ impl JoinKind {
 pub enum From {
     /// The base relation with this range table index.
     Relation(u32),
-    /// Two sides.
+    /// A join of two sides.
     Join {
-        /// How.
+        /// The type of the join.
         kind: JoinKind,
         /// Left side.
         left: Box<From>,
         /// Right side.
         right: Box<From>,
-        /// ON, AND between them.
+        /// The conditions of ON, implicitly ANDed.
         on: Vec<Condition>,
     },
     /// Only rows that satisfy the conditions, where they cannot wait for WHERE:
@@ -65,7 +64,7 @@ pub enum From {
     Filtered {
         /// The rows.
         from: Box<From>,
-        /// AND between them.
+        /// The conditions, implicitly ANDed.
         conditions: Vec<Condition>,
     },
 }
@@ -75,9 +74,9 @@ impl From {
     #[allow(unsafe_code)]
     pub fn relids(&self) -> *mut pg_sys::Bitmapset {
         match self {
-            // SAFETY: guarded; allocates in the planner's context.
+            // SAFETY: allocates in the planner's context.
             From::Relation(index) => unsafe { pg_sys::bms_make_singleton(*index as i32) },
-            // SAFETY: as above; both are sets.
+            // SAFETY: `relids` returns valid sets.
             From::Join { left, right, .. } => unsafe {
                 pg_sys::bms_union(left.relids(), right.relids())
             },

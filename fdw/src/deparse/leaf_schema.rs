@@ -1,4 +1,4 @@
-//! From the foreign leaf's name here to the real leaf's name there.
+//! Translates the name of a remote partition to that of the table on its node.
 //!
 //! The server prints a leaf as `shardman_remote.<name>`; on its owner the table
 //! is `shardman_data.<name>`. Names are qualified rather than left to a

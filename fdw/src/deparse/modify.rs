@@ -87,7 +87,7 @@ pub fn update_statement(
     sql
 }
 
-/// `DELETE … WHERE ctid = $1`. As [`update_statement`].
+/// `DELETE … WHERE ctid = $1`. `is_locked` means that no other transaction can have changed the row.
 pub fn delete_statement(
     relation: &RemoteRelation,
     is_locked: bool,
@@ -100,8 +100,8 @@ pub fn delete_statement(
     sql
 }
 
-/// A row that somebody is changing is waited for, and then looked at again: by all conditions
-/// but the one that it was found by. So its place is asked for in a second way.
+/// The WHERE clause for a row's ctid. After waiting for a concurrent change, PostgreSQL rechecks all conditions except
+/// the one that found the row, so the ctid of an unlocked row is compared twice.
 fn at_ctid(is_locked: bool) -> &'static [u8] {
     match is_locked {
         true => b" WHERE ctid = $1",

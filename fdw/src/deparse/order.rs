@@ -32,7 +32,7 @@ pub(super) unsafe fn add_order(
     keys: &[SortKey],
     mut copy: impl FnMut(*mut Node) -> *mut Node,
 ) {
-    // SAFETY: per the contract; guarded calls, nodes made here.
+    // SAFETY: `query` was made by this module's neighbours; the keys are valid; guarded calls, nodes made here.
     unsafe {
         for key in keys {
             let expression = copy(key.expression);
@@ -74,7 +74,7 @@ pub(super) unsafe fn order_clause(
 ) -> Vec<u8> {
     let mut items = Vec::new();
     for key in keys {
-        // SAFETY: per the contract; guarded look-ups, results are copied at once.
+        // SAFETY: the keys are valid; guarded lookups, results are copied at once.
         unsafe {
             let kind = pg_sys::lookup_type_cache(
                 pg_sys::exprType(key.expression),
@@ -106,14 +106,14 @@ pub(super) unsafe fn order_clause(
 /// A number of rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bound {
-    /// Known.
+    /// A constant.
     Rows(i64),
     /// A bigint expression over the client's parameters.
     Value(*mut pg_sys::Node),
 }
 
 impl Bound {
-    /// How many of so many rows that will be, at least one.
+    /// The estimated number of rows that pass out of `of`; at least one.
     pub fn expected(self, of: f64) -> f64 {
         match self {
             Bound::Rows(rows) => of.min(rows.max(1) as f64),
@@ -132,7 +132,7 @@ pub fn limit_clause(bound: Bound, parameters: &mut Parameters) -> Vec<u8> {
         Bound::Value(value) => {
             // SAFETY: the planner's expression over parameters; a Param comes back.
             let parameter = unsafe { parameters.value(value).cast::<pg_sys::Param>() };
-            // SAFETY: as above.
+            // SAFETY: `value` has returned a Param.
             format!(" LIMIT ${}", unsafe { (*parameter).paramid })
         }
     }

@@ -1,7 +1,7 @@
-//! Parameters of remote SQL: each Param of the plan, and each column of the outer
-//! side of a nested loop, becomes `$n`, in order of first appearance. So do operands whose values were parameters of the client's
-//! statement before the planner put them in: with the values in its text, the
-//! statement would be parsed, analysed and prepared anew for each of them.
+//! Parameters of remote SQL: each Param of the plan, and each column of the outer side of a nested loop, becomes `$n`,
+//! in order of first appearance. So do operands whose values were parameters of the client's statement before the
+//! planner put them in: with the values in its text, the statement would be parsed, analysed and prepared again for
+//! each of them.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -22,7 +22,7 @@ pub struct Parameters {
 }
 
 impl Parameters {
-    /// None yet; constants stay in the text.
+    /// An empty list, which leaves constants in the text.
     pub fn new() -> Parameters {
         Parameters {
             found: std::ptr::null_mut(),
@@ -31,13 +31,12 @@ impl Parameters {
         }
     }
 
-    /// None yet; constants are taken out of the text if the statement came with
-    /// values of parameters.
+    /// An empty list, which takes constants out of the text if the statement came with parameter values.
     ///
     /// # Safety
     /// `root` is the planner's.
     pub unsafe fn of_plan(root: *const pg_sys::PlannerInfo) -> Parameters {
-        // SAFETY: per the contract.
+        // SAFETY: `root` belongs to the planner and outlives this call.
         let takes_constants = unsafe { !(*(*root).glob).boundParams.is_null() };
         Parameters { takes_constants, ..Parameters::new() }
     }
@@ -45,7 +44,7 @@ impl Parameters {
     /// Has columns of other relations than the one with this range table index
     /// become parameters.
     pub fn of_all_but(self, index: u32) -> Parameters {
-        // SAFETY: guarded; allocates in the planner's context.
+        // SAFETY: allocates in the planner's context.
         let read = unsafe { pg_sys::bms_make_singleton(index as i32) };
         Parameters { read, ..self }
     }
@@ -69,22 +68,21 @@ impl Parameters {
         unsafe { parameter(self.position(expression), type_of(expression)).cast() }
     }
 
-    /// As [`Parameters::number`], for an expression that stands alone, as in SET:
-    /// it may itself be such a value.
+    /// Like [`Parameters::number`], for an expression that stands alone, as in SET, and may itself become a parameter.
     ///
     /// # Safety
-    /// As there.
+    /// `expression` is a valid expression tree.
     pub unsafe fn number_operand(&mut self, expression: *mut Node) -> *mut Node {
-        // SAFETY: per the contract.
+        // SAFETY: `expression` is a valid expression tree.
         unsafe {
             if self.takes(expression) { self.value(expression) } else { self.number(expression) }
         }
     }
 
-    /// Whether the node is a value to be sent. A collation of its own would be
-    /// lost, and a type that is not built in may not be known over there.
+    /// Whether the node is a value to be sent. A collation of its own would be lost, and a type that is not built in
+    /// may not be known on the remote side.
     unsafe fn takes(&self, node: *mut Node) -> bool {
-        // SAFETY: the cast follows the tag; guarded.
+        // SAFETY: the cast follows the tag.
         unsafe {
             if !self.takes_constants || (*node).type_ != NodeTag::T_Const {
                 return false;
@@ -100,7 +98,7 @@ impl Parameters {
 
     /// Copies operands with their values taken out.
     unsafe fn operands(&mut self, arguments: *mut pg_sys::List) -> *mut pg_sys::List {
-        // SAFETY: a list of valid expressions; guarded.
+        // SAFETY: a list of valid expressions.
         unsafe {
             cells::<Node>(arguments).fold(std::ptr::null_mut(), |list, argument| {
                 pg_sys::lappend(list, self.number_operand(argument).cast())
@@ -108,9 +106,9 @@ impl Parameters {
         }
     }
 
-    /// How many there are.
+    /// The number of parameters.
     pub fn count(&self) -> usize {
-        // SAFETY: NIL or a list of our own.
+        // SAFETY: `found` is null or a list that `position` has built.
         unsafe { self.found.as_ref() }.map_or(0, |list| list.length as usize)
     }
 
@@ -139,7 +137,7 @@ impl Parameters {
 /// # Safety
 /// `parameter` is a valid Param.
 pub unsafe fn typed(parameter: *mut Node) -> *mut Node {
-    // SAFETY: per the contract; a zeroed node of the right size and tag.
+    // SAFETY: `parameter` is a valid Param; a zeroed node of the right size and tag.
     unsafe {
         let p = &*parameter.cast::<pg_sys::Param>();
         if is_builtin(p.paramtype) {
@@ -164,7 +162,8 @@ pub unsafe fn typed(parameter: *mut Node) -> *mut Node {
 /// # Safety
 /// `node` is a valid expression and the caller's own copy, whose parameters are [`typed`].
 pub unsafe fn without_domain_check(node: *mut Node) -> *mut Node {
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: `node` is a valid expression and the caller's own copy, whose parameters are `typed`; casts follow the
+    // tags.
     unsafe {
         let Some(value) = read_as_base_type(node) else { return node };
         let kind = match (*value).type_ {

@@ -25,10 +25,10 @@ struct Named {
     /// Range table index in the plan.
     index: u32,
     relid: pg_sys::Oid,
-    /// There, qualified.
+    /// The qualified remote name.
     sql_name: Vec<u8>,
     attributes: Vec<Attribute>,
-    /// Of `attributes`, there, as SQL.
+    /// The remote names of `attributes`, as SQL.
     columns: Vec<Vec<u8>>,
     /// All columns of the relation here, dropped ones included; ctid comes next.
     natts: i16,
@@ -38,7 +38,7 @@ struct Named {
 pub struct Printer<'a> {
     relations: Vec<Named>,
     placement: Placement,
-    /// Of PostgreSQL's printer.
+    /// The context for PostgreSQL's printer.
     context: *mut pg_sys::List,
     /// Several relations need aliases: r1, r2, …
     has_aliases: bool,
@@ -48,7 +48,7 @@ pub struct Printer<'a> {
 }
 
 impl<'a> Printer<'a> {
-    /// For relations by range table index, ascending.
+    /// A printer for relations that are given in ascending order of range table index.
     ///
     /// # Safety
     /// The entries are the planner's; their relations are locked.
@@ -57,7 +57,7 @@ impl<'a> Printer<'a> {
         placement: Placement,
         parameters: &'a mut Parameters,
     ) -> Printer<'a> {
-        // SAFETY: per the contract; guarded.
+        // SAFETY: the entries are the planner's; their relations are locked.
         unsafe {
             let (mut table, mut names) = (null_mut(), null_mut());
             let mut relations = Vec::new();
@@ -88,7 +88,7 @@ impl<'a> Printer<'a> {
     /// # Safety
     /// `expression` is a valid expression over the printer's relations.
     pub unsafe fn expression(&mut self, expression: *mut Node) -> Vec<u8> {
-        // SAFETY: per the contract; a copy is renumbered and printed.
+        // SAFETY: `expression` is a valid expression over the printer's relations; a copy is renumbered and printed.
         unsafe {
             let copy = self.parameters.number(pg_sys::copyObjectImpl(expression.cast()).cast());
             renumber(copy, (&raw mut self.relations).cast());
@@ -104,10 +104,10 @@ impl<'a> Printer<'a> {
     /// # Safety
     /// `variable` is a Var of one of the printer's relations.
     pub unsafe fn variable(&mut self, variable: *mut pg_sys::Var) -> Vec<u8> {
-        // SAFETY: per the contract.
+        // SAFETY: `variable` is a Var of one of the printer's relations.
         let (index, column) = unsafe { ((*variable).varno, (*variable).varattno) };
         if column > 0 || i32::from(column) == pg_sys::SelfItemPointerAttributeNumber {
-            // SAFETY: per the contract.
+            // SAFETY: `variable` is a Var of one of the printer's relations.
             return unsafe { self.expression(variable.cast()) };
         }
         let Some(at) = self.relations.iter().position(|r| r.index as i32 == index) else {
@@ -140,17 +140,17 @@ impl<'a> Printer<'a> {
     /// Conditions with AND between them; empty for none.
     ///
     /// # Safety
-    /// Their expressions are valid and over the printer's relations.
+    /// The conditions' expressions are valid and read only the printer's relations.
     pub unsafe fn conditions(&mut self, conditions: &[Condition]) -> Vec<u8> {
         let mut printed = Vec::new();
         for condition in conditions {
             printed.push(match condition {
-                // SAFETY: per the contract.
+                // SAFETY: the conditions' expressions are valid and read only the printer's relations.
                 Condition::Expression(e) => parenthesised(unsafe { self.expression(*e) }),
                 Condition::Exists { is_negated, from, conditions } => {
                     let mut text =
                         if *is_negated { b"NOT EXISTS (".to_vec() } else { b"EXISTS (".to_vec() };
-                    // SAFETY: per the contract.
+                    // SAFETY: the conditions' expressions are valid and read only the printer's relations.
                     unsafe {
                         text.extend(b"SELECT FROM ");
                         text.extend(self.from(from));
@@ -167,9 +167,9 @@ impl<'a> Printer<'a> {
     /// The conditions with a word in front; empty for none.
     ///
     /// # Safety
-    /// As [`Printer::conditions`].
+    /// The conditions' expressions are valid and read only the printer's relations.
     pub unsafe fn clause(&mut self, word: &[u8], conditions: &[Condition]) -> Vec<u8> {
-        // SAFETY: per the contract.
+        // SAFETY: the conditions' expressions are valid and read only the printer's relations.
         let text = unsafe { self.conditions(conditions) };
         if text.is_empty() { text } else { [word, text.as_slice()].concat() }
     }
@@ -177,7 +177,7 @@ impl<'a> Printer<'a> {
     /// A FROM clause without its word.
     ///
     /// # Safety
-    /// As [`Printer::conditions`].
+    /// The conditions' expressions are valid and read only the printer's relations.
     pub unsafe fn from(&mut self, from: &From) -> Vec<u8> {
         match from {
             From::Relation(index) => {
@@ -191,7 +191,7 @@ impl<'a> Printer<'a> {
                 text
             }
             From::Join { kind, left, right, on } => {
-                // SAFETY: per the contract.
+                // SAFETY: the conditions' expressions are valid and read only the printer's relations.
                 let (left, right, on) =
                     unsafe { (self.from(left), self.from(right), self.conditions(on)) };
                 let on = if on.is_empty() { b"TRUE".to_vec() } else { on };
@@ -201,7 +201,7 @@ impl<'a> Printer<'a> {
             }
             // Names of the rows stay visible, which a sub-select would hide.
             From::Filtered { from, conditions } => {
-                // SAFETY: per the contract.
+                // SAFETY: the conditions' expressions are valid and read only the printer's relations.
                 let (from, on) = unsafe { (self.from(from), self.conditions(conditions)) };
                 self.filters += 1;
                 let one_row = format!(" INNER JOIN (SELECT) f{} ON ", self.filters);
@@ -222,8 +222,7 @@ fn parenthesised(text: Vec<u8>) -> Vec<u8> {
     if is_parenthesised(&text) { text } else { [b"(", text.as_slice(), b")"].concat() }
 }
 
-/// Whether one pair of parentheses is around all of it. Wrong only towards no:
-/// a quoted parenthesis counts.
+/// Whether one pair of parentheses encloses all of `text`. In doubt the answer is false.
 fn is_parenthesised(text: &[u8]) -> bool {
     let mut depth = 0_i32;
     let mut quoted = None;
@@ -256,7 +255,7 @@ fn is_parenthesised(text: &[u8]) -> bool {
 }
 
 unsafe fn named(index: u32, relid: pg_sys::Oid, placement: Placement) -> Named {
-    // SAFETY: guarded; the relation is locked.
+    // SAFETY: the relation is locked.
     unsafe {
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
         let attributes = attributes((*relation).rd_att);
@@ -276,7 +275,7 @@ unsafe fn entry(
     alias: *mut std::ffi::c_char,
 ) -> *mut pg_sys::RangeTblEntry {
     let there = RemoteRelation::of(relid, placement);
-    // SAFETY: nodes made here; guarded.
+    // SAFETY: only nodes that are allocated here are written.
     unsafe {
         let mut columns = null_mut();
         for number in 1..=named.natts {
@@ -322,12 +321,12 @@ unsafe extern "C-unwind" fn renumber(node: *mut Node, context: *mut c_void) -> b
     }
 }
 
-/// As [`Printer`] wants a list of expressions.
+/// Converts a list of expressions to the conditions that [`Printer`] takes.
 ///
 /// # Safety
 /// `list` is a list of expressions.
 pub unsafe fn expressions(list: *mut pg_sys::List) -> Vec<Condition> {
-    // SAFETY: per the contract.
+    // SAFETY: `list` is a list of expressions.
     unsafe { cells::<Node>(list) }.map(Condition::Expression).collect()
 }
 

@@ -17,7 +17,7 @@ use crate::types::TransmissionModes;
 
 /// What to print; expressions over relations of the plan.
 pub struct RemoteQuery<'a> {
-    /// Where it will run.
+    /// Where the statement will run.
     pub placement: Placement,
     /// The relations' range table entries, by ascending index in the expressions.
     pub entries: Vec<(u32, *const pg_sys::RangeTblEntry)>,
@@ -28,9 +28,9 @@ pub struct RemoteQuery<'a> {
     pub target_list: *mut pg_sys::List,
     /// The target entries with a sortgroupref are grouped by.
     pub is_grouped: bool,
-    /// WHERE, AND between them.
+    /// The conditions of WHERE, implicitly ANDed.
     pub conditions: &'a [Condition],
-    /// HAVING, AND between them.
+    /// The conditions of HAVING, implicitly ANDed.
     pub having: *mut pg_sys::List,
     /// The order of the rows.
     pub order: Vec<SortKey>,
@@ -58,14 +58,14 @@ pub unsafe fn query_statement(
 ) -> Result<Vec<u8>, Error> {
     // Every name comes out qualified.
     let modes = TransmissionModes::enter(Some("pg_catalog"));
-    // SAFETY: per the contract; expressions are copied before they are changed.
+    // SAFETY: the pointers in `remote` are the planner's; expressions are copied before they are changed.
     let sql = unsafe { printed(remote, parameters) };
     modes.leave();
     sql
 }
 
 unsafe fn printed(remote: &RemoteQuery<'_>, parameters: &mut Parameters) -> Result<Vec<u8>, Error> {
-    // SAFETY: as in `query_statement`; casts follow the tags.
+    // SAFETY: the pointers in `remote` belong to the planner; casts follow the tags.
     unsafe {
         let limit = remote.limit.map(|bound| limit_clause(bound, parameters));
         let mut printer = Printer::new(&remote.entries, remote.placement, parameters);
@@ -124,7 +124,7 @@ unsafe fn printed(remote: &RemoteQuery<'_>, parameters: &mut Parameters) -> Resu
 /// A partial aggregate as one that can be printed; others as they are.
 unsafe fn whole(aggregate: *mut pg_sys::Aggref) -> Result<*mut Node, Error> {
     use pg_sys::AggSplit::AGGSPLIT_SIMPLE;
-    // SAFETY: a copy that this module owns; guarded.
+    // SAFETY: a copy that this module owns.
     unsafe {
         if (*aggregate).aggsplit == AGGSPLIT_SIMPLE {
             return Ok(aggregate.cast());

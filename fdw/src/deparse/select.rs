@@ -1,9 +1,7 @@
 //! `SELECT columns FROM relation WHERE conditions [ORDER BY …] [FOR …]`.
 //!
-//! For a leaf the statement is built as a `Query` and printed by
-//! `pg_get_querydef`: the same way that joins and aggregates will go. A table of
-//! a user's own server has other names than here, so its FROM clause is written
-//! out and only the conditions are printed.
+//! For a leaf the statement is built as a `Query` and printed by `pg_get_querydef`. A table of a user's own server has
+//! other names than here, so its FROM clause is written out and only the conditions are printed.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -20,7 +18,7 @@ use super::{Parameters, SortKey};
 use crate::placement::{Placement, RemoteRelation};
 use crate::types::TransmissionModes;
 
-/// FOR UPDATE and its kin.
+/// FOR UPDATE and the like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowLock {
     /// UPDATE, NO KEY UPDATE, SHARE, KEY SHARE.
@@ -31,13 +29,13 @@ pub struct RowLock {
 
 /// What to print.
 pub struct Select<'a> {
-    /// Where it will run.
+    /// Where the statement will run.
     pub placement: Placement,
     /// The relation here.
     pub relid: pg_sys::Oid,
-    /// Its range table index in the conditions.
+    /// The relation's range table index in the conditions.
     pub index: u32,
-    /// All its columns.
+    /// All columns of the relation.
     pub attributes: &'a [Attribute],
     /// Attribute numbers to return, in order; negative for system columns.
     pub columns: &'a [i32],
@@ -58,7 +56,7 @@ pub struct Select<'a> {
 pub unsafe fn select_statement(select: &Select<'_>, parameters: &mut Parameters) -> Vec<u8> {
     // SAFETY: guarded calls on copies of valid nodes.
     unsafe {
-        let mut over_there = |expression: *mut Node| {
+        let mut to_remote = |expression: *mut Node| {
             let copy = parameters.number(pg_sys::copyObjectImpl(expression.cast()).cast());
             pg_sys::ChangeVarNodes(copy, select.index as i32, 1, 0);
             show_casts(copy);
@@ -66,21 +64,21 @@ pub unsafe fn select_statement(select: &Select<'_>, parameters: &mut Parameters)
         };
         let mut quals: *mut pg_sys::List = null_mut();
         for condition in cells::<Node>(select.conditions) {
-            quals = pg_sys::lappend(quals, over_there(condition).cast());
+            quals = pg_sys::lappend(quals, to_remote(condition).cast());
         }
         match select.placement {
             Placement::Node(_) => {
                 // Every name comes out qualified.
                 let modes = TransmissionModes::enter(Some("pg_catalog"));
                 let query = query(select, quals);
-                add_order(query, select.order, over_there);
+                add_order(query, select.order, to_remote);
                 let text = pg_sys::pg_get_querydef(query, false);
                 modes.leave();
                 at_owner(&bytes_of(text))
             }
             Placement::Server(_) => {
                 let modes = TransmissionModes::enter(Some("pg_catalog"));
-                let text = written_out(select, quals, over_there);
+                let text = written_out(select, quals, to_remote);
                 modes.leave();
                 text
             }
@@ -102,7 +100,7 @@ pub(super) unsafe fn make<T>(tag: NodeTag) -> *mut T {
 /// # Safety
 /// `rte` is a valid entry of a relation.
 pub(super) unsafe fn leaf_entry(rte: *const pg_sys::RangeTblEntry) -> *mut pg_sys::RangeTblEntry {
-    // SAFETY: a copy of a valid node; guarded.
+    // SAFETY: a copy of a valid node.
     unsafe {
         let rte: *mut pg_sys::RangeTblEntry = pg_sys::copyObjectImpl(rte.cast()).cast();
         // A partition's entry in an expanded plan carries its parent's alias.
@@ -153,14 +151,14 @@ unsafe fn query(select: &Select<'_>, quals: *mut pg_sys::List) -> *mut pg_sys::Q
 
 unsafe fn variable(select: &Select<'_>, column: i32) -> *mut pg_sys::Var {
     let (type_oid, typmod) = column_type(select.attributes, column);
-    // SAFETY: guarded; the collation does not show in print.
+    // SAFETY: the collation does not show in print.
     unsafe { pg_sys::makeVar(1, column as i16, type_oid, typmod, pg_sys::InvalidOid, 0) }
 }
 
 unsafe fn written_out(
     select: &Select<'_>,
     quals: *mut pg_sys::List,
-    mut over_there: impl FnMut(*mut Node) -> *mut Node,
+    mut to_remote: impl FnMut(*mut Node) -> *mut Node,
 ) -> Vec<u8> {
     let relation = RemoteRelation::of(select.relid, select.placement);
     let renamed = select.attributes.iter().any(|a| relation.column(a) != quote_identifier(&a.name));
@@ -174,7 +172,7 @@ unsafe fn written_out(
     if renamed {
         // Conditions are printed with local names: give the columns those.
         let mut columns = Vec::new();
-        // SAFETY: guarded; walks a list of expressions.
+        // SAFETY: walks a list of expressions.
         if select.columns.contains(&-1) || unsafe { mentions_ctid(select, quals) } {
             columns.push(b"ctid AS ctid".to_vec());
         }
@@ -193,19 +191,19 @@ unsafe fn written_out(
         sql.extend(&relation.sql_name);
         sql.extend(b" r1");
     }
-    // SAFETY: guarded; the context names the one relation of the expressions.
+    // SAFETY: the context names the one relation of the expressions.
     let print = |expression: *mut Node| unsafe {
         let context = pg_sys::deparse_context_for(c"r1".as_ptr(), select.relid);
         bytes_of(pg_sys::deparse_expression(expression, context, false, false))
     };
     if !quals.is_null() {
         sql.extend(b" WHERE ");
-        // SAFETY: guarded; a list of expressions.
+        // SAFETY: the list holds valid expressions.
         sql.extend(print(unsafe { pg_sys::make_ands_explicit(quals) }.cast()));
     }
     // SAFETY: the caller's keys. A bare name is the column's, which is also the
     // only name that a result column can have.
-    sql.extend(unsafe { order_clause(select.order, |e| print(over_there(e))) });
+    sql.extend(unsafe { order_clause(select.order, |e| print(to_remote(e))) });
     if let Some(lock) = select.lock {
         sql.extend(lock_clause(lock));
     }
@@ -214,7 +212,7 @@ unsafe fn written_out(
 
 unsafe fn mentions_ctid(select: &Select<'_>, quals: *mut pg_sys::List) -> bool {
     let mut found: *mut pg_sys::Bitmapset = null_mut();
-    // SAFETY: guarded; the members are attribute numbers plus 7.
+    // SAFETY: the members are attribute numbers plus 7.
     unsafe {
         pg_sys::pull_varattnos(quals.cast(), 1, &raw mut found);
         for key in select.order {

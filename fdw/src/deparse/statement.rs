@@ -20,7 +20,7 @@ use crate::types::TransmissionModes;
 /// # Safety
 /// `query` is valid and the caller's own copy.
 pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `query` is valid and the caller's own copy.
     unsafe {
         // The body of a function would be printed as `RETURN x`, which is no statement.
         (*query).isReturn = false;
@@ -36,14 +36,14 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
     }
 }
 
-/// Has constants that are sorted or grouped by computed here: `ORDER BY (- 6)` would mean an output. And
-/// takes the domain off values that were read first: the other node may lack it, or would check them again.
+/// Folds constant sort and grouping keys, since `ORDER BY (- 6)` would mean an output. Also removes the domain from
+/// values that were read first: the other node may lack it, or would check them again.
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn adapt_outputs(node: *mut Node, context: *mut c_void) -> bool {
     if node.is_null() {
         return false;
     }
-    // SAFETY: the cast follows the tag; the query is the caller's own copy; guarded.
+    // SAFETY: the cast follows the tag; the query is the caller's own copy.
     unsafe {
         if (*node).type_ != NodeTag::T_Query {
             return pg_sys::expression_tree_walker(node, Some(adapt_outputs), context);
@@ -80,7 +80,7 @@ unsafe extern "C-unwind" fn adapt_outputs(node: *mut Node, context: *mut c_void)
 ///
 /// SAFETY: `insert` is the caller's own copy.
 unsafe fn leave_lengths_to_assignment(insert: *mut Query) {
-    // SAFETY: an entry's subquery is null or valid, and has target entries; guarded.
+    // SAFETY: an entry's subquery is null or valid, and has target entries.
     unsafe {
         let sources =
             cells::<RangeTblEntry>((*insert).rtable).filter_map(|it| (*it).subquery.as_ref());
@@ -95,7 +95,7 @@ unsafe fn leave_lengths_to_assignment(insert: *mut Query) {
 /// Whether ORDER BY, or DISTINCT ON, has a column whose name is also that of another output: the
 /// bare name would mean the output.
 unsafe fn sorts_by_hidden_column(query: *const Query) -> bool {
-    // SAFETY: a valid query; casts follow the tags; guarded.
+    // SAFETY: a valid query; casts follow the tags.
     unsafe {
         let q = &*query;
         if !q.setOperations.is_null() || cells::<RangeTblEntry>(q.rtable).count() != 1 {
@@ -128,7 +128,7 @@ unsafe fn sorts_by_hidden_column(query: *const Query) -> bool {
 /// Adds an entry that nothing refers to: where there are several, PostgreSQL writes columns with
 /// the names of their tables.
 unsafe fn qualify(query: *mut Query) {
-    // SAFETY: the caller's own copy; nodes made here; guarded.
+    // SAFETY: the caller's own copy; new nodes are allocated here.
     unsafe {
         let entry: *mut RangeTblEntry = pg_sys::palloc0(size_of::<RangeTblEntry>()).cast();
         (*entry).type_ = NodeTag::T_RangeTblEntry;

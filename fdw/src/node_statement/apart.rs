@@ -20,17 +20,17 @@ use crate::router::partition_key::{KeyColumn, hash_key};
 use crate::router::routed::Table;
 use crate::router::security::is_always_there;
 
-/// A table whose rows are divided among the nodes, by what these columns hold.
+/// A table whose rows are divided among the nodes by the values of `key`.
 #[derive(Clone)]
 pub struct Divided {
     /// Query and range table index.
     pub place: Place,
-    /// The columns.
+    /// The columns that decide a row's node.
     pub key: Vec<KeyColumn>,
 }
 
 impl Divided {
-    /// A sharded table.
+    /// Describes a sharded table, which is divided by its distribution columns.
     pub fn of(table: &Table) -> Result<Divided, Error> {
         Ok(Divided { place: table.place, key: hash_key(table.relid)? })
     }
@@ -45,34 +45,34 @@ pub struct Apart<'a> {
 }
 
 impl Apart<'_> {
-    /// Finds the anchor, and looks whether all other tables keep to it.
+    /// Finds the anchor, and checks that all other tables are joined with it.
     ///
     /// # Safety
-    /// The statement that `levels` is of lives as long as the result; `tables` are its sharded ones.
+    /// The statement of `levels` outlives the result; `tables` are its sharded tables.
     pub unsafe fn of<'a>(levels: &'a Levels, tables: &[Table]) -> Result<Apart<'a>, Error> {
         let tables = tables.iter().map(Divided::of).collect::<Result<Vec<_>, _>>()?;
-        // SAFETY: per the contract.
-        unsafe { Apart::look_at(levels, ColumnPins::of(levels)?, &tables) }
+        // SAFETY: the statement of `levels` outlives the result; `tables` are its sharded tables.
+        unsafe { Apart::check_tables(levels, ColumnPins::of(levels)?, &tables) }
     }
 
-    /// The same of a SELECT, and of all that is divided in the same way.
+    /// Like [`Apart::of`], for a SELECT. It accepts full joins, and any entries that are divided in the same way.
     ///
     /// # Safety
-    /// As for [`Apart::of`].
+    /// The statement of `levels` outlives the result; `tables` are its own.
     pub unsafe fn of_select<'a>(
         levels: &'a Levels,
         tables: &[Divided],
     ) -> Result<Apart<'a>, Error> {
-        // SAFETY: per the contract.
-        unsafe { Apart::look_at(levels, ColumnPins::with_full_joins(levels)?, tables) }
+        // SAFETY: the statement of `levels` outlives the result; `tables` are its own.
+        unsafe { Apart::check_tables(levels, ColumnPins::with_full_joins(levels)?, tables) }
     }
 
-    unsafe fn look_at<'a>(
+    unsafe fn check_tables<'a>(
         levels: &'a Levels,
         pins: ColumnPins<'a>,
         tables: &[Divided],
     ) -> Result<Apart<'a>, Error> {
-        // SAFETY: the callers'.
+        // SAFETY: the statement of `levels` outlives this call.
         unsafe {
             let Some(anchor) = anchor(levels, &pins, tables, 0) else {
                 return refuse("no sharded table is in each of its rows");
@@ -99,9 +99,9 @@ impl Apart<'_> {
     /// Whether the groups, windows and distinct rows of the whole query are each one node's.
     ///
     /// # Safety
-    /// As for [`Apart::of`].
+    /// The statement is still valid.
     pub unsafe fn is_whole(&self) -> bool {
-        // SAFETY: per the contract.
+        // SAFETY: the statement is still valid.
         unsafe { stays_apart(self.levels, &self.pins, 0, self.anchor, &self.key) }
     }
 
@@ -110,11 +110,11 @@ impl Apart<'_> {
         &self.key
     }
 
-    /// The one value that all rows have in them, if there is one; or an array of values, if there
-    /// is one column. The flag: it is an array.
+    /// The values that all rows have in the distribution columns, if they are fixed. For a single column this may be an
+    /// array of values, and then the flag is set.
     pub fn key_values(&self) -> (Vec<KeyValue>, bool) {
-        // Rows that do not meet the anchor's may have others.
-        // SAFETY: the statement lives.
+        // Rows that match no row of the anchor may have other values.
+        // SAFETY: the statement is still valid.
         if !unsafe { is_in_each_row(self.levels, self.anchor) } {
             return (Vec::new(), false);
         }
@@ -139,7 +139,7 @@ impl Apart<'_> {
     ) -> Result<bool, Error> {
         let Some(target) = target else { return Ok(false) };
         let key = hash_key(target.relid)?;
-        // SAFETY: per the contract.
+        // SAFETY: `values` are the target list of the statement, `target` is where it inserts.
         let keeps = |column: &KeyColumn, wanted: &KeyColumn| unsafe {
             let value = cells::<pg_sys::TargetEntry>(values)
                 .find(|entry| (**entry).resno == column.attribute);
@@ -158,7 +158,7 @@ impl Apart<'_> {
         let mut at = Some(at);
         while let Some(here) = at {
             let level = self.levels.level(here);
-            // SAFETY: the statement lives.
+            // SAFETY: the statement is still valid.
             if level.role == Role::With && unsafe { self.pins.only_reference(here) }.is_none() {
                 return false;
             }
@@ -175,7 +175,7 @@ unsafe fn anchor(
     tables: &[Divided],
     at: usize,
 ) -> Option<Divided> {
-    // SAFETY: the callers' levels; the statement lives.
+    // SAFETY: the statement of `levels` outlives this call.
     unsafe {
         let query = levels.level(at).query;
         if !(*query).setOperations.is_null() {
@@ -195,13 +195,13 @@ unsafe fn anchor(
     }
 }
 
-/// What is in each row of a join tree, as far as `leader` says what an entry stands for. Rows of a full join have it
-/// from either side: then it is the left one's, which the right one's has to be equal to.
+/// Finds an entry that is in each row of a join tree and that `leader` accepts. A full join needs one on either side;
+/// the left one is returned, and the right one has to equal it.
 ///
 /// # Safety
 /// `item` is a join tree of an analysed query.
 pub unsafe fn leading<T>(item: *mut Node, leader: &dyn Fn(u32) -> Option<T>) -> Option<T> {
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: `item` is a join tree of an analysed query; casts follow the tags.
     unsafe {
         match (*item).type_ {
             NodeTag::T_RangeTblRef => leader((*item.cast::<pg_sys::RangeTblRef>()).rtindex as u32),
@@ -228,7 +228,7 @@ unsafe fn is_in_each_row(levels: &Levels, place: Place) -> bool {
     let (mut at, mut index) = place;
     loop {
         let level = levels.level(at);
-        // SAFETY: the statement lives.
+        // SAFETY: the statement is still valid.
         unsafe {
             if !is_always_there((*level.query).jointree.cast(), index) {
                 return false;
@@ -263,7 +263,7 @@ unsafe fn stays_apart(
     anchor: Place,
     key: &[KeyColumn],
 ) -> bool {
-    // SAFETY: as for `anchor`.
+    // SAFETY: the statement of `levels` outlives this call.
     unsafe {
         let query = &*levels.level(at).query;
         let has_key = |clauses: *mut pg_sys::List| {

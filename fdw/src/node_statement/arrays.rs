@@ -9,15 +9,15 @@ use pgrx::pg_sys;
 use super::private::Cut;
 use crate::router::partition_key::hash_of_values;
 
-/// Stands where there is a NULL.
+/// The datum of a NULL.
 const NOTHING: pg_sys::Datum = pg_sys::Datum::null();
 
 /// How many elements an array has.
 ///
 /// # Safety
-/// A valid array.
+/// `array` is a valid array.
 pub unsafe fn length(array: pg_sys::Datum) -> usize {
-    // SAFETY: per the contract; the dimensions follow the header; guarded.
+    // SAFETY: `array` is a valid array; the dimensions follow the header.
     unsafe {
         let array: *mut pg_sys::ArrayType = pg_sys::pg_detoast_datum(array.cast_mut_ptr()).cast();
         let dimensions = array.add(1).cast::<i32>();
@@ -25,10 +25,10 @@ pub unsafe fn length(array: pg_sys::Datum) -> usize {
     }
 }
 
-/// The type of an array's elements: length, whether they are values themselves, alignment.
+/// The length, by-value flag and alignment of an element type.
 unsafe fn layout(element: pg_sys::Oid) -> (i32, bool, std::ffi::c_char) {
     let (mut length, mut is_by_value, mut align) = (0, false, 0);
-    // SAFETY: a guarded look-up.
+    // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
     unsafe { pg_sys::get_typlenbyvalalign(element, &mut length, &mut is_by_value, &mut align) };
     (i32::from(length), is_by_value, align)
 }
@@ -36,9 +36,9 @@ unsafe fn layout(element: pg_sys::Oid) -> (i32, bool, std::ffi::c_char) {
 /// The elements of an array, which point into it.
 ///
 /// # Safety
-/// A valid array; the copies live in the current memory context.
+/// `array` is a valid array. Copies are made in the current memory context.
 pub unsafe fn elements(array: pg_sys::Datum) -> Vec<Option<pg_sys::Datum>> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `array` is a valid array. Copies are made in the current memory context.
     unsafe {
         let array: *mut pg_sys::ArrayType = pg_sys::pg_detoast_datum(array.cast_mut_ptr()).cast();
         let (length, is_by_value, align) = layout((*array).elemtype);
@@ -61,9 +61,9 @@ pub unsafe fn elements(array: pg_sys::Datum) -> Vec<Option<pg_sys::Datum>> {
 /// An array of some elements of another one.
 ///
 /// # Safety
-/// As [`elements`].
+/// `array` is a valid array.
 pub unsafe fn part_of(array: pg_sys::Datum, is_wanted: impl Fn(usize) -> bool) -> pg_sys::Datum {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `array` is a valid array.
     unsafe {
         let element =
             (*pg_sys::pg_detoast_datum(array.cast_mut_ptr()).cast::<pg_sys::ArrayType>()).elemtype;
@@ -98,14 +98,14 @@ pub struct Owners<'a> {
 }
 
 impl Owners<'_> {
-    /// With what hashes each column, and its collation.
+    /// Takes the hash function and collation of each column.
     pub fn of(
         parts: impl Iterator<Item = (pg_sys::Oid, pg_sys::Oid)>,
         placement: &[NodeId],
     ) -> Owners<'_> {
         let (mut functions, mut collations) = (Vec::new(), Vec::new());
         for (function, collation) in parts {
-            // SAFETY: guarded; zeroed memory that is filled in.
+            // SAFETY: zeroed memory that is filled in.
             functions.push(unsafe {
                 let mut call = std::mem::zeroed();
                 pg_sys::fmgr_info(function, &raw mut call);
@@ -117,12 +117,12 @@ impl Owners<'_> {
     }
 
     /// # Safety
-    /// A value for each column, `None` for NULL.
+    /// `values` has a valid value for each column, or `None` for NULL.
     pub unsafe fn owner(&mut self, values: &[Option<pg_sys::Datum>]) -> NodeId {
         let mut nulls: Vec<_> = values.iter().map(Option::is_none).collect();
         let mut values: Vec<_> = values.iter().map(|value| value.unwrap_or(NOTHING)).collect();
         let (functions, collations) = (self.functions.as_mut_ptr(), self.collations.as_mut_ptr());
-        // SAFETY: per the contract.
+        // SAFETY: `values` has a valid value for each column, or `None` for NULL.
         let hash = unsafe { hash_of_values(&mut values, &mut nulls, functions, collations) };
         self.placement[(hash % self.placement.len() as u64) as usize]
     }
@@ -138,9 +138,9 @@ pub unsafe fn owners_of(
     placement: &[NodeId],
 ) -> Vec<NodeId> {
     let array = |column: usize| {
-        // Of no rows there is no array.
+        // The array is NULL if the source has no rows.
         let (array, is_null) = columns[column];
-        // SAFETY: per the contract.
+        // SAFETY: `columns` are the arrays of all sources, and whether they are NULL.
         if is_null { Vec::new() } else { unsafe { elements(array) } }
     };
     let arrays: Vec<_> = cut.key.iter().map(|part| array(part.column)).collect();

@@ -22,7 +22,7 @@ use super::correlated::{Groups, add_entry, select, selects_in};
 use super::distinct::return_each_once;
 use super::gather::MOST_ROWS;
 use super::outer_joins::{exists, is_of_tables, is_sharded_table, parts};
-use super::query_checks::{has_join_alias, no_limit, reaches_out, refused};
+use super::query_checks::{has_join_alias, no_limit, refers_to_outer_query, refused};
 use super::split::{Place, split};
 use super::tables::rows_of;
 use crate::router::column_ref::{ColumnRef, OwnColumn, repointed};
@@ -52,12 +52,12 @@ const HANDLED: &[Clause] = &[
     Clause::WithTies,
 ];
 
-/// Has such sub-selects ask once. Whether there was one.
+/// Rewrites such sub-selects so that the nodes are asked once. Returns whether any was rewritten.
 ///
 /// # Safety
 /// `query` is the caller's own copy of a valid statement.
 pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: `query` is the caller's own copy of a valid statement; casts follow the tags.
     unsafe {
         let q = &mut *query;
         let clauses = Clauses::of_query(q);
@@ -77,22 +77,23 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
         // whose values nobody has asked about.
         let is_rechecked = clauses.has(Clause::Update) || clauses.has(Clause::Delete);
         // What is asked once cannot depend on a row of a query further out.
-        let cannot_be_repeated = is_rechecked || reaches_out(query) || has_join_alias(query);
-        // The first joins change what is read.
+        let cannot_be_repeated =
+            is_rechecked || refers_to_outer_query(query) || has_join_alias(query);
+        // Copy the query, because each join added below changes what it reads.
         let around: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let mut has_changed = false;
         let targets = selects_in(q.targetList.cast()).into_iter().map(|link| (link, true));
         let filters = selects_in((*q.jointree).quals).into_iter().map(|link| (link, false));
         for (link, is_shown) in targets.chain(filters).collect::<Vec<_>>() {
             has_changed |= match (*link).subLinkType {
-                SubLinkType::ANY_SUBLINK => list(link)?,
+                SubLinkType::ANY_SUBLINK => rewrite_in(link)?,
                 _ if cannot_be_repeated => false,
                 // Grouping sets put NULL into columns, which no row of FROM need have.
                 SubLinkType::EXISTS_SUBLINK if !(is_shown && clauses.has(Clause::GroupingSets)) => {
-                    meet(around, link)?
+                    rewrite_exists(around, link)?
                 }
                 SubLinkType::EXPR_SUBLINK if !(is_shown && clauses.is_grouped()) => {
-                    join(query, around, link, is_shown)?
+                    rewrite_aggregate(query, around, link, is_shown)?
                 }
                 _ => false,
             };
@@ -103,7 +104,7 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
 
 /// Whether a sub-select joins and filters, and compares its rows with those around in WHERE only.
 unsafe fn compares_rows(inner: *mut Query) -> bool {
-    // SAFETY: a valid query; guarded.
+    // SAFETY: a valid query.
     unsafe {
         let q = &*inner;
         let is_table = |entry: *mut RangeTblEntry| {
@@ -115,7 +116,7 @@ unsafe fn compares_rows(inner: *mut Query) -> bool {
             ])
         };
         Clauses::of_query(q).are_among(&[Clause::Aggregate])
-            && reaches_out(inner)
+            && refers_to_outer_query(inner)
             && !pg_sys::contain_volatile_functions(inner.cast())
             && !pg_sys::contain_vars_of_level((*q.jointree).fromlist.cast(), 1)
             && !pg_sys::contain_aggs_of_level(q.jointree.cast(), 1)
@@ -123,9 +124,9 @@ unsafe fn compares_rows(inner: *mut Query) -> bool {
     }
 }
 
-/// The conditions of a sub-select that stand for themselves, and those that compare.
+/// Divides the conditions of a sub-select into uncorrelated and correlated ones.
 unsafe fn conditions(inner: *mut Query) -> (Vec<*mut Node>, Vec<*mut Node>) {
-    // SAFETY: a valid query; guarded.
+    // SAFETY: a valid query.
     unsafe {
         parts(inner, (*(*inner).jointree).quals)
             .into_iter()
@@ -135,9 +136,9 @@ unsafe fn conditions(inner: *mut Query) -> (Vec<*mut Node>, Vec<*mut Node>) {
 
 /// `EXISTS (SELECT FROM what is around WHERE it compares with the row)`, for a row of the sub-select.
 unsafe fn is_met(around: *mut Query, comparisons: &[*mut Node]) -> *mut Node {
-    // SAFETY: valid queries and conditions; copies; guarded.
+    // SAFETY: valid queries and conditions; copies.
     unsafe {
-        let linking = comparisons.iter().map(|part| turn(*part, null_mut()));
+        let linking = comparisons.iter().map(|part| swap_levels(*part, null_mut()));
         let linking = list_of(linking.collect::<Vec<_>>());
         let tables: Vec<_> = cells::<Node>((*(*around).jointree).fromlist).collect();
         exists(around, &tables, linking)
@@ -146,7 +147,7 @@ unsafe fn is_met(around: *mut Query, comparisons: &[*mut Node]) -> *mut Node {
 
 /// Columns of the sub-select's tables become those of the query around, and the other way round.
 #[pgrx::pg_guard]
-unsafe extern "C-unwind" fn turn(node: *mut Node, context: *mut c_void) -> *mut Node {
+unsafe extern "C-unwind" fn swap_levels(node: *mut Node, context: *mut c_void) -> *mut Node {
     if node.is_null() {
         return node;
     }
@@ -160,18 +161,17 @@ unsafe extern "C-unwind" fn turn(node: *mut Node, context: *mut c_void) -> *mut 
                 return repointed(node, 0, outer.entry);
             }
         }
-        compat::mutate_expression(node, turn, context)
+        compat::mutate_expression(node, swap_levels, context)
     }
 }
 
 /// The query as the nodes answer it; `None` if they cannot.
-unsafe fn answered(select: *mut Query) -> Result<Option<*mut Query>, Error> {
-    // SAFETY: the caller's own query.
+unsafe fn try_split(select: *mut Query) -> Result<Option<*mut Query>, Error> {
+    // SAFETY: `select` is a valid query that the caller owns.
     unsafe {
         match split(select, Place::Single) {
             Ok(Some(outer)) => {
-                // A statement that writes may look at rows again, as a whole, which a fragment's
-                // cannot be.
+                // A writing statement may recheck whole rows, which a fragment cannot provide.
                 if (*outer).limitCount.is_null() {
                     (*outer).limitCount = no_limit();
                 }
@@ -186,20 +186,20 @@ unsafe fn answered(select: *mut Query) -> Result<Option<*mut Query>, Error> {
     }
 }
 
-/// The same for the rows that meet one of the query around. If that has too many rows to be sent to
-/// the nodes, they answer for all of their rows.
-unsafe fn answered_for(
+/// Like [`try_split`], restricted to the rows that match a row of the outer query. If that has too many rows to send,
+/// the nodes return all their rows.
+unsafe fn try_split_matching(
     around: *mut Query,
     comparisons: &[*mut Node],
     select: *mut Query,
 ) -> Result<Option<*mut Query>, Error> {
-    // SAFETY: the caller's own queries and conditions; what is changed is a copy; guarded.
+    // SAFETY: the caller's own queries and conditions; what is changed is a copy.
     unsafe {
         let filtered: *mut Query = pg_sys::copyObjectImpl(select.cast()).cast();
         let from = (*filtered).jointree;
         (*from).quals = pg_sys::make_and_qual((*from).quals, is_met(around, comparisons));
         (*filtered).hasSubLinks = true;
-        let answer = answered(filtered)?;
+        let answer = try_split(filtered)?;
         if answer.is_some() {
             return Ok(answer);
         }
@@ -207,7 +207,7 @@ unsafe fn answered_for(
             .filter(|entry| (**entry).rtekind == RTEKind::RTE_RELATION)
             .map(|entry| rows_of((*entry).relid))
             .sum();
-        if rows > MOST_ROWS { answered(select) } else { Ok(None) }
+        if rows > MOST_ROWS { try_split(select) } else { Ok(None) }
     }
 }
 
@@ -217,8 +217,8 @@ struct Read {
 }
 
 /// Has an EXISTS read what was asked for once.
-unsafe fn meet(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
-    // SAFETY: a sub-select of the caller's copy; nodes made here; guarded.
+unsafe fn rewrite_exists(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
+    // SAFETY: a sub-select of the caller's copy; new nodes are allocated here.
     unsafe {
         let inner: *mut Query = (*link).subselect.cast();
         if !compares_rows(inner) || (*inner).hasAggs {
@@ -236,7 +236,9 @@ unsafe fn meet(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
         if comparisons.iter().all(|comparison| is_equality(*comparison)) {
             return_each_once(asked);
         }
-        let Some(asked) = answered_for(around, &comparisons, asked)? else { return Ok(false) };
+        let Some(asked) = try_split_matching(around, &comparisons, asked)? else {
+            return Ok(false);
+        };
         let reading = select_from(subquery_entry(c"asked", asked));
         (*(*reading).jointree).quals = pg_sys::make_ands_explicit(kept).cast();
         (*link).subselect = reading.cast();
@@ -246,7 +248,7 @@ unsafe fn meet(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
 
 /// Whether a condition is an equality, so that what it reads can be compared.
 unsafe fn is_equality(condition: *mut Node) -> bool {
-    // SAFETY: a valid condition; the cast follows the tag; guarded.
+    // SAFETY: a valid condition; the cast follows the tag.
     unsafe {
         let comparison = condition.cast::<pg_sys::OpExpr>();
         (*condition).type_ == NodeTag::T_OpExpr && {
@@ -259,16 +261,18 @@ unsafe fn is_equality(condition: *mut Node) -> bool {
 }
 
 /// Has an IN ask for each value once.
-unsafe fn list(link: *mut SubLink) -> Result<bool, Error> {
-    // SAFETY: a sub-select of the caller's copy; nodes made here; guarded.
+unsafe fn rewrite_in(link: *mut SubLink) -> Result<bool, Error> {
+    // SAFETY: a sub-select of the caller's copy; new nodes are allocated here.
     unsafe {
         let inner: *mut Query = (*link).subselect.cast();
-        if !Clauses::of_query(&*inner).are_among(&[Clause::SubSelect]) || reaches_out(inner) {
+        if !Clauses::of_query(&*inner).are_among(&[Clause::SubSelect])
+            || refers_to_outer_query(inner)
+        {
             return Ok(false);
         }
         let asked: *mut Query = pg_sys::copyObjectImpl(inner.cast()).cast();
         return_each_once(asked);
-        let Some(asked) = answered(asked)? else { return Ok(false) };
+        let Some(asked) = try_split(asked)? else { return Ok(false) };
         (*link).subselect = asked.cast();
         Ok(true)
     }
@@ -280,7 +284,7 @@ unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> *m
     if node.is_null() {
         return node;
     }
-    // SAFETY: the cast follows the tag; `context` is the Read of `meet`.
+    // SAFETY: the cast follows the tag; `context` is the Read of `rewrite_exists`.
     unsafe {
         if OwnColumn::of(node).is_some() {
             let columns = &mut (*context.cast::<Read>()).columns;
@@ -298,13 +302,13 @@ unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> *m
 
 /// Makes a sub-select that aggregates an outer join with groups. It stands in what the query shows,
 /// or in its conditions.
-unsafe fn join(
+unsafe fn rewrite_aggregate(
     query: *mut Query,
     around: *mut Query,
     link: *mut SubLink,
     is_shown: bool,
 ) -> Result<bool, Error> {
-    // SAFETY: a sub-select of the caller's copy; nodes made here; guarded.
+    // SAFETY: a sub-select of the caller's copy; new nodes are allocated here.
     unsafe {
         let inner: *mut Query = (*link).subselect.cast();
         let has_one_value = cells::<pg_sys::TargetEntry>((*inner).targetList).count() == 1;
@@ -327,11 +331,13 @@ unsafe fn join(
         } else {
             condition = groups.put_into(condition);
         }
-        if !groups.is_right || keys == 0 || groups.columns.len() == keys {
+        if !groups.is_usable || keys == 0 || groups.columns.len() == keys {
             return Ok(false);
         }
         let asked = select(inner, own, &groups.columns, keys);
-        let Some(asked) = answered_for(around, &comparisons, asked)? else { return Ok(false) };
+        let Some(asked) = try_split_matching(around, &comparisons, asked)? else {
+            return Ok(false);
+        };
         let grouped = add_entry(query, asked);
         let entry: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
         (*entry).rtekind = RTEKind::RTE_JOIN;

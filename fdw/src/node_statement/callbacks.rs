@@ -1,5 +1,5 @@
-//! The executor's calls, as plain-old frames: this node's share runs between them unguarded, so that
-//! its errors keep all their fields.
+//! The executor's calls, as frames without destructors: this node's share runs between them unguarded, so that its
+//! errors keep all their fields.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -19,13 +19,13 @@ use crate::custom_scan::{
 };
 use crate::{modify, nested};
 
-/// Of the plan.
+/// The methods of the plan node.
 pub static SCAN_METHODS: Methods<CustomScanMethods> = scan_methods(c"Nodes", create);
 
 static EXEC_METHODS: Methods<CustomExecMethods> =
     exec_methods(c"Nodes", Calls { begin, execute, end, rescan, explain: explain::explain });
 
-/// Makes the plan node known; once, at load.
+/// Registers the plan node; called once, at load.
 pub fn init() {
     register(&SCAN_METHODS);
 }
@@ -61,9 +61,9 @@ unsafe extern "C-unwind" fn begin(node: *mut CustomScanState, estate: *mut EStat
 
 /// Has the other nodes begin.
 ///
-/// SAFETY: called from a plain-old frame with a node that has begun.
+/// SAFETY: called from a frame without destructors, with a node that has begun.
 unsafe fn start(node: *mut NodesScan) {
-    // SAFETY: the executor's pointers; no destructor is live in this frame.
+    // SAFETY: the executor's pointers are valid during this call; no destructor is live in this frame.
     unsafe {
         let estate = (*node).scan.ss.ps.state;
         let former = pg_sys::CurrentMemoryContext;
@@ -108,9 +108,9 @@ unsafe fn start(node: *mut NodesScan) {
 
 /// The next row of this node's share, or none.
 ///
-/// SAFETY: called from a plain-old frame with a node that has started.
+/// SAFETY: called from a frame without destructors, with a node that has started.
 unsafe fn next_here(node: *mut NodesScan) -> *mut TupleTableSlot {
-    // SAFETY: the executor's pointers; no destructor is live in this frame.
+    // SAFETY: the executor's pointers are valid during this call; no destructor is live in this frame.
     unsafe {
         if !(*node).nested.is_null() {
             return nested::next((*node).scan.ss.ps.state, (*node).nested);
@@ -131,9 +131,9 @@ unsafe fn next_here(node: *mut NodesScan) -> *mut TupleTableSlot {
 
 /// Ends this node's share, if it was planned by itself.
 ///
-/// SAFETY: as for `next_here`.
+/// SAFETY: called from a frame without destructors, with a node that has begun.
 unsafe fn end_nested(node: *mut NodesScan) {
-    // SAFETY: as above.
+    // SAFETY: the executor has begun `node`, and no destructor is live in this frame.
     unsafe {
         if !(*node).nested.is_null() {
             nested::end((*node).nested);
@@ -143,16 +143,15 @@ unsafe fn end_nested(node: *mut NodesScan) {
 }
 
 unsafe extern "C-unwind" fn execute(node: *mut CustomScanState) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor after `begin`; `next` returns the scan's slot, and there is
-    // nothing to look at again.
+    // SAFETY: called by the executor after `begin`; `next` returns the scan's slot, and there is nothing to recheck.
     unsafe { next_row(node, next) }
 }
 
 /// The next row of any node: first those of this one, while the others are at work.
 unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
     let node: *mut NodesScan = node.cast();
-    // SAFETY: the executor's pointers; no destructor is live in this frame. Both slots have the
-    // columns of the fragment.
+    // SAFETY: the executor's pointers are valid during this call; no destructor is live in this frame. Both slots have
+    // the columns of the fragment.
     unsafe {
         if !(*(*node).running).is_started() {
             start(node);
@@ -196,7 +195,7 @@ unsafe extern "C-unwind" fn end(node: *mut CustomScanState) {
 
 unsafe extern "C-unwind" fn rescan(node: *mut CustomScanState) {
     let node: *mut NodesScan = node.cast();
-    // SAFETY: as for `end`.
+    // SAFETY: the executor has begun `node`, and no destructor is live in this frame.
     unsafe {
         restart(&raw mut (*node).scan);
         callback(|| Running::of(node).end());

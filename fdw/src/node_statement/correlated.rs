@@ -37,7 +37,7 @@ const NULL_OF_NOTHING: [&CStr; 11] = [
 /// # Safety
 /// `query` is the caller's own copy, a SELECT.
 pub unsafe fn join_with_selects(query: *mut Query) {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `query` is the caller's own copy, a SELECT.
     unsafe {
         let from = (*query).jointree;
         let mut conditions = Vec::new();
@@ -55,21 +55,21 @@ pub unsafe fn join_with_selects(query: *mut Query) {
 
 /// The groups that a sub-select is read from.
 pub struct Groups {
-    /// The entry that they become.
+    /// The range table index that the groups get.
     pub index: i32,
-    /// The outer join that they may be left out of, if there is one.
+    /// The index of the outer join whose nullable side the groups are, if any.
     pub join: Option<i32>,
     /// The sub-select.
     pub link: *mut SubLink,
-    /// What they return: first what they are grouped by, then aggregates.
+    /// The output columns: first the grouping keys, then the aggregates.
     pub columns: Vec<*mut Node>,
-    /// Nothing has come up that groups cannot tell.
-    pub is_right: bool,
+    /// Whether the groups can provide everything found so far.
+    pub is_usable: bool,
 }
 
-/// A condition without its sub-select, and what the join is by; the query has one more entry then.
+/// Replaces a condition's sub-select with a new entry of the query. Returns the join conditions and the new condition.
 unsafe fn joined(query: *mut Query, condition: *mut Node) -> Option<Vec<*mut Node>> {
-    // SAFETY: parts of the caller's copy; casts follow the tags; guarded.
+    // SAFETY: parts of the caller's copy; casts follow the tags.
     unsafe {
         let link = only_select(condition)?;
         let inner: *mut Query = (*link).subselect.cast();
@@ -92,7 +92,7 @@ unsafe fn joined(query: *mut Query, condition: *mut Node) -> Option<Vec<*mut Nod
         }
         let condition = groups.put_into(condition);
         // Without a group there is NULL, and the condition does not hold.
-        if !groups.is_right
+        if !groups.is_usable
             || groups.columns.len() == keys
             || pg_sys::contain_nonstrict_functions(condition)
             || compares_with_array(condition, std::ptr::null_mut())
@@ -108,7 +108,8 @@ unsafe fn joined(query: *mut Query, condition: *mut Node) -> Option<Vec<*mut Nod
     }
 }
 
-/// Whether there is an ANY or ALL over an array. It is not strict if the array is empty, which PostgreSQL 15.18 overlooks.
+/// Whether there is an ANY or ALL over an array. It is not strict if the array is empty, which PostgreSQL 15.18
+/// overlooks.
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn compares_with_array(node: *mut Node, context: *mut c_void) -> bool {
     // SAFETY: the walker passes null or valid nodes, and both calls take either.
@@ -121,10 +122,10 @@ unsafe extern "C-unwind" fn compares_with_array(node: *mut Node, context: *mut c
 /// The sub-selects of an expression or list.
 ///
 /// # Safety
-/// Null or valid.
+/// `expression` is null or valid.
 pub unsafe fn selects_in(expression: *mut Node) -> Vec<*mut SubLink> {
     let mut found: Vec<*mut SubLink> = Vec::new();
-    // SAFETY: per the contract; the list comes back as the context.
+    // SAFETY: `expression` is null or valid; the list comes back as the context.
     unsafe { collect(expression, (&raw mut found).cast()) };
     found
 }
@@ -133,7 +134,7 @@ pub unsafe fn selects_in(expression: *mut Node) -> Vec<*mut SubLink> {
 unsafe fn only_select(condition: *mut Node) -> Option<*mut SubLink> {
     // SAFETY: a valid condition.
     match unsafe { selects_in(condition) }.as_slice() {
-        // SAFETY: as above.
+        // SAFETY: `link` is a node of the valid condition.
         [link] if unsafe { (**link).subLinkType } == pg_sys::SubLinkType::EXPR_SUBLINK => {
             Some(*link)
         }
@@ -158,7 +159,7 @@ unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> bo
 
 /// Whether a query does nothing but aggregate rows that were read first.
 unsafe fn aggregates_what_was_read(query: *mut Query) -> bool {
-    // SAFETY: a valid query; casts follow the tags; guarded.
+    // SAFETY: a valid query; casts follow the tags.
     unsafe {
         let q = &*query;
         let clauses = Clauses::of_query(q);
@@ -175,17 +176,17 @@ unsafe fn aggregates_what_was_read(query: *mut Query) -> bool {
 }
 
 impl Groups {
-    /// Without columns yet.
+    /// Groups that have no columns yet.
     pub fn of(link: *mut SubLink, index: i32, join: Option<i32>) -> Groups {
-        Groups { index, join, link, columns: Vec::new(), is_right: true }
+        Groups { index, join, link, columns: Vec::new(), is_usable: true }
     }
 
     /// What a comparison of the rows with one around them becomes; `None` if they cannot be grouped by it.
     ///
     /// # Safety
-    /// A condition of the sub-select.
+    /// `condition` is a condition of the sub-select.
     pub unsafe fn compare(&mut self, condition: *mut Node) -> Option<*mut Node> {
-        // SAFETY: per the contract; casts follow the tags; guarded.
+        // SAFETY: `condition` is a condition of the sub-select; casts follow the tags.
         unsafe {
             if (*condition).type_ != NodeTag::T_OpExpr {
                 return None;
@@ -221,20 +222,20 @@ impl Groups {
     /// An expression of the query around, with the groups' columns in place of the sub-select.
     ///
     /// # Safety
-    /// A valid expression or list.
+    /// `expression` is a valid expression or list.
     pub unsafe fn put_into<T>(&mut self, expression: *mut T) -> *mut T {
-        // SAFETY: per the contract; `self` comes back as the context.
+        // SAFETY: `expression` is a valid expression or list; `self` comes back as the context.
         unsafe { replace(expression.cast(), (self as *mut Groups).cast()).cast() }
     }
 
-    /// What an aggregate of the sub-select is; no group counts nothing.
+    /// The expression that replaces an aggregate of the sub-select. The count of a missing group is 0.
     unsafe fn aggregate(&mut self, call: *mut Aggref) -> *mut Node {
-        // SAFETY: a valid call; nodes made here; guarded.
+        // SAFETY: a valid call; new nodes are allocated here.
         unsafe {
             let name = pg_sys::get_func_name((*call).aggfnoid);
             let name = if name.is_null() { c"" } else { CStr::from_ptr(name) };
             let counts = self.join.is_some() && name == c"count";
-            self.is_right &= (*call).agglevelsup == 0
+            self.is_usable &= (*call).agglevelsup == 0
                 && is_builtin((*call).aggfnoid)
                 && !pg_sys::contain_vars_of_level(call.cast(), 1)
                 && (counts || NULL_OF_NOTHING.contains(&name));
@@ -257,7 +258,7 @@ impl Groups {
 
     /// A column of the groups.
     unsafe fn column(&mut self, value: *mut Node) -> *mut Node {
-        // SAFETY: an expression of the sub-select; guarded.
+        // SAFETY: an expression of the sub-select.
         unsafe {
             let known = self.columns.iter().position(|c| pg_sys::equal((*c).cast(), value.cast()));
             let at = known.unwrap_or_else(|| {
@@ -292,7 +293,7 @@ unsafe extern "C-unwind" fn replace(node: *mut Node, context: *mut c_void) -> *m
         }
         match (*node).type_ {
             NodeTag::T_Aggref => (*groups).aggregate(node.cast()),
-            // Another one stays as it is.
+            // Other sub-selects stay as they are.
             NodeTag::T_SubLink => node,
             _ => compat::mutate_expression(node, replace, context),
         }
@@ -309,7 +310,7 @@ pub unsafe fn select(
     columns: &[*mut Node],
     keys: usize,
 ) -> *mut Query {
-    // SAFETY: a copy, and nodes made here; guarded.
+    // SAFETY: a copy, and nodes made here.
     unsafe {
         let select: *mut Query = pg_sys::copyObjectImpl(inner.cast()).cast();
         (*(*select).jointree).quals = match conditions.is_empty() {
@@ -335,12 +336,13 @@ pub unsafe fn select(
     }
 }
 
-/// Adds a subquery to the range table; what refers to it is for the join tree.
+/// Adds a subquery to the range table, and returns a reference to it for the join tree.
 ///
 /// # Safety
-/// `query` is the caller's own copy; as for [`subquery_entry`].
+/// `query` is the caller's own copy; `subquery` is valid and its outputs have names.
 pub unsafe fn add_entry(query: *mut Query, subquery: *mut Query) -> *mut pg_sys::RangeTblRef {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `query` is the caller's own copy; `subquery` is valid and its outputs have names; new nodes are allocated
+    // here.
     unsafe {
         (*query).rtable =
             pg_sys::lappend((*query).rtable, subquery_entry(c"grouped", subquery).cast());

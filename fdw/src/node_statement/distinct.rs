@@ -20,7 +20,8 @@ const SAME_IF_EQUAL: i16 = 4;
 /// # Safety
 /// `outer` is valid, `fragment` is the caller's own and returns columns as they are.
 pub unsafe fn return_once(outer: *mut Query, fragment: *mut Query) {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `outer` is valid, `fragment` is the caller's own and returns columns as they are; new nodes are allocated
+    // here.
     unsafe {
         if Clauses::of_query(&*outer).is_grouped()
             && !pg_sys::contain_volatile_functions(outer.cast())
@@ -38,7 +39,7 @@ pub unsafe fn return_once(outer: *mut Query, fragment: *mut Query) {
 /// # Safety
 /// `select` is the caller's own query, and neither sorts nor groups.
 pub unsafe fn return_each_once(select: *mut Query) {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `select` is the caller's own query, and neither sorts nor groups; new nodes are allocated here.
     unsafe {
         let outputs = || cells::<TargetEntry>((*select).targetList);
         if !outputs().all(|entry| is_same_if_equal((*entry).expr.cast())) {
@@ -74,9 +75,9 @@ unsafe extern "C-unwind" fn counts_rows(node: *mut Node, context: *mut c_void) -
 /// Whether equal values cannot be told apart, as numbers with other scales can.
 ///
 /// # Safety
-/// A valid expression.
+/// `value` is a valid expression.
 pub unsafe fn is_same_if_equal(value: *mut Node) -> bool {
-    // SAFETY: a valid expression; entries of the type cache live as long as the process; guarded.
+    // SAFETY: a valid expression; entries of the type cache live as long as the process.
     unsafe {
         let kind = pg_sys::exprType(value);
         let wanted = (pg_sys::TYPECACHE_BTREE_OPFAMILY | pg_sys::TYPECACHE_EQ_OPR) as i32;

@@ -9,7 +9,7 @@ use super::running::{NodesScan, Running};
 use crate::cluster_map;
 use crate::explain::{integer, text};
 
-/// A plain-old frame.
+/// The EXPLAIN callback; a frame without destructors.
 pub unsafe extern "C-unwind" fn explain(
     node: *mut pg_sys::CustomScanState,
     _ancestors: *mut pg_sys::List,

@@ -1,11 +1,11 @@
-//! A query that reads nothing but a plain subquery, such as a view, made one with it.
+//! Merges a query with the plain subquery, such as a view, that is all it reads.
 #![allow(unsafe_code)]
 
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RangeTblEntry};
 
-use super::query_checks::reaches_out;
+use super::query_checks::refers_to_outer_query;
 use crate::router::gather::FROM_PARAMETERS;
 
 /// The clauses that mean the same when the subquery's expressions replace its columns. Grouping sets
@@ -32,9 +32,9 @@ const HANDLED: &[Clause] = &[
 pub unsafe fn flatten(query: *mut Query) -> Option<*mut Query> {
     let mut query = query;
     let mut has_changed = false;
-    // SAFETY: per the contract; what is changed is a copy.
+    // SAFETY: `query` is a valid SELECT; what is changed is a copy.
     unsafe {
-        while let Some(flat) = take_in(query) {
+        while let Some(flat) = pull_up_subquery(query) {
             query = flat;
             has_changed = true;
         }
@@ -42,8 +42,8 @@ pub unsafe fn flatten(query: *mut Query) -> Option<*mut Query> {
     has_changed.then_some(query)
 }
 
-unsafe fn take_in(query: *mut Query) -> Option<*mut Query> {
-    // SAFETY: as above; casts follow the tags; guarded.
+unsafe fn pull_up_subquery(query: *mut Query) -> Option<*mut Query> {
+    // SAFETY: `query` is a valid SELECT and only a copy is changed; casts follow the tags.
     unsafe {
         let mut items = cells::<Node>((*(*query).jointree).fromlist);
         let (Some(item), None) = (items.next(), items.next()) else { return None };
@@ -62,7 +62,7 @@ unsafe fn take_in(query: *mut Query) -> Option<*mut Query> {
         let inner = (*entry).subquery;
         let is_plain = Clauses::of_query(&*inner).are_among(&[Clause::SubSelect])
             && !(*(*inner).jointree).fromlist.is_null()
-            && !reaches_out(inner)
+            && !refers_to_outer_query(inner)
             && !pg_sys::contain_volatile_functions((*inner).targetList.cast());
         if !is_plain {
             return None;

@@ -1,4 +1,4 @@
-//! Joins and sub-selects over tables that are not kept together.
+//! Joins and sub-selects over tables that are not colocated.
 //!
 //! The largest table stays where it is. What is not joined with it on the distribution columns is read
 //! first, once, and sent to every node as arrays: then it is like a replicated table. A sub-select
@@ -21,11 +21,11 @@ use super::exchange::{Exchanged, Exchanging, beginning, is_forced, name_of};
 use super::gathered::Gathered;
 use super::lists::{IMPLIED, LONG};
 use super::private::{Cut, CutColumn};
-use super::query_checks::{is_joined_in, reaches_out};
-use super::selects::{Selects, read_nothing_for_exists};
+use super::query_checks::{can_be_pulled_up, refers_to_outer_query};
+use super::selects::{Selects, clear_exists_outputs};
 use super::source::{
-    ask_more, is_one_of, is_read_by, order_conditions, put_entry_apart, read_each_once,
-    values_of_column,
+    add_source_conditions, is_one_of, is_read_by, normalize_conditions, put_entry_apart,
+    read_each_once, values_of_column,
 };
 use super::tables::{Read, columns_of, distinct_values, estimate, tables_of};
 use crate::cluster_map;
@@ -37,11 +37,11 @@ use crate::router::partition_key::{KeyColumn, hash_key};
 use crate::router::security::is_always_there;
 use crate::types::is_builtin;
 
-/// Rows of all sources together that are worth the way to every node.
+/// The most rows, of all sources together, that are worth sending to every node.
 pub const MOST_ROWS: f64 = 200_000.0;
-/// Values that are worth being named one by one.
+/// The most values that are worth listing in a condition.
 const MOST_VALUES: f64 = 20_000.0;
-/// Naming them pays if there are so many times as many.
+/// Listing values pays if the column has at least this many times as many.
 const WORTH: f64 = 4.0;
 
 /// What is to be read first.
@@ -58,7 +58,7 @@ enum Part {
 /// # Safety
 /// `query` is a valid SELECT that refers to nothing around it; it is not changed.
 pub unsafe fn gather(query: *mut Query) -> Result<Option<Gathered>, Error> {
-    // SAFETY: per the contract; what is changed is a copy.
+    // SAFETY: `query` is a valid SELECT that refers to nothing around it; what is changed is a copy.
     unsafe {
         let levels = Levels::of(query);
         let mut anchors = tables_of(&levels)?;
@@ -75,12 +75,12 @@ pub unsafe fn gather(query: *mut Query) -> Result<Option<Gathered>, Error> {
     }
 }
 
-/// Has all that is not kept with a sharded table read first; `None` if that cannot be, or is nothing.
+/// Has everything that is not colocated with `anchor` read first; `None` if that is impossible or unnecessary.
 ///
 /// # Safety
-/// As [`gather`]; the anchor is an entry of the query's range table.
+/// `query` is valid and refers to no outer query; `anchor` is in its range table.
 pub unsafe fn bring_to(query: *mut Query, anchor: u32) -> Result<Option<Gathered>, Error> {
-    // SAFETY: per the contract; an entry of the query's range table.
+    // SAFETY: `query` is valid, and `anchor` is an index of its range table.
     unsafe {
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, anchor as i32 - 1).cast();
         let (relid, key) = ((*entry).relid, hash_key((*entry).relid)?);
@@ -100,11 +100,12 @@ pub unsafe fn locks_rows(query: *mut Query) -> bool {
     unsafe { Levels::of(query).iter().any(|(_, level)| !(*level.query).rowMarks.is_null()) }
 }
 
-/// Such a policy goes along with its table into the query that sends the rows, which would be planned as an exchange again.
+/// Whether a policy has a sub-select. It would follow its table into the query that sends the rows, which would be
+/// planned as an exchange again.
 ///
 /// SAFETY: `query` is valid.
 unsafe fn has_policy_with_sub_select(query: *mut Query) -> bool {
-    // SAFETY: the levels of a valid query have valid range tables; guarded.
+    // SAFETY: the levels of a valid query have valid range tables.
     unsafe {
         let has_one =
             |entry: *mut RangeTblEntry| pg_sys::checkExprHasSubLink((*entry).securityQuals.cast());
@@ -116,32 +117,32 @@ unsafe fn has_policy_with_sub_select(query: *mut Query) -> bool {
 pub struct Meeting {
     /// A table that is in each row, as far as there is one: an entry of the query's range table.
     pub anchor: u32,
-    /// Columns of it, which the others' are equal to.
+    /// The anchor's columns to which those of the other tables are equal.
     pub key: Vec<KeyColumn>,
     /// The rows are where this group's partitions of the same hash are.
     pub group: TableId,
-    /// Rows of large tables are exchanged.
+    /// Whether the rows of large tables are exchanged.
     pub exchanges: bool,
-    /// So are those of the anchor.
+    /// Whether the anchor's rows are exchanged, too.
     pub moves_anchor: bool,
 }
 
-/// Has all rows of a query brought to where its tables meet; `None` if that cannot be, or is nothing.
+/// Has all rows of a query brought to where its tables meet; `None` if that is impossible or unnecessary.
 ///
 /// # Safety
-/// As [`gather`].
+/// `query` is valid and refers to no outer query. It is not changed.
 pub unsafe fn bring_by(query: *mut Query, meeting: &Meeting) -> Result<Option<Gathered>, Error> {
     let Meeting { anchor, group, exchanges, .. } = *meeting;
     let exchange = exchanges.then_some(Exchanging { group, name: FIRST });
-    // SAFETY: the callers'; what is changed is a copy.
+    // SAFETY: `query` is valid and refers to no outer query; what is changed is a copy.
     unsafe {
         if locks_rows(query) || exchanges && has_policy_with_sub_select(query) {
             return Ok(None);
         }
         let mut copy: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
-        read_nothing_for_exists(copy);
-        order_conditions(copy);
-        // First: what is read later may be told their values.
+        clear_exists_outputs(copy);
+        normalize_conditions(copy);
+        // Sub-selects come first, so that later sources can use their values.
         let Some(wanted) = selects_of(copy, meeting)? else { return Ok(None) };
         let rows: f64 = wanted.iter().map(|(_, rows)| rows).sum();
         let mut selects = Selects { wanted, first: FIRST, ..Selects::default() };
@@ -185,7 +186,7 @@ pub unsafe fn bring_by(query: *mut Query, meeting: &Meeting) -> Result<Option<Ga
             // A plain EXISTS looks for a row, however many there are. HAVING and OFFSET count them.
             let is_test = level.role == Role::Expression
                 && (*level.query).targetList.is_null()
-                && is_joined_in(level.query);
+                && can_be_pulled_up(level.query);
             if tables.put_apart(level.query, (at, index), rows, is_test).is_none() {
                 return Ok(None);
             }
@@ -207,9 +208,9 @@ pub unsafe fn bring_by(query: *mut Query, meeting: &Meeting) -> Result<Option<Ga
     }
 }
 
-/// Rows that are exchanged may be those of a full join: each is on one node. Others would be on all.
+/// Collects equalities. Full joins are accepted only with an exchange, which puts each row on one node, not on all.
 unsafe fn pins_of(levels: &Levels, exchanges: bool) -> Option<ColumnPins<'_>> {
-    // SAFETY: the statement lives.
+    // SAFETY: the statement is still valid.
     unsafe {
         match exchanges {
             true => ColumnPins::with_full_joins(levels).ok(),
@@ -218,13 +219,13 @@ unsafe fn pins_of(levels: &Levels, exchanges: bool) -> Option<ColumnPins<'_>> {
     }
 }
 
-/// Sub-selects of a query that are read first, and how many rows each is thought to return; `None` if
-/// something stands in the way.
+/// Sub-selects of a query that are read first, and how many rows each is estimated to return; `None` if something
+/// stands in the way.
 unsafe fn selects_of(
     query: *mut Query,
     meeting: &Meeting,
 ) -> Result<Option<Vec<(*mut Query, f64)>>, Error> {
-    // SAFETY: the caller's copy; guarded.
+    // SAFETY: `query` is valid and outlives its levels.
     unsafe {
         let levels = Levels::of(query);
         let Some(pins) = pins_of(&levels, meeting.exchanges) else { return Ok(None) };
@@ -252,7 +253,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// `None` if a table can do neither.
+    /// Classifies the tables; `None` if one can neither stay nor be read first.
     unsafe fn of(
         levels: &Levels,
         pins: &ColumnPins<'_>,
@@ -260,7 +261,7 @@ impl Parts {
     ) -> Result<Option<Parts>, Error> {
         let Some(map) = cluster_map::map() else { return Ok(None) };
         let to = ((0, meeting.anchor), meeting.key.clone());
-        // SAFETY: the statement lives.
+        // SAFETY: the statement is still valid.
         let mut tables = unsafe { tables_of(levels)? };
         tables.sort_by(|a, b| a.rows.total_cmp(&b.rows));
         let mut parts = Parts { moving: Vec::new(), staying: Vec::new() };
@@ -279,14 +280,14 @@ impl Parts {
                 parts.staying.push(table);
                 continue;
             }
-            // SAFETY: the statement lives.
+            // SAFETY: the statement is still valid.
             let Some(mut part) = (unsafe { part_with(levels, pins, table.place) }) else {
                 return Ok(None);
             };
-            // Of a long list each node needs what it may have.
+            // Each node needs only its own part of a long list.
             let is_large = meeting.exchanges && (table.rows > MOST_VALUES || is_forced());
             if matches!(part, Part::Select(_)) && is_large {
-                // SAFETY: as above; an entry of that query's range table.
+                // SAFETY: the statement is still valid, and `table.place` names one of its entries.
                 let columns = unsafe {
                     let query = levels.level(table.place.0).query;
                     columns_of(pg_sys::list_nth((*query).rtable, table.place.1 as i32 - 1).cast())
@@ -309,7 +310,7 @@ struct Moved {
     columns: Vec<KeyColumn>,
     /// The parameter of its first column.
     first: i32,
-    /// How many rows are thought to come.
+    /// How many rows are estimated to come.
     rows: f64,
 }
 
@@ -325,7 +326,7 @@ struct Moving<'a> {
     /// Columns of tables that stay, of which some values are known to count, and how many.
     named: Vec<(Column, f64)>,
     exchange: Option<(Exchanging, Vec<Exchanged>)>,
-    /// Also those of few rows.
+    /// Whether tables with few rows are exchanged, too.
     exchanges_all: bool,
     sources: Vec<*mut Query>,
     next: i32,
@@ -341,19 +342,19 @@ impl Moving<'_> {
         rows: f64,
         is_test: bool,
     ) -> Option<()> {
-        // SAFETY: queries of the caller's copy; guarded.
+        // SAFETY: queries of the caller's copy.
         unsafe {
             let entry: *mut RangeTblEntry =
                 pg_sys::list_nth((*inner).rtable, place.1 as i32 - 1).cast();
             let (mut columns, relid, all) = (columns_of(entry), (*entry).relid, rows);
-            let (conditions, share) = self.named(place, relid, &columns, rows);
+            let (conditions, share) = self.restricting_conditions(place, relid, &columns, rows);
             let first = self.next;
             let source = put_entry_apart(inner, place.1, first)?;
             // A column may equal another table's only by conditions that the source has taken along.
             columns.retain(|column| is_read_by(source, column.attribute));
             // PostgreSQL cannot tell how many values will be named.
             let rows = pg_sys::clamp_row_est(estimate(source) * share);
-            ask_more(source, place.1, conditions);
+            add_source_conditions(source, place.1, conditions);
             let is_anchor = place == self.to.0;
             if let Some((exchanging, exchanged)) = &mut self.exchange
                 && (is_anchor || rows > MOST_VALUES || self.exchanges_all)
@@ -379,7 +380,7 @@ impl Moving<'_> {
             self.rows += rows;
             let is_joined = place.0 == 0 && is_always_there((*self.query).jointree.cast(), place.1);
             if is_joined && rows <= MOST_VALUES && self.pins.do_equalities_filter() {
-                self.name(place, &columns, first, rows);
+                self.restrict_staying(place, &columns, first, rows);
             }
             self.moved.push(Moved { place, columns, first, rows });
             Some(())
@@ -405,7 +406,7 @@ impl Moving<'_> {
             })
         };
         let key = key.iter().map(part).collect::<Option<Vec<_>>>()?;
-        // SAFETY: the caller's copy.
+        // SAFETY: `self.query` is a valid query that outlives `self`.
         let is_in_each_row =
             unsafe { place.0 == 0 && is_always_there((*self.query).jointree.cast(), place.1) };
         Some(Cut { first, count, key, is_in_each_row })
@@ -413,7 +414,7 @@ impl Moving<'_> {
 
     /// Conditions that leave out rows of a large table that go with none of the others, and the part of
     /// its rows that is left.
-    unsafe fn named(
+    unsafe fn restricting_conditions(
         &mut self,
         place: (usize, u32),
         relid: pg_sys::Oid,
@@ -442,7 +443,7 @@ impl Moving<'_> {
                     }
                     continue;
                 }
-                // SAFETY: tables of the caller's copy; guarded.
+                // SAFETY: tables of the caller's copy.
                 unsafe {
                     let is_first = there.0 == 0
                         && rows > MOST_VALUES
@@ -460,7 +461,7 @@ impl Moving<'_> {
                     }
                 }
             }
-            // SAFETY: as above.
+            // SAFETY: `variable` returns a valid Var, and the queries belong to the caller's copy.
             if let Some((left, parameter)) = fewest
                 && let Some(condition) =
                     unsafe { is_one_of(variable(place.1, column), parameter, -1) }
@@ -469,7 +470,7 @@ impl Moving<'_> {
                 share *= left;
             }
         }
-        // SAFETY: as above.
+        // SAFETY: `variable` returns a valid Var, and the queries belong to the caller's copy.
         unsafe {
             if conditions.is_empty()
                 && let Some((count, left, column, values)) = best
@@ -489,7 +490,7 @@ impl Moving<'_> {
     fn staying(&self, place: (usize, u32), number: i16, like: &KeyColumn) -> Option<&Read> {
         let table = self.staying.iter().find(|table| table.place == place)?;
         let (mut kind, mut modifier, mut collation) = (pg_sys::InvalidOid, -1, pg_sys::InvalidOid);
-        // SAFETY: a guarded look-up of a column that a condition of the statement names.
+        // SAFETY: a guarded lookup of a column that a condition of the statement names.
         unsafe {
             pg_sys::get_atttypetypmodcoll(
                 table.relid,
@@ -502,8 +503,14 @@ impl Moving<'_> {
         (has_type(like, kind) && like.collation == collation).then_some(table)
     }
 
-    /// Has tables that stay say which values of theirs can meet the rows of an entry.
-    unsafe fn name(&mut self, place: (usize, u32), columns: &[KeyColumn], first: i32, rows: f64) {
+    /// Restricts the tables that stay to the values that can match the rows of an entry.
+    unsafe fn restrict_staying(
+        &mut self,
+        place: (usize, u32),
+        columns: &[KeyColumn],
+        first: i32,
+        rows: f64,
+    ) {
         for column in columns {
             for found in self.pins.equal_columns(place, column) {
                 let is_known =
@@ -517,7 +524,7 @@ impl Moving<'_> {
                     continue;
                 }
                 self.named.push((found, rows));
-                // SAFETY: tables of the caller's copy, which is changed; guarded.
+                // SAFETY: tables of the caller's copy, which is changed.
                 unsafe {
                     let from = (*self.query).jointree;
                     if !is_always_there(from.cast(), found.1) {
@@ -545,9 +552,8 @@ fn joined_on(
     (anchor, key): &((usize, u32), Vec<KeyColumn>),
 ) -> Option<Vec<KeyColumn>> {
     let part = |wanted: &KeyColumn| {
-        let like_the_key =
+        let mut like_the_key =
             columns.iter().map(|column| KeyColumn { attribute: column.attribute, ..*wanted });
-        let mut like_the_key = like_the_key;
         like_the_key.find(|column| pins.equals(place, column, (*anchor, wanted.attribute)))
     };
     key.iter().map(part).collect()
@@ -575,7 +581,7 @@ fn has_type(column: &KeyColumn, kind: pg_sys::Oid) -> bool {
 /// A column of an entry.
 fn variable(index: u32, column: &KeyColumn) -> *mut pg_sys::Var {
     let KeyColumn { attribute, input_type, collation, .. } = *column;
-    // SAFETY: guarded; makes a node.
+    // SAFETY: the call takes no pointer, and only allocates a node.
     unsafe { pg_sys::makeVar(index as i32, attribute, input_type, -1, collation, 0) }
 }
 
@@ -590,13 +596,13 @@ unsafe fn part_with(levels: &Levels, pins: &ColumnPins<'_>, place: (usize, u32))
         at = levels.level(at).outer?;
     }
     let level = levels.level(at);
-    // SAFETY: the statement lives.
-    let is_alone = unsafe { !reaches_out(level.query) };
+    // SAFETY: the statement is still valid.
+    let is_alone = unsafe { !refers_to_outer_query(level.query) };
     match level.role {
         Role::From(index) if is_alone => Some(Part::Entry(0, index)),
         Role::Expression if is_alone => Some(Part::Select(at)),
         Role::From(_) | Role::Expression => Some(Part::Entry(place.0, place.1)),
-        // SAFETY: the statement lives.
+        // SAFETY: the statement is still valid.
         Role::With if is_alone => match unsafe { pins.only_reference(at) } {
             Some((0, index)) => Some(Part::Entry(0, index)),
             _ => None,
@@ -605,9 +611,9 @@ unsafe fn part_with(levels: &Levels, pins: &ColumnPins<'_>, place: (usize, u32))
     }
 }
 
-/// Takes WITH queries away that nothing reads: what did has been put apart.
+/// Removes the WITH queries that nothing reads any more, because their readers have become sources.
 unsafe fn leave_out_unread(query: *mut Query) {
-    // SAFETY: the caller's copy; names are C strings; guarded.
+    // SAFETY: the caller's copy; names are C strings.
     unsafe {
         loop {
             let levels = Levels::of(query);

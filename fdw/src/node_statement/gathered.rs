@@ -5,18 +5,18 @@ use pgrx::pg_sys::{Node, Query};
 use super::exchange::{Exchanged, Exchanging};
 use super::private::Cut;
 
-/// A query whose tables are kept together, and what stands in it as parameters.
+/// A query whose tables are colocated, and what stands in it as parameters.
 pub struct Gathered {
-    /// A copy.
+    /// The rewritten copy of the query.
     pub query: *mut Query,
-    /// Each returns one row, whose columns are parameters from [`FIRST`] on, one after another. They may
-    /// use those of earlier ones.
+    /// The queries that are run first. Each returns one row, whose columns become consecutive parameters from
+    /// [`FIRST`](crate::router::gather::FIRST) on. A source may use the parameters of earlier ones.
     pub sources: Vec<*mut Query>,
-    /// Which of their rows each go to one node.
+    /// The sources whose rows each go to one node.
     pub cuts: Vec<Cut>,
-    /// Parameters that stand for sub-selects, and those.
+    /// The sub-selects that were replaced, with their parameter numbers.
     pub selects: Vec<(i32, *mut Node)>,
-    /// How many rows all of them are thought to return.
+    /// The estimated number of rows of all sources.
     pub rows: f64,
     /// What stands in place of tables whose rows are exchanged, by some column.
     pub exchange: Option<(Exchanging, Vec<Exchanged>)>,

@@ -13,17 +13,17 @@ use crate::types::equality_operator;
 /// `expression` is valid.
 #[allow(unsafe_code)]
 pub unsafe fn has_equality(expression: *mut Node) -> bool {
-    // SAFETY: the expression is valid, per the contract.
+    // SAFETY: `expression` is valid.
     equality_operator(unsafe { pg_sys::exprType(expression) }).is_some()
 }
 
 /// How to tell values of an expression apart, and to sort by them.
 ///
 /// # Safety
-/// A valid expression of a type with an equality operator.
+/// `expression` is valid, and its type has an equality operator.
 #[allow(unsafe_code)]
 pub unsafe fn clause_for(expression: *mut Node) -> *mut SortGroupClause {
-    // SAFETY: a valid expression; a node made here; guarded.
+    // SAFETY: a valid expression; a node made here.
     unsafe {
         let clause: *mut SortGroupClause = node(NodeTag::T_SortGroupClause);
         pg_sys::get_sort_group_operators(

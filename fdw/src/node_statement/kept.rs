@@ -11,16 +11,17 @@ use std::ffi::c_void;
 use std::rc::Rc;
 
 use pg::lists::cells;
+use pg::locks::lock_relation;
 use pgrx::pg_sys::{self, CustomScan, PlannedStmt, RTEKind, RangeTblEntry};
 
 use crate::router::memo::{LocalPlan, changes, version_of};
 
-/// Statements of one node that plans are kept of: limits that change make new ones.
-const MOST: usize = 16;
+/// The most statements cached for one plan node. Each different limit is another statement.
+const MAX_CACHED_STATEMENTS: usize = 16;
 
 /// What is known of a statement.
 enum Known {
-    /// What a plan for some values cost, and planning it.
+    /// The cost of a custom plan, including its planning.
     Cost(f64),
     /// A plan for any values costs too much, or may not be kept.
     Differs,
@@ -31,9 +32,9 @@ enum Known {
 /// What a statement is to be planned for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Values {
-    /// Those at hand.
+    /// The values at hand: a custom plan.
     Given,
-    /// Any.
+    /// Any values: a generic plan.
     Any,
 }
 
@@ -41,7 +42,7 @@ enum Values {
 pub struct Ready {
     /// The plan.
     pub planned: *mut PlannedStmt,
-    /// An execution that runs it holds this.
+    /// Keeps a cached plan from being freed while it runs.
     _in_use: Option<Rc<()>>,
 }
 
@@ -70,7 +71,7 @@ thread_local! {
 }
 
 impl Kept {
-    /// Those of a plan node, none at its first execution.
+    /// The cached plans of a plan node; none at its first execution.
     ///
     /// # Safety
     /// `plan` is in a memory context of its own plan tree.
@@ -79,8 +80,8 @@ impl Kept {
         if let Some(known) = KEPT.with(|kept| kept.borrow().get(&address).cloned()) {
             return known;
         }
-        // SAFETY: per the contract; guarded. The callback's struct lives in the context whose end
-        // calls it.
+        // SAFETY: `plan` is in a memory context of its own plan tree. The callback's struct lives in the context whose
+        // end calls it.
         unsafe {
             let home = pg_sys::GetMemoryChunkContext(plan.cast());
             let size = size_of::<pg_sys::MemoryContextCallback>();
@@ -104,8 +105,7 @@ impl Kept {
         };
         if let Some((plan, relations)) = found {
             for (relation, mode) in &relations {
-                // SAFETY: guarded.
-                unsafe { pg_sys::LockRelationOid(*relation, *mode) };
+                lock_relation(*relation, *mode as u32);
             }
             if plan.version == version(&relations) {
                 return Ok(Ready { planned: plan.planned, _in_use: Some(plan.in_use) });
@@ -130,16 +130,16 @@ impl Kept {
         excess: f64,
     ) -> Option<Ready> {
         let Planning { number, values, changes: before } = planning;
-        // SAFETY: a fresh plan, which is copied; guarded.
+        // SAFETY: a fresh plan, which is copied.
         unsafe {
             let relations = relations_of(planned);
             let cost = (*(*planned).planTree).total_cost;
             let ready = Ready::once(planned);
             let mut known = self.known.borrow_mut();
             if values == Values::Given {
-                // As PostgreSQL estimates it.
+                // The cost of planning, as PostgreSQL estimates it.
                 let planning = 1000.0 * pg_sys::cpu_operator_cost * (relations.len() + 1) as f64;
-                if known.len() < MOST || known.contains_key(&number) {
+                if known.len() < MAX_CACHED_STATEMENTS || known.contains_key(&number) {
                     known.entry(number).or_insert(Known::Cost(cost + planning));
                 }
                 return Some(ready);
@@ -182,16 +182,16 @@ pub struct Plans {
 }
 
 impl Plans {
-    /// Those of a plan node.
+    /// The plans of a plan node.
     ///
     /// # Safety
-    /// As for [`Kept::of`].
+    /// `plan` is in a memory context of its own plan tree.
     pub unsafe fn of(plan: *mut CustomScan) -> Plans {
-        // SAFETY: per the contract.
+        // SAFETY: `plan` is in a memory context of its own plan tree.
         Plans { kept: unsafe { Kept::of(plan) }, planning: None, ready: None }
     }
 
-    /// The plan of a statement, if it is there; otherwise notes how it is to be made.
+    /// The plan of a statement, if it is there; otherwise records how it is to be made.
     pub fn find(&mut self, number: u64) -> Option<Ready> {
         if let Some(ready) = self.ready.take() {
             return Some(ready);
@@ -210,7 +210,7 @@ impl Plans {
         self.ready.is_some()
     }
 
-    /// Has the plan that is to be made not be kept.
+    /// Prevents the next plan from being cached.
     pub fn keep_none(&mut self) {
         self.planning = None;
     }
@@ -228,10 +228,10 @@ impl Plans {
     /// Takes the plan that was to be made; `excess` as in [`Kept::take`].
     ///
     /// # Safety
-    /// `planned` was made as [`Plans::find`] noted.
+    /// `planned` was made as [`Plans::find`] recorded.
     pub unsafe fn take(&mut self, planned: *mut PlannedStmt, excess: f64) {
         self.ready = match self.planning.take() {
-            // SAFETY: per the contract.
+            // SAFETY: `planned` was made as `Plans::find` recorded.
             Some(planning) => unsafe { self.kept.take(planning, planned, excess) },
             None => Some(Ready::once(planned)),
         };
@@ -241,7 +241,7 @@ impl Plans {
 /// What a plan locks, in its order.
 unsafe fn relations_of(planned: *const PlannedStmt) -> Vec<(pg_sys::Oid, i32)> {
     let mut found = Vec::new();
-    // SAFETY: a finished plan.
+    // SAFETY: the range table of a finished plan holds valid entries.
     unsafe {
         for entry in cells::<RangeTblEntry>((*planned).rtable) {
             let relation = ((*entry).relid, (*entry).rellockmode);
@@ -253,7 +253,7 @@ unsafe fn relations_of(planned: *const PlannedStmt) -> Vec<(pg_sys::Oid, i32)> {
     found
 }
 
-/// Changes whenever one of the relations does.
+/// A counter that changes whenever one of the relations does.
 fn version(relations: &[(pg_sys::Oid, i32)]) -> u64 {
     let relations: Vec<_> = relations.iter().map(|(relation, _)| *relation).collect();
     version_of(&relations)

@@ -12,22 +12,19 @@ use pg::{compat, strings};
 use pgrx::pg_sys::{self, Aggref, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
 use super::states::{COMBINED, mark_as_begun};
-use crate::placement::Placement;
 use crate::router::column_ref::OwnColumn;
+use crate::router::expressions::SOME_NODE;
 use crate::router::hoist::Hoist;
 use crate::router::rows::node;
 use crate::router::security::is_always_there;
 use crate::shippable::{StateForm, is_shippable_query, transition};
 
-/// All nodes are alike for what may be sent.
-const SOME_NODE: Placement = Placement::Node(cluster::NodeId(0));
-
-/// What is done with the rows over there.
+/// What is done with the rows on the remote side.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// They are returned as they are.
+    /// The rows are returned as they are.
     Rows,
-    /// They are grouped; aggregates return their transition states.
+    /// The rows are grouped; aggregates return their transition states.
     Groups,
 }
 
@@ -37,7 +34,7 @@ struct Output {
     wanted: *mut Node,
     /// What this node computes for its share.
     here: *mut Node,
-    /// It is grouped by.
+    /// Whether the column is a grouping key.
     is_key: bool,
 }
 
@@ -49,7 +46,7 @@ pub struct Lift {
     outputs: Vec<Output>,
     /// Columns that are states of aggregates, and not results.
     pub states: Vec<i16>,
-    /// Why it cannot be done.
+    /// Why the query cannot be split, if it cannot.
     pub refusal: Option<&'static str>,
 }
 
@@ -57,7 +54,7 @@ impl Lift {
     /// # Safety
     /// The query lives as long as the result.
     pub unsafe fn new(kind: Kind, query: *const Query) -> Lift {
-        // SAFETY: per the contract; guarded; makes a set.
+        // SAFETY: the query lives as long as the result; makes a set.
         let relids = unsafe {
             let entries = cells::<RangeTblEntry>((*query).rtable).count() as i32;
             pg_sys::bms_add_range(null_mut(), 1, entries)
@@ -68,9 +65,9 @@ impl Lift {
     /// Groups by an expression; false if that cannot be sent.
     ///
     /// # Safety
-    /// An expression of the query.
+    /// `expression` is a valid expression of the query.
     pub unsafe fn group_by(&mut self, expression: *mut Node) -> bool {
-        // SAFETY: per the contract.
+        // SAFETY: `expression` is a valid expression of the query.
         unsafe {
             let is_column = (*expression).type_ == NodeTag::T_Var;
             if !is_column && !self.ships(expression) {
@@ -84,18 +81,18 @@ impl Lift {
     /// An expression of the query as one over the fragment's rows, which are range table entry 1.
     ///
     /// # Safety
-    /// A valid expression, or list, of the query.
+    /// `expression` is a valid expression or list of the query.
     pub unsafe fn lift<T>(&mut self, expression: *mut T) -> *mut T {
-        // SAFETY: per the contract; `self` comes back as the context.
+        // SAFETY: `expression` is a valid expression or list of the query; `self` comes back as the context.
         unsafe { lift(expression.cast(), (self as *mut Lift).cast()).cast() }
     }
 
-    /// Whether a condition or value can be computed over there.
+    /// Whether a condition or value can be computed on the remote side.
     ///
     /// # Safety
-    /// A valid expression of the query.
+    /// `expression` is a valid expression of the query.
     pub unsafe fn ships(&self, expression: *mut Node) -> bool {
-        // SAFETY: per the contract; what is hoisted is put in place in a copy.
+        // SAFETY: `expression` is a valid expression of the query; what is hoisted is put in place in a copy.
         unsafe {
             let sent = Hoist::default().rewrite_expression(expression);
             is_shippable_query(sent, self.relids, SOME_NODE).is_ok()
@@ -131,13 +128,13 @@ impl Lift {
         numbered.filter(|(_, o)| o.is_key).map(|(number, o)| (number, o.wanted)).collect()
     }
 
-    /// Columns so far.
+    /// The number of columns so far.
     pub fn len(&self) -> usize {
         self.outputs.len()
     }
 
     unsafe fn column(&mut self, wanted: *mut Node, here: *mut Node, is_key: bool) -> *mut Node {
-        // SAFETY: valid expressions; guarded.
+        // SAFETY: valid expressions.
         unsafe {
             let known =
                 self.outputs.iter().position(|o| pg_sys::equal(o.wanted.cast(), wanted.cast()));
@@ -152,7 +149,7 @@ impl Lift {
     /// A row of a table as a whole, put together here of its columns. Not in groups, and not where
     /// the table may be left out: a row of NULLs is not the same as none.
     unsafe fn whole_row(&mut self, variable: *mut Node, index: u32) -> Option<*mut Node> {
-        // SAFETY: a Var of the query's own range table; nodes made here; guarded.
+        // SAFETY: a Var of the query's own range table; new nodes are allocated here.
         unsafe {
             let number = index as i32;
             let entry: *mut RangeTblEntry =
@@ -181,7 +178,7 @@ impl Lift {
     }
 
     unsafe fn aggregate(&mut self, call: *mut Aggref) -> Option<*mut Node> {
-        // SAFETY: a valid call; copies and nodes made here; guarded.
+        // SAFETY: a valid call; copies and nodes made here.
         unsafe {
             if !self.ships(call.cast()) {
                 return None;
@@ -210,7 +207,7 @@ impl Lift {
 
 /// A column of the fragment's rows.
 unsafe fn variable(number: i16, expression: *mut Node) -> *mut Node {
-    // SAFETY: a valid expression; guarded.
+    // SAFETY: a valid expression.
     unsafe {
         let (kind, modifier) = (pg_sys::exprType(expression), pg_sys::exprTypmod(expression));
         pg_sys::makeVar(1, number, kind, modifier, pg_sys::exprCollation(expression), 0).cast()
@@ -266,7 +263,7 @@ unsafe extern "C-unwind" fn lift(node: *mut Node, context: *mut c_void) -> *mut 
                 (*this).refusal = Some("it reads a system column");
                 return node;
             }
-            // In groups: right by functional dependence on what is grouped by.
+            // In a grouped query the column is functionally dependent on the grouping keys, so it can be one.
             Some(_) => {
                 let is_key = (*this).kind == Kind::Groups;
                 return (*this).column(node, node, is_key);
@@ -284,8 +281,8 @@ unsafe extern "C-unwind" fn lift(node: *mut Node, context: *mut c_void) -> *mut 
 /// The entries of a target list that the query shows.
 ///
 /// # Safety
-/// A target list.
+/// `list` is a valid target list.
 pub unsafe fn shown(list: *mut List) -> impl Iterator<Item = *mut TargetEntry> {
-    // SAFETY: per the contract.
+    // SAFETY: `list` is a valid target list.
     unsafe { cells::<TargetEntry>(list).filter(|entry| !(**entry).resjunk) }
 }

@@ -1,7 +1,7 @@
 //! Long lists of values in a fragment's conditions, as rows to join with.
 //!
-//! PostgreSQL estimates `column = ANY (list)` value by value, for each partition anew: with thousands
-//! of them, planning takes longer than the work itself. Of rows it knows how many there are.
+//! PostgreSQL estimates `column = ANY (list)` value by value, and again for each partition: with thousands of values,
+//! planning takes longer than execution. For rows it needs only their number.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -17,14 +17,12 @@ use crate::router::merge::conjuncts;
 use crate::router::rows::node;
 use crate::types::is_builtin;
 
-/// From so many values on, a list is long. PostgreSQL reads short ones from an index that it would not
-/// take for a join.
+/// A list with more values is long. PostgreSQL reads short ones from an index that it would not use for a join.
 pub const LONG: usize = 500;
 
-/// In place of where a condition stands in the text: it follows from others, and tells which nodes
-/// and rows count.
+/// A `location` that marks a condition which follows from others, and only selects nodes and rows.
 pub const IMPLIED: i32 = -2;
-/// The same: its list is read first, and is thought to be long.
+/// A `location` that marks a condition whose list is read first and is estimated to be long.
 pub const OF_MANY: i32 = -3;
 
 /// Has a fragment join with the long lists that its rows are compared with.
@@ -32,7 +30,7 @@ pub const OF_MANY: i32 = -3;
 /// # Safety
 /// `query` is the caller's own copy.
 pub unsafe fn join_with_lists(query: *mut Query) {
-    // SAFETY: per the contract; casts follow the tags; guarded.
+    // SAFETY: `query` is the caller's own copy; casts follow the tags.
     unsafe {
         let from = (*query).jointree;
         if (*from).quals.is_null() {
@@ -66,7 +64,7 @@ pub unsafe fn join_with_lists(query: *mut Query) {
 /// `column IN (SELECT DISTINCT unnest(list))`; `None` if the list is short, or that would be something
 /// else.
 unsafe fn as_rows(any: *mut ScalarArrayOpExpr) -> Option<*mut Node> {
-    // SAFETY: a valid comparison; nodes made here; guarded.
+    // SAFETY: a valid comparison; new nodes are allocated here.
     unsafe {
         let mut sides = cells::<Node>((*any).args);
         let (column, list) = (sides.next()?, sides.next()?);

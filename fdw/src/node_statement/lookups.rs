@@ -1,7 +1,7 @@
 //! What it costs to look up rows by their distribution columns, for each row of something else.
 //!
-//! Such a row has one partition, and PostgreSQL finds it when the statement runs. But it plans as if
-//! each look-up went through all partitions, and so prefers to read all of their rows.
+//! Such a row has one partition, and PostgreSQL finds it when the statement runs. But it plans as if each lookup went
+//! through all partitions, and so prefers to read all of their rows.
 #![allow(unsafe_code)]
 
 use pg::lists::cells;
@@ -16,7 +16,7 @@ use crate::router::partition_key::{KeyColumn, hash_key};
 /// # Safety
 /// `rel` is a partitioned table that has its paths, `relid` the table.
 pub unsafe fn count_one_partition(rel: *mut RelOptInfo, relid: pg_sys::Oid) {
-    // SAFETY: per the contract; casts follow the tags; guarded.
+    // SAFETY: `rel` is a partitioned table that has its paths, `relid` the table; casts follow the tags.
     unsafe {
         let looks_up = |path: &*mut Path| {
             (**path).type_ == NodeTag::T_AppendPath && !(**path).param_info.is_null()

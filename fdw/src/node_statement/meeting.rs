@@ -1,4 +1,4 @@
-//! Where the rows of large tables meet that are not kept together: by which columns they are exchanged.
+//! Chooses the columns by which the rows of large tables that are not colocated are exchanged.
 #![allow(unsafe_code)]
 
 use pg::Error;
@@ -16,16 +16,16 @@ use crate::router::partition_key::{KeyColumn, hash_key};
 use crate::router::security::is_always_there;
 
 /// With fewer rows in all tables together an exchange is not worth looking for.
-const FEW: f64 = 20_000.0;
-/// Of so many ways at most it is found out whether they can be gone: each time some statements are planned.
-const MOST: usize = 12;
+const MIN_EXCHANGED_ROWS: f64 = 20_000.0;
+/// The most meetings that are tried. Each attempt plans several statements.
+const MAX_MEETINGS: usize = 12;
 
 /// Has rows of tables that are joined on the same columns exchanged; `None` if there are no such tables.
 ///
 /// # Safety
 /// `query` is a valid SELECT that refers to nothing around it; it is not changed.
 pub unsafe fn exchange(query: *mut Query) -> Result<Option<Gathered>, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is a valid SELECT that refers to nothing around it.
     unsafe {
         if !(*query).rowMarks.is_null() {
             return Ok(None);
@@ -34,7 +34,7 @@ pub unsafe fn exchange(query: *mut Query) -> Result<Option<Gathered>, Error> {
         let Ok(pins) = ColumnPins::with_full_joins(&levels) else { return Ok(None) };
         let mut tables = tables_of(&levels)?;
         tables.retain(|table| table.is_sharded);
-        if tables.iter().map(|table| table.rows).sum::<f64>() < FEW && !is_forced() {
+        if tables.iter().map(|table| table.rows).sum::<f64>() < MIN_EXCHANGED_ROWS && !is_forced() {
             return Ok(None);
         }
         tables.sort_by(|a, b| b.rows.total_cmp(&a.rows));
@@ -49,17 +49,17 @@ pub unsafe fn exchange(query: *mut Query) -> Result<Option<Gathered>, Error> {
         let anchors: Vec<&Read> = tables.iter().filter(is_anchor).collect();
         let mut meetings = Vec::new();
         for anchor in &anchors {
-            meetings.extend(at_home(anchor)?);
+            meetings.extend(by_anchor_key(anchor)?);
         }
         for anchor in &anchors {
             for table in tables.iter().filter(|table| table.place != anchor.place) {
-                meetings.extend(at_others(&pins, anchor, table)?);
+                meetings.extend(by_other_key(&pins, anchor, table)?);
             }
         }
         for anchor in &anchors {
-            meetings.extend(anywhere(query, &levels, &pins, anchor, &tables)?);
+            meetings.extend(by_join_columns(query, &levels, &pins, anchor, &tables)?);
         }
-        for meeting in meetings.into_iter().take(MOST) {
+        for meeting in meetings.into_iter().take(MAX_MEETINGS) {
             if let Some(gathered) = bring_by(query, &meeting)? {
                 return Ok(Some(gathered));
             }
@@ -68,13 +68,17 @@ pub unsafe fn exchange(query: *mut Query) -> Result<Option<Gathered>, Error> {
     }
 }
 
-/// By the distribution columns of the anchor, which stays.
-fn at_home(anchor: &Read) -> Result<Option<Meeting>, Error> {
+/// A meeting by the distribution columns of the anchor, whose rows stay.
+fn by_anchor_key(anchor: &Read) -> Result<Option<Meeting>, Error> {
     meeting(anchor, anchor.place.1, hash_key(anchor.relid)?, false)
 }
 
-/// By those of another table, which stays.
-fn at_others(pins: &ColumnPins<'_>, anchor: &Read, table: &Read) -> Result<Option<Meeting>, Error> {
+/// A meeting by the distribution columns of another table, whose rows stay.
+fn by_other_key(
+    pins: &ColumnPins<'_>,
+    anchor: &Read,
+    table: &Read,
+) -> Result<Option<Meeting>, Error> {
     let as_anchors = |column: &KeyColumn| {
         let mut equal = pins.equal_columns(table.place, column).into_iter();
         let found = equal.find(|found| (found.0, found.1) == anchor.place)?;
@@ -86,18 +90,18 @@ fn at_others(pins: &ColumnPins<'_>, anchor: &Read, table: &Read) -> Result<Optio
     }
 }
 
-/// By any column that the anchor is joined on with another table: both travel.
-unsafe fn anywhere(
+/// The meetings by any column on which the anchor is joined with another table. The rows of both move.
+unsafe fn by_join_columns(
     query: *const Query,
     levels: &Levels,
     pins: &ColumnPins<'_>,
     anchor: &Read,
     tables: &[Read],
 ) -> Result<Vec<Meeting>, Error> {
-    // As seen from the others: conditions of an outer join count for the side that need not be there.
+    // Search from the other tables: the condition of an outer join applies only to its nullable side.
     let mut equal: Vec<Column> = Vec::new();
     for table in tables.iter().filter(|table| table.place != anchor.place) {
-        // SAFETY: the statement lives; an entry of that query's range table.
+        // SAFETY: the statement is still valid; an entry of that query's range table.
         let columns = unsafe {
             let query = levels.level(table.place.0).query;
             columns_of(pg_sys::list_nth((*query).rtable, table.place.1 as i32 - 1).cast())
@@ -107,11 +111,11 @@ unsafe fn anywhere(
             equal.extend(found.filter(|found| (found.0, found.1) == anchor.place));
         }
     }
-    // SAFETY: as above.
+    // SAFETY: `query` is valid, and the anchor is in its range table.
     let mut columns =
         unsafe { columns_of(pg_sys::list_nth((*query).rtable, anchor.place.1 as i32 - 1).cast()) };
     columns.retain(|column| equal.iter().any(|found| found.2 == column.attribute));
-    // The more values, the more alike are the parts.
+    // More distinct values give parts of more even size.
     let values = |column: &KeyColumn| {
         distinct_values(anchor.relid, column.attribute, anchor.rows).unwrap_or(0.0)
     };
@@ -120,7 +124,7 @@ unsafe fn anywhere(
     columns.into_iter().filter_map(by).collect()
 }
 
-/// Where the partitions of a table are.
+/// A meeting on the nodes that have the partitions of `table`.
 fn meeting(
     table: &Read,
     anchor: u32,

@@ -1,5 +1,5 @@
-//! One statement a node: a query whose sharded tables are joined on their distribution columns
-//! is run by each node over its own partitions, by all at the same time.
+//! One statement for each node: a query whose sharded tables are joined on their distribution columns is run by all
+//! nodes at the same time, each over its own partitions.
 //!
 //! Planning: `rewrite` goes through the queries of a statement. What `apart` finds each node can do
 //! by itself is cut in two by `split`: the *fragment*, a subquery that is sent to the nodes (`lift`
@@ -59,7 +59,7 @@ pub use rewrite::{Rewritten, depend_on, rewrite};
 pub use states::{combine, has_states, mark_as_begun, stop_before_final_functions};
 pub use write::Write;
 
-/// Makes hooks and plan nodes known; once, at load.
+/// Installs the hooks and registers the plan nodes; called once, at load.
 pub fn init() {
     own_partitions::init();
     path_hook::init();

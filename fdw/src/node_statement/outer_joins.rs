@@ -15,7 +15,7 @@ use pg::lists::cells;
 use pgrx::pg_sys::{self, JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::query_checks::{
-    can_be_read_twice, entry, has_join_alias, is_repeatable, reaches_out, refused,
+    can_be_read_twice, entry, has_join_alias, is_repeatable, refers_to_outer_query, refused,
 };
 use super::source::columns_read;
 use super::split::{Place, split};
@@ -53,12 +53,12 @@ struct Joined {
     condition: *mut Node,
 }
 
-/// Has the nodes read such tables, one request each. Whether there was one.
+/// Has the nodes read such tables, with one request each. Returns whether there was any.
 ///
 /// # Safety
 /// `query` is the caller's own copy of a valid SELECT.
 pub unsafe fn read_apart(query: *mut Query) -> Result<bool, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is the caller's own copy of a valid SELECT.
     unsafe {
         if (*query).jointree.is_null() || !Clauses::of_query(&*query).are_among(HANDLED) {
             return Ok(false);
@@ -66,7 +66,7 @@ pub unsafe fn read_apart(query: *mut Query) -> Result<bool, Error> {
         let mut joined = Vec::new();
         find(query, (*query).jointree.cast(), &mut joined)?;
         // A query of its own cannot repeat conditions on a row of a query further out.
-        if joined.is_empty() || reaches_out(query) || has_join_alias(query) {
+        if joined.is_empty() || refers_to_outer_query(query) || has_join_alias(query) {
             return Ok(false);
         }
         let selects = joined.iter().map(|table| (table.index, select(query, table)));
@@ -88,7 +88,7 @@ pub unsafe fn read_apart(query: *mut Query) -> Result<bool, Error> {
     }
 }
 
-/// Goes through a join tree.
+/// Collects the sharded tables on the nullable sides of a join tree's outer joins.
 unsafe fn find(query: *mut Query, at: *mut Node, found: &mut Vec<Joined>) -> Result<(), Error> {
     // SAFETY: a part of the query's join tree; casts follow the tags.
     unsafe {
@@ -100,7 +100,7 @@ unsafe fn find(query: *mut Query, at: *mut Node, found: &mut Vec<Joined>) -> Res
                 let sides = match join.jointype {
                     JoinType::JOIN_LEFT => vec![(join.rarg, join.larg)],
                     JoinType::JOIN_RIGHT => vec![(join.larg, join.rarg)],
-                    // Of two sharded tables PostgreSQL joins the partitions.
+                    // If both tables are sharded, PostgreSQL joins their partitions.
                     JoinType::JOIN_FULL if !is_sharded(query, join.larg)? => {
                         vec![(join.rarg, null_mut())]
                     }
@@ -139,9 +139,9 @@ unsafe fn is_sharded(query: *mut Query, at: *mut Node) -> Result<bool, Error> {
 /// Whether a range table entry is a sharded table.
 ///
 /// # Safety
-/// A valid entry.
+/// `entry` is a valid range table entry.
 pub unsafe fn is_sharded_table(entry: *const RangeTblEntry) -> Result<bool, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `entry` is a valid range table entry.
     let (kind, relid) = unsafe { ((*entry).rtekind, (*entry).relid) };
     let Some(map) = cluster_map::map() else { return Ok(false) };
     Ok(kind == RTEKind::RTE_RELATION && map.colocation_group(relid)?.is_some())
@@ -151,9 +151,9 @@ pub unsafe fn is_sharded_table(entry: *const RangeTblEntry) -> Result<bool, Erro
 /// twice.
 ///
 /// # Safety
-/// It is a part of the query's join tree.
+/// `at` is part of the query's join tree.
 pub unsafe fn is_of_tables(query: *const Query, at: *mut Node) -> bool {
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: `at` is part of the query's join tree; casts follow the tags.
     unsafe {
         match (*at).type_ {
             NodeTag::T_RangeTblRef => {
@@ -175,13 +175,13 @@ pub unsafe fn is_of_tables(query: *const Query, at: *mut Node) -> bool {
 /// A column of a table that is read apart.
 struct Column {
     name: *mut c_char,
-    /// What stands for it if nobody reads it.
+    /// The null constant that replaces the column if it is not read.
     nothing: Option<*mut Node>,
 }
 
 /// All columns of the table, of which only those were asked for that are read.
 unsafe fn filled(asked: *mut List, columns: &[Column]) -> *mut List {
-    // SAFETY: the caller's lists; guarded.
+    // SAFETY: `asked` is a valid target list.
     unsafe {
         let mut asked = cells::<pg_sys::TargetEntry>(asked);
         let mut all = null_mut();
@@ -200,7 +200,7 @@ unsafe fn filled(asked: *mut List, columns: &[Column]) -> *mut List {
 /// `SELECT columns FROM table WHERE it may meet something`, and what the columns are; `None` if the
 /// query wants more of its rows than columns.
 unsafe fn select(query: *mut Query, table: &Joined) -> Option<(*mut Query, Vec<Column>)> {
-    // SAFETY: the caller's query; copies and nodes made here; guarded.
+    // SAFETY: the caller's query; copies and nodes made here.
     unsafe {
         let index = table.index;
         let original = entry(query, index);
@@ -249,7 +249,7 @@ unsafe fn select(query: *mut Query, table: &Joined) -> Option<(*mut Query, Vec<C
             conditions = pg_sys::lappend(conditions, meets.cast());
             (*select).hasSubLinks = true;
         } else {
-            // All rows come, but none is left out for its partners.
+            // A full join needs all rows, whether they match or not.
             conditions = null_mut();
         }
         if !conditions.is_null() {
@@ -264,7 +264,7 @@ unsafe fn select(query: *mut Query, table: &Joined) -> Option<(*mut Query, Vec<C
 /// # Safety
 /// The query is valid, and not changed; the linking conditions are written for the new sub-select.
 pub unsafe fn exists(query: *mut Query, kept: &[*mut Node], linking: *mut List) -> *mut Node {
-    // SAFETY: copies of the caller's query, and nodes made here; guarded.
+    // SAFETY: copies of the caller's query, and nodes made here.
     unsafe {
         let select: *mut Query = node(NodeTag::T_Query);
         (*select).commandType = pg_sys::CmdType::CMD_SELECT;
@@ -319,9 +319,9 @@ pub unsafe fn exists(query: *mut Query, kept: &[*mut Node], linking: *mut List) 
 /// The parts of a condition that may be computed once more, without the names that joins give.
 ///
 /// # Safety
-/// Null or a condition of the query.
+/// `condition` is null or a condition of the query.
 pub unsafe fn parts(query: *mut Query, condition: *mut Node) -> Vec<*mut Node> {
-    // SAFETY: null or a condition of the query; guarded.
+    // SAFETY: null or a condition of the query.
     unsafe {
         if condition.is_null() {
             return Vec::new();
@@ -335,7 +335,7 @@ pub unsafe fn parts(query: *mut Query, condition: *mut Node) -> Vec<*mut Node> {
 
 /// The range table entries that an expression reads.
 unsafe fn entries_of(expression: *mut Node) -> Vec<i32> {
-    // SAFETY: a valid expression; guarded.
+    // SAFETY: a valid expression.
     unsafe {
         let columns = OwnColumn::all_in(expression).into_iter();
         let mut entries: Vec<_> = columns.map(|column| column.entry as i32).collect();

@@ -1,7 +1,7 @@
 //! Planning over the partitions of this node alone.
 //!
-//! The mark is in the query, so that a plan that is made anew has it, too. It holds for the marked
-//! query and those inside of it, not for what functions run.
+//! The mark is in the query, so that it survives replanning. It applies to the marked query and those inside it, not to
+//! what functions run.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -17,16 +17,16 @@ use crate::router::column_pins::KeyValue;
 use crate::router::decision::Named;
 use crate::router::levels::Levels;
 
-/// No source that the rewriter knows; the planner does not look at it.
+/// The mark: a query source that the rewriter does not use and the planner ignores.
 const OWN_PARTITIONS: pg_sys::QuerySource::Type = 64;
 
 static mut PREVIOUS: pg_sys::get_relation_info_hook_type = None;
 
 pub fn init() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the hook is set at load, before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::get_relation_info_hook;
-        pg_sys::get_relation_info_hook = Some(leave_out);
+        pg_sys::get_relation_info_hook = Some(exclude_remote_partition);
     }
 }
 
@@ -35,7 +35,7 @@ pub fn init() {
 /// # Safety
 /// `query` is valid.
 pub unsafe fn mark(query: *mut Query) {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is valid.
     unsafe { (*query).querySource = OWN_PARTITIONS };
 }
 
@@ -44,7 +44,7 @@ pub unsafe fn mark(query: *mut Query) {
 /// # Safety
 /// `query` is valid.
 pub unsafe fn is_marked(query: *const Query) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is valid.
     unsafe { (*query).querySource == OWN_PARTITIONS }
 }
 
@@ -54,7 +54,7 @@ pub unsafe fn is_marked(query: *const Query) -> bool {
 /// `root` is the planner's.
 pub unsafe fn is_planned_for(root: *const pg_sys::PlannerInfo) -> bool {
     let mut around = root;
-    // SAFETY: per the contract.
+    // SAFETY: `root` and its parents belong to the planner and outlive this call.
     unsafe {
         while !around.is_null() && !is_marked((*around).parse) {
             around = (*around).parent_root;
@@ -69,7 +69,7 @@ pub unsafe fn is_planned_for(root: *const pg_sys::PlannerInfo) -> bool {
 /// # Safety
 /// `query` is valid, analysed and rewritten, its relations are locked; it is not changed.
 pub unsafe fn parts_of_list(query: *mut Query) -> Result<f64, Error> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `query` is valid, analysed and rewritten, its relations are locked.
     unsafe {
         let levels = Levels::of(query);
         let Some(map) = cluster_map::map() else { return Ok(1.0) };
@@ -88,8 +88,8 @@ pub unsafe fn parts_of_list(query: *mut Query) -> Result<f64, Error> {
     }
 }
 
-/// A plain-old frame.
-unsafe extern "C-unwind" fn leave_out(
+/// The hook that excludes remote partitions from a marked query; a frame without destructors.
+unsafe extern "C-unwind" fn exclude_remote_partition(
     root: *mut pg_sys::PlannerInfo,
     relid: pg_sys::Oid,
     is_parent: bool,
@@ -127,13 +127,13 @@ unsafe extern "C-unwind" fn leave_out(
     }
 }
 
-/// Has a statement of another node read its relations without a look at rights and row security:
-/// both have been seen to where the user gave it, with views taken into account.
+/// Exempts a statement of another node from privilege checks and row security. The coordinator has applied both, taking
+/// views into account.
 ///
 /// # Safety
 /// `query` is valid, analysed and not yet rewritten; it came from another node.
 pub unsafe fn trust(query: *mut Query) {
-    // SAFETY: per the contract; the walker needs no context.
+    // SAFETY: `query` is valid, analysed and not yet rewritten; it came from another node; the walker needs no context.
     unsafe { visit(query.cast(), std::ptr::null_mut()) };
 }
 
@@ -153,7 +153,7 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
                 && let Some(permissions) = compat::permissions(query, entry).as_mut()
             {
                 permissions.requiredPerms = 0;
-                // Policies do not apply to this one.
+                // Policies do not apply to a superuser.
                 permissions.checkAsUser = pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID);
             }
         }

@@ -22,7 +22,7 @@ use crate::router::rows::node;
 
 /// What it costs to have a node begin, in PostgreSQL's units: as much as to read some pages.
 const REQUEST_COST: f64 = 10.0;
-/// What a row costs on its way, in times `cpu_tuple_cost`.
+/// The cost of transferring a row, as a multiple of `cpu_tuple_cost`.
 const TRANSFER: f64 = 3.0;
 
 static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
@@ -31,16 +31,17 @@ static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
     ReparameterizeCustomPathByChild: None,
 });
 
+/// Replaces the paths of a fragment's subquery with one that adds the rows of the other nodes.
 pub unsafe fn replace_paths(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
     entry: *mut RangeTblEntry,
 ) -> Result<(), Error> {
-    // SAFETY: the planner's pointers; nodes made here; guarded.
+    // SAFETY: the planner's pointers outlive this call; new nodes are allocated here.
     unsafe {
         let fragment = Fragment::from_list((*entry).functions);
         let (own, all) = partitions(&fragment)?;
-        // Partitions are alike, so this node's share tells of the others'.
+        // Partitions are alike, so the other nodes' shares can be estimated from this node's.
         let share = all / own.max(1.0);
         let here = match pg_sys::is_dummy_rel(rel) {
             true => None,
@@ -65,7 +66,7 @@ pub unsafe fn replace_paths(
         let share = if fragment.key.is_empty() { share } else { 1.0 };
         top.rows = if is_one { all.min(3.0) } else { pg_sys::clamp_row_est(rows * share) };
         let transfer = TRANSFER * pg_sys::cpu_tuple_cost * (top.rows - rows).max(0.0);
-        // All work at the same time.
+        // All nodes work at the same time.
         let (startup, total) = here
             .map_or((0.0, 0.0), |path| ((*path).startup_cost / split, (*path).total_cost / split));
         top.startup_cost = startup + REQUEST_COST;
@@ -73,7 +74,7 @@ pub unsafe fn replace_paths(
         (*path).flags = pg_sys::CUSTOMPATH_SUPPORT_PROJECTION;
         (*path).methods = &raw const PATH_METHODS.0;
         (*path).custom_private = (*entry).functions;
-        // One that waits for values is planned when they are known.
+        // A share that depends on sources is planned when their values are known.
         if let Some(here) = here.filter(|_| fragment.here.is_null()) {
             // With all columns, read or not, so that rows of all nodes are alike.
             let whole: *mut SubqueryScanPath = node(NodeTag::T_SubqueryScanPath);
@@ -117,7 +118,7 @@ unsafe fn parts(path: *mut Path) -> f64 {
 
 /// The columns of a fragment's rows.
 pub unsafe fn columns(index: i32, entry: *const RangeTblEntry) -> *mut List {
-    // SAFETY: the fragment's entry; guarded.
+    // SAFETY: a fragment's entry has a valid subquery.
     unsafe {
         shown((*(*entry).subquery).targetList).fold(null_mut(), |columns, output| {
             let variable = pg_sys::makeVarFromTargetEntry(index, output);
@@ -134,7 +135,7 @@ impl Fragment {
     /// # Safety
     /// `entry` is the fragment's.
     unsafe fn returns_one_row(&self, entry: *const RangeTblEntry) -> bool {
-        // SAFETY: per the contract.
+        // SAFETY: a fragment's entry has a valid subquery.
         unsafe {
             let query = &*(*entry).subquery;
             query.hasAggs && query.groupClause.is_null() && query.groupingSets.is_null()
@@ -142,7 +143,7 @@ impl Fragment {
     }
 }
 
-/// A plain-old frame.
+/// Turns a fragment's path into a plan node; a frame without destructors.
 unsafe extern "C-unwind" fn plan(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
@@ -163,7 +164,7 @@ unsafe fn make_plan(
     clauses: *mut List,
     children: *mut List,
 ) -> Result<*mut Plan, Error> {
-    // SAFETY: the planner's pointers; nodes made here; guarded.
+    // SAFETY: the planner's pointers outlive this call; new nodes are allocated here.
     unsafe {
         let fragment = Fragment::from_list((*path).custom_private);
         let scan: *mut CustomScan = node(NodeTag::T_CustomScan);
@@ -177,7 +178,7 @@ unsafe fn make_plan(
                 (*scan).qual = null_mut();
             }
             if fragment.has_states {
-                // There are none if nobody reads their results.
+                // The plan has no aggregates if nothing reads their results.
                 stop_before_final_functions(child);
             }
         }
@@ -197,9 +198,9 @@ unsafe fn make_plan(
 /// What is evaluated before a fragment is sent.
 ///
 /// # Safety
-/// Its values are valid expressions.
+/// The fragment's values are valid expressions.
 pub unsafe fn expressions_of(fragment: &Fragment) -> *mut List {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the fragment's values are valid expressions.
     unsafe {
         (0..).zip(&fragment.values).fold(null_mut(), |list, (at, value)| {
             // Filled in when its source has been read.

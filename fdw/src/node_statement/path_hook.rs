@@ -13,14 +13,14 @@ static mut PREVIOUS: pg_sys::set_rel_pathlist_hook_type = None;
 #[allow(unsafe_code)]
 pub fn init() {
     callbacks::init();
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the hook is set at load, before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::set_rel_pathlist_hook;
         pg_sys::set_rel_pathlist_hook = Some(add_nodes);
     }
 }
 
-/// A plain-old frame.
+/// The `set_rel_pathlist` hook; a frame without destructors.
 #[allow(unsafe_code)]
 unsafe extern "C-unwind" fn add_nodes(
     root: *mut PlannerInfo,
@@ -48,7 +48,7 @@ unsafe extern "C-unwind" fn add_nodes(
         if Fragment::is_in(entry) {
             callback(|| replace_paths(root, rel, entry));
         }
-        // This one belongs to VALUES: rows of the subquery are claimed.
+        // `values_lists` normally belongs to VALUES. In a subquery it marks a claim.
         if (*entry).rtekind == RTEKind::RTE_SUBQUERY && !(*entry).values_lists.is_null() {
             callback(|| {
                 claim::replace_paths(root, rel, entry);

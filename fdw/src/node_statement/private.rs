@@ -14,35 +14,35 @@ use crate::router::routed::Key;
 /// What a statement does to the nodes' partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writing {
-    /// It reads them.
+    /// The statement only reads.
     No,
-    /// It writes, one node after the other.
+    /// The statement writes on one node after another.
     InOrder,
-    /// It writes, on all nodes at the same time.
+    /// The statement writes on all nodes at the same time.
     Together,
 }
 
 /// Rows of a source of which each goes to one partition, and to its node alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// Its first column among those of all sources.
+    /// The source's first column among those of all sources.
     pub first: usize,
-    /// How many there are.
+    /// The number of the source's columns.
     pub count: usize,
-    /// Those that say which partition, in the order of the distribution columns.
+    /// The columns that decide the partition, in the order of the distribution columns.
     pub key: Vec<CutColumn>,
-    /// One is in each row of the statement, so that a node without any has nothing to do.
+    /// Whether each row of the statement needs a row of the source, so that a node without any has nothing to do.
     pub is_in_each_row: bool,
 }
 
-/// One of them.
+/// A key column of a [`Cut`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CutColumn {
-    /// Its number among those of all sources.
+    /// The column's index among those of all sources.
     pub column: usize,
-    /// What hashes it.
+    /// The hash function.
     pub function: pg_sys::Oid,
-    /// With which collation.
+    /// The collation for hashing.
     pub collation: pg_sys::Oid,
 }
 
@@ -79,10 +79,10 @@ impl Cut {
 }
 
 /// A table whose rows the nodes exchange.
-pub struct Travelling {
-    /// What each node keeps of it, among the columns of all sources.
+pub struct ExchangedTable {
+    /// The index, among the columns of all sources, of the one that says what each node keeps.
     pub column: usize,
-    /// For EXPLAIN, with the columns that say which row goes where.
+    /// The table and its key columns, as EXPLAIN shows them.
     pub name: Vec<u8>,
 }
 
@@ -93,40 +93,40 @@ pub struct Fragment {
     pub sql: Vec<u8>,
     /// What `$1`, `$2`, … stand for, computed here; then values that only tell which nodes to ask.
     pub values: Vec<*mut Node>,
-    /// How many of them are sent.
+    /// How many of `values` are sent.
     pub sent: usize,
     /// The colocation group of its tables.
     pub group: TableId,
-    /// It returns states of aggregates.
+    /// Whether the fragment returns transition states of aggregates.
     pub has_states: bool,
-    /// What the partitions with rows of it follow from; empty if those may be in any.
+    /// The key that selects the partitions to read; empty if rows may be in any.
     pub key: Vec<Key>,
     /// The key's parameter is an array of values.
     pub is_list: bool,
-    /// Each node gets those that may be in its partitions: nothing else reads the array.
+    /// Whether each node gets only the values for its own partitions, because nothing else reads the array.
     pub splits_list: bool,
-    /// The same, if the values are a parameter each.
+    /// The parameters of the key's list, if each of its values is sent as one.
     pub spread: Option<Spread>,
-    /// Its sharded tables.
+    /// The fragment's sharded tables.
     pub tables: Vec<pg_sys::Oid>,
-    /// Whether it writes.
+    /// Whether and how the fragment writes.
     pub writing: Writing,
     /// Queries that are run first, here, each for one row.
     pub sources: Vec<*mut Query>,
-    /// Which of their rows go to one node.
+    /// The sources whose rows each go to one node.
     pub cuts: Vec<Cut>,
-    /// Which values come from them: its number among the values, and among all their columns.
+    /// The values that come from sources: the index in `values`, and that among the columns of all sources.
     pub gathered: Vec<(usize, usize)>,
-    /// For this node, with `$n`, if it can be planned only when those are known; else null.
+    /// This node's share, with `$n`, if it can be planned only after the sources have been read; otherwise null.
     pub here: *mut Query,
     /// Tables whose rows the nodes exchange for it; the first source names that exchange.
-    pub exchanged: Vec<Travelling>,
-    /// Its text has the name of an exchange in it: it is prepared for one time.
+    pub exchanged: Vec<ExchangedTable>,
+    /// Whether the statement is prepared for one execution only, because its text names an exchange.
     pub is_once: bool,
 }
 
 impl Fragment {
-    /// For the range table entry, and the path and the plan after it.
+    /// Encodes the fragment for its range table entry, path and plan.
     pub fn to_list(&self) -> *mut List {
         let group = [(self.group.0 >> 32) as i32, self.group.0 as i32];
         let flags = [self.has_states, self.is_list, self.splits_list, self.is_once];
@@ -166,13 +166,13 @@ impl Fragment {
         }
     }
 
-    /// Whether a subquery is one: it has the list in a field that belongs to functions in FROM.
-    /// PostgreSQL leaves theirs there when it puts a function's query in its place.
+    /// Whether a subquery is a fragment, which has its list in the field `functions`. PostgreSQL also leaves a list
+    /// there when it inlines a function.
     ///
     /// # Safety
     /// `entry` is a valid RangeTblEntry.
     pub unsafe fn is_in(entry: *const RangeTblEntry) -> bool {
-        // SAFETY: the caller's; a list of nodes.
+        // SAFETY: `entry` is a valid RangeTblEntry; a list of nodes.
         unsafe {
             let first = cells::<Node>((*entry).functions).next();
             (*entry).rtekind == RTEKind::RTE_SUBQUERY
@@ -183,7 +183,7 @@ impl Fragment {
     /// # Safety
     /// `list` was made by [`Fragment::to_list`].
     pub unsafe fn from_list(list: *const List) -> Fragment {
-        // SAFETY: per the contract.
+        // SAFETY: `list` was made by `Fragment::to_list`.
         unsafe {
             let mut parts = cells::<Node>(list);
             let sql = parts.next().map(|text| c_string_node(text)).unwrap_or_default();
@@ -205,7 +205,7 @@ impl Fragment {
             let here = sources.pop().unwrap_or_default();
             let columns = parts.next().map(|list| ints(list.cast())).unwrap_or_default();
             let names = cells::<Node>(parts.next().unwrap_or_default().cast());
-            let exchanged = columns.into_iter().zip(names).map(|(column, name)| Travelling {
+            let exchanged = columns.into_iter().zip(names).map(|(column, name)| ExchangedTable {
                 column: column as usize,
                 name: c_string_node(name),
             });

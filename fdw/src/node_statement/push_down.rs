@@ -33,7 +33,7 @@ const TAKES_CONDITIONS: &[Clause] = &[
 /// # Safety
 /// `query` is the caller's own copy.
 pub unsafe fn push_down(query: *mut Query) {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `query` is the caller's own copy.
     unsafe {
         if (*query).jointree.is_null() || (*(*query).jointree).quals.is_null() {
             return;
@@ -64,7 +64,7 @@ pub unsafe fn push_down(query: *mut Query) {
 /// Whether a condition reads columns of one entry only, such as can be computed before its rows
 /// are grouped.
 unsafe fn is_about(condition: *mut Node, index: i32, subquery: *const Query) -> bool {
-    // SAFETY: an expression of the query around; guarded.
+    // SAFETY: an expression of the query around.
     unsafe {
         if pg_sys::checkExprHasSubLink(condition)
             || pg_sys::contain_volatile_functions(condition)
@@ -89,7 +89,7 @@ unsafe fn is_about(condition: *mut Node, index: i32, subquery: *const Query) -> 
 }
 
 unsafe fn add(entry: *mut RangeTblEntry, index: i32, condition: *mut Node) {
-    // SAFETY: the caller's copy; every column has its entry in the target list; guarded.
+    // SAFETY: the caller's copy; every column has its entry in the target list.
     unsafe {
         let subquery = (*entry).subquery;
         let moved = compat::replace_columns(

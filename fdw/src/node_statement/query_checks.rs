@@ -1,16 +1,16 @@
 //! Properties of a query that decide whether a rewrite may move it or send it to the nodes.
 
-use pgrx::PgSqlErrorCode;
 use std::ffi::c_void;
 
 use pg::compat::{Clause, Clauses};
 use pg::lists::cells;
 use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use crate::router::column_ref::ColumnRef;
 
-/// A refusal to divide a query; other errors are errors.
+/// Extracts a refusal to divide a query; any other error is passed on.
 pub fn refused(error: Error) -> Result<Report, Error> {
     match error {
         Error::Refused(refusal)
@@ -25,7 +25,7 @@ pub fn refused(error: Error) -> Result<Report, Error> {
 /// LIMIT ALL: PostgreSQL does not make the subquery part of the query around it.
 #[allow(unsafe_code)]
 pub fn no_limit() -> *mut Node {
-    // SAFETY: guarded; makes a node.
+    // SAFETY: the call takes no pointer, and only allocates a node.
     unsafe { pg_sys::makeNullConst(pg_sys::INT8OID, -1, pg_sys::InvalidOid).cast() }
 }
 
@@ -35,7 +35,7 @@ pub fn no_limit() -> *mut Node {
 /// # Safety
 /// `query` is valid.
 #[allow(unsafe_code)]
-pub unsafe fn is_joined_in(query: *const Query) -> bool {
+pub unsafe fn can_be_pulled_up(query: *const Query) -> bool {
     // SAFETY: a valid query.
     Clauses::of_query(unsafe { &*query }).are_among(&[Clause::SubSelect, Clause::RowLocks])
 }
@@ -58,7 +58,7 @@ pub unsafe fn has_join_alias(query: *const Query) -> bool {
 /// # Safety
 /// `query` is valid.
 #[allow(unsafe_code)]
-pub unsafe fn reaches_out(query: *mut Query) -> bool {
+pub unsafe fn refers_to_outer_query(query: *mut Query) -> bool {
     let mut depth: u32 = 0;
     // SAFETY: a valid query; the depth comes back as the context.
     unsafe { refers_out(query.cast(), (&raw mut depth).cast()) }

@@ -12,7 +12,7 @@ use super::gather::locks_rows;
 use super::outer_joins::read_apart;
 use super::private::Fragment;
 use super::push_down::push_down;
-use super::query_checks::{is_joined_in, no_limit, reaches_out, refused};
+use super::query_checks::{can_be_pulled_up, no_limit, refers_to_outer_query, refused};
 use super::split::{Place, split};
 use super::write::{Write, write};
 use super::write_from::write_from;
@@ -28,7 +28,7 @@ pub enum Rewritten {
     Yes(*mut Query),
     /// Each node changes its own partitions.
     Write(Write),
-    /// The same, of what is read first: a plan that is complete.
+    /// A complete plan in which each node changes its own partitions, using rows that are read first.
     Planned(*mut pg_sys::PlannedStmt),
 }
 
@@ -37,7 +37,7 @@ pub enum Rewritten {
 /// # Safety
 /// `query` is valid, analysed and rewritten, its relations are locked; it is not changed.
 pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
-    // SAFETY: per the contract; what is changed is a copy.
+    // SAFETY: `query` is valid, analysed and rewritten, its relations are locked; what is changed is a copy.
     unsafe {
         let is_select = (*query).commandType == CmdType::CMD_SELECT;
         if (*query).commandType == CmdType::CMD_UTILITY || (*query).hasModifyingCTE {
@@ -61,7 +61,7 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
                         has_set_operation,
                         error: None,
                     };
-                    inner.go_into(outer);
+                    inner.rewrite_subqueries(outer);
                     return inner.error.map_or(Ok(Rewritten::Yes(outer)), Err);
                 }
                 Err(error) => refusal = Some(refused(error)?),
@@ -84,7 +84,7 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
         let wants_whole_rows = !is_select || locks_rows(query);
         let mut inner =
             Inner { has_changed: false, wants_whole_rows, has_set_operation, error: None };
-        inner.go_into(copy);
+        inner.rewrite_subqueries(copy);
         if let Some(error) = inner.error {
             return Err(error);
         }
@@ -92,11 +92,11 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
     }
 }
 
-/// Other nodes look up the tables' names as the current user, which a view or policy here does not.
+/// Whether the user may use all tables' schemas. Other nodes look names up as that user; a view or policy does not.
 ///
 /// SAFETY: `query` is valid.
 unsafe fn may_name_tables(query: *mut Query) -> bool {
-    // SAFETY: per the contract; a syscache look-up of a relation that is locked.
+    // SAFETY: `query` is valid; a syscache lookup of a relation that is locked.
     unsafe {
         let may_name = |entry: *mut RangeTblEntry| {
             (*entry).rtekind != RTEKind::RTE_RELATION
@@ -107,14 +107,13 @@ unsafe fn may_name_tables(query: *mut Query) -> bool {
     }
 }
 
-/// Tells the executor, and the cache of plans, what a statement depends on: fragments may read more than
-/// the plan shows. So rights on all of its tables are looked at here, where the user is known, and the
-/// tables are locked.
+/// Records a statement's dependencies for the executor and the plan cache, since fragments may read more than the plan
+/// shows. All its tables are thus locked, and privileges are checked here, where the user is known.
 ///
 /// # Safety
 /// `planned` is a fresh plan of what became of `query`.
 pub unsafe fn depend_on(planned: *mut pg_sys::PlannedStmt, query: *mut Query) {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `planned` is a fresh plan of what became of `query`.
     unsafe {
         let (mut relations, mut items) = (std::ptr::null_mut(), std::ptr::null_mut());
         let mut depends_on_role = false;
@@ -142,22 +141,22 @@ pub unsafe fn depend_on(planned: *mut pg_sys::PlannedStmt, query: *mut Query) {
 
 fn one_row() -> *mut Node {
     let (none, one) = (pg_sys::InvalidOid, pg_sys::Datum::from(1i64));
-    // SAFETY: guarded; makes a node.
+    // SAFETY: the call takes no pointer, and only allocates a node.
     unsafe { pg_sys::makeConst(pg_sys::INT8OID, -1, none, 8, one, false, true).cast() }
 }
 
 struct Inner {
     has_changed: bool,
-    /// PostgreSQL may want rows as a whole, to look at them again: those of a fragment it cannot have.
+    /// Whether PostgreSQL may need whole rows for a recheck, which a fragment cannot provide.
     wants_whole_rows: bool,
-    /// Somewhere in the statement.
+    /// Whether the statement has a set operation anywhere.
     has_set_operation: bool,
     error: Option<Error>,
 }
 
 impl Inner {
-    /// Looks at the queries directly inside of one.
-    unsafe fn go_into(&mut self, query: *mut Query) {
+    /// Rewrites the queries directly inside `query`.
+    unsafe fn rewrite_subqueries(&mut self, query: *mut Query) {
         // SAFETY: the caller's copy; casts follow the tags.
         unsafe {
             let is_read = (*query).commandType == CmdType::CMD_SELECT && !self.wants_whole_rows;
@@ -175,9 +174,9 @@ impl Inner {
                 if (*entry).rtekind == RTEKind::RTE_SUBQUERY && !Fragment::is_in(entry) {
                     let is_source = (*query).commandType == CmdType::CMD_INSERT;
                     let is_arm = !(*query).setOperations.is_null();
-                    let is_wanted = is_source || is_arm || !is_joined_in((*entry).subquery);
+                    let is_wanted = is_source || is_arm || !can_be_pulled_up((*entry).subquery);
                     let is_wanted = is_wanted && !(*entry).lateral;
-                    self.look_at(&raw mut (*entry).subquery, stands, is_wanted);
+                    self.split_or_descend(&raw mut (*entry).subquery, stands, is_wanted);
                 }
             }
             for cte in cells::<pg_sys::CommonTableExpr>((*query).cteList) {
@@ -188,8 +187,8 @@ impl Inner {
                 }
                 let is_wanted = (*inner).commandType == CmdType::CMD_SELECT
                     && !(*cte).cterecursive
-                    && !is_joined_in(inner);
-                self.look_at(&raw mut inner, stands, is_wanted);
+                    && !can_be_pulled_up(inner);
+                self.split_or_descend(&raw mut inner, stands, is_wanted);
                 (*cte).ctequery = inner.cast();
             }
             if (*query).hasSubLinks {
@@ -202,10 +201,10 @@ impl Inner {
     }
 
     /// Divides a query, or those inside of it.
-    unsafe fn look_at(&mut self, place: *mut *mut Query, stands: Place, is_wanted: bool) {
+    unsafe fn split_or_descend(&mut self, place: *mut *mut Query, stands: Place, is_wanted: bool) {
         // SAFETY: a place in the caller's copy.
         unsafe {
-            if is_wanted && !reaches_out(*place) {
+            if is_wanted && !refers_to_outer_query(*place) {
                 match split(*place, stands) {
                     Ok(None) => return,
                     Ok(Some(outer)) => {
@@ -224,7 +223,7 @@ impl Inner {
                     }
                 }
             }
-            self.go_into(*place);
+            self.rewrite_subqueries(*place);
         }
     }
 }
@@ -235,7 +234,7 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
     if node.is_null() {
         return false;
     }
-    // SAFETY: casts follow the tag; `context` is the Inner of `go_into`.
+    // SAFETY: casts follow the tag; `context` is the Inner of `rewrite_subqueries`.
     unsafe {
         if (*node).type_ == NodeTag::T_SubLink {
             let link: *mut pg_sys::SubLink = node.cast();
@@ -245,7 +244,7 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
             let is_value = match (*link).subLinkType {
                 SubLinkType::EXPR_SUBLINK | SubLinkType::ARRAY_SUBLINK => true,
                 SubLinkType::EXISTS_SUBLINK => {
-                    let is_alone = !reaches_out(query);
+                    let is_alone = !refers_to_outer_query(query);
                     if is_alone && (*query).limitCount.is_null() {
                         (*query).limitCount = one_row();
                     }
@@ -253,10 +252,10 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
                 }
                 _ => false,
             };
-            // One with sub-selects of its own would have each of its rows ask for them.
-            let is_wanted = is_value || !is_joined_in(query) || (*query).hasSubLinks;
+            // A query with sub-selects of its own would run them for each of its rows.
+            let is_wanted = is_value || !can_be_pulled_up(query) || (*query).hasSubLinks;
             let this = context.cast::<Inner>();
-            (*this).look_at(&raw mut query, Place::Single, is_wanted);
+            (*this).split_or_descend(&raw mut query, Place::Single, is_wanted);
             (*link).subselect = query.cast();
             return visit((*link).testexpr, context);
         }

@@ -11,15 +11,15 @@ use pgrx::pg_sys::{self, Node, NodeTag, Query, SubLink, SubLinkType};
 
 use super::gathered::Gathered;
 use super::lists::{LONG, OF_MANY};
-use super::query_checks::is_joined_in;
+use super::query_checks::can_be_pulled_up;
 use crate::router::rows::node;
 
 /// Takes away what `EXISTS (SELECT …)` selects: nothing reads it.
 ///
 /// # Safety
 /// `query` is the caller's own copy.
-pub unsafe fn read_nothing_for_exists(query: *mut Query) {
-    // SAFETY: per the contract; the walker needs no context.
+pub unsafe fn clear_exists_outputs(query: *mut Query) {
+    // SAFETY: `query` is the caller's own copy; the walker needs no context.
     unsafe { visit_exists(query.cast(), null_mut()) };
 }
 
@@ -36,7 +36,7 @@ unsafe extern "C-unwind" fn visit_exists(node: *mut Node, context: *mut c_void) 
         if (*node).type_ == NodeTag::T_SubLink {
             let link: *mut SubLink = node.cast();
             let inner: *mut Query = (*link).subselect.cast();
-            if (*link).subLinkType == SubLinkType::EXISTS_SUBLINK && is_joined_in(inner) {
+            if (*link).subLinkType == SubLinkType::EXISTS_SUBLINK && can_be_pulled_up(inner) {
                 (*inner).targetList = null_mut();
             }
         }
@@ -47,11 +47,11 @@ unsafe extern "C-unwind" fn visit_exists(node: *mut Node, context: *mut c_void) 
 /// Sub-selects that become parameters.
 #[derive(Default)]
 pub struct Selects {
-    /// Those, in the query's own tree, and how many rows each is thought to return.
+    /// The sub-selects to replace, in the query's own tree, with their estimated row counts.
     pub wanted: Vec<(*mut Query, f64)>,
     /// The number of the next parameter.
     pub first: i32,
-    /// What returns the values.
+    /// The queries that compute the parameters.
     pub sources: Vec<*mut Query>,
     /// Parameters and what they stand for.
     pub links: Vec<(i32, *mut Node)>,
@@ -63,7 +63,7 @@ impl Selects {
     /// # Safety
     /// `query` is the caller's own copy.
     pub unsafe fn replace_in(&mut self, query: *mut Query) -> Option<*mut Query> {
-        // SAFETY: per the contract; `self` comes back as the context.
+        // SAFETY: `query` is the caller's own copy; `self` comes back as the context.
         unsafe {
             let flags = pg_sys::QTW_IGNORE_RT_SUBQUERIES | pg_sys::QTW_IGNORE_CTE_SUBQUERIES;
             let flags = (flags | pg_sys::QTW_IGNORE_JOINALIASES) as i32;
@@ -92,7 +92,7 @@ unsafe extern "C-unwind" fn replace(node: *mut Node, context: *mut c_void) -> *m
                 return value;
             }
         }
-        // What stands in these may never be evaluated.
+        // A sub-select inside these nodes might never be evaluated.
         if matches!((*node).type_, NodeTag::T_Query | NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr)
         {
             return pg_sys::copyObjectImpl(node.cast()).cast();
@@ -104,7 +104,7 @@ unsafe extern "C-unwind" fn replace(node: *mut Node, context: *mut c_void) -> *m
 impl Selects {
     /// The parameter in place of a sub-select, or a comparison with the list that it returns.
     unsafe fn value_of(&mut self, link: *mut SubLink, rows: f64) -> Option<*mut Node> {
-        // SAFETY: a valid sub-select; nodes made here; guarded.
+        // SAFETY: a valid sub-select; new nodes are allocated here.
         unsafe {
             match (*link).subLinkType {
                 SubLinkType::EXPR_SUBLINK
@@ -145,7 +145,7 @@ impl Selects {
 
     /// A parameter, and `SELECT (sub-select)` as its source.
     unsafe fn parameter(&mut self, link: *mut SubLink) -> *mut Node {
-        // SAFETY: as above.
+        // SAFETY: `link` is a valid sub-select, and the other nodes are allocated here.
         unsafe {
             let value: *mut Node = link.cast();
             let parameter = parameter(self.first, type_of(value));
@@ -174,7 +174,7 @@ impl Gathered {
         if self.selects.is_empty() {
             return query;
         }
-        // SAFETY: per the contract; `self` comes back as the context.
+        // SAFETY: `query` is the caller's own; fragments in it are left alone; `self` comes back as the context.
         unsafe {
             (*query).hasSubLinks = true;
             let flags = (pg_sys::QTW_IGNORE_RT_SUBQUERIES | pg_sys::QTW_IGNORE_JOINALIASES) as i32;

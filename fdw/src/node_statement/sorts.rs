@@ -1,7 +1,7 @@
-//! Where a node sorts to return each row once.
+//! Makes a node sort rather than hash for some DISTINCT queries.
 //!
-//! PostgreSQL takes a comparison of two integers for as dear as any other, and so prefers to hash. With
-//! more groups than the processor's cache holds, a sort of integers takes half the time.
+//! PostgreSQL costs a comparison of two integers like any other, and so prefers to hash. With more groups than the
+//! processor's cache holds, a sort of integers takes half the time.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -14,20 +14,20 @@ use pgrx::pg_sys::{
 
 use super::own_partitions;
 
-/// From so many groups on sorting is faster: by measurements with 1000 to 300,000 groups in 700,000 rows.
-const MANY: f64 = 50_000.0;
+/// The number of groups from which sorting is faster, measured with 1000 to 300,000 groups in 700,000 rows.
+const MIN_SORTED_GROUPS: f64 = 50_000.0;
 
 static mut PREVIOUS: pg_sys::create_upper_paths_hook_type = None;
 
 pub fn init() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the hook is set at load, before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::create_upper_paths_hook;
         pg_sys::create_upper_paths_hook = Some(choose);
     }
 }
 
-/// A plain-old frame.
+/// The `create_upper_paths` hook; a frame without destructors.
 unsafe extern "C-unwind" fn choose(
     root: *mut PlannerInfo,
     stage: UpperRelationKind::Type,
@@ -52,16 +52,15 @@ unsafe extern "C-unwind" fn choose(
     }
 }
 
-/// Keeps only paths that sort, of many values of one column that are compared as numbers. Those of
-/// parallel workers can all go: there are others.
+/// Removes the paths that hash many values of one by-value column. All partial paths may go, since others remain.
 unsafe fn leave_out_hashed(rel: *mut RelOptInfo, is_partial: bool) {
-    // SAFETY: the planner's relation, with its paths; casts follow the tags; guarded.
+    // SAFETY: the planner's relation, with its paths; casts follow the tags.
     unsafe {
         let is_hashed = |path: *mut Path| {
             let grouped: *mut AggPath = path.cast();
             (*path).type_ == NodeTag::T_AggPath
                 && (*grouped).aggstrategy == AggStrategy::AGG_HASHED
-                && (*grouped).numGroups >= MANY
+                && (*grouped).numGroups >= MIN_SORTED_GROUPS
                 && is_number((*path).pathtarget)
         };
         let paths =
@@ -75,7 +74,7 @@ unsafe fn leave_out_hashed(rel: *mut RelOptInfo, is_partial: bool) {
 
 /// Whether rows have one column, of a type that fits in a register.
 unsafe fn is_number(target: *const pg_sys::PathTarget) -> bool {
-    // SAFETY: a valid target; a guarded look-up.
+    // SAFETY: a valid target; a guarded lookup.
     unsafe {
         let mut columns = cells::<pg_sys::Node>((*target).exprs);
         match (columns.next(), columns.next()) {

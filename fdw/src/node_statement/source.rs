@@ -13,7 +13,9 @@ use pgrx::pg_sys::{
 
 use super::distinct::is_same_if_equal;
 use super::grouping::clause_for;
-use super::query_checks::{can_be_read_twice, has_join_alias, reaches_out, uses_outer_queries};
+use super::query_checks::{
+    can_be_read_twice, has_join_alias, refers_to_outer_query, uses_outer_queries,
+};
 use crate::router::column_ref::{ColumnRef, OwnColumn};
 use crate::router::gather::put_apart;
 use crate::router::merge::conjuncts;
@@ -27,14 +29,14 @@ use crate::types::equality_operator;
 /// # Safety
 /// `query` is the caller's own copy.
 pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Option<*mut Query> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `query` is the caller's own copy.
     unsafe {
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, index as i32 - 1).cast();
         let stands_alone = Clauses::of_entry(&*entry).all(|clause| match clause {
             Clause::Table | Clause::Only | Clause::WithReference => true,
             // The copy of the entry keeps these.
             Clause::Policy | Clause::Barrier => true,
-            Clause::Subquery => !reaches_out((*entry).subquery),
+            Clause::Subquery => !refers_to_outer_query((*entry).subquery),
             // A table is lateral if its sample depends on another table.
             Clause::Lateral => (*entry).tablesample.is_null(),
             Clause::Sample => !uses_outer_queries((*entry).tablesample.cast()),
@@ -60,7 +62,7 @@ pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Opti
 /// Whether a source returns the values of a column. It returns NULL for those that the query does not read.
 ///
 /// # Safety
-/// `source` is of [`put_entry_apart`], for an entry that has this column.
+/// `source` comes from [`put_entry_apart`], for an entry that has this column.
 pub unsafe fn is_read_by(source: *mut Query, number: i16) -> bool {
     // SAFETY: such a source has an output for each column of its entry.
     unsafe {
@@ -72,9 +74,9 @@ pub unsafe fn is_read_by(source: *mut Query, number: i16) -> bool {
 /// Has a source read only rows that meet more conditions, on columns of the entry that it was made of.
 ///
 /// # Safety
-/// `source` is of [`put_entry_apart`], for the entry `index`; the conditions are the caller's own.
-pub unsafe fn ask_more(source: *mut Query, index: u32, conditions: Vec<*mut Node>) {
-    // SAFETY: per the contract; guarded.
+/// `source` comes from [`put_entry_apart`], for the entry `index`; the conditions are the caller's own.
+pub unsafe fn add_source_conditions(source: *mut Query, index: u32, conditions: Vec<*mut Node>) {
+    // SAFETY: `source` is a valid query, and the conditions are the caller's own.
     unsafe {
         let from = (*source).jointree;
         for condition in conditions {
@@ -89,7 +91,7 @@ pub unsafe fn ask_more(source: *mut Query, index: u32, conditions: Vec<*mut Node
 /// # Safety
 /// `source` returns arrays.
 pub unsafe fn read_each_once(source: *mut Query) {
-    // SAFETY: per the contract; casts follow the tags; guarded.
+    // SAFETY: `source` returns arrays; casts follow the tags.
     unsafe {
         let columns = cells::<pg_sys::TargetEntry>((*source).targetList)
             .map(|output| (*output).expr.cast::<pg_sys::Aggref>())
@@ -113,7 +115,7 @@ pub unsafe fn read_each_once(source: *mut Query) {
 /// # Safety
 /// `query` is valid; it is not changed.
 pub unsafe fn values_of_column(query: *mut Query, index: u32, number: i16) -> Option<*mut Query> {
-    // SAFETY: what is changed is a copy; guarded.
+    // SAFETY: `query` is valid, and only a copy is changed.
     unsafe {
         let is_target = (*query).resultRelation as u32 == index;
         if has_join_alias(query) || is_target || !can_be_read_twice(query, index as i32) {
@@ -130,7 +132,7 @@ pub unsafe fn values_of_column(query: *mut Query, index: u32, number: i16) -> Op
         }
         let list = list_of(conditions);
         let source = put_apart(copy, index, &[i32::from(number)], list, 1)?;
-        // The others are not there.
+        // Keep only the column that is read.
         let output = cells::<pg_sys::TargetEntry>((*source).targetList).nth(number as usize - 1)?;
         (*output).resno = 1;
         (*source).targetList = pg_sys::lappend(null_mut(), output.cast());
@@ -175,8 +177,8 @@ unsafe fn place_of_conditions(item: *mut Node, index: u32) -> Option<*mut *mut N
 ///
 /// # Safety
 /// `query` is the caller's own copy.
-pub unsafe fn order_conditions(query: *mut Query) {
-    // SAFETY: per the contract; the walker needs no context.
+pub unsafe fn normalize_conditions(query: *mut Query) {
+    // SAFETY: `query` is the caller's own copy; the walker needs no context.
     unsafe { visit_conditions(query.cast(), null_mut()) };
 }
 
@@ -209,13 +211,13 @@ unsafe extern "C-unwind" fn visit_conditions(node: *mut Node, context: *mut c_vo
 
 /// Whether a condition reads one entry of the range table and nothing else, by itself.
 unsafe fn is_about(condition: *mut Node, index: u32) -> bool {
-    // SAFETY: a valid condition; guarded.
+    // SAFETY: a valid condition.
     unsafe { !pg_sys::checkExprHasSubLink(condition) && can_be_asked_of(condition, index) }
 }
 
-/// The same, if need be with sub-selects that refer to nothing around them.
+/// Whether a condition reads only the entry `index`. It may contain uncorrelated sub-selects.
 unsafe fn can_be_asked_of(condition: *mut Node, index: u32) -> bool {
-    // SAFETY: a valid condition; guarded.
+    // SAFETY: a valid condition.
     unsafe {
         let columns = OwnColumn::all_in(condition);
         !columns.is_empty()
@@ -235,7 +237,7 @@ unsafe extern "C-unwind" fn selects_by_row(node: *mut Node, context: *mut c_void
     // SAFETY: casts follow the tags.
     unsafe {
         if (*node).type_ == NodeTag::T_SubLink
-            && reaches_out((*node.cast::<pg_sys::SubLink>()).subselect.cast())
+            && refers_to_outer_query((*node.cast::<pg_sys::SubLink>()).subselect.cast())
         {
             return true;
         }
@@ -243,9 +245,9 @@ unsafe extern "C-unwind" fn selects_by_row(node: *mut Node, context: *mut c_void
     }
 }
 
-/// What an OR says of one entry: each of its parts says something of it.
+/// The condition on one entry that an OR implies, if each of its arms has one.
 unsafe fn implied(condition: *mut Node, index: u32) -> Option<*mut Node> {
-    // SAFETY: a valid condition; the cast follows the tag; nodes made here.
+    // SAFETY: a valid condition; the cast follows the tag; new nodes are allocated here.
     unsafe {
         let any: *mut pg_sys::BoolExpr = condition.cast();
         if (*condition).type_ != NodeTag::T_BoolExpr || (*any).boolop != BoolExprType::OR_EXPR {
@@ -266,7 +268,7 @@ unsafe fn implied(condition: *mut Node, index: u32) -> Option<*mut Node> {
 
 /// Conditions as one; null if there are none.
 unsafe fn all_of(conditions: Vec<*mut Node>) -> *mut Node {
-    // SAFETY: valid conditions; guarded.
+    // SAFETY: valid conditions.
     unsafe {
         let list = list_of(conditions);
         if list.is_null() { null_mut() } else { pg_sys::make_ands_explicit(list).cast() }
@@ -283,7 +285,7 @@ pub unsafe fn is_one_of(
     parameter: i32,
     location: i32,
 ) -> Option<*mut Node> {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: the column is one of a table in a valid query; new nodes are allocated here.
     unsafe {
         let v = &*column;
         let array = pg_sys::get_array_type(v.vartype);
@@ -306,9 +308,9 @@ pub unsafe fn is_one_of(
 /// Collects the columns of an entry that a query reads; `None` if it takes a row as a whole.
 struct Used {
     index: u32,
-    /// Of the query itself.
+    /// The range table of the entry's query.
     rtable: *mut List,
-    /// Queries between it and the node that is looked at.
+    /// The number of queries between that query and the current node.
     depth: u32,
     found: Option<Vec<i32>>,
 }
@@ -333,7 +335,7 @@ unsafe extern "C-unwind" fn visit_used(node: *mut Node, context: *mut c_void) ->
     if node.is_null() {
         return false;
     }
-    // SAFETY: casts follow the tag; `context` is the Used of `look_at`.
+    // SAFETY: casts follow the tag; `context` is the `Used` of `columns_read`.
     unsafe {
         let used: *mut Used = context.cast();
         match (*node).type_ {

@@ -1,5 +1,5 @@
-//! A query in two: the fragment that each node runs over its own partitions, and what is made here
-//! of the rows of all.
+//! Splits a query into the fragment that each node runs over its own partitions, and the query that combines their
+//! rows.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -25,8 +25,8 @@ use super::lift::{Kind, Lift, shown};
 use super::lists::join_with_lists;
 use super::meeting::exchange;
 use super::own_partitions::mark;
-use super::private::{Cut, Fragment, Travelling, Writing};
-use super::query_checks::{has_join_alias, no_limit, reaches_out, refused};
+use super::private::{Cut, ExchangedTable, Fragment, Writing};
+use super::query_checks::{has_join_alias, no_limit, refers_to_outer_query, refused};
 use super::spread::Spread;
 use super::states::mark_as_begun;
 use super::tables::check_copies_agree;
@@ -44,8 +44,8 @@ use crate::router::rows::{from_first, node};
 use crate::router::security::Secured;
 use crate::router::shape::{check_level, check_range_table};
 
-/// The clauses of a query that can be cut in two. `whole` sends them all and repeats the last five
-/// here; `grouped` and `rows` keep here all but the first two.
+/// The clauses of a query that can be cut in two. `send_whole` sends them all and repeats the last five
+/// here; `send_groups` and `send_rows` keep here all but the first two.
 const DIVIDED: &[Clause] = &[
     Clause::With,
     Clause::SubSelect,
@@ -63,11 +63,11 @@ const DIVIDED: &[Clause] = &[
     Clause::WithTies,
 ];
 
-/// A fragment: the same query for this node and, in words for them, for the others.
+/// A split query: the fragment as this node runs it and as it is sent to the others, and the query above it.
 struct Parts {
     here: *mut Query,
     there: *mut Query,
-    /// What becomes of its rows.
+    /// The query that combines the fragment's rows.
     outer: *mut Query,
     /// Columns that are states of aggregates.
     states: Vec<i16>,
@@ -83,7 +83,7 @@ pub enum Place {
 }
 
 /// What the parts have in common.
-struct Whereabouts {
+struct SplitContext {
     group: TableId,
     place: Place,
     /// The value of the distribution columns that is asked for, or an array of them.
@@ -96,7 +96,7 @@ struct Whereabouts {
     cuts: Vec<Cut>,
     /// What the nodes exchange.
     exchanged: Vec<(usize, Vec<u8>)>,
-    /// It is sent once: it has the name of an exchange in it.
+    /// Whether the fragment is sent only once, because it names an exchange.
     is_once: bool,
 }
 
@@ -105,16 +105,16 @@ struct Whereabouts {
 /// # Safety
 /// `query` is a valid SELECT; it is not changed.
 pub unsafe fn split(query: *mut Query, place: Place) -> Result<Option<*mut Query>, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is a valid SELECT.
     unsafe {
-        if reaches_out(query) {
+        if refers_to_outer_query(query) {
             return refuse("it refers to a query around it");
         }
-        match split_alone(query, place, None) {
+        match split_colocated(query, place, None) {
             Err(error) => {
                 let flat = flatten(query);
                 if let Some(flat) = flat
-                    && let Ok(outer) = split_alone(flat, place, None)
+                    && let Ok(outer) = split_colocated(flat, place, None)
                 {
                     return Ok(outer);
                 }
@@ -128,7 +128,7 @@ pub unsafe fn split(query: *mut Query, place: Place) -> Result<Option<*mut Query
                     gathered => gathered,
                 };
                 let Some(gathered) = gathered else { return Err(error) };
-                let outer = match split_alone(gathered.query, place, Some(&gathered)) {
+                let outer = match split_colocated(gathered.query, place, Some(&gathered)) {
                     Ok(outer) => outer,
                     Err(other) => {
                         let refusal = refused(other)?;
@@ -148,13 +148,13 @@ pub unsafe fn split(query: *mut Query, place: Place) -> Result<Option<*mut Query
     }
 }
 
-/// The same of a query whose tables are kept together.
-unsafe fn split_alone(
+/// Splits a query whose sharded tables are colocated.
+unsafe fn split_colocated(
     query: *mut Query,
     place: Place,
     gathered: Option<&Gathered>,
 ) -> Result<Option<*mut Query>, Error> {
-    // SAFETY: as for `split`.
+    // SAFETY: `query` is a valid SELECT, and only copies of it are changed.
     unsafe {
         let levels = Levels::of(query);
         let exchange = gathered.and_then(|gathered| gathered.exchange.as_ref());
@@ -197,7 +197,7 @@ unsafe fn split_alone(
         let (sources, cuts) =
             gathered.map(|g| (g.sources.clone(), g.cuts.clone())).unwrap_or_default();
         let q = &*query;
-        let whereabouts = Whereabouts {
+        let context = SplitContext {
             group,
             place,
             key,
@@ -215,12 +215,12 @@ unsafe fn split_alone(
         let is_plain = !is_grouped && !q.hasWindowFuncs;
         // Rows that were read first have no primary key for other columns to depend on.
         let lacks_key = gathered.is_some() && clauses.has(Clause::FunctionalDependency);
-        // One that is made to be run by each node.
+        // A query that the extension has built for the nodes is always sent whole.
         let is_whole = (apart.is_whole() && !lacks_key) || q.querySource == FROM_PARAMETERS;
         // PostgreSQL calls set-returning functions after it has sorted and applied DISTINCT ON.
         let expands_sorted_rows = q.hasTargetSRFs && (q.hasDistinctOn || !q.sortClause.is_null());
         if (is_whole || is_plain) && !expands_sorted_rows {
-            let whole = finish(whole(query, is_whole), &whereabouts);
+            let whole = finish(send_whole(query, is_whole), &context);
             if whole.is_ok() || !is_plain && !is_grouped {
                 return whole.map(Some);
             }
@@ -230,12 +230,12 @@ unsafe fn split_alone(
         }
         if is_grouped
             && !q.hasTargetSRFs
-            && let Some(parts) = grouped(query)
-            && let Ok(outer) = finish(parts, &whereabouts)
+            && let Some(parts) = send_groups(query)
+            && let Ok(outer) = finish(parts, &context)
         {
             return Ok(Some(outer));
         }
-        finish(rows(query)?, &whereabouts).map(Some)
+        finish(send_rows(query)?, &context).map(Some)
     }
 }
 
@@ -243,10 +243,10 @@ unsafe fn split_alone(
 unsafe fn places_of(levels: &Levels, exchanged: &[Exchanged]) -> Vec<Divided> {
     let mut found = Vec::new();
     for (at, level) in levels.iter() {
-        // SAFETY: the statement lives.
+        // SAFETY: the statement is still valid.
         let entries = unsafe { cells::<RangeTblEntry>((*level.query).rtable) };
         for (index, entry) in (1u32..).zip(entries) {
-            // SAFETY: as above.
+            // SAFETY: `entry` is in a range table of the statement.
             let is_it = |table: &&Exchanged| table.query == unsafe { (*entry).subquery };
             if let Some(table) = exchanged.iter().find(is_it) {
                 found.push(Divided { place: (at, index), key: table.key.clone() });
@@ -256,10 +256,10 @@ unsafe fn places_of(levels: &Levels, exchanged: &[Exchanged]) -> Vec<Divided> {
     found
 }
 
-/// All of the query is done over there, except what has to look at the rows of all nodes: their
-/// order, and how many are wanted.
-unsafe fn whole(query: *mut Query, is_whole: bool) -> Parts {
-    // SAFETY: copies of the caller's query, and nodes made here; guarded.
+/// All of the query is done on the remote side, except what has to look at the rows of all nodes: their order, and how
+/// many are wanted.
+unsafe fn send_whole(query: *mut Query, is_whole: bool) -> Parts {
+    // SAFETY: copies of the caller's query, and nodes made here.
     unsafe {
         let here: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let outer = above(query);
@@ -325,7 +325,7 @@ unsafe fn whole(query: *mut Query, is_whole: bool) -> Parts {
 
 /// How many rows of each node are enough: LIMIT and OFFSET together, as far as a bigint goes.
 unsafe fn first_rows(query: *const Query) -> *mut Node {
-    // SAFETY: expressions of the caller's query, of type bigint; guarded.
+    // SAFETY: expressions of the caller's query, of type bigint.
     unsafe {
         let (count, offset) = ((*query).limitCount, (*query).limitOffset);
         if count.is_null() || offset.is_null() {
@@ -351,7 +351,7 @@ unsafe fn first_rows(query: *const Query) -> *mut Node {
 unsafe fn call(function: u32, result: pg_sys::Oid, arguments: &[*mut Node]) -> *mut Node {
     let none = pg_sys::InvalidOid;
     let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
-    // SAFETY: valid expressions; guarded.
+    // SAFETY: valid expressions.
     unsafe {
         let arguments =
             arguments.iter().fold(null_mut(), |list, a| pg_sys::lappend(list, (*a).cast()));
@@ -360,9 +360,9 @@ unsafe fn call(function: u32, result: pg_sys::Oid, arguments: &[*mut Node]) -> *
     }
 }
 
-/// The nodes group their rows, and return how far each aggregate has come.
-unsafe fn grouped(query: *mut Query) -> Option<Parts> {
-    // SAFETY: as for `whole`.
+/// Splits a query so that the nodes group their rows and return the aggregates' transition states.
+unsafe fn send_groups(query: *mut Query) -> Option<Parts> {
+    // SAFETY: `query` is a valid SELECT, and only copies of it are changed.
     unsafe {
         let q = &*query;
         let mut lift = Lift::new(Kind::Groups, query);
@@ -426,7 +426,7 @@ unsafe fn add_group(
     clause: *mut SortGroupClause,
     number: i16,
 ) {
-    // SAFETY: the caller's own query; guarded.
+    // SAFETY: `outer` and `clause` are valid nodes that the caller owns.
     unsafe {
         let entries = cells::<pg_sys::TargetEntry>((*outer).targetList);
         let reference = entries.map(|entry| (*entry).ressortgroupref).max().unwrap_or(0) + 1;
@@ -441,9 +441,9 @@ unsafe fn add_group(
     }
 }
 
-/// The nodes return their rows, as far as they can be joined and filtered over there.
-unsafe fn rows(query: *mut Query) -> Result<Parts, Error> {
-    // SAFETY: as for `whole`.
+/// The nodes return their rows, as far as they can be joined and filtered on the remote side.
+unsafe fn send_rows(query: *mut Query) -> Result<Parts, Error> {
+    // SAFETY: `query` is a valid SELECT, and only copies of it are changed.
     unsafe {
         let q = &*query;
         let mut lift = Lift::new(Kind::Rows, query);
@@ -482,7 +482,7 @@ unsafe fn flat(query: *mut Query, expression: *mut Node) -> *mut Node {
     if expression.is_null() {
         return expression;
     }
-    // SAFETY: an expression or list of that query; guarded.
+    // SAFETY: an expression or list of that query.
     unsafe { compat::without_joins(query, expression) }
 }
 
@@ -517,7 +517,7 @@ unsafe fn fragment(query: *mut Query, columns: *mut List) -> *mut Query {
 
 /// The query with nothing in its FROM yet.
 unsafe fn above(query: *mut Query) -> *mut Query {
-    // SAFETY: a copy of the caller's query; nodes made here; guarded.
+    // SAFETY: a copy of the caller's query; new nodes are allocated here.
     unsafe {
         let outer: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         (*outer).rtable = null_mut();
@@ -530,9 +530,9 @@ unsafe fn above(query: *mut Query) -> *mut Query {
 /// The statement with `$n`, as this node runs it.
 ///
 /// # Safety
-/// Copies of the caller's queries, which have the same columns.
+/// `sent` and `here` are valid queries with the same columns.
 pub unsafe fn for_this_node(sent: *mut Query, here: *mut Query, states: &[i16]) -> *mut Query {
-    // SAFETY: copies of the caller's queries, which have the same columns; guarded.
+    // SAFETY: copies of the caller's queries, which have the same columns.
     unsafe {
         let query: *mut Query = pg_sys::copyObjectImpl(sent.cast()).cast();
         for number in states {
@@ -554,10 +554,10 @@ pub unsafe fn for_this_node(sent: *mut Query, here: *mut Query, states: &[i16]) 
 /// # Safety
 /// `query` is the caller's own copy.
 pub unsafe fn sql_of(query: *mut Query) -> Vec<u8> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `query` is the caller's own copy.
     unsafe {
         if matches!((*query).commandType, CmdType::CMD_UPDATE | CmdType::CMD_DELETE) {
-            // One that came through a view still stands in its FROM.
+            // A target that came through a view is still marked as part of FROM.
             let target: *mut RangeTblEntry =
                 pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
             (*target).inFromCl = false;
@@ -571,7 +571,7 @@ unsafe fn ask_for_state(output: *mut pg_sys::TargetEntry) -> Result<(), Error> {
     let Some(function) = state_function() else {
         return refuse("the extension here is too old to ask for the state of an aggregate");
     };
-    // SAFETY: an aggregate of the caller's own copy; guarded.
+    // SAFETY: an aggregate of the caller's own copy.
     unsafe {
         let (bytea, none) = (pg_sys::BYTEAOID, pg_sys::InvalidOid);
         let arguments = pg_sys::lappend(null_mut(), (*output).expr.cast());
@@ -598,8 +598,8 @@ unsafe fn reads_missing_with(outer: *mut Query) -> bool {
 
 /// Puts the fragment under the query, with the SQL for the other nodes, if all of it means the same
 /// there.
-unsafe fn finish(parts: Parts, whereabouts: &Whereabouts) -> Result<*mut Query, Error> {
-    // SAFETY: the caller's own copies; nodes made here; guarded.
+unsafe fn finish(parts: Parts, context: &SplitContext) -> Result<*mut Query, Error> {
+    // SAFETY: the caller's own copies; new nodes are allocated here.
     unsafe {
         let Parts { here, there, outer, states } = parts;
         if cells::<Node>((*there).targetList).count() > pg_sys::MaxTupleAttributeNumber as usize {
@@ -619,7 +619,7 @@ unsafe fn finish(parts: Parts, whereabouts: &Whereabouts) -> Result<*mut Query, 
         for (_, level) in Levels::of(sent).iter() {
             check_expressions(level)?;
         }
-        let run_later = match whereabouts.sources.is_empty() {
+        let run_later = match context.sources.is_empty() {
             true => null_mut(),
             false => for_this_node(sent, here, &states),
         };
@@ -627,15 +627,15 @@ unsafe fn finish(parts: Parts, whereabouts: &Whereabouts) -> Result<*mut Query, 
             ask_for_state(pg_sys::list_nth((*sent).targetList, i32::from(*number) - 1).cast())?;
         }
         let mut count = hoist.values.len();
-        let key = whereabouts.columns.iter().zip(&whereabouts.key).map(|(column, part)| Key {
+        let key = context.columns.iter().zip(&context.key).map(|(column, part)| Key {
             parameter: Some(hoist.index_or_add(part.value)),
             function: part.function,
             collation: column.collation,
         });
         let mut key: Vec<Key> = key.collect();
         let mut spread = None;
-        if whereabouts.is_list
-            && whereabouts.sources.is_empty()
+        if context.is_list
+            && context.sources.is_empty()
             && is_read_once(sent, &key, count)
             && let [Key { parameter: Some(list), .. }] = key.as_mut_slice()
             && let Some(values) = Spread::of(sent, &mut hoist.values, *list)
@@ -648,34 +648,34 @@ unsafe fn finish(parts: Parts, whereabouts: &Whereabouts) -> Result<*mut Query, 
         // What is read first is divided by its rows.
         let is_gathered = |part: &Key| gathered.iter().any(|(at, _)| Some(*at) == part.parameter);
         let splits_list =
-            whereabouts.is_list && !key.iter().any(is_gathered) && is_read_once(sent, &key, count);
-        let exchanged = whereabouts.exchanged.iter().cloned();
+            context.is_list && !key.iter().any(is_gathered) && is_read_once(sent, &key, count);
+        let exchanged = context.exchanged.iter().cloned();
         let steady = steady(&hoist.values[..count]);
         let fragment = Fragment {
             sql: [steady.as_bytes(), &sql_of(sent)].concat(),
             values: hoist.values,
             sent: count,
-            group: whereabouts.group,
+            group: context.group,
             has_states: !states.is_empty(),
             key,
-            is_list: whereabouts.is_list,
+            is_list: context.is_list,
             splits_list,
             spread,
-            tables: whereabouts.tables.clone(),
+            tables: context.tables.clone(),
             writing: Writing::No,
-            sources: whereabouts.sources.clone(),
-            cuts: whereabouts.cuts.clone(),
+            sources: context.sources.clone(),
+            cuts: context.cuts.clone(),
             gathered,
             here: run_later,
-            exchanged: exchanged.map(|(column, name)| Travelling { column, name }).collect(),
-            is_once: whereabouts.is_once,
+            exchanged: exchanged.map(|(column, name)| ExchangedTable { column, name }).collect(),
+            is_once: context.is_once,
         };
         if (*here).limitCount.is_null() {
-            // Nor are conditions moved into it that the other nodes would not see.
+            // The LIMIT also keeps the planner from pushing down conditions that the other nodes would not see.
             (*here).limitCount = no_limit();
-            if whereabouts.place == Place::Arm {
-                // A real one: the planner leaves out arms of which no rows are on this node, unless
-                // something stands on top of them.
+            if context.place == Place::Arm {
+                // An arm needs a real limit: the planner drops arms without rows on this node, unless a plan node is on
+                // top of them.
                 let largest = (*here).limitCount.cast::<pg_sys::Const>();
                 (*largest).constvalue = pg_sys::Datum::from(i64::MAX);
                 (*largest).constisnull = false;

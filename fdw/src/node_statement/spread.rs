@@ -1,8 +1,8 @@
 //! A short list of distribution values, sent value by value: a node then looks in each partition only
 //! for those that may be there.
 //!
-//! PostgreSQL leaves out partitions when a kept plan is run, but not by an array that is one parameter.
-//! Of an array of parameters it does, and takes NULL for no value.
+//! PostgreSQL prunes partitions when a cached plan runs, but not by an array that is one parameter. It does prune by an
+//! array of parameters, and ignores those that are NULL.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -15,15 +15,15 @@ use pgrx::pg_sys::{self, ArrayExpr, Node, NodeTag, Query, ScalarArrayOpExpr};
 
 use crate::deparse::typed;
 
-/// Of more values each costs more than what it saves.
-const MOST: usize = 32;
+/// The longest list that is spread. Beyond it each value costs more than it saves.
+const MAX_SPREAD_VALUES: usize = 32;
 
 /// The parameters that the values of a list are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spread {
-    /// Of the first value.
+    /// The parameter index of the first value.
     first: usize,
-    /// Of the second one; the others follow.
+    /// The parameter index of the second value; the others follow it.
     others: usize,
 }
 
@@ -35,14 +35,15 @@ impl Spread {
     /// # Safety
     /// `sent` is the caller's own copy, and `values` what its parameters stand for, all of them sent.
     pub unsafe fn of(sent: *mut Query, values: &mut Vec<*mut Node>, list: usize) -> Option<Spread> {
-        // SAFETY: per the contract; the cast follows the tag; guarded.
+        // SAFETY: `sent` is the caller's own copy, and `values` what its parameters stand for, all of them sent; the
+        // cast follows the tag.
         unsafe {
             let array: *mut ArrayExpr = values[list].cast();
             if (*array).xpr.type_ != NodeTag::T_ArrayExpr || (*array).multidims {
                 return None;
             }
             let elements: Vec<*mut Node> = cells((*array).elements).collect();
-            if !(2..=MOST).contains(&elements.len()) {
+            if !(2..=MAX_SPREAD_VALUES).contains(&elements.len()) {
                 return None;
             }
             let spread = Spread { first: list, others: values.len() };
@@ -68,18 +69,18 @@ impl Spread {
         if at == 0 { self.first } else { self.others + at - 1 }
     }
 
-    /// Has only the values that are of `node` sent there.
+    /// Sets the values that belong to other nodes than `node` to NULL.
     ///
     /// # Safety
     /// `nulls` has an entry for each value; `owners` are the nodes of the list's.
     pub unsafe fn leave_out(self, nulls: *mut bool, owners: &[Option<NodeId>], node: NodeId) {
         for (at, _) in owners.iter().enumerate().filter(|(_, owner)| **owner != Some(node)) {
-            // SAFETY: per the contract.
+            // SAFETY: `nulls` has an entry for each value.
             unsafe { *nulls.add(self.parameter(at)) = true };
         }
     }
 
-    /// On its way into the plan.
+    /// Encodes the indexes for the plan.
     pub fn to_numbers(spread: Option<Spread>) -> [i32; 2] {
         spread.map_or([-1, -1], |spread| [spread.first as i32, spread.others as i32])
     }

@@ -1,7 +1,7 @@
 //! Aggregates that the nodes begin and this one finishes.
 //!
-//! The planner plans them as if they were begun here; afterwards their plan nodes are told. On the
-//! way the calls are known by what they say of their place in the text.
+//! The planner treats them as ordinary aggregates, and their plan nodes are adjusted afterwards. Meanwhile the calls
+//! are marked in their `location` field.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -11,9 +11,9 @@ use pg::lists::cells;
 use pg::plans::for_each_plan_node;
 use pgrx::pg_sys::{self, AggSplit, Node, NodeTag, Plan};
 
-/// The "place in the text" of a call whose argument is a state.
+/// The `location` of a call whose argument is a state.
 pub const COMBINED: i32 = -2;
-/// That of a call whose result is a state. Its `aggsplit` does not show that: parallel plans split other calls, too.
+/// The `location` of a call whose result is a state. `aggsplit` cannot mark it: parallel plans split other calls, too.
 const BEGUN: i32 = -3;
 
 /// States of parallel workers or partitions are combined, and the result is a state again.
@@ -32,7 +32,7 @@ pub fn mark_as_begun(call: &mut pg_sys::Aggref, state: pg_sys::Oid) {
 /// # Safety
 /// `query` is valid.
 pub unsafe fn has_states(query: *mut pg_sys::Query) -> bool {
-    // SAFETY: per the contract; the walker needs no context.
+    // SAFETY: `query` is valid; the walker needs no context.
     unsafe { pg_sys::query_tree_walker(query, Some(finds_combined), null_mut(), 0) }
 }
 
@@ -58,9 +58,9 @@ unsafe extern "C-unwind" fn finds_combined(node: *mut Node, context: *mut c_void
 /// # Safety
 /// `planned` is a fresh plan.
 pub unsafe fn combine(planned: *mut pg_sys::PlannedStmt) {
-    // SAFETY: per the contract.
+    // SAFETY: `planned` is a fresh plan.
     unsafe {
-        let mut tell = |aggregate: *mut pg_sys::Agg| {
+        let mut adjust = |aggregate: *mut pg_sys::Agg| {
             let plan = &(*aggregate).plan;
             if finds_combined(plan.targetlist.cast(), null_mut())
                 || finds_combined(plan.qual.cast(), null_mut())
@@ -68,9 +68,9 @@ pub unsafe fn combine(planned: *mut pg_sys::PlannedStmt) {
                 (*aggregate).aggsplit = AggSplit::AGGSPLIT_FINAL_DESERIAL;
             }
         };
-        for_each_aggregate((*planned).planTree, &mut tell);
+        for_each_aggregate((*planned).planTree, &mut adjust);
         for plan in cells::<Plan>((*planned).subplans) {
-            for_each_aggregate(plan, &mut tell);
+            for_each_aggregate(plan, &mut adjust);
         }
     }
 }
@@ -82,11 +82,11 @@ pub unsafe fn combine(planned: *mut pg_sys::PlannedStmt) {
 /// `plan` is a fresh plan of such a query.
 pub unsafe fn stop_before_final_functions(plan: *mut Plan) -> bool {
     let mut has_any = false;
-    // SAFETY: per the contract.
+    // SAFETY: `plan` is a fresh plan of such a query.
     unsafe {
         for_each_aggregate(plan, &mut |aggregate| {
             let calls = (*aggregate).plan.targetlist.cast();
-            // Those of subqueries are finished over there.
+            // Aggregates of subqueries are not marked: each node finishes them.
             if finds_begun(calls, null_mut()) {
                 has_any = true;
                 (*aggregate).aggsplit = match (*aggregate).aggsplit {
@@ -119,7 +119,7 @@ unsafe extern "C-unwind" fn begin_calls(node: *mut Node, context: *mut c_void) -
     if node.is_null() {
         return false;
     }
-    // SAFETY: casts follow the tag; the plan is the caller's; `context` is how its node works.
+    // SAFETY: casts follow the tag; the plan is fresh; `context` points to the `aggsplit` of the plan node.
     unsafe {
         if (*node).type_ == NodeTag::T_Aggref {
             (*node.cast::<pg_sys::Aggref>()).aggsplit = *context.cast::<AggSplit::Type>();
@@ -130,12 +130,12 @@ unsafe extern "C-unwind" fn begin_calls(node: *mut Node, context: *mut c_void) -
 }
 
 /// Visits the aggregates of a plan, also those below subqueries.
-unsafe fn for_each_aggregate(plan: *mut Plan, tell: &mut dyn FnMut(*mut pg_sys::Agg)) {
+unsafe fn for_each_aggregate(plan: *mut Plan, adjust: &mut dyn FnMut(*mut pg_sys::Agg)) {
     // SAFETY: a valid plan tree; the cast follows the tag.
     unsafe {
         for_each_plan_node(plan, &mut |node| {
             if (*node).type_ == NodeTag::T_Agg {
-                tell(node.cast());
+                adjust(node.cast());
             }
         });
     }

@@ -19,10 +19,10 @@ use crate::router::partition_key::KeyColumn;
 use crate::router::picking::picking_once;
 use crate::router::shape::needs_own_copy;
 
-/// Queries in queries of which the rows are estimated.
-const DEEPEST: u32 = 2;
-/// Of those further in.
-const UNKNOWN: f64 = 1000.0;
+/// The greatest nesting depth at which queries are planned for an estimate.
+const MAX_ESTIMATE_DEPTH: u32 = 2;
+/// The row estimate of a query that is nested more deeply.
+const DEFAULT_ROWS: f64 = 1000.0;
 
 /// A table of the statement that is not the same on every node.
 pub struct Read {
@@ -30,22 +30,22 @@ pub struct Read {
     pub place: (usize, u32),
     /// The table.
     pub relid: pg_sys::Oid,
-    /// The others are tables of this node.
+    /// Whether the table is sharded; otherwise it is read on this node.
     pub is_sharded: bool,
-    /// As ANALYZE has counted them.
+    /// The number of rows, as ANALYZE has counted them.
     pub rows: f64,
 }
 
 /// The tables of a statement that are not the same on every node, and subqueries that it takes whole.
 ///
 /// # Safety
-/// The statement lives.
+/// The statement is still valid.
 pub unsafe fn tables_of(levels: &Levels) -> Result<Vec<Read>, Error> {
     let Some(map) = cluster_map::map() else { return Ok(Vec::new()) };
     let mut found = Vec::new();
     let mut copies = Vec::new();
     for (at, level) in levels.iter() {
-        // SAFETY: the statement lives.
+        // SAFETY: the statement is still valid.
         unsafe {
             for (index, entry) in (1u32..).zip(cells::<RangeTblEntry>((*level.query).rtable)) {
                 let e = &*entry;
@@ -63,7 +63,7 @@ pub unsafe fn tables_of(levels: &Levels) -> Result<Vec<Read>, Error> {
     if !copies.is_empty() {
         let sharded: Vec<_> =
             found.iter().filter(|it| it.is_sharded).map(|it| it.place.0).collect();
-        // SAFETY: the statement lives.
+        // SAFETY: the statement is still valid.
         unsafe {
             let picking = picking_once(levels, &sharded);
             copies.retain(|copy| picking.iter().any(|at| levels.reads(*at, copy.place.0)));
@@ -76,9 +76,9 @@ pub unsafe fn tables_of(levels: &Levels) -> Result<Vec<Read>, Error> {
 /// Refuses a statement whose replicated tables would not give every node the same rows.
 ///
 /// # Safety
-/// The statement lives, and reads only sharded and replicated tables.
+/// The statement is still valid, and reads only sharded and replicated tables.
 pub unsafe fn check_copies_agree(levels: &Levels) -> Result<(), Error> {
-    // SAFETY: per the contract.
+    // SAFETY: the statement is still valid, and reads only sharded and replicated tables.
     match unsafe { tables_of(levels)? }.iter().any(|it| !it.is_sharded && it.place.0 != 0) {
         true => refuse("a subquery picks rows of a replicated table by their order"),
         false => Ok(()),
@@ -88,9 +88,9 @@ pub unsafe fn check_copies_agree(levels: &Levels) -> Result<(), Error> {
 /// The columns of an entry that can be told apart by their hashes.
 ///
 /// # Safety
-/// A valid entry.
+/// `entry` is a valid range table entry.
 pub unsafe fn columns_of(entry: *mut RangeTblEntry) -> Vec<KeyColumn> {
-    // SAFETY: a valid entry; guarded.
+    // SAFETY: a valid entry.
     unsafe {
         let (_, values) = compat::columns_of(entry, false);
         let column = |value: *mut Node| {
@@ -108,11 +108,11 @@ pub unsafe fn columns_of(entry: *mut RangeTblEntry) -> Vec<KeyColumn> {
     }
 }
 
-/// As ANALYZE has estimated them, of a table with its partitions or without any.
+/// ANALYZE's estimate of a column's distinct values, from inherited statistics if there are any.
 pub fn distinct_values(relid: pg_sys::Oid, number: i16, rows: f64) -> Option<f64> {
     let cache = pg_sys::SysCacheIdentifier::STATRELATTINH as i32;
     [true, false].into_iter().find_map(|is_inherited| {
-        // SAFETY: guarded look-ups; the form is read before its release.
+        // SAFETY: guarded lookups; the form is read before its release.
         unsafe {
             let tuple = pg_sys::SearchSysCache3(
                 cache,
@@ -126,7 +126,7 @@ pub fn distinct_values(relid: pg_sys::Oid, number: i16, rows: f64) -> Option<f64
             let form = pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_statistic>();
             let distinct = f64::from((*form).stadistinct);
             pg_sys::ReleaseSysCache(tuple);
-            // Below zero: a part of all rows.
+            // A negative value is a fraction of all rows.
             Some(if distinct < 0.0 { -distinct * rows } else { distinct })
         }
     })
@@ -147,14 +147,14 @@ pub unsafe fn estimate(query: *mut Query) -> f64 {
             DEPTH.set(DEPTH.get() - 1);
         }
     }
-    // SAFETY: a copy is planned; guarded.
+    // SAFETY: `query` is valid, and only a copy is planned.
     unsafe {
         if let Some(limit) = limit_of(query) {
             return limit;
         }
         // Planning may lead back here, for each query in a query.
-        if DEPTH.get() >= DEEPEST {
-            return UNKNOWN;
+        if DEPTH.get() >= MAX_ESTIMATE_DEPTH {
+            return DEFAULT_ROWS;
         }
         DEPTH.set(DEPTH.get() + 1);
         let _within = Within;
@@ -221,7 +221,7 @@ unsafe fn limit_of(source: *mut Query) -> Option<f64> {
 
 /// The rows of a locked table, as ANALYZE has counted them.
 pub fn rows_of(relid: pg_sys::Oid) -> f64 {
-    // SAFETY: guarded; read while the relation is open.
+    // SAFETY: the relation is read while it is open.
     unsafe {
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
         let rows = (*(*relation).rd_rel).reltuples;

@@ -1,4 +1,4 @@
-//! The values that a fragment is sent with: which come from sources, and which are the same for long.
+//! The parameter values of a fragment: which come from sources, and which rarely change.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -21,18 +21,18 @@ use crate::router::routed::Key;
 /// `sent` is the caller's own copy.
 pub unsafe fn is_read_once(sent: *mut Query, key: &[Key], count: usize) -> bool {
     let [Key { parameter: Some(at), .. }] = key else { return false };
-    // SAFETY: the caller's own copy.
+    // SAFETY: `sent` is a valid query.
     *at < count && unsafe { mentions_of(sent, *at as i32 + 1) } == 1
 }
 
-/// Names values that are computed of nothing that the client sends, or read first, in a comment.
+/// An SQL comment that names the values which are read first, or computed without any parameter of the client.
 ///
 /// # Safety
-/// Valid expressions.
+/// `values` are valid expressions.
 pub unsafe fn steady(values: &[*mut Node]) -> String {
     let (mut parameters, mut hasher) = (Vec::new(), DefaultHasher::new());
     for (number, value) in (1..).zip(values) {
-        // SAFETY: valid expressions; the walker needs no context; guarded.
+        // SAFETY: valid expressions; the walker needs no context.
         unsafe {
             let is_computed =
                 pg_sys::contain_mutable_functions(*value) && !has_parameter(*value, null_mut());
@@ -48,7 +48,7 @@ pub unsafe fn steady(values: &[*mut Node]) -> String {
 /// Which values are columns of sources.
 ///
 /// # Safety
-/// Valid expressions.
+/// `values` are valid expressions.
 pub unsafe fn from_sources(values: &[*mut Node]) -> Result<Vec<(usize, usize)>, Error> {
     let mut found = Vec::new();
     for (at, value) in values.iter().enumerate() {

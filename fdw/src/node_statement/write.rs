@@ -36,14 +36,13 @@ use crate::router::shape::{check_level, check_range_table, check_shape};
 use crate::router::statement_triggers::StatementTriggers;
 use crate::router::writes::check_writes;
 
-/// Beyond so many rows it pays to have all nodes write at the same time. Below it, they do so one
-/// after the other, always in the same order: two statements that change the same rows do not wait
-/// for each other.
+/// Above this number of rows all nodes write at the same time. Below it they write one after another, always in the
+/// same order, so that two statements which change the same rows do not deadlock.
 pub const MANY_ROWS: f64 = 10_000.0;
 
 /// A statement that writes, for all nodes.
 pub struct Write {
-    /// For this one: a copy, to be planned.
+    /// A copy of the statement, to be planned for this node.
     pub query: *mut Query,
     fragment: Fragment,
 }
@@ -53,7 +52,7 @@ pub struct Write {
 /// # Safety
 /// `query` is valid, analysed and rewritten, its relations are locked; it is not changed.
 pub unsafe fn write(query: *mut Query) -> Result<Option<Write>, Error> {
-    // SAFETY: per the contract; what is changed is a copy.
+    // SAFETY: `query` is valid, analysed and rewritten, its relations are locked; what is changed is a copy.
     unsafe {
         let Some(fragment) = fragment(query, None)? else { return Ok(None) };
         let here: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
@@ -65,12 +64,12 @@ pub unsafe fn write(query: *mut Query) -> Result<Option<Write>, Error> {
 /// What the other nodes run of a statement that writes, and this one, too, if some of it was `gathered`.
 ///
 /// # Safety
-/// As [`write`].
+/// `query` is valid, analysed and rewritten, and its relations are locked.
 pub unsafe fn fragment(
     query: *mut Query,
     gathered: Option<&Gathered>,
 ) -> Result<Option<Fragment>, Error> {
-    // SAFETY: per the contract; what is changed is a copy.
+    // SAFETY: `query` is valid, analysed and rewritten, and its relations are locked; what is changed is a copy.
     unsafe {
         let levels = Levels::of(query);
         let Some(named) = Named::in_levels(&levels)? else { return Ok(None) };
@@ -191,7 +190,7 @@ impl Write {
     /// # Safety
     /// `planned` was made of the query, and is complete.
     pub unsafe fn add_nodes(self, planned: *mut PlannedStmt) {
-        // SAFETY: per the contract; nodes made here; guarded.
+        // SAFETY: `planned` was made of the query, and is complete; new nodes are allocated here.
         unsafe {
             let child = (*planned).planTree;
             let is_insert = (*planned).commandType == CmdType::CMD_INSERT;
@@ -228,14 +227,14 @@ impl Write {
             (*plan).plan_width = (*child).plan_width;
             (*plan).extParam = pg_sys::bms_copy((*child).extParam);
             (*plan).allParam = pg_sys::bms_copy((*child).allParam);
-            // Above all that the planner has numbered.
+            // Higher than any id that the planner has assigned.
             (*plan).plan_node_id = i32::MAX;
             (*planned).planTree = plan;
         }
     }
 }
 
-/// How many rows this node is thought to change.
+/// How many rows this node is estimated to change.
 unsafe fn rows_of(plan: *const Plan) -> f64 {
     // SAFETY: a finished plan; the cast follows the tag.
     unsafe {

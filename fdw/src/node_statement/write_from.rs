@@ -1,4 +1,4 @@
-//! UPDATE … FROM, DELETE … USING and MERGE … USING rows that are not kept with the target's.
+//! UPDATE … FROM, DELETE … USING and MERGE … USING rows that are not colocated with the target.
 //!
 //! Those are read first, here, once, and sent to the nodes that have rows to change.
 #![allow(unsafe_code)]
@@ -16,7 +16,7 @@ use super::tables::estimate;
 use super::write::{MANY_ROWS, fragment};
 use crate::router::column_pins::ColumnPins;
 use crate::router::decision::Named;
-use crate::router::gather::gather as merge_from_parameters;
+use crate::router::gather::separate_source;
 use crate::router::levels::Levels;
 use crate::router::merge::{SourceKey, matched};
 use crate::router::partition_key::{KeyColumn, hash_key};
@@ -28,7 +28,7 @@ use crate::router::routed::Table;
 /// # Safety
 /// `query` is valid, analysed and rewritten, its relations are locked; it is not changed.
 pub unsafe fn write_from(query: *mut Query) -> Result<Option<*mut PlannedStmt>, Error> {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `query` is valid, analysed and rewritten, its relations are locked; new nodes are allocated here.
     unsafe {
         let gathered = match (*query).commandType {
             CmdType::CMD_UPDATE | CmdType::CMD_DELETE => {
@@ -54,10 +54,10 @@ pub unsafe fn write_from(query: *mut Query) -> Result<Option<*mut PlannedStmt>, 
 
 /// Has the source of a MERGE read first; `None` if it cannot be said which partition its rows are for.
 unsafe fn source_of_merge(query: *mut Query) -> Result<Option<Gathered>, Error> {
-    // SAFETY: the caller's; what is changed is a copy; guarded.
+    // SAFETY: `query` is a valid MERGE, and only a copy is changed.
     unsafe {
         if compat::acts_without_source(query) {
-            // Nodes that rows of the source go to are not all that have some to change.
+            // Nodes that receive no rows of the source may have rows to change, too.
             return Ok(None);
         }
         if locks_rows(query) {
@@ -68,7 +68,7 @@ unsafe fn source_of_merge(query: *mut Query) -> Result<Option<Gathered>, Error> 
         let Some(named) = Named::in_levels(&levels)? else { return Ok(None) };
         let is_target = |table: &&Table| table.place == (0, target);
         let Some(table) = named.tables.iter().find(is_target).copied() else { return Ok(None) };
-        let Some(apart) = merge_from_parameters(query)? else { return Ok(None) };
+        let Some(apart) = separate_source(query)? else { return Ok(None) };
         let levels = Levels::of(apart.query);
         let pins = ColumnPins::of(&levels)?;
         let key = hash_key(table.relid)?;

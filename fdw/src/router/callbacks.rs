@@ -1,5 +1,5 @@
-//! The executor's calls, as plain-old frames: the leaf's plan runs between them
-//! unguarded, so that its errors keep all their fields.
+//! The executor's calls, as frames without destructors: the leaf's plan runs between them unguarded, so that its errors
+//! keep all their fields.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -12,27 +12,26 @@ use super::{explain, memo, statement_triggers};
 use crate::custom_scan::{Calls, Methods, exec_methods, new_state, register, scan_methods};
 use crate::{modify, nested, session};
 
-/// The executor's node with what is ours behind it.
+/// The executor's node, extended by the router's state.
 #[repr(C)]
 pub struct RouterScan {
-    /// As PostgreSQL knows it.
+    /// The part that PostgreSQL knows.
     pub scan: pg_sys::CustomScanState,
-    /// Null until it has begun.
+    /// The execution state; null until the node has begun.
     pub running: *mut Running,
-    /// The target, once triggers BEFORE the statement have been fired, until those
-    /// AFTER it have.
+    /// The target relation, between its BEFORE and AFTER statement triggers; otherwise null.
     pub target: *mut pg_sys::ResultRelInfo,
-    /// Those BEFORE have been.
+    /// Whether the BEFORE statement triggers have fired.
     pub has_fired: bool,
 }
 
-/// Of the plan.
+/// The methods of the router's plan node.
 pub static SCAN_METHODS: Methods<CustomScanMethods> = scan_methods(c"Router", create);
 
 static EXEC_METHODS: Methods<CustomExecMethods> =
     exec_methods(c"Router", Calls { begin, execute, end, rescan, explain: explain::explain });
 
-/// Makes the plan node known; once, at load.
+/// Registers the plan node; called once, at load.
 pub fn init() {
     memo::init();
     register(&SCAN_METHODS);
@@ -61,10 +60,9 @@ unsafe extern "C-unwind" fn begin(
     }
 }
 
-/// Whether rows are read by and by, while other statements run.
+/// Whether the statement belongs to a cursor, whose rows are fetched while other statements run.
 unsafe fn is_cursor(estate: *mut EState) -> bool {
-    // SAFETY: the executor's; the active portal is valid. Portals of EXECUTE have names,
-    // but nobody sees them.
+    // SAFETY: `estate` and the active portal are valid during execution. Portals of EXECUTE are named but not visible.
     unsafe {
         (*(*estate).es_plannedstmt).commandType == pg_sys::CmdType::CMD_SELECT
             && session::is_a_cursors(estate)
@@ -72,12 +70,12 @@ unsafe fn is_cursor(estate: *mut EState) -> bool {
     }
 }
 
-/// Brings a node to where rows can be asked for.
+/// Advances a node until it can return rows.
 ///
 /// # Safety
-/// `node` has begun; called from a plain-old frame.
+/// `node` has begun; called from a frame without destructors.
 pub unsafe fn prepare(node: *mut RouterScan) {
-    // SAFETY: the executor's pointers; no destructor is live in this frame.
+    // SAFETY: the executor's pointers are valid during this call; no destructor is live in this frame.
     unsafe {
         let estate = (*node).scan.ss.ps.state;
         let former = pg_sys::CurrentMemoryContext;
@@ -170,7 +168,7 @@ unsafe extern "C-unwind" fn end(node: *mut pg_sys::CustomScanState) {
     }
 }
 
-/// Only cursors go back, and those keep their rows.
+/// Raises an error: only cursors rewind, and their rows are materialized.
 unsafe extern "C-unwind" fn rescan(_node: *mut pg_sys::CustomScanState) {
     // SAFETY: no destructor is live here.
     unsafe {

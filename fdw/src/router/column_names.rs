@@ -16,7 +16,7 @@ use super::levels::Levels;
 /// Why the text of the level `at` would have another meaning than the level, if it would.
 ///
 /// # Safety
-/// The statement of `levels` still lives.
+/// The statement of `levels` is still valid.
 #[allow(unsafe_code)]
 pub unsafe fn misprinted_name(levels: &Levels, at: usize) -> Option<&'static str> {
     // SAFETY: each level's query is valid and analysed.
@@ -72,7 +72,7 @@ fn any_clash(some: &[Vec<u8>], others: &[Vec<u8>]) -> bool {
 /// SAFETY: `entry` is valid.
 #[allow(unsafe_code)]
 unsafe fn names_of(entry: *const RangeTblEntry) -> Vec<Vec<u8>> {
-    // SAFETY: every entry lists its columns as Strings; the guarded look-up gives null after the last column.
+    // SAFETY: every entry lists its columns as Strings; the guarded lookup gives null after the last column.
     unsafe {
         let stored = cells::<pg_sys::String>((*(*entry).eref).colnames).map(|it| (*it).sval);
         let present = (1..).take_while(|_| (*entry).rtekind == RTEKind::RTE_RELATION);
@@ -81,9 +81,10 @@ unsafe fn names_of(entry: *const RangeTblEntry) -> Vec<Vec<u8>> {
     }
 }
 
-/// Whether an alias of USING, which the printer does not reserve, may capture references to a table of this level or an outer one.
+/// Whether an alias of USING, which the printer does not reserve, may capture references to a table of this level or an
+/// outer one.
 ///
-/// SAFETY: the statement of `levels` still lives.
+/// SAFETY: the statement of `levels` is still valid.
 #[allow(unsafe_code)]
 unsafe fn hides_table(levels: &Levels, at: usize) -> bool {
     // SAFETY: every entry has a name, and only a join may have such an alias.
@@ -202,7 +203,7 @@ unsafe fn renames_field(query: *mut Query, has_merged: bool) -> bool {
 /// name itself. Such a column is printed without a table, so the other node would take it for the level's own.
 /// An alias of USING or a rewrite may bring the reference there.
 ///
-/// SAFETY: the statement of `levels` still lives.
+/// SAFETY: the statement of `levels` is still valid.
 #[allow(unsafe_code)]
 unsafe fn hides_merged_column(levels: &Levels, at: usize) -> bool {
     // SAFETY: valid queries; the columns of an entry are listed as Strings, and a join has no system columns.

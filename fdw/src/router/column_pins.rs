@@ -22,9 +22,9 @@ const EQUAL: i32 = pg_sys::HTEqualStrategyNumber as i32;
 /// A key column's value and the function that hashes it.
 #[derive(Clone, Copy)]
 pub struct KeyValue {
-    /// In the query's own tree.
+    /// The expression, in the query's own tree.
     pub value: *mut Node,
-    /// As for pruning.
+    /// The hash function that partition pruning would use.
     pub function: pg_sys::Oid,
 }
 
@@ -32,9 +32,9 @@ pub struct KeyValue {
 enum Met<'a> {
     /// A column that has the same value.
     Column(Column),
-    /// A condition that fixes it.
+    /// A condition that fixes the column to one value.
     Pin(&'a Pin),
-    /// A condition that leaves it a list of values.
+    /// A condition that restricts the column to a list of values.
     List(&'a Pin),
     /// A value that a subquery always returns.
     Value(*mut Node),
@@ -54,19 +54,19 @@ pub struct ColumnPins<'a> {
 
 impl ColumnPins<'_> {
     /// # Safety
-    /// The statement that `levels` is of lives as long as the result.
+    /// The statement of `levels` outlives the result.
     pub unsafe fn of(levels: &Levels) -> Result<ColumnPins<'_>, Report> {
-        // SAFETY: per the contract.
+        // SAFETY: the statement of `levels` outlives the result.
         unsafe { Ok(ColumnPins { levels, equalities: Equalities::of(levels, false)? }) }
     }
 
-    /// The same, also with full joins. Columns that one is by count as equal for its right side, whose rows stay if they
-    /// meet none: so a table equals another one if rows that meet are in one place.
+    /// Like [`ColumnPins::of`], but accepts full joins. The join columns count as equal for the right side, although
+    /// its unmatched rows remain: two tables are then equal if matching rows are in the same place.
     ///
     /// # Safety
-    /// As for [`ColumnPins::of`].
+    /// The statement of `levels` outlives the result.
     pub unsafe fn with_full_joins(levels: &Levels) -> Result<ColumnPins<'_>, Report> {
-        // SAFETY: per the contract.
+        // SAFETY: the statement of `levels` outlives the result.
         unsafe { Ok(ColumnPins { levels, equalities: Equalities::of(levels, true)? }) }
     }
 
@@ -79,7 +79,7 @@ impl ColumnPins<'_> {
     /// The value that fixes a key column of a table.
     pub fn value_of(&self, table: Place, column: &KeyColumn) -> Option<KeyValue> {
         let first = (table.0, table.1, column.attribute);
-        // SAFETY: the statement lives, by the contract of `of`.
+        // SAFETY: the statement outlives `self`, as `of` requires.
         unsafe { self.search(table, first, column, &mut Vec::new(), &Self::value(column)) }
     }
 
@@ -93,7 +93,7 @@ impl ColumnPins<'_> {
             }
             _ => None,
         };
-        // SAFETY: as above.
+        // SAFETY: the statement outlives `self`, as `of` requires.
         unsafe { self.search(table, first, column, &mut Vec::new(), &found) }
     }
 
@@ -115,7 +115,7 @@ impl ColumnPins<'_> {
         let around = std::iter::successors(Some(level), |at| {
             let level = self.levels.level(*at);
             match level.role {
-                // SAFETY: the statement lives, by the contract of `of`.
+                // SAFETY: the statement outlives `self`, as `of` requires.
                 Role::With => unsafe { self.only_reference(*at) }.map(|(reader, _)| reader),
                 _ => level.outer,
             }
@@ -124,7 +124,7 @@ impl ColumnPins<'_> {
         let around: Vec<usize> = around.collect();
         let Some((0, inner)) = around.split_last() else { return false };
         inner.iter().all(|at| {
-            // SAFETY: the statement lives, by the contract of `of`.
+            // SAFETY: the statement outlives `self`, as `of` requires.
             Clauses::of_query(unsafe { &*self.levels.level(*at).query }).are_among(&handled)
         })
     }
@@ -133,7 +133,7 @@ impl ColumnPins<'_> {
     /// join or a grouping set puts in its place.
     ///
     /// # Safety
-    /// The statement lives.
+    /// The statement is still valid.
     pub unsafe fn is_never_missing(&self, column: Column) -> bool {
         // SAFETY: the caller keeps the statement alive, and `column` names an entry of its level.
         unsafe {
@@ -151,7 +151,7 @@ impl ColumnPins<'_> {
         let first = (table.0, table.1, column.attribute);
         let wanted = (other.0.0, other.0.1, other.1);
         let found = |met: Met<'_>| matches!(met, Met::Column(met) if met == wanted).then_some(());
-        // SAFETY: as above.
+        // SAFETY: the statement outlives `self`, as `of` requires.
         unsafe { self.search(table, first, column, &mut Vec::new(), &found) }.is_some()
     }
 
@@ -159,7 +159,7 @@ impl ColumnPins<'_> {
     pub fn equal_columns(&self, table: Place, column: &KeyColumn) -> Vec<Column> {
         let first = (table.0, table.1, column.attribute);
         let all = RefCell::new(Vec::new());
-        let note = |met: Met<'_>| -> Option<()> {
+        let record = |met: Met<'_>| -> Option<()> {
             if let Met::Column(met) = met
                 && met != first
                 && !all.borrow().contains(&met)
@@ -168,17 +168,17 @@ impl ColumnPins<'_> {
             }
             None
         };
-        // SAFETY: as above.
-        unsafe { self.search(table, first, column, &mut Vec::new(), &note) };
+        // SAFETY: the statement outlives `self`, as `of` requires.
+        unsafe { self.search(table, first, column, &mut Vec::new(), &record) };
         all.into_inner()
     }
 
     /// The column that an expression of the query `level` is.
     ///
     /// # Safety
-    /// As for [`Equalities::column_of`].
+    /// `node` is an expression of that query.
     pub unsafe fn column_of(&self, level: usize, node: *mut Node) -> Option<Column> {
-        // SAFETY: per the contract.
+        // SAFETY: `node` is an expression of that query.
         unsafe { self.equalities.column_of(level, node) }
     }
 
@@ -211,7 +211,7 @@ impl ColumnPins<'_> {
         node: *mut Node,
         column: &KeyColumn,
     ) -> Option<KeyValue> {
-        // SAFETY: per the contract.
+        // SAFETY: `node` is an expression of that query.
         unsafe {
             if same_for_all_rows(node) {
                 return constant(node, column);
@@ -225,7 +225,8 @@ impl ColumnPins<'_> {
         }
     }
 
-    /// `start` is the entry for which conditions are to count, `found` what the search is for.
+    /// Follows equalities from `first` until `found` accepts one. Only conditions that apply to the entry `start`
+    /// count.
     unsafe fn search<R>(
         &self,
         start: Place,
@@ -273,7 +274,7 @@ impl ColumnPins<'_> {
                     reached.push(there);
                 }
             }
-            // SAFETY: the statement lives.
+            // SAFETY: the statement is still valid.
             unsafe {
                 if here.0 != start.0
                     && let Some(result) = self.search((here.0, here.1), here, key, seen, found)
@@ -315,7 +316,7 @@ impl ColumnPins<'_> {
             if !may_pass(here.0, here.1) {
                 return false;
             }
-            // SAFETY: the statement lives, by the contract of `of`.
+            // SAFETY: the statement outlives `self`, as `of` requires.
             match unsafe { self.as_output(here) } {
                 Some(next) => here = next,
                 None => return false,
@@ -327,18 +328,18 @@ impl ColumnPins<'_> {
     /// The column of a subquery or CTE that a column is, if it is one.
     ///
     /// # Safety
-    /// The statement lives.
+    /// The statement is still valid.
     unsafe fn column_behind(&self, column: Column) -> Option<Column> {
-        // SAFETY: per the contract.
+        // SAFETY: the statement is still valid.
         match unsafe { self.source(column) } {
             Some(Output::Column(inner)) => Some(inner),
             _ => None,
         }
     }
 
-    /// What a column of a subquery or CTE is in there.
+    /// The inner column or value behind a column of a subquery or CTE.
     unsafe fn source(&self, column: Column) -> Option<Output> {
-        // SAFETY: the statement lives; range table indexes are the analysis's own.
+        // SAFETY: the statement is still valid; range table indexes are the analysis's own.
         unsafe {
             let outer = self.levels.level(column.0).query;
             let entry = pg_sys::list_nth((*outer).rtable, column.1 as i32 - 1).cast();
@@ -362,11 +363,10 @@ impl ColumnPins<'_> {
         }
     }
 
-    /// The column of the query around that this column is passed on as, if what is
-    /// asked of that one may as well be asked of this: fewer rows in here change no
-    /// other row.
+    /// The column of the outer query that exposes `column`, if a condition on it can be applied inside: removing inner
+    /// rows must change no other row.
     unsafe fn as_output(&self, column: Column) -> Option<Column> {
-        // SAFETY: the statement lives; lists hold what analysis has put there.
+        // SAFETY: the statement is still valid; lists hold what analysis has put there.
         unsafe {
             let level = self.levels.level(column.0);
             let query = &*level.query;
@@ -391,11 +391,11 @@ impl ColumnPins<'_> {
     /// The one entry that reads a CTE.
     ///
     /// # Safety
-    /// The statement lives.
+    /// The statement is still valid.
     pub unsafe fn only_reference(&self, cte: usize) -> Option<Place> {
         let mut found = None;
         for (at, level) in self.levels.iter() {
-            // SAFETY: the statement lives.
+            // SAFETY: the statement is still valid.
             unsafe {
                 for (index, entry) in
                     (1u32..).zip(cells::<pg_sys::RangeTblEntry>((*level.query).rtable))
@@ -413,7 +413,7 @@ impl ColumnPins<'_> {
     }
 }
 
-/// What a column of VALUES with one row always is.
+/// The constant value of a column of a single-row VALUES list.
 unsafe fn only_value(query: *const pg_sys::Query, node: *mut Node) -> Option<*mut Node> {
     // SAFETY: an expression of that query; casts follow the tags.
     unsafe {
@@ -427,12 +427,12 @@ unsafe fn only_value(query: *const pg_sys::Query, node: *mut Node) -> Option<*mu
     }
 }
 
-/// A value as a key's.
+/// Pairs `value` with the function that hashes it for the key column, if there is one.
 ///
 /// # Safety
-/// A valid expression.
+/// `value` is a valid expression.
 pub unsafe fn constant(value: *mut Node, column: &KeyColumn) -> Option<KeyValue> {
-    // SAFETY: a valid expression; guarded.
+    // SAFETY: a valid expression.
     let function = unsafe {
         let its = pg_sys::getBaseType(pg_sys::exprType(value));
         column.hash_function(its).or_else(|| {
@@ -454,7 +454,7 @@ pub fn equates(
         return None;
     }
     let (mut strategy, mut left, mut right) = (0, pg_sys::InvalidOid, pg_sys::InvalidOid);
-    // SAFETY: guarded; the second call is made only if the first says yes, as it asks.
+    // SAFETY: the second call is made only if the first says yes, as it asks.
     unsafe {
         if !pg_sys::op_in_opfamily(operator, column.family) {
             return None;

@@ -15,13 +15,12 @@ use pgrx::pg_sys::{
 
 use super::column_ref::ColumnRef;
 
-/// Where each column of `parent` stands in `leaf`; `None` if where it stood.
+/// Maps the column numbers of `parent` to those of `leaf`; `None` if they are the same.
 ///
 /// # Safety
-/// Both are locked; called within a query.
+/// Both relations are locked, and a query is running.
 pub unsafe fn renumbering(parent: pg_sys::Oid, leaf: pg_sys::Oid) -> Option<*mut AttrMap> {
-    // SAFETY: guarded; the descriptors are read while the relations are open, and
-    // the map is a copy.
+    // SAFETY: the descriptors are read while the relations are open, and the map is a copy.
     unsafe {
         let parent = pg_sys::table_open(parent, pg_sys::NoLock as i32);
         let leaf = pg_sys::table_open(leaf, pg_sys::AccessShareLock as i32);
@@ -38,7 +37,7 @@ pub unsafe fn renumbering(parent: pg_sys::Oid, leaf: pg_sys::Oid) -> Option<*mut
 /// # Safety
 /// `query` is a copy; its entry `index` already names `leaf`.
 pub unsafe fn renumber(query: *mut Query, index: i32, leaf: pg_sys::Oid, map: *const AttrMap) {
-    // SAFETY: per the contract; guarded. The mapped query replaces the old one's parts.
+    // SAFETY: `query` is a copy; its entry `index` already names `leaf`. The mapped query replaces the old one's parts.
     unsafe {
         let mut whole_row = false;
         let no_type = pg_sys::InvalidOid;
@@ -47,7 +46,7 @@ pub unsafe fn renumber(query: *mut Query, index: i32, leaf: pg_sys::Oid, map: *c
         *query = std::ptr::read(mapped.cast::<Query>());
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, index - 1).cast();
         if let Some(alias) = (*entry).alias.as_mut() {
-            // In the parent's order; the leaf's own names will do.
+            // The aliases are in the parent's order, so use the leaf's own names.
             alias.colnames = null_mut();
         }
         if let Some(permissions) = compat::permissions(query, entry).as_mut() {
@@ -116,7 +115,7 @@ unsafe fn renumber_in_joins(query: *mut Query, item: *mut Node, index: i32, map:
 /// # Safety
 /// `query` is valid.
 pub unsafe fn takes_whole_rows(query: *mut Query) -> bool {
-    // SAFETY: per the contract; the walker needs no context.
+    // SAFETY: `query` is valid; the walker needs no context.
     unsafe { visit(query.cast(), null_mut()) }
 }
 
@@ -130,7 +129,7 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
         match (*node).type_ {
             NodeTag::T_Var => ColumnRef::of(node).is_some_and(ColumnRef::is_whole_row),
             NodeTag::T_Query => pg_sys::query_tree_walker(node.cast(), Some(visit), context, 0),
-            // All that could be asked for of EXCLUDED, its row too, is listed beside.
+            // Skip the target list of EXCLUDED, which always includes the whole row.
             NodeTag::T_OnConflictExpr => {
                 let conflict = &*node.cast::<pg_sys::OnConflictExpr>();
                 visit(conflict.arbiterElems.cast(), context)
@@ -154,7 +153,7 @@ unsafe fn number(map: *const AttrMap, column: i32) -> i32 {
 
 /// Assignments in the order of the leaf's columns, as the planner wants them.
 unsafe fn targets(list: *mut List, map: *const AttrMap) -> *mut List {
-    // SAFETY: a list of target entries of the copy; guarded.
+    // SAFETY: a list of target entries of the copy.
     unsafe {
         let mut all: Vec<*mut TargetEntry> = cells(list).collect();
         for entry in all.iter().filter(|entry| !(***entry).resjunk) {
@@ -167,7 +166,7 @@ unsafe fn targets(list: *mut List, map: *const AttrMap) -> *mut List {
 
 unsafe fn numbers(columns: *mut pg_sys::Bitmapset, map: *const AttrMap) -> *mut pg_sys::Bitmapset {
     let offset = pg_sys::FirstLowInvalidHeapAttributeNumber;
-    // SAFETY: a valid set; guarded.
+    // SAFETY: a valid set.
     unsafe {
         let (mut mapped, mut member) = (null_mut(), -1);
         loop {

@@ -1,12 +1,12 @@
 //! Whether the router takes a statement, and if not, why.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::ffi::c_char;
 
 use cluster::TableId;
 use pg::lists::cells;
 use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, CmdType, NodeTag, RTEKind};
 
 use super::column_pins::{ColumnPins, same_for_all_rows};
@@ -26,12 +26,12 @@ use crate::cluster_map;
 
 /// What to do with a statement.
 pub enum Decision {
-    /// It names no sharded table.
+    /// The statement names no sharded table.
     NotOurs,
-    /// It does, and is planned otherwise. The flag: some table of it is fixed to a
-    /// value of its distribution column, so that whoever wrote it may wonder.
+    /// The statement is left to another planner. The flag is set if one of its tables is fixed to a value of its
+    /// distribution column, so that the user may expect it to be routed.
     Refused(Report, bool),
-    /// It is the router's.
+    /// The router plans the statement.
     Taken(Routed),
 }
 
@@ -44,15 +44,15 @@ pub struct Named {
 }
 
 impl Named {
-    /// `None` if there is no sharded table.
+    /// Collects the sharded tables of all levels; `None` if there are none.
     ///
     /// # Safety
-    /// The statement lives; its relations are locked.
+    /// The statement is still valid; its relations are locked.
     pub unsafe fn in_levels(levels: &Levels) -> Result<Option<Named>, Error> {
         let Some(map) = cluster_map::map() else { return Ok(None) };
         let (mut tables, mut groups) = (Vec::new(), Vec::new());
         for (at, level) in levels.iter() {
-            // SAFETY: per the contract.
+            // SAFETY: the statement is still valid; its relations are locked.
             unsafe {
                 for (index, entry) in
                     (1..).zip(cells::<pg_sys::RangeTblEntry>((*level.query).rtable))
@@ -72,17 +72,17 @@ impl Named {
     }
 }
 
-/// An answer of one of the checks: the router leaves the statement alone.
+/// Returns the refusal with which a check leaves the statement to another planner.
 pub fn refuse<T>(message: &'static str) -> Result<T, Error> {
     Err(Report::not_supported(message).into())
 }
 
-/// Looks at an analysed and rewritten statement.
+/// Decides whether an analysed and rewritten statement can be routed.
 ///
 /// # Safety
 /// `query` is valid, its relations are locked; nothing of it is changed.
 pub unsafe fn decide(query: *mut pg_sys::Query) -> Result<Decision, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is valid, its relations are locked.
     unsafe {
         let levels = Levels::of(query);
         // Most statements of most databases end here.
@@ -96,7 +96,7 @@ pub unsafe fn decide(query: *mut pg_sys::Query) -> Result<Decision, Error> {
         let tables = named.tables;
         let taken = match named.group {
             None => refuse("its tables are in different colocation groups"),
-            Some(_) => take(query, levels, &tables),
+            Some(_) => route(query, levels, &tables),
         };
         match taken {
             Ok(routed) => Ok(Decision::Taken(routed)),
@@ -119,7 +119,7 @@ unsafe fn is_partitioned(entry: *const pg_sys::RangeTblEntry) -> bool {
     }
 }
 
-/// Whether it could be taken for a point statement.
+/// Whether a user could take the statement for a point statement.
 unsafe fn some_table_is_fixed(query: *mut pg_sys::Query, tables: &[Table]) -> bool {
     // SAFETY: the caller's valid query.
     unsafe {
@@ -136,12 +136,12 @@ unsafe fn some_table_is_fixed(query: *mut pg_sys::Query, tables: &[Table]) -> bo
     }
 }
 
-unsafe fn take(
+unsafe fn route(
     query: *mut pg_sys::Query,
     levels: Levels,
     tables: &[Table],
 ) -> Result<Routed, Error> {
-    // SAFETY: a valid query; guarded calls.
+    // SAFETY: a valid query.
     unsafe {
         check_shape(query)?;
         for (at, level) in levels.iter() {
@@ -189,7 +189,7 @@ unsafe fn take(
         let partition = merge.as_ref().and_then(|merge| merge.partition);
         partition.into_iter().for_each(|partition| hoist.want(partition));
         keys.iter().for_each(|key| hoist.want(key.value.unwrap_or_default()));
-        // One text for all values, wherever they are mentioned.
+        // Making every mention a parameter keeps the SQL text the same for all values.
         for table in tables {
             let columns = hash_key(table.relid)?;
             let values = columns.iter().flat_map(|c| pins.values_on(table.place, c.attribute));
@@ -239,12 +239,12 @@ unsafe fn take(
     }
 }
 
-/// A constant of whatever type, or domain, goes as a parameter of its column's.
+/// Has each assigned constant, of any type or domain, sent as a parameter of its column's type.
 ///
 /// # Safety
-/// A list of assignments.
+/// `targets` is a valid list of assignments.
 pub unsafe fn want_constants(targets: *mut pg_sys::List, hoist: &mut Hoist) {
-    // SAFETY: a list of assignments.
+    // SAFETY: `targets` holds TargetEntry nodes, each with an expression.
     unsafe {
         for entry in cells::<pg_sys::TargetEntry>(targets) {
             let expression: *mut pg_sys::Node = (*entry).expr.cast();

@@ -17,7 +17,7 @@ use super::merge::{actions, add_columns_of, add_output, select_from_source};
 use super::rows::put_subquery;
 use crate::types::is_builtin;
 
-/// Functions that change nothing that a row could tell, but how many values were drawn.
+/// Volatile functions whose only visible side effect is the number of values drawn.
 const DRAW: &[&CStr] = &[
     c"nextval",
     c"random",
@@ -29,7 +29,7 @@ const DRAW: &[&CStr] = &[
     c"timeofday",
 ];
 
-/// Calls that the source is to answer, and where their columns begin.
+/// The calls that move into the source, and where their columns begin.
 struct Drawn {
     source: i32,
     columns: i16,
@@ -41,7 +41,7 @@ struct Drawn {
 /// # Safety
 /// `query` is the caller's own copy, `source` the index of its source.
 pub unsafe fn draw_with_source(query: *mut Query, source: u32) {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `query` is the caller's own copy, `source` the index of its source; new nodes are allocated here.
     unsafe {
         let (select, inner) = select_from_source(query, source);
         let columns = add_columns_of(select, inner);
@@ -49,17 +49,18 @@ pub unsafe fn draw_with_source(query: *mut Query, source: u32) {
         for action in actions(query).filter(|a| (**a).commandType == CmdType::CMD_INSERT) {
             let before = drawn.calls.len();
             for output in cells::<pg_sys::TargetEntry>((*action).targetList) {
-                (*output).expr = take((*output).expr.cast(), (&raw mut drawn).cast()).cast();
+                (*output).expr =
+                    replace_drawing_calls((*output).expr.cast(), (&raw mut drawn).cast()).cast();
             }
             if drawn.calls.len() > before {
-                // One may be that of an identity column, which PostgreSQL has checked already.
+                // A call may fill an identity column, which PostgreSQL has already checked.
                 (*action).override_ = pg_sys::OverridingKind::OVERRIDING_SYSTEM_VALUE;
             }
         }
         if drawn.calls.is_empty() {
             return;
         }
-        // Those of policies.
+        // Policies may contain sub-selects.
         (*select).hasSubLinks = (*query).hasSubLinks;
         (*select).hasRowSecurity = (*query).hasRowSecurity;
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, source as i32 - 1).cast();
@@ -75,17 +76,20 @@ pub unsafe fn draw_with_source(query: *mut Query, source: u32) {
 
 /// Puts columns of the source in place of calls that draw values: a mutator.
 #[pgrx::pg_guard]
-unsafe extern "C-unwind" fn take(node: *mut Node, context: *mut c_void) -> *mut Node {
+unsafe extern "C-unwind" fn replace_drawing_calls(
+    node: *mut Node,
+    context: *mut c_void,
+) -> *mut Node {
     if node.is_null() {
         return node;
     }
-    // SAFETY: casts follow the tags; `context` is the Drawn of the caller; guarded.
+    // SAFETY: casts follow the tags; `context` is the Drawn of the caller.
     unsafe {
         if (*node).type_ == NodeTag::T_Query {
             return node;
         }
         if (*node).type_ != NodeTag::T_FuncExpr || !draws(node.cast()) {
-            return compat::mutate_expression(node, take, context);
+            return compat::mutate_expression(node, replace_drawing_calls, context);
         }
         let drawn = &mut *context.cast::<Drawn>();
         drawn.calls.push(node);
@@ -95,9 +99,9 @@ unsafe extern "C-unwind" fn take(node: *mut Node, context: *mut c_void) -> *mut 
     }
 }
 
-/// Whether a call draws a value, with nothing of a row.
+/// Whether a call draws a value and depends on no row.
 unsafe fn draws(call: *mut FuncExpr) -> bool {
-    // SAFETY: a valid call; guarded look-ups; the name is copied.
+    // SAFETY: a valid call; the name is copied.
     unsafe {
         let function = (*call).funcid;
         let is_ours = || {

@@ -28,38 +28,38 @@ pub type Reach = Option<Rc<[u32]>>;
 /// `column = value`, the value being the same for all rows.
 #[derive(Clone)]
 pub struct Pin {
-    /// Where the condition stands.
+    /// The query level of the condition.
     pub level: usize,
-    /// Which column.
+    /// The column that is compared.
     pub column: Column,
-    /// In the query's own tree.
+    /// The value, in the query's own tree.
     pub value: *mut Node,
-    /// What compares them.
+    /// The comparison operator.
     pub operator: pg_sys::Oid,
-    /// With which collation.
+    /// The collation of the comparison.
     pub collation: pg_sys::Oid,
-    /// For which tables it counts.
+    /// The tables to which the condition applies.
     pub reach: Reach,
 }
 
 /// `column = column`.
 pub struct Link {
-    /// Where the condition stands.
+    /// The query level of the condition.
     pub level: usize,
-    /// Which columns.
+    /// The columns that are compared.
     pub columns: (Column, Column),
-    /// What compares them.
+    /// The comparison operator.
     pub operator: pg_sys::Oid,
-    /// With which collation.
+    /// The collation of the comparison.
     pub collation: pg_sys::Oid,
-    /// For which tables it counts.
+    /// The tables to which the condition applies.
     pub reach: Reach,
 }
 
 /// The equalities of a statement.
 pub struct Equalities<'a> {
     levels: &'a Levels,
-    /// The query that is being looked at.
+    /// The query level that is being examined.
     level: usize,
     takes_full_joins: bool,
     /// Whether some of the links are those of a full join, whose rows stay if they meet none.
@@ -73,10 +73,10 @@ pub struct Equalities<'a> {
 }
 
 impl Equalities<'_> {
-    /// Looks at all queries of a statement.
+    /// Collects the equalities of all queries of a statement.
     ///
     /// # Safety
-    /// The statement that `levels` is of lives as long as the result.
+    /// The statement of `levels` outlives the result.
     pub unsafe fn of(levels: &Levels, takes_full_joins: bool) -> Result<Equalities<'_>, Report> {
         let mut found = Equalities {
             levels,
@@ -89,29 +89,29 @@ impl Equalities<'_> {
         };
         for (at, level) in levels.iter() {
             found.level = at;
-            // SAFETY: per the contract.
+            // SAFETY: the statement of `levels` outlives the result.
             unsafe {
                 let query = level.query;
                 if (*query).commandType != pg_sys::CmdType::CMD_MERGE {
-                    found.look_at_join((*query).jointree.cast(), &None)?;
+                    found.collect_from_join((*query).jointree.cast(), &None)?;
                     continue;
                 }
                 // Rows of the source that do not meet the condition may be inserted.
                 let inserts = compat::inserts_unmatched(query);
                 let reach: Reach = inserts.then(|| Rc::from([(*query).resultRelation as u32]));
                 for item in cells::<Node>((*(*query).jointree).fromlist) {
-                    found.look_at_join(item, &None)?;
+                    found.collect_from_join(item, &None)?;
                 }
-                // Nor need rows of the target meet it.
+                // With NOT MATCHED BY SOURCE, rows of the target need not meet the condition either.
                 if !compat::acts_without_source(query) {
-                    found.look_at_condition(compat::merge_condition(query), &reach);
+                    found.collect_from_condition(compat::merge_condition(query), &reach);
                 }
             }
         }
         Ok(found)
     }
 
-    unsafe fn look_at_join(&mut self, node: *mut Node, reach: &Reach) -> Result<(), Report> {
+    unsafe fn collect_from_join(&mut self, node: *mut Node, reach: &Reach) -> Result<(), Report> {
         // SAFETY: a join tree of an analysed query; casts follow the tags.
         unsafe {
             if node.is_null() {
@@ -122,9 +122,9 @@ impl Equalities<'_> {
                 NodeTag::T_FromExpr => {
                     let from: *mut pg_sys::FromExpr = node.cast();
                     for item in cells::<Node>((*from).fromlist) {
-                        self.look_at_join(item, reach)?;
+                        self.collect_from_join(item, reach)?;
                     }
-                    self.look_at_condition((*from).quals, reach);
+                    self.collect_from_condition((*from).quals, reach);
                     Ok(())
                 }
                 NodeTag::T_JoinExpr => {
@@ -132,31 +132,31 @@ impl Equalities<'_> {
                     let (left, right) = ((*join).larg, (*join).rarg);
                     match (*join).jointype {
                         pg_sys::JoinType::JOIN_INNER => {
-                            self.look_at_join(left, reach)?;
-                            self.look_at_join(right, reach)?;
-                            self.look_at_condition((*join).quals, reach);
+                            self.collect_from_join(left, reach)?;
+                            self.collect_from_join(right, reach)?;
+                            self.collect_from_condition((*join).quals, reach);
                         }
                         pg_sys::JoinType::JOIN_LEFT | pg_sys::JoinType::JOIN_RIGHT => {
                             let is_left = (*join).jointype == pg_sys::JoinType::JOIN_LEFT;
                             let (kept, nullable) =
                                 if is_left { (left, right) } else { (right, left) };
                             let inside: Reach = Some(entries_of(nullable).into());
-                            self.look_at_join(kept, reach)?;
-                            self.look_at_join(nullable, &inside)?;
-                            self.look_at_condition((*join).quals, &inside);
+                            self.collect_from_join(kept, reach)?;
+                            self.collect_from_join(nullable, &inside)?;
+                            self.collect_from_condition((*join).quals, &inside);
                         }
                         pg_sys::JoinType::JOIN_FULL if self.takes_full_joins => {
                             self.has_full_join = true;
                             let [on_left, on_right]: [Reach; 2] =
                                 [left, right].map(|side| Some(entries_of(side).into()));
-                            self.look_at_join(left, &on_left)?;
-                            self.look_at_join(right, &on_right)?;
+                            self.collect_from_join(left, &on_left)?;
+                            self.collect_from_join(right, &on_right)?;
                             let known = (self.pins.len(), self.lists.len(), self.links.len());
-                            self.look_at_condition((*join).quals, &on_right);
-                            // No value: rows with others stay.
+                            self.collect_from_condition((*join).quals, &on_right);
+                            // The condition fixes no value, because rows with other values remain.
                             self.pins.truncate(known.0);
                             self.lists.truncate(known.1);
-                            // Nor a value of a row around it, to which the left side may be tied.
+                            // Nor does it fix a value of an outer row, to which the left side may be tied.
                             if self.may_see_outer_rows() {
                                 self.links.truncate(known.2);
                             }
@@ -177,7 +177,7 @@ impl Equalities<'_> {
         let mut around = std::iter::successors(Some(self.level), |at| levels.level(*at).outer);
         around.any(|at| {
             let level = levels.level(at);
-            // SAFETY: the statement lives, and its range tables hold RangeTblEntry nodes.
+            // SAFETY: the statement is still valid, and its range tables hold RangeTblEntry nodes.
             let has_lateral = unsafe {
                 cells::<pg_sys::RangeTblEntry>((*level.query).rtable)
                     .any(|entry| (*entry).lateral && !(*entry).subquery.is_null())
@@ -207,7 +207,7 @@ impl Equalities<'_> {
         }
     }
 
-    unsafe fn look_at_condition(&mut self, node: *mut Node, reach: &Reach) {
+    unsafe fn collect_from_condition(&mut self, node: *mut Node, reach: &Reach) {
         // SAFETY: a condition of an analysed query; casts follow the tags.
         unsafe {
             if node.is_null() {
@@ -215,25 +215,26 @@ impl Equalities<'_> {
             }
             match (*node).type_ {
                 NodeTag::T_List => {
-                    cells::<Node>(node.cast()).for_each(|part| self.look_at_condition(part, reach));
+                    cells::<Node>(node.cast())
+                        .for_each(|part| self.collect_from_condition(part, reach));
                 }
                 NodeTag::T_BoolExpr => {
                     let all: *mut pg_sys::BoolExpr = node.cast();
                     if (*all).boolop == pg_sys::BoolExprType::AND_EXPR {
                         cells::<Node>((*all).args)
-                            .for_each(|part| self.look_at_condition(part, reach));
+                            .for_each(|part| self.collect_from_condition(part, reach));
                     }
                 }
-                NodeTag::T_OpExpr => self.look_at_comparison(node.cast(), reach),
-                NodeTag::T_ScalarArrayOpExpr => self.look_at_list(node.cast(), reach),
-                NodeTag::T_SubLink => self.look_at_sub_select(node.cast()),
+                NodeTag::T_OpExpr => self.collect_from_comparison(node.cast(), reach),
+                NodeTag::T_ScalarArrayOpExpr => self.collect_from_list(node.cast(), reach),
+                NodeTag::T_SubLink => self.collect_from_sub_select(node.cast()),
                 _ => {}
             }
         }
     }
 
     /// `(column, …) IN (SELECT …)`: of the sub-select only rows with the columns' values matter.
-    unsafe fn look_at_sub_select(&mut self, link: *mut pg_sys::SubLink) {
+    unsafe fn collect_from_sub_select(&mut self, link: *mut pg_sys::SubLink) {
         // SAFETY: a valid sub-select; casts follow the tags.
         unsafe {
             if (*link).subLinkType != pg_sys::SubLinkType::ANY_SUBLINK {
@@ -245,14 +246,14 @@ impl Equalities<'_> {
             };
             for test in cells::<Node>(pg_sys::make_ands_implicit((*link).testexpr.cast())) {
                 if (*test).type_ == NodeTag::T_OpExpr {
-                    self.look_at_output(test.cast(), inner);
+                    self.collect_from_output(test.cast(), inner);
                 }
             }
         }
     }
 
-    /// One comparison of such a condition, with a column that the query `inner` returns.
-    unsafe fn look_at_output(&mut self, test: *mut pg_sys::OpExpr, inner: usize) {
+    /// Records one comparison of an `IN (SELECT …)` with a column that the query `inner` returns.
+    unsafe fn collect_from_output(&mut self, test: *mut pg_sys::OpExpr, inner: usize) {
         // SAFETY: a valid comparison of the caller's sub-select; casts follow the tags.
         unsafe {
             let query = self.levels.level(inner).query;
@@ -278,7 +279,7 @@ impl Equalities<'_> {
         }
     }
 
-    unsafe fn look_at_list(&mut self, any: *mut pg_sys::ScalarArrayOpExpr, reach: &Reach) {
+    unsafe fn collect_from_list(&mut self, any: *mut pg_sys::ScalarArrayOpExpr, reach: &Reach) {
         let (reach, level) = (reach.clone(), self.level);
         // SAFETY: a valid expression of two arguments.
         unsafe {
@@ -294,7 +295,7 @@ impl Equalities<'_> {
         }
     }
 
-    unsafe fn look_at_comparison(&mut self, comparison: *mut pg_sys::OpExpr, reach: &Reach) {
+    unsafe fn collect_from_comparison(&mut self, comparison: *mut pg_sys::OpExpr, reach: &Reach) {
         let (reach, level) = (reach.clone(), self.level);
         // SAFETY: a valid OpExpr.
         unsafe {
@@ -366,7 +367,7 @@ impl Equalities<'_> {
     /// column's own query did.
     unsafe fn is_new_value(&self, reader: usize, (level, entry, number): Column) -> bool {
         let query = self.levels.level(level).query;
-        // SAFETY: the statement lives, and its target is locked.
+        // SAFETY: the statement is still valid, and its target is locked.
         unsafe {
             entry == (*query).resultRelation as u32
                 && self.levels.sees_new_rows(reader, level)
@@ -382,10 +383,10 @@ impl Equalities<'_> {
     }
 }
 
-/// What an expression is when nothing but its type's name is changed.
+/// Strips binary-compatible casts from an expression.
 ///
 /// # Safety
-/// Null or a valid expression.
+/// `node` is null or a valid expression.
 pub unsafe fn under_relabelling(node: *mut Node) -> *mut Node {
     let mut node = node;
     // SAFETY: null or a valid expression; casts follow the tags.
@@ -408,7 +409,7 @@ pub unsafe fn makes_rows_apart(query: &pg_sys::Query, output: *const pg_sys::Tar
     let is_cast = unsafe { (*(*output).expr).type_ } == NodeTag::T_RelabelType;
     let is_group_key = reference != 0
         && !is_cast
-        // SAFETY: the query's own list.
+        // SAFETY: a query's `groupClause` holds SortGroupClause nodes.
         && unsafe {
             cells::<pg_sys::SortGroupClause>(query.groupClause)
                 .any(|clause| (*clause).tleSortGroupRef == reference)
@@ -446,6 +447,6 @@ unsafe fn entries_of(node: *mut Node) -> Vec<u32> {
 /// # Safety
 /// `node` is a valid expression of an analysed query.
 pub unsafe fn same_for_all_rows(node: *mut Node) -> bool {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `node` is a valid expression of an analysed query.
     unsafe { !nodes::depends_on_rows(node) && !pg_sys::contain_volatile_functions(node) }
 }

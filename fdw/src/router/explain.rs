@@ -1,5 +1,5 @@
-//! What EXPLAIN shows of a routed statement: its node, and what runs there; of one
-//! that is run for each partition, of their first.
+//! EXPLAIN of a routed statement: its node and what runs there. A statement that runs for each partition shows the
+//! first.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -14,7 +14,7 @@ use crate::cluster_map;
 use crate::explain::{integer, node as show_node, text};
 use crate::placement::Placement;
 
-/// A plain-old frame.
+/// The EXPLAIN callback; a frame without destructors.
 pub unsafe extern "C-unwind" fn explain(
     node: *mut pg_sys::CustomScanState,
     _ancestors: *mut pg_sys::List,
@@ -69,7 +69,7 @@ pub unsafe extern "C-unwind" fn explain(
 /// Whether the parameters may be evaluated: a statement that was run has done so; one
 /// that is only shown must not draw from a sequence.
 unsafe fn may_be_prepared(node: *mut RouterScan, es: *mut pg_sys::ExplainState) -> bool {
-    // SAFETY: EXPLAIN's pointers; guarded.
+    // SAFETY: EXPLAIN keeps `node` and `es` valid during this call.
     unsafe {
         let plan: *mut pg_sys::CustomScan = (*node).scan.ss.ps.plan.cast();
         Running::of(node).is_ready()

@@ -19,15 +19,15 @@ use crate::placement::Placement;
 use crate::shippable::{is_shippable_query, loses_collation, mixes_forms};
 use crate::types::is_builtin;
 
-/// All nodes are alike for what may be sent.
-const SOME_NODE: Placement = Placement::Node(cluster::NodeId(0));
+/// An arbitrary node: shippability is the same for all.
+pub const SOME_NODE: Placement = Placement::Node(cluster::NodeId(0));
 
 /// Everything that is left to be computed at the leaf must mean the same there.
 ///
 /// # Safety
 /// The level's query is valid and rewritten.
 pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
-    // SAFETY: a valid query, rewritten; guarded.
+    // SAFETY: a valid query, rewritten.
     unsafe {
         let q = &*level.query;
         if q.querySource == FROM_PARAMETERS {
@@ -176,7 +176,7 @@ unsafe fn is_known_clause(clause: *const pg_sys::SortGroupClause) -> bool {
     unsafe { known((*clause).sortop) && known((*clause).eqop) }
 }
 
-/// How a UNION and its kin tell rows apart.
+/// The clauses by which UNION, INTERSECT and EXCEPT compare rows.
 unsafe fn set_clauses(node: *mut Node) -> Vec<*mut pg_sys::SortGroupClause> {
     // SAFETY: null or a tree of set operations and their inputs.
     unsafe {
@@ -203,9 +203,9 @@ unsafe fn is_plain_column(entry: *const pg_sys::TargetEntry) -> bool {
 /// The conditions of a query on its rows, one for each place where they stand.
 ///
 /// # Safety
-/// A valid query.
+/// `query` is valid.
 pub unsafe fn conditions(query: *const pg_sys::Query) -> Vec<*mut Node> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is valid.
     unsafe {
         let mut all = conditions_of_join((*query).jointree.cast());
         if (*query).commandType == CmdType::CMD_MERGE {

@@ -26,32 +26,32 @@ use super::rows::{node, select_from};
 use crate::shippable::has_cast_function;
 use crate::types::{find_within, is_builtin};
 
-/// Parameters of a client have smaller numbers: 65535 is the protocol's last.
+/// The number of the first array parameter. A client's parameters end at 65535, the protocol's limit.
 pub const FIRST: i32 = 1 << 20;
 
-/// Marks the query over them, which is sent whatever it contains. Otherwise unused.
+/// Marks the query over the array parameters, which is sent whatever it contains. The value is otherwise unused.
 pub const FROM_PARAMETERS: pg_sys::QuerySource::Type = pg_sys::QuerySource::QSRC_PARSER;
 
 /// `array_agg(anynonarray)` and `unnest(anyarray)`, the same in every database.
 pub const ARRAY_AGG: u32 = pg_sys::F_ARRAY_AGG_ANYNONARRAY;
-/// An ordinary aggregate.
+/// The `aggkind` of an ordinary aggregate.
 pub const AGGKIND_NORMAL: c_char = b'n' as c_char;
 const UNNEST: u32 = pg_sys::F_UNNEST_ANYARRAY;
 
-/// A MERGE whose source was put apart.
+/// A MERGE that has been separated from its source.
 pub struct Gathered {
     /// The MERGE, from parameters with the numbers [`FIRST`] and up.
     pub query: *mut Query,
-    /// What gives their values, a column each.
+    /// The query that computes the parameters, one in each column.
     pub source: *mut Query,
 }
 
-/// The statement with its source apart; `None` if that is no help.
+/// Separates a MERGE from its source; `None` if that does not help.
 ///
 /// # Safety
 /// `query` is valid and analysed; nothing of it is changed.
-pub unsafe fn gather(query: *const Query) -> Result<Option<Gathered>, Error> {
-    // SAFETY: per the contract; what is changed is a copy, with nodes made here; guarded.
+pub unsafe fn separate_source(query: *const Query) -> Result<Option<Gathered>, Error> {
+    // SAFETY: `query` is valid and analysed; what is changed is a copy, with nodes made here.
     unsafe {
         if (*query).commandType != CmdType::CMD_MERGE || (*query).hasModifyingCTE {
             return Ok(None);
@@ -63,7 +63,7 @@ pub unsafe fn gather(query: *const Query) -> Result<Option<Gathered>, Error> {
         let Some(source) = put_apart(query, index, &read, null_mut(), FIRST) else {
             return Ok(None);
         };
-        // Those of the source went with it. What else may read them is not sent.
+        // The WITH queries have moved to the source. A statement that still reads one is not sent.
         (*query).cteList = null_mut();
         let reads_ctes = Levels::of(query).iter().any(|(at, level)| {
             cells::<RangeTblEntry>((*level.query).rtable).any(|entry| {
@@ -88,7 +88,8 @@ pub unsafe fn put_apart(
     conditions: *mut List,
     first: i32,
 ) -> Option<*mut Query> {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `query` is the caller's own copy; the conditions read nothing but the entry; new nodes are allocated
+    // here.
     unsafe {
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, index as i32 - 1).cast();
         let (names, values) = compat::columns_of(entry, true);
@@ -100,7 +101,7 @@ pub unsafe fn put_apart(
         if columns.is_empty() {
             return None;
         }
-        // One of them says how many rows there are.
+        // At least one array is needed to give the number of rows.
         if !columns.iter().any(|column| column.is_read)
             && let Some(first) = columns.first_mut()
         {
@@ -142,7 +143,7 @@ unsafe fn depth(query: *mut Query, at: usize) -> usize {
 /// The columns of the source that the statement reads; `None` if it takes a row as a
 /// whole, or a system column.
 unsafe fn columns_read(query: *const Query, source: u32) -> Option<Vec<i32>> {
-    // SAFETY: a valid query; guarded.
+    // SAFETY: a valid query.
     unsafe {
         let mut places = vec![compat::merge_condition(query), (*query).returningList.cast()];
         for action in actions(query) {
@@ -156,23 +157,23 @@ unsafe fn columns_read(query: *const Query, source: u32) -> Option<Vec<i32>> {
 
 /// A column of the source.
 struct Column {
-    /// In its own query.
+    /// The expression, in the source's own query.
     value: *mut Node,
     kind: pg_sys::Oid,
     collation: pg_sys::Oid,
-    /// What travels.
+    /// The type in which the value is sent.
     sent: pg_sys::Oid,
-    /// What prints the value, if a cast to text could round it.
+    /// The function that prints the value, if a cast to text could round it.
     printer: Option<pg_sys::Oid>,
     array: pg_sys::Oid,
-    /// Otherwise there is no array of its values.
+    /// Whether the statement reads the column. If not, no array is built.
     is_read: bool,
 }
 
 impl Column {
-    /// SAFETY: a valid expression.
+    /// SAFETY: `value` is a valid expression.
     unsafe fn of(value: *mut Node) -> Option<Column> {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: `value` is a valid expression.
         unsafe {
             let kind = pg_sys::getBaseType(pg_sys::exprType(value));
             let collation = pg_sys::exprCollation(value);
@@ -213,9 +214,9 @@ impl Column {
         }
     }
 
-    /// In place of one that the statement does not read.
+    /// A placeholder for a column that the statement does not read.
     fn unread() -> Column {
-        // SAFETY: guarded; makes a node.
+        // SAFETY: the call takes no pointer, and only allocates a node.
         let value = unsafe {
             pg_sys::makeNullConst(pg_sys::INT4OID, -1, pg_sys::InvalidOid).cast::<Node>()
         };
@@ -224,13 +225,13 @@ impl Column {
         Column { value, kind, collation, sent: kind, printer: None, array, is_read: false }
     }
 
-    /// The value as it travels.
+    /// The expression for the value in the type that is sent.
     ///
     /// SAFETY: `value` is still valid.
     unsafe fn sent_value(&self) -> *mut Node {
         let (text, form) =
             (pg_sys::DEFAULT_COLLATION_OID, pg_sys::CoercionForm::COERCE_EXPLICIT_CALL);
-        // SAFETY: the caller's; nodes made here; guarded.
+        // SAFETY: `value` is still valid; new nodes are allocated here.
         unsafe {
             match self.printer {
                 _ if self.sent == self.kind => self.value,
@@ -246,7 +247,7 @@ impl Column {
 
     /// `value` as another type, by way of text if it is not that already.
     unsafe fn converted(value: *mut Node, to: pg_sys::Oid, collation: pg_sys::Oid) -> *mut Node {
-        // SAFETY: a valid expression; nodes made here; guarded.
+        // SAFETY: a valid expression; new nodes are allocated here.
         unsafe {
             if pg_sys::exprType(value) == to {
                 return value;
@@ -265,7 +266,7 @@ impl Column {
 /// Whether values of a type look the same as text whatever the session's settings are:
 /// enums, and arrays of what says nothing of time or money.
 unsafe fn is_same_text_everywhere(kind: pg_sys::Oid) -> bool {
-    // SAFETY: guarded syscache look-ups.
+    // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
     unsafe {
         if pg_sys::get_typtype(kind) as u8 == pg_sys::TYPTYPE_ENUM {
             return true;
@@ -290,7 +291,7 @@ unsafe fn arrays_of(
     entry: *mut RangeTblEntry,
     columns: &[Column],
 ) -> *mut Query {
-    // SAFETY: the caller's copy; nodes made here; guarded.
+    // SAFETY: the caller's copy; new nodes are allocated here.
     unsafe {
         let entry: *mut RangeTblEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
         pg_sys::ChangeVarNodes((*entry).securityQuals.cast(), index as i32, 1, 0);
@@ -302,7 +303,7 @@ unsafe fn arrays_of(
         }
         (*select).hasRecursive = (*query).hasRecursive;
         (*select).hasRowSecurity = (*query).hasRowSecurity;
-        // Those of policies.
+        // Policies may contain sub-selects.
         (*select).hasSubLinks = (*query).hasSubLinks;
         (*select).hasAggs = true;
         for (number, column) in (1..).zip(columns) {
@@ -336,7 +337,7 @@ unsafe fn arrays_of(
 
 /// `SELECT column, … FROM unnest($n, …)`, the columns being those of the source.
 unsafe fn from_parameters(names: *mut List, columns: &[Column], first: i32) -> *mut Query {
-    // SAFETY: nodes made here; names as [`compat::columns_of`] gives them; guarded.
+    // SAFETY: nodes made here; names as [`compat::columns_of`] gives them.
     unsafe {
         let function: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
         let select = select_from(function);
@@ -396,7 +397,7 @@ unsafe fn from_parameters(names: *mut List, columns: &[Column], first: i32) -> *
 /// # Safety
 /// `list` is a valid expression, of an array of the type `element`.
 pub unsafe fn unnest(list: *mut Node, element: pg_sys::Oid) -> *mut pg_sys::FuncExpr {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `list` is a valid expression, of an array of the type `element`.
     unsafe {
         let collation = pg_sys::get_typcollation(element);
         let call = pg_sys::makeFuncExpr(
@@ -424,8 +425,8 @@ impl Gathered {
         source_text: *const c_char,
         parameters: pg_sys::ParamListInfo,
     ) {
-        // SAFETY: per the contract; the source is a query of our own; guarded. The plan's
-        // indexes into the range table are moved behind the source's.
+        // SAFETY: `plan` is the router's for `self.query`; the rest are the planner's arguments; the source is a query
+        // of our own. The plan's indexes into the range table are moved behind the source's.
         unsafe {
             let columns = cells::<pg_sys::TargetEntry>((*self.source).targetList).count() as i32;
             compat::name_groups(self.source);
@@ -444,7 +445,7 @@ impl Gathered {
             (*plan).subplans = pg_sys::lappend((*source).subplans, (*source).planTree.cast());
             (*plan).rewindPlanIDs = (*source).rewindPlanIDs;
 
-            let first = cells_of_oids((*source).paramExecTypes);
+            let first = (*source).paramExecTypes.as_ref().map_or(0, |list| list.length);
             let once: *mut pg_sys::SubPlan = node(NodeTag::T_SubPlan);
             (*once).subLinkType = pg_sys::SubLinkType::EXPR_SUBLINK;
             (*once).plan_id = cells::<Node>((*plan).subplans).count() as i32;
@@ -469,10 +470,4 @@ impl Gathered {
             (*scan).scan.plan.initPlan = pg_sys::lappend((*scan).scan.plan.initPlan, once.cast());
         }
     }
-}
-
-/// How many there are. SAFETY: null or a list of OIDs.
-unsafe fn cells_of_oids(list: *const List) -> i32 {
-    // SAFETY: the caller's.
-    unsafe { list.as_ref() }.map_or(0, |list| list.length)
 }

@@ -1,6 +1,6 @@
-//! What is computed here, once, before the statement is run at the leaf: every
-//! parameter, the values of keys, what an INSERT puts in, and functions whose
-//! result could differ over there. Each becomes `$n` of a statement of its own.
+//! What is computed here, once, before the statement is run at the leaf: every parameter, the values of keys, what an
+//! INSERT puts in, and functions whose result could differ on the remote side. Each becomes `$n` of a statement of its
+//! own.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -17,15 +17,15 @@ use crate::types::is_builtin;
 /// The expressions behind `$1`, `$2`, …
 #[derive(Default)]
 pub struct Hoist {
-    /// In order of number.
+    /// The expressions, ordered by parameter number.
     pub values: Vec<*mut Node>,
     /// Nodes of the query that are taken whole.
     wanted: Vec<*mut Node>,
-    /// Those of them that go into a column as they are.
+    /// The wanted nodes that are assigned directly to a column.
     assigned: Vec<*mut Node>,
-    /// Number of each of those that has been met.
+    /// The index in `values` of each wanted node that has been replaced.
     met: Vec<(*mut Node, usize)>,
-    /// Inside of something that may not evaluate its parts.
+    /// The nesting depth of expressions that may not evaluate all their arguments.
     conditional: u32,
 }
 
@@ -37,14 +37,14 @@ impl Hoist {
         }
     }
 
-    /// The same for a value that goes into a column as it is. Its parameter takes the column's type over there, so the
-    /// type need not be named. Anywhere else a parameter without a type may be taken for text.
+    /// Like [`Hoist::want`], for a value that is assigned directly to a column. Its parameter takes the column's type
+    /// on the remote node, so the type need not be named. Elsewhere an untyped parameter may be taken for text.
     pub fn want_assigned(&mut self, node: *mut Node) {
         self.want(node);
         self.assigned.push(node);
     }
 
-    /// A copy of the query, with those in it, with its parameters in place.
+    /// Copies the query and its subqueries, with parameters in place of the hoisted expressions.
     ///
     /// # Safety
     /// `query` is valid and analysed.
@@ -61,12 +61,12 @@ impl Hoist {
         }
     }
 
-    /// The same of an expression by itself.
+    /// Copies an expression, with parameters in place of its hoisted parts.
     ///
     /// # Safety
-    /// `expression` is a valid one of an analysed query.
+    /// `expression` is a valid expression of an analysed query.
     pub unsafe fn rewrite_expression(&mut self, expression: *mut Node) -> *mut Node {
-        // SAFETY: as above.
+        // SAFETY: `expression` is valid, and the mutator gets `self` back as its context.
         unsafe { mutate(expression, (self as *mut Hoist).cast()) }
     }
 
@@ -77,7 +77,7 @@ impl Hoist {
         met.unwrap_or_else(|| unsafe { self.position(node) })
     }
 
-    /// Has a value computed that the statement does not mention; its index.
+    /// Adds a value that the statement does not mention, and returns its index.
     pub fn add(&mut self, node: *mut Node) -> usize {
         self.values.push(node);
         self.values.len() - 1
@@ -88,14 +88,13 @@ impl Hoist {
         unsafe { parameter(self.position(node) as i32 + 1, type_of(node)).cast() }
     }
 
-    /// One number for all mentions of a parameter or a list; a call is a value of its own
-    /// each time it stands there.
+    /// Finds or adds `node` in `values`. Equal parameters or lists share an index; each call gets its own.
     unsafe fn position(&mut self, node: *mut Node) -> usize {
-        // SAFETY: valid expressions; guarded.
+        // SAFETY: valid expressions.
         let known = unsafe {
             let is_mentioned = match (*node).type_ {
                 NodeTag::T_Param => true,
-                // Of two that are the same number, one may stand for what is not known yet.
+                // Equal scalar constants are not shared: one may be a placeholder for a value that is not known yet.
                 NodeTag::T_Const | NodeTag::T_ArrayExpr => is_plain_list(node),
                 _ => false,
             };
@@ -104,7 +103,7 @@ impl Hoist {
                 .flatten()
         };
         known.unwrap_or_else(|| {
-            // SAFETY: as above.
+            // SAFETY: `node` is a valid expression.
             self.values.push(unsafe { pg_sys::copyObjectImpl(node.cast()).cast() });
             self.values.len() - 1
         })
@@ -176,7 +175,7 @@ unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mu
 
 /// Whether a node is a list of values that are known before the statement is run.
 unsafe fn is_plain_list(node: *mut Node) -> bool {
-    // SAFETY: a valid expression; casts follow the tags; guarded look-ups.
+    // SAFETY: a valid expression; casts follow the tags.
     unsafe {
         let element = pg_sys::get_element_type(pg_sys::exprType(node));
         let is_list = element != pg_sys::InvalidOid && is_builtin(element);

@@ -21,7 +21,7 @@ use super::rows;
 use super::unique::Found;
 use crate::shippable::sees_inserted_rows;
 
-/// Values in VALUES; beyond it rows travel better by COPY.
+/// The most values in VALUES that are sent as parameters. More are better sent by COPY.
 const MOST_VALUES: usize = 1000;
 
 /// Whether rows with equal values lie in partitions of the same number.
@@ -33,16 +33,16 @@ pub fn same_hashing(a: &[KeyColumn], b: &[KeyColumn]) -> bool {
 /// The value of a key column, `None` for NULL, and what hashes it.
 #[derive(Clone, Copy)]
 pub struct KeyPart {
-    /// In the query's own tree.
+    /// The expression, in the query's own tree.
     pub value: Option<*mut Node>,
-    /// As for pruning.
+    /// The hash function that partition pruning would use.
     pub function: pg_sys::Oid,
 }
 
 impl KeyPart {
     fn is_same(&self, other: &KeyPart) -> bool {
         let node = |part: &KeyPart| part.value.unwrap_or_default().cast::<c_void>();
-        // SAFETY: null or valid expressions; guarded.
+        // SAFETY: null or valid expressions.
         self.function == other.function && unsafe { pg_sys::equal(node(self), node(other)) }
     }
 }
@@ -57,7 +57,7 @@ pub unsafe fn fixed_keys(
     tables: &[Table],
     columns: &[KeyColumn],
 ) -> Result<Vec<KeyPart>, Error> {
-    // SAFETY: a valid query; guarded.
+    // SAFETY: a valid query.
     unsafe {
         let mut common: Option<Vec<KeyPart>> = None;
         let mut found = None;
@@ -110,7 +110,7 @@ pub unsafe fn fixed_keys(
     }
 }
 
-/// Rows that a MERGE inserts are for the same values as those that it changes.
+/// Checks that the rows which a MERGE inserts have the same key as those that it changes.
 unsafe fn check_merged_keys(
     query: *const pg_sys::Query,
     pins: &ColumnPins<'_>,
@@ -241,7 +241,7 @@ pub unsafe fn want_values(
 /// # Safety
 /// `levels` are a valid statement's.
 pub unsafe fn want_rows(levels: &Levels, hoist: &mut Hoist) -> Result<(), Error> {
-    // SAFETY: per the contract; lists hold what analysis has put there.
+    // SAFETY: `levels` are a valid statement's; lists hold what analysis has put there.
     unsafe {
         let mut count = 0;
         for (at, level) in levels.iter() {
@@ -268,7 +268,7 @@ pub unsafe fn want_rows(levels: &Levels, hoist: &mut Hoist) -> Result<(), Error>
 
 /// Refuses a list of values of the query `at` if it matters when, or how often, they are computed.
 ///
-/// SAFETY: the statement lives, and `entry` is such a list of that query.
+/// SAFETY: the statement is still valid, and `entry` is such a list of that query.
 unsafe fn check_computed_once(
     levels: &Levels,
     at: usize,

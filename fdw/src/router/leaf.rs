@@ -13,8 +13,8 @@ use super::levels::Levels;
 use super::plan::has_subpartitions;
 use crate::deparse::statement;
 
-/// A copy of the statement with leaves in place of the tables, in the order of
-/// `parents`, to be planned here. Rights were checked on the parents.
+/// A copy of the statement with leaves in place of the tables, in the order of `parents`, to be planned here.
+/// Privileges were checked on the parents.
 ///
 /// # Safety
 /// `query` is a routed statement.
@@ -27,7 +27,7 @@ pub unsafe fn over_leaves(
     unsafe {
         let copy: *mut pg_sys::Query = pg_sys::copyObjectImpl(query.cast()).cast();
         if matches!((*copy).commandType, CmdType::CMD_UPDATE | CmdType::CMD_DELETE) {
-            // One that came through a view still stands in its FROM.
+            // A target that came through a view is still marked as part of FROM.
             let target: *mut pg_sys::RangeTblEntry =
                 pg_sys::list_nth((*copy).rtable, (*copy).resultRelation - 1).cast();
             (*target).inFromCl = false;
@@ -41,7 +41,7 @@ pub unsafe fn over_leaves(
             if (*entry).rtekind != RTEKind::RTE_RELATION {
                 continue;
             }
-            // Also of views, which were checked here, too.
+            // This includes views, whose privileges have also been checked already.
             let permissions = compat::permissions(level, entry);
             if !permissions.is_null() {
                 (*permissions).requiredPerms = 0;
@@ -65,7 +65,7 @@ pub unsafe fn over_leaves(
             }
         }
         for ((at, index), leaf, map) in renumbered {
-            // Each time anew: inner queries are replaced with the outer ones.
+            // Collect the levels each time: renumbering a query replaces its inner queries.
             renumber(Levels::of(copy).level(at).query, index as i32, leaf, map);
         }
         copy
@@ -91,18 +91,18 @@ unsafe fn entries(
 /// The statement as SQL for the leaves' owner.
 ///
 /// # Safety
-/// As [`over_leaves`].
+/// `query` is a routed statement.
 pub unsafe fn remote_sql(
     query: *const pg_sys::Query,
     parents: &[pg_sys::Oid],
     leaves: &[pg_sys::Oid],
 ) -> Vec<u8> {
-    // SAFETY: as above; guarded.
+    // SAFETY: `query` is a routed statement, and only a copy is changed.
     unsafe {
         let copy = over_leaves(query, parents, leaves);
         for (_, _, entry) in entries(copy) {
             if (*entry).rtekind == RTEKind::RTE_RELATION {
-                // Without it the name comes out with ONLY.
+                // Otherwise the name would be printed with ONLY.
                 (*entry).inh = true;
             }
         }

@@ -12,29 +12,29 @@ use super::column_ref::ColumnRef;
 /// Where a query stands in its statement.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It is the statement.
+    /// The statement itself.
     Whole,
-    /// It stands in FROM, as this entry of the range table around it.
+    /// A subquery in FROM, with its index in the outer range table.
     From(u32),
-    /// It is a CTE.
+    /// A CTE.
     With,
-    /// It is part of an expression.
+    /// A sub-select in an expression.
     Expression,
 }
 
-/// One of them.
+/// One query of a statement.
 pub struct Level {
-    /// In the statement's own tree.
+    /// The query, in the statement's own tree.
     pub query: *mut Query,
     /// The position of the query around it.
     pub outer: Option<usize>,
-    /// What it is to that one.
+    /// Where the query stands in the outer query.
     pub role: Role,
     /// Whether it stands in `ARRAY(…)`, which keeps the order of its rows.
     pub is_array: bool,
 }
 
-/// All of them; the statement itself comes first, and each after those around it.
+/// All queries of a statement. The statement itself comes first, and each query follows those around it.
 pub struct Levels(Vec<Level>);
 
 struct Collecting {
@@ -48,7 +48,8 @@ impl Levels {
     pub unsafe fn of(query: *mut Query) -> Levels {
         let whole = Level { query, outer: None, role: Role::Whole, is_array: false };
         let mut collecting = Collecting { levels: vec![whole], outer: 0 };
-        // SAFETY: per the contract; the walker gets `collecting` back as its context.
+        // SAFETY: `query` is valid and analysed, and outlives the result; the walker gets `collecting` back as its
+        // context.
         unsafe {
             if has_others(query) {
                 let context: *mut Collecting = &raw mut collecting;
@@ -59,12 +60,12 @@ impl Levels {
         Levels(collecting.levels)
     }
 
-    /// In order.
+    /// The levels in order, with their positions.
     pub fn iter(&self) -> impl Iterator<Item = (usize, &Level)> {
         self.0.iter().enumerate()
     }
 
-    /// One of them.
+    /// The level at a position.
     pub fn level(&self, at: usize) -> &Level {
         &self.0[at]
     }
@@ -82,7 +83,7 @@ impl Levels {
     /// Whether the level `inner` is part of the level `at`, or of a WITH query that this reads.
     ///
     /// # Safety
-    /// The statement lives.
+    /// The statement is still valid.
     pub unsafe fn reads(&self, at: usize, inner: usize) -> bool {
         let (mut open, mut seen) = (vec![at], BTreeSet::new());
         while let Some(at) = open.pop() {
@@ -100,7 +101,7 @@ impl Levels {
     /// Whether the level `at` reads a column of a level around it.
     ///
     /// # Safety
-    /// The statement lives.
+    /// The statement is still valid.
     pub unsafe fn is_correlated(&self, at: usize) -> bool {
         let mut levels_up = (1..).take_while(|up| self.around(at, *up).is_some());
         // SAFETY: the query is part of the statement.
@@ -111,7 +112,7 @@ impl Levels {
     /// of that one's RETURNING, or of a check of its new rows.
     ///
     /// # Safety
-    /// The statement still lives.
+    /// The statement is still valid.
     pub unsafe fn sees_new_rows(&self, at: usize, writer: usize) -> bool {
         let query = self.0[writer].query;
         // SAFETY: both lists are parts of the statement.
@@ -137,9 +138,9 @@ impl Levels {
     /// in FROM, a view or a CTE.
     ///
     /// # Safety
-    /// The statement still lives; `entry` is of that level.
+    /// The statement is still valid; `entry` is of that level.
     pub unsafe fn behind(&self, at: usize, entry: *const pg_sys::RangeTblEntry) -> Option<usize> {
-        // SAFETY: per the contract.
+        // SAFETY: the statement is still valid; `entry` is of that level.
         let entry = unsafe { &*entry };
         let query = match entry.rtekind {
             RTEKind::RTE_SUBQUERY => entry.subquery,
@@ -183,7 +184,7 @@ impl Collecting {
     }
 }
 
-/// Whether there is more than the statement itself.
+/// Whether a statement contains other queries.
 unsafe fn has_others(query: *const Query) -> bool {
     // SAFETY: a valid query.
     unsafe {

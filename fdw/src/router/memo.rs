@@ -23,25 +23,25 @@ use crate::types::{ColumnReaders, ParameterWriter};
 /// Where a statement is run: a partition, or its replica on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct At {
-    /// Its number.
+    /// The partition's number.
     pub partition: u32,
-    /// Whether it is the replica.
+    /// Whether the statement runs on the local replica.
     pub is_replica: bool,
 }
 
-/// What is known of such a place.
+/// What is cached for a partition or replica.
 #[derive(Clone)]
 pub enum Known {
-    /// On another node.
+    /// The partition is on another node.
     Remote {
-        /// Foreign leaves, in the order of the plan's parents.
+        /// Remote partitions, in the order of the plan's parents.
         leaves: Rc<[pg_sys::Oid]>,
         /// The whole statement, for their owner.
         statement: Statement,
     },
-    /// On this one.
+    /// The partition or replica is on this node.
     Local {
-        /// Real leaves, in the order of the plan's parents.
+        /// Local partitions, in the order of the plan's parents.
         leaves: Rc<[pg_sys::Oid]>,
         /// The statement over them, planned; `None` if that is still to be done.
         plan: Option<LocalPlan>,
@@ -53,36 +53,36 @@ pub enum Known {
 pub struct LocalPlan {
     /// The plan.
     pub planned: *mut pg_sys::PlannedStmt,
-    /// Of what it was made of.
+    /// The version of the relations for which the plan was made.
     pub version: u64,
     context: pg_sys::MemoryContext,
-    /// An execution that runs it holds this.
+    /// Each execution of the plan holds a clone of this.
     pub in_use: Rc<()>,
 }
 
-/// The memory of one plan.
+/// The cache of one plan.
 pub struct Memo {
-    /// The plan's own parts.
+    /// The plan's private data.
     pub private: RouterPrivate,
     /// Hash functions of the key, ready to be called; they live in `context`.
     functions: *mut pg_sys::FmgrInfo,
     collations: *mut pg_sys::Oid,
-    /// The plan's own.
+    /// The plan's memory context.
     context: pg_sys::MemoryContext,
-    /// How often it was run.
+    /// How often the plan has been run.
     pub executions: Cell<u64>,
     known: RefCell<HashMap<At, Known>>,
     reads_only_columns: OnceCell<bool>,
-    /// Those of the last execution.
+    /// The translators of the last execution.
     translators: RefCell<Option<Translators>>,
 }
 
 /// What turns parameters into what is sent, and what comes back into rows: the same
 /// for all partitions.
 pub struct Translators {
-    /// One per parameter.
+    /// A writer for each parameter.
     pub writers: Vec<ParameterWriter>,
-    /// One per output column.
+    /// A reader for each output column.
     pub columns: ColumnReaders,
 }
 
@@ -90,14 +90,14 @@ thread_local! {
     static MEMOS: RefCell<HashMap<usize, Rc<Memo>>> = RefCell::default();
     /// Counts changes of each leaf that a local plan was made for.
     static VERSIONS: RefCell<HashMap<pg_sys::Oid, u64>> = RefCell::default();
-    /// Counts changes of everything at once.
+    /// Counts invalidations of all relations at once.
     static ALL: Cell<u64> = const { Cell::new(0) };
-    /// Counts all of them.
+    /// Counts every invalidation of the relation cache.
     static CHANGES: Cell<u64> = const { Cell::new(0) };
 }
 
 impl Memo {
-    /// The memory of a plan, empty at its first execution.
+    /// The cache of a plan, empty at its first execution.
     ///
     /// # Safety
     /// `plan` is a router's plan, in a memory context of its own plan tree.
@@ -106,8 +106,8 @@ impl Memo {
         if let Some(known) = MEMOS.with(|memos| memos.borrow().get(&address).cloned()) {
             return known;
         }
-        // SAFETY: per the contract; guarded. The callback's struct lives in the
-        // context whose end calls it.
+        // SAFETY: `plan` is a router's plan, in a memory context of its own plan tree. The callback's struct lives in
+        // the context whose end calls it.
         unsafe {
             let home = pg_sys::GetMemoryChunkContext(plan.cast());
             let private = RouterPrivate::from_list((*plan).custom_private);
@@ -149,7 +149,7 @@ impl Memo {
         let mut key = Vec::with_capacity(self.private.keys.len());
         let mut is_null = Vec::with_capacity(self.private.keys.len());
         for part in &self.private.keys {
-            // SAFETY: per the contract.
+            // SAFETY: the plan still lives; there is a valid value for each parameter.
             let (value, null) =
                 part.parameter.map_or((pg_sys::Datum::from(0usize), true), |at| unsafe {
                     (*values.add(at), *nulls.add(at))
@@ -169,29 +169,29 @@ impl Memo {
         self.translators.take()
     }
 
-    /// Keeps them for the next execution.
+    /// Keeps the translators for the next execution.
     pub fn give_back(&self, translators: Translators) {
         self.translators.replace(Some(translators));
     }
 
-    /// Lives as long as the plan.
+    /// The memory context that lives as long as the plan.
     pub fn context(&self) -> pg_sys::MemoryContext {
         self.context
     }
 
-    /// What is known of a place.
+    /// What is cached for a partition or replica.
     pub fn known(&self, at: At) -> Option<Known> {
         self.known.borrow().get(&at).cloned()
     }
 
-    /// Takes note of it.
+    /// Caches what is known of a partition or replica.
     pub fn learn(&self, at: At, known: Known) {
         self.known.borrow_mut().insert(at, known);
     }
 
     /// Whether the statement means the same on replicas.
     pub fn reads_only_columns(&self) -> bool {
-        // SAFETY: the plan's own query.
+        // SAFETY: the query belongs to the plan, which is running.
         *self.reads_only_columns.get_or_init(|| unsafe { reads_only_columns(self.private.query) })
     }
 
@@ -206,7 +206,7 @@ impl Memo {
         planned: *mut pg_sys::PlannedStmt,
         version: u64,
     ) -> LocalPlan {
-        // SAFETY: per the contract.
+        // SAFETY: `planned` is a valid plan; it is copied.
         unsafe {
             plan_dependencies::watch((*planned).invalItems);
             let plan = LocalPlan::copy(planned, self.context, version);
@@ -230,7 +230,7 @@ impl LocalPlan {
         home: pg_sys::MemoryContext,
         version: u64,
     ) -> LocalPlan {
-        // SAFETY: per the contract; guarded.
+        // SAFETY: `planned` is valid; `home` is the memory of the plan that this one is run by.
         unsafe {
             let context = pg_sys::AllocSetContextCreateInternal(
                 home,
@@ -245,10 +245,10 @@ impl LocalPlan {
         }
     }
 
-    /// Frees one that another has taken the place of. If it is being run, it goes with its home.
+    /// Frees a plan that has been replaced. If it is still running, it is freed with its parent context.
     pub fn free(self) {
         if Rc::strong_count(&self.in_use) == 1 {
-            // SAFETY: guarded; nobody else holds the plan.
+            // SAFETY: nobody else holds the plan.
             unsafe { pg_sys::MemoryContextDelete(self.context) };
         }
     }
@@ -260,10 +260,10 @@ unsafe extern "C-unwind" fn forget(plan: *mut c_void) {
     drop(memo);
 }
 
-/// Has changes of what plans depend on noticed; once, at load.
+/// Registers the invalidation callbacks; called once, at load.
 pub fn init() {
     plan_dependencies::init();
-    // SAFETY: guarded; a plain function that raises nothing.
+    // SAFETY: a plain function that raises nothing.
     unsafe {
         pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0usize));
     }
@@ -284,13 +284,12 @@ unsafe extern "C-unwind" fn on_invalidation(_argument: pg_sys::Datum, rel: pg_sy
     }
 }
 
-/// Changes whenever any relation does.
+/// A counter that changes whenever any relation does.
 pub fn changes() -> u64 {
     CHANGES.get()
 }
 
-/// Changes whenever one of the leaves does: definition, indexes, statistics. To
-/// be read with their locks held.
+/// A counter that changes with the definition, indexes or statistics of any of the leaves, which must be locked.
 pub fn version_of(leaves: &[pg_sys::Oid]) -> u64 {
     VERSIONS.with(|versions| {
         let mut versions = versions.borrow_mut();

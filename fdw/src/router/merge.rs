@@ -34,16 +34,16 @@ use crate::types::is_builtin;
 pub struct ByPartition {
     /// The statement, or a copy whose source is cut.
     pub query: *mut Query,
-    /// What stands in it for the number of the partition, if it is cut by it.
+    /// The placeholder for the partition's number, if the source is filtered by it.
     pub partition: Option<*mut Node>,
 }
 
-/// What a MERGE does, in order.
+/// The actions of a MERGE, in order.
 ///
 /// # Safety
 /// `query` is valid.
 pub unsafe fn actions(query: *const Query) -> impl Iterator<Item = *mut pg_sys::MergeAction> {
-    // SAFETY: per the contract; null for other commands.
+    // SAFETY: `query` is valid; null for other commands.
     unsafe { cells::<pg_sys::MergeAction>((*query).mergeActionList) }
 }
 
@@ -53,7 +53,7 @@ pub unsafe fn actions(query: *const Query) -> impl Iterator<Item = *mut pg_sys::
 /// `levels` are a valid statement's.
 pub unsafe fn check_values(levels: &Levels) -> Result<(), Error> {
     for (_, level) in levels.iter() {
-        // SAFETY: per the contract; each entry's list holds types.
+        // SAFETY: `levels` are a valid statement's; each entry's list holds types.
         unsafe {
             for entry in cells::<RangeTblEntry>((*level.query).rtable) {
                 if !(*entry).values_lists.is_null()
@@ -70,7 +70,7 @@ pub unsafe fn check_values(levels: &Levels) -> Result<(), Error> {
 /// The statement, to be run for each partition of its target.
 ///
 /// # Safety
-/// As [`matched`].
+/// `query` is a valid MERGE into one of `tables`, whose key is `columns`; `levels` and `pins` are its own.
 pub unsafe fn by_partition(
     query: *mut Query,
     levels: &Levels,
@@ -78,7 +78,7 @@ pub unsafe fn by_partition(
     tables: &[Table],
     columns: &[KeyColumn],
 ) -> Result<ByPartition, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is a valid MERGE into one of `tables`, whose key is `columns`; `levels` and `pins` are its own.
     unsafe {
         // With one partition every row is for that one.
         if partitions(tables[0].relid)? == 1 {
@@ -120,7 +120,7 @@ unsafe fn picks_from_copies(levels: &Levels, source: u32, tables: &[Table]) -> b
 /// A column of a MERGE's source that is compared with a distribution column.
 #[derive(Clone, Copy)]
 pub struct SourceKey {
-    /// Which column it is.
+    /// The source's column.
     pub column: OwnColumn,
     /// Its type, modifier and collation.
     pub kind: (pg_sys::Oid, i32, pg_sys::Oid),
@@ -132,7 +132,7 @@ pub struct Matched {
     pub source: u32,
     /// Its columns that the distribution columns are compared with, in their order.
     pub keys: Vec<SourceKey>,
-    /// It is, or is made of, a table whose partitions are where the target's are.
+    /// Whether the source is, or reads, a table that is colocated with the target.
     pub is_colocated: bool,
 }
 
@@ -148,7 +148,7 @@ pub unsafe fn matched(
     tables: &[Table],
     columns: &[KeyColumn],
 ) -> Result<Matched, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is a valid MERGE into one of `tables`, whose key is `columns`; `levels` and `pins` are its own.
     unsafe {
         let target = (*query).resultRelation as u32;
         let source = source_of(query)?;
@@ -195,7 +195,7 @@ pub unsafe fn matched(
 /// The range table index of the source.
 ///
 /// # Safety
-/// A valid MERGE.
+/// `query` is a valid MERGE.
 pub unsafe fn source_of(query: *const Query) -> Result<u32, Error> {
     // SAFETY: a valid MERGE; the cast follows the tag.
     unsafe {
@@ -215,7 +215,7 @@ unsafe fn matched_with(
     source: u32,
     column: &KeyColumn,
 ) -> Result<SourceKey, Error> {
-    // SAFETY: a valid MERGE; casts follow the tags; guarded.
+    // SAFETY: a valid MERGE; casts follow the tags.
     unsafe {
         let key = OwnColumn { entry: (*query).resultRelation as u32, number: column.attribute };
         let is_key = |node: *mut Node| column_of(node) == Some(key);
@@ -245,7 +245,7 @@ unsafe fn matched_with(
 /// The conditions that all must hold.
 ///
 /// # Safety
-/// Null or a valid condition.
+/// `node` is null or a valid condition.
 pub unsafe fn conjuncts(node: *mut Node) -> Vec<*mut Node> {
     // SAFETY: a condition; casts follow the tags.
     unsafe {
@@ -277,7 +277,7 @@ pub(super) unsafe fn select_from_source(
     query: *mut Query,
     source: u32,
 ) -> (*mut Query, *mut RangeTblEntry) {
-    // SAFETY: per the contract; a copy, and nodes made here; guarded.
+    // SAFETY: `query` is the caller's own MERGE, `source` its source; a copy, and nodes made here.
     unsafe {
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, source as i32 - 1).cast();
         let inner: *mut RangeTblEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
@@ -299,7 +299,7 @@ unsafe fn cut(
     columns: &[KeyColumn],
     keys: &[SourceKey],
 ) -> Result<ByPartition, Error> {
-    // SAFETY: a copy of a valid MERGE, and nodes made here; guarded.
+    // SAFETY: a copy of a valid MERGE, and nodes made here.
     unsafe {
         let query: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let at = |index: u32| -> *mut RangeTblEntry {
@@ -363,7 +363,7 @@ unsafe fn cut(
 /// # Safety
 /// `inner` is what `select` reads, and nothing else.
 pub(super) unsafe fn add_columns_of(select: *mut Query, inner: *mut RangeTblEntry) -> i16 {
-    // SAFETY: per the contract.
+    // SAFETY: `inner` is what `select` reads, and nothing else.
     unsafe {
         let (names, values) = compat::columns_of(inner, true);
         let names = cells::<pg_sys::String>(names);
@@ -377,7 +377,7 @@ pub(super) unsafe fn add_columns_of(select: *mut Query, inner: *mut RangeTblEntr
 }
 
 unsafe fn constant(kind: pg_sys::Oid, value: pg_sys::Datum) -> *mut Node {
-    // SAFETY: guarded; a value of four bytes.
+    // SAFETY: `kind` is a type of four bytes that is passed by value.
     unsafe { pg_sys::makeConst(kind, -1, pg_sys::InvalidOid, 4, value, false, true).cast() }
 }
 
@@ -390,7 +390,7 @@ pub(super) unsafe fn add_output(
     number: i16,
     name: *mut pg_sys::String,
 ) {
-    // SAFETY: the caller's; guarded calls.
+    // SAFETY: `select` is a valid query, and `name` is a String node.
     unsafe {
         // A column that was dropped has no name.
         let name = match CStr::from_ptr((*name).sval).is_empty() {

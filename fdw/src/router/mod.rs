@@ -8,8 +8,7 @@
 //! partitions. On another node the whole statement is run there; on this one it is
 //! planned for the leaf and run by the executor.
 //!
-//! Whatever is not proven to mean the same is left to the present planning: the
-//! reasons are refusals.
+//! A statement that is not proven to mean the same is left to the other planners, with a refusal that gives the reason.
 //!
 //! Planning: `plan` asks `decision`, which asks in turn `shape` for what a statement
 //! consists of (`levels` are its queries), `security` for row security, `column_pins`
@@ -19,9 +18,9 @@
 //! and `expressions` whether the rest means the same at the leaf. The outcome is a
 //! `routed` statement, kept in the plan as `private`.
 //!
-//! Running: `callbacks` are the executor's calls, `running` is the state behind them,
-//! `leaf` puts leaves in place of tables, `replicas` replicas in place of leaves, `local` runs the
-//! statement here, `memo` keeps what the next execution can use, `statement_triggers` are fired around it.
+//! Execution: `callbacks` are the executor's calls and `running` is their state. `leaf` replaces tables with leaves,
+//! `replicas` replaces leaves with local replicas, `memo` caches what the next execution can reuse, and
+//! `statement_triggers` fires the target's statement-level triggers.
 
 mod callbacks;
 mod column_names;

@@ -24,9 +24,9 @@ pub struct KeyColumn {
     pub attribute: i16,
     /// Hash operator family.
     pub family: pg_sys::Oid,
-    /// What the operator class takes.
+    /// The input type of the operator class.
     pub input_type: pg_sys::Oid,
-    /// Invalid for types without collation.
+    /// The collation; invalid for types without one.
     pub collation: pg_sys::Oid,
 }
 
@@ -34,19 +34,19 @@ impl KeyColumn {
     /// The function that PostgreSQL hashes a value of `value_type` with when it
     /// prunes partitions; `None` if the family has none.
     pub fn hash_function(&self, value_type: pg_sys::Oid) -> Option<pg_sys::Oid> {
-        // SAFETY: a guarded syscache look-up.
+        // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
         let function = unsafe {
             pg_sys::get_opfamily_proc(self.family, value_type, value_type, EXTENDED_HASH)
         };
         (function != pg_sys::InvalidOid).then_some(function)
     }
 
-    /// What hashes values of a type, as they travel, like those of this column.
+    /// The function that hashes sent values of type `kind` consistently with this column.
     pub fn hash_function_for(&self, kind: pg_sys::Oid) -> Option<pg_sys::Oid> {
-        // SAFETY: guarded look-ups.
+        // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
         unsafe {
             let kind = pg_sys::getBaseType(kind);
-            // Others travel as text.
+            // Such types are sent as text.
             if !is_builtin(kind) || pg_sys::get_array_type(kind) == pg_sys::InvalidOid {
                 return None;
             }
@@ -61,7 +61,7 @@ pub fn is_hash_family(family: pg_sys::Oid) -> bool {
     /// Column of pg_opfamily, the same in 15 to 18.
     const METHOD: i16 = 2;
     let cache = pg_sys::SysCacheIdentifier::OPFAMILYOID as i32;
-    // SAFETY: guarded look-ups; the column is never null, and of type oid.
+    // SAFETY: guarded lookups; the column is never null, and of type oid.
     unsafe {
         let tuple = pg_sys::SearchSysCache1(cache, pg_sys::Datum::from(family));
         if tuple.is_null() {
@@ -77,8 +77,7 @@ pub fn is_hash_family(family: pg_sys::Oid) -> bool {
 /// The hash partition key of a table, in order; a refusal for any other.
 pub fn hash_key(relid: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
     let not_by_hash = || Report::not_supported("the table is not partitioned by hash of columns");
-    // SAFETY: guarded look-ups; vectors are read before the tuple is released;
-    // none of the four columns is ever null.
+    // SAFETY: guarded lookups; vectors are read before the tuple is released; none of the four columns is ever null.
     unsafe {
         let cache = pg_sys::SysCacheIdentifier::PARTRELID as i32;
         let tuple = pg_sys::SearchSysCache1(cache, pg_sys::Datum::from(relid));
@@ -124,7 +123,7 @@ pub unsafe fn hash_of_values(
     functions: *mut pg_sys::FmgrInfo,
     collations: *mut pg_sys::Oid,
 ) -> u64 {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: arrays of one entry per key column; functions that are ready to be called.
     unsafe {
         pg_sys::compute_partition_hash_value(
             values.len() as i32,
@@ -138,14 +137,14 @@ pub unsafe fn hash_of_values(
 
 /// Hashes values of a table's partition key that are given as text.
 pub struct TextHash {
-    /// What reads each column's values, and its parameter.
+    /// The input function of each column, and its I/O parameter.
     inputs: Vec<(pg_sys::Oid, pg_sys::Oid)>,
     functions: Vec<pg_sys::FmgrInfo>,
     collations: Vec<pg_sys::Oid>,
 }
 
 impl TextHash {
-    /// Of a sharded table.
+    /// Prepares to hash the key of a sharded table.
     pub fn of(table: pg_sys::Oid) -> Result<TextHash, Report> {
         let mut hash =
             TextHash { inputs: Vec::new(), functions: Vec::new(), collations: Vec::new() };
@@ -153,7 +152,7 @@ impl TextHash {
             let function = column
                 .hash_function(column.input_type)
                 .ok_or_else(|| Report::internal("a distribution column has no hash function"))?;
-            // SAFETY: guarded look-ups of a column that exists; zeroed memory that is filled in.
+            // SAFETY: guarded lookups of a column that exists; zeroed memory that is filled in.
             unsafe {
                 let (mut input, mut parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
                 let kind = pg_sys::get_atttype(table, column.attribute);
@@ -168,11 +167,11 @@ impl TextHash {
         Ok(hash)
     }
 
-    /// Of one value for each column.
+    /// Hashes a key that is given as one text for each column.
     pub fn hash(&mut self, texts: &[&str]) -> u64 {
         let read = |((input, parameter), text): (&(pg_sys::Oid, pg_sys::Oid), &&str)| {
             let text = CString::new(*text).unwrap_or_default();
-            // SAFETY: guarded; the type's own input function.
+            // SAFETY: the type's own input function.
             unsafe {
                 pg_sys::OidInputFunctionCall(*input, text.as_ptr().cast_mut(), *parameter, -1)
             }
@@ -180,7 +179,7 @@ impl TextHash {
         let mut values: Vec<_> = self.inputs.iter().zip(texts).map(read).collect();
         let mut nulls = vec![false; values.len()];
         let (functions, collations) = (self.functions.as_mut_ptr(), self.collations.as_mut_ptr());
-        // SAFETY: one of each for each column.
+        // SAFETY: each array has an entry for each key column.
         unsafe { hash_of_values(&mut values, &mut nulls, functions, collations) }
     }
 }

@@ -20,7 +20,7 @@ const UNORDERED: [&CStr; 3] = [c"count", c"sum", c"avg"];
 /// `sharded` are the levels that name a sharded table.
 ///
 /// # Safety
-/// The statement lives.
+/// The statement is still valid.
 #[allow(unsafe_code)]
 pub unsafe fn picking_once(levels: &Levels, sharded: &[usize]) -> Vec<usize> {
     // SAFETY: the levels are of that statement.

@@ -6,12 +6,13 @@ use std::ptr::null_mut;
 
 use pg::lists::cells;
 use pg::plan_dependencies::plan_expression;
+use pg::syscache::relation_kind;
 use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
 use super::callbacks::SCAN_METHODS;
 use super::decision::{Decision, decide};
-use super::gather::gather;
+use super::gather::separate_source;
 use super::levels::Levels;
 use super::private::RouterPrivate;
 use super::routed::{Repetition, Routed};
@@ -21,14 +22,13 @@ use crate::scan::is_for_cursor;
 
 /// What became of a statement.
 pub enum Planned {
-    /// It names no sharded table at its top level.
+    /// The statement names no sharded table at its top level.
     NotOurs,
-    /// It does, and is to be planned otherwise. The flag: it could be taken for a
-    /// point statement.
+    /// The statement is left to another planner. The flag is set if it could be taken for a point statement.
     Refused(Report, bool),
-    /// Its plan.
+    /// A plan that runs for one partition.
     Statement(*mut pg_sys::PlannedStmt),
-    /// The same: it is run for one partition after the other.
+    /// A plan that runs for one partition after another.
     EachPartition(*mut pg_sys::PlannedStmt),
 }
 
@@ -43,11 +43,11 @@ pub unsafe fn plan(
     cursor_options: i32,
     parameters: pg_sys::ParamListInfo,
 ) -> Result<Planned, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: called by the planner hook with PostgreSQL's own arguments.
     unsafe {
         Ok(match decide(query)? {
             Decision::NotOurs => Planned::NotOurs,
-            Decision::Refused(refusal, is_point) => match gather(query)? {
+            Decision::Refused(refusal, is_point) => match separate_source(query)? {
                 None => Planned::Refused(refusal, is_point),
                 Some(gathered) => match decide(gathered.query)? {
                     Decision::Taken(routed) => {
@@ -68,7 +68,7 @@ pub unsafe fn plan(
                 let repetition = routed.repetition;
                 let plan = statement(query, routed, !parameters.is_null())?;
                 if cursor_options as u32 & pg_sys::CURSOR_OPT_SCROLL != 0 {
-                    (*plan).planTree = kept((*plan).planTree);
+                    (*plan).planTree = materialize((*plan).planTree);
                 }
                 planned(plan, repetition)
             }
@@ -83,10 +83,9 @@ fn planned(plan: *mut pg_sys::PlannedStmt, repetition: Repetition) -> Planned {
     }
 }
 
-/// A plan that keeps its rows, so that a cursor may go back: a remote statement is
-/// read once.
-unsafe fn kept(plan: *mut pg_sys::Plan) -> *mut pg_sys::Plan {
-    // SAFETY: nodes made here; guarded.
+/// Materializes a plan's rows so that a cursor can scroll back: a remote statement is read only once.
+unsafe fn materialize(plan: *mut pg_sys::Plan) -> *mut pg_sys::Plan {
+    // SAFETY: only nodes that are allocated here are written.
     unsafe {
         let material: *mut pg_sys::Material = node(NodeTag::T_Material);
         let top = &raw mut (*material).plan;
@@ -110,7 +109,7 @@ unsafe fn statement(
     routed: Routed,
     is_for_values: bool,
 ) -> Result<*mut pg_sys::PlannedStmt, Error> {
-    // SAFETY: the planner's query; guarded calls.
+    // SAFETY: `query` belongs to the planner and outlives this call; only new nodes are written.
     unsafe {
         let plan = frame(query);
         (*plan).planTree = scan(query, routed, is_for_values)?.cast();
@@ -118,12 +117,12 @@ unsafe fn statement(
     }
 }
 
-/// What the executor is told of a statement besides its plan tree.
+/// Builds the `PlannedStmt` of a statement, without its plan tree.
 ///
 /// # Safety
 /// `query` is valid, analysed and rewritten; nothing of it is changed.
 pub unsafe fn frame(query: *mut pg_sys::Query) -> *mut pg_sys::PlannedStmt {
-    // SAFETY: per the contract; nodes made here; guarded calls.
+    // SAFETY: `query` is valid, analysed and rewritten; new nodes are allocated here.
     unsafe {
         let plan: *mut pg_sys::PlannedStmt = node(NodeTag::T_PlannedStmt);
         (*plan).commandType = (*query).commandType;
@@ -149,9 +148,9 @@ pub unsafe fn frame(query: *mut pg_sys::Query) -> *mut pg_sys::PlannedStmt {
 /// A custom scan that returns what the statement does.
 ///
 /// # Safety
-/// As [`frame`].
+/// `query` is valid, analysed and rewritten.
 pub unsafe fn returning(query: *mut pg_sys::Query) -> *mut pg_sys::CustomScan {
-    // SAFETY: per the contract; nodes made here and copies; guarded calls.
+    // SAFETY: `query` is valid, analysed and rewritten; new nodes are allocated here and copies.
     unsafe {
         let scan: *mut pg_sys::CustomScan = node(NodeTag::T_CustomScan);
         let is_select = (*query).commandType == CmdType::CMD_SELECT;
@@ -180,12 +179,12 @@ pub unsafe fn returning(query: *mut pg_sys::Query) -> *mut pg_sys::CustomScan {
     }
 }
 
-/// Gives a plan the parents' entries: what rights are checked on, locks are taken of, and
-/// EXPLAIN names. Those of subqueries and views come after the statement's own.
+/// Adds the parents' entries to a plan, for privilege checks, locks and EXPLAIN. Those of subqueries and views follow
+/// the statement's own.
 ///
-/// SAFETY: both are valid.
+/// SAFETY: `plan` and `query` are valid.
 unsafe fn add_range_table(plan: *mut pg_sys::PlannedStmt, query: *mut pg_sys::Query) {
-    // SAFETY: the caller's; copies of valid nodes.
+    // SAFETY: `plan` and `query` are valid; copies of valid nodes.
     unsafe {
         for entry in cells::<pg_sys::RangeTblEntry>((*query).rtable) {
             let copy = compat::add_to_plan(plan, query, entry);
@@ -212,13 +211,13 @@ pub fn names_relation(entry: &pg_sys::RangeTblEntry) -> bool {
         || (entry.rtekind == RTEKind::RTE_SUBQUERY && entry.relid != pg_sys::InvalidOid)
 }
 
-/// FOR UPDATE and its kin: done at the leaf, and told here so that the statement
-/// does not pass for read-only.
+/// The row marks of FOR UPDATE and the like. Rows are locked at the leaf; the marks keep the statement from counting as
+/// read-only.
 ///
 /// # Safety
 /// `query` is valid.
 pub unsafe fn row_marks(query: *mut pg_sys::Query) -> *mut pg_sys::List {
-    // SAFETY: nodes made here.
+    // SAFETY: only nodes that are allocated here are written.
     unsafe {
         cells::<pg_sys::RowMarkClause>((*query).rowMarks).fold(null_mut(), |list, clause| {
             let mark: *mut pg_sys::PlanRowMark = node(NodeTag::T_PlanRowMark);
@@ -240,7 +239,7 @@ unsafe fn scan(
     routed: Routed,
     is_for_values: bool,
 ) -> Result<*mut pg_sys::CustomScan, Error> {
-    // SAFETY: nodes made here and copies; guarded calls.
+    // SAFETY: `query` belongs to the planner and outlives this call; only new nodes are written.
     unsafe {
         let scan = returning(query);
         let mut parents = Vec::new();
@@ -280,8 +279,8 @@ unsafe fn scan(
         };
         (*scan).custom_private = private.to_list();
         (*scan).methods = &raw const SCAN_METHODS.0;
-        // As one index probe: the same for all such plans, so that a plan for any
-        // values is preferred once it may be.
+        // The cost of one index probe. It is equal for all such plans, so that a generic plan is preferred once
+        // allowed.
         (*scan).scan.plan.startup_cost = pg_sys::DEFAULT_CPU_OPERATOR_COST;
         (*scan).scan.plan.total_cost = 2.0 * pg_sys::DEFAULT_RANDOM_PAGE_COST;
         (*scan).scan.plan.plan_rows = 1.0;
@@ -295,7 +294,7 @@ unsafe fn scan(
 /// # Safety
 /// The parent is locked.
 pub unsafe fn partitions(parent: pg_sys::Oid) -> Result<u32, Error> {
-    // SAFETY: the parent is locked; guarded; the descriptor is read while it is open.
+    // SAFETY: the parent is locked; the descriptor is read while it is open.
     let (is_whole, remainders) = unsafe {
         let relation = pg_sys::table_open(parent, pg_sys::NoLock as i32);
         let descriptor = pg_sys::RelationGetPartitionDesc(relation, true);
@@ -317,7 +316,7 @@ pub unsafe fn partitions(parent: pg_sys::Oid) -> Result<u32, Error> {
 /// # Safety
 /// The parent is locked and its plan is valid.
 pub unsafe fn leaf_of(parent: pg_sys::Oid, remainder: u32) -> Result<pg_sys::Oid, Error> {
-    // SAFETY: per the contract; the descriptor is read while the parent is open.
+    // SAFETY: the parent is locked and its plan is valid; the descriptor is read while the parent is open.
     let found = unsafe {
         let relation = pg_sys::table_open(parent, pg_sys::NoLock as i32);
         let descriptor = pg_sys::RelationGetPartitionDesc(relation, true);
@@ -334,7 +333,7 @@ pub unsafe fn leaf_of(parent: pg_sys::Oid, remainder: u32) -> Result<pg_sys::Oid
 /// Whether a remainder has the same leaf as a smaller one. Moduli differ by powers of two.
 ///
 /// # Safety
-/// As for [`leaf_of`]; `modulus` is the greatest one.
+/// The parent is locked, its plan is valid, and `modulus` is its greatest modulus.
 pub unsafe fn repeats_leaf(
     parent: pg_sys::Oid,
     modulus: u32,
@@ -342,18 +341,16 @@ pub unsafe fn repeats_leaf(
 ) -> Result<bool, Error> {
     let mut smaller = (1..=modulus.trailing_zeros()).map(|halved| remainder % (modulus >> halved));
     let Some(other) = smaller.find(|other| *other != remainder) else { return Ok(false) };
-    // SAFETY: per the contract.
+    // SAFETY: the parent is locked, its plan is valid, and `modulus` is its greatest modulus.
     unsafe { Ok(leaf_of(parent, other)? == leaf_of(parent, remainder)?) }
 }
 
 /// Whether a leaf is a table of this node.
 pub fn is_local(leaf: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded syscache look-up.
-    unsafe { pg_sys::get_rel_relkind(leaf) != pg_sys::RELKIND_FOREIGN_TABLE as c_char }
+    relation_kind(leaf) != pg_sys::RELKIND_FOREIGN_TABLE
 }
 
 /// Whether a leaf has partitions of its own.
 pub fn has_subpartitions(leaf: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded syscache look-up.
-    unsafe { pg_sys::get_rel_relkind(leaf) == pg_sys::RELKIND_PARTITIONED_TABLE as c_char }
+    relation_kind(leaf) == pg_sys::RELKIND_PARTITIONED_TABLE
 }

@@ -18,24 +18,24 @@ pub struct RouterPrivate {
     pub query: *mut pg_sys::Query,
     /// Sharded tables of its range tables, each once.
     pub parents: Vec<pg_sys::Oid>,
-    /// The strongest lock that the statement takes of each.
+    /// The strongest lock mode that the statement takes on each parent.
     pub modes: Vec<i32>,
-    /// The greatest one of the partitions.
+    /// The greatest modulus of the partitions.
     pub modulus: u32,
-    /// It was planned for known values of parameters and will be run with those.
+    /// Whether this is a custom plan, which runs with the parameter values that it was made for.
     pub is_for_values: bool,
     /// The partition key.
     pub keys: Vec<Key>,
-    /// What must be true before it runs.
+    /// The checks that must pass before the statement runs.
     pub checks: Vec<RowCheck>,
-    /// How often it is run.
+    /// How often the statement is run.
     pub repetition: Repetition,
-    /// What is fired around it.
+    /// The triggers that fire around the statement.
     pub triggers: StatementTriggers,
 }
 
 impl RouterPrivate {
-    /// For the plan.
+    /// Encodes the data for `custom_private`.
     pub fn to_list(&self) -> *mut pg_sys::List {
         let counts = [self.parents.len(), self.keys.len(), self.checks.len()];
         let repetition = match self.repetition {
@@ -73,7 +73,7 @@ impl RouterPrivate {
     /// # Safety
     /// `list` was made by [`RouterPrivate::to_list`].
     pub unsafe fn from_list(list: *const pg_sys::List) -> RouterPrivate {
-        // SAFETY: per the contract.
+        // SAFETY: `list` was made by `RouterPrivate::to_list`.
         unsafe {
             let mut parts = cells::<pg_sys::Node>(list);
             let query = parts.next().unwrap_or_default().cast();
@@ -128,13 +128,12 @@ impl RouterPrivate {
     }
 }
 
-/// Where the range table's entries stand that the plan speaks of has changed: all are
-/// `offset` further on.
+/// Adds `offset` to the range table indexes that the plan refers to.
 ///
 /// # Safety
 /// `scan` is a router's plan that belongs to us.
 pub unsafe fn move_range_table(scan: *mut pg_sys::CustomScan, offset: i32) {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `scan` is a router's plan that belongs to us.
     unsafe {
         let mut moved = std::ptr::null_mut();
         let mut member = pg_sys::bms_next_member((*scan).custom_relids, -1);

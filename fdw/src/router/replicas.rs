@@ -1,4 +1,4 @@
-//! Replicas on this node, in which a statement finds what it would ask the partition's node for.
+//! Reads local replicas in place of remote partitions.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
@@ -10,16 +10,16 @@ use pgrx::pg_sys;
 use super::levels::Levels;
 use crate::{cluster_map, session};
 
-/// Snapshots that are older than so many transactions are no more.
-const OLDEST: u64 = 1 << 30;
+/// No snapshot is older than this number of transactions.
+const MAX_SNAPSHOT_AGE: u64 = 1 << 30;
 
-/// Whether a routed statement means the same on replicas: system columns tell of the partition.
+/// Whether a routed statement reads no system column, and so means the same on replicas.
 ///
 /// # Safety
 /// `query` is a routed statement.
 pub unsafe fn reads_only_columns(query: *mut pg_sys::Query) -> bool {
     let first = -pg_sys::FirstLowInvalidHeapAttributeNumber;
-    // SAFETY: the caller's; entries of the range tables, and sets of column numbers.
+    // SAFETY: `query` is a routed statement; entries of the range tables, and sets of column numbers.
     unsafe {
         Levels::of(query).iter().all(|(_, level)| {
             cells((*level.query).rtable).all(|entry| {
@@ -33,7 +33,7 @@ pub unsafe fn reads_only_columns(query: *mut pg_sys::Query) -> bool {
     }
 }
 
-/// Those in the places of foreign leaves, locked; `None` if the leaves' node has to be asked.
+/// Locks and returns the local replicas of remote partitions; `None` if the partitions' node has to be asked.
 ///
 /// # Safety
 /// `estate` is the executor's, running.
@@ -42,7 +42,7 @@ pub unsafe fn in_place_of(
     estate: *mut pg_sys::EState,
 ) -> Option<Rc<[pg_sys::Oid]>> {
     let map = cluster_map::map().filter(|map| map.reads_replicas())?;
-    // SAFETY: the caller's. A snapshot of PostgreSQL's kind for queries.
+    // SAFETY: `estate` is running, and its snapshot is an MVCC snapshot.
     unsafe {
         // A function that shares the snapshot may have to ask the partition's node, and would see a later moment there.
         if !session::reads_committed(estate) || session::StatementSnapshot::of(estate).is_shared() {
@@ -50,16 +50,16 @@ pub unsafe fn in_place_of(
         }
         let sees = |xid: u64| {
             let next = pg_sys::ReadNextFullTransactionId().value;
-            next.saturating_sub(xid) > OLDEST
+            next.saturating_sub(xid) > MAX_SNAPSHOT_AGE
                 || !pg_sys::XidInMVCCSnapshot((xid as u32).into(), (*estate).es_snapshot)
         };
         let replicas = map.replicas(leaves, &sees)?;
         let lock = pg_sys::AccessShareLock as i32;
-        // One that is locked is about to be dropped.
+        // A replica that cannot be locked is about to be dropped.
         if !replicas.iter().all(|it| pg_sys::ConditionalLockRelationOid(*it, lock)) {
             return None;
         }
-        // Or it was just before.
+        // A replica may also have been dropped just before we locked it.
         map.replicas(leaves, &sees).filter(|same| *same == replicas)
     }
 }

@@ -1,7 +1,6 @@
 //! A statement that the router takes.
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::Node;
+use pgrx::pg_sys::{self, Node};
 
 use super::column_pins::Place;
 
@@ -10,9 +9,9 @@ use super::column_pins::Place;
 pub struct Key {
     /// Index of the parameter that holds the value; `None` for NULL.
     pub parameter: Option<usize>,
-    /// What hashes it.
+    /// The hash function.
     pub function: pg_sys::Oid,
-    /// With which collation.
+    /// The collation for hashing.
     pub collation: pg_sys::Oid,
 }
 
@@ -25,7 +24,7 @@ pub struct Table {
     pub relid: pg_sys::Oid,
 }
 
-/// A row that a policy does not let in.
+/// Describes a row that a policy rejects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The table.
@@ -36,9 +35,9 @@ pub struct Violation {
 
 /// What must be true before the statement is run.
 pub struct RowCheck {
-    /// Index of the parameter that holds the truth.
+    /// Index of the boolean parameter that holds the check's result.
     pub parameter: usize,
-    /// If it is not true.
+    /// What to report if the check fails.
     pub violation: Violation,
 }
 
@@ -52,19 +51,19 @@ pub enum Repetition {
     EachPartition(Option<usize>),
 }
 
-/// What is known of it when it is planned.
+/// A routed statement, as it is known at planning time.
 pub struct Routed {
     /// The statement with `$n` in place of what is computed here; its range table
     /// is still the original's.
     pub query: *mut pg_sys::Query,
     /// What `$1`, `$2`, … stand for.
     pub values: Vec<*mut Node>,
-    /// Its sharded tables.
+    /// The statement's sharded tables.
     pub tables: Vec<Table>,
-    /// The key of all of them.
+    /// The key that all the tables share.
     pub keys: Vec<Key>,
     /// Checks of new rows.
     pub checks: Vec<RowCheck>,
-    /// How often it is run.
+    /// How often the statement is run.
     pub repetition: Repetition,
 }

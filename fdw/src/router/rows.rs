@@ -1,8 +1,7 @@
 //! INSERT of several rows, from VALUES or SELECT.
 //!
-//! The analysed statement fills columns that those do not mention with an
-//! expression beside them, evaluated for each row; printed as SQL, VALUES or SELECT
-//! alone is left. Here every row gets all that it is made of.
+//! The analysed statement fills unmentioned columns from its target list, for each row. PostgreSQL's printer writes
+//! only the VALUES or SELECT, so those expressions are moved into it.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -20,13 +19,13 @@ use super::column_ref::OwnColumn;
 /// # Safety
 /// `query` is a valid analysed statement.
 pub unsafe fn values_of(query: *const pg_sys::Query) -> Option<(i32, *mut pg_sys::RangeTblEntry)> {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is a valid analysed statement.
     unsafe { source_of(query).filter(|(_, entry)| (**entry).rtekind == RTEKind::RTE_VALUES) }
 }
 
 /// What an INSERT takes its rows from, if that is one thing.
 unsafe fn source_of(query: *const pg_sys::Query) -> Option<(i32, *mut pg_sys::RangeTblEntry)> {
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: `query` is a valid analysed statement; casts follow the tags.
     unsafe {
         let from = (*query).jointree;
         if (*query).commandType != CmdType::CMD_INSERT || from.is_null() || !(*from).quals.is_null()
@@ -48,9 +47,9 @@ unsafe fn source_of(query: *const pg_sys::Query) -> Option<(i32, *mut pg_sys::Ra
 /// it fills, in their order.
 ///
 /// # Safety
-/// As [`values_of`]; nothing of `query` is changed.
+/// `query` is a valid analysed statement. It is not changed.
 pub unsafe fn complete(query: *mut pg_sys::Query) -> Result<*mut pg_sys::Query, Error> {
-    // SAFETY: per the contract; what is changed is a copy; guarded.
+    // SAFETY: `query` is a valid analysed statement; what is changed is a copy.
     unsafe {
         match source_of(query) {
             Some((_, entry)) if (*entry).rtekind == RTEKind::RTE_VALUES => {}
@@ -129,7 +128,7 @@ unsafe fn passes_on_all(
 
 /// `INSERT INTO t SELECT …` as `INSERT INTO t SELECT all that it fills FROM (SELECT …)`.
 unsafe fn around_select(query: *mut pg_sys::Query) -> *mut pg_sys::Query {
-    // SAFETY: a copy, and nodes made here; guarded.
+    // SAFETY: a copy, and nodes made here.
     unsafe {
         let query: *mut pg_sys::Query = pg_sys::copyObjectImpl(query.cast()).cast();
         let Some((index, entry)) = source_of(query) else { return query };
@@ -157,7 +156,7 @@ unsafe fn around_select(query: *mut pg_sys::Query) -> *mut pg_sys::Query {
     }
 }
 
-/// A node with nothing in it.
+/// Allocates a zeroed node.
 ///
 /// # Safety
 /// `tag` is that of `T`.
@@ -172,7 +171,7 @@ pub unsafe fn node<T>(tag: NodeTag) -> *mut T {
 
 /// `FROM` the first entry of a range table.
 pub fn from_first() -> *mut pg_sys::FromExpr {
-    // SAFETY: nodes made here; guarded.
+    // SAFETY: only nodes that are allocated here are written.
     unsafe {
         let reference: *mut pg_sys::RangeTblRef = node(NodeTag::T_RangeTblRef);
         (*reference).rtindex = 1;
@@ -183,9 +182,9 @@ pub fn from_first() -> *mut pg_sys::FromExpr {
 /// `(query) name` for a range table.
 ///
 /// # Safety
-/// A valid query whose outputs have names.
+/// `query` is valid, and its outputs have names.
 pub unsafe fn subquery_entry(name: &CStr, query: *mut pg_sys::Query) -> *mut pg_sys::RangeTblEntry {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `query` is valid, and its outputs have names; new nodes are allocated here.
     unsafe {
         let outputs = cells::<TargetEntry>((*query).targetList);
         let names = outputs.map(|output| pg_sys::makeString((*output).resname));
@@ -202,9 +201,9 @@ pub unsafe fn subquery_entry(name: &CStr, query: *mut pg_sys::Query) -> *mut pg_
 /// Puts a subquery in the place of a table, under the same names.
 ///
 /// # Safety
-/// The caller's own copy of the table's entry.
+/// `entry` is the caller's own copy of the table's entry.
 pub unsafe fn put_subquery(entry: *mut pg_sys::RangeTblEntry, subquery: *mut pg_sys::Query) {
-    // SAFETY: per the contract; a node made here.
+    // SAFETY: `entry` is the caller's own copy of the table's entry; a node made here.
     unsafe {
         let read: *mut pg_sys::RangeTblEntry = node(NodeTag::T_RangeTblEntry);
         (*read).rtekind = RTEKind::RTE_SUBQUERY;
@@ -221,7 +220,7 @@ pub unsafe fn put_subquery(entry: *mut pg_sys::RangeTblEntry, subquery: *mut pg_
 /// # Safety
 /// The entry is the caller's own.
 pub unsafe fn select_from(entry: *mut pg_sys::RangeTblEntry) -> *mut pg_sys::Query {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: the entry is the caller's own; new nodes are allocated here.
     unsafe {
         // Else it would not be printed.
         (*entry).inFromCl = true;
@@ -237,7 +236,7 @@ pub unsafe fn select_from(entry: *mut pg_sys::RangeTblEntry) -> *mut pg_sys::Que
 
 /// What one column of one row is filled with.
 unsafe fn cell(row: *mut List, index: i32, expression: *mut Node) -> Result<*mut Node, Error> {
-    // SAFETY: the caller's valid copy; casts follow the tag; guarded.
+    // SAFETY: the caller's valid copy; casts follow the tag.
     unsafe {
         if let Some(column) = OwnColumn::of(expression)
             && column.entry == index as u32

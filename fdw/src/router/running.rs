@@ -2,15 +2,15 @@
 //! either a remote statement or a plan over local leaves.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::ptr::null_mut;
 use std::rc::Rc;
 
 use pg::attributes::{Attribute, attributes};
 use pg::lists::cells;
+use pg::locks::lock_relation;
 use pg::nodes::mentions_of;
 use pg::{Error, Report};
-use pgrx::{PgMemoryContexts, pg_sys};
+use pgrx::{PgMemoryContexts, PgSqlErrorCode, pg_sys};
 
 use super::callbacks::RouterScan;
 use super::leaf::{over_leaves, remote_sql};
@@ -25,7 +25,7 @@ use crate::scan::{Effects, Evaluated, ScanState};
 use crate::session::{self, Errand, Statement, StatementSnapshot};
 use crate::types::{ColumnReader, ColumnReaders, ParameterWriter, RowReader};
 
-/// What the plain-old frame does next.
+/// What the frame without destructors does next.
 #[derive(Clone, Copy)]
 pub enum Step {
     /// The statement can be asked for rows.
@@ -34,21 +34,21 @@ pub enum Step {
     Evaluate(Evaluation),
     /// Plan this, hand it to [`Running::planned`], step again.
     Plan {
-        /// Over local leaves; the planner may change it.
+        /// The query over local leaves, which the planner may change.
         query: *mut pg_sys::Query,
         /// Values to plan for, or null.
         parameters: pg_sys::ParamListInfo,
     },
     /// Start this, hand it to [`Running::started`], step again.
     Start {
-        /// Over local leaves.
+        /// The plan over local leaves.
         planned: *mut pg_sys::PlannedStmt,
         /// Values to run it with.
         parameters: pg_sys::ParamListInfo,
     },
 }
 
-/// How far it has come.
+/// How far the execution has progressed.
 enum Stage {
     New,
     Evaluating,
@@ -77,7 +77,7 @@ pub enum Place {
     Unknown,
     /// Here, by a plan of its own.
     Here(*mut pg_sys::QueryDesc),
-    /// On the node of these foreign leaves.
+    /// On the node of these remote partitions.
     There { leaves: Rc<[pg_sys::Oid]>, sql: Rc<[u8]> },
 }
 
@@ -87,11 +87,11 @@ pub struct Running {
     parameters: Evaluated,
     types: Vec<pg_sys::Oid>,
     stage: Stage,
-    /// Of a statement that is run for each partition, the present one.
+    /// The current partition of a statement that is run for each.
     partition: u32,
     /// Held from the start by a statement that may wait, or whose triggers may write, before a node is asked.
     snapshot: Option<Rc<StatementSnapshot>>,
-    /// Keeps the plan over local leaves where it is.
+    /// Keeps the plan over local leaves from being freed.
     in_use: Option<Rc<()>>,
 }
 
@@ -101,7 +101,7 @@ impl Running {
     /// # Safety
     /// `node` is being initialised by the executor.
     pub unsafe fn begin(node: *mut RouterScan) -> Result<(), Error> {
-        // SAFETY: the executor's pointers; guarded. Dropping the state does no I/O.
+        // SAFETY: the executor's pointers are valid during this call. Dropping the state does no I/O.
         unsafe {
             let plan: *mut pg_sys::CustomScan = (*node).scan.ss.ps.plan.cast();
             let context = (*(*node).scan.ss.ps.state).es_query_cxt;
@@ -129,7 +129,8 @@ impl Running {
         Ok(())
     }
 
-    /// A statement that is run for each partition may wait for a lock in one before it comes to the next.
+    /// Requests the nodes' snapshots in advance: a statement that runs for each partition may wait for a lock in one
+    /// before it reaches the next.
     ///
     /// # Safety
     /// The plan is running.
@@ -149,11 +150,11 @@ impl Running {
     /// # Safety
     /// `node` went through [`Running::begin`].
     pub unsafe fn of<'a>(node: *mut RouterScan) -> &'a mut Running {
-        // SAFETY: per the contract; the executor runs a node once at a time.
+        // SAFETY: `node` went through `Running::begin`; the executor runs a node once at a time.
         unsafe { &mut *(*node).running }
     }
 
-    /// Goes on until rows can be asked for, or something is to be done outside.
+    /// Advances until rows can be fetched, or until the caller has to take a step.
     ///
     /// # Safety
     /// `node` is this state's; its query's memory context is current.
@@ -164,14 +165,15 @@ impl Running {
                 Ok(Step::Evaluate(self.parameters.evaluation(self.types.len())))
             }
             Stage::Evaluating => {
-                // SAFETY: per the contract; the parameters have been evaluated.
+                // SAFETY: `node` is this state's; its query's memory context is current; the parameters have been
+                // evaluated.
                 unsafe { self.choose(node)? };
-                // SAFETY: as above; the stage is a later one now.
+                // SAFETY: `node` belongs to this state, and its query's memory context is still current.
                 unsafe { self.prepare(node) }
             }
             Stage::Unplanned(local) => {
                 let private = &self.memo.private;
-                // SAFETY: the plan's query; guarded.
+                // SAFETY: the query belongs to the plan, which is running.
                 let query = unsafe { over_leaves(private.query, &private.parents, &local.leaves) };
                 let parameters =
                     if private.is_for_values { self.parameter_list() } else { null_mut() };
@@ -191,7 +193,7 @@ impl Running {
             memo.executions.set(memo.executions.get() + 1);
         }
         for check in &memo.private.checks {
-            // SAFETY: an evaluated boolean for each.
+            // SAFETY: each check's parameter is a boolean that has been evaluated.
             let is_true = unsafe {
                 !*self.parameters.nulls.add(check.parameter)
                     && (*self.parameters.values.add(check.parameter)).value() != 0
@@ -200,9 +202,8 @@ impl Running {
                 return Err(violated(&check.violation));
             }
         }
-        // SAFETY: per the callers' contracts.
         let partition = match memo.private.repetition {
-            // SAFETY: as above.
+            // SAFETY: the plan is running, and its parameters have been evaluated.
             Repetition::Once => unsafe {
                 memo.partition(self.parameters.values, self.parameters.nulls)
             },
@@ -219,14 +220,14 @@ impl Running {
         let mut known = match memo.known(at) {
             Some(known) => known,
             None => {
-                // SAFETY: as above.
-                let known = unsafe { self.look_at(node, partition)? };
+                // SAFETY: `node` is the running executor node of this state.
+                let known = unsafe { self.resolve_partition(node, partition)? };
                 memo.learn(at, known.clone());
                 known
             }
         };
         if let Known::Remote { leaves, .. } = &known
-            // SAFETY: the executor's pointers.
+            // SAFETY: `node` is the running executor node of this state.
             && let Some(replicas) = unsafe { self.replicas(node, leaves) }
         {
             at.is_replica = true;
@@ -239,11 +240,11 @@ impl Running {
         }
         self.stage = match known {
             Known::Remote { leaves, statement } => {
-                // SAFETY: as above.
+                // SAFETY: `node` is the running executor node of this state.
                 unsafe { self.remote(node, leaves, statement) }
             }
             Known::Local { leaves, plan } => {
-                lock(&memo.private.modes, &leaves);
+                lock_leaves(&memo.private.modes, &leaves);
                 let version = version_of(&leaves);
                 match plan {
                     Some(plan) if plan.version == version => {
@@ -257,18 +258,22 @@ impl Running {
         Ok(())
     }
 
-    /// Replicas here that will do as well as these leaves, locked.
+    /// Locks and returns the local replicas that can be read in place of `leaves`.
     unsafe fn replicas(
         &self,
         node: *mut RouterScan,
         leaves: &[pg_sys::Oid],
     ) -> Option<Rc<[pg_sys::Oid]>> {
-        // SAFETY: the executor's pointers.
+        // SAFETY: `node` is the running executor node of this state.
         let replicas = unsafe { replicas::in_place_of(leaves, (*node).scan.ss.ps.state)? };
         self.memo.reads_only_columns().then_some(replicas)
     }
 
-    unsafe fn look_at(&self, node: *mut RouterScan, partition: u32) -> Result<Known, Error> {
+    unsafe fn resolve_partition(
+        &self,
+        node: *mut RouterScan,
+        partition: u32,
+    ) -> Result<Known, Error> {
         let private = &self.memo.private;
         let leaves: Rc<[pg_sys::Oid]> = private
             .parents
@@ -283,7 +288,7 @@ impl Running {
         if here > 0 {
             return Err(Report::internal("partitions of one group are on different nodes").into());
         }
-        // SAFETY: the plan's query and the node's own slot; guarded.
+        // SAFETY: the plan's query and the node's own slot.
         unsafe {
             let sql = remote_sql(private.query, &private.parents, &leaves);
             let translators =
@@ -312,7 +317,7 @@ impl Running {
         leaves: Rc<[pg_sys::Oid]>,
         statement: Statement,
     ) -> Stage {
-        // SAFETY: the executor's pointers.
+        // SAFETY: `node` is the running executor node of this state.
         unsafe {
             let estate = (*node).scan.ss.ps.state;
             let whole = (*estate).es_plannedstmt;
@@ -325,7 +330,7 @@ impl Running {
             let writers = translators.writers;
             let parameters = Evaluated { writers, wire: Vec::new(), ..self.parameters };
             let sql = statement.sql.clone();
-            // Prepared anew over there when a leaf's definition changes.
+            // The remote statement is prepared again when a leaf's definition changes.
             session::note_relations(estate, &leaves);
             let mut scan =
                 ScanState::of_statement(statement, leaves.to_vec(), rows, parameters, effects);
@@ -347,8 +352,7 @@ impl Running {
         }
     }
 
-    /// Takes the plan over local leaves. It is kept if the statement's own plan
-    /// is: that shows when it is run again.
+    /// Accepts the plan over local leaves. It is cached once a second execution shows that the outer plan is cached.
     ///
     /// # Safety
     /// `planned` was made for the last [`Step::Plan`].
@@ -356,11 +360,11 @@ impl Running {
         let Stage::Unplanned(local) = &self.stage else { return Err(out_of_order()) };
         let local = local.clone();
         let mut planned = planned;
-        // One that is run again locks the leaves alone.
+        // A cached plan would lock only the leaves, not their subpartitions.
         let is_kept = !local.leaves.iter().any(|leaf| has_subpartitions(*leaf));
         if is_kept && self.memo.executions.get() > 1 {
             let Local { at, leaves, version } = local;
-            // SAFETY: per the contract.
+            // SAFETY: `planned` was made for the last `Step::Plan`.
             let plan = unsafe { self.memo.keep(at, leaves, planned, version) };
             planned = plan.planned;
             self.in_use = Some(plan.in_use);
@@ -387,7 +391,7 @@ impl Running {
         }
     }
 
-    /// Where it is run.
+    /// Where the statement is run.
     pub fn place(&self) -> Place {
         match &self.stage {
             Stage::Started(query) => Place::Here(*query),
@@ -402,11 +406,11 @@ impl Running {
     /// it is first read from.
     ///
     /// # Safety
-    /// It has been prepared.
+    /// The node has been prepared.
     pub unsafe fn bind(&mut self) -> Result<(), Error> {
         if let Stage::Remote { scan, is_started, .. } = &mut self.stage {
             *is_started = true;
-            // SAFETY: per the contract: its parameters have been evaluated.
+            // SAFETY: the node has been prepared, so its parameters have been evaluated.
             unsafe { scan.bind()? };
         }
         Ok(())
@@ -422,7 +426,7 @@ impl Running {
         let Stage::Remote { scan, is_started, .. } = &mut self.stage else {
             return Err(out_of_order());
         };
-        // SAFETY: the executor's pointers; the parameters live in the query's context.
+        // SAFETY: the executor's pointers are valid during this call; the parameters live in the query's context.
         unsafe {
             let estate = (*node).scan.ss.ps.state;
             let whole = (*estate).es_plannedstmt;
@@ -453,24 +457,23 @@ impl Running {
         Ok(())
     }
 
-    /// What is fired around it.
+    /// The triggers that fire around the statement.
     pub fn triggers(&self) -> StatementTriggers {
         self.memo.private.triggers
     }
 
-    /// For how many partitions it is run, if that is more than what its key says.
+    /// The number of partitions, if the statement is run for each.
     pub fn partitions(&self) -> Option<u32> {
         let private = &self.memo.private;
         (private.repetition != Repetition::Once).then_some(private.modulus)
     }
 
-    /// At the end of what was run for one partition: turns to the next one, if there
-    /// is one for this statement.
+    /// Moves on to the next partition. Returns false if there is none for this statement.
     pub fn advance(&mut self) -> Result<bool, Error> {
         let private = &self.memo.private;
         let Repetition::EachPartition(remainder) = private.repetition else { return Ok(false) };
         for next in self.partition + 1..private.modulus {
-            // A statement that is not told its remainder is about the whole leaf.
+            // A statement that does not receive its remainder covers the whole leaf.
             // SAFETY: the running plan has locked its parents.
             if remainder.is_some()
                 || !unsafe { repeats_leaf(private.parents[0], private.modulus, next) }?
@@ -497,14 +500,14 @@ impl Running {
             return null_mut();
         }
         let Evaluated { values, nulls, .. } = self.parameters;
-        // SAFETY: arrays of an entry for each value.
+        // SAFETY: both arrays have an entry for each value.
         unsafe { nested::parameters(&self.types, values, nulls, pg_sys::PARAM_FLAG_CONST) }
     }
 }
 
 /// Readers of the node's output columns, in order.
 unsafe fn readers(node: *mut RouterScan, context: pg_sys::MemoryContext) -> ColumnReaders {
-    // SAFETY: the executor's pointers; guarded.
+    // SAFETY: the executor's pointers are valid during this call.
     unsafe {
         let descriptor = (*(*node).scan.ss.ss_ScanTupleSlot).tts_tupleDescriptor;
         let read =
@@ -514,10 +517,9 @@ unsafe fn readers(node: *mut RouterScan, context: pg_sys::MemoryContext) -> Colu
 }
 
 /// Locks the leaves as the statement locks their parents.
-fn lock(modes: &[i32], leaves: &[pg_sys::Oid]) {
+fn lock_leaves(modes: &[i32], leaves: &[pg_sys::Oid]) {
     for (mode, leaf) in modes.iter().zip(leaves) {
-        // SAFETY: guarded.
-        unsafe { pg_sys::LockRelationOid(*leaf, *mode) };
+        lock_relation(*leaf, *mode as u32);
     }
 }
 

@@ -1,12 +1,10 @@
 //! Row security and views that are security barriers.
 //!
-//! SQL has no words for conditions that are to be checked before all others. They
-//! become conditions like any other where nothing could look at a row before them:
-//! where no function that might tell of its arguments stands among the others.
+//! SQL cannot express that some conditions must be checked before all others. They become ordinary conditions if
+//! nothing could see a row before them, that is, if the other conditions are leakproof.
 //!
-//! A policy's check of new rows cannot be sent at all. Of an UPDATE it holds if the
-//! same policy let the old row through and nothing that it reads is assigned; of an
-//! INSERT it is a condition on values that are known here, and checked here.
+//! A policy's check of new rows cannot be sent at all. For an UPDATE it holds if the same policy accepted the old row
+//! and no column that it reads is assigned. For an INSERT it is checked here, where the values are known.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -29,19 +27,19 @@ use crate::types::is_builtin;
 
 /// What must be true of an INSERT's values.
 pub struct Check {
-    /// Over nothing but values.
+    /// The condition, which refers to no column.
     pub condition: *mut Node,
-    /// If it is not.
+    /// What to report if the check fails.
     pub violation: Violation,
 }
 
-/// A statement without security conditions, which says the same.
+/// An equivalent statement without security conditions.
 pub struct Secured {
-    /// A copy, if anything had to be changed.
+    /// The statement; a copy if anything had to be changed.
     pub query: *mut pg_sys::Query,
-    /// Of it.
+    /// The levels of `query`.
     pub levels: Levels,
-    /// To be made before it runs.
+    /// The checks that must pass before the statement runs.
     pub checks: Vec<Check>,
 }
 
@@ -49,7 +47,7 @@ impl Secured {
     /// # Safety
     /// `query` is a valid statement and `levels` are its own; it is not changed.
     pub unsafe fn of(query: *mut pg_sys::Query, levels: Levels) -> Result<Secured, Error> {
-        // SAFETY: per the contract; what is changed is a copy.
+        // SAFETY: `query` is a valid statement and `levels` are its own; what is changed is a copy.
         unsafe {
             let has_barrier = levels
                 .iter()
@@ -73,10 +71,10 @@ impl Secured {
             let levels = Levels::of(query);
             let checks = match (*query).commandType {
                 CmdType::CMD_MERGE => check_merge(query).map(|()| Vec::new())?,
-                _ => checks(query)?,
+                _ => extract_checks(query)?,
             };
             for (_, level) in levels.iter() {
-                merge(level)?;
+                inline_security_conditions(level)?;
             }
             Ok(Secured { query, levels, checks })
         }
@@ -86,7 +84,7 @@ impl Secured {
 /// Whether an expression of the query `at` may reveal a row that it is evaluated for. The planner
 /// replaces a column of a subquery by the expression behind it, so that expression counts, too.
 ///
-/// SAFETY: the statement lives; `expression` is null or belongs to that query.
+/// SAFETY: the statement is still valid; `expression` is null or belongs to that query.
 unsafe fn may_leak(levels: &Levels, at: usize, expression: *mut Node) -> bool {
     // SAFETY: the expression is valid, and the columns that it reads are of the levels around it.
     unsafe {
@@ -109,7 +107,7 @@ unsafe fn may_leak(levels: &Levels, at: usize, expression: *mut Node) -> bool {
 /// Whether a query has an expression that may reveal a row and that the planner may compute before all joins are made:
 /// an output of a subquery, a sort key, or an argument of something LATERAL.
 ///
-/// SAFETY: the statement lives.
+/// SAFETY: the statement is still valid.
 unsafe fn may_leak_below_joins(levels: &Levels, at: usize) -> bool {
     // SAFETY: the lists of a query hold what analysis has put there.
     unsafe {
@@ -150,7 +148,7 @@ unsafe extern "C-unwind" fn without_levels(node: *mut Node, context: *mut c_void
 
 /// Whether a column of the query `at` is computed by a subquery in a way that may reveal a row.
 ///
-/// SAFETY: the statement lives; `column` belongs to that query.
+/// SAFETY: the statement is still valid; `column` belongs to that query.
 unsafe fn column_may_leak(levels: &Levels, at: usize, column: OwnColumn) -> bool {
     // SAFETY: the column's entry is in the range table, and lists hold what analysis put there.
     unsafe {
@@ -190,7 +188,7 @@ unsafe fn column_may_leak(levels: &Levels, at: usize, column: OwnColumn) -> bool
 
 /// Whether an entry of the query `at`, or anything that it reads, hides rows by a policy or a barrier.
 ///
-/// SAFETY: the statement lives; `entry` belongs to that query.
+/// SAFETY: the statement is still valid; `entry` belongs to that query.
 unsafe fn has_hidden_rows(levels: &Levels, at: usize, entry: *const pg_sys::RangeTblEntry) -> bool {
     // SAFETY: the range tables of the statement's queries hold valid entries.
     unsafe {
@@ -205,7 +203,7 @@ unsafe fn has_hidden_rows(levels: &Levels, at: usize, entry: *const pg_sys::Rang
 
 /// Whether one of a query's own entries has a policy or is a barrier.
 ///
-/// SAFETY: the statement lives.
+/// SAFETY: the statement is still valid.
 unsafe fn hides_rows(level: &Level) -> bool {
     // SAFETY: a range table holds such entries.
     unsafe {
@@ -216,7 +214,7 @@ unsafe fn hides_rows(level: &Level) -> bool {
 
 /// The innermost barrier view that a query is, or belongs to.
 ///
-/// SAFETY: the statement lives.
+/// SAFETY: the statement is still valid.
 unsafe fn barrier_around(levels: &Levels, at: usize) -> Option<usize> {
     levels.outwards(at).find(|at| {
         let level = levels.level(*at);
@@ -231,7 +229,7 @@ unsafe fn barrier_around(levels: &Levels, at: usize) -> Option<usize> {
 
 /// Whether a query belongs to a barrier view and may reject a row after the scan of its table has returned it.
 ///
-/// SAFETY: the statement lives.
+/// SAFETY: the statement is still valid.
 unsafe fn hides_rows_by_join(levels: &Levels, at: usize) -> bool {
     // SAFETY: the query of a view has a join tree.
     unsafe {
@@ -246,9 +244,9 @@ unsafe fn hides_rows_by_join(levels: &Levels, at: usize) -> bool {
 
 /// Whether a query belongs to a barrier view from which no rows are hidden in turn. Its conditions may look at any row.
 ///
-/// SAFETY: the statement lives.
+/// SAFETY: the statement is still valid.
 unsafe fn sees_all_its_rows(levels: &Levels, at: usize) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: the statement is still valid.
     unsafe { barrier_around(levels, at) }.is_some_and(|view| {
         let mut within = levels.iter().filter(|(at, _)| levels.outwards(*at).any(|it| it == view));
         // SAFETY: levels of the same statement.
@@ -257,8 +255,8 @@ unsafe fn sees_all_its_rows(levels: &Levels, at: usize) -> bool {
 }
 
 /// Makes the security conditions of a query's tables conditions of the query.
-unsafe fn merge(level: &Level) -> Result<(), Error> {
-    // SAFETY: a copy; lists hold what analysis has put there; guarded.
+unsafe fn inline_security_conditions(level: &Level) -> Result<(), Error> {
+    // SAFETY: a copy; lists hold what analysis has put there.
     unsafe {
         let query = level.query;
         for (index, entry) in (1u32..).zip(cells::<pg_sys::RangeTblEntry>((*query).rtable)) {
@@ -266,8 +264,7 @@ unsafe fn merge(level: &Level) -> Result<(), Error> {
             if security.is_null() {
                 continue;
             }
-            // A MERGE's condition decides which rows of the target match, and has to do
-            // with the source no more than that.
+            // A MERGE's condition decides which rows of the target match; it does not filter the source.
             let is_decided = match (*query).commandType {
                 CmdType::CMD_MERGE => index == (*query).resultRelation as u32,
                 _ => is_always_there((*query).jointree.cast(), index),
@@ -299,13 +296,12 @@ unsafe fn merge(level: &Level) -> Result<(), Error> {
     }
 }
 
-/// A row of the target that a MERGE is not to see meets no row of the source: what is done with such
-/// rows is to leave it out.
+/// Adds `condition` to the NOT MATCHED BY SOURCE actions: a hidden row matches nothing, so they would apply to it.
 unsafe fn hide_from_unmatched(
     query: *const pg_sys::Query,
     condition: *mut Node,
 ) -> Result<(), Error> {
-    // SAFETY: a copy of a valid MERGE; guarded.
+    // SAFETY: a copy of a valid MERGE.
     unsafe {
         for action in actions(query).filter(|action| compat::is_without_source(*action)) {
             if pg_sys::contain_leaked_vars((*action).qual) {
@@ -346,8 +342,8 @@ pub unsafe fn is_always_there(node: *mut Node, index: u32) -> bool {
 }
 
 /// Takes the checks of new rows off a statement.
-unsafe fn checks(query: *mut pg_sys::Query) -> Result<Vec<Check>, Error> {
-    // SAFETY: a copy; lists hold what analysis has put there; guarded.
+unsafe fn extract_checks(query: *mut pg_sys::Query) -> Result<Vec<Check>, Error> {
+    // SAFETY: a copy; lists hold what analysis has put there.
     unsafe {
         let options = (*query).withCheckOptions;
         if options.is_null() {
@@ -381,7 +377,7 @@ unsafe fn checks(query: *mut pg_sys::Query) -> Result<Vec<Check>, Error> {
 /// is done, which raises if it does not hold.
 unsafe fn check_merge(query: *mut pg_sys::Query) -> Result<(), Error> {
     use pg_sys::WCOKind::*;
-    // SAFETY: a copy; lists hold what analysis has put there; guarded.
+    // SAFETY: a copy; lists hold what analysis has put there.
     unsafe {
         let target: *mut pg_sys::RangeTblEntry =
             pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
@@ -420,7 +416,7 @@ unsafe fn guard(
     option: *const pg_sys::WithCheckOption,
     is_old: bool,
 ) -> Result<(), Error> {
-    // SAFETY: a copy of a valid query; nodes made here; guarded.
+    // SAFETY: a copy of a valid query; new nodes are allocated here.
     unsafe {
         let target = (*query).resultRelation;
         let entry: *const pg_sys::RangeTblEntry =
@@ -482,15 +478,15 @@ unsafe fn guard(
     }
 }
 
-/// What [`guard`] calls.
+/// The name of the function that [`guard`] adds a call of.
 const GUARD: &str = "row_is_allowed";
 
-/// What such a call checks; anything else as it is.
+/// The condition inside a call of [`GUARD`]; any other condition is returned unchanged.
 ///
 /// # Safety
-/// A valid condition.
+/// `condition` is null or a valid condition.
 pub unsafe fn behind_guard(condition: *mut Node) -> *mut Node {
-    // SAFETY: per the contract; the cast follows the tag; guarded look-ups.
+    // SAFETY: `condition` is null or a valid condition; the cast follows the tag.
     unsafe {
         if condition.is_null() || (*condition).type_ != NodeTag::T_FuncExpr {
             return condition;
@@ -512,7 +508,7 @@ unsafe fn reads_assigned(
     assigned: *mut pg_sys::List,
     condition: *mut Node,
 ) -> bool {
-    // SAFETY: a valid query; guarded.
+    // SAFETY: a valid query.
     unsafe {
         let target = (*query).resultRelation;
         let read = OwnColumn::numbers_in(condition, target as u32);
@@ -533,7 +529,8 @@ pub unsafe fn may_change(
     assigned: *mut pg_sys::List,
     counts: &dyn Fn(i16) -> bool,
 ) -> bool {
-    // SAFETY: per the contract; the target is an entry of the range table.
+    // SAFETY: `query` is a valid statement that writes, and its target is locked; the target is an entry of the range
+    // table.
     unsafe {
         let target: *const pg_sys::RangeTblEntry =
             pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
@@ -550,7 +547,7 @@ unsafe fn has_generated_or_triggers(
     counts: &dyn Fn(i16) -> bool,
     command: CmdType::Type,
 ) -> bool {
-    // SAFETY: the relation is locked; guarded; read while it is open.
+    // SAFETY: the relation is locked; read while it is open.
     unsafe {
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
         let descriptor = (*relation).rd_att;
@@ -566,14 +563,13 @@ unsafe fn has_generated_or_triggers(
     }
 }
 
-/// Whether it is a check of what ON CONFLICT DO UPDATE finds and leaves behind. Such
-/// a one holds if the row to be inserted was let in for the same reason, one that lies
-/// in columns that both rows have in common.
+/// Whether `option` checks the old or new row of ON CONFLICT DO UPDATE. Such a check holds if the proposed row passed
+/// the same condition, and that reads only columns which both rows have in common.
 unsafe fn is_check_of_conflict(
     query: *const pg_sys::Query,
     option: *const pg_sys::WithCheckOption,
 ) -> Result<bool, Error> {
-    // SAFETY: a copy of a valid query; lists hold what analysis has put there; guarded.
+    // SAFETY: a copy of a valid query; lists hold what analysis has put there.
     unsafe {
         if (*option).kind == pg_sys::WCOKind::WCO_RLS_INSERT_CHECK {
             return Ok(false);
@@ -602,7 +598,7 @@ unsafe fn is_check_of_conflict(
 struct Values {
     target: i32,
     list: *mut pg_sys::List,
-    /// Other columns are what they were; otherwise NULL.
+    /// Whether unassigned columns keep their values; otherwise they are NULL.
     keeps_others: bool,
 }
 
@@ -611,7 +607,7 @@ unsafe fn check_of_values(
     target: *const pg_sys::RangeTblEntry,
     option: *const pg_sys::WithCheckOption,
 ) -> Result<Check, Error> {
-    // SAFETY: a copy of a valid query; guarded; names are C strings or null.
+    // SAFETY: a copy of a valid query; names are C strings or null.
     unsafe {
         let from = (*query).jointree;
         let is_one_row = from.is_null() || (*from).fromlist.is_null();

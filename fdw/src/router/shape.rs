@@ -71,7 +71,7 @@ const SENT: &[Clause] = &[
     Clause::FullJoin,
 ];
 
-/// What makes a statement something else than one statement on another node.
+/// Refuses the kinds of statement that cannot run as one statement on another node.
 ///
 /// # Safety
 /// `query` is a valid analysed statement.
@@ -97,7 +97,7 @@ pub unsafe fn check_shape(query: *const pg_sys::Query) -> Result<(), Error> {
     Ok(())
 }
 
-/// What is not sent at any level.
+/// Refuses clauses that cannot be sent at any query level.
 ///
 /// # Safety
 /// The level's query is valid and analysed.
@@ -134,7 +134,7 @@ pub unsafe fn check_level(level: &Level) -> Result<(), Error> {
 
 /// Whether FROM has an entry that the user has not written, which PostgreSQL's printer leaves out.
 ///
-/// SAFETY: a valid query.
+/// SAFETY: `query` is valid.
 unsafe fn has_unwritten_source(query: &pg_sys::Query) -> bool {
     // SAFETY: the cast follows the tag, and a reference is to an entry of the range table.
     unsafe {
@@ -169,12 +169,12 @@ unsafe fn joins_are_sent(item: *mut Node) -> bool {
     }
 }
 
-/// Which relations it may read and write, and how.
+/// Checks which relations the level `at` reads and writes, and how.
 ///
 /// # Safety
 /// The statement is valid and its relations are locked.
 pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) -> Result<(), Error> {
-    // SAFETY: a valid query, its relations locked; guarded calls.
+    // SAFETY: a valid query, its relations locked.
     unsafe {
         if let Some(reason) = misprinted_name(levels, at) {
             return refuse(reason);
@@ -191,7 +191,7 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
             if !Clauses::of_entry(e).are_among(SENT) {
                 return refuse("it reads more than sharded and replicated tables");
             }
-            // A view that has been expanded is left for the check of rights alone.
+            // A view that has been expanded is left for the check of privileges alone.
             let is_view = e.rtekind == RTEKind::RTE_RELATION
                 && e.relkind == pg_sys::RELKIND_VIEW as c_char
                 && index != (*query).resultRelation as u32;
@@ -250,7 +250,7 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
 /// Whether a sample is made of the same share of each partition, and the share is written in the
 /// statement.
 unsafe fn is_share(sample: *const pg_sys::TableSampleClause) -> bool {
-    // SAFETY: a valid clause of the caller's statement; guarded.
+    // SAFETY: a valid clause of the caller's statement.
     unsafe {
         let is_constant = |node: *mut Node| {
             (*pg_sys::eval_const_expressions(null_mut(), node)).type_ == NodeTag::T_Const
@@ -279,8 +279,8 @@ unsafe fn sees_rows_together(
     }
 }
 
-/// A replicated table is the same wherever the partition is, if it is only read,
-/// with the rights of the user, which the partition's node looks at again.
+/// Checks that an entry is a replicated table that can be read on the partition's node: it is only read, and with the
+/// user's own privileges, which that node checks again.
 unsafe fn check_replicated(
     query: *const pg_sys::Query,
     index: u32,

@@ -9,28 +9,28 @@ use pgrx::pg_sys::{self, CmdType, EState, ResultRelInfo};
 use super::merge::actions;
 use crate::row_triggers::{fire_for, fire_for_columns};
 
-/// What a statement may do to its target, as far as triggers are there for it.
+/// The kinds of triggers that a statement fires on its target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StatementTriggers {
     /// The target's index in the range table.
     pub target: u32,
-    /// For INSERT.
+    /// Whether statement triggers for INSERT fire.
     pub insert: bool,
-    /// For UPDATE, also by ON CONFLICT.
+    /// Whether statement triggers for UPDATE fire, including by ON CONFLICT.
     pub update: bool,
-    /// For DELETE.
+    /// Whether statement triggers for DELETE fire.
     pub delete: bool,
-    /// Those for each row fire here, too.
+    /// Whether row triggers fire on this node.
     pub rows: bool,
 }
 
 impl StatementTriggers {
-    /// Those that `query` fires.
+    /// The triggers that `query` fires.
     ///
     /// # Safety
     /// `query` is valid; its relations are locked.
     pub unsafe fn of(query: *const pg_sys::Query) -> StatementTriggers {
-        // SAFETY: per the contract; guarded; read while the relation is open.
+        // SAFETY: `query` is valid; its relations are locked; the relation is read while it is open.
         unsafe {
             let target = (*query).resultRelation as u32;
             let mut found = StatementTriggers { target, ..Default::default() };
@@ -73,31 +73,31 @@ impl StatementTriggers {
         }
     }
 
-    /// Whether there are any FOR EACH STATEMENT.
+    /// Whether any statement trigger fires.
     pub fn fire(&self) -> bool {
         self.insert || self.update || self.delete
     }
 
-    /// As a number, for a plan.
+    /// Encodes the flags as a number, for a plan.
     pub fn to_bits(self) -> i32 {
         let bits = [self.insert, self.update, self.delete, self.rows];
         (0..).zip(bits).map(|(at, bit)| i32::from(bit) << at).sum()
     }
 
-    /// Of [`to_bits`](Self::to_bits).
+    /// Decodes the result of [`to_bits`](Self::to_bits).
     pub fn from_bits(target: u32, bits: i32) -> StatementTriggers {
         let [insert, update, delete, rows] = [1, 2, 4, 8].map(|bit| bits & bit != 0);
         StatementTriggers { target, insert, update, delete, rows }
     }
 }
 
-/// Fires those BEFORE; the target, for [`after`].
+/// Fires the BEFORE statement triggers. Returns the target, for [`after`].
 ///
 /// # Safety
-/// `estate` runs the statement and its query context is current; the caller is a
-/// plain-old frame.
+/// `estate` runs the statement and its query context is current; the caller is a frame without destructors.
 pub unsafe fn before(estate: *mut EState, triggers: StatementTriggers) -> *mut ResultRelInfo {
-    // SAFETY: per the contract; zeroed memory that is then filled in.
+    // SAFETY: `estate` runs the statement and its query context is current; the caller is a frame without destructors;
+    // zeroed memory that is then filled in.
     unsafe {
         let info: *mut ResultRelInfo = pg_sys::palloc0(size_of::<ResultRelInfo>()).cast();
         raw::ExecInitResultRelation(estate, info, triggers.target);
@@ -114,13 +114,13 @@ pub unsafe fn before(estate: *mut EState, triggers: StatementTriggers) -> *mut R
     }
 }
 
-/// Has those AFTER fired at the end of the statement.
+/// Queues the AFTER statement triggers, in PostgreSQL's own order.
 ///
 /// # Safety
-/// As [`before`], which gave `info`.
+/// `estate` runs the statement, `info` comes from [`before`], and the caller is a frame without destructors.
 pub unsafe fn after(estate: *mut EState, triggers: StatementTriggers, info: *mut ResultRelInfo) {
     let no_rows = std::ptr::null_mut();
-    // SAFETY: per the contract. In PostgreSQL's own order.
+    // SAFETY: `estate` runs the statement, `info` comes from `before`, and no destructor is live.
     unsafe {
         if triggers.delete {
             raw::ExecASDeleteTriggers(estate, info, no_rows);

@@ -19,11 +19,11 @@ pub struct Found(Option<(Table, Vec<KeyColumn>, Vec<KeyPart>)>);
 
 impl Found {
     /// # Safety
-    /// The statement that `pins` is of lives; `tables` are its own.
+    /// The statement of `pins` is still valid; `tables` are its own.
     pub unsafe fn among(tables: &[Table], pins: &ColumnPins<'_>) -> Result<Found, Report> {
         for table in tables {
             let columns = hash_key(table.relid)?;
-            // SAFETY: per the contract.
+            // SAFETY: the statement of `pins` is still valid; `tables` are its own.
             if let Some(keys) = unsafe { keys_by_unique_key(pins, table, &columns) }? {
                 return Ok(Found(Some((*table, columns, keys))));
             }
@@ -31,7 +31,7 @@ impl Found {
         Ok(Found(None))
     }
 
-    /// What the distribution columns of a table are fixed to: it is that one, or joined with it by them.
+    /// The values of a table's distribution columns, if it is the table found or is joined to it on those columns.
     pub fn keys_of(
         &self,
         table: &Table,
@@ -51,8 +51,7 @@ impl Found {
 
 /// What the distribution columns of a table are fixed to by way of a unique key.
 ///
-/// SAFETY: the statement that `pins` is of lives; `table` is one of its own, with the distribution columns
-/// `columns`.
+/// SAFETY: the statement of `pins` is still valid; `table` is one of its own, with the distribution columns `columns`.
 unsafe fn keys_by_unique_key(
     pins: &ColumnPins<'_>,
     table: &Table,
@@ -68,8 +67,8 @@ unsafe fn keys_by_unique_key(
         let values: Option<Vec<_>> = own.iter().zip(&key.columns).map(value).collect();
         if let Some(values) = values.filter(|values| values.len() == key.columns.len()) {
             let part = |(place, column)| {
-                // SAFETY: per the contract.
-                unsafe { looked_up(&key, place, &values, table.relid, column) }
+                // SAFETY: `values` are expressions of the statement, which is still valid.
+                unsafe { lookup_call(&key, place, &values, table.relid, column) }
             };
             return Ok((1..).zip(columns).map(part).collect());
         }
@@ -80,7 +79,7 @@ unsafe fn keys_by_unique_key(
 /// A call that looks one distribution column up.
 ///
 /// SAFETY: expressions of a statement, of which copies are made.
-unsafe fn looked_up(
+unsafe fn lookup_call(
     key: &UniqueKey,
     place: i32,
     values: &[*mut Node],
@@ -89,7 +88,7 @@ unsafe fn looked_up(
 ) -> Option<KeyPart> {
     const OID_SIZE: i32 = size_of::<Oid>() as i32;
     const NONE: Oid = pg_sys::InvalidOid;
-    // SAFETY: the caller's; guarded calls that make nodes.
+    // SAFETY: expressions of a statement, of which copies are made; guarded calls that make nodes.
     unsafe {
         let number = |kind, value| {
             pg_sys::makeConst(kind, -1, NONE, OID_SIZE, value, false, true).cast::<Node>()

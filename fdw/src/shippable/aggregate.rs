@@ -18,7 +18,7 @@ const TRANSITION_TYPE: i16 = 17;
 /// there is none.
 fn columns<const N: usize>(aggregate: pg_sys::Oid, numbers: [i16; N]) -> Option<[pg_sys::Oid; N]> {
     let cache = pg_sys::SysCacheIdentifier::AGGFNOID as i32;
-    // SAFETY: guarded look-ups; the tuple is held until it is released.
+    // SAFETY: guarded lookups; the tuple is held until it is released.
     unsafe {
         let tuple = pg_sys::SearchSysCache1(cache, pg_sys::Datum::from(aggregate));
         if tuple.is_null() {
@@ -34,7 +34,7 @@ fn columns<const N: usize>(aggregate: pg_sys::Oid, numbers: [i16; N]) -> Option<
     }
 }
 
-/// Whether it returns an extreme, as min() and max() do: how often a value comes does not matter.
+/// Whether an aggregate returns an extreme, as min() and max() do, so that duplicates do not matter.
 pub fn is_extreme(aggregate: pg_sys::Oid) -> bool {
     columns(aggregate, [SORT_OPERATOR]).is_some_and(|[operator]| operator != pg_sys::InvalidOid)
 }
@@ -44,7 +44,7 @@ pub fn is_extreme(aggregate: pg_sys::Oid) -> bool {
 pub enum StateForm {
     /// The aggregate has no final function: its result is its state.
     Result,
-    /// Only the executor over there can stop before the final function.
+    /// Only the executor on the remote side can stop before the final function.
     Marked,
 }
 
@@ -53,13 +53,13 @@ pub enum StateForm {
 /// # Safety
 /// `aggregate` is a valid Aggref that the planner has prepared.
 pub unsafe fn state_form(aggregate: *const pg_sys::Aggref) -> Result<StateForm, NotShippable> {
-    // SAFETY: per the contract.
+    // SAFETY: `aggregate` is a valid Aggref that the planner has prepared.
     let function = unsafe { (*aggregate).aggfnoid };
     let Some([final_function, declared]) = columns(function, [FINAL_FUNCTION, TRANSITION_TYPE])
     else {
         return Err(NotShippable { reason: "it calls an aggregate that does not exist" });
     };
-    // SAFETY: per the contract.
+    // SAFETY: `aggregate` is a valid Aggref that the planner has prepared.
     let resolved = unsafe { (*aggregate).aggtranstype };
     if declared != resolved {
         return Err(NotShippable { reason: "an aggregate's state has no type of its own" });
@@ -75,9 +75,9 @@ pub unsafe fn state_form(aggregate: *const pg_sys::Aggref) -> Result<StateForm, 
 
 /// What PostgreSQL knows of an aggregate's transition state.
 pub struct Transition {
-    /// Its type.
+    /// The state's type.
     pub state: pg_sys::Oid,
-    /// How the other side returns it.
+    /// How the remote node returns the state.
     pub form: StateForm,
 }
 
@@ -87,7 +87,7 @@ pub struct Transition {
 /// # Safety
 /// `aggregate` is a valid Aggref.
 pub unsafe fn transition(aggregate: *const pg_sys::Aggref) -> Option<Transition> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `aggregate` is a valid Aggref.
     unsafe {
         let a = &*aggregate;
         if !a.aggorder.is_null()
@@ -101,7 +101,7 @@ pub unsafe fn transition(aggregate: *const pg_sys::Aggref) -> Option<Transition>
         let [combine, serial, last, state] = columns(a.aggfnoid, wanted)?;
         let none = pg_sys::InvalidOid;
         let is_internal = state == pg_sys::INTERNALOID;
-        // The type of a polymorphic state hangs on the call.
+        // The type of a polymorphic state depends on the call.
         let is_polymorphic =
             !is_internal && pg_sys::get_typtype(state) as u8 == pg_sys::TYPTYPE_PSEUDO;
         if combine == none || (is_internal && serial == none) || is_polymorphic {

@@ -1,12 +1,10 @@
-//! Where an expression's collation comes from. The parser over there derives
-//! collations anew from what is printed, so only those it would derive the same
-//! may matter: the foreign columns' own and, between nodes of one cluster
-//! (which have the same locale), the default.
+//! Where an expression's collation comes from. The parser on the remote side derives collations again from what is
+//! printed, so only those it would derive the same may matter: the foreign columns' own and, between nodes of one
+//! cluster (which have the same locale), the default.
 
 use std::ffi::c_void;
 
-use pgrx::pg_sys;
-use pgrx::pg_sys::{Node, NodeTag};
+use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::types::base_type;
 
@@ -15,14 +13,14 @@ use crate::types::base_type;
 pub enum Collation {
     /// Not collatable, or the default without a foreign column in it.
     None,
-    /// From a foreign column.
+    /// The collation comes from a foreign column.
     Safe(pg_sys::Oid),
-    /// From elsewhere; must not matter.
+    /// The collation comes from elsewhere, and must not affect the result.
     Unsafe,
 }
 
 impl Collation {
-    /// Of a constant, a parameter, or another relation's column.
+    /// The collation of a constant, a parameter, or another relation's column.
     pub fn of_outside(collation: pg_sys::Oid) -> Collation {
         if collation == pg_sys::InvalidOid || collation == pg_sys::DEFAULT_COLLATION_OID {
             Collation::None
@@ -31,12 +29,12 @@ impl Collation {
         }
     }
 
-    /// Of a foreign column.
+    /// The collation of a foreign column.
     pub fn of_column(collation: pg_sys::Oid) -> Collation {
         if collation == pg_sys::InvalidOid { Collation::None } else { Collation::Safe(collation) }
     }
 
-    /// Of two siblings together.
+    /// The combined collation of two sibling expressions.
     pub fn and(self, other: Collation) -> Collation {
         use Collation::{None, Safe, Unsafe};
         match (self, other) {
@@ -50,7 +48,7 @@ impl Collation {
         }
     }
 
-    /// Of a node that returns `result` and whose arguments have `self`.
+    /// The collation of a node that returns `result` and whose arguments have `self`.
     pub fn of_result(self, result: pg_sys::Oid) -> Collation {
         if result == pg_sys::InvalidOid {
             Collation::None
@@ -63,7 +61,7 @@ impl Collation {
         }
     }
 
-    /// Whether a function may be called with input collation `input` over there.
+    /// Whether a function may be called with input collation `input` on the remote side.
     pub fn permits(self, input: pg_sys::Oid, same_locale: bool) -> bool {
         input == pg_sys::InvalidOid
             || self == Collation::Safe(input)
@@ -71,21 +69,21 @@ impl Collation {
     }
 }
 
-/// Whether a parameter has another collation over there, where it gets that of its base type.
+/// Whether a parameter has another collation on the remote side, where it gets that of its base type.
 pub(super) fn is_lost(parameter: &pg_sys::Param) -> bool {
     #[allow(unsafe_code)]
-    // SAFETY: a guarded look-up.
+    // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
     let there = unsafe { pg_sys::get_typcollation(base_type(parameter.paramtype, -1).0) };
     parameter.paramcollid != there
 }
 
-/// Whether the collation of an expression may come from such a parameter.
+/// Whether an expression's collation may come from a parameter that has another one on the remote node.
 ///
 /// # Safety
 /// `expression` is null or a valid expression of an analysed query.
 #[allow(unsafe_code)]
 pub unsafe fn loses_collation(expression: *mut Node) -> bool {
-    // SAFETY: per the contract; the walker needs no context.
+    // SAFETY: `expression` is null or a valid expression of an analysed query; the walker needs no context.
     unsafe {
         pg_sys::exprCollation(expression) != pg_sys::InvalidOid
             && visit(expression, std::ptr::null_mut())

@@ -1,4 +1,4 @@
-//! What may read and write tables when it is evaluated, so that it matters whether and when that is.
+//! Expressions that may read or write tables, so that it matters whether and when they are evaluated.
 #![allow(unsafe_code)]
 
 use pg::functions::calls_any;
@@ -10,7 +10,7 @@ use crate::types::is_builtin;
 
 /// Whether a function is neither PostgreSQL's nor the extension's.
 fn is_users(function: pg_sys::Oid) -> bool {
-    // SAFETY: guarded look-ups in the catalogues.
+    // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
     !is_builtin(function)
         && unsafe {
             pg_sys::get_func_namespace(function)
@@ -18,15 +18,15 @@ fn is_users(function: pg_sys::Oid) -> bool {
         }
 }
 
-/// Whether it is such a function, and volatile.
+/// Whether a function is user-defined and volatile.
 pub fn is_users_volatile(function: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded look-up in the catalogues.
+    // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
     is_users(function)
         && unsafe { pg_sys::func_volatile(function) } as u8 == pg_sys::PROVOLATILE_VOLATILE
 }
 
-/// Whether an expression may hold the result of a sub-select that calls such a function. A value that is sent is
-/// computed first, whereas PostgreSQL runs the sub-select only if a row needs it.
+/// Whether an expression may hold the result of a sub-select that calls a user's volatile function. A value that is
+/// sent is computed first, whereas PostgreSQL runs the sub-select only if a row needs it.
 ///
 /// # Safety
 /// `root` is the planner's; `expression` is null or valid.
@@ -46,7 +46,8 @@ pub unsafe fn may_run_sub_select(
 /// Whether a function may see the rows that its statement has inserted, or change the settings for their triggers.
 /// A function that is not volatile reads under its statement's snapshot, but may call one that is.
 pub fn sees_inserted_rows(function: pg_sys::Oid) -> bool {
-    // SAFETY: guarded look-ups in the catalogues. Every aggregate is listed as immutable.
+    // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors. Every aggregate is listed as
+    // immutable.
     let is_immutable = || unsafe {
         pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
             && pg_sys::get_func_prokind(function) as u8 != pg_sys::PROKIND_AGGREGATE

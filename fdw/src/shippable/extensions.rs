@@ -1,5 +1,5 @@
-//! What another server knows besides what is built in: the extensions that its
-//! option `extensions` names; of a node, what managed tables are made of.
+//! The objects that another server has besides the built-in ones: the extensions in its option `extensions` and, for a
+//! node, the objects that managed tables depend on.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -22,7 +22,7 @@ pub fn is_known_there(class: pg_sys::Oid, object: pg_sys::Oid, there: Placement)
     let Placement::Server(server) = there else { return false };
     let options = options::server_options(server);
     let Some(named) = options.get("extensions") else { return false };
-    // SAFETY: guarded look-ups; a palloc'd name or null.
+    // SAFETY: guarded lookups; a palloc'd name or null.
     let extension = unsafe {
         let extension = pg_sys::getExtensionOfObject(class, object);
         if extension == pg_sys::InvalidOid {
@@ -33,11 +33,11 @@ pub fn is_known_there(class: pg_sys::Oid, object: pg_sys::Oid, there: Placement)
     extension_names(named).any(|name| name == extension)
 }
 
-/// Whether the current user may look up an object in its schema, as another node would. A view or a
-/// policy needs no such right.
+/// Whether the current user may look up an object in its schema, as another node would. A view or a policy needs no
+/// such privilege.
 pub fn may_name(class: Oid, object: Oid) -> bool {
     let address = pg_sys::ObjectAddress { classId: class, objectId: object, objectSubId: 0 };
-    // SAFETY: a guarded look-up of an object that an expression uses.
+    // SAFETY: a guarded lookup of an object that an expression uses.
     let schema = unsafe { pg_sys::get_object_namespace(&address) };
     schema == pg_sys::InvalidOid || compat::may_use_schema(schema)
 }
@@ -49,7 +49,7 @@ pub fn may_name(class: Oid, object: Oid) -> bool {
 /// `expression` is valid.
 pub unsafe fn comes_with_columns(class: Oid, object: Oid, expression: *mut Node) -> bool {
     let mut types: Vec<Oid> = Vec::new();
-    // SAFETY: per the contract; the list comes back as the context; guarded look-ups.
+    // SAFETY: `expression` is valid; the list comes back as the context.
     unsafe {
         add_types(expression, (&raw mut types).cast());
         let parts = |whole: Oid| {

@@ -1,5 +1,5 @@
-//! Functions that are no constants of their arguments and still give the same on every node, since
-//! sessions there have the settings of this one.
+//! Functions that are not immutable but give the same result on every node, since node sessions have this session's
+//! settings.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_void};
@@ -13,7 +13,7 @@ use pgrx::pg_sys::{self, Node, NodeTag, Oid};
 
 use crate::types::{Format, all_within, base_type, names_an_object, wire_format};
 
-/// Their results follow from TimeZone, or from what they are told to read.
+/// Functions whose results depend only on TimeZone and on their input.
 const FOLLOW_SETTINGS: &[u32] = &[
     pg_sys::F_DATE_TRUNC_TEXT_TIMESTAMPTZ,
     pg_sys::F_DATE_TRUNC_TEXT_TIMESTAMPTZ_TEXT,
@@ -75,7 +75,7 @@ const FOLLOW_SETTINGS: &[u32] = &[
     pg_sys::F_ENUM_OUT,
 ];
 
-/// They print values, or may: their results follow from DateStyle and its like.
+/// Functions that may print values, so that their results depend on DateStyle and similar settings.
 const PRINT: &[u32] = &[
     pg_sys::F_DATE_OUT,
     pg_sys::F_TIMESTAMP_OUT,
@@ -114,7 +114,7 @@ const PRINT: &[u32] = &[
     pg_sys::F_JSONB_OBJECT_AGG,
 ];
 
-/// They follow a pattern for dates, whose words may be of the server's language.
+/// Functions that take a date pattern, whose words may depend on the server's locale.
 const FOLLOW_DATE_PATTERN: &[u32] = &[
     pg_sys::F_TO_CHAR_TIMESTAMPTZ_TEXT,
     pg_sys::F_TO_CHAR_TIMESTAMP_TEXT,
@@ -123,7 +123,7 @@ const FOLLOW_DATE_PATTERN: &[u32] = &[
     pg_sys::F_TO_TIMESTAMP_TEXT_TEXT,
 ];
 
-/// They follow a pattern for numbers, whose signs may be of the server's language.
+/// Functions that take a number pattern, whose symbols may depend on the server's locale.
 const FOLLOW_NUMBER_PATTERN: &[u32] = &[
     pg_sys::F_TO_CHAR_INT4_TEXT,
     pg_sys::F_TO_CHAR_INT8_TEXT,
@@ -138,14 +138,14 @@ const FOLLOW_NUMBER_PATTERN: &[u32] = &[
 /// # Safety
 /// `node` is a valid expression.
 pub unsafe fn is_same_everywhere(node: *mut Node) -> bool {
-    // SAFETY: per the contract; the node itself comes back as the context.
+    // SAFETY: `node` is a valid expression; the node itself comes back as the context.
     unsafe { !pg_sys::check_functions_in_node(node, Some(differs), node.cast()) }
 }
 
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn differs(function: Oid, context: *mut c_void) -> bool {
     let number = function.to_u32();
-    // SAFETY: guarded look-ups; `context` is the node that calls it.
+    // SAFETY: guarded lookups; `context` is the node that calls it.
     unsafe {
         if pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
             && !is_wrongly_immutable(function)
@@ -177,7 +177,7 @@ fn is_wrongly_immutable(function: Oid) -> bool {
     ) {
         return true;
     }
-    // SAFETY: guarded look-ups of a function that exists; its name is a C string.
+    // SAFETY: guarded lookups of a function that exists; its name is a C string.
     unsafe {
         pg_sys::get_func_rettype(function) == pg_sys::JSONBOID
             && text_of(pg_sys::get_func_name(function)).starts_with("jsonb_object_agg")
@@ -205,7 +205,7 @@ unsafe fn arguments(node: *mut Node) -> *mut pg_sys::List {
 
 /// Whether an argument is printed as the name of an object, or has values in it that may be.
 unsafe fn prints_names(argument: *mut Node) -> bool {
-    // SAFETY: a valid expression; guarded look-ups.
+    // SAFETY: a valid expression.
     unsafe {
         all_within(pg_sys::exprType(argument)).into_iter().any(|value| {
             names_an_object(value)
@@ -215,10 +215,10 @@ unsafe fn prints_names(argument: *mut Node) -> bool {
     }
 }
 
-/// Whether `to_json()` and its kin would call a user's cast, which other nodes may lack. Casts of base
-/// types come with their extensions.
+/// Whether `to_json()` and the like would call a user's cast, which other nodes may lack. Casts of base types come with
+/// their extensions.
 unsafe fn has_cast_to_json(argument: *mut Node) -> bool {
-    // SAFETY: a valid expression; guarded look-ups.
+    // SAFETY: a valid expression.
     unsafe {
         let (mut value, _) = base_type(pg_sys::exprType(argument), -1);
         while pg_sys::get_element_type(value) != pg_sys::InvalidOid {
@@ -249,7 +249,7 @@ unsafe fn pattern(arguments: *mut pg_sys::List) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether nothing in a pattern for to_char() and its kin stands for words or signs of a language.
+/// Whether nothing in a pattern for to_char() and the like stands for words or signs of a language.
 fn is_of_no_language(pattern: &[u8], is_date: bool) -> bool {
     let mut is_quoted = false;
     let plain: Vec<u8> = pattern
@@ -273,7 +273,7 @@ fn is_of_no_language(pattern: &[u8], is_date: bool) -> bool {
 /// # Safety
 /// `output` is the target list of `query`, valid and analysed.
 pub unsafe fn mixes_forms(query: *mut pg_sys::Query, output: *mut pg_sys::List) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `output` is the target list of `query`, valid and analysed.
     unsafe {
         let is_text = |entry: *mut pg_sys::TargetEntry| {
             let (base, _) = base_type(pg_sys::exprType((*entry).expr.cast()), -1);

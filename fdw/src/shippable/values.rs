@@ -15,7 +15,7 @@ use crate::types::{base_type, find_within, is_builtin, names_an_object};
 #[allow(unsafe_code)]
 pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static str> {
     const USES_OID: &str = "it uses the OID of an object, which differs there";
-    // SAFETY: the caller's expression; casts follow the tags; guarded calls.
+    // SAFETY: the caller's expression; casts follow the tags.
     unsafe {
         if depends_on_domain(node) {
             return Some(
@@ -55,7 +55,7 @@ pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static 
 /// `node` is a valid expression.
 #[allow(unsafe_code)]
 unsafe fn depends_on_domain(node: *mut Node) -> bool {
-    // SAFETY: casts follow the tags; guarded look-ups; a signature has `count` types.
+    // SAFETY: casts follow the tags; a signature has `count` types.
     unsafe {
         let is_domain = |kind| pg_sys::get_typtype(kind) as u8 == pg_sys::TYPTYPE_DOMAIN;
         let (function, arguments) = match (*node).type_ {
@@ -87,7 +87,7 @@ unsafe fn depends_on_domain(node: *mut Node) -> bool {
     }
 }
 
-/// The output function of `xml` rewrites a declaration and drops a leading line break.
+/// Whether printing may change a constant: the output of `xml` rewrites a declaration and drops a leading line break.
 ///
 /// # Safety
 /// The constant's value is a valid one of its type.

@@ -43,23 +43,23 @@ pub unsafe fn is_shippable(
     relid: u32,
     there: Placement,
 ) -> Result<(), NotShippable> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `expression` is a valid expression of the planner.
     unsafe {
         let relids = pg_sys::bms_make_singleton(relid as i32);
         Walker::over(relids, there).check(expression)
     }
 }
 
-/// The same of a condition in which columns of other relations are parameters.
+/// Like [`is_shippable`], for a condition in which columns of other relations become parameters.
 ///
 /// # Safety
-/// As [`is_shippable`].
+/// `expression` is a valid expression of the planner.
 pub unsafe fn is_shippable_with_outer(
     expression: *mut Node,
     relid: u32,
     there: Placement,
 ) -> Result<(), NotShippable> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `expression` is a valid expression of the planner.
     unsafe {
         let relids = pg_sys::bms_make_singleton(relid as i32);
         let walker = Walker { takes_outer_columns: true, ..Walker::over(relids, there) };
@@ -71,23 +71,22 @@ pub unsafe fn is_shippable_with_outer(
 /// call aggregates, may be computed there.
 ///
 /// # Safety
-/// As [`is_shippable`]; `relids` is a valid set.
+/// `expression` is a valid expression, and `relids` is a valid set.
 pub unsafe fn is_shippable_grouped(
     expression: *mut Node,
     relids: *mut pg_sys::Bitmapset,
     there: Placement,
 ) -> Result<(), NotShippable> {
-    // SAFETY: per the contract.
     let walker = Walker { takes_aggregates: true, ..Walker::over(relids, there) };
-    // SAFETY: per the contract.
+    // SAFETY: `expression` is a valid expression, and `relids` is a valid set.
     unsafe { walker.check(expression) }
 }
 
-/// The same in a query of a statement that is sent whole: columns of the queries
-/// around it are there too, and subqueries are looked at by themselves.
+/// Whether an expression can be sent as part of a whole statement. It may read columns of outer queries; its subqueries
+/// are checked separately.
 ///
 /// # Safety
-/// As [`is_shippable_grouped`].
+/// `expression` is a valid expression, and `relids` is a valid set.
 pub unsafe fn is_shippable_query(
     expression: *mut Node,
     relids: *mut pg_sys::Bitmapset,
@@ -95,7 +94,7 @@ pub unsafe fn is_shippable_query(
 ) -> Result<(), NotShippable> {
     let walker =
         Walker { takes_aggregates: true, takes_queries: true, ..Walker::over(relids, there) };
-    // SAFETY: per the contract.
+    // SAFETY: `expression` is a valid expression, and `relids` is a valid set.
     unsafe { walker.check(expression) }
 }
 
@@ -104,14 +103,14 @@ pub unsafe fn is_shippable_query(
 /// from it.
 ///
 /// # Safety
-/// As [`is_shippable_grouped`].
+/// `expression` is a valid expression, and `relids` is a valid set.
 pub unsafe fn is_comparable(
     expression: *mut Node,
     relids: *mut pg_sys::Bitmapset,
     there: Placement,
     takes_aggregates: bool,
 ) -> Result<(), NotShippable> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `expression` is a valid expression, and `relids` is a valid set.
     unsafe {
         let walker = Walker { takes_aggregates, ..Walker::over(relids, there) };
         walker.check(expression)?;
@@ -125,16 +124,16 @@ struct Walker {
     takes_aggregates: bool,
     /// Columns of other relations will be parameters.
     takes_outer_columns: bool,
-    /// Its subqueries are sent too, and the queries around it.
+    /// Whether the expression's subqueries and outer queries are sent, too.
     takes_queries: bool,
-    /// All of the expression.
+    /// The top of the expression.
     whole: Cell<*mut Node>,
     /// What the node that was entered last reads as a value of its base type.
     base_operand: Cell<Option<*mut Node>>,
 }
 
 impl Walker {
-    /// Of expressions over columns of these relations and nothing else.
+    /// A walker for expressions that read only columns of `relids`.
     fn over(relids: *mut pg_sys::Bitmapset, there: Placement) -> Walker {
         Walker {
             relids,
@@ -151,7 +150,7 @@ impl Walker {
     /// `expression` is a valid expression of the planner.
     unsafe fn check(&self, expression: *mut Node) -> Result<(), NotShippable> {
         self.whole.set(expression);
-        // SAFETY: per the contract; guarded.
+        // SAFETY: `expression` is a valid expression of the planner.
         let is_mutable = unsafe {
             self.walk(expression, None)?;
             if has_length_check(pg_sys::strip_implicit_coercions(expression)) {
@@ -179,7 +178,7 @@ impl Walker {
         if node.is_null() {
             return Ok(Collation::None);
         }
-        // SAFETY: per the contract; each cast is the struct that the tag names.
+        // SAFETY: `node` is a valid expression, and each cast is to the struct that its tag names.
         unsafe {
             pg_sys::check_stack_depth();
             let is_base_value = self.base_operand.replace(read_as_base_type(node)) == Some(node);
@@ -379,7 +378,7 @@ impl Walker {
     unsafe fn variable(&self, variable: *const pg_sys::Var) -> Verdict {
         // SAFETY: a valid Var.
         let v = unsafe { &*variable };
-        // SAFETY: guarded; a valid set.
+        // SAFETY: a valid set.
         let is_ours = v.varno > 0 && unsafe { pg_sys::bms_is_member(v.varno, self.relids) };
         if !is_ours && self.takes_outer_columns && v.varno > 0 && v.varlevelsup == 0 {
             // A whole row has no place on the wire as a parameter.
@@ -395,7 +394,7 @@ impl Walker {
         if !is_ours || v.varlevelsup != 0 {
             return no("it refers to another relation");
         }
-        // What a row over there has is said by a statement that runs there as a whole.
+        // Other system columns can be read only by a statement that runs there as a whole.
         let is_known = match i32::from(v.varattno) {
             pg_sys::SelfItemPointerAttributeNumber => true,
             pg_sys::TableOidAttributeNumber => false,
@@ -410,7 +409,7 @@ impl Walker {
     /// # Safety
     /// `aggregate` is a valid Aggref.
     unsafe fn aggregate(&self, aggregate: *const pg_sys::Aggref) -> Verdict {
-        // SAFETY: per the contract; its lists hold what its definition says.
+        // SAFETY: `aggregate` is a valid Aggref; its lists hold what its definition says.
         unsafe {
             let a = &*aggregate;
             if a.agglevelsup != 0 {
@@ -526,14 +525,14 @@ pub fn has_cast_function(source: pg_sys::Oid, target: pg_sys::Oid) -> bool {
     }
     plan_dependencies::watch_cast(source, target);
     let (explicit, mut function) = (pg_sys::CoercionContext::COERCION_EXPLICIT, pg_sys::InvalidOid);
-    // SAFETY: a guarded catalogue look-up that writes to a local variable.
+    // SAFETY: a guarded catalogue lookup that writes to a local variable.
     let path =
         unsafe { pg_sys::find_coercion_pathway(target, source, explicit, &raw mut function) };
     path == pg_sys::CoercionPathType::COERCION_PATH_FUNC
 }
 
-/// An operator that the text cannot name with its schema, as that of IS DISTINCT FROM, NULLIF, a simple CASE, a comparison
-/// of rows or USING. The other side looks for it in `pg_catalog`, where it may find that of another type.
+/// An operator that the text cannot name with its schema, as that of IS DISTINCT FROM, NULLIF, a simple CASE, a
+/// comparison of rows or USING. The other side looks for it in `pg_catalog`, where it may find that of another type.
 fn implied_operator(operator: pg_sys::Oid) -> Result<(), NotShippable> {
     match is_builtin(operator) {
         true => Ok(()),
@@ -541,12 +540,12 @@ fn implied_operator(operator: pg_sys::Oid) -> Result<(), NotShippable> {
     }
 }
 
-/// The same of a comparison, or of several that are joined by AND or OR.
+/// Checks that the operators of a comparison, or of several joined by AND or OR, need no schema.
 ///
 /// # Safety
 /// `comparisons` is null or a valid expression.
 pub unsafe fn implied_operators(comparisons: *mut Node) -> Result<(), NotShippable> {
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: `comparisons` is null or a valid expression; casts follow the tags.
     unsafe {
         match comparisons.as_ref().map(|node| node.type_) {
             Some(NodeTag::T_OpExpr) => {

@@ -1,4 +1,4 @@
-//! The executor's calls, as plain-old frames: an error of what is run in between keeps all its fields.
+//! The executor's calls, as frames without destructors: an error of what is run in between keeps all its fields.
 #![allow(unsafe_code)]
 
 use pg::callback;
@@ -14,16 +14,16 @@ use crate::custom_scan::{
 use crate::explain::text;
 use crate::nested;
 
-/// The executor's node with what is ours behind it.
+/// The executor's node, extended by the claim's state.
 #[repr(C)]
 pub struct ClaimScan {
-    /// As PostgreSQL knows it.
+    /// The part that PostgreSQL knows.
     pub scan: CustomScanState,
-    /// Null until it has begun.
+    /// The execution state; null until the node has begun.
     pub running: *mut Running,
 }
 
-/// Of the plan.
+/// The methods of the plan node.
 pub static SCAN_METHODS: Methods<CustomScanMethods> = scan_methods(c"Claim", create);
 
 static EXEC_METHODS: Methods<CustomExecMethods> =
@@ -44,7 +44,7 @@ unsafe extern "C-unwind" fn explain(
     }
 }
 
-/// Makes the plan node known; once, at load.
+/// Registers the plan node; called once, at load.
 pub fn init() {
     register(&SCAN_METHODS);
 }
@@ -61,16 +61,15 @@ unsafe extern "C-unwind" fn begin(node: *mut CustomScanState, _estate: *mut ESta
 }
 
 unsafe extern "C-unwind" fn execute(node: *mut CustomScanState) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor after `begin`; `next` returns the scan's slot, and there is
-    // nothing to look at again.
+    // SAFETY: called by the executor after `begin`; `next` returns the scan's slot, and there is nothing to recheck.
     unsafe { next_row(node, next) }
 }
 
 /// The next row that could be locked.
 unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
     let node: *mut ClaimScan = node.cast();
-    // SAFETY: the executor's pointers; no destructor is live in this frame. The statements that are
-    // run have the columns of the slots that they are copied to.
+    // SAFETY: the executor's pointers are valid during this call; no destructor is live in this frame. The statements
+    // that are run have the columns of the slots that they are copied to.
     unsafe {
         let estate = (*node).scan.ss.ps.state;
         let slot = (*node).scan.ss.ss_ScanTupleSlot;
@@ -87,7 +86,7 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
                 Step::Evaluate(evaluation) => {
                     nested::evaluate(evaluation, (*node).scan.ss.ps.ps_ExprContext);
                 }
-                Step::Look { planned, parameters } => {
+                Step::Search { planned, parameters } => {
                     let started = nested::start(estate, planned, parameters);
                     loop {
                         let row = nested::next(estate, started);
@@ -95,7 +94,7 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
                             break;
                         }
                         callback(|| {
-                            Running::of(node).note(row);
+                            Running::of(node).record_candidate(row);
                             Ok(())
                         });
                     }

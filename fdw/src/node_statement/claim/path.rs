@@ -16,7 +16,7 @@ use super::callbacks::SCAN_METHODS;
 use crate::custom_scan::Methods;
 use crate::router::rows::node;
 
-/// Of rows of another number than the statement says.
+/// The row estimate of a claim, whatever its limit.
 const DEFAULT_ROWS: f64 = 10.0;
 
 static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
@@ -28,13 +28,13 @@ static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
 /// Has a claim take the place of what PostgreSQL would read.
 ///
 /// # Safety
-/// The planner's pointers, of a subquery that stands for a claim.
+/// The pointers are the planner's, for a subquery that stands for a claim.
 pub unsafe fn replace_paths(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut RelOptInfo,
     entry: *mut RangeTblEntry,
 ) {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: the pointers are the planner's, for a subquery that stands for a claim; new nodes are allocated here.
     unsafe {
         let path: *mut CustomPath = node(NodeTag::T_CustomPath);
         let top = &mut (*path).path;
@@ -54,7 +54,7 @@ pub unsafe fn replace_paths(
     }
 }
 
-/// A plain-old frame.
+/// Turns a claim's path into a plan node; a frame without destructors.
 unsafe extern "C-unwind" fn plan(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
@@ -63,7 +63,7 @@ unsafe extern "C-unwind" fn plan(
     clauses: *mut List,
     _children: *mut List,
 ) -> *mut Plan {
-    // SAFETY: called by the planner with a path of `replace_paths`; nodes made here; guarded.
+    // SAFETY: called by the planner with a path of `replace_paths`; new nodes are allocated here.
     unsafe {
         callback(|| {
             let scan: *mut CustomScan = node(NodeTag::T_CustomScan);

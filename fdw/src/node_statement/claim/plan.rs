@@ -17,13 +17,13 @@ use crate::router::routed::Table;
 use crate::router::rows::{from_first, node};
 use crate::types::equality_operator;
 
-/// What is run, on its way into the plan.
+/// The queries of a claim, as they are stored in the plan.
 pub struct Claim {
     /// Returns the primary keys of rows in their order; a limit is put in.
     pub candidates: *mut Query,
     /// Locks the row of a key, and returns it.
     pub lock: *mut Query,
-    /// Which of its values are the key's.
+    /// The indexes of the parameters of `lock` that hold the key.
     pub key: Vec<i32>,
 }
 
@@ -43,7 +43,7 @@ impl Claim {
     }
 
     unsafe fn to_list(&self) -> *mut List {
-        // SAFETY: guarded; nodes made here.
+        // SAFETY: only nodes that are allocated here are written.
         unsafe {
             let list = pg_sys::lappend(null_mut(), self.candidates.cast());
             let list = pg_sys::lappend(list, self.lock.cast());
@@ -54,7 +54,7 @@ impl Claim {
     /// # Safety
     /// `list` was made by [`Claim::to_list`], or is a copy.
     pub unsafe fn from_list(list: *const List) -> Option<Claim> {
-        // SAFETY: per the contract.
+        // SAFETY: `list` was made by `Claim::to_list`, or is a copy.
         unsafe {
             let mut parts = cells::<Node>(list);
             let (candidates, lock) = (parts.next()?.cast(), parts.next()?.cast());
@@ -68,7 +68,8 @@ impl Claim {
 /// # Safety
 /// `query` is a valid SELECT that locks rows, `tables` are its sharded ones; it is not changed.
 pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Query>, Error> {
-    // SAFETY: per the contract; what is changed is a copy; nodes made here; guarded.
+    // SAFETY: `query` is a valid SELECT that locks rows, `tables` are its sharded ones; what is changed is a copy; new
+    // nodes are allocated here.
     unsafe {
         let q = &*query;
         let ([table], [lock]) =
@@ -127,7 +128,7 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
             (*entry).resno = at;
             (*candidates).targetList = pg_sys::lappend((*candidates).targetList, entry.cast());
         }
-        // Put in when it is run.
+        // The limit is added at execution.
         (*candidates).limitCount = null_mut();
 
         let lock = copy();
@@ -175,7 +176,7 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
         }
         places.sort_unstable();
         let claim = Claim { candidates, lock, key: places.into_iter().map(|(_, at)| at).collect() };
-        // The last one is how many rows are wanted.
+        // The last value is the number of rows wanted.
         values = pg_sys::lappend(values, pg_sys::copyObjectImpl(q.limitCount.cast()));
         Ok(Some(around(lock, claim, values)))
     }
@@ -183,7 +184,7 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
 
 /// `SELECT columns FROM claim`.
 unsafe fn around(lock: *mut Query, claim: Claim, values: *mut List) -> *mut Query {
-    // SAFETY: nodes made here; guarded.
+    // SAFETY: only nodes that are allocated here are written.
     unsafe {
         let entry: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
         let (outer, columns): (*mut Query, *mut Query) =
@@ -246,7 +247,7 @@ unsafe fn reads_only(query: *const Query, index: u32) -> bool {
 /// The columns of a table's primary key; none if it has none.
 fn primary_key(relid: pg_sys::Oid) -> Vec<i16> {
     let kind = pg_sys::IndexAttrBitmapKind::INDEX_ATTR_BITMAP_PRIMARY_KEY;
-    // SAFETY: guarded; read while the relation is open; a set in this context.
+    // SAFETY: the relation is read while it is open; a set in this context.
     unsafe {
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
         let columns = pg_sys::RelationGetIndexAttrBitmap(relation, kind);

@@ -22,35 +22,35 @@ use crate::scan::Evaluated;
 use crate::session::{self, Everywhere, StatementSnapshot};
 use crate::types::{EncodingGuard, ParameterWriter};
 
-/// So many more rows are looked at than are wanted: other sessions may hold some.
+/// How many more candidates are read than rows are wanted, since other sessions may have locked some.
 const SPARE: u64 = 10;
-/// If those do not do, the next look takes in so many times as many.
+/// The factor by which the next search grows if the candidates do not suffice.
 const GROWTH: u64 = 10;
 
-/// What the plain-old frame does next.
+/// What the frame without destructors does next.
 #[derive(Clone, Copy)]
 pub enum Step {
     /// Evaluate the values, then step again.
     Evaluate(Evaluation),
     /// Plan this, hand it to [`Running::planned`], step again.
     Plan {
-        /// A copy.
+        /// A copy of the query, which the planner may change.
         query: *mut pg_sys::Query,
         /// Values to plan for, or null.
         parameters: pg_sys::ParamListInfo,
     },
-    /// Run this, hand its rows to [`Running::note`], step again.
-    Look {
-        /// What [`Step::Plan`] asked for.
+    /// Run this, hand its rows to [`Running::record_candidate`], step again.
+    Search {
+        /// The plan that [`Step::Plan`] asked for.
         planned: *mut pg_sys::PlannedStmt,
-        /// Its parameters.
+        /// The values to run the plan with.
         parameters: pg_sys::ParamListInfo,
     },
     /// Run this. Its row is the next one; if there is none, step again.
     Lock {
-        /// What [`Step::Plan`] asked for.
+        /// The plan that [`Step::Plan`] asked for.
         planned: *mut pg_sys::PlannedStmt,
-        /// Its parameters.
+        /// The values to run the plan with.
         parameters: pg_sys::ParamListInfo,
     },
     /// There are no more rows.
@@ -59,8 +59,7 @@ pub enum Step {
 
 type Key = Vec<(pg_sys::Datum, bool)>;
 
-/// What locks a row, among the statements that plans are kept of. Others look for rows, and are called
-/// by their limits.
+/// The cache key of the statement that locks a row. The searches for candidates are cached under their limits.
 const LOCK: u64 = 0;
 
 /// State of one plan node.
@@ -71,23 +70,23 @@ pub struct Running {
     is_evaluated: bool,
     /// Rows that are still to be returned.
     wanted: u64,
-    /// What the next look takes in; 0 before the first.
+    /// The limit of the search for candidates; 0 before the first.
     limit: u64,
-    /// Rows of the last look.
+    /// The number of rows that the last search returned.
     found: u64,
-    /// Those that have not been tried yet.
+    /// The candidates that have not been tried yet.
     candidates: VecDeque<Key>,
-    /// Keys that have been looked at, in wire form: a later look finds them again.
+    /// The keys seen so far, in wire format: a later search finds them again.
     known: HashSet<Vec<u8>>,
     writers: Vec<ParameterWriter>,
-    /// The next look has been decided on.
-    is_looking: bool,
-    /// What looks for rows.
-    look: Option<Ready>,
-    /// What locks a row.
+    /// Whether the limit of the next search has been chosen.
+    is_searching: bool,
+    /// The plan that searches for candidates.
+    search: Option<Ready>,
+    /// The plan that locks a row.
     lock: Option<Ready>,
     plans: Plans,
-    /// All looks and locks see the nodes at one moment.
+    /// Makes all searches and locks see the nodes at one instant.
     _snapshot: Rc<StatementSnapshot>,
 }
 
@@ -97,7 +96,7 @@ impl Running {
     /// # Safety
     /// `node` is being initialised by the executor.
     pub unsafe fn begin(node: *mut ClaimScan) -> Result<(), Error> {
-        // SAFETY: the executor's pointers; guarded. Dropping the state does no I/O.
+        // SAFETY: the executor's pointers are valid during this call. Dropping the state does no I/O.
         unsafe {
             let estate = (*node).scan.ss.ps.state;
             let plan: *mut pg_sys::CustomScan = (*node).scan.ss.ps.plan.cast();
@@ -125,8 +124,8 @@ impl Running {
                 found: 0,
                 candidates: VecDeque::new(),
                 known: HashSet::new(),
-                is_looking: false,
-                look: None,
+                is_searching: false,
+                search: None,
                 lock: None,
                 plans: Plans::of(plan),
                 _snapshot: snapshot,
@@ -139,11 +138,11 @@ impl Running {
     /// # Safety
     /// `node` went through [`Running::begin`].
     pub unsafe fn of<'a>(node: *mut ClaimScan) -> &'a mut Running {
-        // SAFETY: per the contract; the executor runs a node once at a time.
+        // SAFETY: `node` went through `Running::begin`; the executor runs a node once at a time.
         unsafe { &mut *(*node).running }
     }
 
-    /// What brings the next row.
+    /// Decides on the next step towards a row.
     ///
     /// # Safety
     /// The query's memory context is current.
@@ -174,14 +173,14 @@ impl Running {
                 // SAFETY: the plan's own query, copied.
                 let query = unsafe { pg_sys::copyObjectImpl(self.claim.lock.cast()).cast() };
                 return match self.lock {
-                    // SAFETY: per the contract.
+                    // SAFETY: the query's memory context is current.
                     Some(_) => unsafe { self.step() },
                     None => Ok(Step::Plan { query, parameters: null_mut() }),
                 };
             };
             let planned = lock.planned;
             for (at, (value, is_null)) in self.claim.key.iter().zip(key) {
-                // SAFETY: arrays of an entry for each value.
+                // SAFETY: both arrays have an entry for each value.
                 unsafe {
                     *self.values.values.add(*at as usize) = *value;
                     *self.values.nulls.add(*at as usize) = *is_null;
@@ -190,7 +189,7 @@ impl Running {
             self.candidates.pop_front();
             return Ok(Step::Lock { planned, parameters: self.parameters(0) });
         }
-        if !self.is_looking {
+        if !self.is_searching {
             if self.limit > 0 && self.found < self.limit {
                 return Ok(Step::Done);
             }
@@ -200,17 +199,17 @@ impl Running {
             }
             .min(i64::MAX as u64);
             self.found = 0;
-            self.is_looking = true;
+            self.is_searching = true;
         }
         let parameters = self.parameters(pg_sys::PARAM_FLAG_CONST);
-        if let Some(look) = self.plans.find(self.limit) {
-            self.is_looking = false;
-            let planned = look.planned;
-            self.look = Some(look);
-            return Ok(Step::Look { planned, parameters });
+        if let Some(search) = self.plans.find(self.limit) {
+            self.is_searching = false;
+            let planned = search.planned;
+            self.search = Some(search);
+            return Ok(Step::Search { planned, parameters });
         }
         let is_for_any = self.plans.is_for_any();
-        // SAFETY: a copy of the plan's own query; guarded.
+        // SAFETY: a copy of the plan's own query.
         unsafe {
             let query: *mut pg_sys::Query =
                 pg_sys::copyObjectImpl(self.claim.candidates.cast()).cast();
@@ -226,16 +225,16 @@ impl Running {
     fn parameters(&self, flags: u32) -> pg_sys::ParamListInfo {
         let types = &self.types[..self.types.len() - 1];
         let Evaluated { values, nulls, .. } = self.values;
-        // SAFETY: arrays of an entry for each value.
+        // SAFETY: both arrays have an entry for each value.
         unsafe { nested::parameters(types, values, nulls, flags) }
     }
 
     /// Takes the key of a row that may be locked.
     ///
     /// # Safety
-    /// The slot holds a row of [`Step::Look`]; the query's memory context is current.
-    pub unsafe fn note(&mut self, slot: *mut pg_sys::TupleTableSlot) {
-        // SAFETY: per the contract; guarded; values are copied.
+    /// The slot holds a row of [`Step::Search`]; the query's memory context is current.
+    pub unsafe fn record_candidate(&mut self, slot: *mut pg_sys::TupleTableSlot) {
+        // SAFETY: the slot holds a row of `Step::Search`; the query's memory context is current; values are copied.
         unsafe {
             self.found += 1;
             pg_sys::slot_getallattrs(slot);
@@ -258,30 +257,30 @@ impl Running {
         }
     }
 
-    /// Takes a plan.
+    /// Accepts the plan that [`Step::Plan`] asked for.
     ///
     /// # Safety
     /// `planned` was made for the last [`Step::Plan`].
     pub unsafe fn planned(&mut self, planned: *mut pg_sys::PlannedStmt) {
-        // SAFETY: per the contract.
+        // SAFETY: `planned` was made for the last `Step::Plan`.
         unsafe { self.plans.take(planned, 1.0) };
     }
 
-    /// A row has been locked.
+    /// Counts a row that has been locked.
     pub fn count(&mut self) {
         self.wanted -= 1;
     }
 
     /// The name of the table whose rows are locked.
     pub fn table(&self) -> String {
-        // SAFETY: the plan's own claim; a guarded look-up of a table that is locked.
+        // SAFETY: the plan's own claim; a guarded lookup of a table that is locked.
         unsafe { text_of(pg_sys::get_rel_name(self.claim.table())) }
     }
 
-    /// Begins anew.
+    /// Resets the state for a rescan.
     pub fn rewind(&mut self) {
         self.is_evaluated = false;
-        self.is_looking = false;
+        self.is_searching = false;
         self.limit = 0;
         self.candidates.clear();
         self.known.clear();

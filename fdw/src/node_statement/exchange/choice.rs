@@ -1,4 +1,4 @@
-//! Whether rows are exchanged between nodes: that costs less than to have them travel to one node, or not.
+//! Decides whether exchanging rows between the nodes costs less than bringing them to one node.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -10,22 +10,22 @@ use pgrx::{GucSetting, PostgresGucEnum, pg_sys};
 /// `shardman.exchange`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PostgresGucEnum)]
 pub enum Mode {
-    /// Where it costs less.
+    /// Exchange rows where that costs less.
     #[name = c"auto"]
     Auto,
-    /// Never.
+    /// Never exchange rows.
     #[name = c"off"]
     Off,
-    /// Wherever it can be done.
+    /// Exchange rows wherever possible.
     #[name = c"force"]
     Force,
 }
 
-/// The setting.
+/// The value of `shardman.exchange`.
 pub static MODE: GucSetting<Mode> = GucSetting::<Mode>::new(Mode::Auto);
 
 thread_local! {
-    /// What is being planned is the other way, or only to be estimated.
+    /// Set while the alternative to an exchange is planned, or a query is planned only for an estimate.
     static IS_CLOSED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -33,7 +33,7 @@ thread_local! {
 pub struct Closed(bool);
 
 impl Closed {
-    /// From now on.
+    /// Disables exchanges until the result is dropped.
     pub fn begin() -> Closed {
         Closed(IS_CLOSED.replace(true))
     }
@@ -50,7 +50,7 @@ pub fn is_open() -> bool {
     MODE.get() != Mode::Off && !IS_CLOSED.get()
 }
 
-/// Whether they are, whatever it costs.
+/// Whether rows are exchanged regardless of cost.
 pub fn is_forced() -> bool {
     MODE.get() == Mode::Force
 }
@@ -59,13 +59,13 @@ pub fn is_forced() -> bool {
 /// read.
 ///
 /// # Safety
-/// Valid queries, analysed and rewritten; they are not changed.
+/// The queries are valid, analysed and rewritten. They are not changed.
 pub unsafe fn is_cheaper(query: *mut Query, outer: *mut Query, sources: &[*mut Query]) -> bool {
     if is_forced() {
         return true;
     }
     let _closed = Closed::begin();
-    // SAFETY: per the contract: copies are planned; guarded.
+    // SAFETY: the queries are valid, and only copies of them are planned.
     unsafe {
         let copy = |query: *mut Query| pg_sys::copyObjectImpl(query.cast()).cast::<Query>();
         let rebuilt = |query: *mut Query| {

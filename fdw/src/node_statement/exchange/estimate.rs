@@ -8,17 +8,17 @@ use pgrx::pg_sys::{self, HeapTuple, RangeTblEntry};
 
 use super::scan::estimate_in;
 
-/// For one node.
+/// An estimate of the exchanged rows that one node receives.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Estimate {
-    /// How many rows.
+    /// The number of rows.
     pub rows: f64,
-    /// How many values each column has, 0 where nobody knows.
+    /// The number of distinct values in each column; 0 if unknown.
     pub distinct: Vec<f64>,
 }
 
 impl Estimate {
-    /// Of numbers with commas between them.
+    /// Parses a comma-separated list of numbers.
     pub fn parse(text: &str) -> Estimate {
         let mut numbers = text.split(',').map(|number| number.parse().unwrap_or(0.0));
         Estimate { rows: numbers.next().unwrap_or(0.0), distinct: numbers.collect() }
@@ -36,14 +36,14 @@ static mut PREVIOUS: pg_sys::get_relation_stats_hook_type = None;
 
 /// Installs the hook. Called once, at load.
 pub fn init() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the hook is set at load, before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::get_relation_stats_hook;
         pg_sys::get_relation_stats_hook = Some(statistics);
     }
 }
 
-/// A plain-old frame.
+/// The hook that supplies statistics for exchanged rows; a frame without destructors.
 unsafe extern "C-unwind" fn statistics(
     root: *mut pg_sys::PlannerInfo,
     entry: *mut RangeTblEntry,
@@ -60,7 +60,7 @@ unsafe extern "C-unwind" fn statistics(
         if (*entry).rtekind != pg_sys::RTEKind::RTE_FUNCTION {
             return false;
         }
-        let tuple = callback(|| Ok(made_of(entry, column)));
+        let tuple = callback(|| Ok(statistics_tuple(entry, column)));
         if tuple.is_null() {
             return false;
         }
@@ -72,7 +72,7 @@ unsafe extern "C-unwind" fn statistics(
 }
 
 /// A row of pg_statistic that says how many values a column has; null if that is not known.
-unsafe fn made_of(entry: *mut RangeTblEntry, column: pg_sys::AttrNumber) -> HeapTuple {
+unsafe fn statistics_tuple(entry: *mut RangeTblEntry, column: pg_sys::AttrNumber) -> HeapTuple {
     // SAFETY: a valid entry; memory made here, zeroed, with room for all that is written.
     unsafe {
         let Some(estimate) = estimate_in(entry) else { return null_mut() };
@@ -93,9 +93,9 @@ unsafe fn made_of(entry: *mut RangeTblEntry, column: pg_sys::AttrNumber) -> Heap
     }
 }
 
-/// A plain-old frame.
+/// Frees a statistics tuple; a frame without destructors.
 unsafe extern "C-unwind" fn release(tuple: HeapTuple) {
-    // SAFETY: the planner gives back what `made_of` made.
+    // SAFETY: the planner gives back what `statistics_tuple` made.
     unsafe {
         callback(|| {
             pg_sys::pfree(tuple.cast());

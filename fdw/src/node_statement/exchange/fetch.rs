@@ -11,13 +11,13 @@ use super::rows::Rows;
 use crate::cluster_map;
 use crate::session::{CopyOut, copy_from, hang_up};
 
-/// What binary COPY begins with, the length of an extension that it never has included.
+/// The size of binary COPY's header, including the length field of its extension, which is always empty.
 const HEADER: usize = 19;
 
-/// One node's.
+/// The rows that one node supplies.
 struct Supply {
     node: NodeId,
-    /// How many rows it has for this one.
+    /// How many rows that node has for this one.
     rows: u64,
     from: From,
 }
@@ -30,16 +30,16 @@ enum From {
 /// Blocks that come by COPY, a row of one column each.
 struct Stream {
     copy: CopyOut,
-    /// What has come, taken up to `taken`.
+    /// The bytes received, consumed up to `taken`.
     data: Vec<u8>,
     taken: usize,
 }
 
 /// The rows, node by node.
 pub struct Incoming {
-    /// The last one is being read.
+    /// The remaining supplies, of which the last is being read.
     supplies: Vec<Supply>,
-    /// What has been read of it.
+    /// The number of rows read from the current supply.
     read: u64,
     rows: Rows,
 }
@@ -63,7 +63,7 @@ impl Incoming {
         let mut supplies = Vec::new();
         for kept in kept.iter().filter(|kept| kept.rows_for(here) > 0) {
             let from = if kept.node == here {
-                // SAFETY: per the contract.
+                // SAFETY: `context` outlives the result, and so does the current resource owner.
                 From::Here(unsafe {
                     Part::open(exchange.id, table, &kept.tablespaces, here, context)
                 })
@@ -79,7 +79,7 @@ impl Incoming {
             };
             supplies.push(Supply { node: kept.node, rows: kept.rows_for(here), from });
         }
-        // Those of this node first, while the others send; of those each node begins with another one.
+        // Read this node's rows first, while the others send. Each node then continues with a different one.
         supplies.sort_by_key(|supply| {
             std::cmp::Reverse((supply.node.0.wrapping_sub(here.0), supply.node))
         });
@@ -93,7 +93,7 @@ impl Incoming {
         row
     }
 
-    /// Has the next block come; false at the end. Answers to cancel.
+    /// Receives the next block; false at the end. The wait can be cancelled.
     pub fn advance(&mut self) -> Result<bool, Error> {
         if !self.rows.is_empty() {
             return Err(damaged());
@@ -123,20 +123,20 @@ impl Incoming {
         Ok(false)
     }
 
-    /// Reads no more.
+    /// Stops reading and closes all supplies.
     pub fn end(&mut self) {
         for supply in self.supplies.drain(..) {
             if let From::Here(part) = supply.from {
                 part.close();
             }
         }
-        // Those that it has not read to the end.
+        // Close the streams that have not been read to the end.
         hang_up(i32::MAX);
     }
 }
 
 impl Stream {
-    /// Has so many more bytes come; false if that is the end.
+    /// Receives until `wanted` bytes are buffered; false if the stream ends first.
     fn fill(&mut self, wanted: usize) -> Result<bool, Error> {
         while self.data.len() - self.taken < wanted {
             self.data.drain(..std::mem::take(&mut self.taken));

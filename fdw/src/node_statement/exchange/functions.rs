@@ -27,9 +27,9 @@ pub fn is_exchanged(function: pg_sys::Oid) -> bool {
     if function.to_u32() < pg_sys::FirstNormalObjectId {
         return false;
     }
-    // SAFETY: guarded look-ups; a palloc'd name or null.
+    // SAFETY: guarded lookups; a palloc'd name or null.
     let name = unsafe { pg_sys::get_func_name(function) };
-    // SAFETY: a C string.
+    // SAFETY: a name that is not null is a C string.
     !name.is_null()
         && unsafe { CStr::from_ptr(name) } == c"exchanged"
         && exchanged() == Some(function)

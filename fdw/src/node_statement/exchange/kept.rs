@@ -12,18 +12,19 @@ use std::sync::Once;
 use cluster::NodeId;
 use cluster::sharding::Exchange;
 use pg::memory::ContextGuard;
+use pg::transaction::nest_level;
 use pg::{Error, Report, quietly};
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use crate::{cluster_map, session};
 
-/// No process has such a number: sets of PostgreSQL's own are called after their makers.
+/// No process has an id this high. PostgreSQL names its own file sets after the processes that create them.
 const NO_PROCESS: u64 = 1 << 30;
 
 /// What a backend keeps for one exchange.
 struct Files {
     id: u64,
-    /// PostgreSQL keeps pointers to it in open files.
+    /// The file set, boxed because PostgreSQL's open files point to it.
     set: Box<pg_sys::FileSet>,
     /// The nesting level of the transaction that they belong to.
     level: i32,
@@ -31,8 +32,8 @@ struct Files {
 
 thread_local! {
     static FILES: RefCell<Vec<Files>> = const { RefCell::new(Vec::new()) };
-    /// Those of statements that have failed here. Other nodes still read them: were they gone, one of
-    /// these could be the first to tell the client, of a file that is missing.
+    /// The files of statements that have failed here. Other nodes still read them; if they were deleted, the client
+    /// might get an error about a missing file first.
     static ABANDONED: RefCell<Vec<Files>> = const { RefCell::new(Vec::new()) };
     /// The client has sent ROLLBACK.
     static IS_ROLLED_BACK: Cell<bool> = const { Cell::new(false) };
@@ -71,13 +72,13 @@ pub fn create(
     let set = match known {
         Some(set) => set,
         None => {
-            // SAFETY: guarded; fills in which tablespaces are in use.
+            // SAFETY: `own` outlives the call, which fills in the tablespaces in use.
             let (set, level) = unsafe {
                 let mut own = pg_sys::FileSet::default();
                 pg_sys::FileSetInit(&raw mut own);
                 let tablespaces = own.tablespaces.iter().take(own.ntablespaces as usize);
                 let tablespaces: Vec<u32> = tablespaces.map(|oid| oid.to_u32()).collect();
-                let level = pg_sys::GetCurrentTransactionNestLevel();
+                let level = nest_level();
                 (Box::new(set_of(exchange.id, &tablespaces)), level)
             };
             FILES.with_borrow_mut(|all| {
@@ -86,7 +87,7 @@ pub fn create(
             })
         }
     };
-    // SAFETY: guarded; the set lives in its box until the files are gone.
+    // SAFETY: the set lives in its box until the files are gone.
     Ok(unsafe { pg_sys::BufFileCreateFileSet(set, name_of(table, node).as_ptr()) })
 }
 
@@ -106,7 +107,7 @@ pub fn forget(id: u64) {
     forget_those(|files| files.id == id);
 }
 
-/// The same on all nodes, when its statement is over.
+/// Deletes an exchange's files on all nodes, when its statement has ended.
 pub fn end(exchange: &str) -> Result<(), Error> {
     let Some(Exchange { id, placement: mut nodes }) = Exchange::parse(exchange) else {
         return Err(Report::internal("an exchange has no name").into());
@@ -137,7 +138,7 @@ fn take_those(is_meant: impl Fn(&Files) -> bool) -> Vec<Files> {
 /// Holds interrupts off: the files are in no list any more, so a cancel would leave them until a restart.
 fn delete(files: Vec<Files>) {
     for mut files in files {
-        // SAFETY: guarded; what cannot be deleted is logged. An error resets the counter.
+        // SAFETY: what cannot be deleted is logged. An error resets the counter.
         unsafe {
             pg_sys::InterruptHoldoffCount += 1;
             pg_sys::FileSetDeleteAll(&raw mut *files.set);
@@ -146,9 +147,9 @@ fn delete(files: Vec<Files>) {
     }
 }
 
-/// The same when a transaction or a part of it has failed: in a block not before ROLLBACK comes.
+/// Deletes the files of a failed transaction or subtransaction. In a transaction block this waits for ROLLBACK.
 fn abandon(is_meant: impl Fn(&Files) -> bool) {
-    // SAFETY: reads the backend's state.
+    // SAFETY: only this process's main thread writes the state that is read.
     let waits = unsafe { pg_sys::IsTransactionBlock() && !pg_sys::proc_exit_inprogress };
     let files = take_those(is_meant);
     if !waits || IS_ROLLED_BACK.get() {
@@ -156,19 +157,19 @@ fn abandon(is_meant: impl Fn(&Files) -> bool) {
     }
     if !files.is_empty() {
         static ONCE: Once = Once::new();
-        // SAFETY: guarded; a plain function that lives as long as the process.
+        // SAFETY: a plain function that lives as long as the process.
         ONCE.call_once(|| unsafe { pg_sys::before_shmem_exit(Some(at_exit), 0.into()) });
         ABANDONED.with_borrow_mut(|all| all.extend(files));
     }
 }
 
-/// The client rolls back, so that nobody reads any more what failed statements have kept.
+/// Deletes the files of failed statements when the client rolls back, after which no node reads them.
 pub fn roll_back() {
     IS_ROLLED_BACK.set(true);
     delete(ABANDONED.take());
 }
 
-/// A plain-old frame: the client has gone without ROLLBACK.
+/// Deletes the files of a client that has left without ROLLBACK; a frame without destructors.
 unsafe extern "C-unwind" fn at_exit(_code: i32, _argument: pg_sys::Datum) {
     // PostgreSQL deletes what is left when the server starts.
     let _ = quietly(|| {
@@ -177,7 +178,7 @@ unsafe extern "C-unwind" fn at_exit(_code: i32, _argument: pg_sys::Datum) {
     });
 }
 
-/// For when a transaction ends. A plain-old frame.
+/// Releases files and streams when a transaction ends; a frame without destructors.
 ///
 /// # Safety
 /// PostgreSQL is calling its transaction callbacks.
@@ -203,10 +204,10 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
     }
 }
 
-/// For when a part of one does. A plain-old frame.
+/// Releases a subtransaction's files and streams, or hands them to its parent; a frame without destructors.
 ///
 /// # Safety
-/// As above.
+/// PostgreSQL is calling its subtransaction callbacks.
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: SubXactEvent::Type,
     _mine: pg_sys::SubTransactionId,
@@ -214,8 +215,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     _arg: *mut c_void,
 ) {
     let _ = quietly(|| {
-        // SAFETY: guarded; reads the backend's transaction state.
-        let level = unsafe { pg_sys::GetCurrentTransactionNestLevel() };
+        let level = nest_level();
         match event {
             SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
                 session::hang_up(level);
@@ -237,7 +237,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 pub struct Part {
     file: *mut pg_sys::BufFile,
     context: pg_sys::MemoryContext,
-    /// PostgreSQL keeps a pointer to it.
+    /// The file set, boxed because PostgreSQL's open files point to it.
     _set: Box<pg_sys::FileSet>,
 }
 
@@ -254,7 +254,7 @@ impl Part {
         context: pg_sys::MemoryContext,
     ) -> Part {
         let mut set = Box::new(set_of(id, tablespaces));
-        // SAFETY: per the contract; guarded.
+        // SAFETY: `context` outlives the result, and so does the current resource owner.
         let file = unsafe {
             let _context = ContextGuard::enter(context);
             let name = name_of(table, node);
@@ -264,7 +264,7 @@ impl Part {
     }
 
     fn read(&mut self, into: &mut [u8]) -> Result<usize, Error> {
-        // SAFETY: room for so many bytes; guarded.
+        // SAFETY: the file is open, and `into` has room for the bytes requested.
         let read = unsafe {
             let _context = ContextGuard::enter(self.context);
             pg_sys::BufFileRead(self.file, into.as_mut_ptr().cast(), into.len())
@@ -279,7 +279,7 @@ impl Part {
         Ok(is_there.then_some(u64::from_ne_bytes(size) as usize))
     }
 
-    /// Reads it.
+    /// Reads the block whose size [`Part::next_size`] has returned.
     pub fn take(&mut self, into: &mut [u8]) -> Result<(), Error> {
         match self.read(into)? == into.len() {
             true => Ok(()),
@@ -287,9 +287,9 @@ impl Part {
         }
     }
 
-    /// Closes it.
+    /// Closes the file.
     pub fn close(self) {
-        // SAFETY: guarded; it is open.
+        // SAFETY: the file is open, and `self` is consumed.
         unsafe { pg_sys::BufFileClose(self.file) }
     }
 }

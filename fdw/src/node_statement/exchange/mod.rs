@@ -1,4 +1,4 @@
-//! Joins of large tables that are not kept together: their rows are exchanged between the nodes.
+//! Joins of large tables that are not colocated: their rows are exchanged between the nodes.
 //!
 //! Each node reads its own partitions of a table once and divides the rows that count by the hash of the
 //! columns that they are joined on, as if those were the distribution columns: one part for each node. `scatter`

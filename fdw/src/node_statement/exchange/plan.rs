@@ -1,5 +1,4 @@
-//! A table of a statement whose rows are exchanged: what has each node keep them in parts, and what stands in its
-//! place.
+//! Rewrites a table whose rows are exchanged into a query that scatters them and a subquery that reads them.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -18,7 +17,7 @@ use crate::router::partition_key::KeyColumn;
 use crate::router::rows::{node, select_from, subquery_entry};
 use crate::types::{Format, base_type, is_builtin, wire_format};
 
-/// As many arguments as a function has, without those in front of the columns, and the aggregate's state.
+/// The most arguments of a function, less the aggregate's state and the arguments before the columns.
 const MOST_COLUMNS: usize = pg_sys::FUNC_MAX_ARGS as usize - 4;
 
 const TEXT: (pg_sys::Oid, i32, pg_sys::Oid) = (pg_sys::TEXTOID, -1, pg_sys::DEFAULT_COLLATION_OID);
@@ -27,20 +26,20 @@ const TEXT: (pg_sys::Oid, i32, pg_sys::Oid) = (pg_sys::TEXTOID, -1, pg_sys::DEFA
 pub struct Exchanged {
     /// The subquery of its entry in the range table.
     pub query: *mut Query,
-    /// What its rows are divided by.
+    /// The columns by which the rows are divided.
     pub key: Vec<KeyColumn>,
-    /// What each node keeps of it, among the columns of all sources.
+    /// The index, among the columns of all sources, of the one that says what each node keeps.
     pub column: usize,
-    /// For EXPLAIN.
+    /// The description that EXPLAIN shows.
     pub name: Vec<u8>,
 }
 
 /// `table by column, …`, as the query calls them.
 ///
 /// # Safety
-/// A valid entry of a range table, with these columns.
+/// `entry` is a valid range table entry that has the columns of `key`.
 pub unsafe fn name_of(entry: *const RangeTblEntry, key: &[KeyColumn]) -> Vec<u8> {
-    // SAFETY: per the contract.
+    // SAFETY: `entry` is a valid range table entry that has the columns of `key`.
     unsafe {
         let names = &*(*entry).eref;
         let column = |column: &KeyColumn| {
@@ -59,7 +58,7 @@ fn same_on_all_nodes(column: &KeyColumn) -> Option<[pg_sys::Oid; 3]> {
     let collation = match column.collation {
         own if own == pg_sys::InvalidOid || is_builtin(own) => own,
         // All deterministic collations hash the bytes of a string.
-        // SAFETY: a guarded look-up of a collation that the statement uses.
+        // SAFETY: a guarded lookup of a collation that the statement uses.
         own if unsafe { pg_sys::get_collation_isdeterministic(own) } => pg_sys::C_COLLATION_OID,
         _ => return None,
     };
@@ -70,16 +69,16 @@ fn same_on_all_nodes(column: &KeyColumn) -> Option<[pg_sys::Oid; 3]> {
 /// The exchange of a statement.
 #[derive(Clone, Copy)]
 pub struct Exchanging {
-    /// Whose placement says which rows go where.
+    /// The colocation group whose placement decides where rows go.
     pub group: TableId,
-    /// The parameter that names it.
+    /// The parameter that holds the exchange's name.
     pub name: i32,
 }
 
 /// `SELECT shardman.begin_exchange(group)`.
 pub fn beginning(group: TableId) -> Option<*mut Query> {
     let function = functions::begin_exchange()?;
-    // SAFETY: nodes made here; guarded.
+    // SAFETY: only nodes that are allocated here are written.
     unsafe {
         let (int8, none) = (pg_sys::INT8OID, pg_sys::InvalidOid);
         let group = pg_sys::Datum::from(group.0 as i64);
@@ -100,12 +99,12 @@ unsafe fn call(
 ) -> *mut pg_sys::FuncExpr {
     let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
     let collation = if result == TEXT.0 { TEXT.2 } else { pg_sys::InvalidOid };
-    // SAFETY: valid expressions; guarded.
+    // SAFETY: valid expressions.
     unsafe { pg_sys::makeFuncExpr(function, result, list_of(arguments), collation, TEXT.2, form) }
 }
 
 unsafe fn add(select: *mut Query, value: *mut Node) {
-    // SAFETY: the caller's own query; guarded.
+    // SAFETY: `select` is a valid query that the caller owns.
     unsafe {
         let number = cells::<TargetEntry>((*select).targetList).count() as i16 + 1;
         let name = string_node(format!("c{number}").as_bytes());
@@ -116,7 +115,7 @@ unsafe fn add(select: *mut Query, value: *mut Node) {
 }
 
 unsafe fn text(value: &str) -> *mut Node {
-    // SAFETY: guarded; the value is copied.
+    // SAFETY: the pointer and length are those of `value`, which is copied.
     unsafe {
         let value = pg_sys::cstring_to_text_with_len(value.as_ptr().cast(), value.len() as i32);
         let value = pg_sys::Datum::from(value);
@@ -127,13 +126,13 @@ unsafe fn text(value: &str) -> *mut Node {
 unsafe fn number(value: i32) -> *mut Node {
     let none = pg_sys::InvalidOid;
     let value = pg_sys::Datum::from(value);
-    // SAFETY: guarded.
+    // SAFETY: an int4 is four bytes long and passed by value.
     unsafe { pg_sys::makeConst(pg_sys::INT4OID, -1, none, 4, value, false, true).cast() }
 }
 
-/// `SELECT FROM (query)`, of which nothing is asked here.
+/// Builds an aggregating `SELECT FROM (query)` that has no outputs yet.
 unsafe fn around(query: *mut Query) -> *mut Query {
-    // SAFETY: nodes made here; guarded.
+    // SAFETY: only nodes that are allocated here are written.
     unsafe {
         let select = select_from(subquery_entry(c"kept", query));
         (*select).hasAggs = true;
@@ -146,7 +145,7 @@ unsafe fn aggregate(
     function: pg_sys::Oid,
     arguments: impl IntoIterator<Item = *mut Node>,
 ) -> *mut Aggref {
-    // SAFETY: valid expressions; nodes made here; guarded.
+    // SAFETY: valid expressions; new nodes are allocated here.
     unsafe {
         let aggregate: *mut Aggref = node(NodeTag::T_Aggref);
         for (at, argument) in (1..).zip(arguments) {
@@ -183,7 +182,7 @@ impl Exchanging {
     /// column cannot travel so.
     ///
     /// # Safety
-    /// Both are of [`put_apart`](crate::router::gather::put_apart), for a query of the caller's own.
+    /// `source` and `entry` come from [`put_apart`](crate::router::gather::put_apart), for the caller's own query.
     pub unsafe fn exchange(
         self,
         source: *mut Query,
@@ -193,7 +192,7 @@ impl Exchanging {
         rows: f64,
         distinct: impl Fn(i16) -> Option<f64>,
     ) -> Option<*mut Query> {
-        // SAFETY: per the contract; casts follow the tags; nodes made here; guarded.
+        // SAFETY: `source` and `entry` have the form that `put_apart` gives them; casts follow the tags.
         unsafe {
             // `SELECT column, … FROM table WHERE …`, of the columns that are read.
             let outputs: Vec<_> = cells::<TargetEntry>((*source).targetList).collect();
@@ -220,7 +219,7 @@ impl Exchanging {
                 Some(format!("{at}.{}.{}.{}", oids[0].to_u32(), oids[1].to_u32(), oids[2].to_u32()))
             };
             let parts = key.iter().map(part).collect::<Option<Vec<_>>>()?.join(",");
-            // Of the columns that say where a row goes, each node has some of the values.
+            // Each node gets only its share of the values of a key column.
             let nodes = self.nodes()?;
             let distinct_in = |output: &*mut TargetEntry| {
                 let number = (**output).resno;

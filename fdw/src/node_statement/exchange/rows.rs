@@ -3,22 +3,22 @@
 
 use pgrx::pg_sys;
 
-/// What each row begins at a multiple of.
+/// The alignment of each row in a block.
 pub const ALIGNMENT: usize = size_of::<u64>();
-/// No row is longer, nor a block of several.
+/// The greatest size of a row or block.
 const LONGEST: usize = 1 << 30;
 
-/// A block of them.
+/// A block of rows.
 #[derive(Default)]
 pub struct Rows {
     room: Vec<u64>,
-    /// In bytes.
+    /// The byte offset of the next row.
     at: usize,
     end: usize,
 }
 
 impl Rows {
-    /// Throws away what is there, for a block of `size` bytes; `None` if there is no such block.
+    /// Discards the contents and returns a buffer for a block of `size` bytes; `None` if that is too large.
     pub fn make_room(&mut self, size: usize) -> Option<&mut [u8]> {
         (self.at, self.end) = (0, 0);
         if size > LONGEST {
@@ -29,12 +29,12 @@ impl Rows {
             self.room.resize(words, 0);
         }
         self.end = size;
-        // SAFETY: at least so many bytes of plain numbers.
+        // SAFETY: `room` has at least `size` initialised bytes.
         Some(unsafe { std::slice::from_raw_parts_mut(self.room.as_mut_ptr().cast(), size) })
     }
 
-    /// The next row, valid until there is room made for others; null at the end, and if what follows is
-    /// none. Has no destructor, and raises nothing.
+    /// The next row, valid until [`Rows::make_room`]; null at the end or if the data is not a row. Has no destructor,
+    /// and raises nothing.
     pub fn next(&mut self) -> pg_sys::MinimalTuple {
         let left = self.end - self.at;
         if left < size_of::<pg_sys::MinimalTupleData>() {
@@ -52,7 +52,7 @@ impl Rows {
         row
     }
 
-    /// Whether all of them have been returned.
+    /// Whether all rows have been returned.
     pub fn is_empty(&self) -> bool {
         self.at == self.end
     }

@@ -26,7 +26,7 @@ use crate::{cluster_map, nested};
 
 /// What it costs to have another node send its part.
 const REQUEST_COST: f64 = 10.0;
-/// What a row costs on its way, in times `cpu_tuple_cost`.
+/// The cost of transferring a row, as a multiple of `cpu_tuple_cost`.
 const TRANSFER: f64 = 1.5;
 
 static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
@@ -40,7 +40,7 @@ static SCAN_METHODS: Methods<CustomScanMethods> = scan_methods(c"Exchange", crea
 static EXEC_METHODS: Methods<CustomExecMethods> =
     exec_methods(c"Exchange", Calls { begin, execute, end, rescan, explain });
 
-/// Makes the plan node known; once, at load.
+/// Registers the plan node; called once, at load.
 pub fn init() {
     register(&SCAN_METHODS);
     estimate::init();
@@ -63,9 +63,9 @@ unsafe fn call_in(entry: *const RangeTblEntry) -> Option<*mut RangeTblFunction> 
 /// What is known of the rows that an entry of the range table reads, if they are exchanged.
 ///
 /// # Safety
-/// A valid entry.
+/// `entry` is a valid range table entry.
 pub unsafe fn estimate_in(entry: *const RangeTblEntry) -> Option<Estimate> {
-    // SAFETY: per the contract; the cast follows the tag.
+    // SAFETY: `entry` is a valid range table entry; the cast follows the tag.
     unsafe {
         let call: *mut pg_sys::FuncExpr = (*call_in(entry)?).funcexpr.cast();
         known_text(cells((*call).args).last()?).map(|text| Estimate::parse(&text))
@@ -74,7 +74,7 @@ pub unsafe fn estimate_in(entry: *const RangeTblEntry) -> Option<Estimate> {
 
 /// An argument that is known when the statement is planned.
 unsafe fn known_text(argument: *mut Node) -> Option<String> {
-    // SAFETY: a valid expression; the cast follows the tag; guarded.
+    // SAFETY: a valid expression; the cast follows the tag.
     unsafe {
         let constant: *mut pg_sys::Const = argument.cast();
         let is_known = (*argument).type_ == NodeTag::T_Const && !(*constant).constisnull;
@@ -85,13 +85,13 @@ unsafe fn known_text(argument: *mut Node) -> Option<String> {
 /// Has an entry that reads exchanged rows read by this plan node.
 ///
 /// # Safety
-/// The planner's pointers, for such an entry.
+/// The pointers are the planner's, for a function entry.
 pub unsafe fn add_path(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
     entry: *mut RangeTblEntry,
 ) -> Result<(), Error> {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: the pointers are the planner's, for a function entry; new nodes are allocated here.
     unsafe {
         let Some(item) = call_in(entry) else { return Ok(()) };
         let call: *mut pg_sys::FuncExpr = (*item).funcexpr.cast();
@@ -130,7 +130,7 @@ pub unsafe fn add_path(
     }
 }
 
-/// A plain-old frame.
+/// Turns an exchange's path into a plan node; a frame without destructors.
 unsafe extern "C-unwind" fn plan(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
@@ -150,7 +150,7 @@ unsafe fn make_plan(
     target_list: *mut List,
     clauses: *mut List,
 ) -> Result<*mut Plan, Error> {
-    // SAFETY: the planner's pointers; nodes made here; guarded.
+    // SAFETY: the planner's pointers outlive this call; new nodes are allocated here.
     unsafe {
         let index = (*rel).relid as i32;
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*(*root).parse).rtable, index - 1).cast();
@@ -183,19 +183,19 @@ unsafe fn make_plan(
     }
 }
 
-/// The executor's node with what is ours behind it.
+/// The executor's node, extended by the exchange's state.
 #[repr(C)]
 struct ExchangeScan {
     scan: CustomScanState,
-    /// Of the exchange, and of what the nodes keep.
+    /// The expressions for the exchange and for what the nodes keep.
     expressions: [*mut ExprState; 2],
     values: [pg_sys::Datum; 2],
     nulls: [bool; 2],
-    /// For rows as they come.
+    /// The slot for incoming rows.
     slot: *mut TupleTableSlot,
     /// The nesting level of the transaction that it belongs to: cursors go on after savepoints.
     level: i32,
-    /// Null until it has begun.
+    /// The incoming rows; null until the node has begun.
     incoming: *mut Option<Incoming>,
 }
 
@@ -233,13 +233,13 @@ unsafe extern "C-unwind" fn begin(node: *mut CustomScanState, estate: *mut EStat
 }
 
 unsafe extern "C-unwind" fn execute(node: *mut CustomScanState) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor after `begin`; there is nothing to look at again.
+    // SAFETY: called by the executor after `begin`; there is nothing to recheck.
     unsafe { next_row(node, next) }
 }
 
 unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
     let node: *mut ExchangeScan = node.cast();
-    // SAFETY: the executor's pointers; no destructor is live in this frame.
+    // SAFETY: the executor's pointers are valid during this call; no destructor is live in this frame.
     unsafe {
         loop {
             if let Some(incoming) = &mut *(*node).incoming {
@@ -264,7 +264,7 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
 }
 
 unsafe fn advance(node: *mut ExchangeScan) -> Result<bool, Error> {
-    // SAFETY: the executor's pointers; the arguments have been evaluated; guarded.
+    // SAFETY: the executor's pointers are valid during this call; the arguments have been evaluated.
     unsafe {
         // The next block takes the place of the row that was returned last.
         pg_sys::ExecClearTuple((*node).slot);
@@ -290,9 +290,9 @@ unsafe fn advance(node: *mut ExchangeScan) -> Result<bool, Error> {
     }
 }
 
-/// Reads no more of what is under way.
+/// Stops reading the incoming rows.
 unsafe fn stop(node: *mut ExchangeScan) {
-    // SAFETY: the executor's pointers.
+    // SAFETY: the executor's pointers are valid during this call.
     unsafe {
         if let Some(mut incoming) = (*node).incoming.as_mut().and_then(Option::take) {
             incoming.end();
@@ -311,7 +311,7 @@ unsafe extern "C-unwind" fn end(node: *mut CustomScanState) {
 }
 
 unsafe extern "C-unwind" fn rescan(node: *mut CustomScanState) {
-    // SAFETY: as for `end`.
+    // SAFETY: the executor has begun `node`, and no destructor is live in this frame.
     unsafe {
         callback(|| {
             let node: *mut ExchangeScan = node.cast();
@@ -323,7 +323,7 @@ unsafe extern "C-unwind" fn rescan(node: *mut CustomScanState) {
     }
 }
 
-/// Its columns say all.
+/// Adds nothing to EXPLAIN: the node's columns describe it.
 unsafe extern "C-unwind" fn explain(
     _node: *mut CustomScanState,
     _ancestors: *mut List,

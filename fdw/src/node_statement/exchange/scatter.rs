@@ -5,7 +5,6 @@
 //! family, as values of which type.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
@@ -16,7 +15,7 @@ use pg::memory::ContextGuard;
 use pg::strings::text_of;
 use pg::{Error, Report, callback};
 use pgrx::varlena::{varatt_is_1b_e, varatt_is_4b_c};
-use pgrx::{PgMemoryContexts, pg_sys};
+use pgrx::{PgMemoryContexts, PgSqlErrorCode, pg_sys};
 
 use super::kept;
 use super::rows::ALIGNMENT;
@@ -34,7 +33,7 @@ struct Part {
     node: NodeId,
     rows: u64,
     file: *mut pg_sys::BufFile,
-    /// Behind the place for its size.
+    /// The buffered rows, preceded by room for their size.
     block: Vec<u8>,
     used: usize,
 }
@@ -46,7 +45,7 @@ struct Scattering {
     descriptor: pg_sys::TupleDesc,
     values: Vec<pg_sys::Datum>,
     nulls: Vec<bool>,
-    /// Columns whose values may lie elsewhere, or be compressed.
+    /// Columns whose values may be stored out of line or compressed.
     may_be_long: Vec<bool>,
     key: Vec<usize>,
     functions: Vec<pg_sys::FmgrInfo>,
@@ -58,13 +57,12 @@ struct Scattering {
     parts: Vec<Part>,
 }
 
-/// For each row. A plain-old frame.
+/// The transition function, which adds a row to its node's part; a frame without destructors.
 ///
 /// # Safety
 /// PostgreSQL calls it as the transition function of the aggregate.
 pub unsafe extern "C-unwind" fn scatter(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
-    // SAFETY: per the contract: the arguments are there. What the state holds outlives this frame, which has no
-    // destructor.
+    // SAFETY: PostgreSQL passes the aggregate's arguments. The state outlives this frame, which has no destructor.
     unsafe {
         let arguments = (*call).args.as_mut_ptr();
         let state: *mut Scattering = match (*arguments).isnull {
@@ -108,7 +106,7 @@ pub unsafe extern "C-unwind" fn scatter(call: pg_sys::FunctionCallInfo) -> pg_sy
             write(part);
         }
         if part.block.len() - part.used < length {
-            // Longer than a block: one by itself. Memory for a row comes in multiples of eight bytes, too.
+            // A row longer than a block is written alone. Its memory is allocated in multiples of eight bytes, too.
             let mut size = length.next_multiple_of(ALIGNMENT) as u64;
             raw::BufFileWrite(part.file, (&raw mut size).cast(), size_of::<u64>());
             raw::BufFileWrite(part.file, row.cast(), size as usize);
@@ -122,9 +120,9 @@ pub unsafe extern "C-unwind" fn scatter(call: pg_sys::FunctionCallInfo) -> pg_sy
     }
 }
 
-/// Writes what has come together.
+/// Writes a part's buffered rows as one block.
 ///
-/// SAFETY: called from plain-old frames; has no destructor.
+/// SAFETY: called from frames without destructors; has no destructor.
 unsafe fn write(part: &mut Part) {
     let size = part.used - size_of::<u64>();
     if size > 0 {
@@ -137,7 +135,7 @@ unsafe fn write(part: &mut Part) {
     }
 }
 
-fn wrong(what: &str) -> Error {
+fn invalid_argument(what: &str) -> Error {
     Report::new(
         PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
         format!("{what} of shardman.scatter() is not valid"),
@@ -146,13 +144,13 @@ fn wrong(what: &str) -> Error {
 }
 
 unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error> {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `call` is PostgreSQL's call of the transition function, with all its arguments.
     unsafe {
         let mut context = null_mut();
         if pg_sys::AggCheckCallContext(call, &raw mut context)
             != pg_sys::AGG_CONTEXT_AGGREGATE as i32
         {
-            return Err(wrong("the context"));
+            return Err(invalid_argument("the context"));
         }
         let _context = ContextGuard::enter(context);
         let arguments = (*call).args.as_mut_ptr();
@@ -165,7 +163,7 @@ unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error
         };
         let exchange = Exchange::parse(&text(1))
             .filter(|exchange| exchange.placement.len() <= usize::from(MAX_PARTITIONS))
-            .ok_or_else(|| wrong("the first argument"))?;
+            .ok_or_else(|| invalid_argument("the first argument"))?;
         let table = (*arguments.add(2)).value.value() as i32;
         let count = (*call).nargs as usize - BEFORE_COLUMNS;
         let descriptor = pg_sys::CreateTemplateTupleDesc(count as i32);
@@ -182,14 +180,14 @@ unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error
         for part in text(3).split(',') {
             let numbers: Vec<u32> = part.split('.').filter_map(|n| n.parse().ok()).collect();
             let [position, family, input_type, collation] = numbers[..] else {
-                return Err(wrong("the key"));
+                return Err(invalid_argument("the key"));
             };
             let [family, input_type, collation] =
                 [family, input_type, collation].map(pg_sys::Oid::from);
             let column = KeyColumn { attribute: 0, family, input_type, collation };
-            let kind = types.get(position as usize).ok_or_else(|| wrong("the key"))?;
+            let kind = types.get(position as usize).ok_or_else(|| invalid_argument("the key"))?;
             let function = column.hash_function_for(*kind).filter(|_| is_hash_family(family));
-            let function = function.ok_or_else(|| wrong("the key"))?;
+            let function = function.ok_or_else(|| invalid_argument("the key"))?;
             let mut prepared = std::mem::zeroed();
             pg_sys::fmgr_info_cxt(function, &raw mut prepared, context);
             key.push(position as usize);
@@ -232,12 +230,12 @@ unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error
     }
 }
 
-/// When all rows have come. A plain-old frame.
+/// The final function, which closes the files and describes them; a frame without destructors.
 ///
 /// # Safety
 /// PostgreSQL calls it as the final function of the aggregate.
 pub unsafe extern "C-unwind" fn finish(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
-    // SAFETY: per the contract; no destructor is live in this frame.
+    // SAFETY: PostgreSQL calls it as the final function of the aggregate; no destructor is live in this frame.
     unsafe {
         let state = &*(*call).args.as_ptr();
         if state.isnull {

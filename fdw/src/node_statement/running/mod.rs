@@ -30,7 +30,22 @@ use crate::scan::{Effects, Effort, Evaluated, FIRST_ROWS, ScanState, statement_w
 use crate::session::{self, Statement, StatementSnapshot, Target};
 use crate::types::{ColumnReader, ParameterWriter, RowReader};
 
-/// What the plain-old frame does next.
+/// The executor's node, extended by the fragment's state.
+#[repr(C)]
+pub struct NodesScan {
+    /// The part that PostgreSQL knows.
+    pub scan: CustomScanState,
+    /// This node's share; null if it has none.
+    pub here: *mut PlanState,
+    /// Whether this node's share has returned its last row.
+    pub is_done_here: bool,
+    /// This node's share, if it was planned when the fragment began; otherwise null.
+    pub nested: *mut pg_sys::QueryDesc,
+    /// The execution state; null until the node has begun.
+    pub running: *mut Running,
+}
+
+/// What the frame without destructors does next.
 #[derive(Clone, Copy)]
 pub enum Step {
     /// The nodes are at work.
@@ -39,28 +54,28 @@ pub enum Step {
     Evaluate(Evaluation),
     /// Plan this, hand it to [`Running::planned`], step again.
     Plan {
-        /// A copy.
+        /// A copy of the query, which the planner may change.
         query: *mut pg_sys::Query,
         /// Values to plan for, or to estimate by, or null.
         parameters: pg_sys::ParamListInfo,
-        /// It is over this node's partitions alone, and may return states of aggregates.
+        /// Whether the query reads only this node's partitions, and may return states of aggregates.
         is_share: bool,
     },
     /// Run this, hand its row to [`Running::gathered`], step again.
     Gather {
-        /// What [`Step::Plan`] asked for.
+        /// The plan that [`Step::Plan`] asked for.
         planned: *mut pg_sys::PlannedStmt,
     },
     /// Start this node's share, then step again.
     StartHere {
-        /// What [`Step::Plan`] asked for.
+        /// The plan that [`Step::Plan`] asked for.
         planned: *mut pg_sys::PlannedStmt,
-        /// Its parameters.
+        /// The values to run the plan with.
         parameters: pg_sys::ParamListInfo,
     },
 }
 
-/// This node's share, among the statements that plans are kept of; others are sources.
+/// The cache key of this node's share. Sources are cached under their indexes.
 const SHARE: u64 = u64::MAX;
 
 /// The request to one node.
@@ -79,13 +94,13 @@ pub struct Running {
     /// Several nodes write, one after the other.
     takes_turns: bool,
     is_evaluated: bool,
-    /// Those that may have more rows; the last one is being read.
+    /// The requests that may have more rows; the last one is being read.
     remotes: Vec<Remote>,
-    /// Those that have not been asked, the last one first: of a statement that writes in order.
+    /// The nodes that a statement which writes in order has yet to ask, in reverse order.
     waiting: Vec<(NodeId, Share)>,
     /// Columns of sources that have been read.
     columns: Vec<(pg_sys::Datum, bool)>,
-    /// Sources that have been.
+    /// The number of sources that have been read.
     sources: usize,
     /// For each cut, the node of each row.
     owners: Vec<Vec<NodeId>>,
@@ -94,12 +109,12 @@ pub struct Running {
     is_started: bool,
     /// This node's share has to be started.
     waits_for_share: bool,
-    /// They have a snapshot, and wait to be asked.
+    /// Whether the requests have their snapshots, and wait to be asked for rows.
     is_bound: bool,
     plans: Plans,
-    /// What is being run.
+    /// The plans that this execution runs.
     in_use: Vec<Ready>,
-    /// What became of requests that are over.
+    /// The node and the counts of requests and rows of each finished scan.
     past: Vec<(NodeId, u64, u64)>,
 }
 
@@ -109,7 +124,7 @@ impl Running {
     /// # Safety
     /// `node` is being initialised by the executor.
     pub unsafe fn begin(node: *mut NodesScan) -> Result<(), Error> {
-        // SAFETY: the executor's pointers; guarded. Dropping the state does no I/O.
+        // SAFETY: the executor's pointers are valid during this call. Dropping the state does no I/O.
         unsafe {
             let scan = &raw mut (*node).scan.ss;
             let plan: *mut pg_sys::CustomScan = (*scan).ps.plan.cast();
@@ -121,7 +136,7 @@ impl Running {
             let context = (*(*scan).ps.state).es_query_cxt;
             let expressions = (*plan).custom_exprs;
             let fragment = Fragment::from_list((*plan).custom_private);
-            // Prepared anew over there when a table's definition changes.
+            // The remote statement is prepared again when a table's definition changes.
             session::note_relations((*scan).ps.state, &fragment.tables);
             let snapshot = StatementSnapshot::of((*scan).ps.state);
             snapshot.add_scan();
@@ -153,11 +168,11 @@ impl Running {
     /// # Safety
     /// `node` went through [`Running::begin`].
     pub unsafe fn of<'a>(node: *mut NodesScan) -> &'a mut Running {
-        // SAFETY: per the contract; the executor runs a node once at a time.
+        // SAFETY: `node` went through `Running::begin`; the executor runs a node once at a time.
         unsafe { &mut *(*node).running }
     }
 
-    /// The other nodes have been asked.
+    /// Whether the other nodes have been asked for rows.
     pub fn is_started(&self) -> bool {
         self.is_started && !self.is_bound
     }
@@ -169,7 +184,7 @@ impl Running {
     /// `estate` is the executor's.
     pub unsafe fn binds_ahead(&self, estate: *mut pg_sys::EState) -> bool {
         self.fragment.writing == Writing::No
-            // SAFETY: per the contract.
+            // SAFETY: `estate` belongs to the executor and outlives this call.
             && unsafe { statement_writes(estate) || session::is_a_cursors(estate) }
     }
 
@@ -187,12 +202,12 @@ impl Running {
             return Ok(unsafe { self.gather(*source, (*node).scan.ss.ps.state) });
         }
         if self.waits_for_share {
-            // SAFETY: per the contract.
+            // SAFETY: `node` is this state's; its query's memory context is current.
             return Ok(unsafe { self.start_here() });
         }
         for (value, column) in &self.fragment.gathered {
             let (datum, is_null) = self.columns[*column];
-            // SAFETY: arrays of an entry for each value.
+            // SAFETY: both arrays have an entry for each value.
             unsafe {
                 *self.parameters.values.add(*value) = datum;
                 *self.parameters.nulls.add(*value) = is_null;
@@ -209,7 +224,7 @@ impl Running {
             return Ok(Step::Ready);
         }
         self.is_started = true;
-        // SAFETY: per the contract.
+        // SAFETY: `node` is this state's; its query's memory context is current.
         unsafe {
             let estate = (*node).scan.ss.ps.state;
             self.is_bound = self.binds_ahead(estate);
@@ -224,7 +239,7 @@ impl Running {
                 self.waiting = std::mem::take(&mut shares);
             }
             let is_alone = self.is_alone(node);
-            // Read from the last one on.
+            // `remotes` is read from its end.
             for (other, share) in shares.into_iter().rev() {
                 let mut scan = Box::new(self.request(node, other, share));
                 if self.is_bound {
@@ -256,7 +271,7 @@ impl Running {
 
     /// Has a source planned, or run.
     unsafe fn gather(&mut self, source: *mut pg_sys::Query, estate: *mut pg_sys::EState) -> Step {
-        // SAFETY: the callers'; what is changed is a copy; guarded.
+        // SAFETY: `source` belongs to the plan that `estate` runs, and only a copy is changed.
         unsafe {
             if let Some(planned) = self.take_ready(self.sources as u64) {
                 return Step::Gather { planned };
@@ -275,17 +290,17 @@ impl Running {
 
     /// Has this node's share planned, or started.
     unsafe fn start_here(&mut self) -> Step {
-        // SAFETY: the plan's own query, copied; the values have been evaluated; guarded.
+        // SAFETY: the plan's own query, copied; the values have been evaluated.
         unsafe {
             let parameters = self.parameter_list(pg_sys::PARAM_FLAG_CONST);
-            // A plan for any values would take lists for short.
+            // A generic plan would assume that the lists are short.
             let is_kept = self.plans.has_ready() || !self.has_long_lists();
             if is_kept && let Some(planned) = self.take_ready(SHARE) {
                 self.waits_for_share = false;
                 return Step::StartHere { planned, parameters };
             }
             let query = pg_sys::copyObjectImpl(self.fragment.here.cast()).cast();
-            // One for any values is estimated by those at hand.
+            // A generic plan is estimated with the values at hand.
             let parameters =
                 if self.plans.is_for_any() { self.parameter_list(0) } else { parameters };
             Step::Plan { query, parameters, is_share: true }
@@ -300,7 +315,7 @@ impl Running {
         Some(planned)
     }
 
-    /// Takes a plan.
+    /// Accepts the plan that [`Step::Plan`] asked for.
     ///
     /// # Safety
     /// `planned` was made for the last [`Step::Plan`].
@@ -310,19 +325,19 @@ impl Running {
             true => partitions(&self.fragment)?.0.max(1.0),
             false => 1.0,
         };
-        // SAFETY: per the contract.
+        // SAFETY: `planned` was made for the last `Step::Plan`.
         unsafe { self.plans.take(planned, excess) };
         Ok(())
     }
 
-    /// This node's share returns states of aggregates.
+    /// Whether this node's share returns states of aggregates.
     pub fn has_states(&self) -> bool {
         self.fragment.has_states
     }
 
     /// Whether each node's few rows are all that the transaction wants of it.
     unsafe fn is_alone(&self, node: *mut NodesScan) -> bool {
-        // SAFETY: the executor's pointers.
+        // SAFETY: the executor's pointers are valid during this call.
         unsafe {
             let scan = &(*node).scan.ss;
             let is_short = (*scan.ps.plan).plan_rows <= f64::from(FIRST_ROWS);
@@ -336,7 +351,7 @@ impl Running {
     /// # Safety
     /// The slot holds a row, or none; the query's memory context is current.
     pub unsafe fn gathered(&mut self, slot: *mut pg_sys::TupleTableSlot) {
-        // SAFETY: per the contract; guarded; values are copied.
+        // SAFETY: the slot holds a row, or none; the query's memory context is current; values are copied.
         unsafe {
             self.sources += 1;
             pg_sys::slot_getallattrs(slot);
@@ -362,7 +377,7 @@ impl Running {
         let types = &self.types[..self.fragment.sent];
         let here = cluster_map::map().and_then(|map| map.local_node());
         let all = (self.parameters.values, self.parameters.nulls);
-        // SAFETY: arrays of an entry for each value.
+        // SAFETY: both arrays have an entry for each value.
         unsafe {
             let (values, nulls) = here.map_or(all, |here| self.values_for(here));
             nested::parameters(types, values, nulls, flags)
@@ -370,7 +385,7 @@ impl Running {
     }
 
     unsafe fn request(&self, node: *mut NodesScan, other: NodeId, share: Share) -> ScanState {
-        // SAFETY: the executor's pointers; readers and writers live as long as the query.
+        // SAFETY: the executor's pointers are valid during this call; readers and writers live as long as the query.
         unsafe {
             let estate = (*node).scan.ss.ps.state;
             let context = (*estate).es_query_cxt;
@@ -384,7 +399,7 @@ impl Running {
             let sent = self.types.iter().take(self.fragment.sent);
             let writers: Vec<ParameterWriter> =
                 sent.map(|kind| ParameterWriter::new(*kind, context)).collect();
-            // A plan for any values would take lists for short.
+            // A generic plan would assume that the lists are short.
             let is_kept = !self.has_long_lists() && !self.fragment.is_once;
             let text: &[u8] = if is_kept { &self.fragment.sql } else { self.sql() };
             let statement = Statement {
@@ -413,7 +428,7 @@ impl Running {
     fn has_long_lists(&self) -> bool {
         let Evaluated { values, nulls, .. } = self.parameters;
         let sent = self.types.iter().take(self.fragment.sent).enumerate();
-        // SAFETY: guarded; arrays of an entry for each value, which have been evaluated.
+        // SAFETY: arrays of an entry for each value, which have been evaluated.
         sent.into_iter().any(|(at, kind)| unsafe {
             pg_sys::get_element_type(*kind) != pg_sys::InvalidOid
                 && !*nulls.add(at)
@@ -431,13 +446,13 @@ impl Running {
                 || self.waiting.iter().any(|(other, _)| comes_first(*other)))
     }
 
-    /// Puts the next row of another node into the scan's slot, or leaves it empty at the end of a
-    /// node that is this one's turn after, and of all.
+    /// Puts the next row of another node into the scan's slot. The slot is left empty when this node's turn has come,
+    /// and when all nodes have finished.
     ///
     /// # Safety
     /// `node` is this state's; its query's memory context is current.
     pub unsafe fn fetch(&mut self, node: *mut NodesScan) -> Result<(), Error> {
-        // SAFETY: per the contract; guarded.
+        // SAFETY: `node` is this state's; its query's memory context is current.
         unsafe {
             let slot = (*node).scan.ss.ss_ScanTupleSlot;
             let was_turn = self.is_turn_of_this_node();
@@ -469,7 +484,7 @@ impl Running {
     /// Counts what a node has changed.
     unsafe fn count(&mut self, node: *mut NodesScan, is_row: bool) {
         let Some(remote) = self.remotes.last_mut() else { return };
-        // SAFETY: the executor's pointers.
+        // SAFETY: the executor's pointers are valid during this call.
         unsafe {
             let estate = (*node).scan.ss.ps.state;
             let whole = (*estate).es_plannedstmt;
@@ -490,7 +505,7 @@ impl Running {
         }
     }
 
-    /// Closes what is open on other nodes, and has them keep no rows any more.
+    /// Closes what is open on other nodes, and has them delete their exchanged rows.
     pub fn end(&mut self) -> Result<(), Error> {
         let unfinished: Vec<NodeId> = self.remotes.iter().map(|remote| remote.node).collect();
         while !self.remotes.is_empty() {
@@ -504,7 +519,7 @@ impl Running {
             for node in unfinished {
                 session::for_node(node)?.query("SELECT", &[])?;
             }
-            // SAFETY: a text; guarded.
+            // SAFETY: the source has returned a text that is not NULL.
             exchange::end(&unsafe { text_of(pg_sys::text_to_cstring(name.cast_mut_ptr())) })?;
         }
         self.waiting.clear();
@@ -521,13 +536,12 @@ impl Running {
         Ok(())
     }
 
-    /// What is sent.
+    /// The SQL that is sent to the nodes.
     pub fn sql(&self) -> &[u8] {
         Steady::skip(&self.fragment.sql)
     }
 
-    /// Tables whose rows the nodes exchange; and how many rows there are, of which how many go to another
-    /// node, once that is known.
+    /// The names of the exchanged tables and, once known, the number of their rows and of those sent to another node.
     pub fn exchanged(&self) -> Option<(String, Option<(u64, u64)>)> {
         let tables = &self.fragment.exchanged;
         let names = tables.iter().map(|table| String::from_utf8_lossy(&table.name));
@@ -540,7 +554,7 @@ impl Running {
             if *is_null {
                 continue;
             }
-            // SAFETY: a text; guarded.
+            // SAFETY: the source has returned a text that is not NULL.
             let kept = unsafe { text_of(pg_sys::text_to_cstring(kept.cast_mut_ptr())) };
             for kept in Kept::parse_all(&kept).unwrap_or_default() {
                 let rows: u64 = kept.parts.iter().map(|(_, rows)| rows).sum();
@@ -562,7 +576,7 @@ impl Running {
 /// What earlier sources have returned, on its way into a later one.
 struct Returned<'a> {
     columns: &'a [(pg_sys::Datum, bool)],
-    /// Some of it was wanted.
+    /// Whether the later source reads any of the columns.
     is_read: bool,
 }
 
@@ -582,7 +596,7 @@ unsafe extern "C-unwind" fn put_in(node: *mut Node, context: *mut c_void) -> *mu
     if node.is_null() {
         return node;
     }
-    // SAFETY: casts follow the tag; `context` is the struct of `with_values`; guarded.
+    // SAFETY: casts follow the tag; `context` is the struct of `with_values`.
     unsafe {
         match (*node).type_ {
             NodeTag::T_Param if (*node.cast::<pg_sys::Param>()).paramid >= FIRST => {
@@ -604,19 +618,4 @@ unsafe extern "C-unwind" fn put_in(node: *mut Node, context: *mut c_void) -> *mu
 
 fn counts(effort: &Effort) -> (u64, u64) {
     (effort.requests(), effort.rows())
-}
-
-/// The executor's node with what is ours behind it.
-#[repr(C)]
-pub struct NodesScan {
-    /// As PostgreSQL knows it.
-    pub scan: CustomScanState,
-    /// This node's share; null if it has none.
-    pub here: *mut PlanState,
-    /// It has returned its last row.
-    pub is_done_here: bool,
-    /// The same if it was planned when the fragment began; null otherwise.
-    pub nested: *mut pg_sys::QueryDesc,
-    /// Null until it has begun.
-    pub running: *mut Running,
 }

@@ -13,7 +13,7 @@ use crate::node_statement::private::{Cut, Fragment, Writing};
 use crate::router::routed::Key;
 
 impl Running {
-    /// Finds the nodes that rows of the sources go to, and listed values.
+    /// Finds the node of each row of the sources, and of each listed value.
     pub(super) fn find_owners(&mut self) -> Result<(), Error> {
         let Fragment { cuts, key, is_list, .. } = &self.fragment;
         let Some(map) = cluster_map::map() else { return Ok(()) };
@@ -41,7 +41,7 @@ impl Running {
         Ok(())
     }
 
-    /// The values for a node: of rows that are divided, and listed values, those that go there.
+    /// The parameter values for `node`. Divided sources and lists contain only that node's elements.
     ///
     /// # Safety
     /// The values have been evaluated; the query's memory context is current.
@@ -49,7 +49,7 @@ impl Running {
         let (all, mut nulls) = (self.parameters.values, self.parameters.nulls);
         let count = self.types.len();
         if let Some(spread) = self.fragment.spread {
-            // SAFETY: per the contract; an entry for each value; guarded.
+            // SAFETY: the values have been evaluated; the query's memory context is current; an entry for each value.
             unsafe {
                 nulls = pg_sys::palloc(count).cast();
                 nulls.copy_from_nonoverlapping(self.parameters.nulls, count);
@@ -60,7 +60,7 @@ impl Running {
         if self.owners.is_empty() && !splits_list {
             return (all, nulls);
         }
-        // SAFETY: per the contract; an entry for each value; guarded.
+        // SAFETY: the values have been evaluated; the query's memory context is current; an entry for each value.
         unsafe {
             let size = count * size_of::<pg_sys::Datum>();
             let values: *mut pg_sys::Datum = pg_sys::palloc(size).cast();
@@ -84,8 +84,8 @@ impl Running {
         }
     }
 
-    /// The other nodes that hold partitions, each with what it is thought to hold. The flag: this node
-    /// may have rows, too.
+    /// The other nodes to ask, each with the partitions that it is believed to hold, and whether this node may have
+    /// rows.
     pub fn shares(&self) -> Result<(Vec<(NodeId, Share)>, bool), Error> {
         let Some(map) = cluster_map::map() else {
             return Err(Report::internal("a fragment is run outside of a cluster").into());
@@ -121,7 +121,7 @@ impl Running {
             return Some(self.listed.iter().flatten().copied().collect());
         }
         let parts = key.iter().map(|part| part.parameter).collect::<Option<Vec<_>>>()?;
-        // SAFETY: guarded; the values were evaluated, one for each parameter.
+        // SAFETY: the values were evaluated, one for each parameter.
         unsafe {
             let value = |at: &usize| {
                 (!*self.parameters.nulls.add(*at)).then(|| *self.parameters.values.add(*at))
