@@ -184,7 +184,7 @@ mod tests {
 
     fn jobs(commands: impl IntoIterator<Item = JobCommand>) -> Jobs {
         let mut jobs = Jobs::default();
-        let kind = JobKind::RemoveNode { node: NodeId(9), force: false };
+        let kind = JobKind::CreateRestorePoint;
         let (key, owner) = ("k".to_owned(), "alice".to_owned());
         let submit = JobCommand::Submit { key, kind, owner, home: NodeId(2), at: 0 };
         for command in std::iter::once(submit).chain(commands) {
@@ -329,6 +329,15 @@ mod tests {
         add(&mut jobs, kind);
         let busy = busy.map(|job| Running { job, role: Role::Driver { attempt: 1 } });
         assert_eq!(claimed(seen_by(2, &jobs, &busy, &[1, 2])), [ONE]);
+    }
+
+    #[test]
+    fn the_removal_of_a_node_starts_when_all_places_are_taken() {
+        let mut jobs = jobs([]);
+        let second = add(&mut jobs, JobKind::DropTablespace { name: "t".to_owned() });
+        let removal = add(&mut jobs, JobKind::RemoveNode { node: NodeId(9), force: true });
+        let busy = [ONE, second].map(|job| Running { job, role: Role::Driver { attempt: 1 } });
+        assert_eq!(claimed(seen_by(2, &jobs, &busy, &[1, 2])), [removal]);
     }
 
     #[test]
