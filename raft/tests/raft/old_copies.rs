@@ -205,7 +205,11 @@ fn a_copy_that_lacks_nothing_takes_the_nodes_place_with_an_empty_log() {
     stage.node_mut(3).copied = None;
     stage.node_mut(3).stop();
     stage.node_mut(3).start();
-    eventually("the node is back", || stage.node(3).confirm().ok());
+    eventually("the node is back", || {
+        let state = stage.node(3).status().state;
+        assert!(!matches!(state, RaftState::Stopped(_) | RaftState::Fenced(_)), "{state:?}");
+        stage.node(3).confirm().ok()
+    });
 }
 
 #[test]

@@ -259,6 +259,11 @@ impl Node {
         if let Some(thread) = self.thread.take() {
             assert!(!thread.is_finished());
             thread.shutdown().expect("an orderly end");
+            // A shutdown does not wait long for a slow disk. A worker's process ends then and so releases
+            // the store; here the process goes on, and a restart would find the store locked.
+            if let Ok(store) = std::fs::File::open(self.dir.join("raft.redb")) {
+                eventually("the store is closed", || store.try_lock().ok());
+            }
         }
     }
 
