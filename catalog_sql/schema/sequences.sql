@@ -81,4 +81,4 @@ COMMENT ON FUNCTION shardman.redistribute_table(regclass, text, integer, text) I
 
 CREATE FUNCTION shardman.undistribute_table(relation regclass) RETURNS void
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'undistribute_table_wrapper';
-COMMENT ON FUNCTION shardman.undistribute_table(regclass) IS 'makes a sharded table, with its rows, an ordinary one of this node; it cannot be written to meanwhile';
+COMMENT ON FUNCTION shardman.undistribute_table(regclass) IS 'makes a sharded table, with its rows, an ordinary one of this node';

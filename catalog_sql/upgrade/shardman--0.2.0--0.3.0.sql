@@ -1019,3 +1019,5 @@ CREATE OR REPLACE FUNCTION shardman.partition_options(relid regclass) RETURNS te
         SELECT ARRAY[format('partition_by = %L', r[1]), format('partition_bounds = %L', r[2])]
         FROM shardman.describe_ranges(relid) AS r WHERE r IS NOT NULL
     $$;
+
+COMMENT ON FUNCTION shardman.undistribute_table(regclass) IS 'makes a sharded table, with its rows, an ordinary one of this node';

@@ -325,7 +325,7 @@ pub fn define() {
     GucRegistry::define_int_guc(
         c"shardman.lease_timeout",
         c"Sets how long a node that is cut off from the majority serves sharded and replicated tables.",
-        c"Longer than the loss of a leader takes to be mended (about 3 s), and shorter than shardman.node_timeout. -1 is three fifths of that in a cluster of three or more voters, and 0 in a smaller one, which has no majority without each of its nodes. 0 lets a node that is cut off go on reading and writing what it can reach.",
+        c"Longer than the loss of a leader takes to be mended (about 3 s), and shorter than shardman.node_timeout. -1 is three fifths of that in a cluster of three voters, and 0 in a smaller one, which has no majority without each of its nodes. 0 lets a node that is cut off go on reading and writing what it can reach.",
         &LEASE_TIMEOUT,
         -1,
         i32::MAX,
