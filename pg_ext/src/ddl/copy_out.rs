@@ -1,7 +1,7 @@
 //! `COPY table TO` of a sharded table.
 //!
-//! PostgreSQL refuses it for partitioned tables and says what to write instead: a query.
-//! Whoever asks for a table's rows need not know that it is one.
+//! PostgreSQL refuses it for partitioned tables and suggests a query. Users need not know that a sharded table is
+//! partitioned, so the statement is rewritten.
 #![allow(unsafe_code)]
 
 use pg::lists::list_of;
@@ -14,13 +14,13 @@ use crate::catalog::registry;
 use crate::node::session_kind::is_node_session;
 use crate::txn::in_doubt;
 
-/// Looks at a COPY that PostgreSQL is about to run: `COPY t (a, b) TO` a sharded table
-/// becomes `COPY (SELECT a, b FROM t) TO`. That of another table waits for transactions in doubt, as a query does.
+/// Rewrites `COPY t (a, b) TO` of a sharded table as `COPY (SELECT a, b FROM t) TO`. COPY of any other table waits for
+/// transactions in doubt, as a query does.
 ///
 /// # Safety
 /// `pstmt` is a valid COPY.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
-    // SAFETY: the caller's; the tags name the structs; what is changed is a copy.
+    // SAFETY: `pstmt` holds the statement that is about to run; each cast follows the tag; what is changed is a copy.
     unsafe {
         let statement: *mut pg_sys::CopyStmt = (*pstmt).utilityStmt.cast();
         if (*statement).is_from || (*statement).relation.is_null() {
@@ -58,7 +58,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
 /// The names of the columns that COPY writes: the ones that are `named`, else all but
 /// those that are generated. Raises as COPY does for those that cannot be.
 unsafe fn columns_of(rel: pg_sys::Oid, named: *mut pg_sys::List) -> Vec<*mut pg_sys::Node> {
-    // SAFETY: the descriptor is read while the table is open; names are copied; guarded.
+    // SAFETY: the descriptor is read while the table is open; names are copied.
     unsafe {
         let relation = pg_sys::table_open(rel, pg_sys::AccessShareLock as i32);
         let descriptor = (*relation).rd_att;

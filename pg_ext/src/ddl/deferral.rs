@@ -4,32 +4,34 @@
 
 use cluster::ddl::NodeCommand;
 use pg::lists::cells;
+use pg::rows::Required;
 use pg::transaction::set_all;
 use pg::{Report, strings};
 use pgrx::prelude::*;
 
 use super::common::step::{Finish, Step};
-use crate::catalog::{is_installed, own_work, queries};
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{is_installed, queries};
 use crate::node::identity;
 use crate::schema_change::send;
 use crate::tables::unique;
 
-/// What PostgreSQL is about to do here, for leaves here and elsewhere.
+/// A SET CONSTRAINTS that must also reach the leaves on all nodes.
 pub struct Deferral {
-    /// `None` for ALL.
+    /// The names of the constraints; `None` for ALL.
     names: Option<Vec<String>>,
     is_deferred: bool,
 }
 
-/// Looks at a SET CONSTRAINTS.
+/// Decides how to run a SET CONSTRAINTS.
 ///
 /// # Safety
 /// `pstmt` is a valid ConstraintsSetStmt.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
-    if !is_installed() || identity::my_identity().is_err() {
+    if !is_installed() || identity::my_identity_if_any()?.is_none() {
         return Ok(Step::Pass);
     }
-    // SAFETY: the caller's; a list of RangeVar.
+    // SAFETY: `pstmt` holds the statement that is about to run, with a list of RangeVar.
     let deferral = unsafe {
         let statement: *mut pg_sys::ConstraintsSetStmt = (*pstmt).utilityStmt.cast();
         let names = cells::<pg_sys::RangeVar>((*statement).constraints)
@@ -43,14 +45,13 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
 }
 
 impl Deferral {
-    /// PostgreSQL has found the names among the parents' constraints; now the
-    /// leaves'.
+    /// Sets the constraints of the leaves, after PostgreSQL has set those of the parents.
     pub fn finish(&self) -> Result<(), Report> {
         unique::set_constraints(self.names.clone(), self.is_deferred)?;
         if !has_deferrable()? {
             return Ok(());
         }
-        let _own_work = own_work::OwnWork::begin();
+        let _own_work = OwnWork::begin();
         self.names.as_ref().map_or(Ok(()), |names| set_named(names, self.is_deferred))?;
         let command = NodeCommand::SetConstraints {
             names: self.names.clone(),
@@ -60,9 +61,9 @@ impl Deferral {
     }
 }
 
-/// The same on a node that is told so.
+/// Applies a SET CONSTRAINTS that another node has forwarded.
 pub fn apply(names: Option<&[String]>, is_deferred: bool) -> Result<(), Report> {
-    let _own_work = own_work::OwnWork::begin();
+    let _own_work = OwnWork::begin();
     if let Some(names) = names {
         return set_named(names, is_deferred);
     }
@@ -70,9 +71,8 @@ pub fn apply(names: Option<&[String]>, is_deferred: bool) -> Result<(), Report> 
     Ok(())
 }
 
-/// Sets those constraints that have the names: of sharded tables, of which the keys of
-/// real leaves are parts; of real leaves, whose foreign keys stand alone; and of
-/// replicated tables.
+/// Sets those constraints that have the names: of sharded tables, of which the keys of local partitions are parts; of
+/// local partitions, whose foreign keys stand alone; and of replicated tables.
 fn set_named(names: &[String], is_deferred: bool) -> Result<(), Report> {
     let present = queries::look_up::<Vec<String>>(
         "SELECT pg_catalog.array_agg(DISTINCT pg_catalog.format('%I.%I', n.nspname, k.conname))
@@ -100,5 +100,5 @@ fn has_deferrable() -> Result<bool, Report> {
                  UNION ALL SELECT rel FROM shardman.replicated_table WHERE log_id IS NULL))",
         &[],
     )?;
-    Ok(found.unwrap_or_default())
+    found.required("the result of EXISTS")
 }

@@ -1,4 +1,4 @@
-//! What the cluster cannot do without, and an ordinary statement could take away.
+//! Protects the objects that the cluster needs from ordinary statements.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -28,8 +28,8 @@ const OWN: &str = "shardman";
 pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
     use pg_sys::NodeTag::*;
     use pg_sys::ObjectType::*;
-    // SAFETY: the caller's; each arm casts to the struct that the tag names, objects without
-    // arguments are named by strings.
+    // SAFETY: `statement` is a valid utility statement; each arm casts to the struct that the tag names, objects
+    // without arguments are named by strings.
     unsafe {
         let tag = (*statement).type_;
         let is_ours = matches!(
@@ -44,7 +44,7 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                 | T_RuleStmt
                 | T_GrantStmt
         );
-        // The extension's own scripts may.
+        // The extension's own scripts may change its objects.
         if !is_ours || pg_sys::creating_extension || registry()?.members().is_empty() {
             return Ok(());
         }
@@ -72,7 +72,7 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                     _ => String::new(),
                 };
                 let (kind, name) = match (*rename).renameType {
-                    // The log knows it by its name.
+                    // The metadata log knows a tablespace by its name.
                     OBJECT_TABLESPACE => {
                         return match managed_tablespace(statement)? {
                             Some(name) => Err(needed("rename", "tablespace", &name)),
@@ -126,7 +126,7 @@ unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<(), Report> {
 ///
 /// SAFETY: `table` is valid.
 unsafe fn is_own_trigger(table: *mut pg_sys::RangeVar, name: &String) -> Result<bool, Report> {
-    // SAFETY: by this function's contract.
+    // SAFETY: `table` is a RangeVar that outlives this call.
     let rel = unsafe { relation_of(table) };
     let registry = registry()?;
     // What another node has accepted is not refused here.
@@ -136,9 +136,9 @@ unsafe fn is_own_trigger(table: *mut pg_sys::RangeVar, name: &String) -> Result<
         && rel.is_some_and(|rel| registry.replicated_of(rel).is_some()))
 }
 
-/// SAFETY: as for `check`.
+/// SAFETY: `statement` is a valid utility statement.
 unsafe fn check_relations(statement: *mut pg_sys::Node) -> Result<(), Report> {
-    // SAFETY: the caller's; syscache look-ups.
+    // SAFETY: `statement` is a valid utility statement.
     unsafe {
         let own = pg_sys::get_namespace_oid(c"shardman".as_ptr(), true);
         let found = relations_of(statement)?.into_iter();
@@ -147,12 +147,11 @@ unsafe fn check_relations(statement: *mut pg_sys::Node) -> Result<(), Report> {
     }
 }
 
-/// Nodes log in here with a role of their own, which mostly has the right to do so as
-/// everybody: before PUBLIC loses it, the role gets it.
+/// Grants CONNECT to the role that nodes log in with before PUBLIC, through which it usually has it, loses it.
 ///
 /// SAFETY: a valid GrantStmt.
 unsafe fn before_revoke(statement: *mut pg_sys::GrantStmt) -> Result<(), Report> {
-    // SAFETY: the caller's; the grammar's node types.
+    // SAFETY: `statement` is a valid GrantStmt; its lists hold the node types that the grammar gives them.
     unsafe {
         if (*statement).is_grant || (*statement).objtype != pg_sys::ObjectType::OBJECT_DATABASE {
             return Ok(());

@@ -4,13 +4,13 @@
 //! have large objects, an OID in a sharded or replicated table can find the wrong one. So a second node
 //! is refused its first large object while such a table has a column for OIDs.
 
-use std::cell::Cell;
 use std::ffi::CStr;
 
 use fdw::session::{Call, Everywhere};
-use pg::compat::{self, raw};
+use pg::compat::raw;
 use pg::relation::printed_name;
-use pg::{Report, session, warn};
+use pg::txn_local::{InTransaction, TxnLocal};
+use pg::{Report, locks, session, warn};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, database, registry, tables_storing};
@@ -21,8 +21,8 @@ use crate::settings;
 /// The OID of `pg_largeobject_metadata`, which the bindings lack.
 const METADATA: pg_sys::Oid = pg_sys::Oid::from_u32(2995);
 
-/// What another node is asked, in this order, so that a creation which commits meanwhile is not missed.
-const SIGNS: [&str; 2] = [
+/// The queries that find large objects on another node. This order misses no creation that commits meanwhile.
+const PROBES: [&str; 2] = [
     "SELECT shardman.my_id() FROM pg_catalog.pg_locks
      WHERE relation OPERATOR(pg_catalog.=) 'pg_catalog.pg_largeobject_metadata'::pg_catalog.regclass
        AND mode OPERATOR(pg_catalog.=) 'RowExclusiveLock'
@@ -32,15 +32,14 @@ const SIGNS: [&str; 2] = [
 ];
 
 thread_local! {
-    /// The last transaction that was allowed to create large objects, and warned.
-    static WARNED_IN: Cell<pg_sys::LocalTransactionId> = const { Cell::new(0) };
+    /// Whether this transaction was allowed to create large objects, and warned.
+    static IS_WARNED: TxnLocal<bool> = const { TxnLocal::unset() };
 }
 
 /// Called when the large object `new` has been created.
 pub fn after_large_object(new: pg_sys::Oid) -> Result<(), Report> {
-    let transaction = compat::local_transaction_id();
     if session::is_major_upgrade()
-        || WARNED_IN.get() == transaction
+        || IS_WARNED.with_current(|it| *it)
         || registry()?.members().is_empty()
     {
         return Ok(());
@@ -52,7 +51,7 @@ pub fn after_large_object(new: pg_sys::Oid) -> Result<(), Report> {
     {
         refuse_second_node(table)?;
     }
-    WARNED_IN.set(transaction);
+    IS_WARNED.with_current(|it| *it = true);
     warn(
         "a large object exists only on the node that creates it".into(),
         "On other nodes its OID finds nothing, or a different large object.",
@@ -76,14 +75,11 @@ fn table_exposed_by(new: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
 
 /// Fails if another node has large objects, or is creating its first one.
 fn refuse_second_node(table: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: a guarded call. The lock tells other nodes of this creation until the transaction ends.
-    #[allow(unsafe_code)]
-    unsafe {
-        pg_sys::LockRelationOid(METADATA, pg_sys::RowExclusiveLock as i32);
-    }
+    // The lock shows this creation to other nodes until the transaction ends.
+    locks::lock_relation(METADATA, pg_sys::RowExclusiveLock);
     let others = Everywhere::open(&peers::others()?)?;
-    for sign in SIGNS {
-        if let Some(node) = others.call(Call::new(sign), false)?.answers()?.first() {
+    for probe in PROBES {
+        if let Some(node) = others.call(Call::new(probe), false)?.answers()?.first() {
             let table = printed_name(table);
             return Err(Report::not_supported(format!("cannot create a large object here while node {node} has large objects"),
             )
@@ -94,7 +90,7 @@ fn refuse_second_node(table: pg_sys::Oid) -> Result<(), Report> {
     Ok(())
 }
 
-/// Adds the likely reason to PostgreSQL's error for a missing large object. A plain-old frame.
+/// Adds the likely reason to PostgreSQL's error for a missing large object. A frame without destructors.
 ///
 /// # Safety
 /// `report` is a copy of the report that `errfinish` has open.

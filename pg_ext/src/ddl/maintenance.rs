@@ -1,7 +1,6 @@
-//! VACUUM, ANALYZE, CLUSTER and REINDEX of managed tables, on the nodes that
-//! hold the rows: those of a replicated table are on every node. They commit as
-//! they go, so they run in sessions of their own and not in the user's
-//! transaction; an ANALYZE within one is told to the transaction's own participants.
+//! VACUUM, ANALYZE, CLUSTER and REINDEX of managed tables, on the nodes that hold the rows: those of a replicated table
+//! are on every node. They commit as they go, so they run in sessions of their own and not in the user's transaction;
+//! an ANALYZE within one is sent to the transaction's own participants.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -16,7 +15,7 @@ use pg::json::to_json;
 use pg::lists::{cells, list_of};
 use pg::relation::{qualified_name, relation_of, table_of_index};
 use pg::strings::text_of;
-use pg::{OrRaise, Report, compat};
+use pg::{OrRaise, Report, compat, session};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -36,9 +35,9 @@ pub struct MaintainedHere {
     elsewhere: Vec<(NodeId, String)>,
     /// Other nodes take part in the user's transaction.
     is_in_transaction: bool,
-    /// The last thing, here.
+    /// A statement to run on this node after all others have finished.
     finally: Option<String>,
-    /// What it is about besides managed tables.
+    /// The objects that the statement names besides managed tables.
     subject: Subject,
 }
 
@@ -48,7 +47,7 @@ pub struct MaintainedHere {
 /// `statement` is a valid utility statement.
 pub unsafe fn is_concurrent(statement: *mut pg_sys::Node) -> bool {
     use pg_sys::AlterTableType::{AT_DetachPartition, AT_DetachPartitionFinalize};
-    // SAFETY: the tag names the struct; DETACH has a PartitionCmd.
+    // SAFETY: the cast follows the tag; DETACH has a PartitionCmd.
     unsafe {
         match (*statement).type_ {
             pg_sys::NodeTag::T_IndexStmt => (*statement.cast::<pg_sys::IndexStmt>()).concurrent,
@@ -67,8 +66,7 @@ pub unsafe fn is_concurrent(statement: *mut pg_sys::Node) -> bool {
     }
 }
 
-/// A CONCURRENTLY form about what is not managed, while DDL is broadcast: here first, then on
-/// all other nodes at the same time.
+/// Runs a broadcast CONCURRENTLY statement about unmanaged objects: here first, then on all other nodes at once.
 pub fn on_every_node(statement: String, subject: Subject) -> Result<Step, Report> {
     schema_change::need_every_member()?;
     let me = my_identity()?.node_id;
@@ -79,7 +77,7 @@ pub fn on_every_node(statement: String, subject: Subject) -> Result<Step, Report
     Ok(Step::run_then(Finish::local(move || maintained.finish())))
 }
 
-/// Looks at one of the four.
+/// Decides how to run a VACUUM, ANALYZE, CLUSTER or REINDEX.
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement: VACUUM, CLUSTER or REINDEX.
@@ -87,14 +85,14 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt, at_top: bool) -> Result<St
     if is_node_session() || registry()?.members().len() < 2 {
         return Ok(Step::Pass);
     }
-    // SAFETY: the caller's; the tags name the structs. IsInTransactionBlock
-    // reads the backend's state.
+    // SAFETY: `pstmt` holds the statement that is about to run; each cast follows the tag. IsInTransactionBlock reads
+    // the backend's state.
     unsafe {
         let statement = (*pstmt).utilityStmt;
         let is_in_transaction = pg_sys::IsInTransactionBlock(at_top);
         match (*statement).type_ {
             pg_sys::NodeTag::T_VacuumStmt => vacuum(pstmt, statement.cast(), is_in_transaction),
-            // In a transaction PostgreSQL refuses them.
+            // In a transaction PostgreSQL refuses CLUSTER and REINDEX.
             _ if is_in_transaction => Ok(Step::Pass),
             pg_sys::NodeTag::T_ClusterStmt => cluster(statement.cast()),
             _ => reindex(statement.cast()),
@@ -150,8 +148,8 @@ unsafe fn vacuum(
     }
 }
 
-/// PostgreSQL would warn of each partition that is on another node, so it gets a
-/// list without them. The statistics of the tables as a whole come last.
+/// Plans a VACUUM. PostgreSQL would warn of each partition that is on another node, so it gets a list without them. The
+/// statistics of the tables as a whole come last.
 ///
 /// SAFETY: `pstmt` is a VACUUM, `named` its relations.
 unsafe fn vacuum_alone(
@@ -159,7 +157,7 @@ unsafe fn vacuum_alone(
     named: &[Named<'_>],
     registry: &Registry,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's; the copy is ours.
+    // SAFETY: `pstmt` holds the statement that is about to run; the copy is ours.
     unsafe {
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let local: *mut pg_sys::VacuumStmt = (*copy).utilityStmt.cast();
@@ -191,8 +189,8 @@ unsafe fn vacuum_alone(
     }
 }
 
-/// In the user's transaction a node session cannot look at other nodes, so each
-/// owner is given the names of its own partitions and copies.
+/// Plans an ANALYZE in the user's transaction. There a node session cannot read from other nodes, so each owner is
+/// given the names of its own partitions and copies.
 ///
 /// SAFETY: options and relations of an ANALYZE.
 unsafe fn analyze_within(
@@ -204,7 +202,7 @@ unsafe fn analyze_within(
     for (node, _) in on_owners(registry, named, "")? {
         let mut leaves = Vec::new();
         for (item, table) in named {
-            // SAFETY: the caller's.
+            // SAFETY: `item` is a VacuumRelation of the statement, and `va_cols` is a list of Strings.
             let columns = unsafe { print_columns((**item).va_cols) };
             let table = match table {
                 None => continue,
@@ -219,7 +217,7 @@ unsafe fn analyze_within(
                 names.map(|leaf| format!("{LEAF_SCHEMA}.{}{columns}", quote_identifier(&leaf))),
             );
         }
-        // SAFETY: the caller's.
+        // SAFETY: `options` is the statement's list of DefElem.
         let options = unsafe { print_options(options, |_| true) };
         elsewhere.push((node, format!("ANALYZE {options}{}", leaves.join(", "))));
     }
@@ -228,13 +226,13 @@ unsafe fn analyze_within(
 
 /// SAFETY: a valid DefElem.
 unsafe fn name_of(option: *mut pg_sys::DefElem) -> String {
-    // SAFETY: the caller's.
+    // SAFETY: `option` is a valid DefElem.
     unsafe { text_of((*option).defname) }
 }
 
 unsafe fn cluster(statement: *mut pg_sys::ClusterStmt) -> Result<Step, Report> {
     let registry = registry()?;
-    // SAFETY: the caller's valid statement.
+    // SAFETY: `statement` is the ClusterStmt that is about to run.
     unsafe {
         let Some(table) = managed(&registry, (*statement).relation) else { return Ok(Step::Pass) };
         let mut sql = format!(
@@ -252,7 +250,7 @@ unsafe fn cluster(statement: *mut pg_sys::ClusterStmt) -> Result<Step, Report> {
 unsafe fn reindex(statement: *mut pg_sys::ReindexStmt) -> Result<Step, Report> {
     use pg_sys::ReindexObjectType::{REINDEX_OBJECT_INDEX, REINDEX_OBJECT_TABLE};
     let registry = registry()?;
-    // SAFETY: the caller's valid statement.
+    // SAFETY: `statement` is the ReindexStmt that is about to run.
     unsafe {
         let noun = match (*statement).kind {
             REINDEX_OBJECT_INDEX => "INDEX",
@@ -269,7 +267,7 @@ unsafe fn reindex(statement: *mut pg_sys::ReindexStmt) -> Result<Step, Report> {
     }
 }
 
-/// The statement as it is, then the same on other owners.
+/// Runs the statement unchanged, and then `sql` on the other nodes that have rows of the table.
 fn everywhere(registry: &Registry, table: Managed<'_>, sql: &str) -> Result<Step, Report> {
     let elsewhere = on_owners(registry, &[(null_mut(), Some(table))], sql)?;
     Ok(after_running(null_mut(), elsewhere, false, None))
@@ -295,7 +293,7 @@ fn finish(
 }
 
 impl MaintainedHere {
-    /// The same elsewhere.
+    /// Runs the statements for the other nodes, and then the final one here.
     pub fn finish(&self) -> Result<(), Report> {
         if self.is_in_transaction {
             self.elsewhere.iter().try_for_each(|(node, statement)| {
@@ -312,7 +310,7 @@ impl MaintainedHere {
     }
 }
 
-/// What is for this node alone.
+/// Runs a statement on this node alone.
 fn run_here(sql: &str) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     Ok(Spi::run(sql)?)
@@ -327,8 +325,7 @@ impl Sent {
         is_whole: bool,
         subject: &Subject,
     ) -> Result<Sent, Report> {
-        // SAFETY: a palloc'd name.
-        let user = unsafe { text_of(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false)) };
+        let user = session::current_user();
         let path = effective_search_path();
         let registry = registry()?;
         let open = |(node, statement): &(NodeId, String)| {
@@ -351,8 +348,7 @@ impl Sent {
         Ok(Sent(opened.into_iter().map(send).collect::<Result<_, Report>>()?))
     }
 
-    /// Waits for all; what fails on one node does not stop the others. A cancel
-    /// is passed on.
+    /// Waits for all statements; an error on one node does not stop the others. A cancel is passed on.
     fn collect(self) -> Result<(), Report> {
         let mut first = Ok(());
         for (connection, ticket, sql) in &self.0 {
@@ -363,7 +359,7 @@ impl Sent {
     }
 }
 
-/// `SET shardman.maintain` from another node.
+/// Runs `SET shardman.maintain` from another node.
 pub fn receive(value: &str) -> Result<Step, Report> {
     let unreadable = |detail: String| {
         let violation = PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION;
@@ -372,8 +368,8 @@ pub fn receive(value: &str) -> Result<Step, Report> {
     let command: Maintenance =
         serde_json::from_str(value).map_err(|error| unreadable(error.to_string()))?;
     let sql = CString::new(command.statement).map_err(|error| unreadable(error.to_string()))?;
-    // SAFETY: guarded calls in a transaction; the tree lives in the portal's
-    // context, as does any utility statement.
+    // SAFETY: `sql` outlives the call of the parser; the tree lives in the portal's context, as does any utility
+    // statement.
     unsafe {
         let statements = pg_sys::pg_parse_query(sql.as_ptr());
         let Some(raw) = cells::<pg_sys::RawStmt>(statements).next() else {
@@ -387,9 +383,9 @@ pub fn receive(value: &str) -> Result<Step, Report> {
                 | pg_sys::NodeTag::T_ReindexStmt
         ) || is_concurrent(statement);
         if !is_known {
-            return Err(unreadable("The statement is none of maintenance.".to_owned()));
+            return Err(unreadable("The statement is not a maintenance command.".to_owned()));
         }
-        // Who may not use a schema finds nothing in it.
+        // Switch the user first: a role without USAGE on a schema finds nothing in it.
         node_session::maintain_as(&command.user)?;
         if !is_here(&command.subject)? {
             node_session::end_maintenance();
@@ -409,7 +405,7 @@ pub fn receive(value: &str) -> Result<Step, Report> {
         planned.canSetTag = true;
         planned.utilityStmt = statement;
         planned.stmt_location = -1;
-        // What the portal of such a statement would have; VACUUM takes off one.
+        // The statement's own portal would have an active snapshot, and VACUUM pops one.
         if !pg_sys::ActiveSnapshotSet() {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         }
@@ -421,10 +417,10 @@ pub fn receive(value: &str) -> Result<Step, Report> {
     }
 }
 
-/// After what was received.
+/// Restores the user and pops the snapshot after another node's maintenance statement.
 pub fn end_received() {
     node_session::end_maintenance();
-    // SAFETY: VACUUM and others have popped it, the rest have not.
+    // SAFETY: a snapshot is popped only if one is active; VACUUM and some other statements have popped it already.
     unsafe {
         if pg_sys::ActiveSnapshotSet() {
             pg_sys::PopActiveSnapshot();
@@ -435,14 +431,14 @@ pub fn end_received() {
 /// Puts this node's partitions in the place of sharded tables. The list may
 /// become empty, which would mean every table there is.
 ///
-/// SAFETY: a valid statement that is the caller's own.
+/// SAFETY: `statement` is a valid VacuumStmt that may be modified.
 unsafe fn only_local_leaves(
     statement: *mut pg_sys::VacuumStmt,
     registry: &Registry,
 ) -> Result<(), Report> {
     let me = my_identity()?.node_id;
     let mut list = null_mut();
-    // SAFETY: the caller's; copies live in the current context.
+    // SAFETY: `statement` is a valid VacuumStmt; copies live in the current context.
     unsafe {
         for item in cells::<pg_sys::VacuumRelation>((*statement).rels) {
             let Some(table) = sharded(registry, (*item).relation) else {
@@ -468,13 +464,13 @@ unsafe fn only_local_leaves(
 
 /// SAFETY: null or a valid RangeVar.
 unsafe fn sharded(registry: &Registry, range: *mut pg_sys::RangeVar) -> Option<&ShardedTable> {
-    // SAFETY: the caller's.
+    // SAFETY: `range` is null or a valid RangeVar.
     unsafe { relation_of(range) }.and_then(|rel| registry.table_of(rel))
 }
 
 /// SAFETY: null or a valid RangeVar.
 unsafe fn managed(registry: &Registry, range: *mut pg_sys::RangeVar) -> Option<Managed<'_>> {
-    // SAFETY: the caller's.
+    // SAFETY: `range` is null or a valid RangeVar.
     unsafe { relation_of(range) }.and_then(|rel| managed_of(registry, rel))
 }
 
@@ -492,14 +488,14 @@ fn on_owners(
 ) -> Result<Vec<(NodeId, String)>, Report> {
     let me = my_identity()?.node_id;
     let tables = named.iter().filter_map(|(_, table)| *table);
-    let holders = |table| match table {
+    let nodes_of = |table| match table {
         Managed::Sharded(table) => registry.placement(table.group_id).unwrap_or_default().to_vec(),
         Managed::Replicated(_) => {
             let active = registry.members().iter().filter(|member| member.is_active);
             active.map(|member| member.id).collect()
         }
     };
-    let mut owners: Vec<_> = tables.flat_map(holders).filter(|node| *node != me).collect();
+    let mut owners: Vec<_> = tables.flat_map(nodes_of).filter(|node| *node != me).collect();
     owners.sort_unstable();
     owners.dedup();
     Ok(owners.into_iter().map(|node| (node, sql.to_owned())).collect())
@@ -527,10 +523,10 @@ fn leaves_of(
     Ok(names.unwrap_or_default().into_iter().filter(is_there).collect())
 }
 
-/// SAFETY: a statement's own items.
+/// SAFETY: `named` points to the VacuumRelations of a running statement.
 unsafe fn print_managed(named: &[Named<'_>]) -> String {
     let tables = named.iter().filter_map(|(item, table)| {
-        // SAFETY: the caller's.
+        // SAFETY: `item` is a valid VacuumRelation, and `va_cols` is a list of Strings.
         let columns = unsafe { print_columns((**item).va_cols) };
         Some(qualified_name((*table)?.rel()) + &columns)
     });
@@ -539,7 +535,7 @@ unsafe fn print_managed(named: &[Named<'_>]) -> String {
 
 /// SAFETY: NIL or a list of name strings.
 unsafe fn print_columns(columns: *mut pg_sys::List) -> String {
-    // SAFETY: the caller's.
+    // SAFETY: `columns` is NIL or a list of Strings.
     let names: Vec<_> = unsafe {
         cells::<pg_sys::String>(columns)
             .map(|name| quote_identifier(&text_of((*name).sval)))
@@ -553,7 +549,7 @@ unsafe fn print_options(
     options: *mut pg_sys::List,
     is_meant: impl Fn(*mut pg_sys::DefElem) -> bool,
 ) -> String {
-    // SAFETY: the caller's; a DefElem with an argument has a string for it.
+    // SAFETY: `option` is a DefElem of `options`, and `defGetString` is called only if it has an argument.
     let print = |option: *mut pg_sys::DefElem| unsafe {
         let name = quote_identifier(&text_of((*option).defname));
         if (*option).arg.is_null() {
@@ -564,7 +560,7 @@ unsafe fn print_options(
         let value = if is_number { value } else { quote_literal(&value) };
         format!("{name} {value}")
     };
-    // SAFETY: the caller's.
+    // SAFETY: `options` is NIL or a list of DefElem.
     let printed: Vec<_> = unsafe {
         cells::<pg_sys::DefElem>(options).filter(|option| is_meant(*option)).map(print).collect()
     };

@@ -1,11 +1,10 @@
 //! `DROP EXTENSION shardman` and `ALTER EXTENSION shardman`.
 #![allow(unsafe_code)]
 
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::printed_name;
-use pg::session;
 use pg::strings::text_of;
+use pg::{Report, locks, session};
 use pgrx::prelude::*;
 
 use super::common::step::Step;
@@ -19,16 +18,16 @@ const NAME: &str = "shardman";
 /// # Safety
 /// `statement` is a valid DropStmt.
 pub unsafe fn is_dropped(statement: *mut pg_sys::DropStmt) -> bool {
-    // SAFETY: the caller's; extensions are named by strings.
+    // SAFETY: `statement` is a valid DropStmt; extensions are named by strings.
     unsafe {
         (*statement).removeType == pg_sys::ObjectType::OBJECT_EXTENSION
             && cells::<pg_sys::String>((*statement).objects).any(|it| text_of((*it).sval) == NAME)
     }
 }
 
-/// Refuses to drop it while other nodes count on this one, or rows would go with it.
+/// Refuses to drop the extension while other nodes count on this one, or rows would go with it.
 pub fn before_drop() -> Result<Step, Report> {
-    // PostgreSQL refuses others.
+    // PostgreSQL itself refuses other users.
     if !session::is_superuser() {
         return Ok(Step::Pass);
     }
@@ -66,7 +65,7 @@ pub fn before_alter() -> Result<Step, Report> {
 /// Locks all of the extension's relations. Workers and sessions of other nodes read several of
 /// them in a transaction, in any order, so nothing is held while one is waited for.
 fn lock_catalogs() -> Result<(), Report> {
-    const MODE: i32 = pg_sys::AccessExclusiveLock as i32;
+    const MODE: u32 = pg_sys::AccessExclusiveLock;
     let mut relations = {
         let _acting = ActingAs::owner_of_the_catalogs();
         let found = Spi::get_one::<Vec<pg_sys::Oid>>(
@@ -78,17 +77,14 @@ fn lock_catalogs() -> Result<(), Report> {
         )?;
         found.unwrap_or_default()
     };
-    // SAFETY: guarded calls; waiting answers to cancel. What is given back was taken here.
-    unsafe {
-        while let Some((first, others)) = relations.split_first() {
-            pg_sys::LockRelationOid(*first, MODE);
-            let is_taken = |rel: &pg_sys::Oid| !pg_sys::ConditionalLockRelationOid(*rel, MODE);
-            let Some(taken) = others.iter().position(is_taken) else { break };
-            for rel in &relations[..=taken] {
-                pg_sys::UnlockRelationOid(*rel, MODE);
-            }
-            relations.swap(0, taken + 1);
+    while let Some((first, others)) = relations.split_first() {
+        locks::lock_relation(*first, MODE);
+        let is_taken = |rel: &pg_sys::Oid| !locks::try_lock_relation(*rel, MODE);
+        let Some(taken) = others.iter().position(is_taken) else { break };
+        for rel in &relations[..=taken] {
+            locks::unlock_relation(*rel, MODE);
         }
+        relations.swap(0, taken + 1);
     }
     Ok(())
 }

@@ -7,12 +7,12 @@ use pg::lists::cells;
 use pg::relation::{qualified_name, relation_of};
 use pg::session::current_user;
 use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::prelude::*;
 
 use super::common::options::print_parameter;
 use super::common::step::Step;
-use super::common::target::check_alone;
+use super::common::target::check_top_level;
 use crate::catalog::ActingAs;
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
@@ -21,13 +21,13 @@ use crate::node::identity::my_identity_if_any;
 use crate::node::log_client::ask_log;
 use crate::settings;
 
-/// In a location, where the node's id is to stand.
+/// The placeholder for the node's id in a location.
 const NODE: &str = "{rgid}";
 /// The option that asks for every node.
 const GLOBAL: &str = "global";
 
-/// A tablespace is made on every node if its location says where on each, if
-/// it is asked for by WITH (global), or if all DDL is to reach every node.
+/// A tablespace is created on every node if its location says where on each, if it is asked for by WITH (global), or if
+/// all DDL is to reach every node.
 ///
 /// # Safety
 /// `statement` is a valid CreateTableSpaceStmt.
@@ -38,8 +38,7 @@ pub unsafe fn before_create(
     if my_identity_if_any()?.is_none() {
         return Ok(Step::Pass);
     }
-    // SAFETY: the caller's; the grammar makes a list of DefElem and a RoleSpec
-    // or null.
+    // SAFETY: `statement` is a valid CreateTableSpaceStmt; the grammar makes a list of DefElem and a RoleSpec or null.
     unsafe {
         let (name, location) =
             (text_of((*statement).tablespacename), text_of((*statement).location));
@@ -55,12 +54,12 @@ pub unsafe fn before_create(
             )
             .hint("Must be superuser to create a tablespace."));
         }
-        check_alone(context, c"CREATE TABLESPACE")?;
+        check_top_level(context, c"CREATE TABLESPACE")?;
         let owner = match (*statement).owner.is_null() {
             true => current_user(),
             false => {
                 let owner = pg_sys::get_rolespec_oid((*statement).owner, false);
-                text_of(pg_sys::GetUserNameFromId(owner, false))
+                syscache::role_name(owner)
             }
         };
         let options = options.into_iter().filter(|option| text_of((**option).defname) != GLOBAL);
@@ -77,7 +76,7 @@ pub unsafe fn before_create(
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_CREATE_TABLESPACE))
 }
 
-/// What was made on every node is dropped there.
+/// Drops a tablespace on every node if it was created on every node.
 ///
 /// # Safety
 /// `statement` is a valid DropTableSpaceStmt.
@@ -85,17 +84,13 @@ pub unsafe fn before_drop(
     statement: *mut pg_sys::DropTableSpaceStmt,
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
-    if my_identity_if_any()?.is_none() {
-        return Ok(Step::Pass);
-    }
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid DropTableSpaceStmt.
     let name = unsafe { text_of((*statement).tablespacename) };
-    let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
-    if !metadata.jobs().has_tablespace(&name) {
+    if !is_on_every_node(&name)? {
         return Ok(Step::Pass);
     }
     let c_name = std::ffi::CString::new(&*name).unwrap_or_default();
-    // SAFETY: guarded look-ups; the name lives through the call.
+    // SAFETY: the name lives through the call.
     unsafe {
         let tablespace = pg_sys::get_tablespace_oid(c_name.as_ptr(), true);
         // A node that has joined later may lack it, and so does not know its owner.
@@ -105,20 +100,20 @@ pub unsafe fn before_drop(
             let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
             return Err(Report::new(code, format!("must be owner of tablespace {name}")));
         }
-        check_alone(context, c"DROP TABLESPACE")?;
+        check_top_level(context, c"DROP TABLESPACE")?;
     }
     submit_and_wait(JobKind::DropTablespace { name })?;
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_DROP_TABLESPACE))
 }
 
-/// The tablespace that an ALTER, COMMENT or rename is about, if it was made on every node.
+/// The tablespace that an ALTER, COMMENT or rename is about, if it was created on every node.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
 pub unsafe fn managed_tablespace(statement: *mut pg_sys::Node) -> Result<Option<String>, Report> {
     use pg_sys::NodeTag;
     use pg_sys::ObjectType::OBJECT_TABLESPACE;
-    // SAFETY: the tags name the structs; an object without arguments is named by a string.
+    // SAFETY: each cast follows the tag; an object without arguments is named by a string.
     let name = unsafe {
         let named = |kind, object: *mut pg_sys::Node| {
             (kind == OBJECT_TABLESPACE).then(|| text_of((*object.cast::<pg_sys::String>()).sval))
@@ -147,14 +142,14 @@ pub unsafe fn managed_tablespace(statement: *mut pg_sys::Node) -> Result<Option<
     Ok(is_on_every_node(&name)?.then_some(name))
 }
 
-/// The tablespace of a table, if it was made on every node.
+/// The tablespace of a table, if it was created on every node.
 pub fn common_tablespace_of(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
-    // SAFETY: syscache look-ups; a palloc'd name or null.
+    // SAFETY: the lookups take any OID, and return a C string or null.
     let name = unsafe { text_of(pg_sys::get_tablespace_name(pg_sys::get_rel_tablespace(rel))) };
     Ok((!name.is_empty() && is_on_every_node(&name)?).then_some(name))
 }
 
-/// Whether a tablespace was made on every node.
+/// Whether a tablespace was created on every node.
 pub fn is_on_every_node(name: &str) -> Result<bool, Report> {
     if my_identity_if_any()?.is_none() {
         return Ok(false);
@@ -168,7 +163,7 @@ pub fn is_on_every_node(name: &str) -> Result<bool, Report> {
 /// # Safety
 /// `statement` is a valid AlterTableStmt.
 pub unsafe fn moved_by(statement: *mut pg_sys::AlterTableStmt) -> Option<String> {
-    // SAFETY: the caller's; a list of AlterTableCmd.
+    // SAFETY: `statement` is a valid AlterTableStmt, with a list of AlterTableCmd.
     unsafe {
         let mut commands = cells::<pg_sys::AlterTableCmd>((*statement).cmds);
         let moves = |command: *mut pg_sys::AlterTableCmd| {

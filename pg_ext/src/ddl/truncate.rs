@@ -31,7 +31,7 @@ pub struct Truncation {
 }
 
 thread_local! {
-    /// Each lives in its statement's memory, and so ends with an error, too.
+    /// The running TRUNCATEs. Each lives in its statement's memory, and so ends with an error, too.
     static RUNNING: RefCell<Vec<Weak<Truncation>>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -57,7 +57,7 @@ impl Truncation {
     }
 }
 
-/// A user's AFTER TRUNCATE trigger is about to be called.
+/// Does the pending work of the running TRUNCATE before a user's AFTER TRUNCATE trigger is called.
 pub fn before_truncate_trigger() -> Result<(), Report> {
     let is_its = |it: &Rc<Truncation>| it.depth + 1 == session::trigger_depth();
     let running = RUNNING.with_borrow(|all| all.iter().filter_map(Weak::upgrade).rfind(is_its));
@@ -108,7 +108,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
 unsafe fn lock_sharded_tables(statement: &pg_sys::TruncateStmt) -> Result<(), Report> {
     let mut locked = Vec::new();
     loop {
-        // SAFETY: by this function's contract.
+        // SAFETY: `statement.relations` is a list of RangeVar.
         let mut tables = unsafe { [named_by(statement), left_out_by(statement)?] }.concat();
         tables.retain(|table| !locked.contains(table));
         if tables.is_empty() {
@@ -121,7 +121,7 @@ unsafe fn lock_sharded_tables(statement: &pg_sys::TruncateStmt) -> Result<(), Re
 
 /// SAFETY: `statement` has a list of RangeVar.
 unsafe fn named_by(statement: &pg_sys::TruncateStmt) -> Vec<pg_sys::Oid> {
-    // SAFETY: by this function's contract.
+    // SAFETY: `statement.relations` is a list of RangeVar.
     unsafe { cells(statement.relations).filter_map(|range| relation_of(range)).collect() }
 }
 
@@ -132,7 +132,7 @@ unsafe fn restarted_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::O
     if !statement.restart_seqs || is_node_session() || registry()?.has_no_sequences() {
         return Ok(Vec::new());
     }
-    // SAFETY: by this function's contract.
+    // SAFETY: `statement.relations` is a list of RangeVar.
     let mut sequences = managed_sequences_of(&unsafe { emptied_by(statement) }?)?;
     sequences.sort_by_key(|it| it.to_u32());
     Ok(sequences)
@@ -145,7 +145,7 @@ unsafe fn left_out_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oi
     if statement.behavior != pg_sys::DropBehavior::DROP_CASCADE {
         return Ok(Vec::new());
     }
-    // SAFETY: by this function's contract.
+    // SAFETY: `statement.relations` is a list of RangeVar.
     let (registry, named) = (registry()?, unsafe { named_by(statement) });
     match named.iter().any(|rel| registry.managed_id(*rel).is_some()) {
         true => referencing_tables(&named),
@@ -157,7 +157,7 @@ unsafe fn left_out_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oi
 ///
 /// SAFETY: `statement` has a list of RangeVar.
 unsafe fn emptied_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oid>, Report> {
-    // SAFETY: by this function's contract.
+    // SAFETY: `statement.relations` is a list of RangeVar.
     let (tables, with_children): (Vec<_>, Vec<_>) = unsafe {
         cells(statement.relations)
             .filter_map(|range| Some((relation_of(range)?, (*range).inh)))
@@ -185,7 +185,7 @@ unsafe fn emptied_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oid
 unsafe fn with_referencing(
     pstmt: *mut pg_sys::PlannedStmt,
 ) -> Result<Option<*mut pg_sys::PlannedStmt>, Report> {
-    // SAFETY: the caller's; a list of RangeVar.
+    // SAFETY: `pstmt` holds the statement that is about to run, with a list of RangeVar.
     unsafe {
         let more = left_out_by(&*(*pstmt).utilityStmt.cast())?;
         if more.is_empty() {

@@ -1,9 +1,7 @@
 //! `ALTER TABLE … ADD COLUMN … serial` of a sharded table.
 //!
-//! PostgreSQL would make a sequence on each node and number the rows that are
-//! there by it, the same numbers on every node. So the sequence is made first,
-//! managed, on all nodes, and the statement is carried with what serial means
-//! written out.
+//! PostgreSQL would create a sequence on each node and give the existing rows the same numbers on every node. So a
+//! managed sequence is created first, on all nodes, and the statement is propagated with `serial` expanded.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -13,7 +11,8 @@ use cluster::identifier::quote_identifier;
 use pg::Report;
 use pg::lists::cells;
 use pg::relation::qualified_name;
-use pg::strings::{self, text_of};
+use pg::rows::Required;
+use pg::strings::text_of;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -22,44 +21,43 @@ use crate::ddl::foreign_keys::is_skipped;
 use crate::ddl::sequences;
 use crate::schema_change::send;
 
-/// A statement with its serial columns written out.
+/// An ALTER TABLE whose serial columns have been expanded.
 pub struct AddedSerials {
-    /// As text, one statement.
+    /// The text of the expanded statement.
     pub text: String,
-    /// Parsed.
+    /// The parse tree of `text`.
     pub statement: *mut pg_sys::Node,
-    /// `ALTER SEQUENCE … OWNED BY …` of each.
+    /// An `ALTER SEQUENCE … OWNED BY …` for each new sequence.
     owned_by: Vec<String>,
 }
 
-/// A column that is added: where its type stands in the text, and what goes
-/// there.
+/// The position of a serial type's name in the text, and its replacement.
 struct Replaced {
     at: usize,
     length: usize,
     with: String,
 }
 
-/// Writes serial columns out and makes their sequences on all nodes. `start` is
-/// where `text` begins in the string that the statement was parsed from.
+/// Expands serial columns and creates their sequences on all nodes. `start` is where `text` begins in the string that
+/// the statement was parsed from.
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt about the sharded table `rel`.
-pub unsafe fn write_out(
+pub unsafe fn expand_serials(
     statement: *mut pg_sys::AlterTableStmt,
     rel: pg_sys::Oid,
     text: &str,
     start: usize,
 ) -> Result<Option<AddedSerials>, Report> {
     let (mut replaced, mut owned_by) = (Vec::new(), Vec::new());
-    // SAFETY: the grammar's node types.
+    // SAFETY: `cmds` is a list of AlterTableCmd, and `def` of ADD COLUMN is a ColumnDef.
     unsafe {
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             if (*command).subtype != pg_sys::AlterTableType::AT_AddColumn {
                 continue;
             }
             let column: *mut pg_sys::ColumnDef = (*command).def.cast();
-            let name = strings::text_of((*column).colname);
+            let name = text_of((*column).colname);
             let Some(type_name) = serial_type((*column).typeName) else { continue };
             if is_skipped(statement, command) {
                 continue;
@@ -90,7 +88,7 @@ pub unsafe fn write_out(
     for Replaced { at, length, with } in replaced {
         written.replace_range(at..at + length, &with);
     }
-    // SAFETY: the parser's own result: one statement, since one was written.
+    // SAFETY: `parse` takes no pointer, and its tree lives in the current memory context.
     let statement = unsafe { parse(&written)? };
     Ok(Some(AddedSerials { text: written, statement, owned_by }))
 }
@@ -130,13 +128,13 @@ impl AddedSerials {
 /// # Safety
 /// `column` is a valid ColumnDef.
 pub unsafe fn is_serial(column: *mut pg_sys::ColumnDef) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `column` is a valid ColumnDef.
     unsafe { serial_type((*column).typeName).is_some() }
 }
 
 /// The integer type behind a serial one.
 unsafe fn serial_type(type_name: *mut pg_sys::TypeName) -> Option<&'static str> {
-    // SAFETY: the caller's valid node, or null.
+    // SAFETY: `type_name` is null or a TypeName, whose `names` are Strings.
     unsafe {
         let names: Vec<String> = cells::<pg_sys::String>(type_name.as_ref()?.names)
             .map(|n| text_of((*n).sval))
@@ -153,7 +151,7 @@ unsafe fn serial_type(type_name: *mut pg_sys::TypeName) -> Option<&'static str> 
     }
 }
 
-/// The type's name as it was written: a word, possibly quoted.
+/// The length of the word, possibly quoted, with which `text` begins.
 fn word_length(text: &str) -> usize {
     let quoted = text.strip_prefix('"').and_then(|rest| rest.find('"')).map(|end| end + 2);
     let is_part = |c: char| c.is_ascii_alphanumeric();
@@ -162,7 +160,7 @@ fn word_length(text: &str) -> usize {
 
 fn make_sequence(rel: pg_sys::Oid, column: &str, type_name: &str) -> Result<String, Report> {
     let column = CString::new(column).unwrap_or_default();
-    // SAFETY: syscache look-ups; palloc'd names.
+    // SAFETY: `rel` exists, so it has a name, and `column` outlives the call.
     let name = unsafe {
         let namespace = pg_sys::get_rel_namespace(rel);
         let table = pg_sys::get_rel_name(rel);
@@ -180,7 +178,7 @@ fn make_sequence(rel: pg_sys::Oid, column: &str, type_name: &str) -> Result<Stri
         "SELECT $1::pg_catalog.regclass::pg_catalog.oid",
         &[name.clone().into()],
     )?;
-    let sequence = sequence.unwrap_or(pg_sys::InvalidOid);
+    let sequence = sequence.required("the new sequence")?;
     if let Some(definition) = sequences::register(sequence)? {
         sequences::create_elsewhere(sequence, definition)?;
     }
@@ -189,7 +187,7 @@ fn make_sequence(rel: pg_sys::Oid, column: &str, type_name: &str) -> Result<Stri
 
 unsafe fn parse(text: &str) -> Result<*mut pg_sys::Node, Report> {
     let text = CString::new(text).unwrap_or_default();
-    // SAFETY: guarded; a list of RawStmt.
+    // SAFETY: `text` outlives the call of the parser, which returns a list of RawStmt.
     unsafe {
         let parsed = pg_sys::raw_parser(text.as_ptr(), pg_sys::RawParseMode::RAW_PARSE_DEFAULT);
         let first = cells::<pg_sys::RawStmt>(parsed).next();

@@ -19,8 +19,7 @@ use crate::catalog::registry;
 use crate::settings;
 use crate::tables::references;
 
-/// Checks an ALTER TABLE (or ALTER INDEX) of a sharded table, and tells what
-/// becomes of foreign leaves.
+/// Checks an ALTER TABLE (or ALTER INDEX) of a sharded table, and returns how to treat its remote partitions.
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt about the sharded table `rel`.
@@ -33,7 +32,7 @@ pub unsafe fn check(
     let Some(table) = registry.table_of(rel) else { return Ok(ForeignLeaves::Reach) };
     let keys = &key_columns(table)?;
     let mut foreign_leaves = ForeignLeaves::Reach;
-    // SAFETY: the grammar's node types.
+    // SAFETY: `cmds` is a list of AlterTableCmd, and each cast of `def` follows the command's subtype.
     unsafe {
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             let definition = (*command).def;
@@ -74,7 +73,7 @@ pub unsafe fn check(
                 }
                 Alter::AT_AddConstraint => {
                     let constraint: *mut pg_sys::Constraint = definition.cast();
-                    // PostgreSQL refuses unique indexes over foreign leaves.
+                    // PostgreSQL refuses unique indexes over remote partitions.
                     if is_key(constraint, None, keys)? {
                         foreign_leaves = ForeignLeaves::Remake;
                     }
@@ -87,8 +86,7 @@ pub unsafe fn check(
                         }
                     }
                 }
-                // PostgreSQL refuses USING for foreign leaves, and builds unique
-                // indexes anew.
+                // PostgreSQL refuses USING for remote partitions, and rebuilds unique indexes.
                 Alter::AT_AlterColumnType => foreign_leaves = ForeignLeaves::Remake,
                 _ => {}
             }
@@ -97,7 +95,7 @@ pub unsafe fn check(
                     .detail(format!(
                         "The partitions have constraints of their own for \"{constraint}\"."
                     ))
-                    .hint("Drop the constraint and add it anew."));
+                    .hint("Drop the constraint and add it again."));
             }
         }
     }
@@ -113,7 +111,7 @@ pub unsafe fn refuse_managed_partition(
     statement: *mut pg_sys::AlterTableStmt,
 ) -> Result<(), Report> {
     use pg_sys::AlterTableType as Alter;
-    // SAFETY: the caller's; these commands name a table.
+    // SAFETY: `statement` is a valid AlterTableStmt; these commands name a table.
     unsafe {
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             let (range, what) = match (*command).subtype {
@@ -149,7 +147,7 @@ unsafe fn is_key(
     distribution: &[String],
 ) -> Result<bool, Report> {
     use pg_sys::ConstrType::*;
-    // SAFETY: the caller's.
+    // SAFETY: `constraint` is a valid Constraint.
     unsafe {
         match (*constraint).contype {
             CONSTR_PRIMARY | CONSTR_UNIQUE => {

@@ -1,4 +1,4 @@
-//! What ALTER TABLE computes for the rows that are there, in the default of a new column and in USING.
+//! The values that ALTER TABLE computes for existing rows, from the default of a new column or from USING.
 //!
 //! Each node does that for its own rows, in a session of its own. So the parts of an expression that
 //! have one value for all rows, and may have another one in another session, are computed in the
@@ -30,16 +30,16 @@ thread_local! {
     static RECEIVED: Cell<Vec<ComputedValue>> = const { Cell::new(Vec::new()) };
 }
 
-/// What was found in a statement.
+/// The result of analysing the defaults and USING expressions of an ALTER TABLE.
 #[derive(Default)]
 pub struct Values {
-    /// The expressions that have got constants.
+    /// The expressions in which parts were replaced by constants.
     pub computed: Vec<ComputedValue>,
-    /// Those whose results still depend on the node.
-    pub of_each_node: Vec<OfEachNode>,
+    /// The columns whose values still depend on the node.
+    pub of_each_node: Vec<NodeDependent>,
     /// The columns whose values come from volatile functions, so that copies of a row get different ones.
     pub drawn: Vec<String>,
-    /// The objects of users that every node needs to compute them.
+    /// The user-defined objects that every node needs to compute the values.
     pub used: BTreeSet<ObjectAddress>,
 }
 
@@ -51,14 +51,14 @@ impl Values {
 }
 
 /// A column for which a node would compute other values than the client's session.
-pub struct OfEachNode {
-    /// Its name.
+pub struct NodeDependent {
+    /// The column's name.
     pub column: String,
-    /// A sentence that says why.
+    /// A sentence that says why the values would differ.
     reason: String,
 }
 
-impl OfEachNode {
+impl NodeDependent {
     /// The error where the values cannot be made equal afterwards.
     pub fn refusal(&self) -> Report {
         Report::not_supported(format!("cannot compute the values of column \"{}\" on other nodes", self.column),
@@ -68,7 +68,8 @@ impl OfEachNode {
     }
 }
 
-/// Computes them. What is wrong with the statement otherwise is left for PostgreSQL to report.
+/// Evaluates the session-dependent parts of the statement's expressions. Other errors are left for PostgreSQL to
+/// report.
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt about `rel`, parsed from the C string `query`.
@@ -83,7 +84,7 @@ pub unsafe fn compute(
     if !owns_relation(rel) {
         return Ok(values);
     }
-    // SAFETY: the caller's; both kinds of commands have a ColumnDef; guarded calls.
+    // SAFETY: `statement` is a valid AlterTableStmt; both kinds of commands have a ColumnDef.
     unsafe {
         let commands: Vec<_> = cells::<AlterTableCmd>((*statement).cmds).collect();
         for (at, &command) in commands.iter().enumerate() {
@@ -99,15 +100,15 @@ pub unsafe fn compute(
             };
             if constraint_of(column, pg_sys::ConstrType::CONSTR_IDENTITY).is_some() {
                 let reason = "Each node would number its rows by itself.".to_owned();
-                values.of_each_node.push(OfEachNode { column: name.clone(), reason });
+                values.of_each_node.push(NodeDependent { column: name.clone(), reason });
             }
             let Some(expression) = expression else { continue };
             let expression =
                 functions::spell_out_defaults(pg_sys::copyObjectImpl(expression.cast()).cast());
             let folded = fold(expression, null_mut());
             add_used(folded, &mut values.used);
-            let reason = same_value::why_not(folded);
-            let of_each_node = reason.map(|reason| OfEachNode { column: name.clone(), reason });
+            let reason = same_value::node_dependence(folded);
+            let of_each_node = reason.map(|reason| NodeDependent { column: name.clone(), reason });
             values.of_each_node.extend(of_each_node);
             if pg_sys::contain_volatile_functions(folded) {
                 values.drawn.push(name.clone());
@@ -115,7 +116,7 @@ pub unsafe fn compute(
             if !pg_sys::equal(folded.cast(), expression.cast()) {
                 let has_no_default = (*command).subtype == AT_AddColumn
                     && constraint_of(column, pg_sys::ConstrType::CONSTR_DEFAULT).is_none()
-                    && !names(&commands, AT_ColumnDefault, &name);
+                    && !names_column(&commands, AT_ColumnDefault, &name);
                 values.computed.push(ComputedValue {
                     command: at,
                     expression: print(folded, rel)?,
@@ -124,7 +125,7 @@ pub unsafe fn compute(
             }
         }
         if values.may_differ() {
-            // A new generated column may be computed from those.
+            // A new generated column may be computed from the columns that differ.
             let added = commands.iter().filter(|it| (***it).subtype == AT_AddColumn);
             let generated = added
                 .map(|it| (**it).def.cast::<ColumnDef>())
@@ -138,12 +139,12 @@ pub unsafe fn compute(
 /// Whether a command of this kind is about the column.
 ///
 /// SAFETY: the commands are valid, and those of that kind have a name.
-unsafe fn names(
+unsafe fn names_column(
     commands: &[*mut AlterTableCmd],
     kind: pg_sys::AlterTableType::Type,
     column: &str,
 ) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `commands` point to valid AlterTableCmds.
     commands.iter().any(|it| unsafe { (**it).subtype == kind && text_of((**it).name) == column })
 }
 
@@ -152,14 +153,14 @@ unsafe fn names(
 /// SAFETY: the commands are valid.
 unsafe fn is_added(rel: Oid, commands: &[*mut AlterTableCmd], at: usize) -> bool {
     use pg_sys::AlterTableType::{AT_AddColumn, AT_DropColumn};
-    // SAFETY: the caller's; ADD COLUMN has a ColumnDef; a syscache look-up.
+    // SAFETY: `commands` point to valid AlterTableCmds; ADD COLUMN has a ColumnDef.
     unsafe {
         let name_of = |command: *mut AlterTableCmd| (*(*command).def.cast::<ColumnDef>()).colname;
         let name = text_of(name_of(commands[at]));
         let mut earlier = commands[..at].iter().filter(|it| (***it).subtype == AT_AddColumn);
         !earlier.any(|it| text_of(name_of(*it)) == name)
             && (pg_sys::get_attnum(rel, name_of(commands[at])) == 0
-                || names(commands, AT_DropColumn, &name))
+                || names_column(commands, AT_DropColumn, &name))
     }
 }
 
@@ -168,16 +169,16 @@ unsafe fn constraint_of(
     column: *mut ColumnDef,
     kind: pg_sys::ConstrType::Type,
 ) -> Option<*mut pg_sys::Constraint> {
-    // SAFETY: the caller's; the list has Constraints.
+    // SAFETY: `column` is a valid ColumnDef; the list has Constraints.
     unsafe { cells::<pg_sys::Constraint>((*column).constraints).find(|it| (**it).contype == kind) }
 }
 
-/// The type and its modifier, if there is such a type.
+/// The column's type and type modifier; `None` if the type does not exist.
 ///
 /// SAFETY: `column` is valid, as the grammar makes it.
 unsafe fn type_of(column: *mut ColumnDef) -> Option<(Oid, i32)> {
     let (mut kind, mut modifier) = (pg_sys::InvalidOid, -1);
-    // SAFETY: the caller's; guarded catalogue look-ups.
+    // SAFETY: `column` is a valid ColumnDef.
     unsafe {
         let name = (*column).typeName;
         if pg_sys::LookupTypeNameOid(null_mut(), name, true) == pg_sys::InvalidOid {
@@ -193,7 +194,7 @@ unsafe fn type_of(column: *mut ColumnDef) -> Option<(Oid, i32)> {
 /// SAFETY: `column` is valid, as the grammar makes it.
 unsafe fn analyse_default(column: *mut ColumnDef) -> Option<*mut Node> {
     use pg_sys::ConstrType::{CONSTR_DEFAULT, CONSTR_GENERATED, CONSTR_IDENTITY};
-    // SAFETY: the caller's; guarded calls. The analysis changes its input, so it gets a copy.
+    // SAFETY: `column` is a valid ColumnDef. The analysis changes its input, so it gets a copy.
     unsafe {
         if constraint_of(column, CONSTR_GENERATED)
             .or(constraint_of(column, CONSTR_IDENTITY))
@@ -214,7 +215,7 @@ unsafe fn analyse_default(column: *mut ColumnDef) -> Option<*mut Node> {
     }
 }
 
-/// What gives a column the values of its new type, as `ATPrepAlterColumnType()` makes it.
+/// The expression that converts a column to its new type, as `ATPrepAlterColumnType()` builds it.
 ///
 /// SAFETY: `command` is a valid ALTER COLUMN TYPE about `rel`; `query` is its text, or null.
 unsafe fn analyse_using(
@@ -222,7 +223,7 @@ unsafe fn analyse_using(
     command: *mut AlterTableCmd,
     query: *const std::ffi::c_char,
 ) -> Option<*mut Node> {
-    // SAFETY: the caller's; guarded calls. The analysis changes its input, so it gets a copy.
+    // SAFETY: `command` is a valid AlterTableCmd. The analysis changes its input, so it gets a copy.
     unsafe {
         let column: *mut ColumnDef = (*command).def.cast();
         let number = pg_sys::get_attnum(rel, (*command).name);
@@ -260,17 +261,17 @@ unsafe fn analyse_using(
     }
 }
 
-/// A copy with constants for the largest parts that have one value, which is the session's.
+/// Copies an expression, with constants for the largest parts that depend on the session but not on the row.
 #[pg_guard]
 unsafe extern "C-unwind" fn fold(node: *mut Node, context: *mut c_void) -> *mut Node {
     if node.is_null() {
         return node;
     }
-    // SAFETY: PostgreSQL passes valid nodes; guarded calls. The planner gets a copy.
+    // SAFETY: PostgreSQL passes valid nodes. The planner gets a copy.
     unsafe {
         if may_become_constant(node) {
             let planned = pg_sys::expression_planner(pg_sys::copyObjectImpl(node.cast()).cast());
-            // Only the planned one has the bodies of functions in SQL.
+            // Only the planned expression contains the bodies of SQL functions.
             let is_of_session = pg_sys::contain_mutable_functions(node)
                 || pg_sys::contain_mutable_functions(planned.cast())
                 || has_oid(node, context);
@@ -290,7 +291,7 @@ unsafe extern "C-unwind" fn fold(node: *mut Node, context: *mut c_void) -> *mut 
 /// SAFETY: `node` is a valid part of an expression.
 unsafe fn may_become_constant(node: *mut Node) -> bool {
     use NodeTag::*;
-    // SAFETY: the caller's; these tags are those of whole expressions, which have a type.
+    // SAFETY: `node` is a valid expression; these tags are those of whole expressions, which have a type.
     unsafe {
         matches!(
             (*node).type_,
@@ -316,7 +317,7 @@ unsafe fn may_become_constant(node: *mut Node) -> bool {
 #[pg_guard]
 unsafe extern "C-unwind" fn has_oid(node: *mut Node, context: *mut c_void) -> bool {
     use NodeTag::{T_Const, T_FuncExpr, T_RelabelType};
-    // SAFETY: PostgreSQL passes null or a valid node; those of these tags have a type; guarded.
+    // SAFETY: PostgreSQL passes null or a valid node; those of these tags have a type.
     unsafe {
         let Some(tag) = node.as_ref().map(|node| node.type_) else { return false };
         matches!(tag, T_Const | T_FuncExpr | T_RelabelType)
@@ -327,7 +328,7 @@ unsafe extern "C-unwind" fn has_oid(node: *mut Node, context: *mut c_void) -> bo
 
 /// SAFETY: `expression` is analysed, and its columns are those of `rel`.
 unsafe fn print(expression: *mut Node, rel: Oid) -> Result<String, Report> {
-    // SAFETY: the caller's; guarded calls on a copy.
+    // SAFETY: `expression` is a valid expression; only a copy is changed.
     unsafe {
         let expression = pg_sys::copyObjectImpl(expression.cast()).cast();
         length_checks::spell_out_length_checks(pg_sys::strip_implicit_coercions(expression));
@@ -340,11 +341,11 @@ unsafe fn print(expression: *mut Node, rel: Oid) -> Result<String, Report> {
     }
 }
 
-/// What the grammar makes of the result of `print`.
+/// Parses an expression that `print` has produced.
 fn parse(expression: &str) -> Result<*mut Node, Report> {
     let query = CString::new(format!("SELECT ({expression})")).map_err(|_| does_not_fit())?;
     let modes = TransmissionModes::enter(None);
-    // SAFETY: guarded. The text begins with SELECT and a parenthesis, so its first statement is a
+    // SAFETY: the text begins with SELECT and a parenthesis, so its first statement is a
     // SelectStmt, whose list has ResTargets.
     let parsed = unsafe {
         let all = pg_sys::raw_parser(query.as_ptr(), pg_sys::RawParseMode::RAW_PARSE_DEFAULT);
@@ -364,18 +365,18 @@ fn does_not_fit() -> Report {
     )
 }
 
-/// Whether [`put_in`] has anything to do.
+/// Whether [`substitute_values`] has anything to do.
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt.
-pub unsafe fn is_to_change(statement: *mut AlterTableStmt, computed: &[ComputedValue]) -> bool {
-    // SAFETY: the caller's.
+pub unsafe fn needs_rewrite(statement: *mut AlterTableStmt, computed: &[ComputedValue]) -> bool {
+    // SAFETY: `statement` is a valid AlterTableStmt.
     !computed.is_empty() || unsafe { !with_using(statement).is_empty() }
 }
 
 /// SAFETY: `statement` is a valid AlterTableStmt.
 unsafe fn with_using(statement: *mut AlterTableStmt) -> Vec<*mut AlterTableCmd> {
-    // SAFETY: the caller's; ALTER COLUMN TYPE has a ColumnDef.
+    // SAFETY: `statement` is a valid AlterTableStmt; ALTER COLUMN TYPE has a ColumnDef.
     unsafe {
         cells::<AlterTableCmd>((*statement).cmds)
             .filter(|it| (**it).subtype == pg_sys::AlterTableType::AT_AlterColumnType)
@@ -387,9 +388,9 @@ unsafe fn with_using(statement: *mut AlterTableStmt) -> Vec<*mut AlterTableCmd> 
 /// PostgreSQL analyses USING again for each partition, and fails on what the first analysis has
 /// left of `f(a) IS NULL` or of named arguments. So it gets the expressions analysed.
 ///
-/// SAFETY: `statement` is a valid AlterTableStmt that belongs to us.
+/// SAFETY: `statement` is a valid AlterTableStmt that may be modified.
 unsafe fn analyse_once(statement: *mut AlterTableStmt) {
-    // SAFETY: the caller's; ALTER COLUMN TYPE has a ColumnDef.
+    // SAFETY: `statement` is a valid AlterTableStmt; ALTER COLUMN TYPE has a ColumnDef.
     unsafe {
         let rel = relation_of((*statement).relation);
         let Some(rel) = rel.filter(|rel| owns_relation(*rel)) else { return };
@@ -402,21 +403,22 @@ unsafe fn analyse_once(statement: *mut AlterTableStmt) {
     }
 }
 
-/// Puts them into the statement. A new column gets its own default when the rows have their value.
+/// Puts the computed values into the statement. A new column gets its own default after the rows are filled.
 ///
 /// # Safety
-/// `statement` is a valid AlterTableStmt that belongs to us.
+/// `statement` is a valid AlterTableStmt that may be modified.
 #[allow(non_upper_case_globals)]
-pub unsafe fn put_in(
+pub unsafe fn substitute_values(
     statement: *mut AlterTableStmt,
     computed: &[ComputedValue],
 ) -> Result<(), Report> {
     use pg_sys::AlterTableType::{AT_AddColumn, AT_AlterColumnType, AT_ColumnDefault};
     use pg_sys::ConstrType::CONSTR_DEFAULT;
-    // SAFETY: the caller's; both kinds of commands have a ColumnDef. New nodes are zeroed and tagged.
+    // SAFETY: `statement` is a valid AlterTableStmt; both kinds of commands have a ColumnDef. New nodes are zeroed and
+    // tagged.
     unsafe {
         let mut commands: Vec<_> = cells::<AlterTableCmd>((*statement).cmds).collect();
-        // From the end, so that the places of the others stay.
+        // Work backwards, so that the positions of the remaining commands stay valid.
         for value in computed.iter().rev() {
             let command = *commands.get(value.command).ok_or_else(does_not_fit)?;
             let (column, raw) = ((*command).def.cast::<ColumnDef>(), parse(&value.expression)?);
@@ -447,7 +449,7 @@ pub unsafe fn put_in(
 }
 
 /// After the statement, new columns that had no default of their own lose the one that they were given.
-pub fn take_defaults_back(rel: Oid, computed: &[ComputedValue]) -> Result<(), Report> {
+pub fn drop_temporary_defaults(rel: Oid, computed: &[ComputedValue]) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     for column in computed.iter().filter_map(|value| value.without_default.as_deref()) {
         let (table, column) = (qualified_name(rel), quote_identifier(column));
@@ -460,13 +462,13 @@ pub fn take_defaults_back(rel: Oid, computed: &[ComputedValue]) -> Result<(), Re
 pub struct Received(());
 
 impl Received {
-    /// Begins it.
+    /// Stores the values that the coordinator has sent.
     pub fn begin(computed: &[ComputedValue]) -> Self {
         RECEIVED.set(computed.to_vec());
         Received(())
     }
 
-    /// The values, for the statement that they belong to.
+    /// Takes the stored values, so that only one statement uses them.
     pub fn take() -> Vec<ComputedValue> {
         RECEIVED.take()
     }

@@ -25,27 +25,27 @@ const DRAWING: &str = "array_sample array_shuffle clock_timestamp gen_random_uui
 ///
 /// # Safety
 /// `expression` is analysed, and its calls have all their arguments.
-pub unsafe fn why_not(expression: *mut Node) -> Option<String> {
+pub unsafe fn node_dependence(expression: *mut Node) -> Option<String> {
     let mut reason = None::<String>;
-    // SAFETY: the caller's; the context has the type that the walker expects.
+    // SAFETY: `expression` is a valid expression; the context has the type that the walker expects.
     unsafe { depends_on_node(expression, (&raw mut reason).cast()) };
     reason
 }
 
-/// `reason` is an `Option<String>` that gets why.
+/// An expression walker. `reason` points to an `Option<String>` that receives the explanation.
 #[pg_guard]
 unsafe extern "C-unwind" fn depends_on_node(node: *mut Node, reason: *mut c_void) -> bool {
     if node.is_null() {
         return false;
     }
-    // SAFETY: PostgreSQL passes valid nodes, and the context of `why_not`; the cast follows the tag.
+    // SAFETY: PostgreSQL passes valid nodes, and the context of `node_dependence`; the cast follows the tag.
     unsafe {
         let why = if (*node).type_ == NodeTag::T_Var && (*node.cast::<pg_sys::Var>()).varattno < 0 {
             "System columns have values of the partition and its node."
         } else if casts_between_object_and_number(node) {
             "An object has another OID on each node."
         } else {
-            return pg_sys::check_functions_in_node(node, Some(looks_at_session), reason)
+            return pg_sys::check_functions_in_node(node, Some(reads_session), reason)
                 || pg_sys::expression_tree_walker(node, Some(depends_on_node), reason);
         };
         *reason.cast() = Some(why.to_owned());
@@ -57,8 +57,8 @@ unsafe extern "C-unwind" fn depends_on_node(node: *mut Node, reason: *mut c_void
 /// Stable ones of extensions in C convert or print a value. A user's volatile function runs on the
 /// node of the row, as the manual says.
 #[pg_guard]
-unsafe extern "C-unwind" fn looks_at_session(function: Oid, reason: *mut c_void) -> bool {
-    // SAFETY: guarded look-ups of a function that exists; the context is that of `why_not`.
+unsafe extern "C-unwind" fn reads_session(function: Oid, reason: *mut c_void) -> bool {
+    // SAFETY: `function` exists; the context is that of `node_dependence`.
     unsafe {
         let name = text_of(pg_sys::get_func_name(function));
         let is_builtin = function.to_u32() < pg_sys::FirstNormalObjectId;
@@ -90,7 +90,7 @@ unsafe extern "C-unwind" fn looks_at_session(function: Oid, reason: *mut c_void)
 
 /// SAFETY: the function exists.
 unsafe fn is_written_in_c(function: Oid) -> bool {
-    // SAFETY: the caller's, so there is a tuple; guarded look-ups.
+    // SAFETY: `function` exists, so there is a tuple.
     unsafe {
         let tuple =
             pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::PROCOID as i32, function.into());

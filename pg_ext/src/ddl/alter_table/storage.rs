@@ -1,6 +1,5 @@
-//! `ALTER TABLE … SET (fillfactor = …)` and `RESET` of a sharded table. A parent
-//! has no storage parameters; they are those of its real leaves, and of those
-//! that are made later.
+//! `ALTER TABLE … SET (fillfactor = …)` and `RESET` of a sharded table. A parent has no storage parameters; they are
+//! those of its local partitions, and of those that are created later.
 #![allow(unsafe_code)]
 
 use cluster::TableId;
@@ -8,8 +7,7 @@ use cluster::ddl::NodeCommand;
 use cluster::sharding::StorageParameter;
 use pg::lists::cells;
 use pg::relation::relation_of;
-use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -21,18 +19,18 @@ use crate::ddl::redistribute;
 use crate::node::session_kind::is_node_session;
 use crate::schema_change::{lock_ddl, send};
 
-/// Looks at an ALTER TABLE. One that does other things besides is not taken.
+/// Runs an ALTER TABLE that only sets or resets options. Any other is passed on.
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt.
 pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Report> {
     use pg_sys::AlterTableType as Alter;
     let is_reset = |command: *mut pg_sys::AlterTableCmd| {
-        // SAFETY: the statement's own command.
+        // SAFETY: `command` is an element of the statement's `cmds`.
         unsafe { (*command).subtype == Alter::AT_ResetRelOptions }
     };
-    // SAFETY: the caller's; the grammar makes lists of AlterTableCmd and, for
-    // these two, of DefElem; ownership is a catalogue look-up.
+    // SAFETY: `statement` is a valid AlterTableStmt; the grammar makes lists of AlterTableCmd and, for these two, of
+    // DefElem; ownership is a catalogue lookup.
     let (table, set, reset) = unsafe {
         let mut commands = cells::<pg_sys::AlterTableCmd>((*statement).cmds);
         let is_storage = (*statement).objtype == pg_sys::ObjectType::OBJECT_TABLE
@@ -50,7 +48,7 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
             return Ok(Step::Pass);
         };
         if !compat::owns_relation(rel) {
-            let name = text_of(pg_sys::get_rel_name(rel));
+            let name = syscache::relation_name(rel);
             let denied = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
             return Err(Report::new(denied, format!("must be owner of table {name}")));
         }
@@ -69,15 +67,14 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_ALTER_TABLE))
 }
 
-/// Takes a statement about options that say what becomes of a table when it is made. False if it is
-/// about others.
+/// Handles a change of the options that say how a table is distributed. Returns false if the statement has none.
 ///
-/// SAFETY: as for `before`.
+/// SAFETY: `statement` is a valid AlterTableStmt with only SET and RESET commands.
 unsafe fn change_distribution(
     statement: *mut pg_sys::AlterTableStmt,
     rel: pg_sys::Oid,
 ) -> Result<bool, Report> {
-    // SAFETY: the caller's; lists of DefElem, as above.
+    // SAFETY: `def` of SET and RESET is a list of DefElem.
     let (options, is_set): (Vec<_>, bool) = unsafe {
         let commands = || cells::<pg_sys::AlterTableCmd>((*statement).cmds);
         let options =
@@ -108,7 +105,7 @@ unsafe fn change_distribution(
     Ok(true)
 }
 
-/// Changes the leaves of this node and what later ones are made with.
+/// Changes the storage parameters of the local partitions, and records them for future ones.
 pub fn apply(table: TableId, set: &[String], reset: &[String]) -> Result<(), Report> {
     let registry = registry()?;
     let Some(table) = registry.table(table) else { return Ok(()) };

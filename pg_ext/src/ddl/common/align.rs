@@ -9,8 +9,8 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, note_changed_tables, ranges};
 use crate::ha::replicas;
 
-/// After a statement changed one parent, or any: leaves and replicas belong to their parent's owner
-/// again, and the shard map knows the distribution columns by their new names.
+/// After a change of the parent `only`, or of any parent, gives leaves and replicas to their parent's owner and records
+/// the new names of distribution columns in the shard map.
 pub fn align(only: Option<pg_sys::Oid>) -> Result<(), Report> {
     let only = only.map(|rel| rel.to_u32());
     let only = |column| {

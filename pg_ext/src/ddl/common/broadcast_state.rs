@@ -8,19 +8,18 @@ use pgrx::prelude::*;
 use crate::node::session_kind::is_node_session;
 
 thread_local! {
-    static GOING_ON: Cell<bool> = const { Cell::new(false) };
+    static IS_BROADCASTING: Cell<bool> = const { Cell::new(false) };
     /// The running broadcast leaves out some node.
     static IS_PARTIAL: Cell<bool> = const { Cell::new(false) };
 }
 
-/// While alive, this node runs its part of a broadcast: DDL in it is carried
-/// nowhere, since every node runs the same.
+/// While alive, this node runs its part of a broadcast: DDL in it is not propagated, since every node runs the same.
 pub struct Broadcasting(());
 
 impl Broadcasting {
     /// Begins this node's part of another node's broadcast.
     pub fn received(is_partial: bool) -> Self {
-        GOING_ON.set(true);
+        IS_BROADCASTING.set(true);
         IS_PARTIAL.set(is_partial);
         Broadcasting(())
     }
@@ -33,7 +32,7 @@ impl Broadcasting {
 
     /// Begins a client's broadcast. Broadcasts do not nest.
     pub fn begin() -> Result<Self, Report> {
-        if is_node_session() || GOING_ON.replace(true) {
+        if is_node_session() || IS_BROADCASTING.replace(true) {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "Command execution must be initiated by coordinator",
@@ -46,17 +45,17 @@ impl Broadcasting {
 
 impl Drop for Broadcasting {
     fn drop(&mut self) {
-        GOING_ON.set(false);
+        IS_BROADCASTING.set(false);
         IS_PARTIAL.set(false);
     }
 }
 
 /// Whether this node runs its part of a broadcast.
 pub fn is_broadcasting() -> bool {
-    GOING_ON.get()
+    IS_BROADCASTING.get()
 }
 
-/// Whether it does, and no node is left out.
+/// Whether this node runs its part of a broadcast that leaves out no node.
 pub fn is_broadcast_to_all() -> bool {
     is_broadcasting() && !IS_PARTIAL.get()
 }

@@ -1,7 +1,7 @@
 //! What distributing a table and redistributing one have in common.
 
-use pg::Report;
-use pg::transaction;
+use pg::rows::Required;
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 
 use super::broadcast_state::is_broadcasting;
@@ -9,8 +9,7 @@ use crate::catalog::ActingAs;
 use crate::node::identity;
 use crate::node::session_kind::is_node_session;
 
-/// Whether this session may turn tables into sharded ones.
-#[allow(unsafe_code)]
+/// Fails unless this session may convert tables into sharded ones.
 pub fn check_session() -> Result<(), Report> {
     identity::my_identity()?;
     let level = transaction::isolation();
@@ -30,7 +29,7 @@ pub fn check_session() -> Result<(), Report> {
     Ok(())
 }
 
-/// Its storage parameters, as elements of a WITH list.
+/// A table's storage parameters, as elements of a WITH list.
 pub fn storage_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = Spi::get_one_with_args::<Vec<String>>(
@@ -38,5 +37,5 @@ pub fn storage_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
                           shardman.describe_table($1) OPERATOR(pg_catalog.->) 'storage'))",
         &[rel.into()],
     )?;
-    Ok(found.unwrap_or_default())
+    found.required("the list of storage parameters")
 }

@@ -1,4 +1,4 @@
-//! Making the leaves of a parent on this node.
+//! Creates the leaves of a parent on this node.
 
 use cluster::sharding::TableDefinition;
 use pg::Report;
@@ -16,9 +16,8 @@ use crate::partitions::hide::Hidden;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::tables::replicated;
 
-/// Gives the parent, which exists and belongs to the current user, its leaves
-/// and registers it. The DDL lock is held. Leaves belong to the same user and
-/// are made with that user's rights: their indexes may hold the user's
+/// Gives the parent, which exists and belongs to the current user, its leaves and registers it. The DDL lock is held.
+/// Leaves belong to the same user and are created with that user's privileges: their indexes may hold the user's
 /// expressions.
 pub fn create_from_definition(definition: &TableDefinition) -> Result<(), Report> {
     let me = identity::my_identity()?.node_id;
@@ -40,11 +39,10 @@ pub fn create_from_definition(definition: &TableDefinition) -> Result<(), Report
     }
 }
 
-/// Gives the parent `rel` its foreign leaves. The caller has CREATE on their
-/// schema.
+/// Gives the parent `rel` its remote partitions. The caller has CREATE on their schema.
 pub fn make_foreign_leaves(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<(), Report> {
     let me = identity::my_identity()?.node_id;
-    // They cannot be attached while the parent has unique indexes.
+    // Remote partitions cannot be attached while the parent has unique indexes.
     let flip = Flip::over(rel)?;
     for statement in definition.foreign_leaf_statements(me) {
         Spi::run(&statement)?;
@@ -52,9 +50,8 @@ pub fn make_foreign_leaves(definition: &TableDefinition, rel: pg_sys::Oid) -> Re
     flip.back()
 }
 
-/// What hangs on the parent besides columns, keys and indexes. For a copy: on
-/// the node where the table was created it is there already. The copy gets the rights of the
-/// definition, whatever default privileges this node has.
+/// Adds what belongs to the parent besides columns, keys and indexes; the node where the table was created has it
+/// already. The table gets the privileges of the definition, whatever default privileges this node has.
 pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     take_default_rights(&definition.qualified_name())?;

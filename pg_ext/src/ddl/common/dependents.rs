@@ -1,32 +1,30 @@
-//! What refers to a table that another one is about to take the place of.
-#![allow(unsafe_code)]
+//! The objects that depend on a table which is about to be replaced.
 
 use cluster::sql_text::literal;
 use pg::guc::with_settings;
 use pg::relation::{printed_name, qualified_name};
-use pg::syscache;
-use pg::{Report, warn};
+use pg::{Report, locks, rows, syscache, warn};
 use pgrx::prelude::*;
 
 use crate::catalog::{self, ActingAs, check_printable_views, queries};
 use crate::schema_change::dependencies::{always, provide_elsewhere};
 
-/// A foreign key of a table that stays.
+/// A foreign key to a replaced table from one that is not replaced.
 pub struct Referencing {
-    /// Takes it off.
+    /// The statement that drops the key.
     pub drop: String,
-    /// Puts it back.
+    /// The statements that restore the key and its comment.
     pub add: Vec<String>,
 }
 
-/// Waits for transactions that change the rights on tables, their sequences or the views over them, and keeps others
-/// from it. These take no lock on the table that a conversion would wait for, and it would copy the old definitions.
+/// Waits for transactions that change the privileges on tables, their sequences or the views over them, and blocks new
+/// ones. These take no lock on the table that a conversion would wait for, and it would copy the old definitions.
 pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     // Nobody sets a sequence or draws from it once its position is read.
     for rel in rels {
         for sequence in catalog::owned_sequences(*rel)? {
-            // SAFETY: a guarded call, which takes any OID; the lock is that of ALTER SEQUENCE.
-            unsafe { pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) };
+            // This is the lock of ALTER SEQUENCE.
+            locks::lock_relation(sequence, pg_sys::ShareRowExclusiveLock);
         }
     }
     queries::write(
@@ -50,19 +48,17 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     Ok(())
 }
 
-/// The same for the rights on a schema and on its functions, and for transactions that create relations in it.
+/// Waits for, and then blocks, changes of privileges on a schema or its functions, and new relations in it.
 pub fn hold_schema(schema: pg_sys::Oid) -> Result<(), Report> {
-    let (class, mode) = (pg_sys::NamespaceRelationId, pg_sys::AccessExclusiveLock as i32);
-    // SAFETY: a guarded call in a transaction; the OIDs only form the lock's tag.
-    unsafe { pg_sys::LockDatabaseObject(class, schema, 0, mode) };
+    locks::lock_object(pg_sys::NamespaceRelationId, schema, pg_sys::AccessExclusiveLock);
     queries::write(
         "WITH itself AS (SELECT FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1 FOR SHARE),
          functions AS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace OPERATOR(pg_catalog.=) $1 FOR SHARE)
          TABLE itself UNION ALL TABLE functions",
         &[schema.into()],
     )?;
-    // SAFETY: a guarded call in a transaction; waiting for a row reads no invalidation messages.
-    unsafe { pg_sys::AcceptInvalidationMessages() };
+    // Waiting for a row reads no invalidation messages.
+    syscache::accept_invalidations();
     Ok(())
 }
 
@@ -114,7 +110,8 @@ pub fn refuse_dependents(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<()
     }
 }
 
-/// Publications and ordinary tables are each node's own, so [`refuse`] does not see those of others.
+/// Refuses tables that have dependents on other nodes, whose publications and ordinary tables [`refuse_dependents`]
+/// does not see.
 pub fn refuse_on_other_nodes(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     check_on_other_nodes(include_str!("dropped_along.sql"), rels)
 }
@@ -168,7 +165,7 @@ pub fn warn_of_stored_oids(rel: pg_sys::Oid) -> Result<(), Report> {
     Ok(())
 }
 
-/// What ties an ordinary table to others than those that are distributed `together` with it.
+/// Describes what ties an ordinary table to tables that are not distributed `together` with it.
 pub fn tie_to_this_node(
     rel: pg_sys::Oid,
     together: &[pg_sys::Oid],
@@ -189,12 +186,11 @@ pub fn tie_to_this_node(
     )
 }
 
-/// Foreign keys from other tables.
+/// The foreign keys from other sharded tables to `rels`.
 pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let read = || {
-        Spi::connect(|client| {
-            let rows = client.select(
+        rows::select::<(String, String, String, Option<String>)>(
             "SELECT k.conrelid::pg_catalog.regclass::pg_catalog.text, pg_catalog.quote_ident(k.conname),
                     pg_catalog.pg_get_constraintdef(k.oid),
                     pg_catalog.quote_literal(pg_catalog.obj_description(k.oid, 'pg_constraint'))
@@ -203,27 +199,20 @@ pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
                AND k.conrelid OPERATOR(pg_catalog.<>) ALL ($1)
                AND k.conrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table)
              ORDER BY k.oid",
-            None,
             &[rels.into()],
-        )?;
-            let mut found = Vec::new();
-            for row in rows {
-                let text = |at| Ok::<_, Report>(row.get::<String>(at)?.unwrap_or_default());
-                let (table, name, definition) = (text(1)?, text(2)?, text(3)?);
-                let add = format!("ALTER TABLE {table} ADD CONSTRAINT {name} {definition}");
-                let comment = row.get::<String>(4)?;
-                let comment =
-                    comment.map(|it| format!("COMMENT ON CONSTRAINT {name} ON {table} IS {it}"));
-                found.push(Referencing {
-                    drop: format!("ALTER TABLE {table} DROP CONSTRAINT {name}"),
-                    add: [add].into_iter().chain(comment).collect(),
-                });
-            }
-            Ok::<_, Report>(found)
-        })
+        )
     };
     // Names are printed with their schemas.
-    with_settings(&[("search_path", "pg_catalog")], read)
+    let keys = with_settings(&[("search_path", "pg_catalog")], read)?;
+    let keys = keys.into_iter().map(|(table, name, definition, comment)| {
+        let add = format!("ALTER TABLE {table} ADD CONSTRAINT {name} {definition}");
+        let comment = comment.map(|it| format!("COMMENT ON CONSTRAINT {name} ON {table} IS {it}"));
+        Referencing {
+            drop: format!("ALTER TABLE {table} DROP CONSTRAINT {name}"),
+            add: [add].into_iter().chain(comment).collect(),
+        }
+    });
+    Ok(keys.collect())
 }
 
 /// Refuses to convert a table that a subscription writes.

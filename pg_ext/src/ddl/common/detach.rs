@@ -1,5 +1,4 @@
-//! Foreign leaves out of the way of a statement that PostgreSQL refuses over
-//! them, or that replicas follow in their places.
+//! Hides remote partitions during a statement that PostgreSQL refuses over them, or that must reach replicas instead.
 
 use cluster::ddl::ForeignLeaves;
 use pg::Report;
@@ -13,18 +12,18 @@ use crate::partitions::hide::Hidden;
 use crate::partitions::row_triggers::RowTriggers;
 use crate::partitions::schema_rights::SchemaRights;
 
-/// The foreign leaves of a parent, set aside until [`Aside::put_back`].
+/// The remote partitions of a parent, set aside until [`Aside::put_back`].
 #[must_use]
 pub struct Aside {
     parent: pg_sys::Oid,
     hidden: Hidden,
     rights: SchemaRights,
-    /// There if the foreign leaves are made anew.
+    /// Present if the remote partitions are rebuilt.
     replicas: Option<Following>,
 }
 
 impl Aside {
-    /// Sets them aside if `how` says so. Locks the parent ACCESS EXCLUSIVE.
+    /// Sets the remote partitions aside if `how` says so. Locks the parent ACCESS EXCLUSIVE.
     pub fn set(parent: pg_sys::Oid, how: ForeignLeaves) -> Result<Option<Self>, Report> {
         if how == ForeignLeaves::Reach {
             return Ok(None);
@@ -39,15 +38,14 @@ impl Aside {
         Ok(Some(Aside { parent, hidden, rights, replicas }))
     }
 
-    /// Brings them back, with the parent's present columns if they are made
-    /// anew.
+    /// Restores the remote partitions, with the parent's current columns if they are rebuilt.
     pub fn put_back(&self) -> Result<(), Report> {
         self.replicas.as_ref().map_or(Ok(()), Following::detach)?;
         // Shown in any case: PostgreSQL looks for the parent of a leaf to drop.
         self.hidden.show()?;
         if self.replicas.is_some() {
             let _own_work = OwnWork::begin();
-            // Read while there are leaves: it says what they are called.
+            // The definition contains the names of the leaves, so it is read before they are dropped.
             let registry = registry()?;
             let definition = registry.table_of(self.parent).map(definition_of).transpose()?;
             self.hidden.drop_leaves()?;

@@ -7,6 +7,7 @@ use cluster::ddl::ObjectAddress;
 use cluster::schemas::choose_node;
 use cluster::{NodeId, TableId};
 use pg::Report;
+use pg::rows::Required;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -18,10 +19,17 @@ use crate::schema_change::dependencies::{note_everywhere, schema_everywhere};
 /// Where the tables of a distributed schema are.
 #[derive(Clone, Copy, Debug)]
 pub struct Home {
-    /// Their colocation group.
+    /// The colocation group of the tables.
     pub group: TableId,
-    /// Its only partition's; as long as there is no table, that of the first.
+    /// The node of the group's only partition; while there is no table, the node that will get the first.
     pub node: NodeId,
+}
+
+impl Home {
+    fn from_pair(pair: &[i64]) -> Option<Home> {
+        let [group, node] = *pair else { return None };
+        Some(Home { group: TableId(group as u64), node: NodeId(node as u32) })
+    }
 }
 
 /// The home of a schema; `None` if it is not distributed.
@@ -38,29 +46,24 @@ pub fn find_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
          WHERE n.oid OPERATOR(pg_catalog.=) $1",
         &[schema.into()],
     )?;
-    Ok(match found.as_deref() {
-        Some([group, node]) => {
-            Some(Home { group: TableId(*group as u64), node: NodeId(*node as u32) })
-        }
-        _ => None,
-    })
+    Ok(found.as_deref().and_then(Home::from_pair))
 }
 
 /// Where a new table of the distributed schema with that name goes.
 pub fn home_of(schema: &str) -> Result<Home, Report> {
     let name = CString::new(schema).unwrap_or_default();
-    // SAFETY: a syscache look-up, which raises if there is none.
+    // SAFETY: `name` outlives the lookup, which raises an error if there is no such schema.
     let oid = unsafe { pg_sys::get_namespace_oid(name.as_ptr(), false) };
     let home = find_home(oid)?.ok_or_else(|| not_distributed(schema))?;
     let registry = registry()?;
     // A schema without tables does not keep its node from being removed.
     if registry.placement(home.group).is_none() && registry.member(home.node).is_none() {
-        return Ok(Home { node: choose(home.group)?, ..home });
+        return Ok(Home { node: choose_home_node(home.group)?, ..home });
     }
     Ok(home)
 }
 
-/// The refusal of a schema that is none.
+/// The error for a schema that is not distributed.
 pub fn not_distributed(schema: &str) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -69,8 +72,7 @@ pub fn not_distributed(schema: &str) -> Report {
     .hint("Look at shardman.distributed_schemas; shardman.distribute_schema() makes it one.")
 }
 
-/// Makes a schema a distributed one on every node, without regard to its tables of one node. The right
-/// to change the schema is held.
+/// Marks a schema as distributed on every node, without converting its ordinary tables. The DDL lock is held.
 pub fn found(schema: pg_sys::Oid, name: &str, node: Option<NodeId>) -> Result<(), Report> {
     if let Some(home) = present_home(schema)?.filter(|home| node.is_none_or(|it| it == home.node)) {
         return note(name, home);
@@ -78,14 +80,13 @@ pub fn found(schema: pg_sys::Oid, name: &str, node: Option<NodeId>) -> Result<()
     let group = next_table_id()?;
     let node = match node {
         Some(node) => node,
-        None => choose(group)?,
+        None => choose_home_node(group)?,
     };
     schema_everywhere(schema)?;
     note(name, Home { group, node })
 }
 
-/// Where the tables of a schema are that are sharded already with one partition, if they are
-/// together: a restored dump has such.
+/// The home of a schema's sharded tables with one partition, if they are colocated, as after restoring a dump.
 fn present_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
     let found = queries::look_up::<Vec<i64>>(
         "SELECT ARRAY[pg_catalog.min(t.group_id), pg_catalog.min(p.node_id)]
@@ -97,24 +98,19 @@ fn present_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
          HAVING pg_catalog.count(DISTINCT t.group_id) OPERATOR(pg_catalog.=) 1",
         &[schema.into()],
     )?;
-    Ok(match found.as_deref() {
-        Some([group, node]) => {
-            Some(Home { group: TableId(*group as u64), node: NodeId(*node as u32) })
-        }
-        _ => None,
-    })
+    Ok(found.as_deref().and_then(Home::from_pair))
 }
 
-/// Notes on every node where a schema without tables is to be.
+/// Records on every node where a schema without tables is to be.
 pub fn note(name: &str, home: Home) -> Result<(), Report> {
-    note_everywhere(&format!("distributed schema {name}"), vec![statement(name, home)])
+    note_everywhere(&format!("distributed schema {name}"), vec![note_statement(name, home)])
 }
 
-fn statement(name: &str, Home { group, node }: Home) -> String {
+fn note_statement(name: &str, Home { group, node }: Home) -> String {
     format!("SELECT shardman.note_schema({}, {group}, {node})", quote_literal(name))
 }
 
-/// Notes on every node that a schema is called otherwise now.
+/// Records the new name of a distributed schema on every node.
 pub fn note_new_name(old: &str, new: &str) -> Result<(), Report> {
     let (old, new) = (quote_literal(old), quote_literal(new));
     let statement =
@@ -122,20 +118,20 @@ pub fn note_new_name(old: &str, new: &str) -> Result<(), Report> {
     note_everywhere("distributed schemas", vec![statement])
 }
 
-/// Notes on every node that a schema is an ordinary one.
+/// Records on every node that a schema is an ordinary one.
 pub fn forget(name: &str) -> Result<(), Report> {
     let name = quote_literal(name);
     let statement = format!("DELETE FROM shardman.distributed_schema WHERE schema = {name}");
     note_everywhere("distributed schemas", vec![statement])
 }
 
-/// Notes on every node that some are no more.
+/// Removes the entries of dropped schemas on every node.
 pub fn note_dropped() -> Result<(), Report> {
     let statement = "SELECT shardman.forget_dropped_schemas()".to_owned();
     note_everywhere("distributed schemas", vec![statement])
 }
 
-/// What a node that joins is told once it has the schemas.
+/// The statements that record the distributed schemas on a joining node, once it has created them.
 pub fn statements_for_newcomer() -> Result<Vec<String>, Report> {
     if find_catalog(c"distributed_schema").is_none() {
         return Ok(Vec::new());
@@ -147,7 +143,7 @@ pub fn statements_for_newcomer() -> Result<Vec<String>, Report> {
              ORDER BY s.group_id)",
         &[],
     )?;
-    Ok(statements.unwrap_or_default())
+    statements.required("the list of distributed schemas")
 }
 
 /// The distributed schemas of this node.
@@ -160,16 +156,16 @@ pub fn all() -> Result<Vec<pg_sys::Oid>, Report> {
                            JOIN pg_catalog.pg_namespace AS n ON n.nspname OPERATOR(pg_catalog.=) s.schema)",
         &[],
     )?;
-    Ok(all.unwrap_or_default())
+    all.required("the list of distributed schemas")
 }
 
-/// The same as objects of the catalogue pg_namespace.
+/// The distributed schemas, as addresses in `pg_namespace`.
 pub fn distributed_schemas() -> Result<Vec<ObjectAddress>, Report> {
     let address = |schema: pg_sys::Oid| (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
     Ok(all()?.into_iter().map(address).collect())
 }
 
-fn choose(group: TableId) -> Result<NodeId, Report> {
+fn choose_home_node(group: TableId) -> Result<NodeId, Report> {
     let missing = schema_change::missing_members()?;
     let registry = registry()?;
     let members = registry.members().iter();
@@ -180,8 +176,8 @@ fn choose(group: TableId) -> Result<NodeId, Report> {
                   LEFT JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) s.group_id)",
         &[],
     )?;
-    let homes = homes.unwrap_or_default().into_iter().map(|node| NodeId(node as u32));
-    let homes: Vec<_> = homes.collect();
+    let homes = homes.required("the list of distributed schemas")?;
+    let homes: Vec<_> = homes.into_iter().map(|node| NodeId(node as u32)).collect();
     let nodes = nodes_for_new_partitions(nodes.collect())?;
     choose_node(group, &homes, &nodes).ok_or_else(|| {
         Report::new(

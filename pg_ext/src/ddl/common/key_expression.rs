@@ -4,9 +4,9 @@
 use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 
-use pg::Report;
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::PgRelation;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
@@ -17,9 +17,9 @@ use crate::node::serving::needs_upgrade;
 
 /// An expression over the columns of a table.
 pub struct KeyExpression {
-    /// What follows PARTITION BY, so that it means the same to every session.
+    /// The text after PARTITION BY, printed so that it means the same in every session.
     pub partition_key: String,
-    /// The columns that it reads, in the table's order.
+    /// The columns that the expression reads, in the table's order.
     pub columns: Vec<String>,
 }
 
@@ -27,7 +27,7 @@ pub struct KeyExpression {
 pub fn parse(written: &str) -> Result<*mut pg_sys::PartitionSpec, Report> {
     needs_upgrade("a table that is sharded by an expression")?;
     let create = CString::new(format!("CREATE TABLE t () PARTITION BY HASH (({written}))"));
-    // SAFETY: guarded; a text that begins so is a CreateStmt with a partition key, or an error.
+    // SAFETY: a text with this beginning parses as a CreateStmt with a partition key, or raises an error.
     unsafe {
         let mode = pg_sys::RawParseMode::RAW_PARSE_DEFAULT;
         let parsed: Vec<_> =
@@ -41,10 +41,10 @@ pub fn parse(written: &str) -> Result<*mut pg_sys::PartitionSpec, Report> {
 }
 
 impl KeyExpression {
-    /// What the option means for a table that is locked.
+    /// Analyses the value of `distributed_by` for a locked table.
     pub fn of(rel: Oid, written: &str) -> Result<KeyExpression, Report> {
         let key = parse(written)?;
-        // SAFETY: guarded calls, as PostgreSQL makes them for a partition key, which has one element.
+        // SAFETY: `rel` is locked, and `parse` has checked that `key` has exactly one PartitionElem.
         let (type_oid, printed, mut numbers) = unsafe {
             let (table, state) = (PgRelation::open(rel), pg_sys::make_parsestate(null_mut()));
             let lock = pg_sys::AccessShareLock as i32;
@@ -91,9 +91,7 @@ impl KeyExpression {
             );
         }
         check_key_type(written, type_oid)?;
-        // SAFETY: syscache look-ups of columns that exist.
-        let columns =
-            numbers.iter().map(|it| unsafe { text_of(pg_sys::get_attname(rel, *it, false)) });
+        let columns = numbers.iter().map(|it| syscache::column_name(rel, *it));
         Ok(KeyExpression {
             partition_key: format!("HASH (({printed}))"),
             columns: columns.collect(),
@@ -106,7 +104,7 @@ impl KeyExpression {
 ///
 /// SAFETY: a transformed expression.
 unsafe fn is_column_under_another_collation(expression: *mut pg_sys::Node) -> bool {
-    // SAFETY: the cast follows the tag, and the calls are guarded.
+    // SAFETY: the cast follows the tag.
     unsafe {
         let mut inner = expression;
         while (*inner).type_ == pg_sys::NodeTag::T_CollateExpr {

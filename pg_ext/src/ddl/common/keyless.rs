@@ -1,21 +1,19 @@
 //! Statements that run over a parent without its partition key.
 //!
-//! PostgreSQL wants the columns of the partition key in every unique key, since it checks each
-//! partition by itself, and keeps these columns as they are. But `crate::unique` keeps other keys, and with one
-//! partition there is nothing to keep apart: there any column can change or go, too. So the parent has no
-//! partition key while such a statement runs, and gets one back in the same transaction: the same columns, or
-//! another if they are gone.
+//! PostgreSQL wants the columns of the partition key in every unique key, since it checks each partition by itself, and
+//! keeps these columns as they are. But `tables::unique` enforces other keys, and with one partition there is nothing
+//! to keep apart: there any column can change or go, too. So the parent has no partition key while such a statement
+//! runs, and gets one back in the same transaction: the same columns, or another if they are gone.
 #![allow(unsafe_code)]
 
-use pg::locks;
-use pg::transaction;
 use std::cell::Cell;
 
 use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
+use pg::rows::Required;
 use pg::strings::text_of;
-use pg::{Report, session};
+use pg::{Report, locks, session, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::step::{Finish, NewTable, Step};
@@ -31,10 +29,10 @@ const DEFAULT_COLLATION: pg_sys::Oid = pg_sys::Oid::from_u32(100);
 
 thread_local! {
     /// Whether a table is being created that can have any key.
-    static IS_MAKING: Cell<bool> = const { Cell::new(false) };
+    static IS_CREATING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The same of a relation that may be no sharded table.
+/// Whether a relation is a sharded table with a single partition.
 pub fn is_whole_table(rel: pg_sys::Oid) -> Result<bool, Report> {
     registry()?.table_of(rel).map_or(Ok(false), is_whole)
 }
@@ -59,7 +57,7 @@ fn can_change_key(parent: pg_sys::Oid) -> Result<bool, Report> {
 pub struct Keyless {
     parent: pg_sys::Oid,
     key: Vec<i16>,
-    /// Whether its columns can change meanwhile.
+    /// Whether the key's columns may be changed or dropped meanwhile.
     is_whole: bool,
 }
 
@@ -73,7 +71,7 @@ impl Keyless {
         Ok(Keyless { parent, key, is_whole })
     }
 
-    /// Gives it a key again.
+    /// Gives the parent a partition key again.
     pub fn back(&self) -> Result<(), Report> {
         transaction::next_command();
         if !self.is_whole {
@@ -98,10 +96,7 @@ impl Keyless {
 
 /// Columns that can be distribution columns, the first one of the primary key first.
 pub fn possible_columns(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
-    // SAFETY: a guarded look-up of a column that exists.
-    let name =
-        |column: &KeyColumn| unsafe { text_of(pg_sys::get_attname(rel, column.number, false)) };
-    Ok(possible_keys(rel)?.iter().map(name).collect())
+    Ok(possible_keys(rel)?.iter().map(|it| syscache::column_name(rel, it.number)).collect())
 }
 
 fn possible_keys(rel: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
@@ -115,11 +110,11 @@ fn possible_keys(rel: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
              ORDER BY coalesce(a.attnum OPERATOR(pg_catalog.=) i.indkey[0], false) DESC, a.attnum)",
         &[rel.into()],
     )?;
-    let columns = columns.unwrap_or_default().into_iter();
+    let columns = columns.required("the list of columns")?.into_iter();
     Ok(columns.filter_map(|number| KeyColumn::of(rel, number)).collect())
 }
 
-/// A column of a partition key, with what hashes it.
+/// A column of a partition key, with its hash operator class and collation.
 #[derive(Clone, Copy)]
 struct KeyColumn {
     number: i16,
@@ -128,10 +123,10 @@ struct KeyColumn {
 }
 
 impl KeyColumn {
-    /// `None` if it cannot be hashed.
+    /// `None` if the column cannot be hashed.
     fn of(rel: pg_sys::Oid, number: i16) -> Option<Self> {
         let (mut type_oid, mut typmod, mut collation) = (pg_sys::InvalidOid, 0, pg_sys::InvalidOid);
-        // SAFETY: catalogue look-ups of a column that exists.
+        // SAFETY: catalogue lookups of a column that exists.
         let class = unsafe {
             pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
             pg_sys::GetDefaultOpClass(type_oid, pg_sys::HASH_AM_OID)
@@ -141,7 +136,7 @@ impl KeyColumn {
     }
 }
 
-/// Has PostgreSQL look at so many columns of a partition key.
+/// Sets the number of partition key columns that PostgreSQL sees.
 fn write_width(parent: pg_sys::Oid, width: i16) -> Result<(), Report> {
     queries::write(
         "UPDATE pg_catalog.pg_partitioned_table SET partnatts = $2 WHERE partrelid OPERATOR(pg_catalog.=) $1",
@@ -169,7 +164,7 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
         ],
     )?;
     if key.is_empty() {
-        // Its columns depend on the table, and the table on what hashes them.
+        // The key's columns depend on the table, and the table on their operator classes and collations.
         queries::write(
             "DELETE FROM pg_catalog.pg_depend
              WHERE classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
@@ -194,7 +189,7 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
         let collation = address(pg_sys::CollationRelationId, column.collation, 0);
         let has_own_collation =
             ![pg_sys::InvalidOid, DEFAULT_COLLATION].contains(&column.collation);
-        // SAFETY: all of them exist.
+        // SAFETY: the addresses outlive the calls, and name objects that exist.
         unsafe {
             use pg_sys::DependencyType::{DEPENDENCY_INTERNAL, DEPENDENCY_NORMAL};
             pg_sys::recordDependencyOn(&own, &table, DEPENDENCY_INTERNAL);
@@ -207,8 +202,8 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
     forget_key(parent)
 }
 
-/// PostgreSQL takes partition keys for unchangeable and keeps them in memory, those of tables that
-/// are in use or new through every invalidation. What its partitions are held to follows from it.
+/// Discards a cached partition key and the partition constraints derived from it. PostgreSQL assumes that keys never
+/// change, and keeps those of open or new tables through every invalidation.
 fn forget_key(parent: pg_sys::Oid) -> Result<(), Report> {
     let partitions = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) $1)",
@@ -227,16 +222,15 @@ fn forget_key(parent: pg_sys::Oid) -> Result<(), Report> {
         (*relation).rd_partkey = std::ptr::null_mut();
         (*relation).rd_partkeycxt = std::ptr::null_mut();
         pg_sys::relation_close(relation, pg_sys::NoLock as i32);
-        for rel in partitions.unwrap_or_default().into_iter().chain([parent]) {
-            pg_sys::CacheInvalidateRelcacheByRelid(rel);
-        }
-        pg_sys::CommandCounterIncrement();
     }
+    let partitions = partitions.required("the list of partitions")?;
+    partitions.into_iter().chain([parent]).for_each(syscache::invalidate_relation);
+    transaction::next_command();
     Ok(())
 }
 
-/// What `pg_upgrade` has made of a statement of pg_dump, over a parent without partition key if the
-/// statement needs that. To be asked before leaves are hidden.
+/// Under `pg_upgrade`, runs the step that `decide` returns without the parent's partition key, if the statement needs
+/// that. The parent is determined before `decide` hides its leaves.
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
@@ -244,7 +238,7 @@ pub unsafe fn around_restored(
     pstmt: *mut pg_sys::PlannedStmt,
     decide: impl FnOnce() -> Result<Step, Report>,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds the statement that is about to run.
     let parent = unsafe { parent_of_key((*pstmt).utilityStmt) }?;
     let step = decide()?;
     match parent {
@@ -281,13 +275,13 @@ pub unsafe fn around(
             Step::Run { finish: Some(finish), .. } => finish.new_table,
             _ => None,
         };
-        IS_MAKING
+        IS_CREATING
             .set(new_table.is_some_and(|it| it == NewTable::OnePartition || unique::can_be_kept()));
     }
     if !matches!(step, Step::Pass | Step::Run { .. }) {
         return Ok(step);
     }
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds the statement that is about to run.
     match unsafe { parent_of_key((*pstmt).utilityStmt) }? {
         Some(parent) => keyless(parent, step),
         None => Ok(step),
@@ -303,7 +297,7 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
         AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_DropColumn,
     };
     use pg_sys::NodeTag::{T_AlterTableStmt, T_IndexStmt};
-    // SAFETY: the caller's; the tags name the structs, lists are the grammar's.
+    // SAFETY: `statement` is a valid utility statement; each cast follows the tag, lists are the grammar's.
     unsafe {
         match (*statement).type_ {
             T_IndexStmt => {
@@ -312,11 +306,11 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
                     return Ok(None);
                 }
                 let Some(rel) = relation_of((*index).relation) else { return Ok(None) };
-                if pg_sys::get_rel_relkind(rel) as u8 != pg_sys::RELKIND_PARTITIONED_TABLE {
+                if syscache::relation_kind(rel) != pg_sys::RELKIND_PARTITIONED_TABLE {
                     return Ok(None);
                 }
-                // One that is being made has its keys checked where the statement is taken.
-                let is_new = || OwnWork::is_going_on() || IS_MAKING.get();
+                // The keys of a table that is being created are checked by the code that handles its statement.
+                let is_new = || OwnWork::is_going_on() || IS_CREATING.get();
                 let may = match registry()?.table_of(rel) {
                     Some(table) => is_whole(table)? || can_have_any_key(),
                     None => is_new() || is_restored(rel)?,
@@ -374,7 +368,7 @@ unsafe fn adds_other_key(
     }
 }
 
-/// This session has the key kept, or the session of another node that it works for.
+/// Whether a key without the distribution columns will be enforced, by this session or by its coordinator.
 fn can_have_any_key() -> bool {
     OwnWork::is_going_on() || unique::can_be_kept()
 }
@@ -389,7 +383,7 @@ unsafe fn makes_other_keys(
 ) -> Result<bool, Report> {
     use pg_sys::{AlterTableType as Alter, ConstrType};
     let (mut makes, mut constraints) = (false, Vec::new());
-    // SAFETY: the caller's; the grammar's node types.
+    // SAFETY: `alter` is a valid AlterTableStmt; its lists hold the node types that the grammar gives them.
     unsafe {
         for command in cells::<pg_sys::AlterTableCmd>((*alter).cmds) {
             let is_placing = table.distribution_columns.contains(&text_of((*command).name));
@@ -421,8 +415,8 @@ unsafe fn makes_other_keys(
     Ok(makes)
 }
 
-/// Whether a table that is unknown to the cluster is a sharded one that pg_dump took from a node:
-/// `pg_upgrade` makes it anew, or a user restores a dump.
+/// Whether a table that is unknown to the cluster is a sharded one that pg_dump took from a node: `pg_upgrade`
+/// recreates it, or a user restores a dump.
 fn is_restored(rel: pg_sys::Oid) -> Result<bool, Report> {
     if !session::is_major_upgrade() && !settings::restoring() {
         return Ok(false);
@@ -447,5 +441,5 @@ pub fn lacks_key(rel: pg_sys::Oid, columns: Vec<String>) -> Result<bool, Report>
                AND (p.partexprs IS NOT NULL OR a.attname::pg_catalog.text OPERATOR(pg_catalog.<>) ALL ($2)))",
         &[rel.into(), columns.into()],
     )?;
-    Ok(lacks.unwrap_or_default())
+    lacks.required("the result of EXISTS")
 }

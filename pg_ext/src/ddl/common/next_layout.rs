@@ -1,4 +1,4 @@
-//! The partitions of a table that is made anew, which no option of CREATE TABLE can say.
+//! The partition layout of a rebuilt table, which no option of CREATE TABLE can express.
 
 use std::cell::RefCell;
 
@@ -8,17 +8,17 @@ thread_local! {
     static NEXT: RefCell<Option<Layout>> = const { RefCell::new(None) };
 }
 
-/// While alive, the next colocation group that is made gets these partitions.
+/// While alive, the next colocation group that is created gets these partitions.
 pub struct NextLayout(());
 
 impl NextLayout {
-    /// None leaves them to be placed as ever.
+    /// Sets the layout; `None` leaves the default placement.
     pub fn set(layout: Option<Layout>) -> NextLayout {
         NEXT.set(layout);
         NextLayout(())
     }
 
-    /// For the group that is being made.
+    /// Takes the layout for the group that is being created.
     pub fn take() -> Option<Layout> {
         NEXT.take()
     }

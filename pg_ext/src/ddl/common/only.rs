@@ -1,9 +1,9 @@
 //! The key word ONLY before the name of a sharded table has no effect.
 //!
-//! To its users a sharded table is one table, and pg_dump writes ONLY in every statement about a
-//! plain table. PostgreSQL would apply such a statement to the parent without its partitions: a
-//! primary key would not be enforced. Partitions of replicated tables are the user's own, so ONLY
-//! keeps its meaning there. This file is about utility statements, `hooks::only` about queries.
+//! To its users a sharded table is one table, and pg_dump writes ONLY in every statement about a plain table.
+//! PostgreSQL would apply such a statement to the parent without its partitions: a primary key would not be enforced.
+//! Partitions of replicated tables are the user's own, so ONLY keeps its meaning there. This file is about utility
+//! statements, `entry::hooks::only` about queries.
 
 use std::ffi::{CStr, c_char};
 
@@ -32,8 +32,8 @@ impl WholeTable {
         pstmt: *mut pg_sys::PlannedStmt,
         query: *const c_char,
     ) -> Result<Option<Self>, Report> {
-        // SAFETY: `pstmt` and `query` are valid by the contract; the copies are made in the current
-        // memory context, which lasts as long as the statement runs.
+        // SAFETY: `pstmt` and `query` belong to the running statement; the copies are created in the current memory
+        // context, which lasts as long as the statement runs.
         unsafe {
             let range = table_named_by((*pstmt).utilityStmt);
             if range.is_null() || (*range).inh {

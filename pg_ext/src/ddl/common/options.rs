@@ -13,18 +13,18 @@ use pgrx::prelude::*;
 /// # Safety
 /// `options` is NIL or a list of DefElem, as the grammar makes it for WITH.
 pub unsafe fn read_options(options: *mut pg_sys::List) -> Result<Requested, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `options` is a list of DefElem.
     let read = unsafe { cells::<pg_sys::DefElem>(options).map(|option| read_parameter(option)) };
     separate_options(read).map_err(option_error)
 }
 
-/// Reads one element of it.
+/// Reads one element of an option list.
 ///
 /// # Safety
 /// `option` is a valid DefElem of a WITH or SET list.
 pub unsafe fn read_parameter(option: *mut pg_sys::DefElem) -> StorageParameter {
-    // SAFETY: the caller's; defGetString returns a palloc'd or constant string for any DefElem
-    // with an argument.
+    // SAFETY: `option` is a valid DefElem; defGetString returns a palloc'd or constant string for any DefElem with an
+    // argument.
     unsafe {
         StorageParameter {
             namespace: (!(*option).defnamespace.is_null()).then(|| text_of((*option).defnamespace)),
@@ -34,15 +34,15 @@ pub unsafe fn read_parameter(option: *mut pg_sys::DefElem) -> StorageParameter {
     }
 }
 
-/// A list of DefElem without what is ours: PostgreSQL knows the rest.
+/// A list of DefElem without shardman's options, which PostgreSQL does not know.
 ///
 /// # Safety
-/// As for [`read_options`].
+/// `options` is NIL or a list of DefElem.
 pub unsafe fn without_ours(options: *mut pg_sys::List) -> *mut pg_sys::List {
-    // SAFETY: the caller's.
+    // SAFETY: `option` is a cell of `options`, a list of DefElem.
     let is_left =
         |option: &*mut pg_sys::DefElem| unsafe { !read_parameter(*option).is_of_creation() };
-    // SAFETY: as above.
+    // SAFETY: `options` is NIL or a list of DefElem.
     unsafe { list_of(cells::<pg_sys::DefElem>(options).filter(is_left)) }
 }
 

@@ -1,13 +1,12 @@
-//! What is refused: statements about leaves, and new relations beside them.
+//! Refuses statements about leaves, and new relations in their schemas.
 #![allow(unsafe_code)]
 
 use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::session::is_background_worker;
 use pg::strings::text_of;
-use pg::syscache;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -17,18 +16,17 @@ use crate::tables::replicated;
 
 /// Whether this session must not change a relation by its name: a leaf, or a replica, which belongs to its table's owner.
 pub fn is_off_limits(rel: pg_sys::Oid) -> bool {
-    // SAFETY: syscache look-ups; the name is palloc'd or null.
+    // SAFETY: the calls take no pointer.
     let is_replica_of_user = || unsafe {
-        text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) == REPLICA_SCHEMA
+        syscache::schema_name_of(rel) == REPLICA_SCHEMA
             && !pg_sys::superuser_arg(pg_sys::GetOuterUserId())
     };
     is_leaf_schema(rel) || !is_background_worker() && !is_node_session() && is_replica_of_user()
 }
 
-/// The refusal of DDL or DML on a leaf.
+/// The error for DDL or DML on a leaf.
 pub fn leaf_by_hand(rel: pg_sys::Oid) -> Report {
-    // SAFETY: a syscache look-up; the name is palloc'd or null.
-    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    let name = syscache::relation_name(rel);
     let parent = LeafName::parse(&name).and_then(|leaf| {
         let registry = registry().ok()?;
         let parent = registry.table(leaf.table)?.rel;
@@ -77,10 +75,9 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
     }
 }
 
-/// Refuses a relation in the schemas of leaves. A node session's own statement
-/// (TRUNCATE of a leaf) is no statement by hand.
+/// Refuses a relation in the schemas of leaves. A node session's own statement (TRUNCATE of a leaf) is allowed.
 unsafe fn not_a_leaf(range: *mut pg_sys::RangeVar) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `range` is null or a valid RangeVar.
     match unsafe { relation_of(range) } {
         Some(rel) if is_off_limits(rel) && !is_node_session() => Err(leaf_by_hand(rel)),
         _ => Ok(()),
@@ -89,7 +86,7 @@ unsafe fn not_a_leaf(range: *mut pg_sys::RangeVar) -> Result<(), Report> {
 
 /// Refuses new relations in the schemas of leaves.
 pub unsafe fn not_in_leaf_schemas(range: *mut pg_sys::RangeVar) -> Result<(), Report> {
-    // SAFETY: the caller's valid RangeVar.
+    // SAFETY: `range` is the RangeVar of a running CREATE statement.
     unsafe {
         let schema = text_of((*range).schemaname);
         if ![LEAF_SCHEMA, REMOTE_SCHEMA, MOVING_SCHEMA].contains(&schema.as_str()) {

@@ -23,7 +23,7 @@ pub fn check_partition_key(rel: Oid) -> Result<(), Report> {
     // A key of expressions alone has no columns.
     let mut types = queries::look_up::<Vec<Oid>>(COLUMN_TYPES, &[rel.into()])?.unwrap_or_default();
     for expression in stored_expressions(rel)? {
-        // SAFETY: guarded calls on an expression that PostgreSQL has stored.
+        // SAFETY: `expression` is a valid tree, read from the partition key in the catalogue.
         unsafe {
             if has_unstable_cast(expression, std::ptr::null_mut()) {
                 return Err(refusal(rel, UNSTABLE_CAST));

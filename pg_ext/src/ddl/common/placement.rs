@@ -39,12 +39,12 @@ pub fn pins() -> Result<Vec<Pin>, Report> {
     Ok(found.iter().map(pin).collect())
 }
 
-/// While alive, the partitions of new tables are made on this node. Held only in guarded code, so
-/// that an error drops it.
+/// While alive, the partitions of new tables are created on this node. Held only in guarded code, so that an error
+/// drops it.
 pub struct NewPartitionsHere(());
 
 impl NewPartitionsHere {
-    /// Begins.
+    /// Begins placing new partitions on this node.
     pub fn begin() -> Self {
         ARE_HERE.set(true);
         NewPartitionsHere(())
@@ -57,7 +57,7 @@ impl Drop for NewPartitionsHere {
     }
 }
 
-/// Those of the nodes that take new partitions.
+/// The subset of `nodes` that accepts new partitions.
 pub fn nodes_for_new_partitions(nodes: Vec<NodeId>) -> Result<Vec<NodeId>, Report> {
     if ARE_HERE.get() {
         return Ok(vec![my_identity()?.node_id]);
@@ -65,7 +65,7 @@ pub fn nodes_for_new_partitions(nodes: Vec<NodeId>) -> Result<Vec<NodeId>, Repor
     Ok(open_nodes(&pins()?, &nodes))
 }
 
-/// Refuses to move a partition away from where it is pinned, or to where others are alone.
+/// Refuses to move a partition away from where it is pinned, or to a node reserved for pinned partitions.
 pub fn check_place(
     group: TableId,
     partition: PartitionNumber,

@@ -1,4 +1,4 @@
-//! What tables with a second level cannot have.
+//! Restrictions on sharded tables whose partitions are subpartitioned by ranges.
 
 use cluster::TableId;
 use cluster::sharding::SecondLevel;
@@ -9,8 +9,8 @@ use pgrx::prelude::*;
 use crate::catalog::ranges::{has_ranges, of};
 use crate::catalog::{queries, registry};
 
-/// Refuses keys of the new table `rel` that lack the column: PostgreSQL checks each range by itself.
-pub fn missing_in_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
+/// Refuses keys of the new table `rel` that lack the range column: PostgreSQL checks each range by itself.
+pub fn check_unique_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
     let found = queries::look_up::<String>(
         "SELECT c.relname::pg_catalog.text
          FROM pg_catalog.pg_index AS i
@@ -42,7 +42,7 @@ pub fn refuse_reference(referenced: pg_sys::Oid) -> Result<(), Report> {
     .detail("Its partitions are partitioned by ranges."))
 }
 
-/// Refuses a foreign key of the table `rel` that triggers of ours would have to keep: ranges that are made
+/// Refuses a foreign key of the table `rel` that shardman's triggers would have to enforce: ranges that are created
 /// later would lack them.
 pub fn refuse_reference_between_nodes(rel: pg_sys::Oid) -> Result<(), Report> {
     if !has_ranges(rel)? {

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use pg::lists::cells;
 use pg::relation::{relation_of, table_of_index};
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::pg_sys::{Node, NodeTag, Oid, RangeVar};
 use pgrx::prelude::*;
 
@@ -26,7 +26,7 @@ use crate::schema_change::{self, CheckAfterWait, check_after_wait};
 pub struct Recheck {
     statement: *mut Node,
     registry: Rc<Registry>,
-    /// The relations that it named.
+    /// The relations that the statement named.
     named: Vec<Oid>,
 }
 
@@ -52,7 +52,7 @@ impl Recheck {
     /// # Safety
     /// `statement` is a valid utility statement, and stays so while the result is used.
     pub unsafe fn begin(statement: *mut Node) -> Result<Option<Rc<Self>>, Report> {
-        // SAFETY: the guarded call reads the statement, and `creating_extension` is a variable of the backend.
+        // SAFETY: `statement` is valid and is only read; `creating_extension` is a variable of this backend.
         let is_ddl = unsafe {
             !pg_sys::creating_extension
                 && ((*statement).type_ == NodeTag::T_LockStmt
@@ -90,7 +90,7 @@ impl Recheck {
             });
         };
         let missing_ok = pg_sys::RVROption::RVR_MISSING_OK;
-        // SAFETY: a guarded call with a name of the statement.
+        // SAFETY: `name` is a RangeVar of the statement, and `check_owner` needs no argument.
         unsafe {
             pg_sys::RangeVarGetRelidExtended(
                 name,
@@ -137,8 +137,8 @@ impl Recheck {
         if schema_change::current().is_some() {
             return Ok(());
         }
-        // SAFETY: a guarded call. GRANT waits for rows of the catalogues, and reads no invalidations afterwards.
-        unsafe { pg_sys::AcceptInvalidationMessages() };
+        // GRANT waits for rows of the catalogues, and reads no invalidations afterwards.
+        syscache::accept_invalidations();
         let (now, mut reached) =
             (registry()?, if self.has_freed_name() { Vec::new() } else { self.resolve()? });
         let was_managed = |rel: &Oid| is_managed(&self.registry, *rel);
@@ -154,7 +154,8 @@ impl Recheck {
         reached.first().map_or(Ok(()), |rel| Err(changed_concurrently(*rel)))
     }
 
-    /// Whether the name may find an object later in the search path by the time of the check. `reach` sees what a DROP drops.
+    /// Whether the name may find an object later in the search path by the time of the check. `drop::cascade` sees what
+    /// a DROP drops.
     fn has_freed_name(&self) -> bool {
         // SAFETY: the cast follows the tag.
         self.tag() == NodeTag::T_DropStmt
@@ -163,13 +164,13 @@ impl Recheck {
     }
 
     fn tag(&self) -> NodeTag {
-        // SAFETY: the statement is valid by the contract of `begin`.
+        // SAFETY: the statement outlives this `Recheck`.
         unsafe { (*self.statement).type_ }
     }
 
     /// The relations that the statement names now.
     fn resolve(&self) -> Result<Vec<Oid>, Report> {
-        // SAFETY: the statement is valid by the contract of `begin`, and the cast follows its tag.
+        // SAFETY: the statement outlives this `Recheck`, and the cast follows its tag.
         unsafe {
             if self.tag() != NodeTag::T_CreateStmt {
                 return relations_of(self.statement);

@@ -8,7 +8,7 @@ use pg::lists::cells;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
-/// What the text of a statement depends on besides the catalogues.
+/// The settings that the meaning of a statement depends on besides the catalogues.
 const SETTINGS: [&CStr; 18] = [
     c"search_path",
     c"check_function_bodies",
@@ -30,7 +30,7 @@ const SETTINGS: [&CStr; 18] = [
     c"default_toast_compression",
 ];
 
-/// Their values here, by name.
+/// The names and current values of [`SETTINGS`].
 pub fn current_settings() -> Vec<(String, String)> {
     SETTINGS.into_iter().filter_map(read_setting).collect()
 }
@@ -41,7 +41,8 @@ pub fn current_settings() -> Vec<(String, String)> {
 /// `statement` is a valid utility statement.
 pub unsafe fn settings_for(statement: *mut pg_sys::Node) -> Vec<(String, String)> {
     use pg_sys::NodeTag::*;
-    // SAFETY: the caller's; casts follow the tags, and the grammar gives the option `set` such a statement.
+    // SAFETY: `statement` is a valid utility statement; casts follow the tags, and the grammar gives the option `set`
+    // such a statement.
     unsafe {
         let of_options = |options| {
             let sets =

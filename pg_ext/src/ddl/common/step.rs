@@ -1,35 +1,35 @@
-//! What `before` decides about a statement.
+//! The utility hook's decision about a statement.
 
 use pg::Report;
 use pgrx::pg_sys;
 
-/// How the hook goes on.
+/// How the utility hook proceeds.
 pub enum Step {
-    /// Not ours: PostgreSQL runs it as it is.
+    /// PostgreSQL runs the statement unchanged.
     Pass,
-    /// Ours entirely: nothing is left to run.
+    /// The extension has run the statement, and nothing is left to do.
     Done,
-    /// A VACUUM with nothing to run here but what comes afterwards.
+    /// A VACUUM with nothing to run on this node but its [`Finish`].
     Only(Finish),
-    /// The same, to be announced under this command tag.
+    /// The extension has run the statement, which is reported under this command tag.
     DoneAs(pg_sys::CommandTag::Type),
-    /// Another node's statement on leaves: see `hooks::copy`, `hooks::truncate`.
+    /// Another node's statement on leaves: see `entry::hooks::copy`, `entry::hooks::truncate`.
     Receive(Received),
     /// PostgreSQL runs the statement, then we finish.
     Run {
         /// A rewritten copy; null for the statement as it is.
         statement: *mut pg_sys::PlannedStmt,
-        /// What comes afterwards.
+        /// The work that follows the statement.
         finish: Option<Finish>,
     },
 }
 
-/// Statements of another node on leaves that run without a check of rights.
+/// Statements of another node on leaves that run without a check of privileges.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Received {
-    /// COPY of rows into one.
+    /// COPY of rows into a leaf.
     Copy,
-    /// TRUNCATE of some.
+    /// TRUNCATE of leaves.
     Truncate,
 }
 
@@ -91,7 +91,7 @@ impl Finish {
         Finish::new(inner.reach, move || work(&inner))
     }
 
-    /// Does the work.
+    /// Runs the work that follows the statement.
     pub fn run(&self) -> Result<(), Report> {
         (self.work)()
     }
@@ -102,8 +102,8 @@ impl Finish {
 pub enum Reach {
     /// On this node.
     ThisNode,
-    /// The other nodes run the same.
+    /// On every node.
     EveryNode,
-    /// They do, and the tables that store this type are prepared for a change of it.
+    /// On every node, and the tables that store this type are prepared for a change of it.
     StoredType(pg_sys::Oid),
 }

@@ -1,4 +1,4 @@
-//! Statements that take a name from an object while `reg*` values, which travel as names, are on their way.
+//! Statements that rename or drop an object while `reg*` values, which travel as names, are in transit.
 #![deny(unsafe_code)]
 
 use cluster::ddl::TableLock;
@@ -7,15 +7,15 @@ use pg::relation::{owner_of, printed_name};
 use pg::session::is_background_worker;
 use pgrx::prelude::*;
 
-use super::in_use::{not_while_moving, with_log_or_replicas};
+use super::in_use::{check_group_not_moving, with_log_or_replicas};
 use crate::catalog::{ActingAs, registry, tables_storing};
 use crate::ha::replicas;
 use crate::schema_change::table_locks::keep_off;
 use crate::tables::{replicated, row_log};
 
-/// Prepares for a statement that takes a name from an object: `reg*` values that are on their way hold that name.
-/// The transaction holds the DDL lock. `dropped` tables need nothing.
-pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
+/// Prepares for a statement that renames or drops an object: `reg*` values in transit hold its old name. The
+/// transaction holds the DDL lock. `dropped` tables need nothing.
+pub fn before_rename_or_drop(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
     // A job gives the names of the tables that it replaces to the new ones.
     if is_background_worker() {
         return Ok(());
@@ -28,7 +28,7 @@ pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
             "cannot rename or drop an object that values in table {} may name",
             printed_name(table.rel)
         );
-        not_while_moving(table.group_id, &refusal)?;
+        check_group_not_moving(table.group_id, &refusal)?;
     }
     let lagging = with_log_or_replicas()?;
     tables.retain(|rel| lagging.contains(rel));
@@ -40,7 +40,7 @@ pub fn before_name_ends(dropped: &[pg_sys::Oid]) -> Result<(), Report> {
 /// # Safety
 /// `statement` is a valid utility statement.
 #[allow(unsafe_code)]
-pub unsafe fn ends_a_name(statement: *mut pg_sys::Node) -> bool {
+pub unsafe fn renames_or_drops(statement: *mut pg_sys::Node) -> bool {
     use pg_sys::NodeTag::{T_AlterObjectSchemaStmt, T_DropRoleStmt, T_DropStmt, T_RenameStmt};
     use pg_sys::ObjectType::{OBJECT_ATTRIBUTE, OBJECT_COLUMN, OBJECT_POLICY, OBJECT_TRIGGER};
     // SAFETY: each arm casts to the struct that the tag names.

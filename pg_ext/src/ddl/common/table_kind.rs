@@ -7,13 +7,13 @@ use pgrx::prelude::*;
 /// A kind of managed table, as errors call it.
 #[derive(Clone, Copy)]
 pub struct TableKind {
-    /// As in "a sharded table".
+    /// The adjective for messages, as in "a sharded table".
     pub word: &'static str,
 }
 
-/// Partitions on several nodes.
+/// A table with partitions on several nodes.
 pub const SHARDED: TableKind = TableKind { word: "sharded" };
-/// The same rows on every node.
+/// A table with the same rows on every node.
 pub const REPLICATED: TableKind = TableKind { word: "replicated" };
 
 impl TableKind {
@@ -27,7 +27,7 @@ impl TableKind {
         statement: *mut pg_sys::CreateStmt,
         is_partition: bool,
     ) -> Result<(), Report> {
-        // SAFETY: the caller's.
+        // SAFETY: `statement` is a valid CreateStmt.
         unsafe {
             match (*(*statement).relation).relpersistence as u8 {
                 pg_sys::RELPERSISTENCE_TEMP => return Err(self.not_permanent("a temporary")),
@@ -51,7 +51,7 @@ impl TableKind {
         Ok(())
     }
 
-    /// The refusal of a table that is not permanent.
+    /// The error for a table that is not permanent.
     pub fn not_permanent(self, what: &str) -> Report {
         unsupported(format!("{what} table cannot be {}", self.word)).hint(format!(
             "Create a permanent table, or leave out the options that make it {}.",

@@ -2,10 +2,11 @@
 #![allow(unsafe_code)]
 
 use cluster::ddl::Subject;
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::{relation_of, table_of_index};
+use pg::rows::Required;
 use pg::strings::text_of;
+use pg::{Report, rows};
 use pgrx::prelude::*;
 
 use super::partition_guard::{is_off_limits, leaf_by_hand};
@@ -19,9 +20,9 @@ use crate::node::session_kind::is_node_session;
 /// # Safety
 /// `statement` is a valid utility statement.
 pub unsafe fn sharded_target(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::Oid>, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     let named = unsafe { relations_of(statement) }?;
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     let only_locks = unsafe { (*statement).type_ == pg_sys::NodeTag::T_LockStmt };
     if let Some(leaf) = named.iter().find(|rel| is_off_limits(**rel))
         && !only_locks
@@ -134,7 +135,7 @@ pub unsafe fn relations_of(statement: *mut pg_sys::Node) -> Result<Vec<pg_sys::O
             _ => Vec::new(),
         }
     };
-    // SAFETY: RangeVars of the statement.
+    // SAFETY: each `range` is null or a RangeVar of the statement.
     Ok(ranges.into_iter().filter_map(|range| unsafe { relation_of(range) }).collect())
 }
 
@@ -166,7 +167,7 @@ unsafe fn object_table(
 }
 
 unsafe fn statistics_table(names: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Report> {
-    // SAFETY: the caller's list of name strings; missing_ok.
+    // SAFETY: `names` is a list of Strings.
     let oid = unsafe { pg_sys::get_statistics_object_oid(names, true) };
     if oid == pg_sys::InvalidOid {
         return Ok(Vec::new());
@@ -201,7 +202,7 @@ fn sequences_in(schemas: Vec<String>) -> Result<Vec<pg_sys::Oid>, Report> {
 
 /// The managed tables of some roles.
 pub unsafe fn owned_by(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Report> {
-    // SAFETY: the caller's list of RoleSpecs.
+    // SAFETY: `roles` is a list of RoleSpec.
     let owners = unsafe { oids_of(roles) };
     relations(
         "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
@@ -211,9 +212,9 @@ pub unsafe fn owned_by(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Rep
     )
 }
 
-/// The managed tables that some roles have rights on, or policies of.
+/// The managed tables that some roles have privileges on, or policies of.
 pub unsafe fn granted_to(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Report> {
-    // SAFETY: the caller's list of RoleSpecs.
+    // SAFETY: `roles` is a list of RoleSpec.
     let roles = unsafe { oids_of(roles) };
     relations(
         "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
@@ -230,7 +231,7 @@ pub unsafe fn granted_to(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, R
 
 /// The OIDs of a list of RoleSpecs.
 pub unsafe fn oids_of(roles: *mut pg_sys::List) -> Vec<pg_sys::Oid> {
-    // SAFETY: the caller's list of RoleSpecs.
+    // SAFETY: `roles` is a list of RoleSpec.
     unsafe {
         cells::<pg_sys::RoleSpec>(roles).map(|role| pg_sys::get_rolespec_oid(role, true)).collect()
     }
@@ -244,11 +245,7 @@ fn relations(
         return Ok(Vec::new());
     }
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::connect(|client| {
-        let rows = client.select(query, None, &[argument])?;
-        let oids = rows.map(|row| row.get::<pg_sys::Oid>(1));
-        Ok(oids.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
-    })
+    rows::select(query, &[argument])
 }
 
 /// Whether this node has what a statement is about.
@@ -270,15 +267,14 @@ pub fn is_here(subject: &Subject) -> Result<bool, Report> {
              OR pg_catalog.to_regclass($4) IS NOT NULL",
         &[relations.into(), schemas.into(), roles.into(), replaced.into()],
     )?;
-    Ok(found == Some(true))
+    found.required("the result of EXISTS")
 }
 
-/// Raises unless a statement is alone: its job must not wait for what its
-/// transaction holds.
+/// Refuses a statement in a transaction block or node session: its job must not wait for what its transaction holds.
 ///
 /// # Safety
 /// Called for a utility statement, in its context.
-pub unsafe fn check_alone(
+pub unsafe fn check_top_level(
     context: pg_sys::ProcessUtilityContext::Type,
     tag: &'static std::ffi::CStr,
 ) -> Result<(), Report> {
@@ -289,7 +285,7 @@ pub unsafe fn check_alone(
         )));
     }
     let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
-    // SAFETY: guarded; a NUL-terminated constant.
+    // SAFETY: `tag` is a static C string.
     unsafe { pg_sys::PreventInTransactionBlock(at_top, tag.as_ptr()) };
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Where keys of a sharded table must contain its distribution columns: `crate::unique` does not keep them.
+//! Checks that keys contain the distribution columns, where `tables::unique` cannot enforce other keys.
 #![allow(unsafe_code)]
 
 use pg::Report;
@@ -19,13 +19,13 @@ pub unsafe fn check_unique_key(
     distribution: &[String],
 ) -> Result<(), Report> {
     use pg_sys::ConstrType::{CONSTR_PRIMARY, CONSTR_UNIQUE};
-    // SAFETY: the caller's.
+    // SAFETY: `constraint` is a valid Constraint.
     let kind = match unsafe { (*constraint).contype } {
         CONSTR_PRIMARY => "primary key",
         CONSTR_UNIQUE => "unique",
         _ => return Ok(()),
     };
-    // SAFETY: the caller's.
+    // SAFETY: `constraint` is a valid Constraint.
     if unsafe { !(*constraint).indexname.is_null() } {
         return Err(Report::not_supported(
             "ADD CONSTRAINT USING INDEX is not supported on sharded tables",
@@ -36,7 +36,7 @@ pub unsafe fn check_unique_key(
     if can_be_kept() { Ok(()) } else { must_include(kind, keys, distribution) }
 }
 
-/// The same for an index.
+/// Refuses a unique index that lacks a distribution column and cannot be enforced.
 ///
 /// # Safety
 /// `statement` is a valid IndexStmt.
@@ -44,7 +44,7 @@ pub unsafe fn check_unique_index(
     statement: *mut pg_sys::IndexStmt,
     distribution: &[String],
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; a list of IndexElem, without a name for expressions.
+    // SAFETY: `statement` is a valid IndexStmt, with a list of IndexElem, without a name for expressions.
     unsafe {
         if !(*statement).unique || can_be_kept() {
             return Ok(());

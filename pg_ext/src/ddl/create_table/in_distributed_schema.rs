@@ -14,14 +14,14 @@ use crate::ddl::common::broadcast_state::is_broadcasting;
 use crate::ddl::common::distributed_schemas::find_home;
 use crate::ddl::common::keyless::possible_columns;
 
-/// With the schema's other tables; `None` if the table is none of its.
+/// The distribution that colocates a new table with its distributed schema; `None` if it belongs to no such schema.
 ///
 /// # Safety
 /// `statement` is a valid CreateStmt.
 pub unsafe fn by_default(
     statement: *mut pg_sys::CreateStmt,
 ) -> Result<Option<RequestedDistribution>, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid CreateStmt.
     unsafe {
         let Some(schema) = distributed_schema((*statement).relation)? else { return Ok(None) };
         let has_parent = !(*statement).partbound.is_null();
@@ -51,29 +51,29 @@ pub unsafe fn by_default(
     }
 }
 
-/// The same of CREATE TABLE AS, which has no columns yet.
+/// The default distribution for CREATE TABLE AS in a distributed schema. The columns are not known yet.
 ///
 /// # Safety
 /// `relation` is a valid RangeVar, of a table that is being created.
 pub unsafe fn by_default_as(
     relation: *mut pg_sys::RangeVar,
 ) -> Result<Option<RequestedDistribution>, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is a valid RangeVar.
     let schema = unsafe { distributed_schema(relation) }?;
     Ok(schema.map(|schema| within(schema, Vec::new())))
 }
 
-/// With the tables of a schema: that is, with no table in particular.
+/// A distribution that is colocated with a schema, not with a particular table.
 pub fn within(schema: String, columns: Vec<String>) -> RequestedDistribution {
     let colocate_with = Some((Some(schema), String::new()));
     RequestedDistribution { columns, colocate_with, ..Default::default() }
 }
 
-/// The distributed schema that a new relation is made in.
+/// The distributed schema that a new relation is created in.
 ///
 /// SAFETY: a valid RangeVar.
 unsafe fn distributed_schema(relation: *mut pg_sys::RangeVar) -> Result<Option<String>, Report> {
-    // SAFETY: the caller's; the look-up raises what CREATE TABLE itself would.
+    // SAFETY: `relation` is a valid RangeVar; the lookup raises what CREATE TABLE itself would.
     unsafe {
         if (*relation).relpersistence as u8 == pg_sys::RELPERSISTENCE_TEMP
             || pg_sys::creating_extension
@@ -100,7 +100,8 @@ unsafe fn key_column(statement: *mut pg_sys::CreateStmt) -> Result<Option<String
     use pg_sys::ConstrType::CONSTR_PRIMARY;
     let mut primary = None;
     let mut columns = Vec::new();
-    // SAFETY: the caller's; the tags name the structs; an unknown type raises what CREATE TABLE would.
+    // SAFETY: `statement` is a valid CreateStmt; each cast follows the tag; an unknown type raises what CREATE TABLE
+    // would.
     unsafe {
         if !(*statement).ofTypename.is_null() {
             let of = pg_sys::typenameTypeId(std::ptr::null_mut(), (*statement).ofTypename);

@@ -4,7 +4,6 @@
 pub mod in_distributed_schema;
 pub mod polarx;
 
-use pg::syscache;
 use std::ffi::CString;
 
 use cluster::ddl::NodeCommand;
@@ -15,12 +14,12 @@ use cluster::{NodeId, TableId};
 use pg::lists::{cells, list_of};
 use pg::relation::relation_of;
 use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::prelude::*;
 
 use super::alter_table::add_serial::is_serial;
 use super::common::create_partitions::create_from_definition;
-use super::common::in_use::not_while_moving;
+use super::common::in_use::check_group_not_moving;
 use super::common::key_expression::{self, KeyExpression};
 use super::common::next_layout::NextLayout;
 use super::common::options::{print_parameter, read_options, read_parameter};
@@ -47,14 +46,14 @@ pub struct CreatedTable {
     namespace: pg_sys::Oid,
     name: CString,
     columns: Vec<String>,
-    /// Instead of columns.
+    /// The distribution expression, if one is given instead of columns.
     expression: Option<String>,
     num_parts: u16,
-    /// The table whose group it enters.
+    /// The table whose colocation group the new one joins.
     root: Option<Root>,
     leaf_options: Vec<String>,
     foreign_keys: Taken,
-    /// Asked for, of each partition.
+    /// The requested number of replicas of each partition.
     replicas: Option<u16>,
     ranges: Option<RequestedRanges>,
 }
@@ -62,16 +61,16 @@ pub struct CreatedTable {
 /// The table named by `colocate_with`, or the distributed schema.
 struct Root {
     group_id: TableId,
-    /// Of the group's partitions.
+    /// The node of each partition of the group.
     placement: Vec<NodeId>,
-    /// Whether it has no table yet.
+    /// Whether the group has no table yet.
     is_new: bool,
     rel: pg_sys::Oid,
     columns: Vec<String>,
     name: String,
 }
 
-/// Looks at a CREATE TABLE.
+/// Decides how to run a CREATE TABLE.
 ///
 /// # Safety
 /// `pstmt` is valid and `statement` its CreateStmt.
@@ -79,7 +78,7 @@ pub unsafe fn before(
     pstmt: *mut pg_sys::PlannedStmt,
     statement: *mut pg_sys::CreateStmt,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds the statement that is about to run and `statement` is a valid CreateStmt.
     unsafe {
         not_in_leaf_schemas((*statement).relation)?;
         let requested = read_options((*statement).options)?;
@@ -94,13 +93,14 @@ pub unsafe fn before(
         {
             return create::before_create(pstmt, statement, requested.log.as_deref());
         }
-        let stays = requested.is_local || polarx::is_bound(statement);
+        let stays = requested.is_local || polarx::has_inheritance(statement);
         let by_default = || polarx::by_default((*statement).relation, stays);
         let distribution = match requested.distribution {
             None if !requested.is_local => in_distributed_schema::by_default(statement)?,
             asked => asked,
         };
-        let Some(mut distribution) = distribution.or_else(by_default) else {
+        let Some(mut distribution) = distribution.map_or_else(by_default, |it| Ok(Some(it)))?
+        else {
             refuse_partition_by_hand(statement)?;
             foreign_keys::refuse_reference_from_ordinary(statement.cast())?;
             return Ok(Step::Pass);
@@ -130,13 +130,13 @@ pub unsafe fn before(
             existing = pg_sys::get_relname_relid((*(*statement).relation).relname, namespace);
         }
         if existing != pg_sys::InvalidOid {
-            // PostgreSQL says so: an error, or a notice under IF NOT EXISTS.
+            // PostgreSQL reports the existing table by an error, or a notice under IF NOT EXISTS.
             return Ok(Step::Run { statement: copy, finish: None });
         }
 
         let foreign_keys = foreign_keys::take_from_create(create)?;
         let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
-        root.as_ref().map_or(Ok(()), Root::make_room)?;
+        root.as_ref().map_or(Ok(()), Root::prepare_for_table)?;
         let num_parts = num_parts(&distribution, root.as_ref())?;
         (*create).partspec = match &distribution.expression {
             Some(written) => key_expression::parse(written)?,
@@ -162,8 +162,7 @@ pub unsafe fn before(
     }
 }
 
-/// An ordinary table may be created with options that say that it is one. PostgreSQL does not
-/// know them: `step` runs the statement without.
+/// Makes `step` run a CREATE TABLE without the options that declare it ordinary, which PostgreSQL does not know.
 ///
 /// # Safety
 /// `pstmt` is a valid CREATE TABLE.
@@ -173,7 +172,7 @@ pub unsafe fn leave_out_options(pstmt: *mut pg_sys::PlannedStmt, step: Step) -> 
         Step::Run { statement, finish } if statement.is_null() => finish,
         other => return other,
     };
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds the statement that is about to run.
     match unsafe { without_options(pstmt) } {
         Some(statement) => {
             if finish.is_none() {
@@ -186,13 +185,13 @@ pub unsafe fn leave_out_options(pstmt: *mut pg_sys::PlannedStmt, step: Step) -> 
     }
 }
 
-/// A copy of a CREATE TABLE without such options; `None` if it has none.
+/// A copy of a CREATE TABLE without shardman's options; `None` if it has none.
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
 pub unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Option<*mut pg_sys::PlannedStmt> {
-    // SAFETY: the caller's; the tag names the struct; a list of DefElem; the copy lives as long as
-    // the statement runs.
+    // SAFETY: `pstmt` holds the statement that is about to run; the cast follows the tag; options are DefElems; the
+    // copy lives as long as the statement runs.
     unsafe {
         if (*(*pstmt).utilityStmt).type_ != pg_sys::NodeTag::T_CreateStmt {
             return None;
@@ -213,19 +212,19 @@ pub unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Option<*mut pg
 }
 
 impl CreatedTable {
-    /// Whether it has one partition.
+    /// Whether the table has one partition.
     pub fn is_whole(&self) -> bool {
         self.num_parts == 1
     }
 
-    /// What a table that exists already is to become.
+    /// Describes the sharded table that an existing table is to become.
     pub fn from_table(
         rel: pg_sys::Oid,
         distribution: RequestedDistribution,
         leaf_options: Vec<String>,
     ) -> Result<Self, Report> {
         let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
-        root.as_ref().map_or(Ok(()), Root::make_room)?;
+        root.as_ref().map_or(Ok(()), Root::prepare_for_table)?;
         let num_parts = num_parts(&distribution, root.as_ref())?;
         let namespace = syscache::schema_of(rel);
         let (name, foreign_keys) = (CString::default(), Taken::default());
@@ -256,7 +255,7 @@ impl CreatedTable {
     /// Gives the parent its leaves here and makes the same table everywhere
     /// else. The DDL lock is held.
     pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: makes the parent visible; a syscache look-up by name.
+        // SAFETY: `self.name` is a C string that outlives the lookup.
         let rel = unsafe {
             pg_sys::CommandCounterIncrement();
             pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
@@ -270,7 +269,7 @@ impl CreatedTable {
         foreign_keys::add(rel, &self.foreign_keys)
     }
 
-    /// Has the partitions of the table's group have as many replicas as were asked for.
+    /// Sets the number of replicas of the table's group to the requested or default one.
     pub fn keep_replicas(&self, group: TableId) -> Result<(), Report> {
         let is_new = self.root.as_ref().is_none_or(|root| root.is_new);
         let by_default = || Some(settings::replicas()).filter(|it| *it > 0 && is_new);
@@ -289,7 +288,7 @@ impl CreatedTable {
         }
     }
 
-    /// The definition of the table `rel`, sharded so.
+    /// The definition that `rel` will have as a sharded table.
     pub fn definition(&self, rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
         let (columns, partition_key) = match &self.expression {
             Some(written) => {
@@ -334,15 +333,18 @@ impl CreatedTable {
     fn second_level(&self, rel: pg_sys::Oid) -> Result<Option<SecondLevel>, Report> {
         let Some(asked) = &self.ranges else { return Ok(None) };
         let level = ranges::requested(rel, asked)?;
-        range_limits::missing_in_keys(rel, &level)?;
+        range_limits::check_unique_keys(rel, &level)?;
         Ok(Some(level))
     }
 }
 
 impl Root {
-    /// Before the group gets another table: copies that are being made of its partitions would lack it.
-    fn make_room(&self) -> Result<(), Report> {
-        not_while_moving(self.group_id, &format!("cannot colocate with table \"{}\"", self.name))?;
+    /// Prepares the group for another table, which running copies of its partitions would lack.
+    fn prepare_for_table(&self) -> Result<(), Report> {
+        check_group_not_moving(
+            self.group_id,
+            &format!("cannot colocate with table \"{}\"", self.name),
+        )?;
         replicas::settle_group(self.group_id).map(drop)
     }
 
@@ -371,7 +373,7 @@ impl Root {
 fn key_column(rel: pg_sys::Oid, column: &str) -> Result<(pg_sys::Oid, pg_sys::Oid), Report> {
     let missing = || unknown_column(column);
     let name = CString::new(column).map_err(|_| missing())?;
-    // SAFETY: syscache look-ups.
+    // SAFETY: `name` and the output variables outlive the lookups.
     unsafe {
         let number = pg_sys::get_attnum(rel, name.as_ptr());
         if number == 0 {
@@ -452,14 +454,14 @@ fn num_parts(distribution: &RequestedDistribution, root: Option<&Root>) -> Resul
     }
 }
 
-/// What can be told from the statement alone.
+/// Runs the checks that need only the statement.
 ///
 /// SAFETY: `statement` is a valid CreateStmt.
 unsafe fn check_shape(
     statement: *mut pg_sys::CreateStmt,
     distribution: &RequestedDistribution,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; the grammar's node types.
+    // SAFETY: `statement` is a valid CreateStmt; its lists hold the node types that the grammar gives them.
     unsafe {
         SHARDED.check(statement, false)?;
         let has_all_columns = cells::<pg_sys::Node>((*statement).tableElts).all(|element| {
@@ -478,8 +480,8 @@ unsafe fn check_shape(
 }
 
 unsafe fn check_column(statement: *mut pg_sys::CreateStmt, column: &str) -> Result<(), Report> {
-    // SAFETY: as in check_shape; typenameTypeId raises for an unknown type what
-    // CREATE TABLE itself would.
+    // SAFETY: `statement` is a valid CreateStmt, and an element is read only if its tag is ColumnDef; typenameTypeId
+    // raises for an unknown type what CREATE TABLE itself would.
     unsafe {
         let definition = cells::<pg_sys::ColumnDef>((*statement).tableElts).find(|element| {
             (*element.cast::<pg_sys::Node>()).type_ == pg_sys::NodeTag::T_ColumnDef
@@ -500,7 +502,7 @@ unsafe fn check_unique_keys(
     statement: *mut pg_sys::CreateStmt,
     distribution: &[String],
 ) -> Result<(), Report> {
-    // SAFETY: as in check_shape.
+    // SAFETY: `statement` is a valid CreateStmt, and each cast of an element follows its tag.
     unsafe {
         for element in cells::<pg_sys::Node>((*statement).tableElts) {
             match (*element).type_ {
@@ -524,7 +526,7 @@ unsafe fn check_unique_keys(
     Ok(())
 }
 
-/// `CREATE TABLE … PARTITION OF` or INHERITS of a sharded or replicated table.
+/// Refuses `CREATE TABLE … PARTITION OF` or INHERITS of a sharded or replicated table.
 ///
 /// # Safety
 /// `statement` is a valid CreateStmt.
@@ -532,7 +534,7 @@ pub unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Re
     // SAFETY: inhRelations holds RangeVars.
     let parents = unsafe { cells::<pg_sys::RangeVar>((*statement).inhRelations) };
     for parent in parents {
-        // SAFETY: as above.
+        // SAFETY: `parent` is a RangeVar of the statement.
         let Some(rel) = (unsafe { relation_of(parent) }) else { continue };
         if relation::is_leaf_schema(rel) {
             return Err(partition_guard::leaf_by_hand(rel));
@@ -544,7 +546,7 @@ pub unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Re
             )
             .hint("Use LIKE to take over columns."));
         }
-        // SAFETY: the caller's.
+        // SAFETY: `statement` is a valid CreateStmt.
         if registry()?.table_of(rel).is_some() && unsafe { (*statement).partbound.is_null() } {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
@@ -573,7 +575,7 @@ unsafe fn take_partition_key(
     if spec.is_null() {
         return Ok(());
     }
-    // SAFETY: the caller's; partParams holds PartitionElems.
+    // SAFETY: `spec` is not null, and `partParams` holds PartitionElems.
     let (strategy, columns) = unsafe {
         let column = |it: *mut pg_sys::PartitionElem| {
             let is_plain =

@@ -1,4 +1,4 @@
-//! polarx: tables that are sharded by their own key.
+//! Compatibility with polarx, which shards a table by its own key by default.
 #![allow(unsafe_code)]
 
 use cluster::sharding::RequestedDistribution;
@@ -11,26 +11,25 @@ use crate::ddl::common::broadcast_state::is_broadcasting;
 use crate::node::identity::my_identity_if_any;
 use crate::settings;
 
-/// What `polarx.default_table_dist_type` makes of a table without options, unless it `stays` what it
-/// is, as temporary ones do.
+/// The distribution that `polarx.default_table_dist_type` gives a table without options; `None` if the table `stays`
+/// ordinary, as temporary ones do.
 ///
 /// # Safety
 /// `relation` is a valid RangeVar, of a table that is being created.
 pub unsafe fn by_default(
     relation: *mut pg_sys::RangeVar,
     stays: bool,
-) -> Option<RequestedDistribution> {
+) -> Result<Option<RequestedDistribution>, Report> {
     if stays || !settings::distributes_by_default() || is_broadcasting() {
-        return None;
+        return Ok(None);
     }
-    // SAFETY: the caller's; a variable of the backend.
+    // SAFETY: `relation` is a valid RangeVar.
     let is_permanent = unsafe {
         (*relation).relpersistence as u8 == pg_sys::RELPERSISTENCE_PERMANENT
             && !text_of((*relation).schemaname).starts_with("pg_temp")
             && !pg_sys::creating_extension
     };
-    let is_member = || my_identity_if_any().is_ok_and(|identity| identity.is_some());
-    (is_permanent && is_member()).then(RequestedDistribution::default)
+    Ok((is_permanent && my_identity_if_any()?.is_some()).then(RequestedDistribution::default))
 }
 
 /// Whether a temporary table has options of polarx that distribute it. Only its session can see where its rows
@@ -39,7 +38,7 @@ pub unsafe fn by_default(
 /// # Safety
 /// A valid RangeVar and a list of DefElem, of a table that is being created.
 pub unsafe fn is_temporary(relation: *mut pg_sys::RangeVar, options: *mut pg_sys::List) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is a valid RangeVar and `options` is a list of DefElem.
     unsafe {
         (*relation).relpersistence as u8 == pg_sys::RELPERSISTENCE_TEMP
             && cells::<pg_sys::DefElem>(options)
@@ -51,8 +50,8 @@ pub unsafe fn is_temporary(relation: *mut pg_sys::RangeVar, options: *mut pg_sys
 ///
 /// # Safety
 /// `statement` is a valid CreateStmt.
-pub unsafe fn is_bound(statement: *mut pg_sys::CreateStmt) -> bool {
-    // SAFETY: the caller's.
+pub unsafe fn has_inheritance(statement: *mut pg_sys::CreateStmt) -> bool {
+    // SAFETY: `statement` is a valid CreateStmt.
     unsafe {
         !(*statement).inhRelations.is_null()
             || !(*statement).partbound.is_null()
@@ -67,7 +66,7 @@ pub unsafe fn is_bound(statement: *mut pg_sys::CreateStmt) -> bool {
 pub unsafe fn own_key(statement: *mut pg_sys::CreateStmt) -> Result<String, Report> {
     use pg_sys::ConstrType::{CONSTR_PRIMARY, CONSTR_UNIQUE};
     let (mut primary, mut unique, mut first) = (None, None, None);
-    // SAFETY: the caller's; the tags name the structs.
+    // SAFETY: `statement` is a valid CreateStmt; each cast follows the tag.
     unsafe {
         let mut note = |constraint: *mut pg_sys::Constraint, column: Option<String>| {
             let key = match (*constraint).contype {

@@ -1,8 +1,8 @@
 //! Tables of this node that become sharded ones in the user's transaction.
 //!
-//! A table is locked against writing, and put out of the way by changes of its catalogue rows, which other
-//! sessions do not see before the end: they go on reading it. Then a sharded table is made from its definition
-//! on all nodes, the rows are copied, and what would act on them (triggers, policies, foreign keys) comes last.
+//! A table is locked against writing, and put out of the way by changes of its catalogue rows, which other sessions do
+//! not see before the end: they go on reading it. Then a sharded table is created from its definition on all nodes, the
+//! rows are copied, and what would act on them (triggers, policies, foreign keys) comes last.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use cluster::sharding::{ForeignKeyDefinition, RequestedDistribution, TableDefini
 use pg::Report;
 use pg::copy_progress::CopyProgress;
 use pg::relation::printed_name;
+use pg::rows::Required;
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
@@ -33,15 +34,14 @@ use crate::schema_change::switched::note_switch;
 use crate::tables::unique;
 
 /// Pages that one statement copies.
-const STEP: i64 = 1024;
+const PAGES_PER_STEP: i64 = 1024;
 /// Pages that are copied between two notices.
-const NOTICE: i64 = 8192;
+const PAGES_PER_NOTICE: i64 = 8192;
 
-/// What `shardman.schema_foreign_keys` has of one: the OIDs of both tables, name, definition, comment.
+/// A key as `shardman.schema_foreign_keys` describes it: the OIDs of both tables, name, definition, comment.
 type Described = (u32, u32, String, String, Option<String>);
 
-/// Converts tables at the same time: then the foreign keys among them come along. `views` have those over
-/// them read the new ones.
+/// Converts tables together, with the foreign keys among them. The statements `views` redirect their views.
 pub fn convert_together(mut changes: Vec<Change>, views: &[String]) -> Result<(), Report> {
     if is_upgraded() {
         add_keys_among(&mut changes)?;
@@ -56,15 +56,15 @@ pub fn convert_together(mut changes: Vec<Change>, views: &[String]) -> Result<()
     changes.iter().try_for_each(Change::add_foreign_keys)
 }
 
-/// Definitions lack foreign keys to tables that are not managed yet.
+/// Adds the foreign keys among the converted tables: definitions lack those to tables that are not managed yet.
 fn add_keys_among(changes: &mut [Change]) -> Result<(), Report> {
     let tables: Vec<_> = changes.iter().map(|change| change.rel).collect();
     let keys = queries::look_up::<String>(
         "SELECT shardman.schema_foreign_keys($1)::pg_catalog.text",
         &[tables.into()],
     )?;
-    let keys: Vec<Described> =
-        serde_json::from_str(&keys.unwrap_or_default()).map_err(|error| {
+    let keys: Vec<Described> = serde_json::from_str(&keys.required("the list of foreign keys")?)
+        .map_err(|error| {
             Report::internal("could not read foreign keys").detail(error.to_string())
         })?;
 
@@ -86,13 +86,13 @@ pub fn replace_old<'a>(views: &[String], old: impl Iterator<Item = &'a str>) -> 
     let _own_work = OwnWork::begin();
     with_system_names(|| {
         as_printed(|| Ok(views.iter().try_for_each(|view| Spi::run(view))?))?;
-        // Together, since they may reference each other.
+        // One statement drops all tables, since they may reference each other.
         Ok(Spi::run(&format!("DROP TABLE {}", old.collect::<Vec<_>>().join(", ")))?)
     })
 }
 
-/// Makes a locked table of this node a sharded one: an ordinary table, or one whose
-/// rows and foreign keys are in the `leaves`, which go with it. The right to change the schema is held.
+/// Makes a locked table of this node a sharded one: an ordinary table, or one whose rows and foreign keys are in the
+/// `leaves`, which go with it. The DDL lock is held.
 pub fn make_sharded(
     rel: pg_sys::Oid,
     owner: pg_sys::Oid,
@@ -115,17 +115,17 @@ pub struct Change {
     rel: pg_sys::Oid,
     owner: pg_sys::Oid,
     created: CreatedTable,
-    /// What it will be.
+    /// The definition of the new table.
     pub definition: TableDefinition,
     owned: Vec<pg_sys::Oid>,
     /// The name that the old table gets.
     pub old: String,
-    /// The tables with its rows.
+    /// The tables that hold the rows to copy.
     sources: Vec<String>,
 }
 
 impl Change {
-    /// Reads what the table is. Its leaves are put aside.
+    /// Reads the table's definition, and renames its leaves out of the way.
     pub fn prepare(
         rel: pg_sys::Oid,
         owner: pg_sys::Oid,
@@ -140,19 +140,19 @@ impl Change {
         let created = CreatedTable::from_table(rel, distribution, leaf_options)?;
         let mut definition = created.definition(rel)?;
         check_keys(rel, &definition)?;
-        // The next one gets another.
+        // Reserve the id, so that the next table gets another.
         note_table_id(definition.table_id)?;
         let owned = owned_sequences(rel)?;
         let described = owned.iter().map(|sequence| future_definition_of_sequence(*sequence));
         definition.sequences = described.collect::<Result<Vec<_>, _>>()?;
         if !leaves.is_empty() {
-            // Those of the leaves are more, and the caller adds them.
+            // The leaves have more foreign keys than the parent, and the caller adds them.
             definition.foreign_keys.clear();
         }
         Ok(Change { rel, owner, created, definition, owned, old: String::new(), sources })
     }
 
-    /// Makes room for the new table.
+    /// Renames the old table, so that the new one can take its name.
     pub fn put_aside(&mut self) -> Result<(), Report> {
         self.old = put_aside(self.rel, &self.owned)?;
         if self.sources.is_empty() {
@@ -164,7 +164,7 @@ impl Change {
     /// Makes the new table on every node, with the rows and nothing that acts on them.
     pub fn make(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
-        let bare = bare(&self.definition);
+        let bare = bare_definition(&self.definition);
         as_printed(|| {
             let _own_work = OwnWork::begin();
             bare.parent_statements().iter().try_for_each(|sql| Spi::run(sql))?;
@@ -180,7 +180,7 @@ impl Change {
         self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))
     }
 
-    /// Gives it what hung on the old table, which is gone.
+    /// Gives the new table the triggers, policies and other attachments of the old one, which has been dropped.
     pub fn attach(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
         as_printed(|| attach(&self.definition))?;
@@ -188,7 +188,7 @@ impl Change {
         self.created.keep_replicas(self.definition.group_id)
     }
 
-    /// The last step: the tables that it references have their rows.
+    /// Adds the foreign keys. This step comes last, when the referenced tables have their rows.
     pub fn add_foreign_keys(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
         let keys = &self.definition.foreign_keys;
@@ -199,8 +199,8 @@ impl Change {
     }
 }
 
-/// Each partition checks its own rows, so unique keys must have the distribution columns, unless
-/// there is one partition or `crate::unique` keeps them.
+/// Each partition checks its own rows, so unique keys must have the distribution columns, unless there is one partition
+/// or `tables::unique` enforces them.
 fn check_keys(rel: pg_sys::Oid, definition: &TableDefinition) -> Result<(), Report> {
     if definition.placement.len() == 1 || unique::can_be_kept() {
         return Ok(());
@@ -228,8 +228,8 @@ fn check_keys(rel: pg_sys::Oid, definition: &TableDefinition) -> Result<(), Repo
     .hint("Distribute the table by a column that all its unique keys have, or drop the index."))
 }
 
-/// What the table is while nothing acts on its rows.
-fn bare(definition: &TableDefinition) -> TableDefinition {
+/// A definition without anything that acts on rows.
+fn bare_definition(definition: &TableDefinition) -> TableDefinition {
     let mut bare = definition.clone();
     bare.attachments.clear();
     bare.foreign_keys.clear();
@@ -237,8 +237,7 @@ fn bare(definition: &TableDefinition) -> TableDefinition {
     bare
 }
 
-/// Gives the table, its indexes, types, constraints and sequences names out of
-/// the way. Returns the table's.
+/// Renames or moves a table with its indexes, types, constraints and sequences. Returns the table's new name.
 pub fn put_aside(rel: pg_sys::Oid, sequences: &[pg_sys::Oid]) -> Result<String, Report> {
     // The table will be dropped, which takes it out of its subscriptions without a message.
     refuse_subscribed(rel)?;
@@ -274,7 +273,7 @@ pub fn put_aside(rel: pg_sys::Oid, sequences: &[pg_sys::Oid]) -> Result<String, 
     Ok(format!("shardman.old_{}", rel.to_u32()))
 }
 
-/// Copies all rows; says how far it is.
+/// Copies all rows, and reports the progress.
 fn copy_rows(old: &str, definition: &TableDefinition) -> Result<(), Report> {
     let columns = definition.stored_columns();
     let (old_oid, pages) = Spi::get_two::<pg_sys::Oid, i64>(&format!(
@@ -282,8 +281,8 @@ fn copy_rows(old: &str, definition: &TableDefinition) -> Result<(), Report> {
                 pg_catalog.pg_relation_size('{old}') OPERATOR(pg_catalog./)
                 pg_catalog.current_setting('block_size')::pg_catalog.int8"
     ))?;
-    let pages = pages.unwrap_or_default();
-    let mut progress = CopyProgress::begin(old_oid.unwrap_or(pg_sys::InvalidOid), pages);
+    let pages = pages.required("the size of the old table")?;
+    let mut progress = CopyProgress::begin(old_oid.required("the old table")?, pages);
     let table = definition.qualified_name();
     let into = match columns.is_empty() {
         true => table.clone(),
@@ -291,7 +290,7 @@ fn copy_rows(old: &str, definition: &TableDefinition) -> Result<(), Report> {
     };
     let mut from = 0;
     while from < pages {
-        let to = from + STEP;
+        let to = from + PAGES_PER_STEP;
         let statement = format!(
             "INSERT INTO {into} SELECT {columns} FROM {old}
              WHERE ctid OPERATOR(pg_catalog.>=) '({from},0)' AND ctid OPERATOR(pg_catalog.<) '({to},0)'"
@@ -301,7 +300,7 @@ fn copy_rows(old: &str, definition: &TableDefinition) -> Result<(), Report> {
         })?;
         progress.advance(rows as i64, to.min(pages));
         from = to;
-        if from < pages && from % NOTICE == 0 {
+        if from < pages && from % PAGES_PER_NOTICE == 0 {
             pgrx::notice!("copied {from} of {pages} pages of table {table}");
         }
     }

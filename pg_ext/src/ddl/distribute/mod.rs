@@ -10,14 +10,13 @@ use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Redistribution};
 use cluster::sharding::{RequestedDistribution, StorageParameter, separate_options};
 use pg::relation::{self, printed_name};
-use pg::strings::text_of;
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, locks, syscache};
 use pgrx::prelude::*;
 
 use super::common::conversion::{check_session, storage_of};
 use super::common::dependents;
 use super::common::keyless::possible_columns;
-use super::common::options::{print_parameter, read_options, without_ours};
+use super::common::options::{option_error, print_parameter, read_options, without_ours};
 use super::common::step::{Finish, Step};
 use super::common::table_kind::{REPLICATED, SHARDED};
 use super::create_table::{in_distributed_schema, polarx};
@@ -26,7 +25,6 @@ use super::try_online;
 use crate::catalog::database::is_upgraded;
 use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{queries, registry};
-use crate::ddl::common::options::option_error;
 use crate::schema_change::{self, lock_ddl};
 use crate::settings;
 use crate::tables::row_log;
@@ -97,18 +95,18 @@ pub struct FilledTable {
 }
 
 enum FilledKind {
-    /// With storage parameters of its leaves.
+    /// A sharded table, with the storage parameters of its leaves.
     Sharded(RequestedDistribution, Vec<String>),
-    /// With the name of its log, if it has one.
+    /// A replicated table, with the name of its log, if it has one.
     Replicated(Option<String>),
 }
 
-/// Looks at `CREATE TABLE AS` and `SELECT INTO`.
+/// Decides how to run `CREATE TABLE AS` and `SELECT INTO`.
 ///
 /// # Safety
 /// `pstmt` is a valid statement of that kind.
 pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
-    // SAFETY: the caller's; the grammar makes an IntoClause.
+    // SAFETY: `pstmt` holds the statement that is about to run; the grammar makes an IntoClause.
     unsafe {
         let statement: *mut pg_sys::CreateTableAsStmt = (*pstmt).utilityStmt.cast();
         let into = (*statement).into;
@@ -129,7 +127,9 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
         let by_default = || polarx::by_default((*into).rel, requested.is_local || !is_table);
         let kind = if requested.is_replicated {
             FilledKind::Replicated(requested.log)
-        } else if let Some(distribution) = distribution.or_else(by_default) {
+        } else if let Some(distribution) =
+            distribution.map_or_else(by_default, |it| Ok(Some(it)))?
+        {
             let leaf_options = requested.storage.iter().map(print_parameter).collect();
             FilledKind::Sharded(distribution, leaf_options)
         } else {
@@ -161,7 +161,7 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
             FilledKind::Replicated(_) => without_ours((*into).options),
         };
         if existing != pg_sys::InvalidOid {
-            // PostgreSQL says so: an error, or a notice under IF NOT EXISTS.
+            // PostgreSQL reports the existing table by an error, or a notice under IF NOT EXISTS.
             return Ok(Step::Run { statement: copy, finish: None });
         }
         let filled = FilledTable {
@@ -174,11 +174,11 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
     }
 }
 
-/// The same statement without options that say that the table is an ordinary one.
+/// Runs a CREATE TABLE AS without the options that declare the table ordinary.
 ///
 /// SAFETY: `pstmt` is a valid CREATE TABLE AS.
 unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Step {
-    // SAFETY: the caller's; the copy lives as long as the statement runs.
+    // SAFETY: `pstmt` holds the statement that is about to run; the copy lives as long as the statement runs.
     unsafe {
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let into = (*(*copy).utilityStmt.cast::<pg_sys::CreateTableAsStmt>()).into;
@@ -188,9 +188,9 @@ unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Step {
 }
 
 impl FilledTable {
-    /// Makes it what was asked for.
+    /// Converts the table into a sharded or replicated one, as requested.
     pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: makes the table visible; a syscache look-up.
+        // SAFETY: `self.name` is a C string that outlives the lookup.
         let rel = unsafe {
             pg_sys::CommandCounterIncrement();
             pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
@@ -205,15 +205,14 @@ impl FilledTable {
         if distribution.lacks_key() {
             let of_schema = distribution.colocate_with.is_some();
             let possible = if of_schema { possible_columns(rel)?.into_iter().next() } else { None };
-            // SAFETY: a guarded look-up; the table has a first column, or an error names it.
-            let first = || unsafe { text_of(pg_sys::get_attname(rel, 1, false)) };
+            let first = || syscache::column_name(rel, 1);
             distribution.columns.push(possible.unwrap_or_else(first));
         }
         distribute(vec![(rel, distribution)], Some(leaf_options))
     }
 }
 
-/// Makes tables of this node sharded ones. `leaf_options` is `None` for those that they have.
+/// Converts ordinary tables into sharded ones. If `leaf_options` is `None`, each keeps its storage parameters.
 fn distribute(
     tables: Vec<(pg_sys::Oid, RequestedDistribution)>,
     leaf_options: Option<Vec<String>>,
@@ -223,11 +222,10 @@ fn distribute(
     rels.iter().copied().try_for_each(relation::check_owner)?;
     let facts = rels.iter().map(|rel| Facts::of(*rel)).collect::<Result<Vec<_>, _>>()?;
     lock_ddl()?;
-    // The rows, and what the tables were here.
+    // Copying the rows and dropping the old tables is work besides the schema change.
     schema_change::note_other_work();
     for (rel, facts) in rels.iter().zip(&facts) {
-        // SAFETY: a guarded call; the table exists or the look-ups below fail.
-        unsafe { pg_sys::LockRelationOid(*rel, pg_sys::ShareRowExclusiveLock as i32) };
+        locks::lock_relation(*rel, pg_sys::ShareRowExclusiveLock);
         facts.check(*rel, &rels)?;
     }
     dependents::hold_definitions(&rels)?;
@@ -252,7 +250,7 @@ struct Facts {
 
 impl Facts {
     fn of(rel: pg_sys::Oid) -> Result<Self, Report> {
-        // SAFETY: guarded; the entry is read while it is open.
+        // SAFETY: the entry is read while it is open.
         unsafe {
             let relation = pg_sys::relation_open(rel, pg_sys::AccessShareLock as i32);
             let row = (*relation).rd_rel;

@@ -1,16 +1,15 @@
 //! What a statement drops together with what it names.
 //!
-//! PostgreSQL tells of every object that is about to go, however far CASCADE has
-//! reached. What belongs to a managed table goes on every node or not at all: a
-//! column that one node alone has lost takes its values with it.
+//! PostgreSQL reports every object that it drops, however far CASCADE has reached. A part of a managed table is dropped
+//! on every node or not at all: a column that one node alone has lost takes its values with it.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 
 use cluster::sharding::LeafName;
-use pg::Report;
 use pg::relation::{printed_name, table_of_index};
 use pg::strings::text_of;
+use pg::{Report, rows, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -19,7 +18,7 @@ use crate::catalog::{ActingAs, queries, read_latest, registry};
 use crate::ddl::common::broadcast_state::{is_broadcast_to_all, is_broadcasting};
 use crate::ddl::common::drop_permit::is_permitted;
 use crate::ddl::common::in_use::{
-    table_not_on_the_move, tables_not_while_moving, with_log_or_replicas,
+    check_table_not_moving, tables_not_while_moving, with_log_or_replicas,
 };
 use crate::ddl::common::step::Reach;
 use crate::ddl::replicated::alter;
@@ -31,7 +30,7 @@ use crate::tables::row_log;
 
 thread_local! {
     static REACH: Cell<Reach> = const { Cell::new(Reach::ThisNode) };
-    /// Managed tables that the statement has taken something off, and whether a column or an index is among it.
+    /// The managed tables of which the statement has dropped a part, and whether that was a column or an index.
     static REACHED: RefCell<Vec<(pg_sys::Oid, bool)>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -45,7 +44,7 @@ const PARTS: [(u32, &str, &str); 6] = [
     (3381, "pg_statistic_ext", "stxrelid"),
 ];
 
-/// A statement begins. Returns what was in force: statements nest. Raises nothing.
+/// Sets the reach of a statement that begins, and returns the previous one, since statements nest. Never raises.
 pub fn enter(reach: Reach) -> Reach {
     REACH.replace(reach)
 }
@@ -61,8 +60,8 @@ pub fn is_prepared_for(type_id: pg_sys::Oid) -> bool {
     REACH.get() == Reach::StoredType(type_id)
 }
 
-/// Called for every object that is about to disappear. `is_internal`: another takes its place,
-/// as REINDEX CONCURRENTLY and CLUSTER do it.
+/// Checks an object that is about to be dropped. `is_internal` means that another replaces it, as in REINDEX
+/// CONCURRENTLY and CLUSTER.
 pub fn before_drop(
     class: pg_sys::Oid,
     object: pg_sys::Oid,
@@ -78,16 +77,13 @@ pub fn before_drop(
         return Ok(());
     }
     let table = match part {
-        Some((_, catalog, owner)) => read_latest(
-            class,
-            &format!("SELECT {owner} FROM pg_catalog.{catalog} WHERE oid OPERATOR(pg_catalog.=) '{object}'", object = object.to_u32()),
-        )?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next()
-        .and_then(|oid| oid.parse::<u32>().ok())
-        .map_or(pg_sys::InvalidOid, pg_sys::Oid::from),
+        Some((_, catalog, owner)) => {
+            let object = object.to_u32();
+            let query = format!(
+                "SELECT {owner} FROM pg_catalog.{catalog} WHERE oid OPERATOR(pg_catalog.=) '{object}'"
+            );
+            rows::parse_all(&read_latest(class, &query)?)?.pop().unwrap_or(pg_sys::InvalidOid)
+        }
         None => table_of_index(object),
     };
     let Some(managed) = managed_table(table)? else { return Ok(()) };
@@ -98,7 +94,7 @@ pub fn before_drop(
     {
         return Ok(());
     }
-    // A server that has left its cluster is nobody's concern.
+    // A server that has left its cluster may drop anything.
     if is_permitted(managed) || my_identity_if_any()?.is_none() {
         return Ok(());
     }
@@ -130,10 +126,10 @@ pub fn before_drop(
     .hint("Set shardman.broadcast_ddl to on: then the statement runs on every node."))
 }
 
-/// A broadcast runs on each node by itself, so it cannot wait for a table's rows that are on their way, and
+/// A broadcast runs on each node by itself, so it cannot wait for a table's rows that are in transit, and
 /// [`check_reached`] does not follow it.
 fn check_in_broadcast(table: pg_sys::Oid, is_column_or_index: bool) -> Result<(), Report> {
-    table_not_on_the_move(table)?;
+    check_table_not_moving(table)?;
     let may_lose_needed_key = is_column_or_index
         && registry()?.replicated_of(table).is_some()
         && alter::is_referenced(table)?;
@@ -170,12 +166,11 @@ fn managed_table(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
     if !is_leaf_schema(rel) {
         return Ok(None);
     }
-    // SAFETY: a syscache look-up; a palloc'd name or null.
-    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    let name = syscache::relation_name(rel);
     Ok(LeafName::parse(&name).and_then(|leaf| Some(registry.table(leaf.table)?.rel)))
 }
 
-/// The object in words, with the table's name in place of a partition's.
+/// Describes an object for a message, with the table's name in place of a partition's.
 fn describe(
     class: pg_sys::Oid,
     object: pg_sys::Oid,
@@ -183,7 +178,7 @@ fn describe(
     table: pg_sys::Oid,
     name: &str,
 ) -> String {
-    // SAFETY: catalogue look-ups of what still exists; palloc'd texts or null.
+    // SAFETY: the object still exists, and the lookups return C strings or null.
     unsafe {
         if class == pg_sys::RelationRelationId && column != 0 {
             let column = text_of(pg_sys::get_attname(object, column as i16, true));
@@ -198,13 +193,13 @@ fn describe(
     }
 }
 
-/// After a statement that the other nodes will run, too: the tables that it has reached
-/// must be such as nodes can have. `named` are those that it is about, which have their own way.
+/// After a statement that other nodes will run, too, checks the managed tables that it has cascaded to. The tables that
+/// it has `named` are checked separately.
 pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
     for (rel, has_other_shape) in REACHED.take().into_iter().filter(|it| !named.contains(&it.0)) {
         match has_other_shape {
             true => tables_not_while_moving(&[rel])?,
-            false => table_not_on_the_move(rel)?,
+            false => check_table_not_moving(rel)?,
         }
         let registry = registry()?;
         if registry.logged_of(rel).is_some_and(|(table, _)| !row_log::is_ready_for_change(table)) {

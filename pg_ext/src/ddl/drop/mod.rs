@@ -7,21 +7,20 @@ pub mod cascade;
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
 use cluster::identifier::quote_identifier;
-use pg::Report;
-use pg::guc::set_setting;
+use pg::guc::with_settings;
 use pg::lists::cells;
 use pg::relation::{is_temporary_relation, qualified_name, relation_of, table_of_index};
-use pg::session;
 use pg::strings::text_of;
+use pg::{Report, session, syscache};
 use pgrx::prelude::*;
 
 use super::common::broadcast_state::is_broadcasting;
 use super::common::drop_permit::{end_permit, permit};
-use super::common::in_use::{table_not_on_the_move, tables_not_while_moving};
+use super::common::in_use::{check_table_not_moving, tables_not_while_moving};
 use super::common::partition_guard::{is_off_limits, leaf_by_hand};
 use super::common::range_limits;
 use super::common::step::{Finish, Reach, Step};
-use super::common::stored_names::before_name_ends;
+use super::common::stored_names::before_rename_or_drop;
 use super::common::target::{granted_to, in_schema, owned_by};
 use super::sequences;
 use crate::catalog::own_work::OwnWork;
@@ -35,26 +34,25 @@ use crate::tables::{replicated, row_log};
 
 /// What a DROP is about to remove.
 pub struct DroppedObjects {
-    /// Sharded tables among it.
+    /// The managed tables that are dropped.
     tables: Vec<TableId>,
-    /// The same for the other nodes, without what is local to this one.
+    /// The statement for the other nodes, without the objects that are local to this one.
     statement: String,
-    /// Whether nothing is.
+    /// Whether `statement` names all objects of the user's statement.
     is_whole: bool,
-    /// Whether the other nodes keep what they have. Of indexes alone: a table is on all nodes or
-    /// on none.
+    /// Whether the other nodes keep their objects. Only for indexes: a table is on all nodes or on none.
     is_of_this_node: bool,
     /// Tables whose replicas lose the same indexes.
     followed: Vec<pg_sys::Oid>,
 }
 
-/// Looks at a DROP.
+/// Decides how to run a DROP.
 ///
 /// # Safety
 /// `statement` is a valid DropStmt.
 pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     use pg_sys::ObjectType::*;
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid DropStmt.
     let (kind, is_cascade) = unsafe {
         let cascade = (*statement).behavior == pg_sys::DropBehavior::DROP_CASCADE;
         ((*statement).removeType, cascade)
@@ -65,7 +63,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
         OBJECT_VIEW => "VIEW",
         OBJECT_INDEX => "INDEX",
         // Without CASCADE PostgreSQL refuses a schema that is not empty.
-        // SAFETY: the caller's.
+        // SAFETY: `statement` is a valid DropStmt.
         OBJECT_SCHEMA if is_cascade => return unsafe { before_schemas(&*statement) },
         _ => return Ok(Step::Pass),
     };
@@ -79,7 +77,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
         return Err(leaf_by_hand(*leaf));
     }
     let goes_along = |rel: &pg_sys::Oid| is_broadcast() && !is_temporary_relation(*rel);
-    // SAFETY: the caller's. A name that is not found may be one elsewhere.
+    // SAFETY: `statement` is a valid DropStmt. A name that is not found may be one elsewhere.
     let is_known = named().len() == unsafe { cells::<pg_sys::List>((*statement).objects).count() };
     if managed(&named())?.is_empty() && !(is_known && named().iter().any(goes_along)) {
         return Ok(Step::Pass);
@@ -88,9 +86,9 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     let named = named();
     let managed = managed(&with_partitions(&named)?)?;
     let tables: Vec<_> = managed.iter().map(|(rel, _)| table_of_index(*rel)).collect();
-    tables.iter().try_for_each(|rel| table_not_on_the_move(*rel))?;
+    tables.iter().try_for_each(|rel| check_table_not_moving(*rel))?;
     managed.iter().try_for_each(|(rel, _)| range_limits::check_drop(*rel, is_cascade))?;
-    before_name_ends(&tables)?;
+    before_rename_or_drop(&tables)?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_drop(*rel))?;
     tables.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
@@ -103,7 +101,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     } else {
         drop_replicas(&tables)?;
     }
-    // What is not managed goes along where everything does; a node may not have it.
+    // If DDL is broadcast, unmanaged objects are dropped everywhere, too; a node may lack them.
     let goes =
         |rel: &&pg_sys::Oid| managed.iter().any(|(managed, _)| managed == *rel) || goes_along(rel);
     let names: Vec<_> = named.iter().filter(goes).map(|rel| qualified_name(*rel)).collect();
@@ -117,11 +115,10 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     permit(managed.iter().map(|(rel, _)| *rel).collect());
     let is_of_this_node = noun == "INDEX" && !settings::sync_schema();
     let dropped = DroppedObjects { tables, statement, is_whole, is_of_this_node, followed };
-    let finish = Some(Finish::new(dropped.reach(), move || dropped.finish()));
-    Ok(Step::Run { statement: std::ptr::null_mut(), finish })
+    Ok(Step::run_then(Finish::new(dropped.reach(), move || dropped.finish())))
 }
 
-/// Before tables go. The replicas of others in their colocation groups stay.
+/// Drops the replicas of tables that are about to be dropped. Those of other colocated tables stay.
 fn drop_replicas(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     let registry = registry()?;
     rels.iter().filter_map(|rel| registry.table_of(*rel)).try_for_each(|table| {
@@ -134,7 +131,7 @@ fn drop_replicas(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     })
 }
 
-/// Whether what is not managed is to go on every node, too.
+/// Whether unmanaged objects are to be dropped on every node, too.
 fn is_broadcast() -> bool {
     let is_script = session::is_creating_extension();
     settings::broadcast_ddl()
@@ -148,7 +145,7 @@ fn is_broadcast() -> bool {
 ///
 /// SAFETY: the objects of the statement are strings.
 unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: the objects of DROP SCHEMA are Strings.
     let names: Vec<_> = unsafe {
         cells::<pg_sys::String>(statement.objects).map(|name| text_of((*name).sval)).collect()
     };
@@ -165,20 +162,20 @@ unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
     };
     let is_whole = everywhere.len() == names.len();
     let if_exists = if statement.missing_ok { "IF EXISTS " } else { "" };
-    together(
+    drop_with_tables(
         tables.concat(),
         format!("DROP SCHEMA {if_exists}{} CASCADE", everywhere.join(", ")),
         is_whole,
     )
 }
 
-/// Looks at `DROP OWNED`, which also takes back rights. What the roles have is the same on every
-/// node if any of it is managed.
+/// Decides how to run `DROP OWNED`, which also revokes privileges. What the roles have is the same on every node if any
+/// of it is managed.
 ///
 /// # Safety
 /// `statement` is a valid DropOwnedStmt.
 pub unsafe fn before_owned(statement: *mut pg_sys::DropOwnedStmt) -> Result<Step, Report> {
-    // SAFETY: the caller's; a list of RoleSpec; unknown roles raise what PostgreSQL would.
+    // SAFETY: `statement` is a valid DropOwnedStmt, with a list of RoleSpec; unknown roles raise what PostgreSQL would.
     unsafe {
         let roles = (*statement).roles;
         if owned_by(roles)?.is_empty() && granted_to(roles)?.is_empty() {
@@ -187,20 +184,24 @@ pub unsafe fn before_owned(statement: *mut pg_sys::DropOwnedStmt) -> Result<Step
         lock_ddl()?;
         let names = cells::<pg_sys::RoleSpec>(roles).map(|role| {
             let role = pg_sys::get_rolespec_oid(role, false);
-            quote_identifier(&text_of(pg_sys::GetUserNameFromId(role, false)))
+            quote_identifier(&syscache::role_name(role))
         });
         let names = names.collect::<Vec<_>>().join(", ");
         let is_cascade = (*statement).behavior == pg_sys::DropBehavior::DROP_CASCADE;
         let behavior = if is_cascade { "CASCADE" } else { "RESTRICT" };
-        together(owned_by(roles)?, format!("DROP OWNED BY {names} {behavior}"), true)
+        drop_with_tables(owned_by(roles)?, format!("DROP OWNED BY {names} {behavior}"), true)
     }
 }
 
-/// PostgreSQL drops these tables with other things here, and `statement` does so elsewhere.
-fn together(rels: Vec<pg_sys::Oid>, statement: String, is_whole: bool) -> Result<Step, Report> {
+/// Prepares for managed tables to be dropped along with other objects. The other nodes will run `statement`.
+fn drop_with_tables(
+    rels: Vec<pg_sys::Oid>,
+    statement: String,
+    is_whole: bool,
+) -> Result<Step, Report> {
     let rels = with_partitions(&rels)?;
     tables_not_while_moving(&rels)?;
-    before_name_ends(&rels)?;
+    before_rename_or_drop(&rels)?;
     rels.iter().try_for_each(|rel| row_log::before_change(*rel))?;
     rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
     let registry = registry()?;
@@ -213,8 +214,7 @@ fn together(rels: Vec<pg_sys::Oid>, statement: String, is_whole: bool) -> Result
         is_of_this_node: false,
         followed: Vec::new(),
     };
-    let finish = Some(Finish::new(dropped.reach(), move || dropped.finish()));
-    Ok(Step::Run { statement: std::ptr::null_mut(), finish })
+    Ok(Step::run_then(Finish::new(dropped.reach(), move || dropped.finish())))
 }
 
 /// The partitions of a replicated table are managed tables, too, and go with it.
@@ -228,15 +228,10 @@ fn with_partitions(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
     Ok(all)
 }
 
-/// Those that are sharded or replicated tables, or indexes of such tables.
+/// The relations among `rels` that are sharded or replicated tables, or indexes of such tables.
 fn managed(rels: &[pg_sys::Oid]) -> Result<Vec<(pg_sys::Oid, TableId)>, Report> {
     let registry = registry()?;
-    let table_of = |rel: &pg_sys::Oid| {
-        // SAFETY: a syscache look-up.
-        let table = unsafe { pg_sys::IndexGetRelation(*rel, true) };
-        let table = if table == pg_sys::InvalidOid { *rel } else { table };
-        registry.managed_id(table).map(|table| (*rel, table))
-    };
+    let table_of = |rel: &pg_sys::Oid| Some((*rel, registry.managed_id(table_of_index(*rel))?));
     Ok(rels.iter().filter_map(table_of).collect())
 }
 
@@ -262,20 +257,17 @@ impl DroppedObjects {
     }
 }
 
-/// The same on a node that is told so.
+/// Applies a DROP that another node has forwarded.
 pub fn apply(tables: &[TableId], statement: &str) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     // The client has had the notices of a cascade from its own node.
-    // SAFETY: a nest level that is left below; an abort leaves it too.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    set_setting("client_min_messages", "warning")?;
-    tables.iter().try_for_each(|table| replicas::drop_table(*table))?;
-    Spi::run(statement)?;
-    // SAFETY: the level of above.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
+    with_settings(&[("client_min_messages", "warning")], || {
+        tables.iter().try_for_each(|table| replicas::drop_table(*table))?;
+        Ok(Spi::run(statement)?)
+    })?;
     tables.iter().try_for_each(|table| unregister_table(*table))?;
     if tables.is_empty() {
-        // The schema of tables that were made anew: the shard map says since when they have their rows.
+        // This drops the schema of rebuilt tables: the shard map records since when they have their rows.
         note_changed_placement()?;
     }
     sequences::forget_dropped_sequences()

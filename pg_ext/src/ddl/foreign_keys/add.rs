@@ -7,8 +7,7 @@ use cluster::identifier::quote_identifier;
 use cluster::sharding::{ForeignKeyDefinition, NOT_VALID};
 use pg::lists::list_of;
 use pg::relation::{qualified_name, relation_of};
-use pg::transaction;
-use pg::{Report, compat};
+use pg::{Report, compat, rows, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::checks::{check_reference, refuse_moving_actions};
@@ -25,8 +24,8 @@ use crate::schema_change::table_locks::keep_off;
 use crate::tables::references;
 use crate::txn::statement_snapshot::LatestHere;
 
-/// Adds what a user's statement asks for to the sharded table `rel`, which has
-/// its leaves, here and on all other nodes. The DDL lock is held.
+/// Adds the foreign keys of a user's statement to the sharded table `rel`, which has its leaves, here and on all other
+/// nodes. The DDL lock is held.
 pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
     references::check_new(rel, &taken.validated)?;
     if taken.is_empty() {
@@ -39,14 +38,14 @@ pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
         // SAFETY: `Taken` holds valid foreign-key constraints.
         let referenced = unsafe { relation_of((**constraint).pktable) };
         if let Some(referenced) = referenced {
-            // SAFETY: as above.
+            // SAFETY: `Taken` holds valid foreign-key constraints.
             unsafe { check_reference(*constraint, rel, referenced) }?;
             if referenced != rel {
                 keep_off(referenced, TableLock::AccessExclusive)?;
             }
         }
         let run = || {
-            // SAFETY: as above.
+            // SAFETY: `Taken` holds valid foreign-key constraints, which live as long as the statement.
             unsafe { run_alter_table(rel, *constraint) }
         };
         // Without the referenced table PostgreSQL says what is wrong.
@@ -87,7 +86,7 @@ pub fn add_defined(table: TableId, foreign_keys: &[ForeignKeyDefinition]) -> Res
     Ok(())
 }
 
-/// The same on every node.
+/// Adds foreign keys from their definitions on every node.
 pub fn add_defined_everywhere(
     table: TableId,
     foreign_keys: &[ForeignKeyDefinition],
@@ -98,7 +97,7 @@ pub fn add_defined_everywhere(
     references::check_new(rel_of(table)?, &names)
 }
 
-/// Drops some by name, with those of the leaves.
+/// Drops foreign keys by name, with those of the leaves.
 pub fn drop_named(table: TableId, names: &[String]) -> Result<(), Report> {
     let parent = qualified_name(rel_of(table)?);
     let _own_work = OwnWork::begin();
@@ -108,12 +107,12 @@ pub fn drop_named(table: TableId, names: &[String]) -> Result<(), Report> {
     })
 }
 
-/// Takes NOT VALID off a constraint, which PostgreSQL 15 refuses on partitioned
-/// tables. Returns whether rows are to obey it that are there.
+/// Takes NOT VALID off a constraint, which PostgreSQL 15 refuses on partitioned tables. Returns whether existing rows
+/// must be validated.
 ///
-/// SAFETY: a valid Constraint that belongs to us.
+/// SAFETY: a valid Constraint that may be modified.
 unsafe fn take_validity(constraint: *mut pg_sys::Constraint) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `constraint` is a valid Constraint.
     unsafe {
         let is_valid = (*constraint).initially_valid && compat::is_enforced(constraint);
         (*constraint).skip_validation = false;
@@ -122,9 +121,8 @@ unsafe fn take_validity(constraint: *mut pg_sys::Constraint) -> bool {
     }
 }
 
-/// Has PostgreSQL make the parent's constraint over two tables without leaves,
-/// with all its checks; then makes it what it is for us. Unless `is_valid`, rows
-/// that are there are not checked.
+/// Has PostgreSQL create and check the parent's constraint while the leaves of both tables are hidden, and then sets up
+/// its enforcement. Existing rows are checked only if `is_valid`.
 fn add_to_parent(
     rel: pg_sys::Oid,
     referenced: pg_sys::Oid,
@@ -197,9 +195,8 @@ unsafe fn run_alter_table(
     Ok(())
 }
 
-/// PostgreSQL's triggers on the parents would be of no use: no row is in a
-/// parent, and what moves a row between partitions is refused where they would
-/// matter.
+/// Drops PostgreSQL's triggers of a foreign key on the parents, where they are useless: no row is in a parent, and what
+/// moves a row between partitions is refused where they would matter.
 fn drop_triggers(
     constraint: pg_sys::Oid,
     rel: pg_sys::Oid,
@@ -214,31 +211,21 @@ fn drop_triggers(
            AND d.objid OPERATOR(pg_catalog.=) gone.oid",
         &[constraint.into()],
     )?;
-    // SAFETY: both exist and are locked.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(rel);
-        pg_sys::CacheInvalidateRelcacheByRelid(referenced);
-        pg_sys::CommandCounterIncrement();
-    }
+    syscache::invalidate_relation(rel);
+    syscache::invalidate_relation(referenced);
+    transaction::next_command();
     Ok(())
 }
 
-/// The same for all that a parent has, which `pg_upgrade` has made anew.
-pub fn take_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
+/// Drops the triggers of all foreign keys of a parent that `pg_upgrade` has recreated.
+pub fn drop_parent_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let keys = Spi::connect(|client| -> Result<Vec<_>, Report> {
-        let rows = client.select(
-            "SELECT oid, confrelid FROM pg_catalog.pg_constraint
+    let keys = rows::select::<(pg_sys::Oid, pg_sys::Oid)>(
+        "SELECT oid, confrelid FROM pg_catalog.pg_constraint
              WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'",
-            None,
-            &[rel.into()],
-        )?;
-        let keys = rows.map(|row| Ok((row.get::<pg_sys::Oid>(1)?, row.get::<pg_sys::Oid>(2)?)));
-        keys.collect()
-    })?;
-    keys.into_iter().try_for_each(|(key, referenced)| {
-        drop_triggers(key.unwrap_or_default(), rel, referenced.unwrap_or_default())
-    })
+        &[rel.into()],
+    )?;
+    keys.into_iter().try_for_each(|(key, referenced)| drop_triggers(key, rel, referenced))
 }
 
 fn rel_of(table: TableId) -> Result<pg_sys::Oid, Report> {

@@ -1,15 +1,15 @@
-//! ALTER COLUMN TYPE of a column that a foreign key is over.
+//! ALTER COLUMN TYPE of a column of a foreign key.
 //!
-//! PostgreSQL would make the parent's constraint anew with all that goes with it
-//! on a partitioned table. So the foreign key is away while the statement runs.
+//! PostgreSQL would rebuild the parent's constraint with all that goes with it on a partitioned table. So the foreign
+//! key is dropped before the statement and added again afterwards.
 #![allow(unsafe_code)]
 
 use cluster::TableId;
 use cluster::ddl::NodeCommand;
 use cluster::sharding::ForeignKeyDefinition;
-use pg::Report;
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::{Report, rows};
 use pgrx::prelude::*;
 
 use super::add::drop_named;
@@ -68,9 +68,8 @@ fn over_columns(
     columns: &[String],
 ) -> Result<Vec<(pg_sys::Oid, Vec<String>)>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::connect(|client| {
-        let rows = client.select(
-            "WITH changed AS (
+    rows::select(
+        "WITH changed AS (
                  SELECT pg_catalog.array_agg(attnum) AS numbers FROM pg_catalog.pg_attribute
                  WHERE attrelid OPERATOR(pg_catalog.=) $1
                    AND attname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2))
@@ -80,14 +79,6 @@ fn over_columns(
                AND ((k.conrelid OPERATOR(pg_catalog.=) $1 AND k.conkey OPERATOR(pg_catalog.&&) changed.numbers)
                     OR (k.confrelid OPERATOR(pg_catalog.=) $1 AND k.confkey OPERATOR(pg_catalog.&&) changed.numbers))
              GROUP BY k.conrelid",
-            None,
-            &[rel.into(), columns.to_vec().into()],
-        )?;
-        let mut found = Vec::new();
-        for row in rows {
-            let referencing = row.get::<pg_sys::Oid>(1)?.unwrap_or_default();
-            found.push((referencing, row.get::<Vec<String>>(2)?.unwrap_or_default()));
-        }
-        Ok(found)
-    })
+        &[rel.into(), columns.to_vec().into()],
+    )
 }

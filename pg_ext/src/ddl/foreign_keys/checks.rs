@@ -1,11 +1,9 @@
-//! Which foreign keys a sharded table can have, and what they keep from being
-//! done.
+//! Checks which foreign keys from and to managed tables are allowed.
 #![allow(unsafe_code)]
 
-use pg::Report;
 use pg::lists::cells;
-use pg::relation::{self, printed_name, relation_of};
-use pg::strings::text_of;
+use pg::relation::{printed_name, relation_of};
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use super::taken::referenced_name;
@@ -14,7 +12,7 @@ use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::keyless::is_whole_table;
 use crate::ddl::common::partition_guard::leaf_by_hand;
 use crate::ddl::common::range_limits;
-use crate::tables::replicated::{self, Key, root_of};
+use crate::tables::replicated::{Key, root_of};
 use crate::tables::row_log;
 
 /// Refuses a reference to a table that is neither replicated nor sharded.
@@ -28,15 +26,14 @@ pub unsafe fn check_reference(
 ) -> Result<(), Report> {
     range_limits::refuse_reference(referenced)?;
     let registry = registry()?;
-    // SAFETY: the caller's; a syscache look-up.
-    let (name, own_name) =
-        unsafe { (referenced_name(constraint), text_of(pg_sys::get_rel_name(rel))) };
+    // SAFETY: `constraint` is a valid Constraint.
+    let (name, own_name) = unsafe { (referenced_name(constraint), syscache::relation_name(rel)) };
     let refused =
         |message: String| Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, message);
     if registry.table_of(rel).is_none() {
         return Ok(());
     }
-    // It has every row on every node.
+    // A replicated table has every row on every node.
     if registry.triggered_of(referenced).is_some() {
         return check_referenced(referenced);
     }
@@ -97,13 +94,13 @@ pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), R
 /// # Safety
 /// `statement` is a valid utility statement, of a table that is not sharded.
 pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     for (constraint, referenced) in unsafe { references_in(statement) } {
         if is_leaf_schema(referenced) {
             return Err(leaf_by_hand(referenced));
         }
         if registry()?.table_of(referenced).is_none() {
-            replicated::root_of(referenced).map_or(Ok(()), |_| check_referenced(referenced))?;
+            root_of(referenced).map_or(Ok(()), |_| check_referenced(referenced))?;
             continue;
         }
         // SAFETY: a valid foreign-key Constraint.
@@ -116,34 +113,34 @@ pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Res
     Ok(())
 }
 
-/// The same for an ordinary table, which cannot reference a table with a log either.
+/// Refuses what [`refuse_reference_from_outside`] does, and a key from an ordinary table to one with a log.
 ///
 /// # Safety
 /// `statement` is a valid utility statement, of a table that is neither sharded nor replicated.
 pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     for (_, referenced) in unsafe { references_in(statement) } {
         if registry()?.logged_of(referenced).is_some() {
-            let name = relation::printed_name(referenced);
+            let name = printed_name(referenced);
             return Err(Report::not_supported(format!(
                 "cannot reference table {name}, which has a log, from an ordinary table"
             ))
-            .detail("Other nodes would delete referenced rows without a look at this node's table.")
+            .detail("Other nodes would delete referenced rows without checking this node's table.")
             .hint("Create both tables with the same log."));
         }
         check_referenced(referenced)?;
     }
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     unsafe { refuse_reference_from_outside(statement) }
 }
 
-/// From now on whoever takes a row away from a table with a log that the statement
-/// refers to must know of that. To be called before anything is locked.
+/// Fences the tables with a log that the statement references, so that later deletions from them know of the new
+/// foreign key. Must be called before anything is locked.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
 pub unsafe fn fence_referenced(statement: *mut pg_sys::Node) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     let mut references = unsafe { references_in(statement) }.into_iter();
     references.try_for_each(|(_, referenced)| row_log::before_addition(referenced))
 }
@@ -157,7 +154,7 @@ unsafe fn references_in(
 ) -> Vec<(*mut pg_sys::Constraint, pg_sys::Oid)> {
     use pg_sys::NodeTag;
     let mut constraints: Vec<*mut pg_sys::Constraint> = Vec::new();
-    // SAFETY: the caller's; casts follow the tags, lists are the grammar's.
+    // SAFETY: `statement` is a valid utility statement; casts follow the tags, lists are the grammar's.
     unsafe {
         let mut definitions: Vec<*mut pg_sys::Node> = Vec::new();
         match (*statement).type_ {
@@ -214,8 +211,8 @@ pub fn referencing_tables(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Repo
     Ok(found.unwrap_or_default())
 }
 
-/// Refuses foreign keys to a replicated table without a primary key: whether a row has gone or
-/// has other values now cannot be told where it is found by its content.
+/// Refuses foreign keys to a replicated table without a primary key: where rows are found by content, a deletion cannot
+/// be distinguished from an update.
 pub fn check_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
     if registry()?.replicated_of(rel).is_none() {
         return Ok(());
@@ -235,6 +232,7 @@ pub fn check_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
         .hint("Declare a PRIMARY KEY that is not DEFERRABLE."))
 }
 
+/// The error for an operation that replicated tables do not support.
 pub fn refused_for_replicated(what: &str) -> Report {
     Report::not_supported(format!("cannot {what}"))
 }

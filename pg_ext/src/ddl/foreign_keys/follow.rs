@@ -1,6 +1,6 @@
 //! Leaves' foreign keys follow changes of their parents'.
 
-use pg::Report;
+use pg::{Report, rows};
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
@@ -9,9 +9,8 @@ use crate::catalog::own_work::OwnWork;
 use crate::tables::references;
 use crate::txn::statement_snapshot::LatestHere;
 
-/// After a statement changed parents: gives the foreign keys of real leaves the
-/// names and the deferrability of their parents', and checks the rows of those
-/// whose parents' was validated.
+/// After a statement changed parents: gives the foreign keys of local partitions the names and the deferrability of
+/// their parents', and checks the rows of those whose parents' was validated.
 pub fn follow() -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     // The foreign keys of leaves may be newer than the transaction's snapshot.
@@ -56,12 +55,11 @@ fn validate() -> Result<(), Report> {
     Ok(())
 }
 
-/// Statements, and as whom to run them.
+/// The VALIDATE CONSTRAINT statements that are due on leaves, each with the role to run it as.
 fn to_validate() -> Result<Vec<(String, pg_sys::Oid)>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT pg_catalog.format('ALTER TABLE shardman_data.%I VALIDATE CONSTRAINT %I', l.relname, lk.conname), l.relowner
+    rows::select(
+        "SELECT pg_catalog.format('ALTER TABLE shardman_data.%I VALIDATE CONSTRAINT %I', l.relname, lk.conname), l.relowner
              FROM pg_catalog.pg_constraint AS lk
                   JOIN pg_catalog.pg_class AS l ON l.oid OPERATOR(pg_catalog.=) lk.conrelid
                        AND l.relnamespace OPERATOR(pg_catalog.=) 'shardman_data'::pg_catalog.regnamespace
@@ -72,14 +70,6 @@ fn to_validate() -> Result<Vec<(String, pg_sys::Oid)>, Report> {
              WHERE lk.contype OPERATOR(pg_catalog.=) 'f' AND NOT lk.convalidated
                AND k.contype OPERATOR(pg_catalog.=) 'f' AND k.convalidated
              ORDER BY l.relname, lk.conname",
-            None,
-            &[],
-        )?;
-        let mut found = Vec::new();
-        for row in rows {
-            let owner = row.get::<pg_sys::Oid>(2)?.unwrap_or_default();
-            found.push((row.get::<String>(1)?.unwrap_or_default(), owner));
-        }
-        Ok(found)
-    })
+        &[],
+    )
 }

@@ -1,8 +1,10 @@
-//! The foreign keys of leaves, which do the work.
+//! The foreign keys of leaves, which enforce those of their parents.
 #![allow(unsafe_code)]
 
 use cluster::sharding::NOT_VALID;
-use pg::Report;
+use pg::rows::Required;
+use pg::{Report, rows};
+use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
@@ -16,43 +18,40 @@ const PG_CONSTRAINT: u32 = 2606;
 /// A leaf's foreign key that is missing on this node.
 struct Missing {
     statement: String,
-    leaf: pg_sys::Oid,
+    leaf: Oid,
     /// The parent's constraint.
-    constraint: pg_sys::Oid,
-    /// Of the leaf.
-    owner: pg_sys::Oid,
-    /// What lets that owner reference the other leaf for a moment, and no
-    /// longer; none if both belong to the same role.
+    constraint: Oid,
+    /// The leaf's owner.
+    owner: Oid,
+    /// The GRANT and REVOKE that let the owner reference the other leaf temporarily; `None` if no grant is needed.
     grant: Option<(String, String)>,
 }
 
 impl Missing {
-    /// Whether all rows are known to obey the parent's.
+    /// Whether all rows are known to satisfy the parent's constraint.
     fn is_valid(&self) -> bool {
         !self.statement.ends_with(NOT_VALID)
     }
 }
 
-/// Gives the real leaves here the foreign keys that their parents have: those
-/// between `rel` and any sharded or replicated table, in both directions, of the partition
-/// with the number `partition` or of all. What is there already stays.
-/// Rows that are there are checked, if the parent's foreign key is valid.
+/// Gives the local partitions here the foreign keys that their parents have: those between `rel` and any sharded or
+/// replicated table, in both directions, of the partition with the number `partition` or of all. What is there already
+/// stays. Existing rows are checked, if the parent's foreign key is valid.
 ///
-/// To be called for each table of a group when one of its partitions becomes a
-/// real leaf on this node. Locks leaves as ADD FOREIGN KEY does.
-pub fn enforce(rel: pg_sys::Oid, partition: Option<u16>) -> Result<(), Report> {
+/// To be called for each table of a group when one of its partitions becomes a local partition on this node. Locks
+/// leaves as ADD FOREIGN KEY does.
+pub fn enforce(rel: Oid, partition: Option<u16>) -> Result<(), Report> {
     add_missing(rel, partition, true)
 }
 
-/// The same without a look at the rows, which come from a partition that had the
-/// foreign keys.
-pub fn enforce_from_now_on(rel: pg_sys::Oid, partition: u16) -> Result<(), Report> {
+/// Adds the missing foreign keys of a partition without checking its rows, which come from one that had the keys.
+pub fn enforce_from_now_on(rel: Oid, partition: u16) -> Result<(), Report> {
     add_missing(rel, Some(partition), false)
 }
 
-fn add_missing(rel: pg_sys::Oid, partition: Option<u16>, looks: bool) -> Result<(), Report> {
+fn add_missing(rel: Oid, partition: Option<u16>, validates: bool) -> Result<(), Report> {
     references::align(rel)?;
-    let missing = missing(rel, partition)?;
+    let missing = missing_keys(rel, partition)?;
     if missing.is_empty() {
         return Ok(());
     }
@@ -65,24 +64,23 @@ fn add_missing(rel: pg_sys::Oid, partition: Option<u16>, looks: bool) -> Result<
         {
             // As the leaf's owner: checking the rows may run the owner's code.
             let _acting = ActingAs::user(key.owner);
-            let how = if looks || !key.is_valid() { "" } else { NOT_VALID };
+            let how = if validates || !key.is_valid() { "" } else { NOT_VALID };
             Spi::run(&format!("{}{how}", key.statement))?;
         }
         if let Some((_, revoke)) = &key.grant {
             let _acting = ActingAs::owner_of_the_catalogs();
             Spi::run(revoke)?;
         }
-        depend(key.leaf, key.constraint, !looks && key.is_valid())?;
+        link_to_parent(key.leaf, key.constraint, !validates && key.is_valid())?;
     }
     Ok(())
 }
 
-fn missing(rel: pg_sys::Oid, partition: Option<u16>) -> Result<Vec<Missing>, Report> {
+fn missing_keys(rel: Oid, partition: Option<u16>) -> Result<Vec<Missing>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let partition = partition.map_or(-1, i32::from);
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT shardman.describe_leaf_foreign_key(k.oid, l.oid, r.oid), l.oid, k.oid, l.relowner,
+    let found = rows::select::<(String, Oid, Oid, Oid, Option<String>, String)>(
+        "SELECT shardman.describe_leaf_foreign_key(k.oid, l.oid, r.oid), l.oid, k.oid, l.relowner,
                     CASE WHEN l.relowner OPERATOR(pg_catalog.<>) r.relowner
                               AND NOT pg_catalog.has_table_privilege(l.relowner, r.oid, 'REFERENCES') THEN
                         pg_catalog.format('REFERENCES ON %s.%I ', r.relnamespace::pg_catalog.regnamespace, r.relname) END,
@@ -116,51 +114,36 @@ fn missing(rel: pg_sys::Oid, partition: Option<u16>) -> Result<Vec<Missing>, Rep
                      AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_constraint'::pg_catalog.regclass
                      AND d.refobjid OPERATOR(pg_catalog.=) k.oid AND lk.conrelid OPERATOR(pg_catalog.=) l.oid)
              ORDER BY l.relname, k.conname",
-            None,
-            &[rel.into(), partition.into()],
-        )?;
-        let mut missing = Vec::new();
-        for row in rows {
-            let oid = |at| Ok::<_, Report>(row.get::<pg_sys::Oid>(at)?.unwrap_or_default());
-            let owner_name = row.get::<String>(6)?.unwrap_or_default();
-            let right = row.get::<String>(5)?;
-            missing.push(Missing {
-                statement: row.get::<String>(1)?.unwrap_or_default(),
-                leaf: oid(2)?,
-                constraint: oid(3)?,
-                owner: oid(4)?,
-                grant: right.map(|right| {
-                    (
-                        format!("GRANT {right}TO {owner_name}"),
-                        format!("REVOKE {right}FROM {owner_name}"),
-                    )
-                }),
-            });
-        }
-        Ok(missing)
-    })
+        &[rel.into(), partition.into()],
+    )?;
+    let missing = found.into_iter().map(|(statement, leaf, constraint, owner, privilege, role)| {
+        let grant =
+            privilege.map(|it| (format!("GRANT {it}TO {role}"), format!("REVOKE {it}FROM {role}")));
+        Missing { statement, leaf, constraint, owner, grant }
+    });
+    Ok(missing.collect())
 }
 
-/// Lets the newest foreign key of a leaf go when the parent's goes.
-/// One that is known to hold is marked so.
-fn depend(leaf: pg_sys::Oid, constraint: pg_sys::Oid, is_known: bool) -> Result<(), Report> {
+/// Makes a leaf's new foreign key depend on the parent's, and marks it valid if it `is_known` to hold.
+fn link_to_parent(leaf: Oid, constraint: Oid, is_known: bool) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    // It has the parent's name.
-    let own = Spi::get_one_with_args::<pg_sys::Oid>(
+    // The leaf's constraint has the name of the parent's.
+    let own = Spi::get_one_with_args::<Oid>(
         "SELECT l.oid FROM pg_catalog.pg_constraint AS l
               JOIN pg_catalog.pg_constraint AS p ON p.conname OPERATOR(pg_catalog.=) l.conname
          WHERE l.conrelid OPERATOR(pg_catalog.=) $1 AND p.oid OPERATOR(pg_catalog.=) $2",
         &[leaf.into(), constraint.into()],
     )?;
-    if is_known && let Some(own) = own {
+    let own = own.required("the foreign key of a partition")?;
+    if is_known {
         set_validated(own, leaf, true)?;
     }
     let address = |object| pg_sys::ObjectAddress {
-        classId: pg_sys::Oid::from(PG_CONSTRAINT),
+        classId: Oid::from(PG_CONSTRAINT),
         objectId: object,
         objectSubId: 0,
     };
-    let (own, parent) = (address(own.unwrap_or_default()), address(constraint));
+    let (own, parent) = (address(own), address(constraint));
     // SAFETY: both constraints exist.
     unsafe {
         pg_sys::recordDependencyOn(&own, &parent, pg_sys::DependencyType::DEPENDENCY_AUTO);
@@ -169,9 +152,9 @@ fn depend(leaf: pg_sys::Oid, constraint: pg_sys::Oid, is_known: bool) -> Result<
     Ok(())
 }
 
-/// Lets foreign keys of leaves go with those of the same name that their parents have: of all leaves
-/// of `rel`, or of `rel` itself. For what `pg_upgrade` has made anew.
-pub fn join_leaves_with_parents(rel: pg_sys::Oid) -> Result<(), Report> {
+/// Makes the foreign keys of `rel`, or of all its leaves, depend on the parent's keys of the same name, after
+/// `pg_upgrade` has recreated them.
+pub fn link_leaf_keys(rel: Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
         "INSERT INTO pg_catalog.pg_depend (classid, objid, objsubid, refclassid, refobjid, refobjsubid, deptype)

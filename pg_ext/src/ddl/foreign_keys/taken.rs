@@ -9,8 +9,7 @@ use pg::strings::text_of;
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
-/// The clauses, in order, as table constraints. The nodes live as long as the
-/// statement's copy.
+/// A statement's FOREIGN KEY clauses, in order, as table constraints. The nodes live as long as the statement's copy.
 #[derive(Default)]
 pub struct Taken {
     pub(super) constraints: Vec<*mut pg_sys::Constraint>,
@@ -19,26 +18,26 @@ pub struct Taken {
 }
 
 impl Taken {
-    /// Whether there were none.
+    /// Whether the statement adds no foreign key.
     pub fn is_empty(&self) -> bool {
         self.constraints.is_empty()
     }
 }
 
-/// Takes them out of a CREATE TABLE.
+/// Takes the foreign keys out of a CREATE TABLE.
 ///
 /// # Safety
-/// `statement` is a valid CreateStmt that belongs to us.
+/// `statement` is a valid CreateStmt that may be modified.
 pub unsafe fn take_from_create(statement: *mut pg_sys::CreateStmt) -> Result<Taken, Report> {
     let mut taken = Taken::default();
-    // SAFETY: the caller's; the grammar's node types.
+    // SAFETY: `statement` is a valid CreateStmt; its lists hold the node types that the grammar gives them.
     unsafe {
         let mut kept = Vec::new();
         for element in cells::<pg_sys::Node>((*statement).tableElts) {
             match (*element).type_ {
                 pg_sys::NodeTag::T_ColumnDef => take_from_column(element.cast(), &mut taken)?,
                 pg_sys::NodeTag::T_Constraint if is_foreign_key(element.cast()) => {
-                    // A table without rows obeys it, whatever NOT VALID says.
+                    // A table without rows satisfies the key, whatever NOT VALID says.
                     (*element.cast::<pg_sys::Constraint>()).initially_valid = true;
                     taken.constraints.push(element.cast());
                     continue;
@@ -54,14 +53,14 @@ pub unsafe fn take_from_create(statement: *mut pg_sys::CreateStmt) -> Result<Tak
     Ok(taken)
 }
 
-/// Takes them out of an ALTER TABLE; the rest may be nothing.
+/// Takes the foreign keys out of an ALTER TABLE, which may be left without commands.
 ///
 /// # Safety
-/// `statement` is a valid AlterTableStmt that belongs to us.
+/// `statement` is a valid AlterTableStmt that may be modified.
 pub unsafe fn take_from_alter(statement: *mut pg_sys::AlterTableStmt) -> Result<Taken, Report> {
     use pg_sys::AlterTableType as Alter;
     let mut taken = Taken::default();
-    // SAFETY: the caller's; the grammar's node types.
+    // SAFETY: `statement` is a valid AlterTableStmt; its lists hold the node types that the grammar gives them.
     unsafe {
         let mut kept = Vec::new();
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
@@ -109,7 +108,8 @@ pub unsafe fn is_skipped(
     add: *mut pg_sys::AlterTableCmd,
 ) -> bool {
     use pg_sys::AlterTableType::{AT_AddColumn, AT_DropColumn};
-    // SAFETY: the caller's; the grammar's node types; a syscache look-up.
+    // SAFETY: `statement` is a valid AlterTableStmt and `add` is a valid AlterTableCmd; its lists hold the node types
+    // that the grammar gives them.
     unsafe {
         let added = |command: *mut pg_sys::AlterTableCmd| {
             (*(*command).def.cast::<pg_sys::ColumnDef>()).colname
@@ -130,21 +130,21 @@ pub unsafe fn is_skipped(
 
 /// SAFETY: a valid Constraint.
 unsafe fn is_foreign_key(constraint: *mut pg_sys::Constraint) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `constraint` is a valid Constraint.
     unsafe { (*constraint).contype == pg_sys::ConstrType::CONSTR_FOREIGN }
 }
 
 /// `REFERENCES` of a column, with the DEFERRABLE and INITIALLY that follow it,
 /// which the grammar has as constraints of their own.
 ///
-/// SAFETY: a valid ColumnDef that belongs to us.
+/// SAFETY: a valid ColumnDef that may be modified.
 unsafe fn take_from_column(
     column: *mut pg_sys::ColumnDef,
     taken: &mut Taken,
 ) -> Result<(), Report> {
     use pg_sys::ConstrType::*;
-    // SAFETY: the caller's; a column's constraints are Constraint nodes. The
-    // name is copied into the current memory context.
+    // SAFETY: `column` is a valid ColumnDef; a column's constraints are Constraint nodes. The name is copied into the
+    // current memory context.
     unsafe {
         let mut kept = Vec::new();
         let mut open: Option<*mut pg_sys::Constraint> = None;
@@ -208,7 +208,7 @@ thread_local! {
 pub struct LeftOut(());
 
 impl LeftOut {
-    /// Begins it.
+    /// Begins leaving out foreign keys.
     pub fn begin() -> Self {
         LEFT_OUT.set(true);
         LeftOut(())
@@ -226,7 +226,7 @@ impl Drop for LeftOut {
 /// # Safety
 /// `statement` is a valid utility statement.
 pub unsafe fn are_left_out(statement: *mut pg_sys::Node) -> bool {
-    // SAFETY: the caller's; the tag names the struct.
+    // SAFETY: `statement` is a valid utility statement; the cast follows the tag.
     unsafe {
         LEFT_OUT.get()
             && (*statement).type_ == pg_sys::NodeTag::T_AlterTableStmt
@@ -237,7 +237,7 @@ pub unsafe fn are_left_out(statement: *mut pg_sys::Node) -> bool {
 /// SAFETY: a valid AlterTableStmt.
 unsafe fn has_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
     use pg_sys::AlterTableType as Alter;
-    // SAFETY: the caller's; the grammar's node types.
+    // SAFETY: `statement` is a valid AlterTableStmt; its lists hold the node types that the grammar gives them.
     unsafe {
         cells::<pg_sys::AlterTableCmd>((*statement).cmds).any(|command| match (*command).subtype {
             Alter::AT_AddConstraint => is_foreign_key((*command).def.cast()),
@@ -258,6 +258,6 @@ unsafe fn has_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
 /// # Safety
 /// A valid foreign-key Constraint.
 pub(super) unsafe fn referenced_name(constraint: *mut pg_sys::Constraint) -> String {
-    // SAFETY: the caller's; the grammar sets pktable.
+    // SAFETY: `constraint` is a valid Constraint; the grammar sets pktable.
     unsafe { text_of((*(*constraint).pktable).relname) }
 }

@@ -9,8 +9,9 @@ use cluster::jobs::{IndexBuild, JobKind};
 use cluster::sharding::LEAF_SCHEMA;
 use pg::lists::cells;
 use pg::relation::{owner_name, qualified_name, relation_of, table_of_index};
+use pg::rows::Required;
 use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 
@@ -19,7 +20,7 @@ use crate::catalog::relation::{self, is_leaf_schema};
 use crate::catalog::{self, ActingAs, registry};
 use crate::ddl::common::keyless::{is_whole_table, lacks_key};
 use crate::ddl::common::step::Step;
-use crate::ddl::common::target::check_alone;
+use crate::ddl::common::target::check_top_level;
 use crate::ddl::redistribute;
 use crate::jobs::submit_and_wait;
 use crate::partitions::lookup;
@@ -36,11 +37,11 @@ pub unsafe fn create_index(
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
     let done = Step::DoneAs(pg_sys::CommandTag::CMDTAG_CREATE_INDEX);
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid IndexStmt.
     unsafe {
-        check_alone(context, c"CREATE INDEX CONCURRENTLY")?;
+        check_top_level(context, c"CREATE INDEX CONCURRENTLY")?;
         if !(*(*statement).relation).inh {
-            // ON ONLY makes no index of a leaf: PostgreSQL has an answer to that.
+            // ON ONLY makes no index of a leaf: PostgreSQL reports the error itself.
             return Ok(Step::Pass);
         }
         check_owner(parent)?;
@@ -77,7 +78,7 @@ pub unsafe fn before_drop(
     statement: *mut pg_sys::DropStmt,
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's; for indexes the objects are lists of name strings.
+    // SAFETY: `statement` is a valid DropStmt; for indexes the objects are lists of name strings.
     let named = unsafe {
         let is_ours =
             (*statement).concurrent && (*statement).removeType == pg_sys::ObjectType::OBJECT_INDEX;
@@ -94,18 +95,18 @@ pub unsafe fn before_drop(
     if is_leaf_schema(index) || registry.managed_id(table_of_index(index)).is_none() {
         return Ok(Step::Pass);
     }
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid DropStmt.
     unsafe {
         if (*statement).behavior == pg_sys::DropBehavior::DROP_CASCADE {
             return Err(Report::not_supported("DROP INDEX CONCURRENTLY does not support CASCADE"));
         }
-        check_alone(context, c"DROP INDEX CONCURRENTLY")?;
+        check_top_level(context, c"DROP INDEX CONCURRENTLY")?;
     }
     check_owner(index)?;
     check_unconstrained(index)?;
     submit_and_wait(JobKind::DropIndex { index: qualified_name(index) })?;
-    // SAFETY: a guarded call in a transaction; the job's changes are seen afterwards.
-    unsafe { pg_sys::AcceptInvalidationMessages() };
+    // Make the job's changes visible.
+    syscache::accept_invalidations();
     // The job finds nothing under the name if the schema was renamed, or the table was moved to another.
     if table_of_index(index) != index {
         return Err(relation::changed_concurrently(table_of_index(index)));
@@ -115,14 +116,14 @@ pub unsafe fn before_drop(
 
 /// Refuses an index that belongs to a constraint, before there is a job.
 fn check_unconstrained(index: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: a look-up in the catalogues.
+    // SAFETY: the lookup takes any OID.
     let constraint = unsafe { pg_sys::get_index_constraint(index) };
     if constraint == pg_sys::InvalidOid {
         return Ok(());
     }
-    // SAFETY: syscache look-ups; palloc'd names or null.
+    // SAFETY: the lookups take any OID, and return a C string or null.
     let (index, constraint) = unsafe {
-        (text_of(pg_sys::get_rel_name(index)), text_of(pg_sys::get_constraint_name(constraint)))
+        (syscache::relation_name(index), text_of(pg_sys::get_constraint_name(constraint)))
     };
     let code = PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST;
     Err(Report::new(code, format!("cannot drop index {index} because a constraint requires it"))
@@ -138,7 +139,7 @@ pub unsafe fn before_reindex(
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
     use pg_sys::ReindexObjectType::{REINDEX_OBJECT_INDEX, REINDEX_OBJECT_TABLE};
-    // SAFETY: the caller's; params is a list of DefElem.
+    // SAFETY: `statement` is a valid ReindexStmt; params is a list of DefElem.
     let named = unsafe {
         let is_one = matches!((*statement).kind, REINDEX_OBJECT_INDEX | REINDEX_OBJECT_TABLE);
         let is_concurrent = cells::<pg_sys::DefElem>((*statement).params).any(|option| {
@@ -153,8 +154,8 @@ pub unsafe fn before_reindex(
     let rel = table_of_index(named);
     let registry = registry()?;
     let Some(table) = registry.managed_id(rel) else { return Ok(Step::Pass) };
-    // SAFETY: the caller's.
-    unsafe { check_alone(context, c"REINDEX CONCURRENTLY")? };
+    // SAFETY: `statement` is a valid ReindexStmt.
+    unsafe { check_top_level(context, c"REINDEX CONCURRENTLY")? };
     check_owner(named)?;
     let index = (named != rel).then(|| qualified_name(named));
     submit_and_wait(JobKind::Reindex { table, relation: qualified_name(rel), index })?;
@@ -162,19 +163,17 @@ pub unsafe fn before_reindex(
 }
 
 fn check_owner(rel: pg_sys::Oid) -> Result<(), Report> {
-    let is_owner = compat::owns_relation(rel);
-    if is_owner {
+    if compat::owns_relation(rel) {
         return Ok(());
     }
-    // SAFETY: as above; a palloc'd name or null.
-    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    let name = syscache::relation_name(rel);
     let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
     Err(Report::new(code, format!("must be owner of relation {name}")))
 }
 
 /// Whether the name is taken and IF NOT EXISTS was said; an error without it.
 unsafe fn is_taken(statement: *mut pg_sys::IndexStmt, parent: pg_sys::Oid) -> Result<bool, Report> {
-    // SAFETY: the caller's; syscache look-ups.
+    // SAFETY: `statement` is a valid IndexStmt.
     unsafe {
         let name = text_of((*statement).idxname);
         let namespace = pg_sys::get_rel_namespace(parent);
@@ -190,10 +189,9 @@ unsafe fn is_taken(statement: *mut pg_sys::IndexStmt, parent: pg_sys::Oid) -> Re
     }
 }
 
-/// Runs something and takes it back.
-fn in_vain<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // SAFETY: guarded calls; the subtransaction ends in any case, since an
-    // abort of the statement would end only it.
+/// Runs `work` in a subtransaction that is always rolled back.
+fn run_and_roll_back<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    // SAFETY: the subtransaction ends in any case, since an abort of the statement would end only it.
     unsafe {
         pg_sys::BeginInternalSubTransaction(std::ptr::null());
         let _own_work = OwnWork::begin();
@@ -212,9 +210,9 @@ fn in_vain<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
 
 /// Makes the index on the table `name` in the schema of leaves.
 ///
-/// SAFETY: as for `create_index`.
+/// SAFETY: `statement` is a valid IndexStmt.
 unsafe fn create_on(statement: *mut pg_sys::IndexStmt, name: &str) {
-    // SAFETY: the caller's; guarded calls on copies in the current context.
+    // SAFETY: `statement` is a valid IndexStmt; the copies live in the current context.
     unsafe {
         let tried: *mut pg_sys::IndexStmt = pg_sys::copyObjectImpl(statement.cast()).cast();
         let copied = |text: &str| {
@@ -240,8 +238,7 @@ unsafe fn create_on(statement: *mut pg_sys::IndexStmt, name: &str) {
     }
 }
 
-/// Has PostgreSQL make the index on an empty copy of the table, which finds
-/// every mistake and every name's meaning at once, and takes that back.
+/// Creates the index on an empty copy of the table and rolls back, which finds errors and resolves names at once.
 unsafe fn describe(
     statement: *mut pg_sys::IndexStmt,
     parent: pg_sys::Oid,
@@ -255,7 +252,7 @@ unsafe fn describe(
     let copy = format!("{LEAF_SCHEMA}.{}", quote_identifier(&name));
     // What the index computes runs as the table's owner, whichever user makes it.
     let owner = quote_identifier(&owner_name(parent));
-    let described = in_vain(|| {
+    let described = run_and_roll_back(|| {
         let rights = SchemaRights::borrow()?;
         {
             let _acting = ActingAs::owner_of_the_catalogs();
@@ -263,7 +260,7 @@ unsafe fn describe(
                 "SELECT pg_catalog.pg_get_partkeydef($1)",
                 &[parent.into()],
             )?;
-            // None of a replicated table.
+            // A replicated table may have no partition key.
             let partitions = key.map(|key| format!(" PARTITION BY {key}")).unwrap_or_default();
             let like = qualified_name(parent);
             Spi::run(&format!(
@@ -271,7 +268,7 @@ unsafe fn describe(
             ))?;
             Spi::run(&format!("ALTER TABLE {copy} OWNER TO {owner}"))?;
         }
-        // SAFETY: the caller's.
+        // SAFETY: `statement` is a valid IndexStmt.
         unsafe { create_on(statement, &name) };
         lookup::find(LEAF_SCHEMA, &name).map_or(Ok(()), catalog::check_printable_table)?;
         let described = {
@@ -283,13 +280,13 @@ unsafe fn describe(
             )?
         };
         rights.give_back()?;
-        Ok(described.unwrap_or_default())
+        described.required("the definition of the index")
     })?;
     catalog::check_literals(&described)?;
     let definition = described
         .split_once(&format!(" ON {LEAF_SCHEMA}.{name} "))
         .map(|(_, rest)| rest.to_owned());
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid IndexStmt.
     let (name, is_unique, tablespace) = unsafe {
         let name = (*statement).idxname;
         let name = (!name.is_null()).then(|| text_of(name));

@@ -2,10 +2,9 @@
 #![allow(unsafe_code)]
 
 use cluster::ddl::{NodeCommand, TableLock};
-use pg::Report;
 use pg::relation::relation_of;
-use pg::strings::text_of;
-use pg::transaction;
+use pg::rows::Required;
+use pg::{Report, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::concurrently;
@@ -13,7 +12,7 @@ use crate::catalog::distribution_key::key_columns;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{self, ActingAs, registry};
-use crate::ddl::common::in_use::table_not_on_the_move;
+use crate::ddl::common::in_use::check_table_not_moving;
 use crate::ddl::common::partition_guard::{is_off_limits, leaf_by_hand};
 use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::common::unique_keys::check_unique_index;
@@ -37,7 +36,7 @@ pub struct CreatedIndex {
     replicas_follow: bool,
 }
 
-/// Looks at a CREATE INDEX.
+/// Decides how to run a CREATE INDEX.
 ///
 /// # Safety
 /// `statement` is a valid IndexStmt.
@@ -45,7 +44,7 @@ pub unsafe fn before(
     statement: *mut pg_sys::IndexStmt,
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid IndexStmt.
     let (parent, is_unique, is_concurrent) = unsafe {
         let Some(parent) = relation_of((*statement).relation) else { return Ok(Step::Pass) };
         (parent, (*statement).unique, (*statement).concurrent)
@@ -58,15 +57,15 @@ pub unsafe fn before(
         return Ok(Step::Pass);
     }
     if let Some(table) = registry.table_of(parent) {
-        // SAFETY: the caller's.
+        // SAFETY: `statement` is a valid IndexStmt.
         unsafe { check_unique_index(statement, &key_columns(table)?) }?;
     }
     if is_concurrent {
-        // SAFETY: the caller's.
+        // SAFETY: `statement` is a valid IndexStmt.
         return unsafe { concurrently::create_index(statement, parent, context) };
     }
     lock_ddl()?;
-    table_not_on_the_move(parent)?;
+    check_table_not_moving(parent)?;
     row_log::before_addition(parent)?;
     keep_off(parent, TableLock::Share)?;
     replicated::before_change(parent)?;
@@ -75,7 +74,7 @@ pub unsafe fn before(
     let hidden = hides.then(|| Hidden::hide(parent)).transpose()?;
     let indexes_before = indexes_of(parent)?;
     let rights = SchemaRights::borrow()?;
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid IndexStmt.
     let is_only =
         unsafe { !(*(*statement).relation).inh } && registry.replicated_of(parent).is_some();
     let created = CreatedIndex {
@@ -91,8 +90,7 @@ pub unsafe fn before(
 }
 
 impl CreatedIndex {
-    /// Shows what was hidden and makes the index on the other nodes, under the
-    /// name it got here.
+    /// Restores the hidden leaves and creates the index on the other nodes, under the name it got here.
     pub fn finish(&self) -> Result<(), Report> {
         transaction::next_command();
         self.rights.give_back()?;
@@ -105,35 +103,28 @@ impl CreatedIndex {
         }
         let indexes = indexes_of(self.parent)?;
         let new = indexes.into_iter().find(|index| !self.indexes_before.contains(index));
-        // None under IF NOT EXISTS.
+        // IF NOT EXISTS may have created no index.
         let Some(index) = new else { return Ok(()) };
         let mut statement = describe_index(index)?;
         if self.is_only {
             // The name is then quoted as in the statement, whatever `quote_all_identifiers` says.
             let _acting = ActingAs::owner_of_the_catalogs();
-            // SAFETY: a syscache look-up; a palloc'd name.
-            let name = pgrx::spi::quote_identifier(unsafe { text_of(pg_sys::get_rel_name(index)) });
+            let name = pgrx::spi::quote_identifier(syscache::relation_name(index));
             statement = statement.replacen(
                 &format!("INDEX {name} ON "),
                 &format!("INDEX {name} ON ONLY "),
                 1,
             );
         }
-        // SAFETY: syscache look-ups; palloc'd names or null.
-        let (schema, table) = unsafe {
-            let namespace = pg_sys::get_rel_namespace(self.parent);
-            (
-                text_of(pg_sys::get_namespace_name(namespace)),
-                text_of(pg_sys::get_rel_name(self.parent)),
-            )
-        };
+        let schema = syscache::schema_name_of(self.parent);
+        let table = syscache::relation_name(self.parent);
         let is_unique = self.is_unique;
         send::send_to_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
         if self.replicas_follow { replicas::align_everywhere(self.parent) } else { Ok(()) }
     }
 }
 
-/// The same on a node that is told so.
+/// Applies a CREATE INDEX that another node has forwarded.
 pub fn apply(schema: &str, table: &str, is_unique: bool, statement: &str) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let rel = find_relation(schema, table)?;
@@ -156,11 +147,11 @@ fn indexes_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
 }
 
 fn describe_index(index: pg_sys::Oid) -> Result<String, Report> {
-    // SAFETY: a guarded syscache look-up.
+    // SAFETY: the lookup takes any OID, and raises an error if it is not an index.
     catalog::check_printable_table(unsafe { pg_sys::IndexGetRelation(index, false) })?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let described =
         Spi::get_one_with_args::<String>("SELECT shardman.describe_index($1)", &[index.into()])?;
     described.as_deref().map_or(Ok(()), catalog::check_literals)?;
-    Ok(described.unwrap_or_default())
+    described.required("the definition of the index")
 }

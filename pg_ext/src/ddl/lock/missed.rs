@@ -1,13 +1,11 @@
 //! LOCK TABLE does not reach a node that is down. If that node returns, its clients can write its partitions, so the
 //! transaction that holds the lock must not use them.
 
-use std::cell::RefCell;
-
 use cluster::NodeId;
 use pg::Report;
-use pg::compat::local_transaction_id;
 use pg::relation::printed_name;
 use pg::session::is_background_worker;
+use pg::txn_local::{InTransaction, TxnLocal};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -16,15 +14,16 @@ use crate::ddl::common::target::relations_of;
 /// A table that a transaction has locked without the partitions of one node.
 #[derive(Clone, Copy, PartialEq)]
 struct Missed {
-    transaction: pg_sys::LocalTransactionId,
     table: pg_sys::Oid,
     node: NodeId,
 }
 
 thread_local! {
-    static MISSED: RefCell<Vec<Missed>> = const { RefCell::new(Vec::new()) };
+    static MISSED: TxnLocal<Vec<Missed>> = const { TxnLocal::unset() };
 }
 
+/// Records the nodes that a LOCK TABLE will miss because they are down.
+///
 /// # Safety
 /// `lock` is a valid statement that is about to run.
 #[allow(unsafe_code)]
@@ -35,14 +34,14 @@ pub unsafe fn note(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
     if mode < pg_sys::ShareLock as i32 || is_background_worker() {
         return Ok(());
     }
-    let (registry, transaction) = (registry()?, local_transaction_id());
+    let registry = registry()?;
     for table in tables {
         let nodes = registry.table_of(table).and_then(|it| registry.placement(it.group_id));
         for &node in nodes.into_iter().flatten() {
             if registry.member(node).is_some_and(|it| it.is_down) {
-                let missed = Missed { transaction, table, node };
-                MISSED.with_borrow_mut(|all| {
-                    all.retain(|it| it.transaction == transaction && *it != missed);
+                let missed = Missed { table, node };
+                MISSED.with_current(|all| {
+                    all.retain(|it| *it != missed);
                     all.push(missed);
                 });
             }
@@ -53,8 +52,7 @@ pub unsafe fn note(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
 
 /// Refuses the use of a node that lacks a lock of this transaction.
 pub fn check_missed_locks(node: NodeId) -> Result<(), Report> {
-    let is_its = |it: &Missed| it.node == node && it.transaction == local_transaction_id();
-    match MISSED.with_borrow(|all| all.iter().copied().find(is_its)) {
+    match MISSED.with_current(|all| all.iter().copied().find(|it| it.node == node)) {
         Some(missed) => Err(Report::new(
             PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
             format!(

@@ -1,8 +1,9 @@
 //! LOCK TABLE of a view locks the view's tables. Those that are sharded or replicated are locked on all nodes first.
 #![allow(unsafe_code)]
 
-use pg::Report;
 use pg::relation::qualified_name;
+use pg::rows::Required;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, queries, registry};
@@ -21,7 +22,7 @@ const MODES: [&str; 7] = [
     "ACCESS EXCLUSIVE",
 ];
 
-/// The role with whose rights the tables of view `$1` are locked, if role `$2` may lock the view. `$3` is the
+/// The role with whose privileges the tables of view `$1` are locked, if role `$2` may lock the view. `$3` is the
 /// current user. No row for anything but a view.
 const LOCKING_ROLE: &str = "
     SELECT coalesce((SELECT $3 FROM pg_catalog.pg_options_to_table(reloptions)
@@ -42,11 +43,13 @@ const READ: &str = "
           AND (c.relkind OPERATOR(pg_catalog.=) 'v' OR c.oid OPERATOR(pg_catalog.=) ANY ($2))
         ORDER BY 1)";
 
+/// Locks the managed tables under the views that a LOCK TABLE names.
+///
 /// # Safety
 /// `lock` is a valid statement that is about to run.
 pub unsafe fn before(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
     // SAFETY: the statement is valid; the user is a variable of the backend.
-    let (named, mode, is_at_once, user) =
+    let (named, mode, is_nowait, user) =
         unsafe { (relations_of(lock.cast())?, (*lock).mode, (*lock).nowait, pg_sys::GetUserId()) };
     let mode =
         usize::try_from(mode - pg_sys::RowShareLock as i32).ok().and_then(|at| MODES.get(at));
@@ -56,9 +59,7 @@ pub unsafe fn before(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
     let managed = registry()?.relations();
     let mut seen = named.clone();
     // A query would take the transaction's snapshot, which PostgreSQL leaves until after the lock.
-    // SAFETY: a guarded syscache look-up.
-    let is_view =
-        |rel: &pg_sys::Oid| unsafe { pg_sys::get_rel_relkind(*rel) } as u8 == pg_sys::RELKIND_VIEW;
+    let is_view = |rel: &pg_sys::Oid| syscache::relation_kind(*rel) == pg_sys::RELKIND_VIEW;
     let mut views: Vec<_> =
         named.into_iter().filter(is_view).rev().map(|rel| (rel, user)).collect();
     while let Some((view, locker)) = views.pop() {
@@ -69,10 +70,10 @@ pub unsafe fn before(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
         };
         let read =
             queries::look_up::<Vec<pg_sys::Oid>>(READ, &[view.into(), managed.clone().into()])?;
-        for rel in read.unwrap_or_default() {
+        for rel in read.required("the list of relations of a view")? {
             if managed.contains(&rel) {
                 let _acting = ActingAs::client(role);
-                let nowait = if is_at_once { "NOWAIT" } else { "" };
+                let nowait = if is_nowait { "NOWAIT" } else { "" };
                 Spi::run(&format!("LOCK TABLE {} IN {mode} MODE {nowait}", qualified_name(rel)))?;
             } else if !seen.contains(&rel) {
                 seen.push(rel);

@@ -4,7 +4,7 @@
 use pg::guc::search_path;
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
-use pg::syscache;
+use pg::syscache::schema_of;
 use pg::{Report, warn};
 use pgrx::pg_sys::PublicationObjSpecType::{PUBLICATIONOBJ_TABLE, PUBLICATIONOBJ_TABLES_IN_SCHEMA};
 use pgrx::prelude::*;
@@ -35,7 +35,7 @@ pub unsafe fn warn_of_sharded_table(statement: *mut pg_sys::Node) -> Result<(), 
         }
     };
     let (mut tables, mut schemas) = (Vec::new(), Vec::new());
-    // SAFETY: the grammar gives each object the table or the name that its kind needs; guarded look-ups.
+    // SAFETY: the grammar gives each object the table or the name that its kind needs.
     unsafe {
         for object in cells::<pg_sys::PublicationObjSpec>(objects) {
             match (*object).pubobjtype {
@@ -48,7 +48,6 @@ pub unsafe fn warn_of_sharded_table(statement: *mut pg_sys::Node) -> Result<(), 
             }
         }
     }
-    let schema_of = |rel| syscache::schema_of(rel);
     let is_published =
         |rel: &pg_sys::Oid| has_all || tables.contains(rel) || schemas.contains(&schema_of(*rel));
     if let Some(rel) = registry()?.tables().iter().map(|table| table.rel).find(is_published) {

@@ -11,6 +11,7 @@ use std::ptr::null_mut;
 use pg::Report;
 use pg::lists::cells;
 use pg::relation::printed_name;
+use pg::rows::Required;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
@@ -22,14 +23,14 @@ use crate::schema_change;
 /// A subscription that PostgreSQL is about to create or alter. Its tables are known only afterwards,
 /// because the publisher names them.
 pub struct Subscription {
-    /// The statement's own string.
+    /// The subscription's name, which belongs to the statement.
     name: *mut c_char,
     tables_before: Vec<pg_sys::Oid>,
     /// Whether the statement creates a replication slot on the publisher, which no rollback removes.
     creates_slot: bool,
 }
 
-/// Looks at a CREATE SUBSCRIPTION or an ALTER SUBSCRIPTION.
+/// Decides how to run a CREATE SUBSCRIPTION or an ALTER SUBSCRIPTION.
 ///
 /// # Safety
 /// `statement` is a valid statement of one of these two kinds.
@@ -78,12 +79,12 @@ impl Subscription {
         .hint("Subscribe to an ordinary table. When it has caught up, drop the subscription and distribute or replicate the table."))
     }
 
-    /// A slot that is left behind would make the publisher keep its WAL without end.
+    /// Drops the subscription with its slot, which would otherwise make the publisher keep its WAL forever.
     #[allow(unsafe_code)]
     fn drop_with_slot(&self) {
         use pg_sys::NodeTag::{T_DropSubscriptionStmt, T_PlannedStmt};
-        // SAFETY: a guarded call with zeroed nodes whose needed fields are set. A CREATE SUBSCRIPTION
-        // that creates a slot runs at top level outside of a transaction block, as this must.
+        // SAFETY: the nodes are zeroed, and their needed fields are set. A CREATE SUBSCRIPTION that creates a slot runs
+        // at top level outside of a transaction block, as this must.
         unsafe {
             let mut drop =
                 PgBox::<pg_sys::DropSubscriptionStmt>::alloc_node(T_DropSubscriptionStmt);
@@ -113,5 +114,5 @@ fn tables_of(subscription: &str) -> Result<Vec<pg_sys::Oid>, Report> {
                       WHERE s.subname OPERATOR(pg_catalog.=) $1::pg_catalog.name ORDER BY 1)",
         &[subscription.into()],
     )?;
-    Ok(tables.into_iter().flatten().collect())
+    tables.required("the list of subscribed tables")
 }

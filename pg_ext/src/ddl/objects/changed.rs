@@ -1,12 +1,12 @@
-//! Changes of what managed tables need: they reach every node, as the tables' own do. An enum with
-//! another value on one node only would give rows that the others cannot read.
+//! Changes of the objects that managed tables need reach every node, as the tables' own do. An enum with another value
+//! on one node only would give rows that the others cannot read.
 
 use std::ptr::null_mut;
 
 use cluster::ddl::ObjectAddress;
-use pg::Report;
 use pg::lists::{cells, list_of};
 use pg::relation::relation_of;
+use pg::{Report, locks, rows, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::objects::{
@@ -23,14 +23,14 @@ const TEXT_SEARCH_DICTIONARIES: pg_sys::Oid = pg_sys::Oid::from_u32(3600);
 
 /// Whether a statement changes a type, a function or the like that a managed table needs.
 ///
-/// What none needs is left to this node, and then nothing that would need it is made on any node
-/// before this transaction has ended: each would compare what is there now.
+/// An object that no table needs is changed on this node alone. It is locked, so that no node creates anything that
+/// needs it before this transaction ends: that would compare the old definition.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
 #[allow(unsafe_code)]
 pub unsafe fn changes_needed(statement: *mut pg_sys::Node) -> Result<bool, Report> {
-    // SAFETY: the caller's; the tag names the struct.
+    // SAFETY: `statement` is a valid utility statement; the cast follows the tag.
     let (object, several) =
         unsafe { (changed_object(statement), objects_named_together(statement)?) };
     let Some(object) = object else {
@@ -39,39 +39,39 @@ pub unsafe fn changes_needed(statement: *mut pg_sys::Node) -> Result<bool, Repor
     if is_needed(&[object])? {
         return Ok(true);
     }
-    let (catalog, id, lock) =
-        (object.0.into(), object.1.into(), pg_sys::AccessExclusiveLock as i32);
-    // SAFETY: guarded; the lock is that of DROP, and goes with the transaction.
-    unsafe { pg_sys::LockDatabaseObject(catalog, id, 0, lock) };
-    // A table may have been made that we have waited for.
+    let (catalog, id, lock) = (object.0.into(), object.1.into(), pg_sys::AccessExclusiveLock);
+    // This is the lock of DROP.
+    locks::lock_object(catalog, id, lock);
+    // The transaction that we waited for may have created a table.
     let is_needed = is_needed(&[object])?;
-    // SAFETY: the statement is as valid as above.
+    // SAFETY: `statement` outlives this call, and waiting for the lock does not change it.
     let is_replaced = unsafe { changed_object(statement) } != Some(object);
     if is_needed || is_replaced {
-        // SAFETY: taken above. The session with the right to change the schema may want it.
-        unsafe { pg_sys::UnlockDatabaseObject(catalog, id, 0, lock) };
+        // The holder of the DDL lock may need this lock.
+        locks::unlock_object(catalog, id, lock);
     }
-    // SAFETY: likewise. Each repetition follows a commit that has given the name to another object.
+    // SAFETY: `statement` outlives this call. Each repetition follows a commit that has given the name to another
+    // object.
     if is_replaced { unsafe { changes_needed(statement) } } else { Ok(is_needed) }
 }
 
-/// Whether one of these is needed. If none is, none comes along before this transaction has ended: the
-/// copy would get the rights of before.
+/// Whether one of the objects is needed. If not, none is copied to other nodes before this transaction ends, since the
+/// copy would get the old privileges.
 #[allow(unsafe_code)]
 fn is_any_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
     if is_needed(objects)? {
         return Ok(true);
     }
-    // Changes of rights do not wait for each other.
+    // Changes of privileges do not wait for each other.
     let lock = pg_sys::RowExclusiveLock as i32;
     let tags = || objects.iter().copied().map(rights_tag);
-    // SAFETY: guarded; the numbers only form a tag, and the lock goes with the transaction.
+    // SAFETY: the numbers only form a tag, and the lock goes with the transaction.
     tags()
         .for_each(|(class, id, part)| unsafe { pg_sys::LockDatabaseObject(class, id, part, lock) });
-    // A table may have been made that we have waited for.
+    // The transaction that we waited for may have created a table.
     let is_needed = is_needed(objects)?;
     if is_needed {
-        // SAFETY: taken above. The session with the right to change the schema may want them.
+        // SAFETY: this function took the locks. The holder of the DDL lock may need them.
         tags().for_each(|(class, id, part)| unsafe {
             pg_sys::UnlockDatabaseObject(class, id, part, lock)
         });
@@ -86,7 +86,7 @@ fn is_any_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
 #[allow(unsafe_code)]
 pub unsafe fn redefined(statement: *mut pg_sys::Node) -> Result<Option<ObjectAddress>, Report> {
     use pg_sys::NodeTag::{T_AlterExtensionStmt, T_AlterOwnerStmt, T_RenameStmt};
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     let (tag, object) = unsafe { ((*statement).type_, changed_object(statement)) };
     match object {
         _ if matches!(tag, T_AlterExtensionStmt | T_AlterOwnerStmt | T_RenameStmt) => Ok(None),
@@ -95,7 +95,7 @@ pub unsafe fn redefined(statement: *mut pg_sys::Node) -> Result<Option<ObjectAdd
     }
 }
 
-/// What a statement changes that can be about several objects.
+/// The objects changed by a statement that can name several.
 ///
 /// SAFETY: `statement` is a valid utility statement.
 #[allow(unsafe_code)]
@@ -103,7 +103,7 @@ unsafe fn objects_named_together(
     statement: *mut pg_sys::Node,
 ) -> Result<Vec<ObjectAddress>, Report> {
     use pg_sys::NodeTag::*;
-    // SAFETY: the caller's; the tags name the structs.
+    // SAFETY: `statement` is a valid utility statement; each cast follows the tag.
     unsafe {
         match (*statement).type_ {
             T_GrantStmt => Ok([
@@ -132,12 +132,12 @@ unsafe fn objects_named_together(
     }
 }
 
-/// The objects of this database that roles own (`{o}`) or have rights on (`{a}`).
+/// The objects of this database that roles own (`{o}`) or have privileges on (`{a}`).
 ///
 /// SAFETY: `roles` is a list of RoleSpecs.
 #[allow(unsafe_code)]
 unsafe fn of_roles(roles: *mut pg_sys::List, kinds: &str) -> Result<Vec<ObjectAddress>, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `roles` is a list of RoleSpec.
     let roles = unsafe { oids_of(roles) };
     with_names_of_the_system(|| {
         query_json_array(
@@ -149,10 +149,8 @@ unsafe fn of_roles(roles: *mut pg_sys::List, kinds: &str) -> Result<Vec<ObjectAd
     })
 }
 
-#[allow(unsafe_code)]
 fn is_view(rel: &pg_sys::Oid) -> bool {
-    // SAFETY: a syscache look-up.
-    unsafe { pg_sys::get_rel_relkind(*rel) as u8 == pg_sys::RELKIND_VIEW }
+    syscache::relation_kind(*rel) == pg_sys::RELKIND_VIEW
 }
 
 /// Whether a managed table or an object of a distributed schema needs a view.
@@ -168,13 +166,13 @@ fn is_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
     let arguments = [catalogs, ids, distributed_schemas::all()?.into()];
     with_names_of_the_system(|| {
         let found = queries::read_latest(source, include_str!("users.sql"), &arguments)?;
-        Ok(found == [[Some("t".to_owned())]])
+        rows::parse_first(&found)
     })
 }
 
 /// The functions and types that GRANT or REVOKE names.
 ///
-/// SAFETY: as above.
+/// SAFETY: `grant` is a valid GrantStmt.
 #[allow(unsafe_code)]
 pub(super) unsafe fn granted_objects(
     grant: *mut pg_sys::GrantStmt,
@@ -207,7 +205,7 @@ pub(super) unsafe fn granted_objects(
 
 /// The views and schemas that GRANT or REVOKE names.
 ///
-/// SAFETY: as above.
+/// SAFETY: `grant` is a valid GrantStmt.
 #[allow(unsafe_code)]
 unsafe fn granted_views_and_schemas(
     grant: *mut pg_sys::GrantStmt,
@@ -266,7 +264,7 @@ impl Quiet {
 impl Drop for Quiet {
     #[allow(unsafe_code)]
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: only this process's main thread uses the variable.
         unsafe { pg_sys::client_min_messages = self.level };
     }
 }
@@ -275,15 +273,14 @@ pub(super) fn address((catalog, id): (pg_sys::Oid, pg_sys::Oid)) -> Option<Objec
     (id != pg_sys::InvalidOid).then_some((catalog.to_u32(), id.to_u32()))
 }
 
-/// The object that is there already and that the statement changes.
+/// The existing object that the statement changes.
 ///
-/// SAFETY: as above.
+/// SAFETY: `statement` is a valid utility statement.
 #[allow(unsafe_code)]
 pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<ObjectAddress> {
     use pg_sys::NodeTag::*;
     use pg_sys::ObjectType::OBJECT_SCHEMA;
-    // SAFETY: each arm casts to the struct that the tag names; look-ups find nothing where there is
-    // nothing.
+    // SAFETY: each arm casts to the struct that the tag names; lookups find nothing where there is nothing.
     address(unsafe {
         match (*statement).type_ {
             T_AlterEnumStmt => type_named((*statement.cast::<pg_sys::AlterEnumStmt>()).typeName),
@@ -358,14 +355,14 @@ pub(super) unsafe fn changed_object(statement: *mut pg_sys::Node) -> Option<Obje
     })
 }
 
-/// What a statement that takes objects of several kinds names.
+/// The catalogue and OID of an object that a statement names by its kind and name.
 #[allow(unsafe_code)]
 pub(super) unsafe fn named(
     kind: pg_sys::ObjectType::Type,
     object: *mut pg_sys::Node,
 ) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
     use pg_sys::ObjectType::*;
-    // SAFETY: the caller's; the grammar makes a name, a list of names, or functions with arguments.
+    // SAFETY: depending on `kind`, the grammar makes `object` a name, a list of names, or functions with arguments.
     unsafe {
         Some(match kind {
             OBJECT_SCHEMA => schema((*object.cast::<pg_sys::String>()).sval),
@@ -393,23 +390,23 @@ pub(super) unsafe fn named(
 
 #[allow(unsafe_code)]
 unsafe fn schema(name: *const std::ffi::c_char) -> (pg_sys::Oid, pg_sys::Oid) {
-    // SAFETY: the caller's name.
+    // SAFETY: `name` is a C string of the statement.
     (pg_sys::NamespaceRelationId, unsafe { pg_sys::get_namespace_oid(name, true) })
 }
 
 #[allow(unsafe_code)]
 unsafe fn extension(name: *const std::ffi::c_char) -> (pg_sys::Oid, pg_sys::Oid) {
-    // SAFETY: the caller's name.
+    // SAFETY: `name` is a C string of the statement.
     (pg_sys::ExtensionRelationId, unsafe { pg_sys::get_extension_oid(name, true) })
 }
 
-/// The view or composite type of that name. The statement's own word does not tell: ALTER TABLE takes both.
+/// The view or composite type of that name. The statement's key word does not say which: ALTER TABLE takes both.
 #[allow(unsafe_code)]
 unsafe fn view_or_type(range: *mut pg_sys::RangeVar) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
-    // SAFETY: the caller's RangeVar; syscache look-ups.
+    // SAFETY: `range` is null or a RangeVar of the statement.
     unsafe {
         let rel = relation_of(range)?;
-        match pg_sys::get_rel_relkind(rel) as u8 {
+        match syscache::relation_kind(rel) {
             pg_sys::RELKIND_VIEW => Some((pg_sys::RelationRelationId, rel)),
             pg_sys::RELKIND_COMPOSITE_TYPE => {
                 Some((pg_sys::TypeRelationId, pg_sys::get_rel_type_id(rel)))
@@ -421,7 +418,7 @@ unsafe fn view_or_type(range: *mut pg_sys::RangeVar) -> Option<(pg_sys::Oid, pg_
 
 #[allow(unsafe_code)]
 unsafe fn type_named(names: *mut pg_sys::List) -> (pg_sys::Oid, pg_sys::Oid) {
-    // SAFETY: the caller's list of name strings.
+    // SAFETY: `names` is a list of Strings.
     let id = unsafe {
         pg_sys::LookupTypeNameOid(null_mut(), pg_sys::makeTypeNameFromNameList(names), true)
     };
@@ -433,15 +430,15 @@ unsafe fn function(
     kind: pg_sys::ObjectType::Type,
     named: *mut pg_sys::Node,
 ) -> (pg_sys::Oid, pg_sys::Oid) {
-    // SAFETY: the caller's ObjectWithArgs.
+    // SAFETY: `named` is an ObjectWithArgs of the statement.
     (pg_sys::ProcedureRelationId, unsafe { pg_sys::LookupFuncWithArgs(kind, named.cast(), true) })
 }
 
 /// The aggregate that CREATE OR REPLACE would replace.
 #[allow(unsafe_code)]
 unsafe fn replaced_aggregate(define: &pg_sys::DefineStmt) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
-    // SAFETY: the caller's; the first of `args` is a list of FunctionParameter, or null for a star. The old
-    // syntax has none, and then the name has to be unique.
+    // SAFETY: the first of `args` is a list of FunctionParameter, or null for a star. The old syntax has none, and then
+    // the name has to be unique.
     define.replace.then(|| unsafe {
         match define.oldstyle {
             true => {
@@ -458,7 +455,7 @@ unsafe fn replaced_aggregate(define: &pg_sys::DefineStmt) -> Option<(pg_sys::Oid
 #[allow(unsafe_code)]
 unsafe fn as_created(names: *mut pg_sys::List) -> *mut pg_sys::List {
     let mut name = null_mut();
-    // SAFETY: the caller's list of name strings, of which the guarded call points `name` to the last.
+    // SAFETY: `names` is a list of Strings, and the call points `name` to the last of them.
     unsafe {
         let schema = pg_sys::QualifiedNameGetCreationNamespace(names, &mut name);
         list_of([pg_sys::get_namespace_name_or_temp(schema), name].map(|it| pg_sys::makeString(it)))
@@ -472,11 +469,11 @@ unsafe fn function_taking(
     parameters: *mut pg_sys::List,
 ) -> (pg_sys::Oid, pg_sys::Oid) {
     use pg_sys::FunctionParameterMode::{FUNC_PARAM_OUT, FUNC_PARAM_TABLE};
-    // SAFETY: the caller's lists.
+    // SAFETY: `name` is a list of Strings, and `parameters` a list of FunctionParameter.
     unsafe {
         let taken = cells::<pg_sys::FunctionParameter>(parameters)
             .filter(|parameter| !matches!((**parameter).mode, FUNC_PARAM_OUT | FUNC_PARAM_TABLE));
-        // PostgreSQL says itself what becomes of %TYPE.
+        // PostgreSQL will send its own notice about %TYPE.
         let _quiet = Quiet::begin();
         let types: Vec<_> = taken
             .map(|parameter| pg_sys::LookupTypeNameOid(null_mut(), (*parameter).argType, true))

@@ -1,11 +1,11 @@
-//! A row type gets or loses a field.
+//! Checks a row type that gains or loses a field.
 //!
 //! The statement need not name the type: a change also comes by inheritance, through a typed table, or by
 //! DROP … CASCADE. So the check runs for each column that PostgreSQL adds or drops.
 #![deny(unsafe_code)]
 
-use pg::Report;
 use pg::relation::{is_temporary_relation, printed_name};
+use pg::{Report, rows, session};
 use pgrx::prelude::*;
 
 use super::stored_values::TypeChange;
@@ -65,19 +65,16 @@ pub fn check_field_change(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 /// Whether an extension's script or pg_upgrade runs. Each node runs those by itself.
-#[allow(unsafe_code)]
 fn is_in_script() -> bool {
-    // SAFETY: reads variables of the backend.
-    unsafe { pg_sys::creating_extension || pg_sys::IsBinaryUpgrade }
+    session::is_creating_extension() || session::is_major_upgrade()
 }
 
 /// A sharded table whose distribution key has, or is computed from, a value of one of these types.
 fn distributed_by(types: &[pg_sys::Oid]) -> Result<Option<pg_sys::Oid>, Report> {
     let (source, query) = (catalog(c"sharded_table")?, include_str!("partitioned_by.sql"));
-    let rows =
+    let found =
         with_names_of_the_system(|| queries::read_latest(source, query, &[types.to_vec().into()]))?;
-    let found: Vec<String> = rows.into_iter().flatten().flatten().collect();
-    let is_kept =
-        |rel: &pg_sys::Oid| found.contains(&rel.to_u32().to_string()) && !is_permitted(*rel);
+    let found = rows::parse_all::<pg_sys::Oid>(&found)?;
+    let is_kept = |rel: &pg_sys::Oid| found.contains(rel) && !is_permitted(*rel);
     Ok(registry()?.tables().iter().map(|table| table.rel).find(is_kept))
 }

@@ -17,7 +17,7 @@ use crate::catalog::queries;
 /// `statement` is a valid utility statement.
 #[allow(unsafe_code)]
 pub unsafe fn check_grantor(statement: *mut pg_sys::Node) -> Result<(), Report> {
-    // SAFETY: the caller's; the tag names the struct, whose lists are the grammar's.
+    // SAFETY: `statement` is a valid utility statement; the tag names the struct, whose lists are the grammar's.
     let (objects, (kind, names), privileges, user) = unsafe {
         if (*statement).type_ != pg_sys::NodeTag::T_GrantStmt || pg_sys::superuser() {
             return Ok(());
@@ -49,7 +49,7 @@ pub unsafe fn check_grantor(statement: *mut pg_sys::Node) -> Result<(), Report> 
 #[allow(unsafe_code)]
 unsafe fn plain_names(grant: *mut pg_sys::GrantStmt) -> (&'static str, Vec<String>) {
     use pg_sys::ObjectType::*;
-    // SAFETY: the caller's; for these kinds the grammar makes a list of Strings.
+    // SAFETY: `grant` is a valid GrantStmt; for these kinds the grammar makes a list of Strings.
     unsafe {
         let are_schemas = (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA;
         let kind = match (*grant).objtype {
@@ -68,12 +68,12 @@ unsafe fn plain_names(grant: *mut pg_sys::GrantStmt) -> (&'static str, Vec<Strin
     }
 }
 
-/// As `aclexplode()` calls them; none for ALL.
+/// The statement's privileges, as `aclexplode()` names them; empty for ALL.
 ///
 /// SAFETY: `grant` is valid.
 #[allow(unsafe_code)]
 unsafe fn privileges_of(grant: *mut pg_sys::GrantStmt) -> Vec<String> {
-    // SAFETY: the caller's; the grammar makes a list of AccessPriv, without a name for ALL (columns).
+    // SAFETY: `grant` is a valid GrantStmt; the grammar makes a list of AccessPriv, without a name for ALL (columns).
     unsafe {
         let names = cells::<pg_sys::AccessPriv>((*grant).privileges).map(|it| {
             (!(*it).priv_name.is_null()).then(|| match text_of((*it).priv_name).to_uppercase() {

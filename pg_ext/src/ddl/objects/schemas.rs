@@ -1,10 +1,10 @@
-//! Which schemas a statement makes something in, or changes something of, besides tables.
+//! Finds the schemas in which a statement creates or changes objects other than tables.
 
 use cluster::ddl::ObjectAddress;
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use super::changed::{address, changed_object, granted_objects, named};
@@ -12,7 +12,7 @@ use crate::catalog::objects::relation_address;
 use crate::catalog::queries;
 use crate::ddl::common::target::relations_of;
 
-/// Whether one of `schemas` is among them, or the statement is about such a schema itself.
+/// Whether a statement creates or changes an object in one of `schemas`, or is about such a schema itself.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
@@ -21,7 +21,7 @@ pub unsafe fn is_about_one_of(
     statement: *mut pg_sys::Node,
     schemas: &[pg_sys::Oid],
 ) -> Result<bool, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     let (made_in, objects) = unsafe { (made_in(statement), objects_of(statement)?) };
     if made_in.is_some_and(|schema| schemas.contains(&schema)) {
         return Ok(true);
@@ -43,14 +43,14 @@ pub unsafe fn is_about_one_of(
     Ok(false)
 }
 
-/// The schema of a view, sequence, type, function or the like that is made. Raises what the statement
-/// itself would if there is none.
+/// The schema of a view, sequence, type, function or the like that is created. Raises what the statement itself would
+/// if there is none.
 ///
-/// SAFETY: as above.
+/// SAFETY: `statement` is a valid utility statement.
 #[allow(unsafe_code)]
 unsafe fn made_in(statement: *mut pg_sys::Node) -> Option<pg_sys::Oid> {
     use pg_sys::NodeTag::*;
-    // SAFETY: the tags name the structs; the grammar makes a RangeVar or a list of names.
+    // SAFETY: each cast follows the tag; the grammar makes a RangeVar or a list of names.
     unsafe {
         let names = match (*statement).type_ {
             T_ViewStmt => {
@@ -77,15 +77,15 @@ unsafe fn made_in(statement: *mut pg_sys::Node) -> Option<pg_sys::Oid> {
     }
 }
 
-/// What is there already and that the statement changes or drops.
+/// The existing objects that the statement changes or drops.
 ///
-/// SAFETY: as above.
+/// SAFETY: `statement` is a valid utility statement.
 #[allow(unsafe_code)]
 unsafe fn objects_of(statement: *mut pg_sys::Node) -> Result<Vec<ObjectAddress>, Report> {
     use pg_sys::NodeTag::*;
     use pg_sys::ObjectType::OBJECT_SCHEMA;
     let schema = |name: *mut pg_sys::String| {
-        // SAFETY: the grammar's name string.
+        // SAFETY: `name` is a String node of the statement.
         let id = unsafe { pg_sys::get_namespace_oid((*name).sval, true) };
         address((pg_sys::NamespaceRelationId, id))
     };
@@ -93,7 +93,7 @@ unsafe fn objects_of(statement: *mut pg_sys::Node) -> Result<Vec<ObjectAddress>,
         grant.objtype == OBJECT_SCHEMA
             || grant.targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA
     };
-    // SAFETY: the tags name the structs; lists are the grammar's.
+    // SAFETY: each cast follows the tag; lists are the grammar's.
     unsafe {
         let mut objects = match (*statement).type_ {
             T_GrantStmt if names_schemas(&*statement.cast()) => {
@@ -126,7 +126,7 @@ unsafe fn objects_of(statement: *mut pg_sys::Node) -> Result<Vec<ObjectAddress>,
             _ => changed_object(statement).into_iter().collect::<Vec<_>>(),
         };
         let is_no_table = |rel: &pg_sys::Oid| {
-            let kind = pg_sys::get_rel_relkind(*rel) as u8;
+            let kind = syscache::relation_kind(*rel);
             [pg_sys::RELKIND_VIEW, pg_sys::RELKIND_SEQUENCE].contains(&kind)
         };
         let names_relations = matches!(
@@ -141,15 +141,15 @@ unsafe fn objects_of(statement: *mut pg_sys::Node) -> Result<Vec<ObjectAddress>,
     }
 }
 
-/// DROP and COMMENT name types in another way than ALTER does.
+/// Looks up an object of DROP or COMMENT, which name types differently from ALTER.
 ///
-/// SAFETY: as above.
+/// SAFETY: `object` is the node that the grammar makes for an object of this `kind`.
 #[allow(unsafe_code)]
 unsafe fn object_named(
     kind: pg_sys::ObjectType::Type,
     object: *mut pg_sys::Node,
 ) -> Option<(pg_sys::Oid, pg_sys::Oid)> {
-    // SAFETY: the tag names the struct.
+    // SAFETY: the cast follows the tag.
     unsafe {
         if (*object).type_ != pg_sys::NodeTag::T_TypeName {
             return named(kind, object);

@@ -7,16 +7,16 @@
 #![deny(unsafe_code)]
 
 use cluster::redistribution::job_of_schema;
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::strings::text_of;
+use pg::{Report, rows};
 use pgrx::prelude::*;
 
 use super::changed::changed_object;
 use crate::catalog::{catalog, queries, ranges, registry};
 use crate::ddl::common::drop_permit::is_permitted;
-use crate::ddl::common::in_use::{not_while_moving, with_log_or_replicas};
+use crate::ddl::common::in_use::{check_group_not_moving, with_log_or_replicas};
 use crate::ddl::common::stored_names::settle;
 use crate::ddl::common::target::relations_of;
 use crate::schema_change::dependencies::note_everywhere;
@@ -33,7 +33,7 @@ pub struct TypeChange {
     /// The type.
     pub id: pg_sys::Oid,
     type_name: String,
-    /// Those with a column that contains the type.
+    /// The managed tables with a column that contains the type.
     pub(super) tables: Tables,
     /// The type, and the types that contain it.
     pub(super) containing: Vec<pg_sys::Oid>,
@@ -42,7 +42,7 @@ pub struct TypeChange {
 
 /// What the change means for bounds of ranges, which are kept as text.
 enum Bounds {
-    /// Their text stays right.
+    /// The text of the bounds stays valid.
     Stay,
     /// An enum's label gets another name.
     Renamed { old: String, new: String },
@@ -51,15 +51,15 @@ enum Bounds {
 }
 
 impl TypeChange {
-    /// `None` for any other statement, and if the user does not own the type: PostgreSQL will refuse
-    /// that, and it must not make others wait.
+    /// The change of a type that a statement makes. `None` for any other statement, and if the user does not own the
+    /// type: PostgreSQL will refuse that, and it must not make others wait.
     ///
     /// # Safety
     /// `statement` is a valid utility statement.
     #[allow(unsafe_code)]
     pub unsafe fn of(statement: *mut pg_sys::Node) -> Result<Option<TypeChange>, Report> {
         use pg_sys::NodeTag::{T_AlterDomainStmt, T_AlterEnumStmt, T_AlterTableStmt};
-        // SAFETY: the caller's.
+        // SAFETY: `statement` is a valid utility statement.
         let reshaped = unsafe { reshaped_relation(statement) }?;
         // SAFETY: each arm casts to the struct that the statement's tag names; `def` is null or a node.
         let (bounds, id, user) = unsafe {
@@ -102,10 +102,10 @@ impl TypeChange {
         Ok(Some(TypeChange { id, type_name, tables, containing, bounds }))
     }
 
-    /// A relation's row type gets or loses a field. Tables that the statement drops are left out.
+    /// The change by which a relation's row type gains or loses a field. Tables that the statement drops are left out.
     #[allow(unsafe_code)]
     pub(super) fn of_fields(rel: pg_sys::Oid) -> Result<TypeChange, Report> {
-        // SAFETY: guarded look-ups; the name is a palloc'd string.
+        // SAFETY: the lookups take any OID, and the name is a palloc'd string.
         let (id, type_name) = unsafe {
             let id = pg_sys::get_rel_type_id(rel);
             (id, text_of(pg_sys::format_type_be(id)))
@@ -123,7 +123,7 @@ impl TypeChange {
         if statements.is_empty() { Ok(()) } else { note_everywhere("bounds of ranges", statements) }
     }
 
-    /// The statements that keep the bounds of ranges what they are; an error if there are none.
+    /// The statements that preserve the bounds of ranges; an error if the bounds cannot be preserved.
     fn for_bounds(&self) -> Result<Vec<String>, Report> {
         let mut statements = Vec::new();
         for (rel, _) in &self.tables {
@@ -144,8 +144,8 @@ impl TypeChange {
         Ok(statements)
     }
 
-    /// Refuses the change within a broadcast if rows are on their way. A broadcast runs on each node
-    /// by itself, so it cannot wait for them.
+    /// Refuses the change within a broadcast if rows are in transit. A broadcast runs on each node by itself, so it
+    /// cannot wait for them.
     pub fn check_in_broadcast(&self) -> Result<(), Report> {
         let Some(rel) = self.table_to_prepare()? else { return Ok(()) };
         Err(Report::not_supported(self.refusal(rel))
@@ -164,7 +164,7 @@ impl TypeChange {
         let registry = registry()?;
         for (rel, schema) in &self.tables {
             if let Some(table) = registry.table_of(*rel) {
-                not_while_moving(table.group_id, &self.refusal(*rel))?;
+                check_group_not_moving(table.group_id, &self.refusal(*rel))?;
             }
             // While an ordinary table is distributed, only the new table is known to the cluster.
             if let Some(job) = job_of_schema(schema) {
@@ -208,10 +208,10 @@ unsafe fn reshaped_relation(statement: *mut pg_sys::Node) -> Result<Option<pg_sy
     }
 }
 
-/// The types that contain one, and the managed tables among them. Follows arrays, domains, ranges and
-/// composite types.
+/// The types that contain `type_id`, and the managed tables among them. Follows arrays, domains, ranges and composite
+/// types.
 fn types_with(type_id: pg_sys::Oid) -> Result<(Vec<pg_sys::Oid>, Tables), Report> {
-    let rows = queries::read_latest(
+    let found = queries::read_latest(
         catalog(c"sharded_table")?,
         "WITH RECURSIVE containing(id) AS (
              SELECT $1
@@ -232,12 +232,8 @@ fn types_with(type_id: pg_sys::Oid) -> Result<(Vec<pg_sys::Oid>, Tables), Report
         &[type_id.into()],
     )?;
     let registry = registry()?;
-    let oid =
-        |value: &Option<String>| Some(pg_sys::Oid::from(value.as_ref()?.parse::<u32>().ok()?));
-    let table = |row: &Vec<Option<String>>| {
-        let rel = oid(&row[0])?;
-        registry.managed_id(rel).and(row[1].clone()).map(|schema| (rel, schema))
-    };
-    let types = rows.iter().filter_map(|row| oid(&row[2]));
-    Ok((types.collect(), rows.iter().filter_map(table).collect()))
+    let found = rows::parse_all::<(pg_sys::Oid, String, pg_sys::Oid)>(&found)?;
+    let types = found.iter().map(|(.., id)| *id).collect();
+    let managed = found.into_iter().filter(|(rel, ..)| registry.managed_id(*rel).is_some());
+    Ok((types, managed.map(|(rel, schema, _)| (rel, schema)).collect()))
 }

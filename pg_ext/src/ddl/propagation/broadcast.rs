@@ -2,7 +2,6 @@
 //! that runs on every node, as the user who asks and in the user's transaction.
 #![allow(unsafe_code)]
 
-use pg::transaction;
 use std::ffi::CString;
 use std::ptr::null_mut;
 
@@ -11,8 +10,9 @@ use cluster::ddl::NodeCommand;
 use fdw::session;
 use pg::guc::set_setting;
 use pg::json::to_json;
+use pg::rows::TextRow;
 use pg::strings::text_of;
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, rows, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -73,23 +73,23 @@ pub fn apply(
     settings: &[(String, String)],
     is_partial: bool,
 ) -> Result<(), Report> {
-    // SAFETY: a nest level that is left below; an abort leaves it too.
+    // SAFETY: this function leaves the nest level again, and so does an abort.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     settings.iter().try_for_each(|(name, value)| set_setting(name, value))?;
     let broadcasting = Broadcasting::received(is_partial);
     run_here(statement)?;
     drop(broadcasting);
-    // SAFETY: the level of above.
+    // SAFETY: `level` is the nest level that this function opened.
     unsafe { pg_sys::AtEOXact_GUC(true, level) };
     Ok(())
 }
 
-/// PostgreSQL raises what is wrong with it; what is left are statements that no function
-/// may run.
+/// Runs a statement through SPI. Other errors are raised, so an error code means that no function may run it.
 fn run_here(statement: &str) -> Result<(), Report> {
     Spi::run(statement).map_err(|_| not_in_a_function())
 }
 
+/// The error for a statement that no function may run.
 pub fn not_in_a_function() -> Report {
     Report::not_supported("cannot run this statement on other nodes")
         .hint("Transaction control and COPY are not possible here.")
@@ -102,15 +102,12 @@ fn query_rows(statement: &str) -> SetOfIterator<'static, String> {
     SetOfIterator::new(rows.iter().map(to_json).collect::<Result<Vec<_>, _>>().or_raise())
 }
 
-pub(super) type Row = Vec<Option<String>>;
-
 /// The rows of a statement on this node, each value as text.
-pub fn rows_here(statement: &str) -> Result<Vec<Row>, Report> {
+pub fn rows_here(statement: &str) -> Result<Vec<TextRow>, Report> {
     let query = CString::new(statement).map_err(|_| {
         Report::new(PgSqlErrorCode::ERRCODE_SYNTAX_ERROR, "the statement contains a zero byte")
     })?;
-    // SAFETY: guarded calls; the table and its descriptor live until SPI_finish,
-    // values are copied before.
+    // SAFETY: the table and its descriptor live until SPI_finish, values are copied before.
     unsafe {
         pg_sys::SPI_connect();
         let code = pg_sys::SPI_execute(query.as_ptr(), false, 0);
@@ -155,8 +152,7 @@ pub unsafe extern "C-unwind" fn broadcast_query_wrapper(
 }
 
 unsafe fn broadcast_query(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
-    // SAFETY: the caller's; a strict function's arguments are not null, and the
-    // result info is set up by InitMaterializedSRF.
+    // SAFETY: `call` has two arguments, which are not null because the function is strict.
     unsafe {
         let arguments = (*call).args.as_slice(2);
         let statement = String::from_datum(arguments[0].value, false).unwrap_or_default();
@@ -171,9 +167,9 @@ unsafe fn broadcast_query(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datu
 /// `call` is that of such a function.
 pub unsafe fn fill(
     call: pg_sys::FunctionCallInfo,
-    rows: Vec<Row>,
+    rows: Vec<TextRow>,
 ) -> Result<pg_sys::Datum, Report> {
-    // SAFETY: the caller's; the result info is set up by InitMaterializedSRF.
+    // SAFETY: `call` is that of a set-returning function, and InitMaterializedSRF sets up its result info.
     unsafe {
         pg_sys::InitMaterializedSRF(call, pg_sys::MAT_SRF_USE_EXPECTED_DESC);
         let result: *mut pg_sys::ReturnSetInfo = (*call).resultinfo.cast();
@@ -204,7 +200,7 @@ pub unsafe fn fill(
     }
 }
 
-fn rows_everywhere(statement: &str, include_node: bool) -> Result<Vec<Row>, Report> {
+fn rows_everywhere(statement: &str, include_node: bool) -> Result<Vec<TextRow>, Report> {
     let _broadcasting = Broadcasting::begin()?;
     let registry = registry()?;
     for down in registry.members().iter().filter(|it| it.is_down) {
@@ -214,18 +210,20 @@ fn rows_everywhere(statement: &str, include_node: bool) -> Result<Vec<Row>, Repo
     for member in registry.members().iter().filter(|member| member.is_active) {
         let node = include_node.then(|| Some(member.id.to_string()));
         let rows = rows_of(member.id, statement)?;
-        all.extend(rows.into_iter().map(|row| node.iter().cloned().chain(row).collect::<Row>()));
+        all.extend(
+            rows.into_iter().map(|row| node.iter().cloned().chain(row).collect::<TextRow>()),
+        );
     }
     Ok(all)
 }
 
 /// The rows of a statement on one node alone.
-pub fn rows_on(node: NodeId, statement: &str) -> Result<Vec<Row>, Report> {
+pub fn rows_on(node: NodeId, statement: &str) -> Result<Vec<TextRow>, Report> {
     let _broadcasting = Broadcasting::begin()?.partial();
     rows_of(node, statement)
 }
 
-fn rows_of(node: NodeId, statement: &str) -> Result<Vec<Row>, Report> {
+fn rows_of(node: NodeId, statement: &str) -> Result<Vec<TextRow>, Report> {
     if node == my_identity()?.node_id {
         return rows_here(statement);
     }
@@ -233,8 +231,8 @@ fn rows_of(node: NodeId, statement: &str) -> Result<Vec<Row>, Report> {
     let remote = session::for_node(node)?;
     remote.mark_writer()?;
     let rows = remote.query("SELECT shardman.query_rows($1)", &[Some(statement)])?;
-    let rows = rows.into_iter().filter_map(|row| row.into_iter().next().flatten());
-    rows.map(|row| serde_json::from_str::<Row>(&row).map_err(unreadable)).collect()
+    let rows = rows::parse_all::<String>(&rows)?.into_iter();
+    rows.map(|row| serde_json::from_str::<TextRow>(&row).map_err(unreadable)).collect()
 }
 
 fn unreadable(error: serde_json::Error) -> Report {

@@ -1,7 +1,6 @@
 //! A user's statement that runs on every node as it was written.
 #![allow(unsafe_code)]
 
-use pg::transaction;
 use std::ffi::CStr;
 
 use cluster::TableId;
@@ -11,12 +10,12 @@ use cluster::ddl::{
 };
 use cluster::identifier::quote_identifier;
 use cluster::sharding::ForeignKeyDefinition;
-use pg::Report;
 use pg::guc::set_setting;
 use pg::relation::{printed_name, qualified_name, relation_of};
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 
-use super::named_together::KeptTo;
+use super::named_together::SubjectFilter;
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
 use super::one_node::{is_of_this_node, read_by_view, subject_of};
 use super::row_dependence::{
@@ -32,10 +31,10 @@ use crate::ddl::alter_table::one_value::{self, Received, Values};
 use crate::ddl::common::align::align;
 use crate::ddl::common::broadcast_state::is_broadcasting;
 use crate::ddl::common::detach::Aside;
-use crate::ddl::common::in_use::{table_not_on_the_move, tables_not_while_moving};
+use crate::ddl::common::in_use::{check_table_not_moving, tables_not_while_moving};
 use crate::ddl::common::statement_settings::settings_for;
 use crate::ddl::common::step::{self, Finish, Step};
-use crate::ddl::common::stored_names::{before_name_ends, ends_a_name};
+use crate::ddl::common::stored_names::{before_rename_or_drop, renames_or_drops};
 use crate::ddl::common::target::{is_here, sharded_target};
 use crate::ddl::drop::cascade;
 use crate::ddl::foreign_keys::{self, LeftOut, Taken};
@@ -60,7 +59,7 @@ use crate::tables::{replicated, row_log};
 
 /// A statement that PostgreSQL is about to run here.
 pub struct CarriedHere {
-    /// Where it takes effect.
+    /// Where the statement takes effect.
     pub reach: step::Reach,
     carried: CarriedStatement,
     table: Option<pg_sys::Oid>,
@@ -71,29 +70,29 @@ pub struct CarriedHere {
     unmanaged_members: Vec<pg_sys::Oid>,
     sequence: Option<SequenceChange>,
     serials: Option<AddedSerials>,
-    /// Those that the statement adds.
+    /// The foreign keys that the statement adds.
     foreign_keys: Taken,
-    /// Nothing is left of the statement without them.
+    /// Whether the statement does nothing but add foreign keys.
     is_foreign_keys_only: bool,
-    /// Those that are away while it runs.
+    /// The foreign keys that are dropped while the statement runs.
     dropped: Vec<(TableId, Vec<ForeignKeyDefinition>)>,
-    /// It may need something that it did not need before.
+    /// Whether the table may depend on more objects afterwards.
     may_need_more: bool,
     /// An object that tables need, and that may need others from now on.
     redefined: Option<ObjectAddress>,
     /// Nodes may have come to other values for the rows of a replicated table.
     sends_rows: bool,
-    /// What is known of those values.
+    /// The analysis of the values that the statement computes for existing rows.
     values: Values,
     /// The table has replicas that change with it.
     replicas_follow: bool,
-    /// The name of a view that is made; null for anything else.
+    /// The name of a view that is created; null for anything else.
     view: *mut pg_sys::RangeVar,
-    /// The ordinary tables that are made.
+    /// The ordinary tables that are created.
     ordinary_tables: Vec<String>,
 }
 
-/// Looks at a statement that no other part of managed DDL has taken.
+/// Decides how to run a statement that no other part of managed DDL has taken.
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement of `query`, NUL-terminated.
@@ -102,7 +101,7 @@ pub unsafe fn before(
     query: *const std::ffi::c_char,
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's; `creating_extension` is a backend variable.
+    // SAFETY: `pstmt` holds the statement that is about to run; `creating_extension` is a backend variable.
     unsafe {
         let statement = (*pstmt).utilityStmt;
         let is_part = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
@@ -132,7 +131,7 @@ pub unsafe fn before(
             }
             (Some(_), _, _) => Ok(Step::Pass),
             (None, OnSharded::EveryNode, _)
-                if settings::sync_schema() && sequences::named_sequences(statement)? =>
+                if settings::sync_schema() && sequences::names_managed_sequence(statement)? =>
             {
                 carry(pstmt, query, None, coverage)
             }
@@ -158,32 +157,32 @@ pub unsafe fn before(
     }
 }
 
-/// Rights that objects get when they are made are to be the same wherever that is.
+/// Whether a statement alters default privileges, which must be the same on every node.
 unsafe fn concerns_new_objects(statement: *mut pg_sys::Node) -> bool {
     // SAFETY: every node has a tag.
     unsafe { (*statement).type_ == pg_sys::NodeTag::T_AlterDefaultPrivilegesStmt }
 }
 
-/// LOCK TABLE in the mode that SELECT takes keeps off only what needs this
-/// node's copy of the table, too. pg_dump does so, in a read-only transaction.
+/// Whether a statement is LOCK TABLE in ACCESS SHARE mode, which pg_dump runs in a read-only transaction. A local lock
+/// suffices: it blocks only statements that need this node's copy of the table, too.
 unsafe fn is_lock_for_reading(statement: *mut pg_sys::Node) -> bool {
-    // SAFETY: the tag names the struct.
+    // SAFETY: the cast follows the tag.
     unsafe {
         (*statement).type_ == pg_sys::NodeTag::T_LockStmt
             && (*statement.cast::<pg_sys::LockStmt>()).mode == pg_sys::AccessShareLock as i32
     }
 }
 
-/// LOCK TABLE … NOWAIT.
-unsafe fn is_lock_at_once(statement: *mut pg_sys::Node) -> bool {
-    // SAFETY: the tag names the struct.
+/// Whether a statement is LOCK TABLE … NOWAIT.
+unsafe fn is_lock_nowait(statement: *mut pg_sys::Node) -> bool {
+    // SAFETY: the cast follows the tag.
     unsafe {
         (*statement).type_ == pg_sys::NodeTag::T_LockStmt
             && (*statement.cast::<pg_sys::LockStmt>()).nowait
     }
 }
 
-/// SAFETY: as for `before`.
+/// SAFETY: `pstmt` is a valid utility statement of the C string `query`.
 unsafe fn carry(
     pstmt: *mut pg_sys::PlannedStmt,
     query: *const std::ffi::c_char,
@@ -191,14 +190,14 @@ unsafe fn carry(
     coverage: &Coverage,
 ) -> Result<Step, Report> {
     let tag = coverage.tag;
-    // SAFETY: `pstmt` is a valid utility statement, by this function's contract.
+    // SAFETY: `pstmt` holds the utility statement that is about to run.
     let type_change = || unsafe { TypeChange::of((*pstmt).utilityStmt) };
-    // SAFETY: as above.
+    // SAFETY: `pstmt` holds the utility statement that is about to run.
     let check_grantor = || unsafe { check_grantor((*pstmt).utilityStmt) };
     if is_broadcasting() && table.is_none() {
         if !schema_change::is_replaying() {
             type_change()?.as_ref().map_or(Ok(()), TypeChange::check_in_broadcast)?;
-            // SAFETY: as above.
+            // SAFETY: `pstmt` holds the utility statement that is about to run.
             unsafe { sequences::check_in_broadcast((*pstmt).utilityStmt) }?;
             check_grantor()?;
         }
@@ -213,7 +212,7 @@ unsafe fn carry(
     if registry()?.members().is_empty() {
         return Ok(Step::Pass);
     }
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds the statement that is about to run.
     let (statement, node) = unsafe { (statement_text(pstmt, query), (*pstmt).utilityStmt) };
     let mut reach = step::Reach::EveryNode;
     if coverage.is_schema_change() {
@@ -225,9 +224,9 @@ unsafe fn carry(
             change.prepare()?;
             reach = step::Reach::StoredType(change.id);
         }
-        // SAFETY: as above.
-        if unsafe { ends_a_name(node) } {
-            before_name_ends(&[])?;
+        // SAFETY: `node` is the utility statement of `pstmt`.
+        if unsafe { renames_or_drops(node) } {
+            before_rename_or_drop(&[])?;
         }
         check_grantor()?;
     }
@@ -235,14 +234,14 @@ unsafe fn carry(
         reach,
         carried: CarriedStatement {
             statement,
-            // SAFETY: the caller's.
+            // SAFETY: `node` is the utility statement of `pstmt`.
             settings: unsafe { settings_for(node) },
             table: None,
-            // SAFETY: the caller's.
+            // SAFETY: `node` is the utility statement of `pstmt`.
             is_about_several: unsafe { (*node).type_ == pg_sys::NodeTag::T_ReassignOwnedStmt },
             foreign_leaves: ForeignLeaves::Reach,
             is_schema_change: coverage.is_schema_change(),
-            // SAFETY: the caller's.
+            // SAFETY: `node` is the utility statement of `pstmt`.
             needs_every_node: unsafe { needs_every_node(node, coverage) },
             // SAFETY: `node` is the utility statement of `pstmt`.
             is_about_managed_role: unsafe { concerns_managed_role(node) },
@@ -252,10 +251,10 @@ unsafe fn carry(
             names_before: Vec::new(),
             names_after: Vec::new(),
             overloads: None,
-            // SAFETY: the caller's.
+            // SAFETY: `node` is the utility statement of `pstmt`.
             subject: unsafe { subject_of(node) }?,
         },
-        // SAFETY: the tag names the struct.
+        // SAFETY: the cast follows the tag.
         view: unsafe {
             match (*node).type_ {
                 pg_sys::NodeTag::T_ViewStmt => (*node.cast::<pg_sys::ViewStmt>()).view,
@@ -267,11 +266,11 @@ unsafe fn carry(
         table,
         aside: None,
         constraints_before: Vec::new(),
-        // SAFETY: the caller's.
+        // SAFETY: `node` is the utility statement of `pstmt`.
         password: unsafe { password_of(node, pstmt) },
         // SAFETY: `node` is the utility statement of `pstmt`.
         unmanaged_members: unsafe { unmanaged_members(node) },
-        // SAFETY: the tag names the struct.
+        // SAFETY: the cast follows the tag.
         sequence: unsafe {
             match (*node).type_ {
                 pg_sys::NodeTag::T_AlterSeqStmt => sequences::before_alter(node.cast(), false)?,
@@ -283,7 +282,7 @@ unsafe fn carry(
         is_foreign_keys_only: false,
         dropped: Vec::new(),
         may_need_more: coverage.may_need_more(),
-        // SAFETY: the caller's.
+        // SAFETY: `node` is the utility statement of `pstmt`.
         redefined: if table.is_none() { unsafe { redefined(node) }? } else { None },
         sends_rows: false,
         values: Values::default(),
@@ -292,13 +291,13 @@ unsafe fn carry(
     here.carried.names_before = here.resolve_names();
     let mut rest = std::ptr::null_mut();
     if let Some(rel) = table {
-        // SAFETY: the caller's.
+        // SAFETY: `node` is the utility statement of `pstmt`.
         let lock = unsafe { lock_of(node, coverage) };
         if let Some(lock) = lock.filter(|_| coverage.is_schema_change()) {
             keep_off(rel, lock)?;
         }
         if tag == "ALTER TABLE" {
-            // SAFETY: the caller's.
+            // SAFETY: `node` is the utility statement of `pstmt`.
             here.replicas_follow = before_alter_table(rel, unsafe { for_copies(node) })?;
             // SAFETY: `node` is the utility statement of `pstmt`.
             match unsafe { takes_present_rows(node) } {
@@ -307,8 +306,8 @@ unsafe fn carry(
             }
         }
         if lock.is_some() {
-            // SAFETY: the caller's.
-            if unsafe { is_lock_at_once(node) } {
+            // SAFETY: `node` is the utility statement of `pstmt`.
+            if unsafe { is_lock_nowait(node) } {
                 replicated::lock_at_once(rel)?;
             } else {
                 replicated::before_change(rel)?;
@@ -317,7 +316,7 @@ unsafe fn carry(
         let registry = registry()?;
         here.carried.table = registry.managed_id(rel);
         let is_replicated = registry.replicated_of(rel).is_some();
-        // SAFETY: the tags name the structs.
+        // SAFETY: each cast follows the tag.
         unsafe {
             match (*node).type_ {
                 pg_sys::NodeTag::T_AlterTableStmt if is_replicated => {
@@ -331,9 +330,9 @@ unsafe fn carry(
                     let values = one_value::compute(node.cast(), query, rel)?;
                     here.sends_rows = alter::check_alter(node.cast(), &values)?;
                     here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
-                    if one_value::is_to_change(node.cast(), &values.computed) {
+                    if one_value::needs_rewrite(node.cast(), &values.computed) {
                         rest = pg_sys::copyObjectImpl(pstmt.cast()).cast::<pg_sys::PlannedStmt>();
-                        one_value::put_in((*rest).utilityStmt.cast(), &values.computed)?;
+                        one_value::substitute_values((*rest).utilityStmt.cast(), &values.computed)?;
                     }
                     here.carried.computed.clone_from(&values.computed);
                     here.values = values;
@@ -347,7 +346,7 @@ unsafe fn carry(
                     here.carried.moved = tablespace::moved_by(node.cast());
                     let start = usize::try_from((*pstmt).stmt_location).unwrap_or(0);
                     let text = &here.carried.statement;
-                    here.serials = add_serial::write_out(node.cast(), rel, text, start)?;
+                    here.serials = add_serial::expand_serials(node.cast(), rel, text, start)?;
                     here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
                     let copy: *mut pg_sys::PlannedStmt =
                         pg_sys::copyObjectImpl(pstmt.cast()).cast();
@@ -356,20 +355,20 @@ unsafe fn carry(
                         (*copy).utilityStmt = serials.statement;
                     }
                     let alter: *mut pg_sys::AlterTableStmt = (*copy).utilityStmt.cast();
-                    one_value::put_in(alter, &here.carried.computed)?;
+                    one_value::substitute_values(alter, &here.carried.computed)?;
                     here.foreign_keys = foreign_keys::take_from_alter(alter)?;
                     if !here.foreign_keys.is_empty() {
                         here.is_foreign_keys_only = (*alter).cmds.is_null();
                     }
                     if !here.foreign_keys.is_empty()
                         || here.serials.is_some()
-                        || one_value::is_to_change(node.cast(), &here.carried.computed)
+                        || one_value::needs_rewrite(node.cast(), &here.carried.computed)
                     {
                         rest = copy;
                     }
                 }
-                // A row trigger belongs to the table that holds the row: with a
-                // copy on the foreign leaf it would fire twice.
+                // A row trigger belongs to the table that holds the row: with a copy on the remote partition it would
+                // fire twice.
                 pg_sys::NodeTag::T_CreateTrigStmt if !is_replicated => {
                     here.carried.foreign_leaves = ForeignLeaves::Hide;
                 }
@@ -387,7 +386,7 @@ unsafe fn carry(
 
 /// Returns whether the table has replicas that follow the statement.
 fn before_alter_table(rel: pg_sys::Oid, for_copies: ForCopies) -> Result<bool, Report> {
-    table_not_on_the_move(rel)?;
+    check_table_not_moving(rel)?;
     match for_copies {
         ForCopies::Nothing => Ok(false),
         ForCopies::TheSame if replicas::can_follow(rel)? => replicas::settle(rel),
@@ -405,18 +404,18 @@ impl CarriedHere {
         }
     }
 
-    /// Brings the leaves in line and runs the same on the other nodes.
+    /// Aligns the leaves with their parent, and sends the statement to the other nodes.
     pub fn finish(&self) -> Result<(), Report> {
         transaction::next_command();
         if let Some(rel) = self.table {
-            one_value::take_defaults_back(rel, &self.carried.computed)?;
+            one_value::drop_temporary_defaults(rel, &self.carried.computed)?;
         }
         let is_new = self.table.map_or(Ok(false), sequences::register_owned_sequences)?;
         self.aside.as_ref().map_or(Ok(()), Aside::put_back)?;
         self.carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
         let mut carried = self.carried.clone();
         carried.names_after = self.resolve_names();
-        // SAFETY: null or the statement's own; it lives as long as the statement runs.
+        // SAFETY: `self.view` is null or belongs to the statement, which is still running.
         if let Some(view) = unsafe { relation_of(self.view) } {
             match read_by_view(view)? {
                 Some(read) => carried.subject.relations = read,
@@ -469,13 +468,13 @@ impl CarriedHere {
     }
 }
 
-/// The same on a node that is told so, as the statement's user.
+/// Applies a statement that another node has forwarded, as the statement's user.
 pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     if !is_here(&carried.subject)? {
         return Ok(());
     }
-    // SAFETY: a nest level that is left below; an abort leaves it too.
+    // SAFETY: this function leaves the nest level again, and so does an abort.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     carried.settings.iter().try_for_each(|(name, value)| set_setting(name, value))?;
     shadowed::check_resolved(&carried.names_before)?;
@@ -486,24 +485,24 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     let before = rel.map(constraints_of).transpose()?.unwrap_or_default();
     let aside = rel.map(|rel| Aside::set(rel, carried.foreign_leaves)).transpose()?.flatten();
     {
-        // Those of sharded tables come as definitions.
+        // The foreign keys of sharded tables arrive separately, as definitions.
         let is_sharded = match carried.table {
             Some(table) => registry()?.replicated(table).is_none(),
             None => false,
         };
         let _left_out = is_sharded.then(LeftOut::begin);
-        let _kept_to = carried.subject.is_list.then(|| KeptTo::begin(&carried.subject));
+        let _filter = carried.subject.is_list.then(|| SubjectFilter::begin(&carried.subject));
         let _received = Received::begin(&carried.computed);
         // Each node has such an object for itself.
         let _event_triggers = carried.table.is_none().then(EventTriggers::fire);
         let run = || Ok(Spi::run(&carried.statement)?);
-        overloads::keep_to(carried.overloads.as_ref(), &carried.statement, run)?;
+        overloads::run_checked(carried.overloads.as_ref(), &carried.statement, run)?;
     }
-    rel.map_or(Ok(()), |rel| one_value::take_defaults_back(rel, &carried.computed))?;
+    rel.map_or(Ok(()), |rel| one_value::drop_temporary_defaults(rel, &carried.computed))?;
     transaction::next_command();
     shadowed::check_resolved(&carried.names_after)?;
-    // While replicas are attached.
-    rel.map_or(Ok(()), |rel| name_alike(rel, &before, &carried.new_constraints))?;
+    // Constraints are renamed while the replicas are still attached.
+    rel.map_or(Ok(()), |rel| align_constraint_names(rel, &before, &carried.new_constraints))?;
     aside.as_ref().map_or(Ok(()), Aside::put_back)?;
     carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
     if let Some(rel) = rel {
@@ -515,7 +514,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
         }
     }
     sequences::forget_dropped_sequences()?;
-    // SAFETY: the level of above.
+    // SAFETY: `level` is the nest level that this function opened.
     unsafe { pg_sys::AtEOXact_GUC(true, level) };
     Ok(())
 }
@@ -525,18 +524,18 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
 /// # Safety
 /// `pstmt` is a valid utility statement.
 pub unsafe fn as_on_coordinator(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
-    // SAFETY: the caller's; the tag names the struct; the copy is ours.
+    // SAFETY: `pstmt` holds the statement that is about to run; the cast follows the tag; the copy is ours.
     unsafe {
         if (*(*pstmt).utilityStmt).type_ != pg_sys::NodeTag::T_AlterTableStmt {
             return Ok(None);
         }
         let computed = Received::take();
         let has_keys = foreign_keys::are_left_out((*pstmt).utilityStmt);
-        if !one_value::is_to_change((*pstmt).utilityStmt.cast(), &computed) && !has_keys {
+        if !one_value::needs_rewrite((*pstmt).utilityStmt.cast(), &computed) && !has_keys {
             return Ok(None);
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
-        one_value::put_in((*copy).utilityStmt.cast(), &computed)?;
+        one_value::substitute_values((*copy).utilityStmt.cast(), &computed)?;
         if has_keys {
             foreign_keys::take_from_alter((*copy).utilityStmt.cast())?;
         }
@@ -546,7 +545,11 @@ pub unsafe fn as_on_coordinator(pstmt: *mut pg_sys::PlannedStmt) -> Result<Optio
 
 /// Gives the constraints that a statement added the names that they have on the
 /// coordinator.
-fn name_alike(rel: pg_sys::Oid, before: &[pg_sys::Oid], wanted: &[String]) -> Result<(), Report> {
+fn align_constraint_names(
+    rel: pg_sys::Oid,
+    before: &[pg_sys::Oid],
+    wanted: &[String],
+) -> Result<(), Report> {
     let got = new_constraints(rel, before)?;
     if got.len() != wanted.len() {
         return Err(Report::new(
@@ -567,7 +570,7 @@ fn name_alike(rel: pg_sys::Oid, before: &[pg_sys::Oid], wanted: &[String]) -> Re
     Ok(())
 }
 
-/// Refuses a table that other nodes could not be given.
+/// Refuses a table whose definition could not be sent to other nodes.
 fn check_result(rel: pg_sys::Oid) -> Result<(), Report> {
     let registry = registry()?;
     if let Some(table) = registry.replicated_of(rel) {
@@ -603,8 +606,8 @@ unsafe fn statement_text(
     pstmt: *mut pg_sys::PlannedStmt,
     query: *const std::ffi::c_char,
 ) -> String {
-    // SAFETY: the caller's; location and length are bytes of the query string,
-    // -1 for unknown and 0 for the rest.
+    // SAFETY: `pstmt` holds the statement that is about to run; location and length are bytes of the query string, -1
+    // for unknown and 0 for the rest.
     unsafe {
         let whole = CStr::from_ptr(query).to_bytes();
         let start = usize::try_from((*pstmt).stmt_location).unwrap_or(0).min(whole.len());

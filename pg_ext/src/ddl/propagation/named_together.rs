@@ -17,17 +17,17 @@ thread_local! {
     static SUBJECT: RefCell<Option<Subject>> = const { RefCell::new(None) };
 }
 
-/// While alive, lists of relations keep to what a statement of another node is about.
-pub struct KeptTo(());
+/// While alive, lists of relations are restricted to the subject of another node's statement.
+pub struct SubjectFilter(());
 
-impl KeptTo {
+impl SubjectFilter {
     pub fn begin(subject: &Subject) -> Self {
         SUBJECT.set(Some(subject.clone()));
         Self(())
     }
 }
 
-impl Drop for KeptTo {
+impl Drop for SubjectFilter {
     fn drop(&mut self) {
         SUBJECT.take();
     }
@@ -39,7 +39,7 @@ impl Drop for KeptTo {
 /// `statement` is a valid utility statement.
 pub unsafe fn has_list(statement: *mut pg_sys::Node) -> bool {
     use pg_sys::ObjectType::{OBJECT_SEQUENCE, OBJECT_TABLE};
-    // SAFETY: the tags name the structs.
+    // SAFETY: each cast follows the tag.
     unsafe {
         match (*statement).type_ {
             pg_sys::NodeTag::T_LockStmt => true,
@@ -62,8 +62,8 @@ pub unsafe fn has_list(statement: *mut pg_sys::Node) -> bool {
 /// `pstmt` is a valid utility statement.
 pub unsafe fn shorten(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
     let Some(subject) = SUBJECT.with_borrow(Clone::clone) else { return Ok(None) };
-    // SAFETY: the caller's; the copy is ours; the tags name the structs, and the grammar makes
-    // lists of RangeVar, for DROP of lists of names.
+    // SAFETY: `pstmt` holds the statement that is about to run; the copy is ours; each cast follows the tag, and the
+    // grammar makes lists of RangeVar, for DROP of lists of names.
     unsafe {
         if !has_list((*pstmt).utilityStmt) {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! What is on one node by design, and what a statement is about that other nodes may lack.
+//! Finds the objects of a statement that are local to one node, or that other nodes may lack.
 #![allow(unsafe_code)]
 
 use cluster::ddl::Subject;
@@ -23,11 +23,11 @@ pub unsafe fn is_of_this_node(statement: *mut pg_sys::Node) -> Result<bool, Repo
     use pg_sys::NodeTag;
     use pg_sys::ObjectType::OBJECT_LARGEOBJECT;
     let is_in = |names: *mut pg_sys::List| {
-        // SAFETY: a list of name strings, as the grammar makes it for what can be created.
+        // SAFETY: `names` is a list of Strings, as the grammar makes it for a new object.
         let first = unsafe { cells::<pg_sys::String>(names).next().map(|it| text_of((*it).sval)) };
         first.is_some_and(|schema| schema.starts_with("pg_temp"))
     };
-    // SAFETY: the tags name the structs.
+    // SAFETY: each cast follows the tag.
     let is_new_here = unsafe {
         match (*statement).type_ {
             NodeTag::T_CreateStmt => {
@@ -59,7 +59,7 @@ pub unsafe fn is_of_this_node(statement: *mut pg_sys::Node) -> Result<bool, Repo
             _ => false,
         }
     };
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     let (relations, is_list) = unsafe { (relations_of(statement)?, has_list(statement)) };
     let temporary = relations.iter().filter(|rel| is_temporary_relation(**rel)).count();
     // Other nodes take from a list what they have.
@@ -67,7 +67,7 @@ pub unsafe fn is_of_this_node(statement: *mut pg_sys::Node) -> Result<bool, Repo
 }
 
 unsafe fn makes_temporary(range: *mut pg_sys::RangeVar) -> bool {
-    // SAFETY: null or a valid RangeVar.
+    // SAFETY: `range` is null or a valid RangeVar.
     unsafe {
         !range.is_null()
             && ((*range).relpersistence as u8 == pg_sys::RELPERSISTENCE_TEMP
@@ -75,7 +75,7 @@ unsafe fn makes_temporary(range: *mut pg_sys::RangeVar) -> bool {
     }
 }
 
-/// What a statement names that is not managed.
+/// The unmanaged objects that a statement names.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
@@ -84,13 +84,13 @@ pub unsafe fn subject_of(statement: *mut pg_sys::Node) -> Result<Subject, Report
     use pg_sys::ObjectType::{OBJECT_SEQUENCE, OBJECT_TABLE};
     let registry = registry()?;
     let mut subject = Subject::default();
-    // SAFETY: the caller's; the tags name the structs, lists are the grammar's.
+    // SAFETY: `statement` is a valid utility statement; each cast follows the tag, lists are the grammar's.
     unsafe {
         let relations = relations_of(statement)?.into_iter();
         let relations: Vec<_> =
             relations.filter(|rel| registry.managed_id(*rel).is_none()).collect();
         subject.is_list = !relations.is_empty() && has_list(statement);
-        // LOCK TABLE is broadcast never.
+        // LOCK TABLE is never broadcast.
         let is_broadcast = settings::broadcast_ddl() && (*statement).type_ != NodeTag::T_LockStmt;
         let is_grant = (*statement).type_ == NodeTag::T_GrantStmt;
         for rel in relations {
@@ -136,7 +136,7 @@ pub unsafe fn subject_of(statement: *mut pg_sys::Node) -> Result<Subject, Report
 
 /// Roles by name; none if PUBLIC or the current one is among them, which are everywhere.
 unsafe fn role_names(roles: *mut pg_sys::List) -> Vec<String> {
-    // SAFETY: the caller's list of RoleSpecs.
+    // SAFETY: `roles` is a list of RoleSpec.
     let names = unsafe { cells::<pg_sys::RoleSpec>(roles).map(|role| text_of((*role).rolename)) };
     let names: Vec<_> = names.collect();
     if names.iter().any(String::is_empty) {

@@ -1,6 +1,7 @@
 //! Keeps a statement for all nodes from choosing a function or operator that the client's node does not have.
 //!
-//! Such an overload is often the copy of a function that once came along, and was dropped on one node later.
+//! Such an overload is often the copy of a function that was once propagated with a table, and was dropped on one node
+//! later.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,8 @@ use pgrx::prelude::*;
 
 use crate::catalog::queries;
 
-/// What users have made of the functions named `$1` and of the operators in the text `$2`, within the schemas `$3`
-/// and those named `$1`. Each comes with every object that depends on it.
+/// The user-defined functions named `$1` and operators in the text `$2`, within the schemas `$3` and those named `$1`.
+/// Each comes with every object that depends on it.
 const CANDIDATES: &str = "
     SELECT (pg_catalog.pg_identify_object(o.tableoid, o.oid, 0)).identity, d.objid
     FROM (SELECT tableoid, oid, pronamespace FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[])
@@ -35,14 +36,14 @@ fn candidates(statement: &str) -> Result<BTreeSet<Use>, Report> {
     Ok(rows.into_iter().filter_map(|row| Some((row[0].clone()?, row[1].clone()))).collect())
 }
 
-/// Those of a statement that has run on the client's node.
+/// The overloads that a statement could choose from on the client's node, where it has run.
 pub fn known(statement: &str, fills_rows: bool) -> Result<Overloads, Report> {
     let known = candidates(statement)?.into_iter().map(|(identity, _)| identity).collect();
     Ok(Overloads { known, fills_rows })
 }
 
 /// Has `run` carry out another node's statement, and refuses it if it has taken an overload which that node lacks.
-pub fn keep_to(
+pub fn run_checked(
     overloads: Option<&Overloads>,
     statement: &str,
     run: impl FnOnce() -> Result<(), Report>,

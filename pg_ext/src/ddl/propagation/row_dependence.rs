@@ -1,5 +1,5 @@
-//! Which statements can fail because of rows, or destroy some: those cannot be
-//! left for a node that is down to do later. And which do the same to a copy of the rows.
+//! Classifies statements by their effect on rows. One that can fail because of rows, or destroy some, cannot be
+//! replayed later by a node that is down. Replicas can follow one that has the same effect on every copy.
 #![allow(unsafe_code)]
 
 use cluster::ddl::{Coverage, Rows};
@@ -13,14 +13,14 @@ use pgrx::prelude::*;
 /// `statement` is a valid utility statement of the kind `coverage`.
 pub unsafe fn needs_every_node(statement: *mut pg_sys::Node, coverage: &Coverage) -> bool {
     use pg_sys::NodeTag::*;
-    // SAFETY: the caller's; the tag names the struct.
+    // SAFETY: `statement` is a valid utility statement; the cast follows the tag.
     unsafe {
         match (*statement).type_ {
-            // Of whatever object.
+            // These touch no rows, whatever the kind of object.
             T_RenameStmt | T_AlterOwnerStmt | T_AlterObjectSchemaStmt => false,
             T_AlterTableStmt => {
                 let commands = (*statement.cast::<pg_sys::AlterTableStmt>()).cmds;
-                cells::<pg_sys::AlterTableCmd>(commands).any(|command| looks_at_rows(command))
+                cells::<pg_sys::AlterTableCmd>(commands).any(|command| touches_rows(command))
             }
             _ => coverage.rows() == Rows::Touched,
         }
@@ -33,7 +33,7 @@ pub unsafe fn needs_every_node(statement: *mut pg_sys::Node, coverage: &Coverage
 /// `statement` is valid.
 pub unsafe fn may_drop_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
     use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn, AT_DropConstraint};
-    // SAFETY: the caller's; the grammar makes a list of commands.
+    // SAFETY: `statement` is a valid AlterTableStmt; the grammar makes a list of commands.
     unsafe {
         cells::<pg_sys::AlterTableCmd>((*statement).cmds).any(|it| {
             [AT_AlterColumnType, AT_DropColumn, AT_DropConstraint].contains(&(*it).subtype)
@@ -48,7 +48,7 @@ pub unsafe fn may_drop_keys(statement: *mut pg_sys::AlterTableStmt) -> bool {
 #[allow(non_upper_case_globals)]
 pub unsafe fn takes_present_rows(statement: *mut pg_sys::Node) -> bool {
     use pg_sys::AlterTableType::*;
-    // SAFETY: the tag names the struct; the grammar makes a list of commands, and a Constraint for ADD CONSTRAINT.
+    // SAFETY: the cast follows the tag; the grammar makes a list of commands, and a Constraint for ADD CONSTRAINT.
     unsafe {
         (*statement).type_ == pg_sys::NodeTag::T_AlterTableStmt
             && cells::<pg_sys::AlterTableCmd>((*statement.cast::<pg_sys::AlterTableStmt>()).cmds)
@@ -63,21 +63,21 @@ pub unsafe fn takes_present_rows(statement: *mut pg_sys::Node) -> bool {
 /// What an ALTER TABLE means for copies of the table's rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ForCopies {
-    /// Nothing.
+    /// The copies are not affected.
     Nothing,
-    /// The same statement does the same to them.
+    /// The statement has the same effect when it is run on the copies.
     TheSame,
-    /// They would have other values, or could not be told which rows change.
+    /// The copies would get other values, or could no longer identify changed rows.
     Rebuild,
 }
 
-/// What a statement with the tag ALTER TABLE means for them.
+/// What a statement with the tag ALTER TABLE means for copies of the table's rows.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
 pub unsafe fn for_copies(statement: *mut pg_sys::Node) -> ForCopies {
     use pg_sys::ObjectType::{OBJECT_COLUMN, OBJECT_TABCONSTRAINT};
-    // SAFETY: the caller's; the tag names the struct.
+    // SAFETY: `statement` is a valid utility statement; the cast follows the tag.
     unsafe {
         match (*statement).type_ {
             pg_sys::NodeTag::T_AlterTableStmt => {
@@ -110,7 +110,7 @@ pub unsafe fn for_copies(statement: *mut pg_sys::Node) -> ForCopies {
 unsafe fn does_the_same_everywhere(command: *mut pg_sys::AlterTableCmd) -> bool {
     use pg_sys::AlterTableType::*;
     use pg_sys::ConstrType::{CONSTR_DEFAULT, CONSTR_IDENTITY};
-    // SAFETY: the caller's; ADD COLUMN and ALTER TYPE have a ColumnDef.
+    // SAFETY: `command` is a valid AlterTableCmd; ADD COLUMN and ALTER TYPE have a ColumnDef.
     unsafe {
         let column: *mut pg_sys::ColumnDef = (*command).def.cast();
         match (*command).subtype {
@@ -138,7 +138,7 @@ unsafe fn does_the_same_everywhere(command: *mut pg_sys::AlterTableCmd) -> bool 
 #[allow(non_upper_case_globals)]
 unsafe fn is_about_the_table(command: *mut pg_sys::AlterTableCmd) -> bool {
     use pg_sys::AlterTableType::*;
-    // SAFETY: the caller's.
+    // SAFETY: `command` is a valid AlterTableCmd.
     let subtype = unsafe { (*command).subtype };
     matches!(
         subtype,
@@ -161,9 +161,9 @@ unsafe fn is_about_the_table(command: *mut pg_sys::AlterTableCmd) -> bool {
 
 /// SAFETY: `command` is valid, as the grammar makes it.
 #[allow(non_upper_case_globals)]
-unsafe fn looks_at_rows(command: *mut pg_sys::AlterTableCmd) -> bool {
+unsafe fn touches_rows(command: *mut pg_sys::AlterTableCmd) -> bool {
     use pg_sys::AlterTableType::*;
-    // SAFETY: the caller's; ADD COLUMN has a ColumnDef.
+    // SAFETY: `command` is a valid AlterTableCmd; ADD COLUMN has a ColumnDef.
     unsafe {
         match (*command).subtype {
             _ if is_about_the_table(command) => false,
@@ -183,10 +183,10 @@ unsafe fn looks_at_rows(command: *mut pg_sys::AlterTableCmd) -> bool {
     }
 }
 
-/// Whether a constraint is a default that is the same for all rows. Or NULL, which is none.
+/// Whether a constraint is a default that is the same for all rows, or the no-op constraint NULL.
 unsafe fn is_plain_default(constraint: *mut pg_sys::Constraint) -> bool {
     use pg_sys::ConstrType::{CONSTR_DEFAULT, CONSTR_NULL};
-    // SAFETY: the caller's, as the grammar makes it.
+    // SAFETY: `constraint` is a Constraint as the grammar makes it.
     unsafe {
         let value = (*constraint).raw_expr;
         match (*constraint).contype {
@@ -202,7 +202,7 @@ unsafe fn is_plain_default(constraint: *mut pg_sys::Constraint) -> bool {
 /// SAFETY: a valid expression, as the grammar makes it.
 unsafe fn is_plain(value: *mut pg_sys::Node) -> bool {
     use pg_sys::NodeTag::{T_A_Const, T_ColumnRef, T_FuncCall, T_SQLValueFunction, T_TypeCast};
-    // SAFETY: the caller's; the tag names the struct; a function's name is a list of strings.
+    // SAFETY: `value` is a valid expression; the cast follows the tag; a function's name is a list of strings.
     unsafe {
         match (*value).type_ {
             T_A_Const | T_ColumnRef | T_SQLValueFunction => true,
@@ -216,9 +216,9 @@ unsafe fn is_plain(value: *mut pg_sys::Node) -> bool {
     }
 }
 
-/// Also for a type that cannot be looked up: PostgreSQL will say so.
+/// Whether a type is a domain. Also true if it cannot be looked up, which PostgreSQL will report.
 unsafe fn is_domain(name: *mut pg_sys::TypeName) -> bool {
-    // SAFETY: the caller's valid TypeName; syscache look-ups.
+    // SAFETY: `name` is a valid TypeName, and the tuple is read before it is released.
     unsafe {
         let found = pg_sys::LookupTypeName(std::ptr::null_mut(), name, std::ptr::null_mut(), true);
         if found.is_null() {

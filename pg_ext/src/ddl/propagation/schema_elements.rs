@@ -8,11 +8,11 @@ use pgrx::prelude::*;
 use crate::catalog::registry;
 use crate::ddl::common::broadcast_state::is_broadcasting;
 use crate::ddl::common::target::sharded_target;
-use crate::ddl::sequences::named_sequences;
+use crate::ddl::sequences::names_managed_sequence;
 use crate::node::session_kind::is_node_session;
 use crate::settings;
 
-/// Refuses those that would not have on all nodes the effect that they have as statements of their own.
+/// Refuses elements that would not have on all nodes the effect that they have as statements of their own.
 ///
 /// # Safety
 /// `statement` is a valid utility statement; `is_part` says whether it runs as a part of another.
@@ -32,7 +32,7 @@ pub unsafe fn check(statement: *mut pg_sys::Node, is_part: bool) -> Result<(), R
             T_GrantStmt | T_CreateTrigStmt
                 if is_part && settings::sync_schema() && !settings::broadcast_ddl() =>
             {
-                (sharded_target(statement)?.is_some() || named_sequences(statement)?)
+                (sharded_target(statement)?.is_some() || names_managed_sequence(statement)?)
                     .then_some("Its GRANT or CREATE TRIGGER would hold on this node only.")
             }
             _ => None,

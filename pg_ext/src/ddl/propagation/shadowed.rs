@@ -1,14 +1,13 @@
 //! Names that mean one object in this session and another on other nodes.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::collections::BTreeSet;
 use std::ffi::CString;
 
 use cluster::ddl::ResolvedName;
 use cluster::sql_text::unqualified_names;
-use pg::Report;
 use pg::guc::search_path;
+use pg::{Report, syscache};
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::SysCacheIdentifier::{
     self, COLLNAMEENCNSP, PROCNAMEARGSNSP, RELNAMENSP, TSCONFIGNAMENSP, TYPENAMENSP,
@@ -76,7 +75,7 @@ pub fn resolve(statement: &str) -> Vec<ResolvedName> {
             let found = kind.first_with(&name, &path);
             if let Some(schema) = found.filter(|it| Some(it) != certain && !is_temporary(*it)) {
                 let (kind, name) = (kind.name.to_owned(), name.clone());
-                resolved.push(ResolvedName { kind, name, schema: name_of(schema) });
+                resolved.push(ResolvedName { kind, name, schema: syscache::schema_name(schema) });
             }
         }
     }
@@ -87,7 +86,8 @@ pub fn resolve(statement: &str) -> Vec<ResolvedName> {
 pub fn check_resolved(names: &[ResolvedName]) -> Result<(), Report> {
     for ResolvedName { kind, name, schema } in names {
         let known = KINDS.iter().find(|it| it.name == kind);
-        let found = known.and_then(|it| it.first_with(name, &search_path())).map(name_of);
+        let found =
+            known.and_then(|it| it.first_with(name, &search_path())).map(syscache::schema_name);
         if let Some(other) = found.filter(|it| it != schema) {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -105,10 +105,6 @@ fn is_temporary(schema: Oid) -> bool {
     unsafe { pg_sys::isTempNamespace(schema) }
 }
 
-fn name_of(schema: Oid) -> String {
-    syscache::schema_name(schema)
-}
-
 impl Kind {
     fn first_with(&self, name: &str, path: &[Oid]) -> Option<Oid> {
         let having = self.schemas_with(name);
@@ -119,7 +115,7 @@ impl Kind {
         let clipped = &name[..name.floor_char_boundary(pg_sys::NAMEDATALEN as usize - 1)];
         let Ok(name) = CString::new(clipped) else { return Vec::new() };
         let (cache, column) = (self.cache as i32, self.schema_column as i16);
-        // SAFETY: a guarded look-up by a name of at most NAMEDATALEN bytes; the list is read before it is released.
+        // SAFETY: `name` has at most NAMEDATALEN bytes; the list is read before it is released.
         unsafe {
             let list =
                 pg_sys::SearchSysCacheList(cache, 1, name.as_ptr().into(), 0.into(), 0.into());

@@ -1,6 +1,5 @@
-//! Restoring what pg_dump took from a node (`shardman.restoring`): partitions are
-//! made as it wrote them, on this node alone, and `shardman.repair()` makes
-//! sharded tables of them.
+//! Restoring what pg_dump took from a node (`shardman.restoring`): partitions are created as it wrote them, on this
+//! node alone, and `shardman.repair()` makes sharded tables of them.
 #![allow(unsafe_code)]
 
 use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
@@ -23,7 +22,7 @@ use crate::ddl::common::target::relations_of;
 /// `pstmt` is a valid utility statement.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
     use pg_sys::NodeTag;
-    // SAFETY: the caller's; each arm casts to the struct that the tag names.
+    // SAFETY: `pstmt` holds the statement that is about to run; each arm casts to the struct that the tag names.
     unsafe {
         let statement = (*pstmt).utilityStmt;
         let (about, must_be_leaf) = match (*statement).type_ {
@@ -34,7 +33,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Re
             }
             NodeTag::T_CreateStmt => {
                 let create: *mut pg_sys::CreateStmt = statement.cast();
-                // What asks for a sharded or replicated table gets one.
+                // A statement that asks for a sharded or replicated table gets one.
                 let requested = read_options((*create).options)?;
                 let is_ours = requested.distribution.is_some() || requested.is_replicated;
                 return Ok((!is_ours).then_some(Step::Pass));
@@ -158,7 +157,7 @@ fn awaits_repair(rel: pg_sys::Oid) -> Result<bool, Report> {
     Ok(has_leaves == Some(true) && registry()?.managed_id(rel).is_none())
 }
 
-/// Whether it is a partition of a table of this cluster.
+/// Whether a relation is a partition of a table of this cluster.
 fn is_attached(rel: pg_sys::Oid) -> Result<bool, Report> {
     let table = table_of_index(rel);
     if !is_leaf_schema(table) {
@@ -176,12 +175,11 @@ fn is_attached(rel: pg_sys::Oid) -> Result<bool, Report> {
     Ok(registry()?.managed_id(parent).is_some())
 }
 
-/// CREATE FOREIGN TABLE of a leaf that lay on another node: a table, which can take
-/// the rows that pg_dump has read there.
+/// Turns CREATE FOREIGN TABLE of a remote partition into CREATE TABLE, to take the rows that pg_dump has read.
 ///
 /// SAFETY: a valid CREATE FOREIGN TABLE.
 unsafe fn as_table(pstmt: *mut pg_sys::PlannedStmt) -> Step {
-    // SAFETY: the caller's; the statement begins with a CreateStmt, so the copy may
+    // SAFETY: `pstmt` holds the statement that is about to run; the statement begins with a CreateStmt, so the copy may
     // be taken for one.
     unsafe {
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
@@ -190,11 +188,11 @@ unsafe fn as_table(pstmt: *mut pg_sys::PlannedStmt) -> Step {
     }
 }
 
-/// ALTER FOREIGN TABLE of such a leaf is ALTER TABLE.
+/// Turns ALTER FOREIGN TABLE of a restored remote partition into ALTER TABLE.
 ///
 /// SAFETY: a valid utility statement.
 unsafe fn alter_as_table(pstmt: *mut pg_sys::PlannedStmt) -> Step {
-    // SAFETY: the caller's; casts follow the tag.
+    // SAFETY: `pstmt` holds the statement that is about to run; casts follow the tag.
     unsafe {
         let statement = (*pstmt).utilityStmt;
         let is_foreign = (*statement).type_ == pg_sys::NodeTag::T_AlterTableStmt

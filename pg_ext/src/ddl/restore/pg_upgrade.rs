@@ -1,10 +1,9 @@
 //! What `pg_upgrade` does to a node's tables.
 //!
-//! It makes them anew, by the statements of pg_dump, on a server of the new version in which
-//! nothing of shardman runs but this; then their files take their places. What sharded tables
-//! have that PostgreSQL's own do not has to come back: keys and indexes of parents with
-//! foreign leaves, row triggers that those leaves lack, foreign keys that are there to be seen,
-//! and the planner support functions of `nextval` and the advisory locks.
+//! It recreates them from pg_dump's statements, on a server of the new version where no other part of shardman runs,
+//! and then moves their files in. This module restores what is special about sharded tables: keys and indexes of
+//! parents with remote partitions, row triggers that those partitions lack, the parents' foreign keys, which exist only
+//! to be shown, and the planner support functions of `nextval` and the advisory locks.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -13,6 +12,7 @@ use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
 use pg::Report;
 use pg::lists::cells;
 use pg::relation::{relation_of, table_of_index};
+use pg::rows::Required;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
@@ -21,7 +21,7 @@ use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::foreign_keys;
 use crate::partitions::hide::Hidden;
 
-/// As `catalog_sql` does it, once both are there.
+/// Installs each planner support function that exists by now, as `catalog_sql` does.
 const SUPPORT: &str = "
     UPDATE pg_catalog.pg_proc SET prosupport = pg_catalog.to_regprocedure('shardman.sequence_support(internal)')
     WHERE oid OPERATOR(pg_catalog.=) ANY (ARRAY[
@@ -33,7 +33,7 @@ const SUPPORT: &str = "
       AND pronamespace OPERATOR(pg_catalog.=) 'pg_catalog'::pg_catalog.regnamespace
       AND pg_catalog.to_regprocedure('shardman.advisory_support(internal)') IS NOT NULL";
 
-/// What comes after one of pg_dump's statements.
+/// The work that follows one of pg_dump's statements.
 pub enum Restored {
     /// A part of a sharded table, over which its leaves were hidden.
     Part(Cell<Option<Hidden>>),
@@ -41,20 +41,20 @@ pub enum Restored {
     ForeignKey {
         /// The table.
         rel: pg_sys::Oid,
-        /// What was hidden, if it is a parent.
+        /// The hidden leaves of both tables, if `rel` is a parent.
         hidden: Cell<Option<(Hidden, Hidden)>>,
     },
     /// A planner support function.
     Support,
 }
 
-/// Decides how one of them runs.
+/// Decides how one of pg_dump's statements runs.
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
     use pg_sys::NodeTag;
-    // SAFETY: the caller's; each arm casts to the struct that the tag names.
+    // SAFETY: `pstmt` holds the statement that is about to run; each arm casts to the struct that the tag names.
     unsafe {
         let statement = (*pstmt).utilityStmt;
         let (about, added) = match (*statement).type_ {
@@ -71,7 +71,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
                     pg_sys::AlterTableType::AT_AddConstraint => {
                         ((*alter).relation, Some((*command).def.cast::<pg_sys::Constraint>()))
                     }
-                    // Of an index to that of the parent.
+                    // A leaf's index is attached to that of the parent.
                     pg_sys::AlterTableType::AT_AttachPartition
                         if (*alter).objtype == pg_sys::ObjectType::OBJECT_INDEX =>
                     {
@@ -82,8 +82,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
             }
             NodeTag::T_ViewStmt => {
                 let view = (*statement.cast::<pg_sys::ViewStmt>()).view;
-                // The extension has moved some there. This server does nothing else than to take in
-                // what pg_dump wrote.
+                // The extension has moved some views into pg_catalog. This server only restores what pg_dump wrote.
                 if text_of((*view).schemaname) == "pg_catalog" {
                     pg_sys::allowSystemTableMods = true;
                 }
@@ -95,7 +94,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
                 let name: Vec<_> = names.map(|part| text_of((*part).sval)).collect();
                 let is_support = name.first().is_some_and(|schema| schema == "shardman")
                     && name.last().is_some_and(|name| name.ends_with("_support"));
-                return Ok(if is_support { then(Restored::Support) } else { Step::Pass });
+                return Ok(if is_support { finish_with(Restored::Support) } else { Step::Pass });
             }
             _ => return Ok(Step::Pass),
         };
@@ -109,7 +108,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
                 }
                 _ => None,
             };
-            return Ok(then(Restored::ForeignKey { rel, hidden: Cell::new(hidden) }));
+            return Ok(finish_with(Restored::ForeignKey { rel, hidden: Cell::new(hidden) }));
         }
         // Attaching the last index of a range validates the indexes above it.
         let root = "SELECT pg_catalog.pg_partition_root($1)::pg_catalog.oid";
@@ -117,16 +116,16 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         if !is_sharded(rel)? {
             return Ok(Step::Pass);
         }
-        Ok(then(Restored::Part(Cell::new(Some(Hidden::hide(rel)?)))))
+        Ok(finish_with(Restored::Part(Cell::new(Some(Hidden::hide(rel)?)))))
     }
 }
 
-fn then(restored: Restored) -> Step {
+fn finish_with(restored: Restored) -> Step {
     Step::run_then(Finish::local(move || restored.finish()))
 }
 
 impl Restored {
-    /// Does it.
+    /// Restores what was hidden, and completes the object that the statement has created.
     pub fn finish(&self) -> Result<(), Report> {
         match self {
             Restored::Part(hidden) => hidden.take().map_or(Ok(()), |hidden| hidden.show()),
@@ -134,9 +133,9 @@ impl Restored {
                 if let Some((own, referenced)) = hidden.take() {
                     own.show()?;
                     referenced.show()?;
-                    foreign_keys::take_triggers(*rel)?;
+                    foreign_keys::drop_parent_triggers(*rel)?;
                 }
-                foreign_keys::join_leaves_with_parents(*rel)
+                foreign_keys::link_leaf_keys(*rel)
             }
             Restored::Support => {
                 let _acting = ActingAs::owner_of_the_catalogs();
@@ -146,7 +145,7 @@ impl Restored {
     }
 }
 
-/// Whether it has leaves of ours: our own tables are empty yet.
+/// Whether a table has partitions in the schemas of leaves. The shard map is still empty.
 fn is_sharded(rel: pg_sys::Oid) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = Spi::get_one_with_args::<bool>(
@@ -159,5 +158,5 @@ fn is_sharded(rel: pg_sys::Oid) -> Result<bool, Report> {
                AND n.nspname OPERATOR(pg_catalog.=) ANY ($2))",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
     )?;
-    Ok(found.unwrap_or(false))
+    found.required("the result of EXISTS")
 }

@@ -18,8 +18,7 @@ const GLOBAL: &CStr = c"global";
 /// The options that name members of a role.
 const MEMBERS: &[&str] = &["rolemembers", "adminmembers"];
 
-/// Whether a statement makes or changes a managed role, so that it is for every
-/// node. Of memberships those of managed roles count, whatever they are in.
+/// Whether a statement creates or changes a managed role, or its membership in any role, and so runs on every node.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
@@ -92,8 +91,8 @@ pub unsafe fn unmanaged_members(statement: *mut pg_sys::Node) -> Vec<pg_sys::Oid
     members.into_iter().filter(|role| !is_member(*role)).collect()
 }
 
-/// Has the other nodes warn of those `roles` that are managed now and differ there. They are not
-/// aligned, since the user may lack the right to change them.
+/// Has the other nodes warn of those `roles` that are managed now and differ there. They are not aligned, since the
+/// user may lack the privilege to change them.
 pub fn warn_of_differences(roles: &[pg_sys::Oid]) -> Result<(), Report> {
     const STATE: &str = "SELECT ROW(rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolbypassrls,
             rolconnlimit, extract(epoch FROM rolvaliduntil), ARRAY(SELECT unnest(rolconfig) ORDER BY 1),
@@ -122,7 +121,7 @@ pub(super) unsafe fn roles_of(
     options: *mut pg_sys::List,
     names: &'static [&str],
 ) -> impl Iterator<Item = *mut pg_sys::RoleSpec> {
-    // SAFETY: the caller's.
+    // SAFETY: `options` is a list of DefElem.
     unsafe {
         cells::<pg_sys::DefElem>(options)
             .filter(move |option| names.contains(&text_of((**option).defname).as_str()))
@@ -144,7 +143,7 @@ unsafe fn is_managed(role: *mut pg_sys::RoleSpec) -> bool {
 ///
 /// SAFETY: null or a valid RoleSpec.
 unsafe fn role_of(role: *mut pg_sys::RoleSpec) -> pg_sys::Oid {
-    // SAFETY: a null pointer is not followed, and the look-up raises nothing for a missing role.
+    // SAFETY: a null pointer is not followed, and the lookup raises nothing for a missing role.
     unsafe {
         if role.is_null() || (*role).roletype == pg_sys::RoleSpecType::ROLESPEC_PUBLIC {
             return pg_sys::InvalidOid;
@@ -164,13 +163,13 @@ fn is_member_or_group(role: pg_sys::Oid) -> bool {
 
 /// SAFETY: null or a NUL-terminated name.
 unsafe fn is_managed_name(name: *const std::ffi::c_char) -> bool {
-    // SAFETY: the caller's; missing_ok.
+    // SAFETY: `name` is a C string unless it is null, which is checked.
     unsafe { !name.is_null() && is_member(pg_sys::get_role_oid(name, true)) }
 }
 
-/// Direct members only: a role in a managed one may be of one node.
+/// Whether a role is a direct member of `global`. An indirect member may exist on one node only.
 fn is_member(role: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded look-up; missing_ok.
+    // SAFETY: `GLOBAL` is a static C string.
     let global = unsafe { pg_sys::get_role_oid(GLOBAL.as_ptr(), true) };
     let is_there = role != pg_sys::InvalidOid && global != pg_sys::InvalidOid;
     is_there && compat::was_granted(global, role)

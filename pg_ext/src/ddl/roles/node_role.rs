@@ -15,8 +15,8 @@ use crate::node::session_kind::NODE_ROLE;
 /// # Safety
 /// `statement` is a valid utility statement.
 pub unsafe fn is_left_alone(statement: *mut pg_sys::Node) -> Result<bool, Report> {
-    // SAFETY: the caller's; the tag names the struct. Of a role that is named by a
-    // word of SQL (CURRENT_USER) there is no name.
+    // SAFETY: `statement` is a valid utility statement; the cast follows the tag. Of a role that is named by a word of
+    // SQL (CURRENT_USER) there is no name.
     let name = unsafe {
         if (*statement).type_ != pg_sys::NodeTag::T_AlterRoleStmt {
             return Ok(false);

@@ -23,7 +23,7 @@ pub unsafe fn password_of(
     statement: *mut pg_sys::Node,
     pstmt: *mut pg_sys::PlannedStmt,
 ) -> Option<Password> {
-    // SAFETY: the tags name the structs; options are DefElems.
+    // SAFETY: each cast follows the tag; options are DefElems.
     unsafe {
         let (role, options) = match (*statement).type_ {
             pg_sys::NodeTag::T_CreateRoleStmt => {

@@ -10,7 +10,7 @@ use super::managed::roles_of;
 /// The options whose values are lists of roles.
 const OPTIONS: &[&str] = &["addroleto", "rolemembers", "adminmembers", "roles"];
 
-/// Refuses a statement that other nodes are to run, if it names a role so.
+/// Refuses a statement that other nodes are to run, if it names a role by SESSION_USER.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.

@@ -5,15 +5,15 @@
 pub mod options;
 
 use cluster::ddl::NodeCommand;
-use cluster::identifier::{self, quote_identifier};
+use cluster::identifier::quote_identifier;
 use cluster::metadata::SequenceBounds;
 use cluster::sharding::SequenceDefinition;
 use cluster::{SequenceId, TableId};
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::{self, qualified_name, relation_of};
+use pg::rows::Required;
 use pg::strings::text_of;
-use pg::transaction;
+use pg::{Report, locks, transaction};
 use pgrx::prelude::*;
 
 use super::common::broadcast_state::is_broadcasting;
@@ -31,20 +31,19 @@ use crate::schema_change::{lock_ddl, send};
 use crate::tables::sequence::{bounds_of, take_value};
 use crate::{schema_change, settings};
 
-/// Larger blocks are somebody's choice.
+/// The largest default block size; a larger one was chosen by a user.
 const LARGEST_DEFAULT: u32 = 65_536;
 
 /// What becomes of a managed sequence when PostgreSQL's part is done.
 pub enum SequenceChange {
-    /// It was made: by CREATE SEQUENCE.
+    /// CREATE SEQUENCE has created the sequence.
     Created {
-        /// Its schema.
+        /// The sequence's schema.
         namespace: pg_sys::Oid,
-        /// Its name.
+        /// The sequence's name.
         name: std::ffi::CString,
     },
-    /// They begin anew, each at the value given, or go on with other
-    /// parameters.
+    /// The sequences restart, each at the given value, or continue with other parameters.
     Rebuild(Vec<(pg_sys::Oid, NextValue)>),
 }
 
@@ -58,8 +57,8 @@ pub fn register_owned_sequences(table: pg_sys::Oid) -> Result<bool, Report> {
     Ok(any)
 }
 
-/// Makes a table's managed sequences ordinary ones, which go on after all values that any node has given. The other nodes
-/// have dropped theirs.
+/// Makes a table's managed sequences ordinary ones, which continue after all values that any node has given. The other
+/// nodes have dropped theirs.
 pub fn unregister_owned_sequences(table: pg_sys::Oid) -> Result<(), Report> {
     for rel in managed_sequences_of(&[table])? {
         let definition = definition_of_sequence(rel)?;
@@ -69,12 +68,12 @@ pub fn unregister_owned_sequences(table: pg_sys::Oid) -> Result<(), Report> {
         schema_change::end_sequences(&[definition.sequence_id]);
         // RESTART gives the sequence a new file, so that a rollback undoes setval(), too.
         Spi::run(&format!("ALTER SEQUENCE {} RESTART", definition.qualified_name()))?;
-        Spi::run(&definition.position_statement(unused.unwrap_or(definition.first)))?;
+        Spi::run(&definition.position_statement(unused.required("the unused value")?))?;
     }
     Ok(())
 }
 
-/// Enters a sequence of this node that is not managed yet, as a new one.
+/// Registers a sequence of this node as a new managed one; `None` if it is managed already.
 pub fn register(sequence: pg_sys::Oid) -> Result<Option<SequenceDefinition>, Report> {
     let definition = register_new(sequence)?;
     if let Some(definition) = &definition {
@@ -83,16 +82,14 @@ pub fn register(sequence: pg_sys::Oid) -> Result<Option<SequenceDefinition>, Rep
     Ok(definition)
 }
 
-/// After a statement about a sharded table: its sequences are the same
-/// everywhere.
+/// Aligns a table's sequences on the other nodes with those here, after a statement about the table.
 pub fn align_everywhere(rel: pg_sys::Oid, table: TableId) -> Result<(), Report> {
     let sequences = owned_sequences(rel)?.into_iter().map(definition_of_sequence);
     let sequences = sequences.collect::<Result<Vec<_>, _>>()?;
     send::send_to_all(&NodeCommand::AlignSequences { table, sequences })
 }
 
-/// The same on a node that is told so: PostgreSQL may have chosen other names
-/// here.
+/// Registers a table's sequences under the coordinator's names: PostgreSQL may have chosen others here.
 pub fn align(table: TableId, sequences: &[SequenceDefinition]) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let known = registry()?;
@@ -129,14 +126,14 @@ pub fn align(table: TableId, sequences: &[SequenceDefinition]) -> Result<(), Rep
 
 fn column_of(sequence: pg_sys::Oid) -> Option<String> {
     let (table, column) = owner_of(sequence)?;
-    // SAFETY: a catalogue look-up; a palloc'd name.
+    // SAFETY: the lookup takes any OID and column number, and returns a C string or null.
     Some(unsafe { text_of(pg_sys::get_attname(table, column as i16, true)) })
 }
 
 /// The table and the number of the column that a sequence belongs to.
 pub fn owner_of(sequence: pg_sys::Oid) -> Option<(pg_sys::Oid, i32)> {
     let (mut table, mut column) = (pg_sys::InvalidOid, 0);
-    // SAFETY: catalogue look-ups.
+    // SAFETY: the lookup takes any OID, and the output variables outlive it.
     unsafe {
         let is_owned =
             [pg_sys::DependencyType::DEPENDENCY_AUTO, pg_sys::DependencyType::DEPENDENCY_INTERNAL]
@@ -177,7 +174,7 @@ pub fn create_elsewhere(
 
 /// Gives the sequence with a qualified name to the owner of `like`.
 pub fn owner_statement(sequence: &str, like: pg_sys::Oid) -> String {
-    let owner = identifier::quote_identifier(&relation::owner_name(like));
+    let owner = quote_identifier(&relation::owner_name(like));
     format!("ALTER SEQUENCE {sequence} OWNER TO {owner}")
 }
 
@@ -188,21 +185,20 @@ pub fn register_definition(definition: &SequenceDefinition) -> Result<(), Report
         "SELECT $1::pg_catalog.regclass::pg_catalog.oid",
         &[name.into()],
     )?;
-    let rel = rel.unwrap_or(pg_sys::InvalidOid);
+    let rel = rel.required("the sequence")?;
     let SequenceDefinition { sequence_id, first, block_size, .. } = *definition;
     register_sequence(rel, sequence_id, first, block_size)
 }
 
-/// Keeps everybody from drawing until the transaction ends.
+/// Locks a sequence against `nextval` until the transaction ends, in the mode of ALTER SEQUENCE.
 pub fn lock(sequence: SequenceId) -> Result<(), Report> {
     if let Some(rel) = sequence_with_id(sequence)? {
-        // SAFETY: a guarded call; the lock that ALTER SEQUENCE takes.
-        unsafe { pg_sys::LockRelationOid(rel, pg_sys::ShareRowExclusiveLock as i32) };
+        locks::lock_relation(rel, pg_sys::ShareRowExclusiveLock);
     }
     Ok(())
 }
 
-/// Looks at `CREATE SEQUENCE`.
+/// Decides how to run `CREATE SEQUENCE`.
 ///
 /// # Safety
 /// `statement` is a valid CreateSeqStmt.
@@ -210,9 +206,9 @@ pub unsafe fn before_create(
     statement: *mut pg_sys::CreateSeqStmt,
     is_part: bool,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's; the checks raise what CREATE SEQUENCE itself would.
+    // SAFETY: `statement` is a valid CreateSeqStmt; the checks raise what CREATE SEQUENCE itself would.
     unsafe {
-        // A part of CREATE TABLE or ALTER TABLE, which see to it.
+        // CREATE TABLE and ALTER TABLE handle their own sequences.
         if is_part || pg_sys::creating_extension {
             return Ok(Step::Pass);
         }
@@ -263,8 +259,8 @@ unsafe fn gives_to_sharded(options: *mut pg_sys::List) -> Result<bool, Report> {
     }
 }
 
-/// Looks at `ALTER SEQUENCE`, also as a part of ALTER TABLE. Returns what is to
-/// be done afterwards, if the sequence is managed.
+/// Examines `ALTER SEQUENCE`, also as a part of ALTER TABLE. Returns what is to be done afterwards, if the sequence is
+/// managed.
 ///
 /// # Safety
 /// `statement` is a valid AlterSeqStmt.
@@ -272,7 +268,7 @@ pub unsafe fn before_alter(
     statement: *mut pg_sys::AlterSeqStmt,
     is_part: bool,
 ) -> Result<Option<SequenceChange>, Report> {
-    // SAFETY: the caller's; a list of DefElem.
+    // SAFETY: `statement` is a valid AlterSeqStmt, with a list of DefElem.
     unsafe {
         let Some(rel) = relation_of((*statement).sequence) else { return Ok(None) };
         let known = registry()?;
@@ -305,12 +301,12 @@ pub unsafe fn before_alter(
     }
 }
 
-/// Refuses to change the values of a managed sequence within a broadcast, where each node would go on by itself.
+/// Refuses to change the values of a managed sequence within a broadcast, where each node would continue by itself.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
 pub unsafe fn check_in_broadcast(statement: *mut pg_sys::Node) -> Result<(), Report> {
-    // SAFETY: the tag names the struct.
+    // SAFETY: the cast follows the tag.
     let changes_values = unsafe {
         (*statement).type_ == pg_sys::NodeTag::T_AlterSeqStmt
             && before_alter(statement.cast(), false)?.is_some()
@@ -347,27 +343,27 @@ fn changing(change: SequenceChange) -> Step {
     Step::run_then(Finish::everywhere(move || change.finish()))
 }
 
-/// The managed sequences that a statement names.
+/// Whether a statement names a managed sequence.
 ///
 /// # Safety
-/// As for `sharded_target`.
-pub unsafe fn named_sequences(statement: *mut pg_sys::Node) -> Result<bool, Report> {
+/// `statement` is a valid utility statement.
+pub unsafe fn names_managed_sequence(statement: *mut pg_sys::Node) -> Result<bool, Report> {
     let known = registry()?;
     if known.has_no_sequences() {
         return Ok(false);
     }
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     let named = unsafe { target::relations_of(statement) }?;
     Ok(named.iter().any(|rel| known.sequence(*rel).is_some()))
 }
 
 impl SequenceChange {
-    /// On this node and all others. The DDL lock is held.
+    /// Applies the change on all nodes. The DDL lock is held.
     pub fn finish(&self) -> Result<(), Report> {
         transaction::next_command();
         match self {
             SequenceChange::Created { namespace, name } => {
-                // SAFETY: a syscache look-up.
+                // SAFETY: `name` is a C string that outlives the lookup.
                 let rel = unsafe { pg_sys::get_relname_relid(name.as_ptr(), *namespace) };
                 match register(rel)? {
                     Some(definition) => create_elsewhere(rel, definition),
@@ -381,31 +377,31 @@ impl SequenceChange {
     }
 }
 
-/// Has a managed sequence go on with blocks of another size. The DDL lock is held.
+/// Has a managed sequence continue with blocks of another size. The DDL lock is held.
 pub fn change_block_size(rel: pg_sys::Oid, size: u32) -> Result<(), Report> {
     let known = registry()?;
     let Some(sequence) = known.sequence(rel) else { return Ok(()) };
     restart(rel, NextValue::Unused(bounds_of(sequence)?), Some(size))
 }
 
-/// The value with which a sequence goes on after a change.
+/// The value with which a sequence continues after a change.
 #[derive(Clone, Copy)]
 pub enum NextValue {
-    /// Its START, which the same statement may change.
+    /// The sequence's START, which the same statement may change.
     Start,
-    /// That of RESTART WITH.
+    /// The value of RESTART WITH.
     Given(i64),
-    /// The one after all that were given under these bounds, which it had before the change.
+    /// The first value that was not handed out under these bounds, which the sequence had before the change.
     Unused(SequenceBounds),
 }
 
-/// A new life for a sequence, on all nodes.
+/// Starts a new generation of a sequence on all nodes.
 fn restart(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Result<(), Report> {
     let known = registry()?;
     let Some(sequence) = known.sequence(rel) else { return Ok(()) };
     lock(sequence.id)?;
     send::send_to_all(&NodeCommand::LockSequence { sequence: sequence.id })?;
-    // Nobody takes a block of the old life any more.
+    // Nobody takes a block of the old generation any more.
     let definition = definition_of_sequence(rel)?;
     let bounds = bounds_of(sequence)?;
     let first = match first {
@@ -415,7 +411,7 @@ fn restart(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Resul
     };
     let new = new_sequence_id()?;
     schema_change::begin_sequence(new);
-    // One that was the default follows the bounds.
+    // A block size that was the default follows the new bounds.
     let default = bounds.default_block_size();
     let block_size = block_size.unwrap_or(match sequence.block_size {
         size if size < default || size > LARGEST_DEFAULT => size,
@@ -427,10 +423,10 @@ fn restart(rel: pg_sys::Oid, first: NextValue, block_size: Option<u32>) -> Resul
     send::send_to_all(&NodeCommand::RestartSequence { sequence, new, first, block_size })
 }
 
-/// At the end of every statement that may have dropped sequences.
+/// Unregisters dropped sequences. Called at the end of every statement that may have dropped some.
 pub fn forget_dropped_sequences() -> Result<(), Report> {
     if !registry()?.has_no_sequences() {
-        schema_change::end_sequences(&crate::catalog::forget_dropped_sequences()?);
+        schema_change::end_sequences(&catalog::forget_dropped_sequences()?);
     }
     Ok(())
 }

@@ -5,7 +5,7 @@
 use pg::lists::cells;
 use pg::relation::{self, is_temporary_relation, qualified_name, relation_of};
 use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, locks, syscache};
 use pgrx::prelude::*;
 
 use super::{change_block_size, owner_of};
@@ -22,12 +22,13 @@ struct Wanted {
     block_size: Option<u32>,
 }
 
-/// Looks at an ALTER TABLE and its like.
+/// Runs an ALTER SEQUENCE that only sets these options. The grammar represents it as an ALTER TABLE.
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt.
 pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Report> {
-    // SAFETY: the caller's; ownership is a catalogue look-up, and the lock that of ALTER SEQUENCE.
+    // SAFETY: `statement` is a valid AlterTableStmt; ownership is a catalogue lookup, and the lock that of ALTER
+    // SEQUENCE.
     unsafe {
         let concerns_us = (*statement).objtype == pg_sys::ObjectType::OBJECT_SEQUENCE
             && !is_node_session()
@@ -35,14 +36,14 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
         if !concerns_us || registry()?.members().is_empty() {
             return Ok(Step::Pass);
         }
-        let Some(wanted) = read(statement)? else { return Ok(Step::Pass) };
+        let Some(wanted) = read_options(statement)? else { return Ok(Step::Pass) };
         let Some(rel) = relation_of((*statement).relation) else { return Ok(Step::Pass) };
-        if pg_sys::get_rel_relkind(rel) as u8 != pg_sys::RELKIND_SEQUENCE {
+        if syscache::relation_kind(rel) != pg_sys::RELKIND_SEQUENCE {
             return Ok(Step::Pass);
         }
         if !compat::owns_relation(rel) {
             let denied = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
-            let name = text_of(pg_sys::get_rel_name(rel));
+            let name = syscache::relation_name(rel);
             return Err(Report::new(denied, format!("must be owner of sequence {name}")));
         }
         lock_ddl()?;
@@ -74,12 +75,13 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_ALTER_SEQUENCE))
 }
 
-/// `None` if the statement says anything else, too: PostgreSQL refuses it.
+/// Reads the options. `None` if the statement says anything else, too: PostgreSQL refuses it.
 ///
-/// SAFETY: as for `before`.
-unsafe fn read(statement: *mut pg_sys::AlterTableStmt) -> Result<Option<Wanted>, Report> {
+/// SAFETY: `statement` is a valid AlterTableStmt.
+unsafe fn read_options(statement: *mut pg_sys::AlterTableStmt) -> Result<Option<Wanted>, Report> {
     let mut wanted = Wanted::default();
-    // SAFETY: the caller's; SET has a list of DefElem, whose values raise what is wrong with them.
+    // SAFETY: `statement` is a valid AlterTableStmt; SET has a list of DefElem, whose values raise what is wrong with
+    // them.
     unsafe {
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             if (*command).subtype != pg_sys::AlterTableType::AT_SetRelOptions {
@@ -111,9 +113,8 @@ fn block_size(size: i64) -> Result<u32, Report> {
     })
 }
 
-/// Sequences of this node that a table's defaults draw from become those of all nodes. Others than
-/// the user's own, and those of other tables, stay what they are. The right to change the schema is
-/// held.
+/// Makes the ordinary sequences in a table's defaults managed, except those that the user does not own or that belong
+/// to a table. The DDL lock is held.
 pub fn share_used_sequences(table: pg_sys::Oid) -> Result<(), Report> {
     let used = {
         let _acting = ActingAs::owner_of_the_catalogs();
@@ -131,24 +132,21 @@ pub fn share_used_sequences(table: pg_sys::Oid) -> Result<(), Report> {
         )?
     };
     for sequence in used.unwrap_or_default() {
-        // SAFETY: catalogue look-ups, and a guarded call: nextval() takes a lock that waits for this one.
-        unsafe {
-            if owner_of(sequence).is_some()
-                || is_temporary_relation(sequence)
-                || !compat::owns_relation(sequence)
-            {
-                continue;
-            }
-            pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32);
+        if owner_of(sequence).is_some()
+            || is_temporary_relation(sequence)
+            || !compat::owns_relation(sequence)
+        {
+            continue;
         }
+        // nextval() takes a lock that waits for this one.
+        locks::lock_relation(sequence, pg_sys::ShareRowExclusiveLock);
         let _acting = ActingAs::user(relation::owner_of(sequence));
         manage(sequence, None)?;
     }
     Ok(())
 }
 
-/// Makes a sequence of this node one of all, which goes on where it stands. Nobody draws from it
-/// meanwhile.
+/// Makes an ordinary sequence a managed one that continues from its current value. The sequence is locked.
 fn manage(rel: pg_sys::Oid, block_size: Option<u32>) -> Result<(), Report> {
     let mut definition = future_definition_of_sequence(rel)?;
     if definition.column.is_some() {
