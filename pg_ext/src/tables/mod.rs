@@ -1,5 +1,5 @@
-//! What runs when rows change: replication of global tables, unique and foreign keys between nodes, sequences
-//! and triggers.
+//! What runs when rows change: replicated tables, row logs, unique and foreign keys across nodes, sequences and
+//! triggers.
 
 mod portable;
 pub mod range_ctids;

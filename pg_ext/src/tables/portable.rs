@@ -5,15 +5,15 @@ use pg::relation::printed_name;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
-/// A column whose values may contain such types.
+/// A column whose values may contain a `tsquery` or a `reg*` value.
 pub struct Column {
     pub table: pg_sys::Oid,
     pub number: i16,
     pub name: String,
     pub type_oid: pg_sys::Oid,
-    /// Other nodes find a row by it.
+    /// Whether other nodes find a row by this column.
     pub identifies: bool,
-    /// It is part of a unique key.
+    /// Whether the column is part of a unique key.
     pub is_unique: bool,
 }
 
@@ -28,7 +28,7 @@ pub unsafe fn check_unique_value(
     type_oid: pg_sys::Oid,
     value: pg_sys::Datum,
 ) -> Result<(), Report> {
-    // SAFETY: a guarded look-up gives a name or null; the column has the value's type.
+    // SAFETY: a guarded lookup gives a name or null; the column has the value's type.
     unsafe {
         let name = text_of(pg_sys::get_attname(table, number, true));
         Column { table, number, name, type_oid, identifies: false, is_unique: true }
@@ -36,6 +36,7 @@ pub unsafe fn check_unique_value(
     }
 }
 
+/// Whether values of a type may change when they are sent as text.
 pub fn is_inexact(base: pg_sys::Oid) -> bool {
     base == pg_sys::TSQUERYOID || fdw::names_an_object(base)
 }

@@ -1,4 +1,4 @@
-//! Telling rows of a partition apart whose ctid is the same.
+//! Distinguishes rows that have the same ctid in different ranges of a partition.
 //!
 //! Another node that changes a row which it has read names it by its ctid. A partition with ranges has
 //! a row of that ctid in each of them. So in statements of other nodes about such a partition a ctid is
@@ -19,11 +19,11 @@ use crate::catalog::relation::is_leaf_schema;
 const OFFSET_BITS: u32 = 9;
 /// A table of 128 GB needs 24 bits of 32 for its blocks.
 const BLOCK_BITS: u32 = 24;
-/// What is left for the table's number.
-const MOST_TABLES: usize = 1 << (16 - OFFSET_BITS + 32 - BLOCK_BITS);
+/// How many table numbers fit into the remaining bits.
+const MAX_TABLES: usize = 1 << (16 - OFFSET_BITS + 32 - BLOCK_BITS);
 
 thread_local! {
-    /// Tables of ranges that this session has given places of, by their numbers.
+    /// The range tables for which this session has returned places, indexed by their numbers.
     static TABLES: RefCell<Vec<pg_sys::Oid>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -36,7 +36,7 @@ fn place(table: pg_sys::Oid, ctid: pg_sys::ItemPointerData) -> pg_sys::ItemPoint
         })
     });
     let (block, offset) = pgrx::itemptr::item_pointer_get_both(ctid);
-    let fits = number < MOST_TABLES && block >> BLOCK_BITS == 0 && offset >> OFFSET_BITS == 0;
+    let fits = number < MAX_TABLES && block >> BLOCK_BITS == 0 && offset >> OFFSET_BITS == 0;
     if !fits {
         let code = PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED;
         Report::new(
@@ -74,27 +74,27 @@ pub fn are_in_one_range(places: [pg_sys::ItemPointerData; 2]) -> bool {
     first == second
 }
 
-/// What the mutator knows.
-struct Names {
+/// The context of [`mutate`].
+struct Rewriter {
     place: pg_sys::Oid,
     ctid_of_place: pg_sys::Oid,
     /// The queries around an expression, the innermost one last.
     queries: Vec<*mut pg_sys::Query>,
 }
 
-/// Has a statement of another node see places where it names the ctid of partitions with ranges.
+/// Rewrites another node's statement to use places instead of the ctids of partitions with ranges.
 ///
 /// # Safety
 /// `query` is valid and just analysed.
 pub unsafe fn tell_rows_apart(query: *mut pg_sys::Query) -> Result<(), Report> {
-    // SAFETY: the caller's; `names` outlives the call.
+    // SAFETY: `query` is an analysed query tree; `names` outlives the call.
     unsafe {
         if !has_partitioned_leaf(query) {
             return Ok(());
         }
-        let mut names = Names {
-            place: function(c"place", &[pg_sys::OIDOID, pg_sys::TIDOID]),
-            ctid_of_place: function(c"ctid_of_place", &[pg_sys::TIDOID]),
+        let mut names = Rewriter {
+            place: find_function(c"place", &[pg_sys::OIDOID, pg_sys::TIDOID]),
+            ctid_of_place: find_function(c"ctid_of_place", &[pg_sys::TIDOID]),
             queries: Vec::new(),
         };
         mutate(query.cast(), (&raw mut names).cast());
@@ -102,7 +102,7 @@ pub unsafe fn tell_rows_apart(query: *mut pg_sys::Query) -> Result<(), Report> {
     Ok(())
 }
 
-fn function(name: &CStr, arguments: &[pg_sys::Oid]) -> pg_sys::Oid {
+fn find_function(name: &CStr, arguments: &[pg_sys::Oid]) -> pg_sys::Oid {
     // SAFETY: a list of two strings in the current context; what is missing raises.
     unsafe {
         let names =
@@ -113,7 +113,7 @@ fn function(name: &CStr, arguments: &[pg_sys::Oid]) -> pg_sys::Oid {
 
 /// SAFETY: `query` is valid.
 unsafe fn has_partitioned_leaf(query: *mut pg_sys::Query) -> bool {
-    // SAFETY: the caller's; the tags name the structs.
+    // SAFETY: `query` is an analysed query tree; the tags name the structs.
     unsafe {
         cells::<pg_sys::RangeTblEntry>((*query).rtable).any(|entry| match (*entry).rtekind {
             pg_sys::RTEKind::RTE_RELATION => is_partitioned_leaf(entry),
@@ -126,7 +126,7 @@ unsafe fn has_partitioned_leaf(query: *mut pg_sys::Query) -> bool {
 
 /// SAFETY: `entry` is valid.
 unsafe fn is_partitioned_leaf(entry: *mut pg_sys::RangeTblEntry) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `entry` belongs to the range table of a valid query.
     unsafe {
         (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
             && (*entry).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
@@ -144,7 +144,7 @@ unsafe extern "C-unwind" fn mutate(
     }
     // SAFETY: `context` is a Names; casts follow the tags.
     unsafe {
-        let names = context.cast::<Names>();
+        let names = context.cast::<Rewriter>();
         match (*node).type_ {
             pg_sys::NodeTag::T_Query => {
                 (*names).queries.push(node.cast());
@@ -157,7 +157,7 @@ unsafe extern "C-unwind" fn mutate(
             pg_sys::NodeTag::T_OpExpr => {
                 let compared = compat::mutate_expression(node, mutate, context);
                 match (*names).by_ctid(node.cast()) {
-                    // What PostgreSQL finds rows by, and what tells them apart.
+                    // The ctid lets PostgreSQL find the rows, and the place selects the right one.
                     Some(found) => {
                         let both = list_of([found, compared]);
                         pg_sys::makeBoolExpr(pg_sys::BoolExprType::AND_EXPR, both, -1).cast()
@@ -170,10 +170,10 @@ unsafe extern "C-unwind" fn mutate(
     }
 }
 
-impl Names {
+impl Rewriter {
     /// SAFETY: a valid node of the innermost query.
     unsafe fn is_ctid(&self, node: *mut pg_sys::Node) -> bool {
-        // SAFETY: the caller's; the tag names the struct; a Var is of a query around it.
+        // SAFETY: `node` is valid and cast by its tag; a Var refers to one of the enclosing queries.
         unsafe {
             if (*node).type_ != pg_sys::NodeTag::T_Var {
                 return false;
@@ -193,13 +193,13 @@ impl Names {
     ///
     /// SAFETY: a valid ctid.
     unsafe fn place_of(&self, ctid: *mut pg_sys::Var) -> *mut pg_sys::Node {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: `ctid` is a valid Var, and so is its copy.
         unsafe {
             let table: *mut pg_sys::Var = pg_sys::copyObjectImpl(ctid.cast()).cast();
             (*table).varattno = pg_sys::TableOidAttributeNumber as i16;
             (*table).varattnosyn = (*table).varattno;
             (*table).vartype = pg_sys::OIDOID;
-            call(self.place, list_of([table, ctid]))
+            make_call(self.place, list_of([table, ctid]))
         }
     }
 
@@ -207,7 +207,7 @@ impl Names {
     ///
     /// SAFETY: a valid comparison of the innermost query.
     unsafe fn by_ctid(&self, compared: *mut pg_sys::OpExpr) -> Option<*mut pg_sys::Node> {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: `compared` is a valid OpExpr, whose arguments are expression nodes.
         unsafe {
             if (*compared).opno.to_u32() != pg_sys::TIDEqualOperator {
                 return None;
@@ -218,7 +218,7 @@ impl Names {
                 return None;
             }
             let found: *mut pg_sys::OpExpr = pg_sys::copyObjectImpl(compared.cast()).cast();
-            let value = call(self.ctid_of_place, list_of([value]));
+            let value = make_call(self.ctid_of_place, list_of([value]));
             (*found).args = list_of([ctid, value]);
             Some(found.cast())
         }
@@ -226,9 +226,9 @@ impl Names {
 }
 
 /// SAFETY: a function that returns tid, and its arguments.
-unsafe fn call(function: pg_sys::Oid, arguments: *mut pg_sys::List) -> *mut pg_sys::Node {
+unsafe fn make_call(function: pg_sys::Oid, arguments: *mut pg_sys::List) -> *mut pg_sys::Node {
     let none = pg_sys::InvalidOid;
     let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `arguments` is a list of expressions that match the function.
     unsafe { pg_sys::makeFuncExpr(function, pg_sys::TIDOID, arguments, none, none, form).cast() }
 }

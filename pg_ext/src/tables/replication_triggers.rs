@@ -37,7 +37,7 @@ macro_rules! trigger_function {
                     not_on_a_participant()?;
                     Ok($body(data)?)
                 });
-                // Of rows that foreign keys have changed on other nodes.
+                // Process the reports of rows that foreign keys have changed on other nodes.
                 fdw::take_up_alone();
             }
             // Values may pass between those rows and this node's, whose triggers are yet to fire.
@@ -52,13 +52,13 @@ trigger_function!(
     pg_finfo_lock_replicated_table_wrapper,
     lock_replicated_table_wrapper,
     before,
-    "BEFORE each statement that writes."
+    "The BEFORE STATEMENT trigger: takes the writer locks."
 );
 trigger_function!(
     pg_finfo_replicate_changes_wrapper,
     replicate_changes_wrapper,
     after,
-    "AFTER it."
+    "The AFTER STATEMENT trigger: sends or records the changes."
 );
 
 unsafe fn trigger_data(call: pg_sys::FunctionCallInfo) -> Result<*mut pg_sys::TriggerData, Report> {
@@ -87,7 +87,7 @@ fn not_on_a_participant() -> Result<(), Report> {
 }
 
 unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
-    // SAFETY: PostgreSQL's own, valid during the call.
+    // SAFETY: PostgreSQL keeps `data`, its relation and its transition tables valid during the trigger's call.
     unsafe {
         let relation = (*data).tg_relation;
         if !overlap::is_being_written((*relation).rd_id) {
@@ -103,13 +103,13 @@ unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
     }
 }
 
-/// After a statement has written: see [`super::triggers`].
+/// Sends a statement's changes to the other nodes, or records them for the table's log.
 ///
 /// # Safety
 /// `data` is PostgreSQL's own, of an AFTER STATEMENT trigger with the transition
 /// tables of its event.
-pub unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
-    // SAFETY: the caller's.
+unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
+    // SAFETY: PostgreSQL keeps `data`, its relation and its transition tables valid during the trigger's call.
     unsafe {
         let relation = (*data).tg_relation;
         let rel = (*relation).rd_id;

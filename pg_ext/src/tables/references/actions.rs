@@ -11,19 +11,19 @@ use super::lookup::{Values, reading_values};
 use crate::catalog::ActingAs;
 use crate::txn::statement_snapshot::with_latest_rows;
 
-/// So many keys are changed in one statement, unless rows take keys that others have had.
-const MANY: usize = 500;
+/// The number of keys that one statement changes, unless rows may take the former keys of others.
+const KEYS_PER_STATEMENT: usize = 500;
 
 /// What has become of referenced rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// They are gone.
+    /// The rows were deleted.
     Delete,
-    /// They have another key.
+    /// The keys of the rows were changed.
     Update,
 }
 
-/// Does what the foreign key says with rows that reference the old keys.
+/// Runs the foreign key's action on the rows that reference the old keys.
 pub fn run(
     key: &ForeignKey,
     event: Event,
@@ -34,17 +34,17 @@ pub fn run(
     let table = qualified_name(rel);
     let _acting = ActingAs::keeping_keys(owner_of(rel));
     let is_at_once = event == Event::Update && action == Action::Cascade;
-    let many = if is_at_once { changes.len().max(1) } else { MANY };
-    changes.chunks(many).try_for_each(|changes| {
+    let batch_size = if is_at_once { changes.len().max(1) } else { KEYS_PER_STATEMENT };
+    changes.chunks(batch_size).try_for_each(|changes| {
         let statement = statement(key, event, action, changes, &table);
         Ok(reading_values(|| Spi::run(&statement))?)
     })
 }
 
 /// Fails if rows reference these keys that the transaction's snapshot does not show.
-pub fn check_seen(key: &ForeignKey, referenced: &[&Values]) -> Result<(), Report> {
+pub fn check_visible(key: &ForeignKey, referenced: &[&Values]) -> Result<(), Report> {
     let rel = key.rel(End::Referencing);
-    referenced.chunks(MANY).try_for_each(|referenced| {
+    referenced.chunks(KEYS_PER_STATEMENT).try_for_each(|referenced| {
         let all: Vec<_> =
             referenced.iter().map(|it| format!("({})", references(key, it))).collect();
         let query = format!(
@@ -57,7 +57,10 @@ pub fn check_seen(key: &ForeignKey, referenced: &[&Values]) -> Result<(), Report
             reading_values(|| Spi::get_one::<i64>(&query))
         };
         let seen = count()?;
-        with_latest_rows(&[rel], || if count()? == seen { Ok(()) } else { Err(not_seen()) })
+        with_latest_rows(
+            &[rel],
+            || if count()? == seen { Ok(()) } else { Err(concurrent_update()) },
+        )
     })
 }
 
@@ -102,8 +105,8 @@ fn statement(
     format!("UPDATE {table} AS x SET {} WHERE {condition}", columns.collect::<Vec<_>>().join(", "))
 }
 
-/// Referencing rows are there that the transaction's snapshot does not show.
-pub fn not_seen() -> Report {
+/// The error for referencing rows that the transaction's snapshot does not show.
+pub fn concurrent_update() -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         "could not serialize access due to concurrent update",

@@ -1,4 +1,4 @@
-//! What has been read of the catalogues, until any table changes.
+//! Caches of catalogue lookups, valid until the definition of any table changes.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -10,51 +10,51 @@ use pg::Report;
 use pgrx::pg_sys::{self, Datum, Oid};
 
 thread_local! {
-    /// Counts changes of tables.
+    /// Counts invalidations of the relation cache.
     static CHANGES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Has changes of tables noticed; once, at load.
+/// Registers the invalidation callback; called once, at load.
 pub fn init() {
-    // SAFETY: guarded; a plain function that only counts.
-    unsafe { pg_sys::CacheRegisterRelcacheCallback(Some(note), Datum::from(0usize)) };
+    // SAFETY: a plain function that only counts.
+    unsafe { pg_sys::CacheRegisterRelcacheCallback(Some(count_invalidation), Datum::from(0usize)) };
 }
 
-unsafe extern "C-unwind" fn note(_argument: Datum, _relation: Oid) {
+unsafe extern "C-unwind" fn count_invalidation(_argument: Datum, _relation: Oid) {
     CHANGES.set(CHANGES.get().wrapping_add(1));
 }
 
-/// Answers that are good for one count of changes.
-pub struct Memory<K, V> {
+/// Cached results, valid while `count` equals the number of invalidations.
+pub struct Cache<K, V> {
     count: u64,
     answers: HashMap<K, V>,
 }
 
-impl<K, V> Default for Memory<K, V> {
+impl<K, V> Default for Cache<K, V> {
     fn default() -> Self {
-        Memory { count: 0, answers: HashMap::new() }
+        Cache { count: 0, answers: HashMap::new() }
     }
 }
 
-/// What is remembered; otherwise it is read.
-pub fn recall<K: Hash + Eq, V: Clone>(
-    memory: &'static LocalKey<RefCell<Memory<K, V>>>,
+/// Returns the cached value for `key`, calling `read` if there is none.
+pub fn get_or_load<K: Hash + Eq, V: Clone>(
+    cache: &'static LocalKey<RefCell<Cache<K, V>>>,
     key: K,
     read: impl FnOnce() -> Result<V, Report>,
 ) -> Result<V, Report> {
-    let known = memory.with_borrow(|memory| {
-        (memory.count == CHANGES.get()).then(|| memory.answers.get(&key).cloned()).flatten()
+    let known = cache.with_borrow(|cache| {
+        (cache.count == CHANGES.get()).then(|| cache.answers.get(&key).cloned()).flatten()
     });
     if let Some(known) = known {
         return Ok(known);
     }
     let count = CHANGES.get();
     let answer = read()?;
-    memory.with_borrow_mut(|memory| {
-        if memory.count != count {
-            *memory = Memory { count, answers: HashMap::new() };
+    cache.with_borrow_mut(|cache| {
+        if cache.count != count {
+            *cache = Cache { count, answers: HashMap::new() };
         }
-        memory.answers.insert(key, answer.clone());
+        cache.answers.insert(key, answer.clone());
     });
     Ok(answer)
 }

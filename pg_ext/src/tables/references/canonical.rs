@@ -6,7 +6,8 @@ use super::key::{Column, End, ForeignKey};
 use super::lookup::{Values, reading_values};
 use crate::catalog::value_hash::ValueHash;
 
-/// Stands for all keys that the referenced columns take for equal. It is for refusals only: two other keys may share it.
+/// Stands for all keys that the referenced columns take for equal. It is for refusals only: two other keys may share
+/// it.
 #[derive(PartialEq, Eq, Hash)]
 pub struct Canonical(Vec<String>);
 
@@ -21,11 +22,12 @@ impl Canonical {
     }
 }
 
-/// `None` if the text has to do: the type has no hash, or one text for each value.
+/// Hashes a value. `None` if its text must serve instead: the type has no hash, or only one text for each value.
 #[allow(unsafe_code)]
 fn hash(table: pg_sys::Oid, column: &Column, text: &str) -> Option<u64> {
     let (mut kind, mut typmod, mut collation, mut input, mut parameter) = Default::default();
-    // SAFETY: guarded look-ups of a column that a constraint names; the hash gets the result of its type's input function.
+    // SAFETY: guarded lookups of a column that a constraint names; the hash gets the result of its type's input
+    // function.
     unsafe {
         pg_sys::get_atttypetypmodcoll(table, column.number, &mut kind, &mut typmod, &mut collation);
         let kind = pg_sys::getBaseType(kind);

@@ -1,12 +1,14 @@
-//! The triggers that keep a foreign key: made, and made anew when they are not what they should be.
+//! Creates the triggers that enforce a foreign key, and replaces them when they are out of date.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
 
 use cluster::identifier::quote_identifier;
 use pg::Report;
+use pg::json::read_answer;
 use pg::lists::list_of;
 use pg::relation::{printed_name, qualified_name};
+use pg::rows::{TextRow, parse_all};
 use pgrx::pg_sys::{DependencyType, ObjectAddress, Oid};
 use pgrx::prelude::*;
 
@@ -14,8 +16,8 @@ use super::key::{End, PG_CONSTRAINT, key_of};
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, queries};
 
-/// A trigger that is due.
-struct Due {
+/// A trigger that has to be created.
+struct WantedTrigger {
     rel: Oid,
     /// The table at the other end.
     other: Oid,
@@ -24,11 +26,11 @@ struct Due {
     columns: Vec<String>,
     is_deferrable: bool,
     is_deferred: bool,
-    /// The name of one that is not what it should be.
+    /// The name of the outdated trigger that this one replaces.
     former: Option<String>,
 }
 
-/// Has a new constraint kept by triggers of ours. PostgreSQL's own are gone.
+/// Creates or updates our triggers for a constraint. PostgreSQL's own triggers have been removed.
 pub fn keep(constraint: Oid) -> Result<(), Report> {
     let is_possible = queries::look_up::<bool>(
         "SELECT pg_catalog.to_regproc('shardman.keep_reference') IS NOT NULL",
@@ -48,7 +50,7 @@ pub fn keep(constraint: Oid) -> Result<(), Report> {
          FROM shardman.due_reference_triggers($1)",
         &[constraint.into()],
     )?;
-    for due in rows.into_iter().filter_map(read) {
+    for due in read_wanted(&rows)? {
         if let Some(former) = &due.former {
             refuse_if_pending(constraint, &due)?;
             let _own_work = OwnWork::begin();
@@ -62,7 +64,7 @@ pub fn keep(constraint: Oid) -> Result<(), Report> {
 }
 
 /// PostgreSQL forgets the pending events of a trigger that is dropped, so their rows would never be checked.
-fn refuse_if_pending(constraint: Oid, due: &Due) -> Result<(), Report> {
+fn refuse_if_pending(constraint: Oid, due: &WantedTrigger) -> Result<(), Report> {
     // SAFETY: reads the transaction's queue of events.
     if !unsafe { pg_sys::AfterTriggerPendingOnRel(due.rel) } {
         return Ok(());
@@ -80,7 +82,7 @@ fn refuse_if_pending(constraint: Oid, due: &Due) -> Result<(), Report> {
     .hint("Run SET CONSTRAINTS ALL IMMEDIATE first."))
 }
 
-/// Whether a table is at either end of a foreign key that is kept so.
+/// Whether a table is at either end of a foreign key that our triggers enforce.
 pub fn concern(rel: Oid) -> Result<bool, Report> {
     let found = queries::look_up::<bool>(
         "SELECT true FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) $1
@@ -91,25 +93,28 @@ pub fn concern(rel: Oid) -> Result<bool, Report> {
     Ok(found.is_some())
 }
 
-fn read(row: Vec<Option<String>>) -> Option<Due> {
-    let mut row = row.into_iter();
-    let mut next = || row.next().flatten();
-    let oid = |text: String| text.parse::<u32>().ok().map(Oid::from);
-    Some(Due {
-        rel: oid(next()?)?,
-        other: oid(next()?)?,
-        is_referencing: next()? == "t",
-        events: next()?.parse().ok()?,
-        columns: serde_json::from_str(&next()?).ok()?,
-        is_deferrable: next()? == "t",
-        is_deferred: next()? == "t",
-        former: next(),
-    })
+fn read_wanted(rows: &[TextRow]) -> Result<Vec<WantedTrigger>, Report> {
+    let rows = parse_all::<(Oid, Oid, bool, i16, String, bool, bool, Option<String>)>(rows)?;
+    let mut wanted = Vec::new();
+    for (rel, other, is_referencing, events, columns, is_deferrable, is_deferred, former) in rows {
+        let columns = read_answer(&columns)?;
+        wanted.push(WantedTrigger {
+            rel,
+            other,
+            is_referencing,
+            events,
+            columns,
+            is_deferrable,
+            is_deferred,
+            former,
+        });
+    }
+    Ok(wanted)
 }
 
-/// As PostgreSQL makes those of its own: internal ones, which no tool shows or dumps. But they may go
-/// with their table, and the constraint stays.
-fn create(constraint: Oid, due: &Due) {
+/// Creates an internal trigger, which no tool shows or dumps. Unlike PostgreSQL's own, it can be dropped with its table
+/// while the constraint remains.
+fn create(constraint: Oid, due: &WantedTrigger) {
     let function = if due.is_referencing { c"keep_reference" } else { c"keep_referenced" };
     let c_string = |name: &String| CString::new(name.as_str()).unwrap_or_default();
     // SAFETY: nodes and strings are made in the current memory context; guarded calls; both tables exist.
@@ -154,16 +159,16 @@ fn create(constraint: Oid, due: &Due) {
 
 /// Gives the partitions of a table that have come to this node the triggers that they lack.
 pub fn align(rel: Oid) -> Result<(), Report> {
-    kept(Some(rel))?.into_iter().try_for_each(keep)
+    enforced_constraints(Some(rel))?.into_iter().try_for_each(keep)
 }
 
-/// The same for all tables: a statement may have changed their constraints or triggers.
+/// Updates the triggers of all tables, after a statement that may have changed constraints or triggers.
 pub fn align_all() -> Result<(), Report> {
-    kept(None)?.into_iter().try_for_each(keep)
+    enforced_constraints(None)?.into_iter().try_for_each(keep)
 }
 
-/// Constraints that triggers of ours keep: those of a table, or all.
-fn kept(rel: Option<Oid>) -> Result<Vec<Oid>, Report> {
+/// The constraints that our triggers enforce: those of one table, or all.
+fn enforced_constraints(rel: Option<Oid>) -> Result<Vec<Oid>, Report> {
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,
         "SELECT DISTINCT t.tgconstraint FROM pg_catalog.pg_trigger AS t
@@ -173,6 +178,5 @@ fn kept(rel: Option<Oid>) -> Result<Vec<Oid>, Report> {
          ORDER BY 1",
         &[rel.into()],
     )?;
-    let oids = rows.into_iter().flatten().flatten().filter_map(|text| text.parse::<u32>().ok());
-    Ok(oids.map(Oid::from).collect())
+    parse_all(&rows)
 }

@@ -1,5 +1,5 @@
-//! What was noted is settled: references lead to rows, and what referenced rows have left behind
-//! follows them, or they are refused to go.
+//! Enforces foreign keys for the recorded changes: checks that new references lead to rows, and runs the actions or
+//! checks for referenced rows that were changed or deleted.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -11,14 +11,14 @@ use pg::{Report, transaction};
 use super::actions::{self, Event};
 use super::canonical::Canonical;
 use super::key::{Action, End, ForeignKey};
-use super::lookup::{Values, look, look_for_referenced, whole};
+use super::lookup::{Values, find_keys, find_referenced_keys, without_nulls};
 use super::pending::{Batch, Change, forget, has_action_to_come, references, take};
 use super::violation::{
     not_present, referenced_before_action, reused_under_two_keys, still_referenced,
 };
 
 /// Values of rows that reference others, or were referenced.
-pub type Noted = (Rc<ForeignKey>, Vec<Values>);
+pub type KeysToCheck = (Rc<ForeignKey>, Vec<Values>);
 
 thread_local! {
     /// The depth of triggers at which actions run.
@@ -45,8 +45,8 @@ pub fn is_acting() -> bool {
     ACTING.get().is_some_and(|it| it == trigger_depth())
 }
 
-/// Settles what the statement that ends has noted. What actions bring about is settled with it: as in PostgreSQL,
-/// all of them have run before anything is checked.
+/// Enforces foreign keys for the changes of the ending statement, and for those that their actions cause. As in
+/// PostgreSQL, all actions run before anything is checked.
 pub fn settle() -> Result<(), Report> {
     if is_acting() {
         return Ok(());
@@ -55,33 +55,33 @@ pub fn settle() -> Result<(), Report> {
     {
         let _acting = Acting::at(trigger_depth());
         loop {
-            let noted = take();
-            if noted.is_empty() {
+            let pending = take();
+            if pending.is_empty() {
                 break;
             }
-            act_on(noted, &mut checked, &mut referencing)?;
+            act_on(pending, &mut checked, &mut referencing)?;
         }
     }
     checked.iter().try_for_each(|(key, values)| check_gone(key, values))?;
     check_references(&referencing)
 }
 
-/// Looks for referenced rows before the end of a statement that has many. What is not found may come yet.
-pub fn look_early(key: &Rc<ForeignKey>) -> Result<(), Report> {
+/// Checks references before the end of a statement that has many. Keys that are not found stay pending.
+pub fn check_early(key: &Rc<ForeignKey>) -> Result<(), Report> {
     let values = references(key);
     let wanted: Vec<&Values> = values.iter().collect();
-    let found = look(key, End::Referenced, End::Referencing, &wanted)?;
+    let found = find_keys(key, End::Referenced, End::Referencing, &wanted)?;
     forget(key, pick(&wanted, &found).into_iter().cloned());
     Ok(())
 }
 
 /// Runs the actions, and adds what is to be checked.
 fn act_on(
-    noted: Vec<Batch>,
-    checked: &mut Vec<Noted>,
-    referencing: &mut Vec<Noted>,
+    pending: Vec<Batch>,
+    checked: &mut Vec<KeysToCheck>,
+    referencing: &mut Vec<KeysToCheck>,
 ) -> Result<(), Report> {
-    for batch in noted {
+    for batch in pending {
         let key = batch.key.clone();
         let (mut references, mut gone, mut became) = (Vec::new(), Vec::new(), Vec::new());
         let mut passed = Vec::new();
@@ -116,18 +116,18 @@ fn act_on(
     Ok(())
 }
 
-/// Rows reference these keys.
-pub fn check_references(referencing: &[Noted]) -> Result<(), Report> {
+/// Checks that a referenced row exists for each of the keys.
+pub fn check_references(referencing: &[KeysToCheck]) -> Result<(), Report> {
     let wanted: Vec<(&ForeignKey, Vec<&Values>)> =
         referencing.iter().map(|(key, values)| (&**key, values.iter().collect())).collect();
-    for ((key, values), found) in wanted.iter().zip(look_for_referenced(&wanted)?) {
+    for ((key, values), found) in wanted.iter().zip(find_referenced_keys(&wanted)?) {
         let missing = values.iter().enumerate().filter(|(place, _)| !found.contains(place));
         let missing: Vec<&Values> = missing.map(|(_, values)| *values).collect();
         if missing.is_empty() {
             continue;
         }
-        // Whatever has referenced them may be gone or changed since.
-        let still = look(key, End::Referencing, End::Referencing, &missing)?;
+        // The referencing rows may have been deleted or changed since.
+        let still = find_keys(key, End::Referencing, End::Referencing, &missing)?;
         if let Some(values) = pick(&missing, &still).first() {
             return Err(not_present(key, values));
         }
@@ -135,16 +135,16 @@ pub fn check_references(referencing: &[Noted]) -> Result<(), Report> {
     Ok(())
 }
 
-/// Referenced rows had these keys.
+/// Checks that no row is left referencing these former keys of referenced rows.
 fn check_gone(key: &ForeignKey, values: &[Values]) -> Result<(), Report> {
     let values: Vec<&Values> = values.iter().collect();
-    let referenced = look(key, End::Referencing, End::Referenced, &values)?;
+    let referenced = find_keys(key, End::Referencing, End::Referenced, &values)?;
     let referenced: Vec<&Values> = pick(&values, &referenced);
     if referenced.is_empty() {
         return Ok(());
     }
     // Another row may have taken the key, or the same in another partition.
-    let there = look(key, End::Referenced, End::Referenced, &referenced)?;
+    let there = find_keys(key, End::Referenced, End::Referenced, &referenced)?;
     match referenced.iter().enumerate().find(|(place, _)| !there.contains(place)) {
         Some((_, values)) => Err(still_referenced(key, values)),
         None => Ok(()),
@@ -159,14 +159,14 @@ fn act(
 ) -> Result<(), Report> {
     let old: Vec<&Values> = changes.iter().map(|(old, _)| old).collect();
     // Waits for transactions that have referenced them and are not committed everywhere.
-    let referenced = look(key, End::Referencing, End::Referenced, &old)?;
+    let referenced = find_keys(key, End::Referencing, End::Referenced, &old)?;
     if referenced.is_empty() {
         return Ok(());
     }
     let concerned: Vec<_> =
         (0..changes.len()).filter(|at| referenced.contains(at)).map(|at| &changes[at]).collect();
-    // The check of the referencing rows would tell, unless it is deferred.
-    let mut new = concerned.iter().filter_map(|(_, new)| whole(new));
+    // The check of the referencing rows would detect this, unless it is deferred.
+    let mut new = concerned.iter().filter_map(|(_, new)| without_nulls(new));
     if action == Action::Cascade && new.any(|new| has_action_to_come(key, &new)) {
         return Err(referenced_before_action(key));
     }
@@ -177,28 +177,28 @@ fn act(
     let is_fixed = transaction::isolation() >= pgrx::pg_sys::XACT_REPEATABLE_READ;
     if is_fixed {
         // Under a key that another row has taken, rows that the action misses could not be noticed afterwards.
-        let taken = look(key, End::Referenced, End::Referenced, &old)?;
-        actions::check_seen(key, &pick(&old, &taken))?;
+        let taken = find_keys(key, End::Referenced, End::Referenced, &old)?;
+        actions::check_visible(key, &pick(&old, &taken))?;
     }
     actions::run(key, event, action, &concerned)?;
     if is_fixed || action == Action::SetDefault {
-        let left = look(key, End::Referencing, End::Referenced, &old)?;
+        let left = find_keys(key, End::Referencing, End::Referenced, &old)?;
         let left = pick(&old, &left);
-        let there = look(key, End::Referenced, End::Referenced, &left)?;
+        let there = find_keys(key, End::Referenced, End::Referenced, &left)?;
         let Some((_, values)) = left.iter().enumerate().find(|(at, _)| !there.contains(at)) else {
             return Ok(());
         };
         return Err(match action {
             Action::SetDefault => still_referenced(key, values),
-            _ => actions::not_seen(),
+            _ => actions::concurrent_update(),
         });
     }
     Ok(())
 }
 
 /// Another foreign key whose cascade may have moved referencing rows onto one of the `old` keys, because another
-/// referenced row has taken it. PostgreSQL runs all actions for one row before those for the next. Here each key acts for all rows
-/// at once, and could not tell the rows that were moved from those that it is meant for.
+/// referenced row has taken it. PostgreSQL runs all actions for one row before those for the next. Here each key acts
+/// for all rows at once, and could not tell the rows that were moved from those that it is meant for.
 fn cascade_onto<'a>(
     key: &'a ForeignKey,
     event: Event,
@@ -209,12 +209,15 @@ fn cascade_onto<'a>(
     let mut shared = columns.filter_map(|(at, pair)| Some((at, pair.also_set_by()?)));
     if event == Event::Delete {
         let Some((_, other)) = shared.next() else { return Ok(None) };
-        return Ok((!look(key, End::Referenced, End::Referenced, old)?.is_empty()).then_some(other));
+        return Ok(
+            (!find_keys(key, End::Referenced, End::Referenced, old)?.is_empty()).then_some(other)
+        );
     }
     let is_moved_onto = |&(at, _): &(usize, &str)| {
         let old: HashSet<_> = old.iter().map(|it| Canonical::of(key, it)).collect();
         changes.iter().any(|(from, to)| {
-            let to = whole(to).filter(|to| to[at] != from[at]).map(|to| Canonical::of(key, &to));
+            let to =
+                without_nulls(to).filter(|to| to[at] != from[at]).map(|to| Canonical::of(key, &to));
             to.is_some_and(|to| old.contains(&to) && to != Canonical::of(key, from))
         })
     };

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use pgrx::pg_sys::Oid;
 
-use super::lookup::{Values, whole};
+use super::lookup::{Values, without_nulls};
 
 /// A row's key after a change, in which `None` is NULL; nothing if the row was deleted.
 pub type Outcome = Option<Vec<Option<String>>>;
@@ -21,15 +21,15 @@ pub struct Histories {
     /// The keys that rows had in between.
     pub passed: Vec<Values>,
     /// Which of the rows has a key in a partition.
-    holders: HashMap<(Oid, Values), usize>,
+    row_by_key: HashMap<(Oid, Values), usize>,
 }
 
 impl Histories {
-    /// A row of the partition has given up the key `old`.
-    pub fn note(&mut self, partition: Oid, old: Values, outcome: Outcome) {
-        let known = self.holders.remove(&(partition, old.clone()));
-        if let Some(new) = outcome.as_deref().and_then(whole) {
-            self.holders.insert((partition, new), known.unwrap_or(self.rows.len()));
+    /// Records that a row of the partition has given up the key `old`.
+    pub fn record(&mut self, partition: Oid, old: Values, outcome: Outcome) {
+        let known = self.row_by_key.remove(&(partition, old.clone()));
+        if let Some(new) = outcome.as_deref().and_then(without_nulls) {
+            self.row_by_key.insert((partition, new), known.unwrap_or(self.rows.len()));
         }
         match known {
             Some(at) => {

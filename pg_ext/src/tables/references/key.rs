@@ -5,11 +5,12 @@ use std::rc::Rc;
 
 use cluster::identifier;
 use pg::Report;
+use pg::rows::parse_all;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
-use super::cache::{Memory, recall};
+use super::cache::{Cache, get_or_load};
 use crate::catalog::queries;
 
 /// pg_catalog.pg_constraint, the same in every database.
@@ -18,40 +19,40 @@ pub const PG_CONSTRAINT: Oid = Oid::from_u32(2606);
 /// One of the two tables of a foreign key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
-    /// The one that has it.
+    /// The table that has the foreign key.
     Referencing,
-    /// The one that it names.
+    /// The table that the foreign key references.
     Referenced,
 }
 
 /// What becomes of referencing rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Action {
-    /// An error, which can be put off.
+    /// NO ACTION: an error, whose check can be deferred.
     #[serde(rename = "a")]
     Nothing,
-    /// An error.
+    /// RESTRICT: an error.
     #[serde(rename = "r")]
     Restrict,
-    /// The same as of the referenced row.
+    /// CASCADE: the rows are deleted or updated with the referenced row.
     #[serde(rename = "c")]
     Cascade,
-    /// NULL.
+    /// SET NULL.
     #[serde(rename = "n")]
     SetNull,
-    /// The columns' defaults.
+    /// SET DEFAULT.
     #[serde(rename = "d")]
     SetDefault,
 }
 
 impl Action {
-    /// Whether it changes or deletes the referencing rows, instead of raising an error.
+    /// Whether the action changes or deletes the referencing rows, instead of raising an error.
     pub fn changes_rows(self) -> bool {
         !matches!(self, Action::Nothing | Action::Restrict)
     }
 }
 
-/// A foreign key that triggers of ours keep.
+/// A foreign key that our triggers enforce.
 #[derive(Debug, Deserialize)]
 pub struct ForeignKey {
     /// The constraint's OID. It identifies the key, which may be read again in the middle of a statement.
@@ -61,13 +62,13 @@ pub struct ForeignKey {
     pub name: String,
     referencing: u32,
     referenced: u32,
-    /// Of the referenced row's key.
+    /// The ON UPDATE action.
     pub on_update: Action,
-    /// Of the referenced row.
+    /// The ON DELETE action.
     pub on_delete: Action,
     /// MATCH FULL.
     pub is_full: bool,
-    /// In order.
+    /// The pairs of columns, in the constraint's order.
     pub columns: Vec<Pair>,
 }
 
@@ -90,25 +91,25 @@ struct Comparison {
     operands: [Option<String>; 2],
     /// The collation of the referenced column as SQL, if the referencing column has another.
     collation: Option<String>,
-    /// That collation takes strings for equal that differ in their bytes.
+    /// Whether that collation treats strings as equal that differ in their bytes.
     is_nondeterministic: bool,
     /// See [`Pair::also_set_by`].
     also_set_by: Option<String>,
 }
 
-/// A column.
+/// A column of a foreign key.
 #[derive(Debug, Deserialize)]
 pub struct Column {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// In the table that has the key, not in its partitions.
+    /// The attribute number in the parent table; that in a partition may differ.
     pub number: i16,
-    /// Its type as SQL, with the schema. That of a domain stands for it.
+    /// The schema-qualified type as SQL; for a domain, its base type.
     #[serde(rename = "type")]
     pub kind: String,
     /// The operator that compares its values with each other, as SQL.
     pub equals: String,
-    /// Whether SET NULL and SET DEFAULT of a deletion change it.
+    /// Whether ON DELETE SET NULL and SET DEFAULT change the column.
     pub is_set: bool,
 }
 
@@ -121,7 +122,7 @@ impl ForeignKey {
         })
     }
 
-    /// Its columns of the key.
+    /// The key's columns at one end.
     pub fn columns(&self, end: End) -> impl Iterator<Item = &Column> {
         self.columns.iter().map(move |pair| pair.column(end))
     }
@@ -146,8 +147,8 @@ impl ForeignKey {
 }
 
 impl Column {
-    /// SQL that gives [`ForeignKey::equal`] the value which an expression of type `text` spells. A cast from `text` to a
-    /// user's type may be a user's function, whereas `json_to_record` calls the type's input function.
+    /// SQL that gives [`ForeignKey::equal`] the value which an expression of type `text` spells. A cast from `text` to
+    /// a user's type may be a user's function, whereas `json_to_record` calls the type's input function.
     pub fn read_from(&self, text: &str) -> String {
         match &self.kind {
             kind if kind.starts_with("pg_catalog.") => text.to_owned(),
@@ -193,13 +194,13 @@ impl Pair {
 }
 
 thread_local! {
-    static BY_CONSTRAINT: RefCell<Memory<Oid, Rc<ForeignKey>>> = RefCell::default();
-    static BY_NAME: RefCell<Memory<(Oid, String), Oid>> = RefCell::default();
+    static BY_CONSTRAINT: RefCell<Cache<Oid, Rc<ForeignKey>>> = RefCell::default();
+    static BY_NAME: RefCell<Cache<(Oid, String), Oid>> = RefCell::default();
 }
 
 /// The foreign key of a constraint.
 pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
-    recall(&BY_CONSTRAINT, constraint, || {
+    get_or_load(&BY_CONSTRAINT, constraint, || {
         let rows = queries::read_latest(
             PG_CONSTRAINT,
             "SELECT shardman.describe_reference($1)",
@@ -207,7 +208,7 @@ pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
         )?;
         let described = rows.into_iter().flatten().flatten().next();
         let key = described.and_then(|text| serde_json::from_str::<ForeignKey>(&text).ok());
-        let mut key = key.ok_or_else(|| lost("Its constraint is not there."))?;
+        let mut key = key.ok_or_else(|| unreadable_key("Its constraint is not there."))?;
         key.constraint = constraint;
         for (pair, comparison) in key.columns.iter_mut().zip(comparisons(constraint)?) {
             pair.comparison = comparison;
@@ -216,7 +217,8 @@ pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
     })
 }
 
-/// One for each pair of columns. The query is part of the library, which also runs on the catalogue of 0.2.0.
+/// Reads how each pair of columns is compared. The query is part of the library, which also runs on the catalogue of
+/// 0.2.0.
 fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
     let rows = queries::read_latest(
         PG_CONSTRAINT,
@@ -245,32 +247,33 @@ fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
          WHERE k.oid OPERATOR(pg_catalog.=) $1 ORDER BY c.place",
         &[constraint.into()],
     )?;
-    let read = |text: String| serde_json::from_str(&text).map_err(|error| lost(&error.to_string()));
+    let read = |text: String| {
+        serde_json::from_str(&text).map_err(|error| unreadable_key(&error.to_string()))
+    };
     rows.into_iter().flatten().flatten().map(read).collect()
 }
 
-/// The one that a table has under this name.
+/// The foreign key that a table has under this name.
 pub fn key_named(rel: Oid, name: &str) -> Result<Rc<ForeignKey>, Report> {
-    let constraint = recall(&BY_NAME, (rel, name.to_owned()), || {
+    let constraint = get_or_load(&BY_NAME, (rel, name.to_owned()), || {
         let rows = queries::read_latest(
             PG_CONSTRAINT,
             "SELECT oid FROM pg_catalog.pg_constraint
              WHERE conrelid OPERATOR(pg_catalog.=) $1 AND conname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
             &[rel.into(), name.into()],
         )?;
-        let found = rows.into_iter().flatten().flatten().next();
-        let found = found.and_then(|text| text.parse::<u32>().ok()).map(Oid::from);
-        found.ok_or_else(|| lost(&format!("Constraint \"{name}\" is not on this node.")))
+        let found = parse_all::<Oid>(&rows)?.into_iter().next();
+        found.ok_or_else(|| unreadable_key(&format!("Constraint \"{name}\" is not on this node.")))
     })?;
     key_of(constraint)
 }
 
-/// What only a change of the schema beside the statement, or a hand in the catalogues, brings about.
-fn lost(detail: &str) -> Report {
+/// The error that only a concurrent schema change or a manual change of the catalogues can cause.
+fn unreadable_key(detail: &str) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "could not check a foreign key",
     )
     .detail(detail)
-    .hint("Run the transaction again. If this persists, drop the foreign key and add it anew.")
+    .hint("Run the transaction again. If this persists, drop the foreign key and add it again.")
 }

@@ -1,4 +1,4 @@
-//! Looking for keys among the rows of all nodes: one request to each node that may have some.
+//! Searches the rows of all nodes for keys, with one request to each node that may have some.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -12,43 +12,45 @@ use cluster::{NodeId, TableId};
 use fdw::session::{Call, Calling, Everywhere};
 use pg::Report;
 use pg::json::to_json;
+use pg::locks::lock_relation;
 use pg::relation::owner_of;
+use pg::rows::{Required, parse, parse_all};
 use pgrx::pg_sys::{self, Datum, Oid};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
-use super::cache::{Memory, recall};
+use super::cache::{Cache, get_or_load};
 use super::key::{End, ForeignKey, key_named};
 use super::partitions::partitions;
 use crate::catalog::{ActingAs, queries, registry};
 use crate::node::identity::my_identity;
 use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
-use crate::tables::unique::{Sees, run_kept_as};
+use crate::tables::unique::{Sees, run_prepared_as};
 use crate::txn::in_doubt;
 
 /// The values of a key as text, none of them NULL.
 pub type Values = Vec<String>;
 
 /// The values, if none is NULL.
-pub fn whole(row: &[Option<String>]) -> Option<Values> {
+pub fn without_nulls(row: &[Option<String>]) -> Option<Values> {
     row.iter().cloned().collect()
 }
 
-/// So many keys are asked for at once.
-const MANY: usize = 10_000;
+/// The maximum number of keys in one request.
+const KEYS_PER_REQUEST: usize = 10_000;
 
-/// What one node is asked.
+/// A search request for one node.
 #[derive(Serialize, Deserialize)]
-struct Question {
+struct Request {
     /// The referencing table.
     table: TableId,
     /// The foreign key's name.
     name: String,
-    /// Whose rows are looked for.
+    /// The table to search.
     at: End,
-    /// Whose rows the values are from.
+    /// The table that the values come from.
     of: End,
-    /// Each with its partition, if that is known.
+    /// The keys, each with its partition if that is known.
     keys: Vec<(Option<u16>, Values)>,
     /// The partitions that the node is taken to have, if keys may be in any. Release 0.2.0 sends none.
     #[serde(default)]
@@ -63,64 +65,63 @@ struct Part {
 }
 
 thread_local! {
-    static PARTS: RefCell<Memory<Oid, Rc<[Part]>>> = RefCell::default();
+    static PARTS: RefCell<Cache<Oid, Rc<[Part]>>> = RefCell::default();
 }
 
-/// Which of some keys, by their places in the list, rows at one end have. The values are those of rows at `of`.
+/// Returns the indexes of the `keys` that rows of the table `at` have. The values are those of rows at `of`.
 ///
 /// Referenced rows are locked against deletion. Referencing ones are found whatever the transaction's
 /// snapshot: those of other transactions count as soon as these are decided.
-pub fn look(
+pub fn find_keys(
     foreign_key: &ForeignKey,
     at: End,
     of: End,
     keys: &[&Values],
 ) -> Result<HashSet<usize>, Report> {
     let mut found = HashSet::new();
-    for (part, keys) in keys.chunks(MANY).enumerate() {
-        let some = Asked::about(foreign_key, at, of, keys)?.answers()?;
-        found.extend(some.into_iter().map(|place| part * MANY + place));
+    for (part, keys) in keys.chunks(KEYS_PER_REQUEST).enumerate() {
+        let some = Lookup::start(foreign_key, at, of, keys)?.answers()?;
+        found.extend(some.into_iter().map(|place| part * KEYS_PER_REQUEST + place));
     }
     Ok(found)
 }
 
-/// The same for the referenced rows of several foreign keys, which are asked for together.
-pub fn look_for_referenced(
+/// Runs [`find_keys`] for the referenced rows of several foreign keys, sending all requests first.
+pub fn find_referenced_keys(
     wanted: &[(&ForeignKey, Vec<&Values>)],
 ) -> Result<Vec<HashSet<usize>>, Report> {
     let (at, of) = (End::Referenced, End::Referencing);
-    if wanted.iter().any(|(_, keys)| keys.len() > MANY) {
-        return wanted.iter().map(|(key, keys)| look(key, at, of, keys)).collect();
+    if wanted.iter().any(|(_, keys)| keys.len() > KEYS_PER_REQUEST) {
+        return wanted.iter().map(|(key, keys)| find_keys(key, at, of, keys)).collect();
     }
-    let asked = wanted.iter().map(|(key, keys)| Asked::about(key, at, of, keys));
+    let asked = wanted.iter().map(|(key, keys)| Lookup::start(key, at, of, keys));
     let asked = asked.collect::<Result<Vec<_>, _>>()?;
     asked.into_iter().map(|one| Ok(one.answers()?.into_iter().collect())).collect()
 }
 
-/// A question that nodes have been sent. What is not collected is waited for where their sessions are used next.
-struct Asked {
-    /// What this node is asked.
-    own: Option<(Question, Vec<usize>)>,
-    /// With the places of the keys that each of the others looks for.
+/// A search that has been sent to nodes. An uncollected answer is awaited when its session is next used.
+struct Lookup {
+    /// The request for this node, with the indexes of its keys.
+    own: Option<(Request, Vec<usize>)>,
+    /// The calls to other nodes, each with the indexes of its keys.
     sent: Vec<(Calling, Vec<usize>)>,
 }
 
-impl Asked {
-    fn about(
+impl Lookup {
+    fn start(
         foreign_key: &ForeignKey,
         at: End,
         of: End,
         keys: &[&Values],
-    ) -> Result<Asked, Report> {
+    ) -> Result<Lookup, Report> {
         let rel = foreign_key.rel(at);
         // The table keeps its number of partitions from here on.
-        // SAFETY: a guarded call; any OID can be locked.
-        unsafe { pg_sys::LockRelationOid(rel, pg_sys::RowShareLock as i32) };
+        lock_relation(rel, pg_sys::RowShareLock);
         let registry = registry()?;
         let known = |rel| registry.table_of(rel).ok_or_else(not_sharded);
         let (table, group) =
             (known(foreign_key.rel(End::Referencing))?.table_id, known(rel)?.group_id);
-        let placement = registry.placement(group).unwrap_or_default();
+        let placement = registry.placement(group).required("the placement of a sharded table")?;
         let mut asked: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         let numbers = partitions(foreign_key, at, of, keys)?;
         for place in 0..keys.len() {
@@ -132,7 +133,7 @@ impl Asked {
             };
             nodes.into_iter().for_each(|node| asked.entry(node).or_default().push(place));
         }
-        let question = |node: NodeId, places: &[usize]| Question {
+        let request = |node: NodeId, places: &[usize]| Request {
             table,
             name: foreign_key.name.clone(),
             at,
@@ -154,24 +155,25 @@ impl Asked {
         }
         let mut sent = Vec::with_capacity(others.len());
         for (node, places) in asked {
-            let text = to_json(&question(node, &places))?;
+            let text = to_json(&request(node, &places))?;
             let call = Call::new("SELECT shardman.look_for_keys($1)").text(&text);
             sent.push((Everywhere::open(&[node])?.call(call, false)?, places));
         }
-        Ok(Asked { own: own.map(|places| (question(me, &places), places)), sent })
+        Ok(Lookup { own: own.map(|places| (request(me, &places), places)), sent })
     }
 
-    /// The places of the keys that were found.
+    /// The indexes of the keys that were found.
     fn answers(self) -> Result<Vec<usize>, Report> {
         let mut found = Vec::new();
-        if let Some((question, places)) = self.own {
-            found.extend(answer(&question)?.into_iter().map(|at| places[at]));
+        if let Some((request, places)) = self.own {
+            found.extend(search_locally(&request)?.into_iter().map(|at| places[at]));
         }
         for (calling, places) in self.sent {
             for answer in calling.answers()? {
-                let numbers = answer.split_ascii_whitespace();
-                let numbers = numbers.filter_map(|it| it.parse::<usize>().ok());
-                found.extend(numbers.filter_map(|at| places.get(at).copied()));
+                for number in answer.split_ascii_whitespace() {
+                    let place = places.get(parse::<usize>(number)?);
+                    found.push(*place.required("the key that a node has found")?);
+                }
             }
         }
         Ok(found)
@@ -185,7 +187,7 @@ pub extern "C-unwind" fn pg_finfo_look_for_keys_wrapper() -> &'static pg_sys::Pg
     &V1
 }
 
-/// `shardman.look_for_keys(question)`: the places of those that are here.
+/// `shardman.look_for_keys(question)`: the indexes of the keys that exist on this node.
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn look_for_keys_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
@@ -196,55 +198,54 @@ pub unsafe extern "C-unwind" fn look_for_keys_wrapper(call: pg_sys::FunctionCall
                 return Err(for_nodes_only().into());
             }
             let text = String::from_datum((*call).args.as_slice(1)[0].value, false);
-            let question = text.and_then(|text| serde_json::from_str::<Question>(&text).ok());
-            let found = answer(&question.ok_or_else(for_nodes_only)?)?;
+            let request = text.and_then(|text| serde_json::from_str::<Request>(&text).ok());
+            let found = search_locally(&request.ok_or_else(for_nodes_only)?)?;
             let found: Vec<_> = found.iter().map(usize::to_string).collect();
             Ok(found.join(" ").into_datum().unwrap_or(Datum::null()))
         })
     }
 }
 
-/// Looks on this node.
-fn answer(question: &Question) -> Result<Vec<usize>, Report> {
-    let rel = registry()?.managed_rel(question.table).ok_or_else(not_sharded)?;
-    let foreign_key = key_named(rel, &question.name)?;
+/// Searches the local partitions.
+fn search_locally(request: &Request) -> Result<Vec<usize>, Report> {
+    let rel = registry()?.managed_rel(request.table).ok_or_else(not_sharded)?;
+    let foreign_key = key_named(rel, &request.name)?;
     // Partitions neither leave this node nor come to it from here on.
-    // SAFETY: a guarded call; any OID can be locked.
-    unsafe { pg_sys::LockRelationOid(foreign_key.rel(question.at), pg_sys::RowShareLock as i32) };
-    let parts = parts_of(foreign_key.rel(question.at))?;
+    lock_relation(foreign_key.rel(request.at), pg_sys::RowShareLock);
+    let parts = local_partitions(foreign_key.rel(request.at))?;
     let is_here = |number: u16| parts.iter().any(|part| part.number == number);
-    let of_keys = question.keys.iter().filter_map(|(number, _)| *number);
-    if !of_keys.chain(question.partitions.iter().copied()).all(is_here) {
+    let of_keys = request.keys.iter().filter_map(|(number, _)| *number);
+    if !of_keys.chain(request.partitions.iter().copied()).all(is_here) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
             "could not check a foreign key while a partition moved",
         )
         .hint("Run the transaction again."));
     }
-    if question.at == End::Referencing {
-        // They let go of the referenced row before they are committed everywhere.
+    if request.at == End::Referencing {
+        // Transactions release the referenced row before they are committed on all nodes.
         let rels: Vec<_> = parts.iter().map(|part| part.rel).collect();
         in_doubt::wait_for_prepared(&rels)?;
     }
     let mut found = HashSet::new();
     for part in parts.iter() {
-        let places: Vec<usize> = (0..question.keys.len())
-            .filter(|place| question.keys[*place].0.is_none_or(|number| number == part.number))
+        let places: Vec<usize> = (0..request.keys.len())
+            .filter(|place| request.keys[*place].0.is_none_or(|number| number == part.number))
             .filter(|place| !found.contains(place))
             .collect();
         if !places.is_empty() {
-            let keys = places.iter().map(|place| &question.keys[*place].1).collect::<Vec<_>>();
-            let some = look_into(part, &foreign_key, question, &keys)?;
+            let keys = places.iter().map(|place| &request.keys[*place].1).collect::<Vec<_>>();
+            let some = search_partition(part, &foreign_key, request, &keys)?;
             found.extend(some.into_iter().filter_map(|at| places.get(at).copied()));
         }
     }
     Ok(found.into_iter().collect())
 }
 
-fn look_into(
+fn search_partition(
     part: &Part,
     foreign_key: &ForeignKey,
-    question: &Question,
+    request: &Request,
     keys: &[&Values],
 ) -> Result<Vec<usize>, Report> {
     let width = foreign_key.columns.len();
@@ -255,11 +256,11 @@ fn look_into(
         list(&|at| format!("pg_catalog.unnest(${at})")),
         list(&|at| format!("v{at}"))
     );
-    let equal = foreign_key.equal(question.at, question.of, |at| {
-        foreign_key.columns[at].column(question.of).read_from(&format!("w.v{}", at + 1))
+    let equal = foreign_key.equal(request.at, request.of, |at| {
+        foreign_key.columns[at].column(request.of).read_from(&format!("w.v{}", at + 1))
     });
     let name = &part.name;
-    let (statement, sees) = match question.at {
+    let (statement, sees) = match request.at {
         End::Referenced => (
             format!("SELECT w.n FROM {wanted} JOIN {name} AS x ON {equal} FOR KEY SHARE OF x"),
             Sees::All,
@@ -276,11 +277,11 @@ fn look_into(
         (0..width).map(|at| column(at).into_datum().unwrap_or(Datum::null())).collect();
     let nulls = vec![b' ' as std::ffi::c_char; width];
     let types = vec![pg_sys::TEXTARRAYOID; width];
-    // As PostgreSQL does it: types and casts may have code of a user's.
+    // Act as the owner, like PostgreSQL: types and casts may run a user's code.
     let acting = ActingAs::restricted(owner_of(part.rel));
     // SAFETY: an array of texts for each column; SPI has the rows while they are read.
     reading_values(|| unsafe {
-        run_kept_as(acting, statement, types, &mut values, &nulls, sees, || places())
+        run_prepared_as(acting, statement, types, &mut values, &nulls, sees, || places())
     })
 }
 
@@ -295,7 +296,7 @@ pub fn reading_values<R>(work: impl FnOnce() -> R) -> R {
 ///
 /// SAFETY: SPI has rows of one bigint.
 unsafe fn places() -> Vec<usize> {
-    // SAFETY: the caller's; as many rows as it says.
+    // SAFETY: SPI's table has `numvals` rows of one bigint.
     unsafe {
         let Some(table) = pg_sys::SPI_tuptable.as_ref() else { return Vec::new() };
         let rows = std::slice::from_raw_parts(table.vals, table.numvals as usize);
@@ -308,8 +309,8 @@ unsafe fn places() -> Vec<usize> {
 }
 
 /// The partitions of a table that this node has.
-fn parts_of(table: Oid) -> Result<Rc<[Part]>, Report> {
-    recall(&PARTS, table, || {
+fn local_partitions(table: Oid) -> Result<Rc<[Part]>, Report> {
+    get_or_load(&PARTS, table, || {
         let rows = queries::read_latest(
             pg_sys::RelationRelationId,
             "SELECT c.oid, c.relname FROM pg_catalog.pg_inherits AS i
@@ -317,14 +318,11 @@ fn parts_of(table: Oid) -> Result<Rc<[Part]>, Report> {
              WHERE i.inhparent OPERATOR(pg_catalog.=) $1 AND c.relkind OPERATOR(pg_catalog.<>) 'f'",
             &[table.into()],
         )?;
-        let part = |row: Vec<Option<String>>| {
-            let mut row = row.into_iter().flatten();
-            let rel = Oid::from(row.next()?.parse::<u32>().ok()?);
-            let name = row.next()?;
+        let part = |(rel, name): (Oid, String)| {
             let number = LeafName::parse(&name)?.partition.0;
             Some(Part { number, rel, name: format!("{LEAF_SCHEMA}.{}", quote_identifier(&name)) })
         };
-        Ok(rows.into_iter().filter_map(part).collect())
+        Ok(parse_all(&rows)?.into_iter().filter_map(part).collect())
     })
 }
 

@@ -1,11 +1,10 @@
 //! Foreign keys whose rows may be on other nodes than those they reference.
 //!
-//! PostgreSQL checks a foreign key of a partition against tables of its own node. Where that will not do
-//! (`scope` says so) the parents' constraint has triggers of ours instead of PostgreSQL's own,
-//! on the parents and on the partitions that are here (`making`). They note rows that reference others, and referenced rows
-//! that go or change (`trigger`, `noted`). At the end of the statement, or of the transaction if the constraint is
-//! deferred, what was noted is settled together (`settling`): nodes are asked which keys they have
-//! (`looking`), and referencing rows are changed by ordinary statements (`acting`).
+//! PostgreSQL checks a foreign key of a partition against tables of its own node. Where that is not enough (`scope`),
+//! the constraint gets our triggers instead of PostgreSQL's, on the parents and the local partitions (`create`). They
+//! record new references, and referenced rows that are deleted or changed (`trigger`, `pending`). At the end of the
+//! statement, or of the transaction if the constraint is deferred, these are processed together (`enforcement`): nodes
+//! are asked which keys they have (`lookup`), and ordinary statements change the referencing rows (`actions`).
 //!
 //! What is asked is never which row was changed, but whether there are rows now that have a key, and rows
 //! that reference it. So it does not matter what else has become of a row meanwhile.

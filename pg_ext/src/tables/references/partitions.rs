@@ -1,4 +1,4 @@
-//! The partitions that rows with some keys are in.
+//! Computes the partitions that hold the rows with given keys.
 
 use fdw::router::TextHash;
 use pg::Report;
@@ -7,8 +7,8 @@ use super::key::{Column, End, ForeignKey};
 use super::lookup::{Values, reading_values};
 use crate::catalog::registry;
 
-/// Of the table at one end. `None` if the key does not say: it lacks distribution
-/// columns, or the values, which are those of rows at `of`, would have to be converted.
+/// The partition of each key in the table `at`. `None` if the key does not determine it: it lacks distribution columns,
+/// or the values, which are those of rows at `of`, would have to be converted.
 pub fn partitions(
     foreign_key: &ForeignKey,
     at: End,
@@ -30,7 +30,7 @@ pub fn partitions(
     };
     let places: Option<Vec<usize>> = table.distribution_columns.iter().map(place).collect();
     let Some(places) = places else { return Ok(None) };
-    // Not of a table that is sharded by an expression.
+    // This fails for a table that is sharded by an expression.
     let Ok(mut hash) = TextHash::of(rel) else { return Ok(None) };
     let layout = registry.layout(table.group_id);
     let number = |values: &&Values| {

@@ -1,32 +1,32 @@
-//! What changed rows mean for foreign keys, until it is settled.
+//! The row changes for which foreign keys have yet to be enforced.
 #![allow(unsafe_code)]
 
-use pg::transaction;
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::ffi::c_void;
 use std::rc::Rc;
 
 use pg::session::trigger_depth;
+use pg::transaction;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use super::canonical::Canonical;
 use super::enforcement::settle;
 use super::histories::{Histories, Outcome};
 use super::key::{Action, ForeignKey};
-use super::lookup::{Values, whole};
+use super::lookup::{Values, without_nulls};
 use crate::tables::unique;
 
 /// A change of a row.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// It references a row with this key.
+    /// The row references a row with this key.
     References(Values),
-    /// It had this key, and is gone.
+    /// The row had this key, and was deleted.
     Gone(Values),
-    /// It had the first key, and has the second, where None is NULL.
+    /// The row had the first key, and has the second, where None is NULL.
     Became(Values, Vec<Option<String>>),
-    /// It had this key between two others. No action runs for it, since it may be another row's.
+    /// The row had this key between two others. No action runs for it, since it may be another row's.
     Passed(Values),
 }
 
@@ -39,14 +39,14 @@ impl Change {
     }
 }
 
-/// So many changes are kept in memory, if the rows that they reference are there.
-const MANY: usize = 10_000;
+/// How many changes are collected before their references are checked early.
+const MAX_PENDING_CHANGES: usize = 10_000;
 
-/// What one statement means for one foreign key.
+/// The changes of one statement that concern one foreign key.
 pub struct Batch {
-    /// The key.
+    /// The foreign key.
     pub key: Rc<ForeignKey>,
-    /// Each once, with its place in the order.
+    /// The distinct changes, each with its position in the order of all changes.
     changes: HashMap<Change, usize>,
     /// Under ON UPDATE CASCADE the changes of referenced rows are here instead, with their places and partitions.
     cascading: Vec<(usize, pg_sys::Oid, Values, Outcome)>,
@@ -54,22 +54,22 @@ pub struct Batch {
     acted_on: HashSet<Canonical>,
     /// The new keys that a cascade is going to give to referencing rows.
     cascaded_to: HashSet<Canonical>,
-    /// With so many, referenced rows are looked for before the statement ends.
-    most: usize,
-    /// Of the triggers that have noted it.
+    /// The number of changes at which references are checked before the statement ends.
+    limit: usize,
+    /// The depth of the triggers that recorded the changes.
     depth: i32,
-    noted_in: SubTransactionId,
+    recorded_in: SubTransactionId,
 }
 
 impl Batch {
-    /// In order.
+    /// Returns the changes in order.
     pub fn changes(mut self) -> Vec<Change> {
         let mut changes: Vec<_> = self.changes.into_iter().collect();
         changes.sort_by_key(|(_, place)| *place);
         self.cascading.sort_by_key(|(place, ..)| *place);
         let mut histories = Histories::default();
         for (_, partition, old, outcome) in self.cascading {
-            histories.note(partition, old, outcome);
+            histories.record(partition, old, outcome);
         }
         let outcomes = histories.rows.into_iter();
         let cascading = outcomes.map(|(old, outcome)| Change::of_referenced(old, outcome));
@@ -83,7 +83,7 @@ impl Batch {
 }
 
 thread_local! {
-    static NOTED: RefCell<Vec<Batch>> = const { RefCell::new(Vec::new()) };
+    static PENDING: RefCell<Vec<Batch>> = const { RefCell::new(Vec::new()) };
     static NEXT_PLACE: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -92,42 +92,44 @@ fn next_place() -> usize {
     NEXT_PLACE.replace(NEXT_PLACE.get() + 1)
 }
 
-/// The batch of a trigger that runs.
+/// Calls `act` with the batch of the running trigger.
 fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
-    let noted_in = transaction::subtransaction_id();
+    let recorded_in = transaction::subtransaction_id();
     let depth = trigger_depth();
-    NOTED.with_borrow_mut(|noted| {
+    PENDING.with_borrow_mut(|pending| {
         let is_one = |it: &Batch| {
-            it.key.constraint == key.constraint && it.depth == depth && it.noted_in == noted_in
+            it.key.constraint == key.constraint
+                && it.depth == depth
+                && it.recorded_in == recorded_in
         };
-        let at = noted.iter().position(is_one).unwrap_or_else(|| {
+        let at = pending.iter().position(is_one).unwrap_or_else(|| {
             let (changes, key) = (HashMap::new(), key.clone());
-            noted.push(Batch {
+            pending.push(Batch {
                 key,
                 changes,
                 cascading: Vec::new(),
                 acted_on: HashSet::new(),
                 cascaded_to: HashSet::new(),
-                most: MANY,
+                limit: MAX_PENDING_CHANGES,
                 depth,
-                noted_in,
+                recorded_in,
             });
-            noted.len() - 1
+            pending.len() - 1
         });
-        act(&mut noted[at])
+        act(&mut pending[at])
     })
 }
 
-/// Notes, in a trigger, that a row references a key. Returns whether there are many changes.
-pub fn note_referencing(key: &Rc<ForeignKey>, values: Values) -> bool {
+/// Records, in a trigger, that a row references a key. Returns whether the batch has reached its limit.
+pub fn record_referencing(key: &Rc<ForeignKey>, values: Values) -> bool {
     with_batch(key, |batch| {
         batch.add(Change::References(values));
-        batch.changes.len() >= batch.most
+        batch.changes.len() >= batch.limit
     })
 }
 
-/// Notes, in a trigger, that a row of a referenced partition has given up its key.
-pub fn note_referenced(
+/// Records, in a trigger, that a row of a referenced partition has given up its key.
+pub fn record_referenced(
     key: &Rc<ForeignKey>,
     partition: pg_sys::Oid,
     old: Values,
@@ -137,7 +139,7 @@ pub fn note_referenced(
     // The trigger of a mere check may be deferred, so its changes are not in order with the others.
     let cascades = key.on_update == Action::Cascade && action.changes_rows();
     let acted_on = action.changes_rows().then(|| Canonical::of(key, &old));
-    let new = outcome.as_deref().filter(|_| cascades).and_then(whole);
+    let new = outcome.as_deref().filter(|_| cascades).and_then(without_nulls);
     let cascaded_to = new.map(|new| Canonical::of(key, &new));
     with_batch(key, |batch| {
         batch.acted_on.extend(acted_on);
@@ -152,20 +154,20 @@ pub fn note_referenced(
 
 /// Whether a statement further out has given up a key, and its action is yet to run.
 pub fn awaits_action(key: &Rc<ForeignKey>, values: &Values) -> bool {
-    is_noted_above(trigger_depth(), key, values, |batch| &batch.acted_on)
+    is_pending_above(trigger_depth(), key, values, |batch| &batch.acted_on)
 }
 
-/// The same at the end of a statement, which is one level above its triggers.
+/// Like [`awaits_action`], but for the end of a statement, which is one level above its triggers.
 pub fn has_action_to_come(key: &Rc<ForeignKey>, values: &Values) -> bool {
-    is_noted_above(trigger_depth() + 1, key, values, |batch| &batch.acted_on)
+    is_pending_above(trigger_depth() + 1, key, values, |batch| &batch.acted_on)
 }
 
 /// Whether a statement further out has given a row this key, and its referencing rows are yet to follow.
 pub fn awaits_cascade(key: &Rc<ForeignKey>, values: &Values) -> bool {
-    is_noted_above(trigger_depth(), key, values, |batch| &batch.cascaded_to)
+    is_pending_above(trigger_depth(), key, values, |batch| &batch.cascaded_to)
 }
 
-fn is_noted_above(
+fn is_pending_above(
     depth: i32,
     key: &Rc<ForeignKey>,
     values: &Values,
@@ -174,14 +176,15 @@ fn is_noted_above(
     let is_meant = |it: &Batch| {
         it.depth < depth && it.key.constraint == key.constraint && !among(it).is_empty()
     };
-    if !NOTED.with_borrow(|noted| noted.iter().any(is_meant)) {
+    if !PENDING.with_borrow(|pending| pending.iter().any(is_meant)) {
         return false;
     }
     let wanted = Canonical::of(key, values);
-    NOTED.with_borrow(|noted| noted.iter().any(|it| is_meant(it) && among(it).contains(&wanted)))
+    PENDING
+        .with_borrow(|pending| pending.iter().any(|it| is_meant(it) && among(it).contains(&wanted)))
 }
 
-/// The keys that rows reference, as the trigger that runs and those before it have noted them.
+/// The keys that rows reference, as the trigger that runs and those before it have recorded them.
 pub fn references(key: &Rc<ForeignKey>) -> Vec<Values> {
     let values = |change: &Change| match change {
         Change::References(values) => Some(values.clone()),
@@ -190,40 +193,40 @@ pub fn references(key: &Rc<ForeignKey>) -> Vec<Values> {
     with_batch(key, |batch| batch.changes.keys().filter_map(values).collect())
 }
 
-/// Forgets those of them that have rows.
+/// Removes the references whose rows were found from the batch.
 pub fn forget(key: &Rc<ForeignKey>, found: impl Iterator<Item = Values>) {
     with_batch(key, |batch| {
         for values in found {
             batch.changes.remove(&Change::References(values));
         }
-        batch.most = batch.changes.len() + MANY;
+        batch.limit = batch.changes.len() + MAX_PENDING_CHANGES;
     });
 }
 
-/// Makes what deeper triggers have noted wait for the end of the statement whose trigger runs. Raises nothing.
+/// Makes what deeper triggers have recorded wait for the end of the statement whose trigger runs. Raises nothing.
 pub fn leave_to_statement() {
     let depth = trigger_depth();
-    NOTED.with_borrow_mut(|noted| noted.iter_mut().for_each(|it| it.depth = it.depth.min(depth)));
+    PENDING.with_borrow_mut(|pending| {
+        pending.iter_mut().for_each(|it| it.depth = it.depth.min(depth))
+    });
 }
 
-/// Whether there are some of the statement that ends. Those of statements further out wait for their end, also
-/// while their unique keys are written.
+/// Whether the ending statement has pending changes. Those of statements further out wait for their end, also while
+/// their unique keys are written.
 pub fn are_noted() -> bool {
-    NOTED.with_borrow(|noted| noted.iter().any(is_due)) && !unique::is_writing()
+    PENDING.with_borrow(|pending| pending.iter().any(is_due)) && !unique::is_writing()
 }
 
 /// A subtransaction that began later must not settle a batch: its error could be caught, and the batch would be gone.
 fn is_due(batch: &Batch) -> bool {
-    // SAFETY: reads the backend's transaction state.
-    batch.depth > trigger_depth()
-        && batch.noted_in >= unsafe { pg_sys::GetCurrentSubTransactionId() }
+    batch.depth > trigger_depth() && batch.recorded_in >= transaction::subtransaction_id()
 }
 
-/// Takes those that are due, one batch for each key: a cascade in two steps would move rows twice.
+/// Takes the batches that are due, one batch for each key: a cascade in two steps would move rows twice.
 pub fn take() -> Vec<Batch> {
     let mut taken: Vec<Batch> = Vec::new();
-    NOTED.with_borrow_mut(|noted| {
-        for batch in noted.extract_if(.., |it| is_due(it)) {
+    PENDING.with_borrow_mut(|pending| {
+        for batch in pending.extract_if(.., |it| is_due(it)) {
             match taken.iter_mut().find(|it| it.key.constraint == batch.key.constraint) {
                 Some(first) => {
                     first.changes.extend(batch.changes);
@@ -236,7 +239,7 @@ pub fn take() -> Vec<Batch> {
     taken
 }
 
-/// SAFETY: called by PostgreSQL; raises nothing but before the commit. A plain-old frame.
+/// SAFETY: called by PostgreSQL; raises only before the commit. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
     use XactEvent::{
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
@@ -254,7 +257,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
         }
     }
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
-        NOTED.with(|noted| drop(noted.take()));
+        PENDING.with(|pending| drop(pending.take()));
     }
 }
 
@@ -265,11 +268,11 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     parent: SubTransactionId,
     _argument: *mut c_void,
 ) {
-    NOTED.with_borrow_mut(|noted| match event {
-        SubXactEvent::SUBXACT_EVENT_ABORT_SUB => noted.retain(|it| it.noted_in < mine),
+    PENDING.with_borrow_mut(|pending| match event {
+        SubXactEvent::SUBXACT_EVENT_ABORT_SUB => pending.retain(|it| it.recorded_in < mine),
         SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {
-            for it in noted.iter_mut().filter(|it| it.noted_in == mine) {
-                it.noted_in = parent;
+            for it in pending.iter_mut().filter(|it| it.recorded_in == mine) {
+                it.recorded_in = parent;
             }
         }
         _ => {}

@@ -1,18 +1,19 @@
-//! Which foreign keys triggers of ours have to keep.
+//! Decides which foreign keys our triggers have to enforce.
 
 use std::cell::RefCell;
 
 use pg::Report;
+use pg::rows::parse_all;
 use pgrx::prelude::*;
 
-use super::cache::{Memory, recall};
+use super::cache::{Cache, get_or_load};
 use super::create::keep;
 use super::key::PG_CONSTRAINT;
 use crate::catalog::distribution_key::key_columns;
 use crate::catalog::{queries, registry};
 
-/// Whether rows with a new foreign key of the parent `rel` are where those are that they reference, whatever its
-/// actions do: then PostgreSQL keeps it on each node. So it is with replicated tables.
+/// Whether a new foreign key of the parent `rel` only relates rows of one node, whatever its actions do. PostgreSQL
+/// then enforces it on each node. That is always so for references to replicated tables.
 pub fn stays_on_a_node(
     constraint: pg_sys::Oid,
     rel: pg_sys::Oid,
@@ -53,8 +54,8 @@ pub fn key_with_action_on(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
          ORDER BY 1 LIMIT 1")
 }
 
-/// The name of a foreign key to this table under which a row must not move to another partition, where it counts as deleted.
-/// Besides keys with actions, those are keys that can defer the check of a deletion but not that of an update.
+/// The name of a foreign key to this table under which a row must not move to another partition, where it counts as
+/// deleted. Besides keys with actions, those are keys that can defer the check of a deletion but not that of an update.
 pub fn key_against_moves(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
     let restricting = first_key(
         rel,
@@ -68,18 +69,18 @@ pub fn key_against_moves(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
 
 /// The name that a query about the foreign keys to a table returns, remembered until a table changes.
 fn first_key(rel: pg_sys::Oid, query: &'static str) -> Result<Option<String>, Report> {
-    type Names = Memory<(pg_sys::Oid, &'static str), Option<String>>;
+    type Names = Cache<(pg_sys::Oid, &'static str), Option<String>>;
     thread_local! {
         static KNOWN: RefCell<Names> = RefCell::default();
     }
-    recall(&KNOWN, (rel, query), || {
+    get_or_load(&KNOWN, (rel, query), || {
         let rows = queries::read_latest(PG_CONSTRAINT, query, &[rel.into()])?;
         Ok(rows.into_iter().flatten().flatten().next())
     })
 }
 
-/// Makes the triggers that `pg_upgrade` knows nothing of: they are internal ones, and it makes constraints anew. To
-/// be called before this node serves.
+/// Restores the internal triggers that `pg_upgrade` loses when it recreates the constraints. they are internal ones,
+/// and it makes constraints again. To be called before this node serves.
 pub fn keep_lost() -> Result<(), Report> {
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,
@@ -89,12 +90,8 @@ pub fn keep_lost() -> Result<(), Report> {
            AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS g WHERE g.tgconstraint OPERATOR(pg_catalog.=) k.oid)",
         &[],
     )?;
-    for row in rows {
-        let oids = row.into_iter().flatten().filter_map(|text| text.parse::<u32>().ok());
-        let oids: Vec<_> = oids.map(pg_sys::Oid::from).collect();
-        if let [constraint, rel, referenced] = oids[..]
-            && !stays_on_a_node(constraint, rel, referenced)?
-        {
+    for (constraint, rel, referenced) in parse_all(&rows)? {
+        if !stays_on_a_node(constraint, rel, referenced)? {
             keep(constraint)?;
         }
     }

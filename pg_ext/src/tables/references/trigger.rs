@@ -1,4 +1,4 @@
-//! The triggers that note changes.
+//! The trigger functions that record changes for foreign keys.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -9,10 +9,10 @@ use pg::strings::text_of;
 use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
 use pgrx::prelude::*;
 
-use super::enforcement::look_early;
+use super::enforcement::check_early;
 use super::key::{Column, End, ForeignKey, key_of};
-use super::lookup::whole;
-use super::pending::{awaits_action, awaits_cascade, note_referenced, note_referencing};
+use super::lookup::without_nulls;
+use super::pending::{awaits_action, awaits_cascade, record_referenced, record_referencing};
 use super::violation::{changed_before_action, mixed_nulls, referenced_before_action};
 
 const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
@@ -34,7 +34,7 @@ pub extern "C-unwind" fn pg_finfo_keep_referenced_wrapper() -> &'static pg_sys::
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn keep_reference_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it; no destructor is live here.
-    unsafe { pg::callback(|| Ok(keep(call, End::Referencing)?)) }
+    unsafe { pg::callback(|| Ok(record_change(call, End::Referencing)?)) }
     Datum::null()
 }
 
@@ -42,14 +42,14 @@ pub unsafe extern "C-unwind" fn keep_reference_wrapper(call: pg_sys::FunctionCal
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn keep_referenced_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
-    // SAFETY: as above.
-    unsafe { pg::callback(|| Ok(keep(call, End::Referenced)?)) }
+    // SAFETY: PostgreSQL passes a valid `call`; no destructor is live here.
+    unsafe { pg::callback(|| Ok(record_change(call, End::Referenced)?)) }
     Datum::null()
 }
 
 /// SAFETY: a call by the function manager.
-unsafe fn keep(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
-    // SAFETY: the caller's; the context of a trigger's call is its TriggerData.
+unsafe fn record_change(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
+    // SAFETY: `call` comes from the function manager; the context of a trigger's call is its TriggerData.
     unsafe {
         let context = (*call).context;
         if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
@@ -72,27 +72,27 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
             return Ok(());
         }
         match end {
-            End::Referencing => note_reference(&key, after.unwrap_or(before)),
+            End::Referencing => record_reference(&key, after.unwrap_or(before)),
             End::Referenced => {
-                let Some(old) = whole(&before) else { return Ok(()) };
+                let Some(old) = without_nulls(&before) else { return Ok(()) };
                 if awaits_action(&key, &old) || awaits_cascade(&key, &old) {
                     return Err(changed_before_action(&key));
                 }
-                note_referenced(&key, (*data.tg_trigtuple).t_tableOid, old, after);
+                record_referenced(&key, (*data.tg_trigtuple).t_tableOid, old, after);
                 Ok(())
             }
         }
     }
 }
 
-fn note_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), Report> {
-    let are_many = match whole(&row) {
+fn record_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), Report> {
+    let are_many = match without_nulls(&row) {
         Some(values) if awaits_action(key, &values) => return Err(referenced_before_action(key)),
-        Some(values) => note_referencing(key, values),
+        Some(values) => record_referencing(key, values),
         None if key.is_full && row.iter().any(Option::is_some) => return Err(mixed_nulls(key)),
         None => false,
     };
-    if are_many { look_early(key) } else { Ok(()) }
+    if are_many { check_early(key) } else { Ok(()) }
 }
 
 /// The key's columns of a row, as text that means the same on every node.
@@ -104,7 +104,7 @@ unsafe fn row_of(
     table: pg_sys::Relation,
     row: HeapTuple,
 ) -> Vec<Option<String>> {
-    // SAFETY: the caller's; guarded; room for all columns.
+    // SAFETY: `row` belongs to the open `table`, and both arrays have an element for each column.
     unsafe {
         let descriptor = (*table).rd_att;
         let count = (*descriptor).natts as usize;

@@ -11,17 +11,17 @@ use pgrx::prelude::*;
 
 use super::enforcement::check_references;
 use super::key::{End, ForeignKey, key_of};
-use super::lookup::{Values, whole};
+use super::lookup::{Values, without_nulls};
 use super::trigger::print;
 use super::violation::mixed_nulls;
 use crate::catalog::{ActingAs, queries};
 use crate::txn::statement_snapshot::{LatestHere, with_latest_rows};
 
 /// Rows that are fetched at a time.
-const TOGETHER: i64 = 1000;
+const FETCH_ROWS: i64 = 1000;
 
-/// Has all rows of a table looked at, on all nodes, for those of these foreign keys that triggers of ours keep and
-/// that are valid. The tables are locked against writing, or new rows obey the constraints already.
+/// Validates a table's rows on all nodes against those named foreign keys that are valid and that our triggers enforce.
+/// The tables are locked against writing, or new rows obey the constraints already.
 pub fn check_new(rel: Oid, names: &[String]) -> Result<(), Report> {
     let _latest = LatestHere::begin();
     let keys = queries::look_up::<Vec<Oid>>(
@@ -56,13 +56,13 @@ fn check_rows(key: &Rc<ForeignKey>) -> Result<(), Report> {
         let rows = Spi::connect(|client| -> Result<Vec<_>, Report> {
             let _acting = reader();
             let mut open = client.find_cursor(&name)?;
-            let rows = printed(open.fetch(TOGETHER)?)?;
-            cursor = (rows.len() as i64 == TOGETHER).then(|| open.detach_into_name());
+            let rows = printed(open.fetch(FETCH_ROWS)?)?;
+            cursor = (rows.len() as i64 == FETCH_ROWS).then(|| open.detach_into_name());
             Ok(rows)
         })?;
         let mut seen = HashSet::new();
         let distinct = rows.iter().filter(|row| seen.insert(*row));
-        let values: Option<Vec<Values>> = distinct.map(|row| whole(row)).collect();
+        let values: Option<Vec<Values>> = distinct.map(|row| without_nulls(row)).collect();
         let values = values.ok_or_else(|| mixed_nulls(key))?;
         if !values.is_empty() {
             check_references(&[(key.clone(), values)])?;

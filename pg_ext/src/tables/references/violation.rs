@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::ffi::{CString, c_int};
 
 use pg::compat::raw;
-use pg::strings::text_of;
+use pg::syscache::{relation_name, schema_name_of};
 use pg::{Report, privileges};
 use pgrx::prelude::*;
 
@@ -16,7 +16,7 @@ thread_local! {
     static VIOLATED: RefCell<Option<[CString; 3]>> = const { RefCell::new(None) };
 }
 
-/// A row references none.
+/// The error for a reference to a row that does not exist.
 pub fn not_present(key: &ForeignKey, values: &[String]) -> Report {
     let message = format!(
         "insert or update on table \"{}\" violates foreign key constraint \"{}\"",
@@ -28,7 +28,7 @@ pub fn not_present(key: &ForeignKey, values: &[String]) -> Report {
     violation(key, message).detail(detail(key, End::Referencing, values, &end))
 }
 
-/// A row that goes is referenced.
+/// The error for deleting or changing a key that is still referenced.
 pub fn still_referenced(key: &ForeignKey, values: &[String]) -> Report {
     let referencing = table_name(key, End::Referencing);
     let message = format!(
@@ -40,7 +40,7 @@ pub fn still_referenced(key: &ForeignKey, values: &[String]) -> Report {
     violation(key, message).detail(detail(key, End::Referenced, values, &end))
 }
 
-/// Some of the columns are NULL under MATCH FULL.
+/// The error for a key that is partly NULL under MATCH FULL.
 pub fn mixed_nulls(key: &ForeignKey) -> Report {
     let message = format!(
         "insert or update on table \"{}\" violates foreign key constraint \"{}\"",
@@ -53,14 +53,13 @@ pub fn mixed_nulls(key: &ForeignKey) -> Report {
 
 fn violation(key: &ForeignKey, message: String) -> Report {
     let rel = key.rel(End::Referencing);
-    // SAFETY: syscache look-ups; palloc'd names or null.
-    let schema = unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) };
+    let schema = schema_name_of(rel);
     let names = [schema, table_name(key, End::Referencing), key.name.clone()];
     VIOLATED.set(Some(names.map(|name| CString::new(name).unwrap_or_default())));
     Report::new(PgSqlErrorCode::ERRCODE_FOREIGN_KEY_VIOLATION, message)
 }
 
-/// Values are shown to users who may read them.
+/// Builds the detail, which shows values only to users who may read them.
 fn detail(key: &ForeignKey, end: End, values: &[String], how: &str) -> String {
     if !privileges::may_see_values(key.rel(end), key.columns(end).map(|column| column.number)) {
         return format!("Key {how}.");
@@ -70,11 +69,10 @@ fn detail(key: &ForeignKey, end: End, values: &[String], how: &str) -> String {
 }
 
 fn table_name(key: &ForeignKey, end: End) -> String {
-    // SAFETY: a syscache look-up; a palloc'd name or null.
-    unsafe { text_of(pg_sys::get_rel_name(key.rel(end))) }
+    relation_name(key.rel(end))
 }
 
-/// Gives the open report the names that belong to a violation of ours. A plain-old frame.
+/// Adds the schema, table and constraint of our violation to the open error report. A frame without destructors.
 ///
 /// # Safety
 /// Called by errfinish; the report is of a violated constraint.
@@ -82,12 +80,12 @@ pub unsafe fn name_the_violated() {
     const FIELDS: [u8; 3] = *b"stn";
     let Some(names) = VIOLATED.take() else { return };
     for (field, name) in FIELDS.into_iter().zip(&names) {
-        // SAFETY: the caller's; the setter copies its argument, and raises nothing but for want of memory.
+        // SAFETY: a report is open; the setter copies its argument, and raises only when out of memory.
         unsafe { raw::err_generic_string(c_int::from(field), name.as_ptr()) };
     }
 }
 
-/// A trigger writes a reference to a key that its statement has given up.
+/// The error for a trigger that writes a reference to a key that its statement has given up.
 pub fn referenced_before_action(key: &ForeignKey) -> Report {
     Report::not_supported("a trigger cannot write a reference to a key that its statement has deleted or changed",
     )
@@ -95,7 +93,7 @@ pub fn referenced_before_action(key: &ForeignKey) -> Report {
     .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
 }
 
-/// A trigger gives up a key that the action of its statement has yet to take rows from, or to.
+/// The error for a trigger that gives up a key that the action of its statement has yet to take rows from, or to.
 pub fn changed_before_action(key: &ForeignKey) -> Report {
     Report::not_supported("a trigger cannot delete or change a referenced key that its statement has deleted or changed",
     )
@@ -103,7 +101,7 @@ pub fn changed_before_action(key: &ForeignKey) -> Report {
     .hint("Do the trigger's work in a statement of its own, or in a deferred constraint trigger.")
 }
 
-/// A key passes from one row to another, and the cascade of `other` changes the same referencing column.
+/// The error for a key that passes between rows while the cascade of `other` changes the same referencing column.
 pub fn reused_under_two_keys(key: &ForeignKey, other: &str) -> Report {
     Report::not_supported("cannot pass a referenced key from one row to another in one statement",
     )

@@ -1,15 +1,12 @@
-//! What a statement on another node did to a replicated table, done here.
+//! Applies the changes that a statement on another node has made to a replicated table.
 //!
-//! Below the executor, as logical replication does it: each row is found by its
-//! primary key (or by its content, see `by_content`) and written with its indexes. Nobody is asked
-//! for rights, since the other node has asked. Nor are CHECK constraints evaluated: older
-//! rows may break one that is NOT VALID. Generated columns keep the writer's values,
-//! which may depend on its settings. Of the table's triggers only
-//! PostgreSQL's own fire: foreign keys of sharded tables, and unique constraints
-//! that are checked late.
+//! This works below the executor, like logical replication: each row is found by its primary key (or by its content,
+//! see `by_content`) and written with its indexes. Privileges are not checked, since the other node has done that. Nor
+//! are CHECK constraints evaluated: older rows may break one that is NOT VALID. Generated columns keep the writer's
+//! values, which may depend on its settings. Of the table's triggers only PostgreSQL's own fire: foreign keys of
+//! sharded tables, and unique constraints that are checked late.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::cell::Cell;
 use std::ffi::CStr;
 
@@ -21,7 +18,8 @@ use fdw::{ImageReader, RowDigest};
 use pg::guc::with_settings;
 use pg::lists::list_of;
 use pg::relation::printed_name;
-use pg::{Report, compat};
+use pg::rows::Required;
+use pg::{Report, compat, syscache};
 use pgrx::prelude::*;
 
 use super::by_content::Found;
@@ -49,12 +47,12 @@ pub fn is_truncating() -> bool {
     IS_TRUNCATING.get()
 }
 
-/// Whether changes of another node are being made.
+/// Whether changes of another node are being applied.
 pub fn is_applying() -> bool {
     APPLYING.get()
 }
 
-/// While alive, they are.
+/// While this guard lives, [`is_applying`] is true.
 struct Applying(());
 
 impl Applying {
@@ -86,7 +84,7 @@ pub extern "C-unwind" fn pg_finfo_apply_changes_wrapper() -> &'static pg_sys::Pg
     &V1
 }
 
-/// `shardman.apply_changes(coordinator, epoch, table_id, changes)`. By hand, so that errors keep
+/// `shardman.apply_changes(coordinator, epoch, table_id, changes)`. Written without `pg_extern`, so that errors keep
 /// their fields.
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
@@ -115,9 +113,8 @@ pub unsafe extern "C-unwind" fn apply_changes_wrapper(
     pg_sys::Datum::from(0)
 }
 
-/// The same for changes that this node has asked for, and that hold elsewhere. Rows may
-/// go and come back meanwhile: what refers to them is left alone. Users' code in
-/// indexes runs as the current user. That must be the table's owner.
+/// Applies changes that this node has fetched and that were checked elsewhere. Rows may be deleted and inserted again,
+/// so referencing rows are left alone. Users' code in indexes runs as the current user, who must own the table.
 pub fn apply_own(table: TableId, changes: &[u8]) -> Result<(), Report> {
     APPLYING.set(true);
     let _applying = Applying(());
@@ -148,8 +145,8 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
         if empties && checks == Checks::All {
             refuse_truncate_for_own_table(table.rel)?;
         }
-        // Entries of a log are made while others wait for their turn to commit,
-        // whom a lock on the whole table would keep from it.
+        // Log entries are applied while other transactions wait for their turn to commit, which a lock on the whole
+        // table would prevent.
         let done = if empties && is_partitioned(table.rel) {
             // Each of its partitions is emptied by a change of its own.
             Ok(())
@@ -172,7 +169,7 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
             }
             let late_keys = (table.log.is_some() && are_unordered(changes))
                 .then(|| LateKeys::begin(target.result, target.key.index));
-            let done = target.make(changes);
+            let done = target.apply_batch(changes);
             drop(late_keys);
             if done.is_ok() {
                 target.end();
@@ -184,7 +181,7 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
     }
 }
 
-/// Where rows are written.
+/// The executor state for writing the rows of one table.
 struct Target {
     relation: pg_sys::Relation,
     key: Key,
@@ -218,7 +215,7 @@ impl Target {
             pg_sys::InitResultRelInfo(result, relation, 1, std::ptr::null_mut(), 0);
             compat::skip_check_constraints(result);
             compat::keep_generated_values(result, estate);
-            (*result).ri_TrigDesc = own_triggers((*result).ri_TrigDesc, checks)?;
+            (*result).ri_TrigDesc = internal_triggers((*result).ri_TrigDesc, checks)?;
             (*estate).es_opened_result_relations =
                 pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
             pg_sys::ExecOpenIndices(result, false);
@@ -242,9 +239,9 @@ impl Target {
         }
     }
 
-    /// SAFETY: as begun.
+    /// SAFETY: the relation is still open, and `end` has not been called.
     unsafe fn end(&mut self) {
-        // SAFETY: the counterparts of `begin`.
+        // SAFETY: each object was created by `begin`, and is released once.
         unsafe {
             pg_sys::AfterTriggerEndQuery(self.estate);
             pg_sys::EvalPlanQualEnd(&raw mut self.epq);
@@ -261,7 +258,7 @@ impl Target {
     /// Deletes every row. Rows of sharded tables that refer to them have gone
     /// before, if they were to go.
     ///
-    /// SAFETY: as begun.
+    /// SAFETY: the relation is still open, and `end` has not been called.
     unsafe fn delete_all(&mut self) {
         // SAFETY: slots of the relation; the snapshot is unregistered below or by
         // the transaction's end.
@@ -280,8 +277,8 @@ impl Target {
         }
     }
 
-    /// SAFETY: as begun.
-    unsafe fn make(&mut self, mut changes: &[u8]) -> Result<(), Report> {
+    /// SAFETY: the relation is still open, and `end` has not been called.
+    unsafe fn apply_batch(&mut self, mut changes: &[u8]) -> Result<(), Report> {
         // SAFETY: slots are of the relation; each is cleared before memory that
         // it points into is given back.
         unsafe {
@@ -312,7 +309,7 @@ impl Target {
                     && let Some((found, _)) = &mut self.by_content
                 {
                     let length = image.len() - changes.len();
-                    found.note(&image[..length], (*self.row).tts_tid);
+                    found.record(&image[..length], (*self.row).tts_tid);
                 }
                 for slot in [self.sent, self.found, self.row] {
                     pg_sys::ExecClearTuple(slot);
@@ -328,7 +325,7 @@ impl Target {
     }
 
     unsafe fn write(&mut self, change: Change) -> Result<(), Report> {
-        // SAFETY: as in `make`.
+        // SAFETY: the slots and the executor state belong to the open relation.
         unsafe {
             match change {
                 Change::Truncate => {}
@@ -341,7 +338,7 @@ impl Target {
                 Change::Insert => self.insert(),
                 // The row may be one that the same statement has yet to send.
                 Change::Lock => _ = self.find(pg_sys::LockTupleMode::LockTupleExclusive),
-                // Rows like it have made room before.
+                // Identical rows have been deleted beforehand.
                 Change::Present if self.by_content.is_some() => self.insert(),
                 Change::Update | Change::Present => {
                     if self.find(pg_sys::LockTupleMode::LockTupleNoKeyExclusive) {
@@ -389,20 +386,20 @@ impl Target {
     }
 
     unsafe fn insert(&mut self) {
-        // SAFETY: as in `make`.
+        // SAFETY: the slots and the executor state belong to the open relation.
         unsafe { pg_sys::ExecSimpleRelationInsert(self.result, self.estate, self.row) }
     }
 
     unsafe fn delete(&mut self) {
         let epq = &raw mut self.epq;
-        // SAFETY: as in `make`; `found` holds the row.
+        // SAFETY: the executor state belongs to the open relation, and `found` holds one of its rows.
         unsafe { pg_sys::ExecSimpleRelationDelete(self.result, self.estate, epq, self.found) }
     }
 
-    /// A writer that waits for the row then gets PostgreSQL's error instead of finding no row. No trigger
-    /// fires: no foreign key leads to a partition or to a table without a key.
+    /// Deletes the row as if it had moved to another partition. A writer that waits for it gets PostgreSQL's error
+    /// instead of finding no row. No trigger fires: no foreign key leads to a partition or to a table without a key.
     unsafe fn delete_as_moved(&mut self) {
-        // SAFETY: as in `make`; `found` holds the row.
+        // SAFETY: the executor state belongs to the open relation, and `found` holds one of its rows.
         let result = unsafe {
             let mut failure = std::mem::zeroed();
             pg_sys::table_tuple_delete(
@@ -417,8 +414,8 @@ impl Target {
             )
         };
         if result != pg_sys::TM_Result::TM_Ok {
-            // PostgreSQL says what is in the way.
-            // SAFETY: as above.
+            // The ordinary deletion reports the reason.
+            // SAFETY: the executor state belongs to the open relation, and `found` holds one of its rows.
             unsafe { self.delete() };
         }
     }
@@ -456,7 +453,7 @@ impl Target {
 }
 
 /// A copy of a trigger list without users' triggers and our own.
-unsafe fn own_triggers(
+unsafe fn internal_triggers(
     all: *mut pg_sys::TriggerDesc,
     checks: Checks,
 ) -> Result<*mut pg_sys::TriggerDesc, Report> {
@@ -521,7 +518,7 @@ unsafe fn truncate(relation: pg_sys::Relation) -> Result<(), Report> {
     Ok(())
 }
 
-/// Whether only replicated tables refer to it, directly or by way of others, and PostgreSQL would fire no user's
+/// Whether only replicated tables reference `rel`, directly or by way of others, and PostgreSQL would fire no user's
 /// trigger for any of them: those have fired on the writer's node.
 fn can_be_truncated(rel: pg_sys::Oid) -> Result<bool, Report> {
     for rel in with_referrers(rel)? {
@@ -542,8 +539,8 @@ fn has_truncate_triggers(rel: pg_sys::Oid) -> Result<bool, Report> {
     Ok(!found.is_empty())
 }
 
-/// Whether tables refer to it that are not replicated: PostgreSQL would refuse
-/// TRUNCATE, whether they have rows or not.
+/// Whether tables that are not replicated reference `rel`: PostgreSQL would refuse TRUNCATE, whether they have rows or
+/// not.
 pub fn has_other_referrers(rel: pg_sys::Oid) -> Result<bool, Report> {
     let found = queries::look_up::<bool>(
         "SELECT EXISTS (
@@ -553,7 +550,7 @@ pub fn has_other_referrers(rel: pg_sys::Oid) -> Result<bool, Report> {
                                WHERE t.rel OPERATOR(pg_catalog.=) k.conrelid))",
         &[rel.into()],
     )?;
-    Ok(found.unwrap_or_default())
+    found.required("the result of a search for foreign keys")
 }
 
 /// A replicated table and those that refer to it, directly or not.
@@ -569,5 +566,5 @@ fn with_referrers(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
          SELECT pg_catalog.array_agg(rel) FROM named",
         &[rel.into()],
     )?;
-    Ok(found.unwrap_or_default())
+    found.required("the result of a search for foreign keys")
 }

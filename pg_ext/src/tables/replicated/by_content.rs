@@ -1,8 +1,7 @@
-//! Rows of a table without a primary key, found by all that is in them.
+//! Finds the rows of a table without a primary key by their whole content.
 //!
-//! Rows that are alike can stand for each other: copies are equal if each row is there
-//! as often as on the other nodes. To find rows the table is read, once for all changes
-//! that come together.
+//! Identical rows are interchangeable: copies are equal if each row is there as often as on the other nodes. To find
+//! rows the table is read, once for all changes that come together.
 #![allow(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
@@ -13,7 +12,7 @@ use pg::Report;
 use pgrx::prelude::*;
 
 use super::compare::BATCH_BYTES;
-use super::initial_copy::wait_for_prepared;
+use super::initial_copy::{wait_for_prepared, wait_for_transaction};
 use super::transition::Rows;
 
 /// The rows that changes are about, and where they are.
@@ -22,9 +21,8 @@ pub struct Found {
 }
 
 impl Found {
-    /// Looks for the rows that `changes` name. Where a log does not put writers in order they
-    /// have done so at the table's home: a transaction that came first there may not have
-    /// ended here.
+    /// Finds the rows that `changes` name. Without a log, writers are ordered at the table's home node, and a
+    /// transaction that came first there may not have ended here.
     ///
     /// # Safety
     /// `relation` is open and locked for writing; `reader` reads its rows.
@@ -34,32 +32,27 @@ impl Found {
         changes: &[u8],
         has_log: bool,
     ) -> Result<Self, Report> {
-        let mut found = Found { places: named(reader, changes)? };
+        let mut found = Found { places: digests_in(reader, changes)? };
         if found.places.is_empty() {
             return Ok(found);
         }
-        // SAFETY: the caller's.
-        while let Some(writer) = unsafe { found.look(relation, has_log) }? {
-            // SAFETY: a guarded call that waits for a transaction's end, answering to cancel.
-            unsafe {
-                let nobody = std::ptr::null_mut();
-                let oper = pg_sys::XLTW_Oper::XLTW_None;
-                pg_sys::XactLockTableWait(writer, std::ptr::null_mut(), nobody, oper);
-            }
+        // SAFETY: `relation` is open and locked for writing.
+        while let Some(writer) = unsafe { found.scan_table(relation, has_log) }? {
+            wait_for_transaction(writer);
         }
         Ok(found)
     }
 
-    /// Reads the table. Ends early with the transaction that is writing such a row.
+    /// Scans the table. Stops early at a wanted row that is being written, and returns the writing transaction.
     ///
-    /// SAFETY: as for `of`.
-    unsafe fn look(
+    /// SAFETY: `relation` is open and locked for writing.
+    unsafe fn scan_table(
         &mut self,
         relation: pg_sys::Relation,
         has_log: bool,
     ) -> Result<Option<pg_sys::TransactionId>, Report> {
         self.places.values_mut().for_each(Vec::clear);
-        // SAFETY: the caller's; the snapshots outlive the scan, which is ended below or by the
+        // SAFETY: `relation` is open and locked; the snapshots outlive the scan, which is ended below or by the
         // transaction's end. A dirty one tells of each row which transaction writes it.
         unsafe {
             let mut dirty: pg_sys::SnapshotData = std::mem::zeroed();
@@ -93,13 +86,13 @@ impl Found {
         }
     }
 
-    /// One of the rows, which is not found again.
+    /// Removes and returns the ctid of one row with this digest.
     pub fn take(&mut self, digest: &RowDigest) -> Option<pg_sys::ItemPointerData> {
         self.places.get_mut(digest)?.pop()
     }
 
-    /// A row that has been written since, given as its image.
-    pub fn note(&mut self, image: &[u8], place: pg_sys::ItemPointerData) {
+    /// Records a row that was written after the scan, given as its image.
+    pub fn record(&mut self, image: &[u8], place: pg_sys::ItemPointerData) {
         if self.places.is_empty() {
             return;
         }
@@ -109,8 +102,8 @@ impl Found {
     }
 }
 
-/// The digests in front of changes.
-fn named(
+/// Collects the digests of the rows that `changes` name.
+fn digests_in(
     reader: &ImageReader,
     mut changes: &[u8],
 ) -> Result<HashMap<RowDigest, Vec<pg_sys::ItemPointerData>>, Report> {
@@ -132,18 +125,17 @@ fn named(
     Ok(named)
 }
 
-/// For all rows that are like those of transition tables, as often as they are there now:
-/// they make room, then they come.
+/// For each row of the transition tables, sends the removal of all identical rows, and then those that exist now.
 ///
 /// # Safety
-/// As for [`super::ship::present_rows`].
+/// `relation` is open, and each transition table is null or holds rows of it.
 pub unsafe fn present_rows(
     relation: pg_sys::Relation,
     tables: [*mut pg_sys::Tuplestorestate; 2],
     writer: &mut ImageWriter,
     send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; the writer lock is held, or the log refuses what others have done.
+    // SAFETY: `relation` is open and locked; the writer lock is held, or the log refuses what others have done.
     unsafe {
         wait_for_prepared((*relation).rd_id)?;
         pg_sys::CommandCounterIncrement();

@@ -1,5 +1,5 @@
-//! A node that comes back: before it is active again its copies are made equal
-//! to those of the home node, while writers wait there.
+//! Catch-up of a node that was down: before it becomes active, its copies are made equal to those of the home node,
+//! while writers wait there.
 
 use std::time::Duration;
 
@@ -20,11 +20,13 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 use crate::schema_change::switched::note_switch_here;
 
-/// For logging in to the home and each step there; writers that were at it end
-/// within it, or the next attempt waits for them.
-const BOUND: Duration = Duration::from_secs(30);
-/// For the other nodes to notice that this one is active.
-const NOTICE: Duration = Duration::from_secs(10);
+/// How long a node that catches up on replicated tables waits to connect to their home node, and for each step. Writers
+/// that take longer are awaited by the next attempt.
+const REPLICATED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node that has caught up waits for each other node to see it as active.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a node that has caught up checks whether another node sees it as active.
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A copy to be brought up to date.
 struct Copy {
@@ -35,12 +37,13 @@ struct Copy {
 /// Brings the copies of this node, which is down, up to date, has it become
 /// active by `admit`, and lets writers go on when all others know.
 pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Result<(), Report> {
-    let (copies, active) = in_transaction(look_around)?;
+    let (copies, active) = in_transaction(copies_and_active_nodes)?;
     // Not this node itself, whatever it knows of its own state.
     let other = active.iter().find(|member| member.id != own.id);
     let Some(home) = other.filter(|_| !copies.is_empty()) else { return admit() };
     let mut session =
-        AutonomousConnection::open_member_session_within(home, BOUND)?.if_recognised(home)?;
+        AutonomousConnection::open_member_session_within(home, REPLICATED_CATCH_UP_TIMEOUT)?
+            .if_recognised(home)?;
     let locks: Vec<_> = copies.iter().map(|copy| WriterLock::Table(copy.table.table_id)).collect();
     session.rows("BEGIN ISOLATION LEVEL READ COMMITTED")?;
     session.rows(&format!(
@@ -51,9 +54,9 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
     for copy in &copies {
         session.rows(&format!("SET {EFFECTIVE_USER} TO {}", quote_literal(&copy.owner)))?;
         // A prepared transaction may hold a row here until a failover that needs the writer locks is over.
-        let bound = BOUND.as_millis().to_string();
+        let timeout = REPLICATED_CATCH_UP_TIMEOUT.as_millis().to_string();
         in_transaction(|| {
-            with_settings(&[("lock_timeout", &bound)], || {
+            with_settings(&[("lock_timeout", &timeout)], || {
                 // A snapshot from before would show the old copy beside the other nodes' new rows.
                 match bring_up_to_date(&mut session, copy.table)? {
                     true => note_switch_here(&qualified_name(copy.table.rel)),
@@ -63,21 +66,21 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
         })?;
     }
     admit()?;
-    // Whoever still took this node for one that is down would leave it out.
+    // A node that still considers this one down would not send it changes.
     for member in active.iter().filter(|member| member.id != own.id) {
-        wait_until_noticed(own, member)?;
+        wait_until_seen_active(own, member)?;
     }
     session.rows("COMMIT").map(drop)
 }
 
-fn look_around() -> Result<(Vec<Copy>, Vec<Member>), Report> {
+fn copies_and_active_nodes() -> Result<(Vec<Copy>, Vec<Member>), Report> {
     let registry = registry()?;
     let active = registry.members().iter().filter(|member| member.is_active).cloned().collect();
     let copies = registry.replicated_tables().into_iter().filter(|table| table.log.is_none());
     Ok((copies.map(|table| Copy { table, owner: owner_name(table.rel) }).collect(), active))
 }
 
-/// Makes a copy of this node equal to the one that the session sees. Whether they differed.
+/// Makes a copy of this node equal to the one that the session sees. Returns whether they differed.
 pub fn bring_up_to_date(
     session: &mut AutonomousConnection,
     table: ReplicatedTable,
@@ -86,11 +89,11 @@ pub fn bring_up_to_date(
     let _acting = ActingAs::user(owner_of(table.rel));
     let id = table.table_id;
     let sql = format!("SELECT image, key, hash FROM shardman.row_hashes({id})");
-    let there: Rows = read_rows(session.rows(&sql)?);
+    let there: Rows = read_rows(session.rows(&sql)?)?;
     let here = rows_here(table)?;
     let hash = |rows: &Rows, image: &str| rows.get(image).map(|(_, hash)| *hash);
     let is_other = |image: &str| hash(&there, image) != hash(&here, image);
-    // Rows that have changed go first, too: values of unique columns may have changed hands.
+    // Changed rows are deleted first, too: unique values may have passed from one row to another.
     let mut gone = Vec::new();
     for image in here.keys().filter(|image| is_other(image)) {
         gone.push(Change::Absent.code());
@@ -99,7 +102,7 @@ pub fn bring_up_to_date(
     if !gone.is_empty() {
         apply_own(id, &gone)?;
         let has_all_keys = here.keys().all(|image| there.contains_key(image));
-        referrers::distrust_own_keys(table.rel, has_all_keys)?;
+        referrers::invalidate_local_keys(table.rel, has_all_keys)?;
     }
     let due: Vec<_> = there.keys().map(String::as_str).filter(|image| is_other(image)).collect();
     if due.is_empty() {
@@ -114,18 +117,20 @@ pub fn bring_up_to_date(
     Ok(true)
 }
 
-fn wait_until_noticed(own: &Member, member: &Member) -> Result<(), Report> {
-    let Ok(mut session) = AutonomousConnection::open_member_session_within(member, NOTICE) else {
-        // Who cannot be reached cannot write either; it learns before it does.
+fn wait_until_seen_active(own: &Member, member: &Member) -> Result<(), Report> {
+    let Ok(mut session) =
+        AutonomousConnection::open_member_session_within(member, ACTIVATION_TIMEOUT)
+    else {
+        // An unreachable node cannot write either, and learns the new state before it does.
         return Ok(());
     };
     let begun = std::time::Instant::now();
     let sql = format!("SELECT state FROM shardman.node WHERE id OPERATOR(pg_catalog.=) {}", own.id);
-    while begun.elapsed() < NOTICE {
+    while begun.elapsed() < ACTIVATION_TIMEOUT {
         if session.column(&sql)?.first().is_some_and(|state| state == "active") {
             return Ok(());
         }
-        if !worker::wait(Duration::from_millis(50)) {
+        if !worker::wait(ACTIVATION_POLL_INTERVAL) {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN,
                 "the server is shutting down",

@@ -1,7 +1,6 @@
-//! Whether copies are equal, and making them so.
+//! Compares the copies of a replicated table, and makes them equal.
 #![allow(unsafe_code)]
 
-use pg::locks;
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::CStr;
 use std::hash::{DefaultHasher, Hasher};
@@ -10,7 +9,8 @@ use cluster::replication::Change;
 use cluster::{NodeId, TableId};
 use fdw::{ImageWriter, session};
 use pg::relation::{check_owner, printed_name};
-use pg::{OrRaise, Report, compat};
+use pg::rows::{TextRow, parse_first};
+use pg::{OrRaise, Report, compat, locks};
 use pgrx::prelude::*;
 
 use super::initial_copy::wait_for_prepared;
@@ -22,14 +22,13 @@ use crate::catalog::{ReplicatedTable, registry};
 use crate::node::identity;
 use crate::txn::statement_snapshot::{LatestHere, is_latest_wanted};
 
-/// What is known of a row: its key as text, and a hash of all of it. Without a primary key: all
-/// of it as text, and how many are like it.
+/// A row's key as text and a hash of the row. Without a primary key: the row as text and the number of identical rows.
 pub type Row = (String, i64);
 
 /// Rows by the image of their key, or their digest, in hexadecimal digits.
 pub type Rows = BTreeMap<String, Row>;
 
-/// Changes that travel in one message.
+/// The size at which a batch of changes is sent.
 pub const BATCH_BYTES: usize = 256 * 1024;
 
 #[pg_extern(sql = false)]
@@ -78,7 +77,7 @@ fn images_here(rel: pg_sys::Oid, wanted: &HashSet<String>) -> Result<Vec<Vec<u8>
     Ok(batches)
 }
 
-/// The tables with the rows of one that a user names.
+/// The tables that store the rows of a replicated table that the user names.
 pub fn parts(rel: pg_sys::Oid) -> impl Iterator<Item = pg_sys::Oid> {
     replicated(rel).and_then(|_| with_rows(rel)).or_raise().into_iter()
 }
@@ -111,6 +110,7 @@ pub fn send_again(rel: pg_sys::Oid) -> Result<(), Report> {
     outgoing.wait()
 }
 
+/// The active nodes other than this one.
 pub fn others() -> Result<Vec<NodeId>, Report> {
     let me = identity::my_identity()?.node_id;
     let registry = registry()?;
@@ -118,7 +118,7 @@ pub fn others() -> Result<Vec<NodeId>, Report> {
     Ok(others.map(|member| member.id).collect())
 }
 
-/// A table that the user owns, locked against changes of its definition.
+/// Looks up a replicated table that the user must own, and locks it against changes of its definition.
 pub fn replicated(rel: pg_sys::Oid) -> Result<ReplicatedTable, Report> {
     let table = registry()?.replicated_of(rel).ok_or_else(|| {
         Report::new(
@@ -132,24 +132,20 @@ pub fn replicated(rel: pg_sys::Oid) -> Result<ReplicatedTable, Report> {
     Ok(table)
 }
 
+/// Fetches the keys and hashes of the rows in another node's copy.
 pub fn rows_there(node: NodeId, table: ReplicatedTable) -> Result<Rows, Report> {
     let remote = session::for_node(node)?;
     let sql = "SELECT image, key, hash FROM shardman.row_hashes($1)";
-    Ok(read_rows(remote.query(sql, &[Some(&table.table_id.to_string())])?))
+    read_rows(remote.query(sql, &[Some(&table.table_id.to_string())])?)
 }
 
-/// The rows of `row_hashes`.
-pub fn read_rows(rows: Vec<Vec<Option<String>>>) -> Rows {
-    let read = |row: Vec<Option<String>>| {
-        let mut values = row.into_iter().flatten();
-        let image = values.next()?;
-        let key = values.next()?;
-        Some((image, (key, values.next()?.parse().ok()?)))
-    };
-    rows.into_iter().filter_map(read).collect()
+/// Parses the result of `shardman.row_hashes()`.
+pub fn read_rows(rows: Vec<TextRow>) -> Result<Rows, Report> {
+    let read = |row: TextRow| parse_first(&[row]).map(|(image, key, hash)| (image, (key, hash)));
+    rows.into_iter().map(read).collect()
 }
 
-/// This node's rows.
+/// The keys and hashes of the rows in this node's copy.
 pub fn rows_here(table: ReplicatedTable) -> Result<Rows, Report> {
     check_owner(table.rel)?;
     wait_for_prepared(table.rel)?;
@@ -176,16 +172,16 @@ pub fn rows_here(table: ReplicatedTable) -> Result<Rows, Report> {
     Ok(rows)
 }
 
-/// Shows every row of a table to `look`, which may write images and take them.
-/// Returns what it has not taken. Sees what is committed when it begins, or the snapshot of a REPEATABLE READ transaction
-/// that has not asked for the latest rows.
+/// Passes every row of a table to `visit`, which may write images and take them. Returns what it has not taken. Sees
+/// what is committed when it begins, or the snapshot of a REPEATABLE READ transaction that has not asked for the latest
+/// rows.
 ///
 /// SAFETY: `rel` is a table, locked.
 pub unsafe fn each_row(
     rel: pg_sys::Oid,
-    look: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
+    visit: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
 ) -> Result<Vec<u8>, Report> {
-    // SAFETY: the caller's; the transaction's end lets go of the snapshot as well.
+    // SAFETY: `rel` is a locked table; after an error the transaction's end releases the snapshot.
     unsafe {
         let keeps =
             pg_sys::XactIsoLevel as u32 >= pg_sys::XACT_REPEATABLE_READ && !is_latest_wanted();
@@ -193,25 +189,24 @@ pub unsafe fn each_row(
             true => pg_sys::GetTransactionSnapshot(),
             false => pg_sys::GetLatestSnapshot(),
         });
-        let rest = each_row_of(rel, snapshot, look)?;
+        let rest = each_row_of(rel, snapshot, visit)?;
         pg_sys::UnregisterSnapshot(snapshot);
         Ok(rest)
     }
 }
 
-/// The same of the rows that a snapshot sees.
+/// Like [`each_row`], for the rows that `snapshot` sees.
 ///
 /// SAFETY: `rel` is a table, the snapshot is registered.
 pub unsafe fn each_row_of(
     rel: pg_sys::Oid,
     snapshot: pg_sys::Snapshot,
-    look: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
+    visit: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
 ) -> Result<Vec<u8>, Report> {
     if is_partitioned(rel) {
         return Ok(Vec::new());
     }
-    // SAFETY: the caller's; what is opened is closed below or by the
-    // transaction's end.
+    // SAFETY: `snapshot` is registered; what is opened is closed below or by the transaction's end.
     unsafe {
         let relation = pg_sys::table_open(rel, pg_sys::AccessShareLock as i32);
         let key = Key::of(relation);
@@ -221,7 +216,7 @@ pub unsafe fn each_row_of(
         let forward = pg_sys::ScanDirection::ForwardScanDirection;
         while pg_sys::table_scan_getnextslot(scan, forward, slot) {
             check_for_interrupts!();
-            look(&mut writer, slot)?;
+            visit(&mut writer, slot)?;
         }
         pg_sys::table_endscan(scan);
         pg_sys::ExecDropSingleTupleTableSlot(slot);
@@ -234,7 +229,7 @@ pub unsafe fn each_row_of(
 
 /// SAFETY: the slot holds a row.
 unsafe fn all_columns(slot: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
-    // SAFETY: the caller's; its descriptor is valid.
+    // SAFETY: a slot that holds a row has a valid descriptor.
     let attributes = unsafe { compat::attributes((*slot).tts_tupleDescriptor) };
     attributes.iter().filter(|it| !it.attisdropped).map(|it| it.attnum).collect()
 }
@@ -245,7 +240,7 @@ unsafe fn all_columns(slot: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
 unsafe fn print(slot: *mut pg_sys::TupleTableSlot, columns: &[i16]) -> String {
     let value = |column: &i16| {
         let at = *column as usize - 1;
-        // SAFETY: the caller's; guarded calls; the text is copied at once.
+        // SAFETY: the row is deformed and has this column; each value goes to its type's output function.
         unsafe {
             if *(*slot).tts_isnull.add(at) {
                 return "NULL".to_owned();

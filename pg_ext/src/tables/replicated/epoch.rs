@@ -1,90 +1,60 @@
-//! Which nodes a transaction means when it writes to all of them.
+//! Detects changes of the set of active nodes during a transaction that writes replicated tables.
 //!
-//! The metadata log counts the changes of the set of active nodes. A transaction
-//! that writes replicated tables does so by the count that it found when its first
-//! writer lock was granted, and sends it along. A node that knows of a later change
-//! refuses its part, at the latest at PREPARE, and the coordinator looks again before
-//! it decides: a node that has become active meanwhile would miss the changes, since
-//! it waited for writers at another home than this one did.
-#![allow(unsafe_code)]
+//! The *epoch* counts the changes of that set. A writing transaction records it when its first writer lock is granted,
+//! and sends it with its changes. A node that knows a later epoch refuses its part, at the latest at PREPARE, and the
+//! coordinator checks again before it decides: a node that has become active meanwhile would miss the changes, since it
+//! waited for writers at a different home node.
 
-use pg::syscache;
-use std::cell::Cell;
-
-use pg::{Report, compat};
+use pg::txn_local::{InTransaction, TxnLocal};
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
 use crate::node::serving;
 
-/// A count, and the transaction of this backend that it is for.
-#[derive(Clone, Copy)]
-struct Noted {
-    transaction: pg_sys::LocalTransactionId,
-    epoch: u64,
-}
-
-impl Noted {
-    const NONE: Noted = Noted { transaction: 0, epoch: 0 };
-
-    fn of_now(self) -> Option<u64> {
-        (self.transaction == compat::local_transaction_id()).then_some(self.epoch)
-    }
-}
-
 thread_local! {
-    /// Of the transaction that this backend coordinates.
-    static WRITING: Cell<Noted> = const { Cell::new(Noted::NONE) };
-    /// Of the one that it has a part of.
-    static RECEIVED: Cell<Noted> = const { Cell::new(Noted::NONE) };
+    /// The epoch of the transaction that this backend coordinates.
+    static WRITING: TxnLocal<Option<u64>> = const { TxnLocal::unset() };
+    /// The oldest epoch that this backend has received as a participant.
+    static RECEIVED: TxnLocal<Option<u64>> = const { TxnLocal::unset() };
 }
 
-/// The writer locks that this transaction asked for are granted, by the members of
-/// the registry now.
+/// Records the epoch when writer locks have been granted; fails if earlier locks were granted in another one.
 pub fn begin_writing() -> Result<(), Report> {
     let now = registry()?.epoch();
-    match WRITING.get().of_now() {
-        Some(epoch) if epoch != now => Err(changed()),
-        Some(_) => Ok(()),
-        None => {
-            let transaction = compat::local_transaction_id();
-            WRITING.set(Noted { transaction, epoch: now });
-            Ok(())
-        }
-    }
+    let first = WRITING.with_current(|epoch| *epoch.get_or_insert(now));
+    if first == now { Ok(()) } else { Err(changed()) }
 }
 
-/// This transaction has kept writers away to change the set of active nodes itself,
-/// and writes nothing that a node could miss.
+/// Clears the epoch of a transaction that blocked writers only to change the set of active nodes itself. It writes
+/// nothing that a node could miss.
 pub fn end_writing() {
-    WRITING.set(Noted::NONE);
+    WRITING.with_current(|epoch| *epoch = None);
 }
 
-/// What goes with changes.
+/// The epoch to send with changes.
 pub fn to_send() -> Result<u64, Report> {
-    match WRITING.get().of_now() {
+    match WRITING.with_current(|epoch| *epoch) {
         Some(epoch) => Ok(epoch),
         None => Ok(registry()?.epoch()),
     }
 }
 
-/// Before the commit is decided.
+/// Checks the epoch on the coordinator, before the commit is decided.
 pub fn check_before_decision() -> Result<(), Report> {
-    check(WRITING.get().of_now())
+    check(WRITING.with_current(|epoch| *epoch))
 }
 
-/// Changes have come that were sent by this count.
+/// Records and checks the epoch that came with changes.
 pub fn receive(epoch: u64) -> Result<(), Report> {
-    let transaction = compat::local_transaction_id();
-    let earlier = RECEIVED.get().of_now().unwrap_or(epoch);
-    RECEIVED.set(Noted { transaction, epoch: earlier.min(epoch) });
-    check(Some(earlier.min(epoch)))
+    let oldest = RECEIVED.with_current(|it| *it.insert(it.unwrap_or(epoch).min(epoch)));
+    check(Some(oldest))
 }
 
-/// Before this node's part is prepared. A node that stood still may have been
-/// marked down: it prepares nothing before a majority has confirmed that it was not.
+/// Checks the epoch before this node's part is prepared. A node that was stalled may have been marked down: it prepares
+/// nothing before a majority has confirmed that it was not.
 pub fn check_before_prepare() -> Result<(), Report> {
-    let received = RECEIVED.get().of_now();
+    let received = RECEIVED.with_current(|epoch| *epoch);
     if received.is_some() && !serving::is_serving() {
         serving::wait_until_served()?;
     }

@@ -43,7 +43,7 @@ pub unsafe fn locks_for_update(statement: *mut pg_sys::QueryDesc) -> bool {
     }
 }
 
-/// Has a statement lock such rows on the other nodes, too, before it returns them.
+/// Has a statement lock referenced rows of replicated tables on the other nodes, too, before it returns them.
 ///
 /// # Safety
 /// `statement` has been started, and is to be run.
@@ -94,7 +94,7 @@ unsafe extern "C-unwind" fn wrap(node: *mut pg_sys::PlanState, nothing: *mut c_v
     }
 }
 
-/// A plain-old frame.
+/// Returns the next row of a LockRows node after locking it on the other nodes. A frame without destructors.
 unsafe extern "C-unwind" fn next_locked(
     node: *mut pg_sys::PlanState,
 ) -> *mut pg_sys::TupleTableSlot {

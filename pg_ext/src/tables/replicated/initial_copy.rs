@@ -1,9 +1,8 @@
-//! Giving a node that joins the rows of replicated tables while they are written.
+//! Copies the rows of replicated tables to a joining node while they are being written.
 //!
-//! The rows of one snapshot are copied whole. Then follow what has changed since:
-//! rows whose versions that snapshot does not see, and keys that are gone. That is
-//! repeated while it is much, and once more while writers wait at the home, which is
-//! short: the tables are read here, and little is sent.
+//! The rows of one snapshot are copied first. Then follow the changes since: row versions that the snapshot does not
+//! see, and deleted keys. That is repeated while there are many, and once more with writers blocked at the home node.
+//! The last round is short: the tables are read locally, and little is sent.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -21,13 +20,12 @@ use crate::node::identity::my_identity;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 
-/// Rounds without writers waiting: each is to be shorter than the one before.
-const MOST_ROUNDS: usize = 5;
-/// So few changes are made while writers wait.
+/// The maximum number of rounds before writers are blocked. Each should be shorter than the last.
+const MAX_ROUNDS: usize = 5;
+/// Writers are blocked once a round has no more changes than this.
 const FEW_CHANGES: usize = 500;
 
-/// Keeps writers of all replicated tables waiting until the transaction ends,
-/// and waits for those that are at it.
+/// Blocks writers of all replicated tables until the transaction ends, and waits for the current ones.
 pub fn hold_writers() -> Result<(), Report> {
     for table in registry()?.replicated_tables().iter().filter(|table| table.log.is_none()) {
         lock_table(table.table_id)?;
@@ -38,8 +36,7 @@ pub fn hold_writers() -> Result<(), Report> {
 /// Copies that are being made on another node.
 pub struct Copying {
     copies: Vec<Copy>,
-    /// What they are as of. Registered; let go at the end, after an error by the
-    /// transaction's.
+    /// The registered snapshot that the copies reflect. `finish` releases it, or else the transaction's abort.
     snapshot: pg_sys::Snapshot,
 }
 
@@ -51,7 +48,7 @@ struct Copy {
 }
 
 impl Copying {
-    /// Nothing yet, as of now.
+    /// Takes the snapshot from which tables will be copied.
     pub fn begin() -> Self {
         Copying { copies: Vec::new(), snapshot: latest_snapshot() }
     }
@@ -66,7 +63,7 @@ impl Copying {
     ) -> Result<(), Report> {
         let mut copy = Copy { table, owner: owner.to_owned(), keys: HashMap::new() };
         copy.begin(session)?;
-        // What an interrupted attempt has left.
+        // Remove what an interrupted attempt has left.
         copy.send(session, &[Change::Truncate.code()])?;
         let keys = &mut copy.keys;
         let mut batch = Vec::new();
@@ -87,7 +84,7 @@ impl Copying {
         }
         copy.send(session, &batch)?;
         session.rows("COMMIT")?;
-        // The newcomer takes later changes of a table with a log from that log.
+        // The joining node takes later changes of a table with a log from that log.
         if table.log.is_none() {
             self.copies.push(copy);
         }
@@ -109,8 +106,8 @@ impl Copying {
     /// Brings all copies nearly up to date, then has writers wait until the
     /// transaction ends, and does the rest. Returns when they began to wait.
     pub fn finish(mut self, session: &mut AutonomousConnection) -> Result<Instant, Report> {
-        for _ in 0..MOST_ROUNDS {
-            if self.follow(session)? <= FEW_CHANGES {
+        for _ in 0..MAX_ROUNDS {
+            if self.send_changes(session)? <= FEW_CHANGES {
                 break;
             }
         }
@@ -119,20 +116,20 @@ impl Copying {
         for copy in &self.copies {
             wait_for_prepared(copy.table.rel)?;
         }
-        self.follow(session)?;
-        // SAFETY: registered, and used by nobody any more.
+        self.send_changes(session)?;
+        // SAFETY: the snapshot is registered, and is not used again.
         unsafe { pg_sys::UnregisterSnapshot(self.snapshot) };
         Ok(begun)
     }
 
     /// Sends what has changed since the last time. Returns how many rows.
-    fn follow(&mut self, session: &mut AutonomousConnection) -> Result<usize, Report> {
+    fn send_changes(&mut self, session: &mut AutonomousConnection) -> Result<usize, Report> {
         let now = latest_snapshot();
         let mut changes = 0;
         for copy in &mut self.copies {
-            changes += copy.follow(session, self.snapshot, now)?;
+            changes += copy.send_changes(session, self.snapshot, now)?;
         }
-        // SAFETY: registered, and used by nobody any more.
+        // SAFETY: the snapshot is registered, and is not used again.
         unsafe { pg_sys::UnregisterSnapshot(self.snapshot) };
         self.snapshot = now;
         Ok(changes)
@@ -140,9 +137,9 @@ impl Copying {
 }
 
 impl Copy {
-    /// In one transaction. Rows go before their new versions come, so that no
-    /// unique index is in the way.
-    fn follow(
+    /// Sends the changes between two snapshots in one transaction. Deletions come first, so that no unique index is
+    /// violated.
+    fn send_changes(
         &mut self,
         session: &mut AutonomousConnection,
         before: pg_sys::Snapshot,
@@ -217,9 +214,9 @@ fn send(
     session.rows(&sql).map(drop)
 }
 
-/// What is committed now, registered.
+/// Registers and returns a snapshot of what is committed now.
 fn latest_snapshot() -> pg_sys::Snapshot {
-    // SAFETY: in a transaction.
+    // SAFETY: a transaction is open, and owns the registration.
     unsafe { pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot()) }
 }
 
@@ -227,13 +224,13 @@ fn latest_snapshot() -> pg_sys::Snapshot {
 unsafe fn xmin_of(slot: *mut pg_sys::TupleTableSlot) -> pg_sys::TransactionId {
     let mut is_null = false;
     let attribute = pg_sys::MinTransactionIdAttributeNumber;
-    // SAFETY: the caller's; every row of a table has it.
+    // SAFETY: the slot holds a table row, which has an xmin.
     let value = unsafe { pg_sys::slot_getsysattr(slot, attribute, &raw mut is_null) };
     pg_sys::TransactionId::from(value.value() as u32)
 }
 
-/// Waits for writers that have left the table's home already and are prepared
-/// here. Not by a lock on the table: who waits at the home holds one himself.
+/// Waits for writers that have ended on the home node and are still prepared here. A lock on the table would not do: a
+/// writer that waits at the home node holds one itself.
 pub fn wait_for_prepared(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let prepared = Spi::get_one_with_args::<Vec<i64>>(
@@ -245,16 +242,14 @@ pub fn wait_for_prepared(rel: pg_sys::Oid) -> Result<(), Report> {
         &[rel.into()],
     )?;
     for xid in prepared.unwrap_or_default() {
-        // SAFETY: a transaction id of this server; the guarded call waits for its
-        // end, answering to cancel.
-        unsafe {
-            pg_sys::XactLockTableWait(
-                pg_sys::TransactionId::from(xid as u32),
-                std::ptr::null_mut(),
-                std::ptr::null_mut(),
-                pg_sys::XLTW_Oper::XLTW_None,
-            );
-        }
+        wait_for_transaction(pg_sys::TransactionId::from(xid as u32));
     }
     Ok(())
+}
+
+/// Waits until a transaction of this server has ended. The wait can be interrupted.
+pub fn wait_for_transaction(xid: pg_sys::TransactionId) {
+    let (no_relation, no_row) = (std::ptr::null_mut(), std::ptr::null_mut());
+    // SAFETY: with `XLTW_None` the function reads neither pointer.
+    unsafe { pg_sys::XactLockTableWait(xid, no_relation, no_row, pg_sys::XLTW_Oper::XLTW_None) }
 }

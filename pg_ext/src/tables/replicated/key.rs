@@ -1,5 +1,4 @@
-//! What rows of a replicated table are found by on other nodes: the primary key,
-//! or all that is in them.
+//! How other nodes identify a row of a replicated table: by its primary key, or by its whole content.
 #![allow(unsafe_code)]
 
 use pgrx::prelude::*;
@@ -14,14 +13,14 @@ pub struct Key {
 }
 
 impl Key {
-    /// Of an open relation.
+    /// The key of an open relation.
     ///
     /// # Safety
     /// `relation` is open and locked.
     pub unsafe fn of(relation: pg_sys::Relation) -> Key {
         let none = Key { index: None, columns: Vec::new() };
-        // SAFETY: the caller's; rd_pkindex is valid after the list was read, and
-        // an index holds its pg_index row with as many key attributes as it says.
+        // SAFETY: `relation` is open and locked; rd_pkindex is valid after the list was read, and an index holds its
+        // pg_index row with as many key attributes as it says.
         unsafe {
             pg_sys::list_free(pg_sys::RelationGetIndexList(relation));
             let index = (*relation).rd_pkindex;
@@ -38,7 +37,7 @@ impl Key {
         }
     }
 
-    /// The same of a table by OID.
+    /// The key of a table, which is locked until the transaction ends.
     pub fn of_table(rel: pg_sys::Oid) -> Key {
         // SAFETY: opened with a lock that is kept; an error unwinds to the
         // transaction's end, which closes it.

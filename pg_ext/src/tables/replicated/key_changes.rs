@@ -34,7 +34,7 @@ pub(super) unsafe fn goes_in_order(
     overlap: Overlap,
     nodes: &[NodeId],
 ) -> Result<bool, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is open, and each transition table is null or holds rows of it.
     unsafe {
         // No foreign key references a partition, or a table without a primary key.
         let index = key.index.filter(|_| !(*(*relation).rd_rel).relispartition);
@@ -65,7 +65,7 @@ pub unsafe fn changes_a_value_twice(
     relation: pg_sys::Relation,
     [old, new]: Transition,
 ) -> Result<bool, Report> {
-    // SAFETY: the caller's; all slots have the relation's descriptor.
+    // SAFETY: `relation` is open; all slots have the relation's descriptor.
     unsafe {
         let (rel, descriptor) = ((*relation).rd_id, (*relation).rd_att);
         if !overlap::is_nested(rel) {
@@ -99,7 +99,7 @@ pub unsafe fn changes_a_value_twice(
             new.into_iter().chain([old]).for_each(Rows::end);
             writers.into_iter().for_each(ImageWriter::finish);
         }
-        Ok(overlap::note_changed_values(rel, &values) && !new.is_null())
+        Ok(overlap::record_changed_values(rel, &values) && !new.is_null())
     }
 }
 
@@ -144,7 +144,7 @@ unsafe fn has_any_key(
     index: pg_sys::Oid,
     rows: *mut pg_sys::Tuplestorestate,
 ) -> bool {
-    // SAFETY: the caller's; both slots have the relation's descriptor.
+    // SAFETY: `relation` is open; both slots have the relation's descriptor.
     unsafe {
         let Some(mut rows) = Rows::of((*relation).rd_att, rows) else { return false };
         pg_sys::CommandCounterIncrement();
@@ -170,7 +170,7 @@ pub(super) unsafe fn changes_columns(
     old: *mut pg_sys::Tuplestorestate,
     new: *mut pg_sys::Tuplestorestate,
 ) -> Result<bool, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: each transition table is null or holds rows of `descriptor`.
     unsafe {
         let mut writer = ImageWriter::new(descriptor, columns);
         let mut images = [Vec::new(), Vec::new()];

@@ -1,9 +1,8 @@
 //! Statements that write one row, found by its primary key: they lock that key
 //! instead of the whole table.
 //!
-//! The plan tells: the rows of one scan (or one row of values), whose key is
-//! compared with (or set to) constants and parameters. If a trigger or a second
-//! unique index brings further rows in, two writers may deadlock over them, as
+//! The plan shows this: the rows of one scan (or one row of values), whose key is compared with (or set to) constants
+//! and parameters. If a trigger or a second unique index brings further rows in, two writers may deadlock over them, as
 //! two clients of one server may; copies stay equal whatever is locked here.
 #![allow(unsafe_code)]
 
@@ -20,8 +19,7 @@ use crate::node::identity::my_identity;
 const HASH_FUNCTION: i16 = 1;
 const EQUAL: i32 = pg_sys::BTEqualStrategyNumber as i32;
 
-/// The lock of the only key that the statement writes; `None` for more than one
-/// or if it cannot be told.
+/// The lock of the only key that the statement writes; `None` for more than one or if it cannot be determined.
 ///
 /// # Safety
 /// `statement` is about to be started; `rel` is the only table it writes.
@@ -30,8 +28,8 @@ pub unsafe fn lock_of(
     table: TableId,
     rel: pg_sys::Oid,
 ) -> Option<WriterLock> {
-    // SAFETY: the caller's; the plan tree's nodes are what their tags say, and the
-    // relation was locked when it was planned.
+    // SAFETY: `statement` has its plan; the plan tree's nodes are what their tags say, and the relation was locked when
+    // it was planned.
     unsafe {
         let planned = (*statement).plannedstmt;
         let top: *mut pg_sys::ModifyTable = (*planned).planTree.cast();
@@ -51,16 +49,16 @@ pub unsafe fn lock_of(
     }
 }
 
-/// The same of a statement that only locks rows, of one table.
+/// The lock of the only key that a statement locks without writing, if it has just one row mark.
 ///
 /// # Safety
-/// As for [`lock_of`].
+/// `statement` is about to be started, and `mark` is one of its row marks.
 pub unsafe fn lock_of_marked(
     statement: *mut pg_sys::QueryDesc,
     table: TableId,
     mark: *mut pg_sys::PlanRowMark,
 ) -> Option<WriterLock> {
-    // SAFETY: the caller's; the plan tree's nodes are what their tags say.
+    // SAFETY: `statement` has its plan; the plan tree's nodes are what their tags say.
     unsafe {
         let planned = (*statement).plannedstmt;
         let locking = locking_node(statement)?;
@@ -81,9 +79,9 @@ pub unsafe fn lock_of_marked(
 /// part of it.
 ///
 /// # Safety
-/// As for [`lock_of`].
+/// `statement` is about to be started.
 pub unsafe fn locking_node(statement: *mut pg_sys::QueryDesc) -> Option<*mut pg_sys::Plan> {
-    // SAFETY: the caller's; the plan tree's nodes are what their tags say.
+    // SAFETY: `statement` has its plan; the plan tree's nodes are what their tags say.
     unsafe {
         let mut node = (*(*statement).plannedstmt).planTree;
         while (*node).type_ == pg_sys::NodeTag::T_Limit {
@@ -109,7 +107,7 @@ impl Unique {
     /// # Safety
     /// An open relation.
     pub unsafe fn of(relation: pg_sys::Relation) -> Option<Unique> {
-        // SAFETY: the caller's; indexes are opened, read and closed.
+        // SAFETY: `relation` is open and locked; indexes are opened, read and closed.
         unsafe {
             let key = Key::of(relation);
             let primary = key.index?;
@@ -156,12 +154,12 @@ impl Unique {
         }
     }
 
-    /// What stands for the key of a row; `None` if its types have no hashes.
+    /// The hash of a row's key; `None` if its types have no hashes.
     ///
     /// # Safety
     /// A row of the relation.
     pub unsafe fn hash_of_row(&self, row: *mut pg_sys::TupleTableSlot) -> Option<u32> {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: `row` holds a row of the relation, which has the key's columns.
         let value = |at: usize, column: i16| unsafe {
             let mut is_null = false;
             let value = pg_sys::slot_getattr(row, i32::from(column), &raw mut is_null);
@@ -181,7 +179,7 @@ impl Unique {
         let mut hash = 0u32;
         for (at, column) in self.key.columns.iter().enumerate() {
             let (datum, type_oid) = value(at, *column)?;
-            // SAFETY: the caller's; the entry of the type cache lives as long as the backend.
+            // SAFETY: `datum` is of type `type_oid`; the entry of the type cache lives as long as the backend.
             unsafe {
                 let hashes = pg_sys::TYPECACHE_HASH_OPFAMILY as i32;
                 let family = (*pg_sys::lookup_type_cache(self.types[at], hashes)).hash_opf;
@@ -200,11 +198,11 @@ impl Unique {
     }
 }
 
-/// For new rows that are in nobody's way: a key that nobody else locks.
+/// For an INSERT whose rows cannot conflict with others: a key that no other backend locks.
 ///
-/// SAFETY: as for `lock_of`; the relation is open.
+/// SAFETY: `relation` is open, and `top` is the plan node that writes it.
 unsafe fn own_key(relation: pg_sys::Relation, top: *mut pg_sys::ModifyTable) -> Option<u32> {
-    // SAFETY: the caller's; indexes are opened, read and closed.
+    // SAFETY: `relation` is open and locked; indexes are opened, read and closed.
     unsafe {
         if (*top).operation != pg_sys::CmdType::CMD_INSERT {
             return None;
@@ -225,13 +223,13 @@ unsafe fn own_key(relation: pg_sys::Relation, top: *mut pg_sys::ModifyTable) -> 
     }
 }
 
-/// SAFETY: as for `lock_of`.
+/// SAFETY: `statement` is about to be started, and `top` is the root of its plan.
 unsafe fn hash_of(
     statement: *mut pg_sys::QueryDesc,
     top: *mut pg_sys::ModifyTable,
     unique: &Unique,
 ) -> Option<u32> {
-    // SAFETY: the caller's.
+    // SAFETY: `top` is a valid ModifyTable node, which has an input plan.
     unsafe {
         let source = (*top).plan.lefttree;
         let others = unique.others.as_ref()?;
@@ -270,16 +268,16 @@ unsafe fn hash_of(
     }
 }
 
-/// Of the only row that a scan of the table can find.
+/// The hash of the key of the only row that a scan can find.
 ///
-/// SAFETY: as for `lock_of`; `source` is a node of the plan.
+/// SAFETY: `statement` is about to be started; `source` is a node of the plan.
 unsafe fn hash_of_found(
     statement: *mut pg_sys::QueryDesc,
     source: *mut pg_sys::Plan,
     target: u32,
     unique: &Unique,
 ) -> Option<u32> {
-    // SAFETY: the caller's; casts follow the tag.
+    // SAFETY: `source` is a valid plan node; casts follow the tag.
     unsafe {
         let more = match (*source).type_ {
             pg_sys::NodeTag::T_SeqScan => std::ptr::null_mut(),

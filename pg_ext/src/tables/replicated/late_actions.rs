@@ -1,8 +1,9 @@
 //! Keeps the actions of foreign keys on other nodes away from rows that the statement's own triggers have written.
 //!
-//! Other nodes get a statement's changes when it ends. A reference that one of its triggers or functions writes there is
-//! checked against the old copy, and the action for a deleted or changed key would then take it for an old reference.
-//! So the writer's node sends [`Change::Mark`] before the first such write, and [`Change::Guard`] with the changes.
+//! Other nodes get a statement's changes when it ends. A reference that one of its triggers or functions writes there
+//! is checked against the old copy, and the action for a deleted or changed key would then take it for an old
+//! reference. So the writer's node sends [`Change::Mark`] before the first such write, and [`Change::Guard`] with the
+//! changes.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -148,13 +149,13 @@ pub(super) fn guard(table: Oid, end: CommandId) {
     GUARDED.set(first.map(|first| Guarded { table, first, end }));
 }
 
-/// The changes have been applied, or have failed. Raises nothing.
+/// Ends the guard after the changes have been applied, or have failed. Raises nothing.
 pub(super) fn end_guard() {
     GUARDED.set(None);
     WATCHED.take();
 }
 
-/// SAFETY: as for `after_start`.
+/// SAFETY: `statement` has been started, and has not run yet.
 unsafe fn watch(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: the cast follows the tag; such a node has one input, which has not run yet.
     unsafe {
@@ -170,11 +171,11 @@ unsafe fn watch(statement: *mut pg_sys::QueryDesc) {
     }
 }
 
-/// A plain-old frame.
+/// Returns the next row for an action, refusing one that a guarded command wrote. A frame without destructors.
 unsafe extern "C-unwind" fn next_row(input: *mut PlanState) -> *mut TupleTableSlot {
     let watched = WATCHED.with_borrow(|all| all.get(&input).copied());
     let Some((action, Some(original))) = watched else { return null_mut() };
-    // SAFETY: `watch` has noted the node's own function and its parent, and an action ends before its guard does.
+    // SAFETY: `watch` has recorded the node's own function and its parent, and an action ends before its guard does.
     unsafe {
         let row = original(input);
         if !row.is_null() && u32::from((*row).tts_flags) & pg_sys::TTS_FLAG_EMPTY == 0 {

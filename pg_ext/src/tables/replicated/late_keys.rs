@@ -45,7 +45,7 @@ impl Drop for LateKeys {
     }
 }
 
-/// SAFETY: as for [`LateKeys::begin`].
+/// SAFETY: `result` has a trigger list of its own, of which none has fired.
 unsafe fn add_recheck(result: *mut pg_sys::ResultRelInfo, index: pg_sys::Oid) {
     let events = pg_sys::TRIGGER_TYPE_INSERT | pg_sys::TRIGGER_TYPE_UPDATE;
     let trigger = pg_sys::Trigger {

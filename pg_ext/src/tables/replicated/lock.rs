@@ -5,17 +5,17 @@
 //! outlives PREPARE, shows in `pg_locks` and is seen by the deadlock detectors.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
 use std::ffi::c_void;
 
 use cluster::replication::WriterLock;
 use cluster::{NodeId, TableId};
 use fdw::session::{self, Call, Calling, Everywhere};
-use pg::strings::text_of;
-use pg::{Report, compat, syscache};
+use pg::rows::parse_first;
+use pg::txn_local::{InTransaction, TxnLocal};
+use pg::{OrRaise, Report, compat, syscache};
 use pgrx::prelude::*;
 
-use super::lock_release::LetGo;
+use super::lock_release::ReleasedLock;
 use super::partitions::root_of;
 use super::ship::needs_all_nodes;
 use super::{epoch, overlap, serving};
@@ -23,21 +23,20 @@ use crate::catalog::registry;
 use crate::node::identity;
 use crate::rpc::node_session::is_called_by_node;
 
-/// In the place of an advisory lock that tells a pair of numbers from one.
+/// Our lock classes, for the field of an advisory lock's tag that distinguishes one key from two.
 const TABLES: u16 = 0x5354;
 const KEYS: u16 = 0x534b;
 
-/// What this transaction holds, to ask for it once.
+/// The writer locks of this transaction, so that each is requested once.
+#[derive(Default)]
 struct Held {
-    transaction: pg_sys::LocalTransactionId,
     locks: Vec<WriterLock>,
-    /// Whatever savepoints have given back: tables that it may have written.
+    /// The tables that the transaction may have written, even if savepoints have released their locks.
     tables: Vec<TableId>,
 }
 
 thread_local! {
-    static HELD: RefCell<Held> =
-        const { RefCell::new(Held { transaction: 0, locks: Vec::new(), tables: Vec::new() }) };
+    static HELD: TxnLocal<Held> = const { TxnLocal::unset() };
 }
 
 pub unsafe extern "C-unwind" fn at_subtransaction(
@@ -48,11 +47,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 ) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         overlap::forget_since(own);
-        HELD.with(|held| {
-            if let Ok(mut held) = held.try_borrow_mut() {
-                held.locks.clear();
-            }
-        });
+        HELD.with_current(|held| held.locks.clear());
     }
 }
 
@@ -73,7 +68,7 @@ pub fn take(wanted: &[WriterLock]) -> Result<(), Report> {
     take_if(wanted, true).map(drop)
 }
 
-/// The same without waiting. False if somebody else has one of them.
+/// Takes locks without waiting. Returns false if another transaction holds one of them.
 pub fn try_take(wanted: &[WriterLock]) -> Result<bool, Report> {
     take_if(wanted, false)
 }
@@ -89,13 +84,7 @@ fn of_root(lock: WriterLock) -> Result<WriterLock, Report> {
 
 fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
     let wanted = wanted.iter().copied().map(of_root).collect::<Result<Vec<_>, _>>()?;
-    let transaction = compat::local_transaction_id();
-    let missing: Vec<_> = HELD.with_borrow_mut(|held| {
-        if held.transaction != transaction {
-            held.transaction = transaction;
-            held.locks.clear();
-            held.tables.clear();
-        }
+    let missing: Vec<_> = HELD.with_current(|held| {
         let is_held = |lock: &WriterLock| held.locks.iter().any(|own| own.covers(*lock));
         wanted.iter().copied().filter(|lock| !is_held(lock)).collect()
     });
@@ -120,7 +109,7 @@ fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
                     &[Some(&me.to_string()), Some(&locks)],
                 )
                 .map_err(needs_all_nodes)?;
-            if answer.first().and_then(|row| row.first()) != Some(&Some("t".to_owned())) {
+            if !parse_first::<bool>(&answer)? {
                 return Ok(false);
             }
         } else {
@@ -129,22 +118,21 @@ fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
             let home = Everywhere::open(&[home]).map_err(needs_all_nodes)?;
             home.call(call, false).and_then(Calling::collect).map_err(needs_all_nodes)?;
         }
-        // SAFETY: in a transaction. Who joined while we waited is a member now.
-        unsafe { pg_sys::AcceptInvalidationMessages() };
+        // A node that joined during the wait is a member now.
+        syscache::accept_invalidations();
         if registry()?.epoch() == epoch {
             break;
         }
     }
     epoch::begin_writing()?;
-    HELD.with_borrow_mut(|held| {
+    HELD.with_current(|held| {
         held.tables.extend(missing.iter().map(|lock| lock.table()));
         held.locks.extend(missing);
     });
     Ok(true)
 }
 
-/// The same for a statement that is about to write `rel`. While it waits it keeps
-/// nobody from changing the table's definition.
+/// Takes locks for a statement that is about to write `rel`, without blocking DDL on the table while it waits.
 ///
 /// # Safety
 /// The statement is about to be started.
@@ -154,35 +142,30 @@ pub unsafe fn take_to_write(
     table: TableId,
     wanted: &[WriterLock],
 ) -> Result<(), Report> {
-    let (transaction, table) =
-        (compat::local_transaction_id(), of_root(WriterLock::Table(table))?.table());
-    let has_written =
-        HELD.with_borrow(|held| held.transaction == transaction && held.tables.contains(&table));
-    if has_written {
+    let table = of_root(WriterLock::Table(table))?.table();
+    if HELD.with_current(|held| held.tables.contains(&table)) {
         return take(wanted);
     }
-    // SAFETY: the caller's; whoever writes the table has been here before.
-    let let_go = unsafe { LetGo::begin(rel) };
+    // SAFETY: the statement is about to start, and `HELD` shows that the transaction has not written the table.
+    let released = unsafe { ReleasedLock::begin(rel) };
     take(wanted)?;
     // SAFETY: the statement is about to be started.
-    let_go.map_or(Ok(()), |it| unsafe { it.end(statement) })
+    released.map_or(Ok(()), |it| unsafe { it.end(statement) })
 }
 
-/// Before a change of a definition that writers must not see half-way: has them wait
-/// at the home, where they hold nothing that the change needs. Nothing if the user
-/// does not own the table: PostgreSQL will refuse, and nobody shall be kept waiting.
+/// Takes the writer lock before a schema change, so that writers wait at the home node, where they hold nothing that
+/// the change needs. Does nothing unless the user owns the table: PostgreSQL will refuse, and nobody should wait.
 pub fn before_change(rel: pg_sys::Oid) -> Result<(), Report> {
     owned(rel)?.map_or(Ok(()), lock_table)
 }
 
-/// The same for LOCK TABLE … NOWAIT.
+/// Takes the writer lock for LOCK TABLE … NOWAIT, if the user owns the table.
 pub fn lock_at_once(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some(table) = owned(rel)? else { return Ok(()) };
     if try_take(&[WriterLock::Table(table)])? {
         return Ok(());
     }
-    // SAFETY: a syscache look-up; a palloc'd name.
-    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    let name = syscache::relation_name(rel);
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
         format!("could not obtain lock on relation \"{name}\""),
@@ -195,7 +178,7 @@ fn owned(rel: pg_sys::Oid) -> Result<Option<TableId>, Report> {
     Ok(registry()?.triggered_of(rel).filter(|_| is_owner()).map(|table| table.table_id))
 }
 
-/// Whether all of them are taken; without waiting they may not be.
+/// Acquires locks on this node. Returns whether all were granted, which is certain only with `waits`.
 fn take_here(locks: &[WriterLock], waits: bool) -> bool {
     locks.iter().all(|lock| {
         let table = lock.table().0 as u32;
@@ -229,13 +212,11 @@ fn acquire(class: u16, table: u32, key: u32, mode: u32, waits: bool) -> bool {
 
 #[pg_extern(sql = false)]
 fn lock_writers(coordinator: i32, tables: &str) {
-    use pg::OrRaise;
     lock_for_another(NodeId(coordinator as u32), tables, true).map(drop).or_raise()
 }
 
 #[pg_extern(sql = false)]
 fn try_lock_writers(coordinator: i32, tables: &str) -> bool {
-    use pg::OrRaise;
     lock_for_another(NodeId(coordinator as u32), tables, false).or_raise()
 }
 
@@ -249,7 +230,7 @@ fn lock_for_another(coordinator: NodeId, tables: &str, waits: bool) -> Result<bo
     })?;
     serving::check(coordinator)?;
     let is_taken = take_here(&locks, waits);
-    // It may have been marked down while it waited.
+    // The coordinator may have been marked down while it waited.
     syscache::accept_invalidations();
     serving::check(coordinator)?;
     Ok(is_taken)

@@ -1,10 +1,8 @@
-//! Letting go of a table while its writer lock is awaited.
+//! Releases the lock on a table while its writer lock is awaited.
 //!
-//! A statement has locked its table when it gets to the home of the table. Who changes
-//! the definition, or empties the table, holds the writer lock and then wants every
-//! node's copy for itself: it would wait for those who wait for it. So a statement that
-//! has not written the table yet gives its own lock back for as long as it waits, and
-//! looks afterwards whether its plan still fits.
+//! A statement has already locked its table when it asks the home node for the writer lock. A schema change or TRUNCATE
+//! holds the writer lock and then locks every node's copy exclusively, so the two would deadlock. Therefore a statement
+//! that has not written the table yet releases its own lock while it waits, and then checks that its plan still fits.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_char};
@@ -21,7 +19,7 @@ use crate::txn::statement_snapshot::renew_snapshot;
 const MODE: i32 = pg_sys::RowExclusiveLock as i32;
 
 /// A table that a statement will write, and what its plan knows of it.
-pub struct LetGo {
+pub struct ReleasedLock {
     rel: pg_sys::Oid,
     before: Definition,
 }
@@ -36,7 +34,7 @@ struct Definition {
     file: pg_sys::Oid,
 }
 
-/// As far as a plan depends on it.
+/// The properties of a column that a plan depends on.
 #[derive(PartialEq, Eq)]
 struct Column {
     type_oid: pg_sys::Oid,
@@ -45,16 +43,16 @@ struct Column {
     identity: c_char,
 }
 
-impl LetGo {
-    /// Gives the lock back. `None` if it is better kept: within a savepoint, whose
-    /// locks have several owners, for a foreign key's action, which has locks of the statement
-    /// around it, while such a statement has the table open, and under row security, whose policies are part of the plan.
+impl ReleasedLock {
+    /// Releases the table's lock. `None` if it is better kept: within a savepoint, whose locks have several owners, for
+    /// a foreign key's action, which has locks of the statement around it, while such a statement has the table open,
+    /// and under row security, whose policies are part of the plan.
     ///
     /// # Safety
     /// A statement is about to be started that writes `rel`, and holds no more than
     /// its own lock to write it: its transaction has not written the table.
-    pub unsafe fn begin(rel: pg_sys::Oid) -> Option<LetGo> {
-        // SAFETY: the caller's.
+    pub unsafe fn begin(rel: pg_sys::Oid) -> Option<ReleasedLock> {
+        // SAFETY: `rel` is locked, and the transaction has written nothing that needs the lock.
         unsafe {
             let (mut user, mut context) = (pg_sys::InvalidOid, 0);
             pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
@@ -67,9 +65,9 @@ impl LetGo {
                 return None;
             }
             release(rel);
-            // The planner has locked them, too.
+            // The planner has locked the indexes, too.
             before.indexes.iter().for_each(|index| release(*index));
-            Some(LetGo { rel, before })
+            Some(ReleasedLock { rel, before })
         }
     }
 
@@ -78,7 +76,7 @@ impl LetGo {
     /// # Safety
     /// `statement` is the one that is about to be started.
     pub unsafe fn end(self, statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-        // SAFETY: guarded calls; the table is opened if it still exists.
+        // SAFETY: the table is opened if it still exists.
         unsafe {
             pg_sys::LockRelationOid(self.rel, MODE);
             let exists = !pg_sys::get_rel_name(self.rel).is_null();
@@ -117,13 +115,13 @@ unsafe fn see_new_rows(statement: *mut pg_sys::QueryDesc) -> Result<bool, Report
 
 /// SAFETY: `rel` is a table, locked.
 unsafe fn is_in_use(rel: pg_sys::Oid) -> bool {
-    // SAFETY: the caller's. One of the references is that which is made here.
+    // SAFETY: `rel` is a locked table. One of the references is that which is made here.
     unsafe { PgRelation::open(rel).rd_refcnt > 1 }
 }
 
 /// SAFETY: `rel` is a table, locked.
 unsafe fn describe(rel: pg_sys::Oid) -> Definition {
-    // SAFETY: the caller's; an entry of the relation cache, read at once.
+    // SAFETY: `rel` is a locked table; an entry of the relation cache, read at once.
     unsafe {
         let relation = pg_sys::table_open(rel, pg_sys::NoLock as i32);
         let attributes = compat::attributes((*relation).rd_att);
@@ -148,7 +146,7 @@ unsafe fn describe(rel: pg_sys::Oid) -> Definition {
     }
 }
 
-/// However often it was taken, and by whichever of the transaction's portals: EXECUTE has two.
+/// Releases the lock however often it was taken, and by whichever portal: EXECUTE has two.
 unsafe fn release(rel: pg_sys::Oid) {
     // SAFETY: a complete tag; the record of a lock that is held has as many owners as it says, which are copied before
     // it changes. The present owner is put back.

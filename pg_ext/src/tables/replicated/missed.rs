@@ -1,7 +1,6 @@
-//! What a statement would not see that has waited for this node to catch up.
+//! Handles the outdated snapshot of a statement that has waited for this node to catch up.
 //!
-//! Its snapshot is from before, when the copies here were as this node had left them;
-//! in the meantime they were made equal to those of the others.
+//! The snapshot shows the local copies as they were before they were made equal to those of the other nodes.
 #![allow(unsafe_code)]
 
 use pg::lists::cells;
@@ -14,8 +13,8 @@ use crate::catalog::{database, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::txn::statement_snapshot::renew_snapshot;
 
-/// Has a statement that reads copies see what this node has missed, or fail with
-/// 40001. For one that began while the node did not serve.
+/// Has a statement that reads copies see what this node has missed, or fail with 40001. Called for a statement that
+/// began while the node did not serve.
 ///
 /// # Safety
 /// `statement` is about to be started.
@@ -24,7 +23,7 @@ pub unsafe fn see_what_was_missed(statement: *mut pg_sys::QueryDesc) -> Result<(
         return Ok(());
     }
     let registry = registry()?;
-    // SAFETY: the caller's; a valid plan's range table holds RangeTblEntry nodes.
+    // SAFETY: `statement` has its plan; a valid plan's range table holds RangeTblEntry nodes.
     unsafe {
         let mut read = cells::<pg_sys::RangeTblEntry>((*(*statement).plannedstmt).rtable);
         if !read.any(|entry| registry.triggered_of((*entry).relid).is_some()) {
@@ -38,7 +37,7 @@ pub unsafe fn see_what_was_missed(statement: *mut pg_sys::QueryDesc) -> Result<(
     }
 }
 
-/// The same for COPY, whose snapshot is its portal's.
+/// Fails with 40001 if the snapshot of a COPY, which is its portal's, may miss writes to a replicated table.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
@@ -61,7 +60,7 @@ pub unsafe fn check_copy(statement: *mut pg_sys::Node) -> Result<(), Report> {
 ///
 /// SAFETY: a valid snapshot, or null.
 unsafe fn check(own: pg_sys::Snapshot) -> Result<(), Report> {
-    // SAFETY: the caller's; the latest one is read at once.
+    // SAFETY: `own` is null or valid, and the latest snapshot is read at once.
     let is_current = unsafe {
         let latest = pg_sys::GetLatestSnapshot();
         own.is_null() || ((*own).xmax == (*latest).xmax && (*own).xcnt == (*latest).xcnt)

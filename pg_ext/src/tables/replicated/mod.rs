@@ -39,7 +39,7 @@ pub use catch_up::{bring_up_to_date, catch_up};
 pub use compare::{hexadecimal, send_again};
 pub use epoch::{check_before_decision, check_before_prepare, end_writing};
 pub use for_update::{lock_in_all_copies, locks_for_update};
-pub use initial_copy::{Copying, hold_writers};
+pub use initial_copy::{Copying, hold_writers, wait_for_transaction};
 pub use key::Key;
 pub use lock::{at_subtransaction, before_change, lock_at_once, lock_table};
 pub use missed::{check_copy, see_what_was_missed};

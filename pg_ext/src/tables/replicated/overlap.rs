@@ -13,10 +13,10 @@ use pgrx::pg_sys::{CommandId, LocalTransactionId, Oid, SubTransactionId};
 
 use super::partitions::root_of;
 
-/// How a write that has ended stands to others of the same table.
+/// How a write that has ended relates to others of the same table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Overlap {
-    /// There was no other.
+    /// There was no other write.
     None,
     /// The others are parts of the same statement (WITH, ON CONFLICT, MERGE), which changes no row twice.
     Parts {
@@ -30,7 +30,7 @@ pub enum Overlap {
 /// A write that has not ended.
 struct Write {
     begun_in: SubTransactionId,
-    /// How many changed values were noted before it began.
+    /// How many changed values were recorded before it began.
     earlier_values: usize,
 }
 
@@ -39,7 +39,7 @@ struct Writes {
     running: Vec<Write>,
     /// Hashes of the values of unique keys that nested writes have changed, with the subtransaction of each.
     changed_values: Vec<(SubTransactionId, u64)>,
-    /// The command of the first.
+    /// The command id of the first write.
     command: CommandId,
     overlap: Overlap,
     /// The other nodes have got a mark: see `late_actions`.
@@ -56,7 +56,7 @@ thread_local! {
     static RUNNING: RefCell<Running> = RefCell::default();
 }
 
-/// A statement, or a part of one, begins to write the table. To be called in its BEFORE STATEMENT trigger.
+/// Records that a statement, or a part of one, begins to write the table. To be called in its BEFORE STATEMENT trigger.
 #[allow(unsafe_code)]
 pub fn begin(rel: Oid) {
     use pgrx::pg_sys::{ActiveSnapshotSet, GetActiveSnapshot, GetCurrentSubTransactionId};
@@ -95,13 +95,13 @@ pub fn is_being_written(root: Oid) -> bool {
     RUNNING.with_borrow(|it| it.transaction == transaction && it.tables.contains_key(&root))
 }
 
-/// The same of any table.
+/// Whether a write of any replicated table is under way.
 pub fn is_any_being_written() -> bool {
     RUNNING
         .with_borrow(|it| !it.tables.is_empty() && it.transaction == compat::local_transaction_id())
 }
 
-/// Notes that a mark was sent for the writes that are under way.
+/// Records that a mark was sent for the writes that are under way.
 pub fn mark(root: Oid) {
     RUNNING.with_borrow_mut(|running| {
         if let Some(writes) = running.tables.get_mut(&root) {
@@ -120,9 +120,9 @@ pub fn is_nested(root: Oid) -> bool {
     RUNNING.with_borrow(|it| it.tables.get(&root).is_some_and(|it| it.overlap == Overlap::Nested))
 }
 
-/// Notes the values of unique keys that the write which began last has changed. Returns whether a write in the
-/// middle of it has changed one of them, too.
-pub fn note_changed_values(root: Oid, values: &HashSet<u64>) -> bool {
+/// Records the values of unique keys that the write which began last has changed. Returns whether a write in the middle
+/// of it has changed one of them, too.
+pub fn record_changed_values(root: Oid, values: &HashSet<u64>) -> bool {
     RUNNING.with_borrow_mut(|running| {
         let Some(Writes { running, changed_values, .. }) = running.tables.get_mut(&root) else {
             return false;
@@ -135,7 +135,7 @@ pub fn note_changed_values(root: Oid, values: &HashSet<u64>) -> bool {
     })
 }
 
-/// The write that began last has ended.
+/// Ends the write that began last, and returns how it overlapped with others.
 pub fn end(rel: Oid) -> Overlap {
     let rel = root_of(rel).unwrap_or(rel);
     RUNNING.with_borrow_mut(|running| {
@@ -152,7 +152,7 @@ pub fn end(rel: Oid) -> Overlap {
     })
 }
 
-/// The same; returns whether there was another write meanwhile.
+/// Ends the write that began last, and returns whether it overlapped with another.
 pub fn end_statement(rel: Oid) -> bool {
     end(rel) != Overlap::None
 }

@@ -12,10 +12,10 @@ use pgrx::{PgBox, check_for_interrupts};
 
 use super::transition::Rows;
 
-/// Rows as they were, and as they are; null for none.
+/// The transition tables with the old and the new rows; null where there is none.
 pub type Transition = [*mut Tuplestorestate; 2];
 
-/// Of a row in a partition, in the order that no unique index minds.
+/// What happens to a row in a partition. Applying the variants in this order violates no unique index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fate {
     Leaves,
@@ -36,8 +36,8 @@ pub unsafe fn each_partition(
     in_pairs: bool,
     mut take: impl FnMut(Relation, Transition) -> Result<(), Report>,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's. Rows are routed as logical replication does it, by guarded calls; what is begun ends
-    // below or with the transaction.
+    // SAFETY: `table` is open and partitioned. Rows are routed as logical replication does it, by guarded calls; what
+    // is begun ends below or with the transaction.
     unsafe {
         let estate = pg_sys::CreateExecutorState();
         compat::begin_range_table(estate, table, null_mut());

@@ -5,10 +5,11 @@
 //! (`ship`). Writers of all of them queue up for the writer lock of the root.
 #![allow(unsafe_code)]
 
-use pg::Report;
 use pg::compat::partition_parent;
 use pg::lists::cells;
 use pg::relation::relation_of;
+use pg::rows::Required;
+use pg::{Report, syscache};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
@@ -16,15 +17,12 @@ use crate::catalog::{ReplicatedTable, queries, registry};
 
 /// Whether a table has partitions instead of rows.
 pub fn is_partitioned(rel: Oid) -> bool {
-    // SAFETY: a syscache look-up.
-    unsafe { pg_sys::get_rel_relkind(rel) as u8 == pg_sys::RELKIND_PARTITIONED_TABLE }
+    syscache::relation_kind(rel) == pg_sys::RELKIND_PARTITIONED_TABLE
 }
 
-/// The tables that one is a partition of, the root last.
+/// The ancestors of a partition, the root last.
 pub fn ancestors(rel: Oid) -> impl Iterator<Item = Oid> {
-    // SAFETY: a syscache look-up.
-    let parent =
-        |rel: &Oid| unsafe { pg_sys::get_rel_relispartition(*rel) }.then(|| partition_parent(*rel));
+    let parent = |rel: &Oid| syscache::is_partition(*rel).then(|| partition_parent(*rel));
     std::iter::successors(parent(&rel), parent)
 }
 
@@ -45,10 +43,10 @@ pub fn with_partitions(rel: Oid) -> Result<Vec<Oid>, Report> {
          SELECT ARRAY(TABLE tree)",
         &[rel.into()],
     )?;
-    Ok(all.unwrap_or_default())
+    all.required("the list of tables")
 }
 
-/// The tables with its rows: its partitions, or itself.
+/// The tables that store the rows of `rel`: its partitions, or itself.
 pub fn with_rows(rel: Oid) -> Result<Vec<Oid>, Report> {
     Ok(with_partitions(rel)?.into_iter().filter(|rel| !is_partitioned(*rel)).collect())
 }
@@ -60,7 +58,7 @@ pub fn referenced_by_partitions(rel: Oid) -> Result<Vec<Oid>, Report> {
                       WHERE conrelid OPERATOR(pg_catalog.=) ANY ($1) AND contype OPERATOR(pg_catalog.=) 'f')",
         &[with_partitions(rel)?.into()],
     )?;
-    Ok(all.unwrap_or_default())
+    all.required("the list of tables")
 }
 
 /// All replicated tables, each after the one that it is a partition of.
@@ -75,7 +73,7 @@ pub fn parents_first() -> Result<Vec<ReplicatedTable>, Report> {
 /// # Safety
 /// A valid CreateStmt.
 pub unsafe fn parent_in(statement: *mut pg_sys::CreateStmt) -> Result<Option<Oid>, Report> {
-    // SAFETY: the caller's; a list of RangeVar.
+    // SAFETY: `statement` is a valid CreateStmt, whose parents are RangeVars.
     let parent = unsafe {
         let named = cells((*statement).inhRelations).find(|_| !(*statement).partbound.is_null());
         named.and_then(|name| relation_of(name))
@@ -84,7 +82,7 @@ pub unsafe fn parent_in(statement: *mut pg_sys::CreateStmt) -> Result<Option<Oid
     Ok(registry()?.replicated_of(parent).map(|table| table.rel))
 }
 
-/// Whether a partitioned table has a default partition, whose rows a new one must not be for.
+/// Whether a partitioned table has a default partition, which must hold no rows that belong to a new partition.
 pub fn has_default(rel: Oid) -> Result<bool, Report> {
     let found = queries::look_up::<Oid>(
         "SELECT partdefid FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",

@@ -5,9 +5,9 @@
 
 use cluster::sharding::{MOVING_SCHEMA, REPLICA_SCHEMA};
 use fdw::session::{Call, Everywhere};
-use pg::Report;
 use pg::relation::printed_name;
-use pg::strings::text_of;
+use pg::rows::Required;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use super::key::Key;
@@ -58,30 +58,25 @@ pub fn refuse_actions_of_repair(rel: pg_sys::Oid, node: cluster::NodeId) -> Resu
 }
 
 /// The name of a foreign key with an action that one of the nodes has; see [`refuse_actions`].
-#[allow(unsafe_code)]
 fn key_with_action(
     rel: pg_sys::Oid,
     nodes: &[cluster::NodeId],
     is_concerned: bool,
 ) -> Result<Option<String>, Report> {
-    // SAFETY: syscache look-ups, which return palloc'd names or null.
-    let (schema, name) = unsafe {
-        let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel));
-        (text_of(schema), text_of(pg_sys::get_rel_name(rel)))
-    };
+    let (schema, name) = (syscache::schema_name_of(rel), syscache::relation_name(rel));
     let call = Call::new(WITH_ACTIONS).text(&schema).text(&name).text(&is_concerned.to_string());
     let found = Everywhere::open(nodes).and_then(|nodes| nodes.call(call, false)?.answers());
     Ok(found.map_err(needs_all_nodes)?.into_iter().next())
 }
 
 /// A foreign key of a table that this node alone has.
-struct OwnKey {
+struct LocalKey {
     constraint: pg_sys::Oid,
     table: pg_sys::Oid,
 }
 
-/// Those that reference `rel`.
-fn own_keys(rel: pg_sys::Oid) -> Result<Vec<OwnKey>, Report> {
+/// The foreign keys of this node's own tables that reference `rel`.
+fn local_keys(rel: pg_sys::Oid) -> Result<Vec<LocalKey>, Report> {
     let found = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
              SELECT pg_catalog.unnest(ARRAY[k.oid, c.oid]) FROM pg_catalog.pg_constraint AS k
@@ -91,21 +86,21 @@ fn own_keys(rel: pg_sys::Oid) -> Result<Vec<OwnKey>, Report> {
                AND coalesce(pg_catalog.pg_partition_root(c.oid)::pg_catalog.oid, c.oid) OPERATOR(pg_catalog.<>) ALL ($2))",
         &[rel.into(), registry()?.relations().into(), vec![MOVING_SCHEMA, REPLICA_SCHEMA].into()],
     )?;
-    let found = found.unwrap_or_default();
+    let found = found.required("the list of foreign keys")?;
     Ok(found
         .as_chunks()
         .0
         .iter()
-        .map(|&[constraint, table]| OwnKey { constraint, table })
+        .map(|&[constraint, table]| LocalKey { constraint, table })
         .collect())
 }
 
 /// Marks the foreign keys of this node's own tables as NOT VALID, after rows of `rel` were changed or deleted while the
-/// node was away. The other nodes did not know of these keys, and what has happened to each row is not known here.
-/// If `has_all_keys`, no value of the primary key is gone, and what references that still holds.
-pub fn distrust_own_keys(rel: pg_sys::Oid, has_all_keys: bool) -> Result<(), Report> {
+/// node was down. The other nodes did not know of these keys, and what has happened to each row is not known here. If
+/// `has_all_keys`, no value of the primary key is gone, and what references that still holds.
+pub fn invalidate_local_keys(rel: pg_sys::Oid, has_all_keys: bool) -> Result<(), Report> {
     let primary = Key::of_table(rel).columns;
-    for OwnKey { constraint, table } in own_keys(rel)? {
+    for LocalKey { constraint, table } in local_keys(rel)? {
         let referenced = queries::look_up::<Vec<i16>>(
             "SELECT confkey FROM pg_catalog.pg_constraint WHERE oid OPERATOR(pg_catalog.=) $1",
             &[constraint.into()],
@@ -125,7 +120,7 @@ pub fn distrust_own_keys(rel: pg_sys::Oid, has_all_keys: bool) -> Result<(), Rep
 /// Refuses another node's TRUNCATE if a table of this node alone references the table. That node could neither
 /// see the foreign key nor empty the table, and here the rows would be deleted, with the key's action.
 pub fn refuse_truncate_for_own_table(rel: pg_sys::Oid) -> Result<(), Report> {
-    let Some(own) = own_keys(rel)?.first().map(|key| key.table) else { return Ok(()) };
+    let Some(own) = local_keys(rel)?.first().map(|key| key.table) else { return Ok(()) };
     Err(Report::not_supported("cannot truncate a table referenced in a foreign key constraint")
         .detail(format!(
             "Table {}, which only one node has, references {}.",
@@ -135,7 +130,7 @@ pub fn refuse_truncate_for_own_table(rel: pg_sys::Oid) -> Result<(), Report> {
         .hint("Truncate both tables through that node, or use DELETE."))
 }
 
-/// The columns that they reference.
+/// The columns of `rel` that are referenced by tables which are not replicated.
 pub fn referenced_columns(rel: pg_sys::Oid) -> Result<Vec<i16>, Report> {
     let found = queries::look_up::<Vec<i16>>(
         "SELECT ARRAY(SELECT DISTINCT pg_catalog.unnest(k.confkey) FROM pg_catalog.pg_constraint AS k

@@ -2,8 +2,8 @@
 
 use cluster::TableId;
 use cluster::row_log::TableLog;
-use pg::Report;
 use pg::relation::qualified_name;
+use pg::{Report, syscache, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -12,19 +12,20 @@ use crate::catalog::{ActingAs, queries, register_replicated};
 /// What the names of our triggers begin with.
 pub const TRIGGER_PREFIX: &str = "shardman_";
 
-/// The names of those triggers.
+/// The names of the internal triggers of a replicated table.
 pub fn own_triggers() -> [String; 5] {
     ["lock", "insert", "update", "delete", "truncate"].map(|it| format!("{TRIGGER_PREFIX}{it}"))
 }
 
-/// Enters a table of this node, with its triggers.
+/// Registers this node's copy of a replicated table, and creates its triggers.
 pub fn register(table: TableId, rel: pg_sys::Oid, log: Option<TableLog>) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     add_triggers(rel)?;
     register_replicated(table, rel, log)
 }
 
-/// Makes the triggers that `pg_upgrade` has left out, as it does with all internal ones. To be called before this node serves.
+/// Makes the triggers that `pg_upgrade` has left out, as it does with all internal ones. To be called before this node
+/// serves.
 pub fn restore_triggers() -> Result<(), Report> {
     let lacking = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
@@ -37,9 +38,7 @@ pub fn restore_triggers() -> Result<(), Report> {
     lacking.into_iter().flatten().try_for_each(add_triggers)
 }
 
-/// Triggers that no user sees, is given a copy of, or may switch off; and that
-/// fire whatever `session_replication_role` says.
-#[allow(unsafe_code)]
+/// Creates triggers that users cannot see, copy or disable, and that fire regardless of `session_replication_role`.
 fn add_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let table = qualified_name(rel);
@@ -63,10 +62,7 @@ fn add_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
                'shardman.replicate_changes()'::pg_catalog.regprocedure]::pg_catalog.oid[])",
         &[rel.into()],
     )?;
-    // SAFETY: the table exists and is locked by us.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(rel);
-        pg_sys::CommandCounterIncrement();
-    }
+    syscache::invalidate_relation(rel);
+    transaction::next_command();
     Ok(())
 }

@@ -1,5 +1,4 @@
-//! Who may write and read copies: a node that the metadata log has as down has
-//! missed writes, and works with others again only when it has caught up.
+//! Fences the copies of a node that is marked down: it has missed writes, and must catch up first.
 
 use cluster::NodeId;
 use pg::Report;
@@ -17,19 +16,19 @@ pub fn check(coordinator: NodeId) -> Result<(), Report> {
     let me = my_identity()?.node_id;
     match [coordinator, me].into_iter().find(|node| is_down(*node)) {
         None => Ok(()),
-        Some(node) => Err(behind(node)),
+        Some(node) => Err(not_up_to_date(node)),
     }
 }
 
 /// Whether this node is known to be down. Cheap, and raises nothing.
-pub fn am_i_down() -> bool {
+pub fn is_this_node_down() -> bool {
     let Some(registry) = loaded_registry() else { return false };
     let Ok(Some(identity)) = my_identity_if_any() else { return false };
     registry.member(identity.node_id).is_some_and(|member| member.is_down)
 }
 
-/// The refusal of what needs this node's copies.
-pub fn behind(node: NodeId) -> Report {
+/// The error for a statement that needs the copies of a node that is down.
+pub fn not_up_to_date(node: NodeId) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("the replicated tables of node {node} are not up to date"),
@@ -43,8 +42,7 @@ pub fn is_anyone_down() -> Result<bool, Report> {
     Ok(registry()?.members().iter().any(|member| member.is_down))
 }
 
-/// Refuses to take rows away that rows of sharded tables may refer to on a node
-/// that is down: nobody can look.
+/// Refuses to remove rows that sharded tables may reference on a node that is down, where that cannot be checked.
 pub fn check_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
     let registry = registry()?;
     let Some(down) = registry.members().iter().find(|member| member.is_down) else {

@@ -1,10 +1,9 @@
-//! Handing a statement's changes to the other nodes.
+//! Sends a statement's changes to the other nodes.
 //!
-//! They go as they were made, in the order in which they were made, and are
-//! made there in that order. Where statements nest (a trigger of the table, or
-//! a function of the statement, writes the table again) the inner one's changes
-//! would leave first: then keys go, each with the row that has it now. That loses which row has taken
-//! which key, so it is avoided or refused where foreign keys need to know.
+//! Changes are sent and applied in the order in which they were made. Where statements nest (a trigger of the table, or
+//! a function of the statement, writes the table again) the inner one's changes would leave first: then keys are sent,
+//! each with the row that has it now. That loses which row has taken which key, so it is avoided or refused where
+//! foreign keys need to know.
 #![allow(unsafe_code)]
 
 use std::collections::HashSet;
@@ -18,7 +17,7 @@ use pg::Report;
 use pg::copy_progress::CopyProgress;
 use pgrx::prelude::*;
 
-use super::compare::BATCH_BYTES;
+use super::compare::{BATCH_BYTES, others};
 use super::key::Key;
 use super::key_changes::{changes_columns, goes_in_order};
 use super::lock::lock_table;
@@ -29,7 +28,7 @@ use super::{by_content, epoch, referrers, serving};
 use crate::catalog::registry;
 use crate::node::identity;
 
-/// Has the other nodes make the changes of a table; without any it was truncated.
+/// Applies a table's changes on the other nodes. Without transition tables the change is a TRUNCATE.
 ///
 /// SAFETY: an open relation with rows, and transition tables of it.
 pub unsafe fn send(
@@ -39,7 +38,7 @@ pub unsafe fn send(
     gone: Change,
     is_guarded: bool,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is open, and each transition table is null or holds rows of it.
     unsafe {
         let rel = (*relation).rd_id;
         let Some(table) = registry()?.replicated_of(rel) else { return Ok(()) };
@@ -68,7 +67,7 @@ pub unsafe fn send(
             writer.bytes.push(Change::Truncate.code());
         } else if !is_in_order {
             if key.index.is_none() {
-                // What others insert meanwhile may be alike.
+                // Concurrent transactions could insert identical rows.
                 lock_table(table.table_id)?;
             }
             present_rows(relation, &key, [old, new], &mut writer, &mut |bytes| {
@@ -92,8 +91,7 @@ pub unsafe fn all_rows(
     key: &Key,
     send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; a scan with the active snapshot, ended below or by
-    // the transaction.
+    // SAFETY: `relation` is open and locked; a scan with the active snapshot, ended below or by the transaction.
     unsafe {
         let blocks =
             pg_sys::RelationGetNumberOfBlocksInFork(relation, pg_sys::ForkNumber::MAIN_FORKNUM);
@@ -127,8 +125,8 @@ pub unsafe fn all_rows(
     Ok(())
 }
 
-/// As they were made; `gone` is the change for rows without new versions. `send` is called when there is
-/// much, and takes it.
+/// Encodes changes in their original order; `gone` is used for rows without new versions. `send` drains each full
+/// batch.
 ///
 /// # Safety
 /// Transition tables of one event, null or valid, with rows of the descriptor.
@@ -139,7 +137,7 @@ pub unsafe fn changes(
     writer: &mut ImageWriter,
     send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's transition tables, null or valid.
+    // SAFETY: each transition table is null or holds rows of `descriptor`.
     unsafe {
         let mut old = Rows::of(descriptor, old);
         let mut new = Rows::of(descriptor, new);
@@ -166,11 +164,11 @@ pub unsafe fn changes(
     Ok(())
 }
 
-/// For all keys that were touched, what is there now. Rows that are gone go
-/// first: others may have taken their place in another unique index.
+/// Encodes the current row of each key that was touched. Rows that are gone go first: others may have taken their place
+/// in another unique index.
 ///
 /// # Safety
-/// As for [`changes`]; the relation is open.
+/// `relation` is open, and each transition table is null or holds rows of it.
 pub unsafe fn present_rows(
     relation: pg_sys::Relation,
     key: &Key,
@@ -179,10 +177,10 @@ pub unsafe fn present_rows(
     send: &mut dyn FnMut(&mut Vec<u8>) -> Result<(), Report>,
 ) -> Result<(), Report> {
     let Some(index) = key.index else {
-        // SAFETY: the caller's.
+        // SAFETY: `relation` is open, and each transition table is null or holds rows of it.
         return unsafe { by_content::present_rows(relation, tables, writer, send) };
     };
-    // SAFETY: the caller's; the table is ours to read, its writer lock is held.
+    // SAFETY: `relation` is open and locked; the table is ours to read, its writer lock is held.
     unsafe {
         pg_sys::CommandCounterIncrement();
         let descriptor = (*relation).rd_att;
@@ -227,10 +225,10 @@ pub unsafe fn present_rows(
 /// The report of a failure to write on another node: if it could not be reached,
 /// with what that means for a replicated table.
 pub fn needs_all_nodes(error: pg::Error) -> Report {
-    let is_away =
+    let is_unreachable =
         matches!(error, pg::Error::CouldNotConnect { .. } | pg::Error::ConnectionLost { .. });
     let report = Report::from(error);
-    if !is_away {
+    if !is_unreachable {
         return report;
     }
     let bare = Report::new(report.code, report.message)
@@ -241,8 +239,7 @@ pub fn needs_all_nodes(error: pg::Error) -> Report {
     }
 }
 
-/// Batches on their way to the other nodes, one at a time: while it is made
-/// there the next is put together here.
+/// Sends batches to other nodes, one at a time: the next is built here while one is applied there.
 pub struct Outgoing {
     table: TableId,
     pub nodes: Vec<NodeId>,
@@ -253,22 +250,17 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// To all active nodes but this one. One that is down gets what it misses
-    /// before it is active again.
+    /// Addresses all other active nodes. A node that is down catches up before it is active again.
     pub fn to_others(table: TableId) -> Result<Self, Report> {
-        let me = identity::my_identity()?.node_id;
-        let registry = registry()?;
-        let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
-        let nodes = others.map(|member| member.id).collect();
-        Ok(Self::to(table, nodes))
+        Ok(Self::to(table, others()?))
     }
 
-    /// To some nodes.
+    /// Addresses the given nodes.
     pub fn to(table: TableId, nodes: Vec<NodeId>) -> Self {
         Outgoing { table, nodes, sessions: None, under_way: None, is_guarded: false }
     }
 
-    /// Sends what has been put together, if anything has, and leaves it empty.
+    /// Sends the batch in `bytes`, if there is one, and clears it.
     pub fn send(&mut self, bytes: &mut Vec<u8>) -> Result<(), Report> {
         if bytes.is_empty() || self.nodes.is_empty() {
             bytes.clear();
@@ -299,7 +291,7 @@ impl Outgoing {
         }
     }
 
-    /// Waits until all nodes have made what was sent.
+    /// Waits until all nodes have applied what was sent.
     pub fn wait(mut self) -> Result<(), Report> {
         self.collect()
     }

@@ -1,8 +1,8 @@
 //! SKIP LOCKED on replicated tables, row by row.
 //!
-//! Which rows are locked, their home knows. So each row that is found is asked for there before it
-//! is locked here, and passed over if another transaction has it. Asked for afterwards, it would
-//! stay locked here, where the other transaction's change has to be made.
+//! Only the home node knows which rows are locked. So the writer lock of each row is requested there before the row is
+//! locked here, and the row is skipped if another transaction holds it. In the reverse order the row would stay locked
+//! here, where the other transaction's change has to be applied.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -23,20 +23,20 @@ type Fetch = unsafe extern "C-unwind" fn(*mut pg_sys::PlanState) -> *mut pg_sys:
 struct Skipping {
     table: TableId,
     unique: Unique,
-    /// The plan that finds them, and how it is asked.
+    /// The plan node that finds the rows; `fetch` is its original function.
     source: *mut pg_sys::PlanState,
     fetch: Fetch,
-    /// The number of the column with their place.
+    /// The number of the column with the ctid.
     ctid: i16,
     relation: pg_sys::Relation,
-    /// For one of them, as it is in the table.
+    /// A slot for a row as it is stored in the table.
     row: *mut pg_sys::TupleTableSlot,
 }
 
 thread_local! {
-    /// The statement that is about to run is to be watched: a table, and what tells its rows apart.
+    /// The table and key of the statement that is about to start, if it skips rows one by one.
     static NEXT: RefCell<Option<(TableId, Unique)>> = const { RefCell::new(None) };
-    /// Of all statements that run. They are in the statements' memory.
+    /// The states of all running statements, each in its statement's memory.
     static RUNNING: RefCell<Vec<*mut Skipping>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -51,13 +51,12 @@ impl Drop for Skipping {
     }
 }
 
-/// Has the rows of a statement asked for one by one; false if that cannot be: it does more than
-/// lock rows of one table.
+/// Prepares to request a statement's locks row by row. Returns false if it does more than lock rows of one table.
 ///
 /// # Safety
 /// `statement` is about to be started and has a row mark for the table, `rel`.
 pub unsafe fn prepare(statement: *mut pg_sys::QueryDesc, table: TableId, rel: pg_sys::Oid) -> bool {
-    // SAFETY: the caller's; the relation is locked.
+    // SAFETY: `statement` has a plan with row marks; the relation is locked.
     unsafe {
         if locking_node(statement).is_none() || (*(*(*statement).plannedstmt).rowMarks).length != 1
         {
@@ -73,7 +72,7 @@ pub unsafe fn prepare(statement: *mut pg_sys::QueryDesc, table: TableId, rel: pg
     }
 }
 
-/// Another statement is about to be started. Raises nothing.
+/// Discards what [`prepare`] has left for an earlier statement. Raises nothing.
 pub fn forget() {
     NEXT.with(|next| drop(next.take()));
 }
@@ -83,14 +82,14 @@ pub fn is_prepared() -> bool {
     NEXT.with_borrow(Option::is_some)
 }
 
-/// The statement has been started.
+/// Installs the filter for locked rows in a statement that has been started.
 ///
 /// # Safety
-/// [`is_prepared`] has said so of it.
+/// [`is_prepared`] is true of `statement`.
 pub unsafe fn begin(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     let Some((table, unique)) = NEXT.take() else { return Ok(()) };
-    // SAFETY: the caller's; casts follow the tags. The relation is open as long as the statement
-    // runs.
+    // SAFETY: `prepare` has found the LockRows node; casts follow the tags. The relation is open as long as the
+    // statement runs.
     unsafe {
         let mut node = (*statement).planstate;
         while (*node).type_ == pg_sys::NodeTag::T_LimitState {
@@ -116,7 +115,7 @@ pub unsafe fn begin(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     Ok(())
 }
 
-/// The next row that nobody else has. A plain-old frame.
+/// Returns the next row that no other transaction has locked. A frame without destructors.
 unsafe extern "C-unwind" fn next_free(
     source: *mut pg_sys::PlanState,
 ) -> *mut pg_sys::TupleTableSlot {
@@ -144,11 +143,11 @@ unsafe extern "C-unwind" fn next_free(
 }
 
 impl Skipping {
-    /// Whether the row is this transaction's now.
+    /// Tries to take the writer lock of a row, and returns whether the row may be returned.
     ///
     /// SAFETY: a row of the plan.
     unsafe fn take(&self, found: *mut pg_sys::TupleTableSlot) -> Result<bool, Report> {
-        // SAFETY: the caller's; guarded; the table's rows are fetched as its access method does.
+        // SAFETY: `found` has the ctid column; the table's rows are fetched as its access method does.
         unsafe {
             let mut is_null = false;
             let ctid = pg_sys::slot_getattr(found, i32::from(self.ctid), &raw mut is_null);

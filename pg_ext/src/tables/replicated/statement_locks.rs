@@ -5,8 +5,7 @@ use std::cell::Cell;
 
 use cluster::replication::WriterLock;
 use pg::lists::cells;
-use pg::strings::text_of;
-use pg::{Report, compat, relation};
+use pg::{Report, compat, relation, syscache};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
@@ -31,8 +30,8 @@ struct Ready {
 
 thread_local! {
     static READY: Cell<Option<Ready>> = const { Cell::new(None) };
-    /// The statement that is about to run may skip rows that are locked, and another node
-    /// has locked rows of its table: which ones cannot be told here.
+    /// The statement that is about to run may skip rows that are locked, and another node has locked rows of its table:
+    /// which ones cannot be determined here.
     static IS_ALL_LOCKED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -42,10 +41,10 @@ thread_local! {
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: a statement that is about to start has its plan and its text.
     unsafe {
         (*statement).operation != pg_sys::CmdType::CMD_SELECT
-            || serving::am_i_down()
+            || serving::is_this_node_down()
             || !(*(*statement).plannedstmt).rowMarks.is_null()
     }
 }
@@ -53,14 +52,14 @@ pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
 /// Whether a client's statement writes a replicated table that has writer locks, or locks rows of one.
 ///
 /// # Safety
-/// As for [`concerns`].
+/// `statement` is about to be started.
 pub unsafe fn needs_writer_lock(statement: *mut pg_sys::QueryDesc) -> Result<bool, Report> {
     if !database::in_cluster_database() || apply::is_applying() || is_node_session() {
         return Ok(false);
     }
-    // SAFETY: the caller's; a range table holds such entries.
+    // SAFETY: `statement` has its plan; a range table holds such entries.
     let entries = unsafe { cells::<pg_sys::RangeTblEntry>((*(*statement).plannedstmt).rtable) };
-    // SAFETY: as above.
+    // SAFETY: the entries belong to the plan, which outlives this call.
     for entry in entries.map(|entry| unsafe { &*entry }) {
         let is_locked = entry.rellockmode > pg_sys::AccessShareLock as i32;
         if is_locked && registry()?.triggered_of(entry.relid).is_some() {
@@ -75,7 +74,7 @@ pub unsafe fn needs_writer_lock(statement: *mut pg_sys::QueryDesc) -> Result<boo
 /// trigger.
 ///
 /// # Safety
-/// As for [`concerns`].
+/// `statement` is about to be started.
 pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     READY.set(None);
     IS_ALL_LOCKED.set(false);
@@ -83,16 +82,16 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
     if !database::in_cluster_database() || apply::is_applying() {
         return Ok(());
     }
-    // SAFETY: the caller's; range table indexes begin at 1.
+    // SAFETY: `statement` has its plan; range table indexes begin at 1.
     unsafe {
         let planned = (*statement).plannedstmt;
         // Also for other nodes, which may join a copy with a partition here; not
         // for schema changes that it has missed.
-        if serving::am_i_down() && !OwnWork::is_going_on() {
+        if serving::is_this_node_down() && !OwnWork::is_going_on() {
             let registry = registry()?;
             let mut read = cells::<pg_sys::RangeTblEntry>((*planned).rtable);
             if read.any(|entry| registry.triggered_of((*entry).relid).is_some()) {
-                return Err(serving::behind(identity::my_identity()?.node_id));
+                return Err(serving::not_up_to_date(identity::my_identity()?.node_id));
             }
         }
         if is_node_session() {
@@ -139,17 +138,17 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
     }
 }
 
-/// Locks what FOR UPDATE and FOR SHARE ask for, with the client's patience: rows that
-/// another node has locked are not locked here.
+/// Locks what FOR UPDATE and FOR SHARE ask for, following the wait policy: rows that another node has locked are not
+/// locked here.
 ///
-/// SAFETY: as for `concerns`; `rel_of` gives the relation of a range table index.
+/// SAFETY: `statement` is about to be started; `rel_of` gives the relation of a range table index.
 unsafe fn lock_marked(
     statement: *mut pg_sys::QueryDesc,
     rel_of: &dyn Fn(u32) -> pg_sys::Oid,
 ) -> Result<(), Report> {
     let registry = registry()?;
     let (mut awaited, mut at_once) = (Vec::new(), Vec::new());
-    // SAFETY: the caller's; a list of PlanRowMark.
+    // SAFETY: `statement` has its plan; a list of PlanRowMark.
     unsafe {
         for mark in cells::<pg_sys::PlanRowMark>((*(*statement).plannedstmt).rowMarks) {
             let rel = rel_of((*mark).rti);
@@ -178,17 +177,16 @@ unsafe fn lock_marked(
             continue;
         }
         if policy == pg_sys::LockWaitPolicy::LockWaitSkip {
-            // SAFETY: the caller's.
+            // SAFETY: a statement that is about to start has its plan and its text.
             if unsafe { key_locks::locking_node(statement) }.is_some() {
                 IS_ALL_LOCKED.set(true);
             } else {
-                // What is around it does not hang on these rows alone.
+                // The rest of the statement depends on more than these rows.
                 take(&[lock])?;
             }
             continue;
         }
-        // SAFETY: a syscache look-up; a palloc'd name.
-        let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+        let name = syscache::relation_name(rel);
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
             format!("could not obtain lock on row in relation \"{name}\""),
@@ -197,7 +195,7 @@ unsafe fn lock_marked(
     Ok(())
 }
 
-/// Has a statement that has been started pass over rows that another node has locked.
+/// Has a statement that has been started skip rows that another node has locked.
 ///
 /// # Safety
 /// [`before_statement`] was called for it.
@@ -206,25 +204,23 @@ pub unsafe fn pass_over_locked(statement: *mut pg_sys::QueryDesc) {
         std::ptr::null_mut()
     }
     if skip_locked::is_prepared() {
-        // SAFETY: the caller's; no destructor in this frame.
+        // SAFETY: `statement` has been started; no destructor in this frame.
         unsafe { pg::callback(|| Ok(skip_locked::begin(statement)?)) }
     }
     if IS_ALL_LOCKED.replace(false) {
-        // SAFETY: the caller's; the node is asked for rows through this pointer alone.
+        // SAFETY: `statement` has been started; the node is asked for rows through this pointer alone.
         unsafe { (*(*statement).planstate).ExecProcNode = Some(no_row) }
     }
 }
 
-/// The locks on replicated tables that a table refers to. They are for all that
-/// write it: each foreign key is checked on the writer's node alone, so rows that
-/// are referred to must not go meanwhile on another. Before locks to write, in
-/// the order of table ids.
+/// The locks on the replicated tables that a table references. Each writer needs them: a foreign key is checked on the
+/// writer's node alone, so other nodes must not delete the referenced rows. They precede write locks, by table id.
 ///
 /// # Safety
 /// `relation` is open and locked.
 unsafe fn referenced(relation: pg_sys::Relation) -> Result<Vec<WriterLock>, Report> {
     let registry = registry()?;
-    // SAFETY: the caller's; a list of the relation cache, read at once.
+    // SAFETY: `relation` is open and locked; a list of the relation cache, read at once.
     let (rel, mut referenced): (_, Vec<_>) = unsafe {
         let keys = cells::<pg_sys::ForeignKeyCacheInfo>(pg_sys::RelationGetFKeyList(relation));
         ((*relation).rd_id, keys.map(|key| (*key).confrelid).collect())
@@ -240,12 +236,12 @@ unsafe fn referenced(relation: pg_sys::Relation) -> Result<Vec<WriterLock>, Repo
     Ok(locks)
 }
 
-/// In the trigger of a statement that is about to write `relation`.
+/// Takes the writer locks in a table's BEFORE STATEMENT trigger, unless the statement has them already.
 ///
 /// # Safety
 /// `relation` is open and locked.
 pub unsafe fn before_writing(relation: pg_sys::Relation) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is open and locked.
     let rel = unsafe { (*relation).rd_id };
     let transaction = compat::local_transaction_id();
     if let Some(ready) = READY.take()
@@ -257,10 +253,10 @@ pub unsafe fn before_writing(relation: pg_sys::Relation) -> Result<(), Report> {
         return Ok(());
     }
     match registry()?.replicated_of(rel) {
-        // Whoever commits first wins: nobody waits for anybody.
+        // With a log the first committer wins, and nobody waits.
         Some(table) if table.log.is_some() => Ok(()),
         Some(table) => {
-            // SAFETY: the caller's.
+            // SAFETY: `relation` is open and locked.
             let mut locks = unsafe { referenced(relation) }?;
             locks.push(WriterLock::Table(table.table_id));
             take(&locks)
@@ -269,8 +265,9 @@ pub unsafe fn before_writing(relation: pg_sys::Relation) -> Result<(), Report> {
     }
 }
 
-/// Before rows of `relation` are changed or deleted under its writer lock. A writer of a referencing table has left the
-/// home, and may still be prepared here, where it holds no lock on the referenced row. The keys' triggers would miss its rows.
+/// Waits for prepared writers of referencing tables, before rows of `relation` are changed or deleted. A writer of a
+/// referencing table has left the home, and may still be prepared here, where it holds no lock on the referenced row.
+/// The keys' triggers would miss its rows.
 ///
 /// # Safety
 /// `relation` is open and locked.
@@ -290,7 +287,7 @@ pub unsafe fn wait_for_referrers(relation: pg_sys::Relation) -> Result<(), Repor
     referrers.into_iter().try_for_each(|rel| in_doubt::wait_for_prepared(&with_partitions(rel)?))
 }
 
-/// TRUNCATE locks tables before their triggers fire: too late to queue up.
+/// Takes the writer locks for a TRUNCATE, which locks its tables before their triggers could do so.
 ///
 /// # Safety
 /// `statement` is valid.
@@ -299,7 +296,7 @@ pub unsafe fn before_truncate(statement: *mut pg_sys::TruncateStmt) -> Result<()
         return Ok(());
     }
     let registry = registry()?;
-    // SAFETY: the caller's; a list of RangeVar.
+    // SAFETY: `statement` is a valid TruncateStmt, whose relations are RangeVars.
     let named = unsafe {
         cells::<pg_sys::RangeVar>((*statement).relations)
             .filter_map(|range| relation::relation_of(range))
@@ -307,13 +304,13 @@ pub unsafe fn before_truncate(statement: *mut pg_sys::TruncateStmt) -> Result<()
     };
     let tables = named.into_iter().filter_map(|rel| registry.triggered_of(rel));
     let mut tables: Vec<_> = tables.map(|table| table.table_id).collect();
-    // As all who want several.
+    // All transactions lock tables in this order.
     tables.sort_unstable();
     take(&tables.into_iter().map(WriterLock::Table).collect::<Vec<_>>())
 }
 
-/// Queries of foreign-key triggers lock the row that is referred to, on this
-/// node alone: who deletes it must lock it here, too.
+/// Whether the trigger of a foreign key runs the current query. Such a query locks the referenced row on this node
+/// alone, since a deletion has to lock it here, too.
 pub fn is_referential_check() -> bool {
     let (mut user, mut context) = (pg_sys::InvalidOid, 0);
     // SAFETY: reads two backend variables.

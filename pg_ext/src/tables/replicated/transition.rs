@@ -10,7 +10,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// None if there is no such table.
+    /// Begins to read a transition table; `None` if `store` is null.
     ///
     /// # Safety
     /// `store` is null or valid; so is the descriptor.
@@ -21,8 +21,8 @@ impl Rows {
         if store.is_null() {
             return None;
         }
-        // SAFETY: the caller's. A read pointer of our own leaves those of other
-        // triggers where they are.
+        // SAFETY: `store` and `descriptor` are valid. A read pointer of our own leaves those of other triggers where
+        // they are.
         unsafe {
             let slot =
                 pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsMinimalTuple);
@@ -34,19 +34,19 @@ impl Rows {
         }
     }
 
-    /// The next one, valid until it is asked for another.
+    /// Returns the next row, which is valid until the next call.
     ///
     /// # Safety
     /// The table exists still.
     #[allow(clippy::should_implement_trait)]
     pub unsafe fn next(&mut self) -> Option<*mut pg_sys::TupleTableSlot> {
-        // SAFETY: valid since `of`.
+        // SAFETY: the store still exists, and the slot was made for its rows.
         unsafe {
             pg_sys::tuplestore_gettupleslot(self.store, true, false, self.slot).then_some(self.slot)
         }
     }
 
-    /// To be called when all is read.
+    /// Releases the slot, and selects the store's original read pointer.
     pub fn end(self) {
         // SAFETY: the slot is ours; pointer 0 is the one that was selected.
         unsafe {

@@ -3,10 +3,10 @@
 //! Other nodes get a statement's changes when it ends. Until then the planners treat the table like one that only this
 //! node has, and kept plans that would read it elsewhere are made again.
 
-use pg::syscache;
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 
+use pg::syscache;
 use pgrx::pg_sys::Oid;
 
 use super::overlap;
@@ -19,7 +19,7 @@ thread_local! {
     static READ_ELSEWHERE: RefCell<HashSet<Oid>> = RefCell::default();
 }
 
-/// A statement is about to be planned: one that the client has sent, or a nested one.
+/// Records whether the statement that is about to be planned is nested, or was sent by the client.
 pub fn note_planning(is_nested: bool) {
     IS_NESTED.set(is_nested);
 }
@@ -34,8 +34,7 @@ pub fn may_read_elsewhere(rel: Oid) -> bool {
     is_sent
 }
 
-/// A statement begins to write the table.
-#[allow(unsafe_code)]
+/// Invalidates plans that read other nodes' copies, when a statement begins to write the table.
 pub fn invalidate_plans(rel: Oid) {
     let root = root_of(rel).unwrap_or(rel);
     if READ_ELSEWHERE.with_borrow_mut(|tables| tables.remove(&root)) {

@@ -1,9 +1,6 @@
-//! The worker of one log on one node: it brings entries into the tables, in
-//! order, and tells the log how far it is.
+//! The worker that applies one log on one node, in order, and reports its position to the metadata log.
 #![allow(unsafe_code)]
 
-use pg::session;
-use pg::transaction;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -14,7 +11,7 @@ use cluster::txn::TransactionName;
 use pg::relation::owner_of;
 use pg::transaction::{catching_errors, check_deferred, defer_constraints, in_transaction};
 use pg::wait::pause;
-use pg::{Report, clock};
+use pg::{Report, clock, session, transaction};
 use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -26,28 +23,28 @@ use crate::catalog::{ActingAs, Member, forget_registry, is_installed, last_table
 use crate::node::identity::my_identity_if_any;
 use crate::node::incarnation::current_incarnation;
 use crate::node::{log_client, worker};
-use crate::tables::replicated::apply_own;
+use crate::tables::replicated::{apply_own, wait_for_transaction};
 use crate::txn::gate;
 use crate::txn::sync_commit::wait;
 
-/// As `pg_stat_activity.backend_type` shows it.
+/// The worker's `pg_stat_activity.backend_type`.
 pub const TYPE: &str = "shardman log worker";
 /// Sets our locks apart from those that SQL can take, which have 1 and 2 there.
 const LOCK_CLASS: u16 = 8;
-/// For one look at the log.
-const WATCH_MS: u64 = 500;
-/// For the word on how a transaction of this node ended, which is on its way.
-const SETTLED_MS: u64 = 20;
-/// For a transaction of this node whose entry is decided.
-const OWN_COMMIT: Duration = Duration::from_millis(100);
-/// Entries that are brought about in one transaction.
+/// How long one request waits for new entries.
+const ENTRY_WAIT_MS: u64 = 500;
+/// How long a request waits for the outcome of a local transaction, which is on its way to the log.
+const OUTCOME_WAIT_MS: u64 = 20;
+/// How long the applier of a row log waits for a local transaction to commit its own decided entry.
+const ROW_LOG_LOCAL_COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// The maximum number of entries that one transaction applies.
 const BATCH_ENTRIES: usize = 100;
-/// The log is told how far this node is when so many entries wait for that, or
-/// after this time.
+/// The position is reported at once when it has advanced by this many entries.
 const REPORT_ENTRIES: u64 = 500;
-const REPORT_AFTER: Duration = Duration::from_millis(1000);
-/// Before trying again what has failed.
-const AGAIN: Duration = Duration::from_millis(500);
+/// How often an applier reports its position to the metadata log while it makes progress.
+const ROW_LOG_REPORT_INTERVAL: Duration = Duration::from_millis(1000);
+/// How long the applier of a row log pauses after an error.
+const ROW_LOG_APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the worker of a log; `None` if the server has none to spare.
 pub fn start(log: RowLogId) -> Option<DynamicBackgroundWorker> {
@@ -110,14 +107,14 @@ struct Applier {
     /// this node is applied before the log knows how it ended.
     seen: RowLogPosition,
     reported: Option<(RowLogPosition, Instant)>,
-    /// What the log was told last.
+    /// The error that was last reported to the metadata log.
     last_error: Option<String>,
 }
 
 impl Applier {
-    /// Waits for entries and brings them about. False if the log is gone.
+    /// Waits for entries and applies them. Returns false if the log is gone.
     fn pass(&mut self) -> bool {
-        let done = self.look();
+        let done = self.poll();
         self.slot.busy_since.store(0, Ordering::Release);
         match done {
             Ok(goes_on) => goes_on,
@@ -126,9 +123,9 @@ impl Applier {
                     Some(detail) => format!("{}: {detail}", report.message),
                     None => report.message.clone(),
                 };
-                self.note_error(Some(message));
+                self.report_error(Some(message));
                 catching_errors(|| {
-                    pause(AGAIN);
+                    pause(ROW_LOG_APPLY_RETRY_INTERVAL);
                     Ok(())
                 })
                 .ok();
@@ -137,36 +134,36 @@ impl Applier {
         }
     }
 
-    fn look(&mut self) -> Result<bool, Report> {
+    fn poll(&mut self) -> Result<bool, Report> {
         let Some(identity) = my_identity_if_any()? else { return Ok(false) };
         let me = identity.node_id;
-        // Whatever changes the catalogues makes them be read again.
+        // Any change of the catalogues invalidates the registry.
         let own = in_transaction(|| {
             Ok(if is_installed() { registry()?.member(me).cloned() } else { None })
         })?;
         let Some(own) = own else { return Ok(false) };
         let after = self.seen;
         let is_settled = after >= progress::position(self.log);
-        let limit_ms = if is_settled { WATCH_MS } else { SETTLED_MS };
+        let limit_ms = if is_settled { ENTRY_WAIT_MS } else { OUTCOME_WAIT_MS };
         let request = Request::RowEntries { log: self.log, after, limit_ms };
         let (truncated, entries) = match catching_errors(|| log_client::ask(&request))? {
             Response::RowEntries { is_gone: true, .. } => return Ok(false),
             Response::RowEntries { truncated, entries, .. } => (truncated, entries),
             other => return Err(unexpected(other)),
         };
-        // What is gone is settled.
+        // Truncated entries are settled.
         self.seen = self.seen.max(truncated.min(progress::position(self.log)));
         if truncated > progress::position(self.log) {
             catching_errors(|| copy::fetch(self.log, &own))?;
         } else {
-            self.bring_about(entries, &own)?;
+            self.process_entries(entries, &own)?;
         }
-        self.note_error(None);
+        self.report_error(None);
         self.report(me)?;
         Ok(true)
     }
 
-    fn bring_about(
+    fn process_entries(
         &mut self,
         entries: Vec<(RowLogPosition, Accepted)>,
         own: &Member,
@@ -180,7 +177,7 @@ impl Applier {
             if at <= progress::position(self.log) {
                 if accepted.settled == Settled::Pending {
                     if is_own {
-                        // What was lost on the way to the log.
+                        // The outcome was lost on its way to the log.
                         settle(accepted.transaction, own.id, true)?;
                     }
                     return Ok(());
@@ -201,8 +198,7 @@ impl Applier {
                         Ok(registry()?.member(coordinator).is_none())
                     })
                 };
-                // Its transaction has ended and is not here; or nobody will ever
-                // say how it ended.
+                // The local transaction has ended without committing, or its coordinator has left the cluster.
                 if is_own || is_gone()? {
                     settle(accepted.transaction, own.id, false)?;
                 }
@@ -213,30 +209,21 @@ impl Applier {
         self.apply(batch)
     }
 
-    /// Whether a transaction of this node commits its own entry right now, as it
-    /// does unless something happens to it.
+    /// Waits briefly for a local transaction to commit its own entry, as it normally does. Returns whether it has.
     fn is_about_to_commit(&self, at: RowLogPosition, accepted: &Accepted) -> Result<bool, Report> {
         let is_decided = accepted.settled == Settled::Committed;
         let is_running = is_decided && accepted.transaction.incarnation == current_incarnation();
-        catching_errors(|| Ok(is_running && progress::wait_for(self.log, at, OWN_COMMIT)))
+        catching_errors(|| {
+            Ok(is_running && progress::wait_for(self.log, at, ROW_LOG_LOCAL_COMMIT_TIMEOUT))
+        })
     }
 
-    /// Whether a transaction of this node has brought its own entry about. Waits
-    /// for one that is at it.
+    /// Whether a local transaction has committed its own entry. Waits for it if it is still running.
     fn is_done(&self, at: RowLogPosition, accepted: &Accepted) -> Result<bool, Report> {
         let transaction = accepted.transaction;
         if transaction.incarnation == current_incarnation() {
             in_transaction(|| {
-                // SAFETY: an id of this server's present life; the guarded call
-                // answers to SIGTERM.
-                unsafe {
-                    pg_sys::XactLockTableWait(
-                        pg_sys::TransactionId::from(transaction.xid as u32),
-                        std::ptr::null_mut(),
-                        std::ptr::null_mut(),
-                        pg_sys::XLTW_Oper::XLTW_None,
-                    );
-                }
+                wait_for_transaction(pg_sys::TransactionId::from(transaction.xid as u32));
                 Ok(())
             })?;
         }
@@ -245,14 +232,14 @@ impl Applier {
             return Ok(false);
         }
         if accepted.settled == Settled::Pending {
-            // What was lost on the way to the log.
+            // The outcome was lost on its way to the log.
             settle(transaction, transaction.coordinator, true)?;
         }
         Ok(true)
     }
 
-    /// Brings entries about in one transaction, up to the first that needs a later schema: the change of
-    /// the schema waits for those before it.
+    /// Applies entries in one transaction, up to the first that needs a later schema: the change of the schema waits
+    /// for those before it.
     fn apply(&mut self, entries: Vec<(RowLogPosition, Accepted)>) -> Result<(), Report> {
         if entries.is_empty() {
             return Ok(());
@@ -266,11 +253,11 @@ impl Applier {
                     if obstacle.is_some() {
                         break;
                     }
-                    make(accepted)?;
+                    apply_entry(accepted)?;
                 }
                 last = Some(*at);
             }
-            last.map(|last| position::note(self.log, last)).transpose()?;
+            last.map(|last| position::record(self.log, last)).transpose()?;
             Ok((last, obstacle))
         })?;
         self.slot.busy_since.store(0, Ordering::Release);
@@ -278,17 +265,18 @@ impl Applier {
             progress::advance(self.log, last);
             self.seen = self.seen.max(last);
         }
-        obstacle.map_or(Ok(()), |why| Err(not_yet(why)))
+        obstacle.map_or(Ok(()), |why| Err(waits_for_schema(why)))
     }
 
-    /// Tells the log how far this node is, for good.
+    /// Flushes the WAL and reports this node's position to the metadata log, if a report is due.
     fn report(&mut self, me: NodeId) -> Result<(), Report> {
         let at = progress::position(self.log);
         let is_due = match self.reported {
             None => true,
             Some((reported, when)) => {
                 let behind = at.0.saturating_sub(reported.0);
-                behind >= REPORT_ENTRIES || (behind > 0 && when.elapsed() >= REPORT_AFTER)
+                behind >= REPORT_ENTRIES
+                    || (behind > 0 && when.elapsed() >= ROW_LOG_REPORT_INTERVAL)
             }
         };
         if !is_due {
@@ -301,8 +289,8 @@ impl Applier {
         in_transaction(|| position::clear(self.log, at))
     }
 
-    /// Shows why this node does not go on, or that it does.
-    fn note_error(&mut self, message: Option<String>) {
+    /// Publishes why this node cannot apply the log, or with `None` that it can again.
+    fn report_error(&mut self, message: Option<String>) {
         if self.last_error == message {
             return;
         }
@@ -311,9 +299,9 @@ impl Applier {
         }
         let Ok(Some(identity)) = my_identity_if_any() else { return };
         let (node, log) = (identity.node_id, self.log);
-        // Without a majority it is told when there is one.
-        let told = propose(RowLogCommand::NoteError { node, log, message: message.clone() });
-        if told.is_ok() {
+        // Without a majority this fails, and the next pass sends it again.
+        let sent = propose(RowLogCommand::NoteError { node, log, message: message.clone() });
+        if sent.is_ok() {
             self.last_error = message;
         }
     }
@@ -329,7 +317,7 @@ fn flush_wal() {
         false => size_of::<pg_sys::XLogPageHeaderData>() as u64,
     };
     let is_page_empty = next % u64::from(pg_sys::XLOG_BLCKSZ) == header;
-    // SAFETY: guarded; the position is the end of the last record.
+    // SAFETY: the position is the end of the last record.
     unsafe { pg_sys::XLogFlush(if is_page_empty { next - header } else { next }) };
 }
 
@@ -352,9 +340,9 @@ fn missing_schema(accepted: &Accepted) -> Result<Option<&'static str>, Report> {
     Ok(None)
 }
 
-/// Makes the changes of an entry, each table's as its owner. An entry is a transaction:
-/// constraints that can be deferred hold at its end, and need not before.
-fn make(accepted: &Accepted) -> Result<(), Report> {
+/// Applies the changes of an entry, each table's as its owner. An entry is a transaction: constraints that can be
+/// deferred hold at its end, and need not before.
+fn apply_entry(accepted: &Accepted) -> Result<(), Report> {
     defer_constraints();
     let mut last_owner = None;
     for (table, bytes) in batches(&buffer::pieces(&accepted.part.changes.0)?) {
@@ -366,13 +354,13 @@ fn make(accepted: &Accepted) -> Result<(), Report> {
         apply_own(table, &bytes)?;
         transaction::next_command();
     }
-    // What they evaluate is users' code, too.
+    // Deferred constraints evaluate users' code, too.
     let _acting = last_owner.map(ActingAs::user);
     check_deferred();
     Ok(())
 }
 
-fn not_yet(why: &str) -> Report {
+fn waits_for_schema(why: &str) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "the log waits for a change of the schema",

@@ -1,5 +1,4 @@
 //! What this backend's transaction has done to tables with logs so far.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +8,7 @@ use cluster::row_log::{
     Bytes, Footprint, MAX_ENTRY_BYTES, RowLogId, RowLogPosition, RowPart, TableFootprint,
 };
 use cluster::{TableId, TokenId};
+use pg::transaction::subtransaction_id;
 use pg::{Report, compat, transaction};
 use pgrx::prelude::*;
 
@@ -18,39 +18,39 @@ use crate::schema_change::other_than_logs;
 
 /// What one statement did to one table.
 pub struct Written {
-    /// The table.
+    /// The table that was written.
     pub table: TableId,
-    /// Its log.
+    /// The table's log.
     pub log: RowLogId,
-    /// Its shape.
+    /// The version of the table's definition.
     pub shape: TokenId,
-    /// What this node had applied when the rows were locked.
+    /// The position that this node had applied when the rows were locked.
     pub base: RowLogPosition,
-    /// Of rows that were written.
+    /// The key hashes of the written rows.
     pub keys: Vec<u64>,
-    /// About foreign keys.
+    /// The effects on foreign keys.
     pub references: Change,
-    /// What this node had applied before they were checked. A locked row does not keep the log's worker from
-    /// adding a row that references it.
+    /// The position that this node had applied before the foreign keys were checked. A locked row does not keep the
+    /// log's worker from adding a row that references it.
     pub checked_after: RowLogPosition,
-    /// Every row was.
+    /// Whether all rows count as written.
     pub is_all: bool,
     /// The statement was an INSERT.
     pub is_insert: bool,
-    /// Changes as `replicated` makes them.
+    /// The changes, as `replicated` encodes them.
     pub bytes: Vec<u8>,
 }
 
 /// A table of which no row may have changed.
 #[derive(Clone, Copy)]
 pub struct Read {
-    /// The table.
+    /// The table that was read.
     pub table: TableId,
-    /// Its log.
+    /// The table's log.
     pub log: RowLogId,
-    /// Its shape.
+    /// The version of the table's definition.
     pub shape: TokenId,
-    /// What this node had applied when the statement began.
+    /// The position that this node had applied when the statement began.
     pub base: RowLogPosition,
     /// The statement locks rows. Other nodes do not see these locks, so the log takes them for a write
     /// of all rows: of two transactions that would have waited for each other, the second is refused.
@@ -63,7 +63,7 @@ struct Buffer {
     written: Vec<(pg_sys::SubTransactionId, Written)>,
     read: Vec<(pg_sys::SubTransactionId, Read)>,
     bytes: usize,
-    /// What this node had applied when the latest writes of each table began.
+    /// The position that this node had applied when the latest writes of each table began.
     begun_after: BTreeMap<TableId, RowLogPosition>,
     /// Tables that their logs were asked to fence, also in subtransactions that were rolled back.
     fenced: BTreeSet<TableId>,
@@ -75,19 +75,14 @@ struct Buffer {
 
 impl Buffer {
     fn locked(&self) -> impl Iterator<Item = &Read> {
-        // SAFETY: reads the backend's transaction state. A lock on a row assigns an id.
-        let has_id =
-            || unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId;
+        // Locking a row assigns a transaction id.
+        let has_id = || transaction::xid_if_any() != pg_sys::InvalidTransactionId;
         self.read.iter().map(|(_, read)| read).filter(move |read| read.is_locked && has_id())
     }
 }
 
 thread_local! {
     static BUFFER: RefCell<Buffer> = RefCell::default();
-}
-
-fn subtransaction() -> pg_sys::SubTransactionId {
-    transaction::subtransaction_id()
 }
 
 fn with<R>(work: impl FnOnce(&mut Buffer) -> R) -> R {
@@ -100,12 +95,12 @@ fn with<R>(work: impl FnOnce(&mut Buffer) -> R) -> R {
     })
 }
 
-/// Notes what this node has applied as a statement begins to write a table.
+/// Records what this node has applied as a statement begins to write a table.
 pub fn begin_write(table: TableId, applied: RowLogPosition) {
     with(|buffer| buffer.begun_after.insert(table, applied));
 }
 
-/// What [`begin_write`] has noted; otherwise the start of the log, which any entry is behind.
+/// What [`begin_write`] has recorded; otherwise the start of the log, which any entry is behind.
 pub fn begun_after(table: TableId) -> RowLogPosition {
     with(|buffer| buffer.begun_after.get(&table).copied().unwrap_or(RowLogPosition(0)))
 }
@@ -141,7 +136,7 @@ pub fn fenced() -> BTreeSet<TableId> {
 
 /// Has a log removed when the transaction commits.
 pub fn postpone_removal(log: RowLogId) {
-    with(|buffer| buffer.removals.push((subtransaction(), log)));
+    with(|buffer| buffer.removals.push((subtransaction_id(), log)));
 }
 
 /// Undoes [`postpone_removal`]. Returns whether the log was to be removed.
@@ -154,11 +149,11 @@ pub fn removals() -> BTreeSet<RowLogId> {
     with(|buffer| buffer.removals.iter().map(|(_, log)| *log).collect())
 }
 
-/// Enters what a statement has done.
+/// Records a statement's changes; fails if the transaction's entry becomes too large.
 pub fn push(written: Written) -> Result<(), Report> {
     let bytes = with(|buffer| {
         buffer.bytes += written.bytes.len();
-        buffer.written.push((subtransaction(), written));
+        buffer.written.push((subtransaction_id(), written));
         buffer.bytes
     });
     if bytes > MAX_ENTRY_BYTES { Err(too_large()) } else { Ok(()) }
@@ -170,7 +165,7 @@ pub fn depend_on(read: Read) {
     with(|buffer| {
         let covers = |it: &Read| it.table == read.table && it.is_locked >= read.is_locked;
         if !buffer.read.iter().any(|(_, earlier)| covers(earlier)) {
-            buffer.read.push((subtransaction(), read));
+            buffer.read.push((subtransaction_id(), read));
         }
     });
 }
@@ -198,7 +193,7 @@ pub fn has_only_inserted(table: TableId) -> bool {
     with(|buffer| buffer.written.iter().all(|(_, it)| it.table != table || it.is_insert))
 }
 
-/// Everything, by log.
+/// The transaction's changes and dependencies, one part for each log.
 pub fn parts() -> Vec<Arc<RowPart>> {
     with(|buffer| {
         let mut parts: BTreeMap<RowLogId, (BTreeMap<TableId, TableFootprint>, Vec<u8>)> =
@@ -268,8 +263,7 @@ pub fn pieces(mut changes: &[u8]) -> Result<Vec<(TableId, &[u8])>, Report> {
     Ok(pieces)
 }
 
-/// A subtransaction was rolled back, with all that had become part of it. Raises
-/// nothing.
+/// Discards what an aborted subtransaction and its children have recorded. Raises nothing.
 pub fn roll_back_to(aborted: pg_sys::SubTransactionId) {
     let _ = BUFFER.try_with(|buffer| {
         let Ok(mut buffer) = buffer.try_borrow_mut() else { return };
@@ -284,7 +278,7 @@ pub fn roll_back_to(aborted: pg_sys::SubTransactionId) {
     });
 }
 
-/// The transaction is over. Raises nothing.
+/// Clears the buffer at the end of the transaction. Raises nothing.
 pub fn forget() {
     let _ = BUFFER.try_with(|buffer| {
         if let Ok(mut buffer) = buffer.try_borrow_mut() {

@@ -1,4 +1,4 @@
-//! Writing down what a statement does to a table with a log.
+//! Records what a statement does to a table with a log.
 #![allow(unsafe_code)]
 
 use cluster::replication;
@@ -17,7 +17,7 @@ use crate::tables::replicated::{
     Key, Rows, all_rows, changes, end_statement, hexadecimal, present_rows,
 };
 
-/// In the trigger of a statement that begins to write a replicated table, unless another write of it is under way.
+/// Records the applied position when a write of a table begins, unless another write of it is under way.
 pub fn before(rel: pg_sys::Oid) -> Result<(), Report> {
     if let Some((table, log)) = registry()?.logged_of(rel) {
         buffer::begin_write(table.table_id, progress::position(log));
@@ -25,7 +25,7 @@ pub fn before(rel: pg_sys::Oid) -> Result<(), Report> {
     Ok(())
 }
 
-/// In the trigger of a statement that has written it.
+/// Records a statement's changes in its AFTER STATEMENT trigger.
 ///
 /// # Safety
 /// `data` is PostgreSQL's own, of an AFTER STATEMENT trigger with the transition
@@ -35,7 +35,7 @@ pub unsafe fn after(
     table: ReplicatedTable,
     log: RowLogId,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: PostgreSQL keeps `data`, its relation and its transition tables valid during the trigger's call.
     unsafe {
         let relation = (*data).tg_relation;
         let overlaps = end_statement((*relation).rd_id);
@@ -51,8 +51,8 @@ pub unsafe fn after(
         for (store, referred) in [(old, &mut before), (new, &mut after)] {
             let Some(mut rows) = Rows::of(descriptor, store) else { continue };
             while let Some(slot) = rows.next() {
-                unique.note(slot, &mut keys);
-                references.note(slot, referred);
+                unique.record(slot, &mut keys);
+                references.record(slot, referred);
             }
             rows.end();
         }
@@ -62,17 +62,16 @@ pub unsafe fn after(
             before.count_as_gone();
         }
         if key.index.is_none() {
-            note_contents(descriptor, table, old, new, &mut keys)?;
+            record_contents(descriptor, table, old, new, &mut keys)?;
         }
         keys.sort_unstable();
         keys.dedup();
         if !is_truncate && keys.is_empty() {
-            // It has found no row.
+            // The statement has changed no row.
             return Ok(());
         }
         let mut writer = ImageWriter::new(descriptor, &key.columns);
-        // All of it stays together; what is too much is refused at the end of
-        // the statement.
+        // The changes stay in one piece, whose size is checked at the end of the statement.
         let mut bytes = Vec::new();
         let mut collect = |some: &mut Vec<u8>| {
             bytes.append(some);
@@ -93,14 +92,13 @@ pub unsafe fn after(
         }
         collect(&mut writer.bytes)?;
         writer.finish();
-        // The rows are locked: whatever changes them from now on is not applied
-        // here before this transaction has ended, so they are as of now.
-        // And who has applied something else about them is told from here.
+        // The rows are locked, so no later change of them is applied here before this transaction ends. They are
+        // therefore as of the current position, and conflicts are detected from there on.
         error_context::listen();
         let base = progress::position(log);
         let (table, shape) = (table.table_id, table.shape);
         let checked_after = buffer::begun_after(table);
-        // Without a primary key it says how often rows are there.
+        // Without a primary key the changes state how often each row exists.
         let is_all = is_truncate || (overlaps && key.index.is_none());
         let push = |keys, bytes| {
             let references = Change::between(&before, &after);
@@ -130,18 +128,18 @@ pub unsafe fn after(
     }
 }
 
-/// What stands for rows of a table without a primary key. A transaction that takes one away competes
-/// with others that take one like it; one that only brings rows competes with none.
+/// Adds conflict keys for a table without a primary key. A transaction that removes a row conflicts with others that
+/// remove an identical one; one that only inserts conflicts with none.
 ///
-/// SAFETY: as for `after`.
-unsafe fn note_contents(
+/// SAFETY: each transition table is null or holds rows of `descriptor`.
+unsafe fn record_contents(
     descriptor: pg_sys::TupleDesc,
     table: ReplicatedTable,
     old: *mut pg_sys::Tuplestorestate,
     new: *mut pg_sys::Tuplestorestate,
     keys: &mut Vec<u64>,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; every backend has a transaction id when it has written.
+    // SAFETY: the transition tables are null or valid; every backend has a transaction id when it has written.
     unsafe {
         if let Some(mut rows) = Rows::of(descriptor, old) {
             let mut writer = ImageWriter::new(descriptor, &[]);

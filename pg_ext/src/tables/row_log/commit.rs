@@ -1,11 +1,9 @@
 //! The end of a transaction that wrote tables with logs.
 //!
-//! Its changes are appended as the last thing before the local commit. If it did
-//! nothing else, the log's answer decides: from there on interrupts are held and
-//! nothing may fail. It commits here when all entries before its own are
-//! applied; without waiting for its WAL, since the log is on disk at a majority,
-//! and after a crash brings the change about again. Otherwise the local commit
-//! decides, and tells the log.
+//! Its changes are appended as the last thing before the local commit. If it did nothing else, the log's answer
+//! decides: from there on interrupts are held and nothing may fail. It commits here when all entries before its own are
+//! applied, without waiting for its WAL, since the log is on disk at a majority, and after a crash the change is
+//! applied again. Otherwise the local commit decides, and its outcome is sent to the log.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -36,28 +34,27 @@ use crate::node::log_client;
 use crate::schema_change::other_than_logs;
 use crate::txn::sync_commit::wait;
 
-/// How long to ask again for an answer that was lost, and how long to wait for
-/// the entries before this one.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// Before asking again: a worker that is being started refuses at once.
-const AGAIN: Duration = Duration::from_millis(50);
+/// How long a commit repeats a request to a row log whose answer was lost, and waits for the preceding entries.
+const ROW_LOG_COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before an append to a row log is repeated: a metadata worker that is starting refuses at once.
+const ROW_LOG_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What was asked of the log.
-struct Asked {
+/// The entry that this transaction has proposed.
+struct Proposal {
     transaction: TransactionName,
     kind: RowEntryKind,
-    /// Once it was accepted.
+    /// The entry's position in each log, once it is accepted.
     positions: Vec<(RowLogId, RowLogPosition)>,
 }
 
 thread_local! {
-    static ASKED: RefCell<Option<Asked>> = const { RefCell::new(None) };
+    static PROPOSAL: RefCell<Option<Proposal>> = const { RefCell::new(None) };
     static HOLDS_INTERRUPTS: Cell<bool> = const { Cell::new(false) };
     /// The setting that this transaction had before.
     static SYNCHRONOUS_COMMIT: Cell<Option<i32>> = const { Cell::new(None) };
 }
 
-/// A plain-old frame.
+/// Appends the entry before the commit, and publishes the outcome afterwards. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::*;
     match event {
@@ -66,7 +63,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
             unsafe { pg::callback(|| Ok(decide()?)) }
         }
         XACT_EVENT_PRE_PREPARE if !buffer::is_empty() => {
-            // SAFETY: as above.
+            // SAFETY: PRE_PREPARE may raise, and this frame has nothing to drop.
             unsafe { pg::callback(|| Err(not_prepared().into())) }
         }
         XACT_EVENT_COMMIT | XACT_EVENT_ABORT => {
@@ -83,10 +80,10 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
             if let Some(place) = my_place() {
                 place.asked_log.store(0, Ordering::Release);
             }
-            let asked = ASKED.try_with(|asked| asked.try_borrow_mut().ok()?.take());
-            if let Some(asked) = asked.ok().flatten() {
+            let proposal = PROPOSAL.try_with(|proposal| proposal.try_borrow_mut().ok()?.take());
+            if let Some(proposal) = proposal.ok().flatten() {
                 let _ = pg::quietly(|| {
-                    end(&asked, is_committed);
+                    publish_outcome(&proposal, is_committed);
                     Ok(())
                 });
             }
@@ -96,7 +93,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
     }
 }
 
-/// A plain-old frame.
+/// Discards the changes of an aborted subtransaction. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
     aborted: pg_sys::SubTransactionId,
@@ -115,22 +112,22 @@ fn not_prepared() -> Report {
     .hint("Use COMMIT: it is atomic on all nodes.")
 }
 
-/// Tells other processes of this node what is committed, and the log how an
-/// intent ended. What cannot be sent now the applier of the log finds out.
-fn end(asked: &Asked, is_committed: bool) {
+/// Advances this node's positions after a commit, and sends the outcome of an intent to the log. If that fails, the
+/// log's applier finds the outcome later.
+fn publish_outcome(proposal: &Proposal, is_committed: bool) {
     if is_committed {
-        for (log, position) in &asked.positions {
+        for (log, position) in &proposal.positions {
             progress::advance(*log, *position);
         }
     }
-    if asked.kind == RowEntryKind::Intent && !(is_committed && wait::is_unsure()) {
-        let (transaction, by) = (asked.transaction, asked.transaction.coordinator);
+    if proposal.kind == RowEntryKind::Intent && !(is_committed && wait::is_unsure()) {
+        let (transaction, by) = (proposal.transaction, proposal.transaction.coordinator);
         let settle = RowLogCommand::Settle { transaction, by, is_committed };
         log_client::tell(&Request::Propose(MetadataCommand::RowLog(settle)));
     }
 }
 
-/// Appends what was done, waits for the answer, and for this transaction's turn.
+/// Appends the transaction's entry, waits for the answer, and for this transaction's turn.
 fn decide() -> Result<(), Report> {
     let is_mixed = other_than_logs::is_done();
     let kind = if is_mixed { RowEntryKind::Intent } else { RowEntryKind::Complete };
@@ -140,20 +137,23 @@ fn decide() -> Result<(), Report> {
     let transaction = TransactionName {
         coordinator: my_identity()?.node_id,
         incarnation: current_incarnation(),
-        // SAFETY: it has written rows; guarded.
+        // SAFETY: a transaction is open, and has written rows.
         xid: unsafe { pg_sys::GetTopFullTransactionId() }.value,
     };
     let mut entry = RowEntry { transaction, kind, parts: buffer::parts() };
     if entry.size() > PIECE_BYTES {
-        // Nothing is decided yet: an error on the way, or a cancel, is one like any.
-        entry.parts.iter_mut().try_for_each(|part| bring(transaction, Arc::make_mut(part)))?;
+        // Nothing is decided yet, so an error or a cancel simply aborts the transaction.
+        entry
+            .parts
+            .iter_mut()
+            .try_for_each(|part| send_pieces(transaction, Arc::make_mut(part)))?;
     }
-    ASKED.set(Some(Asked { transaction, kind, positions: Vec::new() }));
+    PROPOSAL.set(Some(Proposal { transaction, kind, positions: Vec::new() }));
     if let Some(place) = my_place() {
         place.asked_log.store(1, Ordering::Release);
     }
     let request = Request::Propose(MetadataCommand::RowLog(RowLogCommand::Append(entry)));
-    // An interrupt ends the wait, not what is waited for.
+    // An interrupt ends the wait, but not the append.
     let positions = PgTryBuilder::new(AssertUnwindSafe(|| append(&request, kind)))
         .catch_when(PgSqlErrorCode::ERRCODE_QUERY_CANCELED, |error| match kind {
             RowEntryKind::Complete => {
@@ -162,21 +162,21 @@ fn decide() -> Result<(), Report> {
             RowEntryKind::Intent => error.rethrow(),
         })
         .execute()?;
-    ASKED.with_borrow_mut(|asked| {
-        if let Some(asked) = asked {
-            asked.positions.clone_from(&positions);
+    PROPOSAL.with_borrow_mut(|proposal| {
+        if let Some(proposal) = proposal {
+            proposal.positions.clone_from(&positions);
         }
     });
     if kind == RowEntryKind::Intent {
         return take_turn(&positions);
     }
     HOLDS_INTERRUPTS.set(true);
-    // SAFETY: as HOLD_INTERRUPTS() does; COMMIT takes it back.
+    // SAFETY: only this thread writes the counter, as in HOLD_INTERRUPTS(); COMMIT decrements it.
     unsafe { pg_sys::InterruptHoldoffCount += 1 };
     PgTryBuilder::new(AssertUnwindSafe(|| take_turn(&positions)))
-        .catch_others(|_| Err(not_here("This node could not enter it.")))
+        .catch_others(|_| Err(not_applied_locally("This node could not enter it.")))
         .execute()
-        .map_err(|report| not_here(&report.message))?;
+        .map_err(|report| not_applied_locally(&report.message))?;
     // SAFETY: the backend's own variable, put back at the transaction's end.
     unsafe {
         SYNCHRONOUS_COMMIT.set(Some(pg_sys::synchronous_commit));
@@ -185,9 +185,9 @@ fn decide() -> Result<(), Report> {
     Ok(())
 }
 
-/// Has the log take the changes of a large part in before the entry.
-fn bring(transaction: TransactionName, part: &mut RowPart) -> Result<(), Report> {
-    let deadline = Instant::now() + TIMEOUT;
+/// Sends the changes of a large part to the log in pieces, ahead of the entry.
+fn send_pieces(transaction: TransactionName, part: &mut RowPart) -> Result<(), Report> {
+    let deadline = Instant::now() + ROW_LOG_COMMIT_TIMEOUT;
     let changes = std::mem::take(&mut part.changes.0);
     for piece in changes.chunks(PIECE_BYTES) {
         let (log, number) = (part.log, part.pieces);
@@ -203,7 +203,7 @@ fn bring(transaction: TransactionName, part: &mut RowPart) -> Result<(), Report>
                     return Err(refused(why));
                 }
                 Ok(other) => return Err(unexpected(other)),
-                // The same piece may come twice.
+                // Sending a piece twice is harmless.
                 Err(RaftError::OutcomeUnknown) if Instant::now() < deadline => {
                     check_for_interrupts!();
                 }
@@ -215,11 +215,10 @@ fn bring(transaction: TransactionName, part: &mut RowPart) -> Result<(), Report>
     Ok(())
 }
 
-/// Waits until all entries before this transaction's are applied here, and notes
-/// that it brings its own about.
+/// Waits until all earlier entries are applied here, and records this transaction's own entry as applied.
 fn take_turn(positions: &[(RowLogId, RowLogPosition)]) -> Result<(), Report> {
     for (log, at) in positions {
-        if !progress::wait_for(*log, at.previous(), TIMEOUT) {
+        if !progress::wait_for(*log, at.previous(), ROW_LOG_COMMIT_TIMEOUT) {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
                 format!(
@@ -230,14 +229,14 @@ fn take_turn(positions: &[(RowLogId, RowLogPosition)]) -> Result<(), Report> {
             .hint("Look at shardman.logs."));
         }
     }
-    positions.iter().try_for_each(|(log, at)| position::note(*log, *at))
+    positions.iter().try_for_each(|(log, at)| position::record(*log, *at))
 }
 
 fn append(
     request: &Request,
     kind: RowEntryKind,
 ) -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + ROW_LOG_COMMIT_TIMEOUT;
     let mut may_be_in = false;
     loop {
         let error = match log_client::try_ask(request) {
@@ -245,7 +244,7 @@ fn append(
                 Outcome::RowLog(RowLogAnswer::Accepted { positions }) => return Ok(positions),
                 Outcome::Refused(Refusal::RowLog(refusal)) => {
                     // Nothing is and nothing will be in the log.
-                    ASKED.set(None);
+                    PROPOSAL.set(None);
                     return Err(refused(refusal));
                 }
                 other => return Err(unexpected(other)),
@@ -255,7 +254,7 @@ fn append(
                 may_be_in |= matches!(error, RaftError::OutcomeUnknown);
                 no_majority(error, "write a table with a log")
             }
-            // The worker is being started anew; what it did is not known.
+            // The metadata worker is restarting, and may have appended the entry.
             Err(report) => {
                 may_be_in = true;
                 report
@@ -263,7 +262,7 @@ fn append(
         };
         if !may_be_in {
             // Nothing was appended, and nothing will be.
-            ASKED.set(None);
+            PROPOSAL.set(None);
             return Err(error);
         }
         if Instant::now() > deadline {
@@ -272,7 +271,7 @@ fn append(
                 RowEntryKind::Intent => Err(error),
             };
         }
-        pause(AGAIN);
+        pause(ROW_LOG_APPEND_RETRY_INTERVAL);
     }
 }
 
@@ -285,7 +284,7 @@ fn outcome_unknown(why: &str) -> Report {
     .hint("It will be on every node or on none. Look before you try again.")
 }
 
-fn not_here(why: &str) -> Report {
+fn not_applied_locally(why: &str) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN,
         "the log has accepted the transaction, but this node has not applied it",

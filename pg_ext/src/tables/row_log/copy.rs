@@ -1,5 +1,5 @@
-//! A node that is so far behind that the entries it needs are gone: it gets the
-//! rows of the log's tables from another node, as of one position.
+//! Rebuilds the tables of a log from another node's rows, as of one position, when the entries that this node needs
+//! have been truncated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,35 +7,30 @@ use std::time::Duration;
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::Report;
 use pg::relation::owner_name;
+use pg::rows::parse;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
-use raft::{Request, Response};
 
+use super::sql;
 use super::{position, progress};
 use crate::catalog::{Member, ReplicatedTable, registry};
-use crate::node::log_client;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 use crate::tables::replicated::bring_up_to_date;
 
-/// For logging in and for each step.
-const BOUND: Duration = Duration::from_secs(30);
+/// How long a node that copies the tables of a row log waits to connect, and for each step.
+const ROW_LOG_COPY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this node has missed entries that are gone.
-pub fn is_due(log: RowLogId) -> bool {
-    match log_client::ask(&Request::RowLogs) {
-        Ok(Response::RowLogs(view)) => {
-            let known = view.logs.iter().find(|it| it.id == log);
-            known.is_some_and(|it| it.truncated > progress::position(log))
-        }
-        _ => false,
-    }
+pub fn is_due(log: RowLogId) -> Result<bool, Report> {
+    let state = sql::local_view()?.logs.into_iter().find(|it| it.id == log);
+    Ok(state.is_some_and(|it| it.truncated > progress::position(log)))
 }
 
 /// Makes this node's copies equal to another's, and its position with them.
 pub fn fetch(log: RowLogId, own: &Member) -> Result<RowLogPosition, Report> {
-    let (others, tables) = in_transaction(|| look_around(log, own))?;
+    let (others, tables) = in_transaction(|| sources_and_tables(log, own))?;
     let mut last = None;
     for member in &others {
         match fetch_from(log, member, &tables) {
@@ -54,7 +49,7 @@ pub fn fetch(log: RowLogId, own: &Member) -> Result<RowLogPosition, Report> {
 
 type Owned = (ReplicatedTable, String);
 
-fn look_around(log: RowLogId, own: &Member) -> Result<(Vec<Member>, Vec<Owned>), Report> {
+fn sources_and_tables(log: RowLogId, own: &Member) -> Result<(Vec<Member>, Vec<Owned>), Report> {
     let registry = registry()?;
     let active = registry.members().iter().filter(|it| it.is_active && it.id != own.id);
     let tables = registry.replicated_tables().into_iter().filter(|it| it.log == Some(log));
@@ -62,16 +57,17 @@ fn look_around(log: RowLogId, own: &Member) -> Result<(Vec<Member>, Vec<Owned>),
     Ok((active.cloned().collect(), tables))
 }
 
-/// None if that node is not further on.
+/// Copies the tables from one node. Returns `None` if that node is not ahead of this one.
 fn fetch_from(
     log: RowLogId,
     member: &Member,
     tables: &[Owned],
 ) -> Result<Option<RowLogPosition>, Report> {
-    let mut session = AutonomousConnection::open_member_session_within(member, BOUND)?;
+    let mut session =
+        AutonomousConnection::open_member_session_within(member, ROW_LOG_COPY_TIMEOUT)?;
     session.rows("BEGIN ISOLATION LEVEL REPEATABLE READ")?;
     let there = session.value(&format!("SELECT shardman.local_log_position({log})"))?;
-    let there = RowLogPosition(there.parse().unwrap_or_default());
+    let there = RowLogPosition(parse(&there)?);
     if there <= progress::position(log) {
         return Ok(None);
     }
@@ -82,7 +78,7 @@ fn fetch_from(
             session.rows(&format!("SET {EFFECTIVE_USER} TO {}", quote_literal(owner)))?;
             bring_up_to_date(&mut session, *table)?;
         }
-        position::note(log, there)
+        position::record(log, there)
     })?;
     progress::advance(log, there);
     session.rows("COMMIT")?;

@@ -1,5 +1,4 @@
-//! Changes of the schema of tables with logs: rows that were written down before
-//! are applied before, on every node.
+//! Schema changes of tables with logs: every node first applies the rows that were accepted before the change.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -20,12 +19,11 @@ use crate::catalog::{ActingAs, ReplicatedTable, note_shape, queries, registry};
 use crate::node::log_client;
 use crate::schema_change::{self, send};
 
-/// For this node to apply what was accepted before.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a schema change waits for a node to apply the entries of a row log that precede its fence.
+const ROW_LOG_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The running transaction, which may change the schema, is about to change the
-/// table: no more rows are accepted, and all nodes apply those that were. To be
-/// called before the table is locked.
+/// Fences a table that the transaction, which holds the DDL lock, is about to change: no more rows are accepted, and
+/// all nodes apply those that were. To be called before the table is locked.
 pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
     let Some((token, _)) = schema_change::current() else { return Ok(()) };
     if buffer::has_written(table.table_id) {
@@ -52,7 +50,7 @@ pub unsafe extern "C-unwind" fn before_commit(event: pg_sys::XactEvent::Type, _:
     }
     let Some((token, _)) = schema_change::current() else { return };
     if schema_change::prepared_under().is_none() && buffer::is_empty() {
-        // The token will be void, and its fences with it.
+        // The fencing token will be void, and its fences with it.
         return;
     }
     // SAFETY: PRE_COMMIT may raise, this frame has nothing to drop, and an abort pops the snapshot.
@@ -98,9 +96,9 @@ fn set_fence(table: ReplicatedTable, log: RowLogId, token: TokenId) -> Result<()
     send::send_to_all(&NodeCommand::ReachRowLog { log, table, position: tail, shape: token })
 }
 
-/// The same if the table, or that of the index, is one with a log.
+/// Fences a table, or the table of an index, if it has a log.
 pub fn before_change(rel: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: a syscache look-up.
+    // SAFETY: a syscache lookup.
     let table = unsafe { pg_sys::IndexGetRelation(rel, true) };
     let table = if table == pg_sys::InvalidOid { rel } else { table };
     match registry()?.logged_of(table) {
@@ -109,8 +107,9 @@ pub fn before_change(rel: pg_sys::Oid) -> Result<(), Report> {
     }
 }
 
-/// The same for a change that adds an index or a constraint, or concerns no rows. Other nodes get a transaction's rows
-/// after all its changes of the schema. That does for rows that were only inserted, as by a dump that is loaded.
+/// Fences a table for a change that adds an index or a constraint, or concerns no rows. Other nodes get a transaction's
+/// rows after all its changes of the schema. That is safe for rows that were only inserted, as by a dump that is
+/// loaded.
 pub fn before_addition(rel: pg_sys::Oid) -> Result<(), Report> {
     match registry()?.logged_of(rel) {
         Some((table, _)) if is_fenced(table) && buffer::has_only_inserted(table.table_id) => Ok(()),
@@ -118,7 +117,7 @@ pub fn before_addition(rel: pg_sys::Oid) -> Result<(), Report> {
     }
 }
 
-/// The same for all tables that a table refers to, which is to be one with a log.
+/// Fences all tables that `rel` references, before it becomes a table with a log.
 pub fn before_reference(rel: pg_sys::Oid) -> Result<(), Report> {
     let referenced = {
         let _acting = ActingAs::owner_of_the_catalogs();
@@ -131,8 +130,8 @@ pub fn before_reference(rel: pg_sys::Oid) -> Result<(), Report> {
     referenced.unwrap_or_default().into_iter().try_for_each(before_change)
 }
 
-/// The same for all tables that a table with a log has foreign keys with, in either direction, before
-/// a statement that may drop such a key.
+/// Fences all tables that a table with a log has foreign keys with, in either direction, before a statement that may
+/// drop such a key.
 pub fn before_drop(rel: pg_sys::Oid) -> Result<(), Report> {
     if registry()?.logged_of(rel).is_none() {
         return Ok(());
@@ -149,7 +148,7 @@ pub fn before_drop(rel: pg_sys::Oid) -> Result<(), Report> {
 pub fn hold_still(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
     schema_change::lock_ddl()?;
     fence(table, log)?;
-    if !copy::is_due(log) {
+    if !copy::is_due(log)? {
         return Ok(());
     }
     Err(Report::new(
@@ -170,7 +169,7 @@ fn is_fenced(table: ReplicatedTable) -> bool {
         || schema_change::current().is_some_and(|(token, _)| table.shape == token)
 }
 
-/// This node's part of that.
+/// Does this node's part of a fence: waits until the log is applied up to `tail`, and records the new shape.
 pub fn reach(
     log: RowLogId,
     table: TableId,
@@ -178,7 +177,10 @@ pub fn reach(
     shape: TokenId,
 ) -> Result<(), Report> {
     // A node that needs a copy of the rows gets them as the table is by then.
-    if !copy::is_due(log) && !progress::wait_for(log, tail, TIMEOUT) {
+    // If the metadata worker cannot be asked, waiting is the safe choice.
+    if !matches!(copy::is_due(log), Ok(true))
+        && !progress::wait_for(log, tail, ROW_LOG_FENCE_TIMEOUT)
+    {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
             "timed out while waiting for a node to apply the log of the table",

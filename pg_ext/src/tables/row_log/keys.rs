@@ -1,8 +1,7 @@
 //! What makes rows of a table unique, as hashes that are the same on every node.
 //!
-//! Two transactions that write the same row, or rows that could not both be
-//! there, write a common key. What is equal hashes alike, whatever it looks like;
-//! that others may hash alike, too, costs a retry.
+//! Two transactions that write the same row, or rows that could not both be there, write a common key. Equal values
+//! have equal hashes, whatever their representation; a collision only costs a retry.
 #![allow(unsafe_code)]
 
 use cluster::TableId;
@@ -16,31 +15,30 @@ use crate::catalog::value_hash::{ValueHash, fnv};
 /// Unique keys of a table.
 pub struct Keys {
     indexes: Vec<Unique>,
-    /// Some key cannot be told from the values of columns: every two changes of
-    /// the table are taken to have it in common.
+    /// A hash that all changes of the table share, if some key cannot be computed from the values of columns.
     shared: Option<u64>,
 }
 
 struct Unique {
-    /// Of table and index.
+    /// The hash of the table's id and the index's name.
     seed: u64,
     columns: Vec<Column>,
     nulls_are_equal: bool,
 }
 
 pub(super) struct Column {
-    /// In the row, from 0 on.
+    /// The column's position in the row, from 0.
     pub(super) at: usize,
     pub(super) hash: ValueHash,
 }
 
 impl Keys {
-    /// Of an open relation.
+    /// Reads the unique keys of an open relation.
     ///
     /// # Safety
-    /// It is open and locked.
+    /// `relation` is open and locked.
     pub unsafe fn of(relation: pg_sys::Relation, table: TableId) -> Result<Keys, Report> {
-        // SAFETY: the caller's; indexes are opened, read and closed.
+        // SAFETY: `relation` is open and locked; indexes are opened, read and closed.
         unsafe {
             let mut keys = Keys { indexes: Vec::new(), shared: None };
             let list = pg_sys::RelationGetIndexList(relation);
@@ -65,13 +63,12 @@ impl Keys {
         }
     }
 
-    /// Enters the keys of a row.
+    /// Adds the hashes of a row's keys to `keys`.
     ///
     /// # Safety
     /// A slot with a row of the relation.
-    pub unsafe fn note(&self, slot: *mut pg_sys::TupleTableSlot, keys: &mut Vec<u64>) {
-        // SAFETY: the caller's; deforming is guarded, and its arrays have an entry
-        // for each attribute.
+    pub unsafe fn record(&self, slot: *mut pg_sys::TupleTableSlot, keys: &mut Vec<u64>) {
+        // SAFETY: the slot holds a row; deforming is guarded, and its arrays have an entry for each attribute.
         unsafe {
             let (values, nulls) = values_of(slot);
             for index in &self.indexes {
@@ -85,15 +82,14 @@ impl Keys {
     }
 }
 
-/// The columns of a row.
+/// The values and null flags of a row.
 ///
 /// # Safety
-/// The slot holds one, and does so for as long as the slices are used.
+/// The slot holds a row for as long as the slices are used.
 pub(super) unsafe fn values_of<'a>(
     slot: *mut pg_sys::TupleTableSlot,
 ) -> (&'a [pg_sys::Datum], &'a [bool]) {
-    // SAFETY: the caller's; deforming is guarded, and its arrays have an entry for
-    // each attribute.
+    // SAFETY: the slot holds a row; deforming is guarded, and its arrays have an entry for each attribute.
     unsafe {
         let natts = (*(*slot).tts_tupleDescriptor).natts;
         if i32::from((*slot).tts_nvalid) < natts {
@@ -106,10 +102,10 @@ pub(super) unsafe fn values_of<'a>(
     }
 }
 
-/// Equal values of the columns have the same.
+/// Hashes the columns of a row. Equal values have the same hash.
 ///
 /// # Safety
-/// Of a row with these columns.
+/// `values` and `nulls` belong to a row with these columns.
 pub(super) unsafe fn hash_of(
     seed: u64,
     columns: &[Column],

@@ -1,4 +1,4 @@
-//! Starts a worker for each log, and ends what has stood in a worker's way for too long.
+//! Starts an applier for each log, and cancels transactions that block one for too long.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cluster::row_log::RowLogId;
+use pg::rows::select;
 use pg::transaction::{catching_errors, in_transaction};
 use pg::{Report, clock};
 use pgrx::bgworkers::DynamicBackgroundWorker;
@@ -20,50 +21,50 @@ use crate::node::log_client;
 use crate::node::worker::{LastError, end_orphans, has_ended};
 use crate::txn::deadlock::{self, give_way};
 
-/// Between two looks at what logs there are.
-const LOOK: Duration = Duration::from_millis(500);
-/// Between two looks at workers that are waited for.
-const WATCH: Duration = Duration::from_millis(50);
-/// A worker that has been at an entry for so long is in somebody's way, or
-/// somebody is in its, in milliseconds.
-const LONG: u64 = 100;
-/// Who neither ends nor runs anything loses its connection after this time.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the supervisor checks that each row log has an applier.
+const ROW_LOG_LAUNCH_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the supervisor checks whether the applier of a row log is blocked.
+const ROW_LOG_BLOCKER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// An applier that has spent this long on an entry is presumed to be blocked.
+const BLOCKED_AFTER_MS: u64 = 100;
+/// How long a session may idle in a transaction that blocks the applier of a row log before it is terminated.
+const ROW_LOG_IDLE_BLOCKER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What one look leaves to the next.
+/// The supervisor's state for the appliers of row logs.
 #[derive(Default)]
 pub struct Launcher {
     workers: HashMap<RowLogId, DynamicBackgroundWorker>,
-    /// Since when a process has been in the way.
-    in_the_way: HashMap<i32, Instant>,
-    looked: Option<Instant>,
+    /// Since when each process has been blocking an applier.
+    blocking_since: HashMap<i32, Instant>,
+    checked_at: Option<Instant>,
     last_error: LastError,
 }
 
 impl Launcher {
-    /// Without workers of a launcher that was lost.
+    /// Creates the launcher, and ends the appliers that an earlier one has left.
     pub fn begin() -> Launcher {
         end_orphans(applier::TYPE);
         Launcher::default()
     }
 
-    /// Does what is due, and says when something may be due again.
+    /// Runs the checks that are due, and returns the time until the next ones.
     pub fn look_after(&mut self) -> Duration {
-        if self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
-            self.looked = Some(Instant::now());
-            let done = self.look();
+        if self.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= ROW_LOG_LAUNCH_INTERVAL)
+        {
+            self.checked_at = Some(Instant::now());
+            let done = self.start_appliers();
             self.last_error.note("could not look at logs", done);
         }
         if self.workers.is_empty() {
-            return LOOK;
+            return ROW_LOG_LAUNCH_INTERVAL;
         }
-        if let Err(report) = self.watch() {
+        if let Err(report) = self.cancel_blockers() {
             log!("shardman: could not look at who holds up a log: {}", report.message);
         }
-        WATCH
+        ROW_LOG_BLOCKER_CHECK_INTERVAL
     }
 
-    fn look(&mut self) -> Result<(), Report> {
+    fn start_appliers(&mut self) -> Result<(), Report> {
         let is_ready = in_transaction(|| Ok(catalog::is_installed()))?;
         if !is_ready || my_identity_if_any()?.is_none() {
             return Ok(());
@@ -74,7 +75,7 @@ impl Launcher {
         };
         self.workers.retain(|_, worker| !has_ended(worker));
         let logs: Vec<_> = view.logs.iter().map(|log| log.id).collect();
-        progress::keep(&logs);
+        progress::retain_slots(&logs);
         // A node that joins is given the rows of the tables and the position that goes with them.
         if in_transaction(is_joining)? {
             return Ok(());
@@ -96,29 +97,28 @@ impl Launcher {
         Ok(())
     }
 
-    /// Has whoever holds up a worker give way: the log has decided about the rows
-    /// that it holds.
-    fn watch(&mut self) -> Result<(), Report> {
+    /// Cancels transactions that block an applier: the log has already decided about the rows that they hold.
+    fn cancel_blockers(&mut self) -> Result<(), Report> {
         let mut blockers = Vec::new();
         for log in self.workers.keys() {
             let Some(slot) = progress::slot(*log) else { continue };
             let since = slot.busy_since.load(Ordering::Acquire);
             let worker = slot.worker.load(Ordering::Acquire);
-            if since == 0 || worker == 0 || clock::now().saturating_sub(since) < LONG {
+            if since == 0 || worker == 0 || clock::now().saturating_sub(since) < BLOCKED_AFTER_MS {
                 continue;
             }
             blockers.extend(in_transaction(|| blockers_of(worker))?);
         }
-        self.in_the_way.retain(|pid, _| blockers.iter().any(|(other, _)| other == pid));
+        self.blocking_since.retain(|pid, _| blockers.iter().any(|(other, _)| other == pid));
         for (pid, is_idle) in blockers {
-            let since = *self.in_the_way.entry(pid).or_insert_with(Instant::now);
+            let since = *self.blocking_since.entry(pid).or_insert_with(Instant::now);
             if !is_idle {
                 give_way(pid, "A log has decided about rows that the transaction holds.");
-            } else if since.elapsed() > TIMEOUT {
+            } else if since.elapsed() > ROW_LOG_IDLE_BLOCKER_TIMEOUT {
                 log!(
                     "shardman: ending process {pid}, which idles in a transaction that a log cannot wait for"
                 );
-                // SAFETY: a process of this server, a moment ago.
+                // SAFETY: `kill` takes no pointer; `pid` was a backend of this server a moment ago.
                 unsafe { libc::kill(pid, libc::SIGTERM) };
             }
         }
@@ -135,25 +135,16 @@ fn is_joining() -> Result<bool, Report> {
 /// Those that have appended their changes are not among them: they wait for the
 /// worker and hold nothing that it wants.
 fn blockers_of(worker: i32) -> Result<Vec<(i32, bool)>, Report> {
-    let rows = Spi::connect(|client| {
-        let found = client.select(
-            "WITH RECURSIVE blocker(pid) AS (
-                 SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids($1))
-                 UNION
-                 SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid)) FROM blocker WHERE pid > 0)
-             SELECT a.pid, a.state OPERATOR(pg_catalog.=) ANY (ARRAY['idle in transaction', 'idle in transaction (aborted)'])
-             FROM blocker JOIN pg_catalog.pg_stat_activity AS a ON a.pid = blocker.pid
-             WHERE a.backend_type OPERATOR(pg_catalog.=) 'client backend'",
-            None,
-            &[worker.into()],
-        )?;
-        let mut rows = Vec::new();
-        for row in found {
-            if let Some(pid) = row.get::<i32>(1)? {
-                rows.push((pid, row.get::<bool>(2)?.unwrap_or_default()));
-            }
-        }
-        Ok::<_, pgrx::spi::Error>(rows)
-    })?;
-    Ok(rows.into_iter().filter(|(pid, _)| !deadlock::has_asked_log(*pid)).collect())
+    let rows = select::<(i32, Option<bool>)>(
+        "WITH RECURSIVE blocker(pid) AS (
+             SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids($1))
+             UNION
+             SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid)) FROM blocker WHERE pid > 0)
+         SELECT a.pid, a.state OPERATOR(pg_catalog.=) ANY (ARRAY['idle in transaction', 'idle in transaction (aborted)'])
+         FROM blocker JOIN pg_catalog.pg_stat_activity AS a ON a.pid = blocker.pid
+         WHERE a.backend_type OPERATOR(pg_catalog.=) 'client backend'",
+        &[worker.into()],
+    )?;
+    let rows = rows.into_iter().map(|(pid, is_idle)| (pid, is_idle == Some(true)));
+    Ok(rows.filter(|(pid, _)| !deadlock::has_asked_log(*pid)).collect())
 }

@@ -1,11 +1,9 @@
 //! Tables whose changes are carried by a row log: what users call a log.
 //!
-//! A statement first brings this node's copy up to what a majority knows
-//! (`reading`). What it changes is written down as row images (`capture`), and
-//! appended when the transaction commits (`commit`); the log's answer decides.
-//! Every node applies the log in order (`applier`), the transaction's own node
-//! by the commit of the transaction itself, when its turn has come.
-//! The rules are in `cluster::row_log`.
+//! A statement first brings this node's copy up to what a majority knows (`reads`). What it changes is recorded as row
+//! images (`capture`), and appended when the transaction commits (`commit`); the log's answer decides. Every node
+//! applies the log in order (`applier`), the transaction's own node by the commit of the transaction itself, when its
+//! turn has come. The rules are in `cluster::row_log`.
 
 mod applier;
 mod buffer;

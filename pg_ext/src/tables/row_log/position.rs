@@ -3,13 +3,14 @@
 
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::Report;
+use pg::rows::{parse_all, parse_first};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, catalog, queries, read_latest};
 
-/// Notes that the running transaction brings an entry about: straight into the
-/// heap and its index, since no user's right and no snapshot is involved.
-pub fn note(log: RowLogId, position: RowLogPosition) -> Result<(), Report> {
+/// Records that the current transaction applies an entry. It writes directly to the heap and its index, so no
+/// privileges and no snapshot are needed.
+pub fn record(log: RowLogId, position: RowLogPosition) -> Result<(), Report> {
     let table = catalog(c"row_log_applied")?;
     // SAFETY: the table exists with the extension and has exactly these columns;
     // the tuple lives in the current memory context.
@@ -35,8 +36,7 @@ pub fn applied(log: RowLogId) -> Result<Option<RowLogPosition>, Report> {
              WHERE log_id OPERATOR(pg_catalog.=) {log} ORDER BY position DESC LIMIT 1"
         ),
     )?;
-    let value = rows.into_iter().flatten().flatten().next();
-    Ok(value.and_then(|value| value.parse().ok()).map(RowLogPosition))
+    Ok(parse_all::<u64>(&rows)?.pop().map(RowLogPosition))
 }
 
 /// The last entry that a statement with the active snapshot sees.
@@ -54,11 +54,10 @@ pub fn seen(log: RowLogId) -> Result<RowLogPosition, Report> {
          WHERE log_id OPERATOR(pg_catalog.=) $1",
         &[(log.0 as i32).into()],
     )?;
-    let value = rows.into_iter().flatten().flatten().next();
-    Ok(RowLogPosition(value.and_then(|value| value.parse().ok()).unwrap_or_default()))
+    Ok(RowLogPosition(parse_first::<Option<u64>>(&rows)?.unwrap_or(0)))
 }
 
-/// Clears away what is before the last.
+/// Deletes the recorded positions before `last`.
 pub fn clear(log: RowLogId, last: RowLogPosition) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(

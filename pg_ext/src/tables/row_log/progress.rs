@@ -9,46 +9,48 @@ use cluster::row_log::{MAX_ROW_LOGS, RowLogId, RowLogPosition};
 use pg::shared_memory::Shared;
 use pgrx::prelude::*;
 
-/// Between two looks at the clock of whoever waits, in milliseconds.
-const LOOK_MS: i64 = 1000;
+/// The longest sleep before a waiting process checks its deadline.
+const MAX_SLEEP_MS: i64 = 1000;
 
-/// All zeroes but for the bell.
+/// The progress of all row logs on this node.
+pub static ROW_LOGS: Shared<Memory> =
+    // SAFETY: `begin` turns zeroed memory into a valid `Memory`.
+    unsafe { Shared::made(c"shardman row logs", Memory::begin) };
+
+/// The shared state. Everything but the condition variable starts as zeroes.
 pub struct Memory {
     slots: [Slot; MAX_ROW_LOGS],
-    /// Rung when a position has moved.
+    /// Broadcast when a position has advanced.
     moved: UnsafeCell<pg_sys::ConditionVariable>,
 }
 
-/// One log.
+/// The progress of one log.
 pub struct Slot {
-    /// Its id; 0 if the slot is free.
+    /// The log's id; 0 if the slot is free.
     log: AtomicU32,
     position: AtomicU64,
-    /// The process that applies it here.
+    /// The process id of the log's applier.
     pub worker: AtomicI32,
-    /// Since when it has been at the entry that it is applying, in milliseconds
-    /// of [`crate::gate::now`]; 0 if it is at none.
+    /// When the applier began its current entry, in milliseconds of [`pg::clock::now`]; 0 if it is idle.
     pub busy_since: AtomicU64,
 }
 
-// SAFETY: the bell is used through PostgreSQL's functions only, which lock it; all
-// else is atomic.
+// SAFETY: the condition variable is used through PostgreSQL's functions only, which lock it; all else is atomic.
 unsafe impl Sync for Memory {}
 
 impl Memory {
-    /// Makes the bell.
+    /// Initializes the condition variable.
     ///
     /// # Safety
     /// Zeroed shared memory, of which no other process knows.
     pub unsafe fn begin(memory: *mut Memory) {
-        // SAFETY: the caller's.
+        // SAFETY: `memory` is allocated, and no other process uses it yet.
         unsafe { pg_sys::ConditionVariableInit((*memory).moved.get()) }
     }
 }
 
-/// The slot of a log, taken if it had none. None before the server has started
-/// up; there are as many as logs can be, and those of removed ones are given
-/// back by [`keep`].
+/// The slot of a log, which is allocated on first use. None before the server has started up; there are as many as logs
+/// can be, and those of removed ones are freed by [`retain_slots`].
 pub fn slot(log: RowLogId) -> Option<&'static Slot> {
     let memory = row_logs()?;
     let find = || memory.slots.iter().find(|slot| slot.log.load(Ordering::Acquire) == log.0);
@@ -57,7 +59,7 @@ pub fn slot(log: RowLogId) -> Option<&'static Slot> {
             return Some(found);
         }
         let free = memory.slots.iter().find(|slot| slot.log.load(Ordering::Acquire) == 0)?;
-        // Who loses looks again.
+        // A process that loses the race searches again.
         let (took, seen) = (Ordering::AcqRel, Ordering::Acquire);
         if free.log.compare_exchange(0, log.0, took, seen).is_ok() {
             return Some(free);
@@ -65,8 +67,8 @@ pub fn slot(log: RowLogId) -> Option<&'static Slot> {
     }
 }
 
-/// Gives back the slots of logs that are gone.
-pub fn keep(logs: &[RowLogId]) {
+/// Frees the slots of all logs but these.
+pub fn retain_slots(logs: &[RowLogId]) {
     let Some(memory) = row_logs() else { return };
     for slot in &memory.slots {
         let log = RowLogId(slot.log.load(Ordering::Acquire));
@@ -78,16 +80,16 @@ pub fn keep(logs: &[RowLogId]) {
     }
 }
 
-/// What is applied here, for all to see.
+/// The position up to which a log is applied and visible on this node.
 pub fn position(log: RowLogId) -> RowLogPosition {
     RowLogPosition(slot(log).map_or(0, |slot| slot.position.load(Ordering::Acquire)))
 }
 
-/// Everything up to here is committed. Raises nothing.
+/// Publishes that all entries up to `to` are committed here. Raises nothing.
 pub fn advance(log: RowLogId, to: RowLogPosition) {
     let (Some(slot), Some(memory)) = (slot(log), row_logs()) else { return };
     slot.position.fetch_max(to.0, Ordering::AcqRel);
-    // SAFETY: made at start-up; it takes a spinlock and sets latches.
+    // SAFETY: the variable was initialized at start-up; it takes a spinlock and sets latches.
     unsafe { pg_sys::ConditionVariableBroadcast(memory.moved.get()) }
 }
 
@@ -99,24 +101,20 @@ pub fn wait_for(log: RowLogId, wanted: RowLogPosition, timeout: Duration) -> boo
     }
     let Some(memory) = row_logs() else { return false };
     let deadline = Instant::now() + timeout;
-    let bell = memory.moved.get();
-    // SAFETY: as above; an error on the way, or the end of the transaction, takes
-    // this process off the list.
+    let moved = memory.moved.get();
+    // SAFETY: the variable was initialized at start-up; an error on the way, or the end of the transaction, takes this
+    // process off the list.
     unsafe {
-        pg_sys::ConditionVariablePrepareToSleep(bell);
+        pg_sys::ConditionVariablePrepareToSleep(moved);
         while position(log) < wanted && Instant::now() < deadline {
             let left = deadline.saturating_duration_since(Instant::now()).as_millis() as i64;
-            let time = left.clamp(1, LOOK_MS);
-            pg_sys::ConditionVariableTimedSleep(bell, time, pg_sys::PG_WAIT_EXTENSION);
+            let time = left.clamp(1, MAX_SLEEP_MS);
+            pg_sys::ConditionVariableTimedSleep(moved, time, pg_sys::PG_WAIT_EXTENSION);
         }
         pg_sys::ConditionVariableCancelSleep();
     }
     position(log) >= wanted
 }
-
-pub static ROW_LOGS: Shared<Memory> =
-    // SAFETY: `begin` makes one.
-    unsafe { Shared::made(c"shardman row logs", Memory::begin) };
 
 /// How far this node has applied row logs; `None` before the server has started
 /// up.

@@ -2,7 +2,6 @@
 //! to what a majority knows.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::time::Duration;
@@ -10,7 +9,8 @@ use std::time::Duration;
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::lists::cells;
 use pg::relation::relation_of;
-use pg::{Report, compat, transaction};
+use pg::txn_local::{InTransaction, TxnLocal};
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
@@ -23,29 +23,27 @@ use crate::settings::{self, ConsistencyModel};
 use crate::tables::replicated::{is_applying, is_referential_check};
 use crate::txn::statement_snapshot::{self, renew_snapshot};
 
-/// How long a statement waits for this node to apply what it is to see.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a statement waits for this node to apply the entries of a row log that it must see.
+const ROW_LOG_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Logs that the transaction has looked at, while its snapshot does not change.
+/// Logs that the transaction has checked, while its snapshot does not change.
 #[derive(Default)]
-struct Looked {
-    transaction: pg_sys::LocalTransactionId,
+struct CheckedLogs {
     logs: Vec<RowLogId>,
     /// The start of the client's statement that last read each log, and the tail that it found first.
     first_tails: BTreeMap<RowLogId, (pg_sys::TimestampTz, RowLogPosition)>,
 }
 
 thread_local! {
-    static LOOKED: RefCell<Looked> = RefCell::default();
+    static CHECKED: TxnLocal<CheckedLogs> = const { TxnLocal::unset() };
 }
 
-/// Whether a statement may read such a table. Cheap: it is asked about every
-/// statement. Raises nothing.
+/// Whether a statement may read a table with a log. Cheap: it is asked about every statement. Raises nothing.
 ///
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's; a valid plan's range table holds RangeTblEntry nodes.
+    // SAFETY: `statement` has its plan; a valid plan's range table holds RangeTblEntry nodes.
     unsafe {
         let mut entries = cells::<pg_sys::RangeTblEntry>((*(*statement).plannedstmt).rtable);
         pg_sys::ParallelWorkerNumber < 0
@@ -60,23 +58,22 @@ pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
     }
 }
 
-/// Brings the tables with logs that a statement reads up to date, and notes what
-/// it depends on.
+/// Brings the tables with logs that a statement reads up to date, and records what it depends on.
 ///
 /// # Safety
-/// As for [`concerns`].
+/// `statement` is about to be started.
 pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     if !database::in_cluster_database() || is_applying() || is_own_work() {
         return Ok(());
     }
-    // SAFETY: the caller's.
+    // SAFETY: a statement that is about to start has its plan and its text.
     if is_referential_check() && unsafe { is_of_foreign_key(statement) } {
         return Ok(());
     }
     if !registry()?.has_row_logs() {
         return Ok(());
     }
-    // SAFETY: the caller's; a valid plan's range table holds RangeTblEntry nodes.
+    // SAFETY: `statement` has its plan; a valid plan's range table holds RangeTblEntry nodes.
     unsafe {
         let planned = (*statement).plannedstmt;
         let tables = tables_of(planned)?;
@@ -93,7 +90,7 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
             }
         }
         if is_fixed {
-            LOOKED.with_borrow_mut(|looked| looked.logs.extend(tails.iter().map(|(log, _)| *log)));
+            CHECKED.with_current(|checked| checked.logs.extend(tails.iter().map(|(log, _)| *log)));
         }
         let locked: Vec<pg_sys::Oid> = cells::<pg_sys::PlanRowMark>((*planned).rowMarks)
             .filter(|mark| (**mark).markType < pg_sys::RowMarkType::ROW_MARK_REFERENCE)
@@ -147,7 +144,7 @@ unsafe fn tables_of(
 /// that it is about are in the log of the table whose change has fired them, which
 /// is rolled forward; what it locks is in [`super::references`].
 unsafe fn is_of_foreign_key(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's; null or a text.
+    // SAFETY: the text of a valid statement is null or a C string.
     let text = unsafe {
         let text = (*statement).sourceText;
         if text.is_null() {
@@ -164,7 +161,7 @@ unsafe fn is_of_foreign_key(statement: *mut pg_sys::QueryDesc) -> bool {
 /// # Safety
 /// `statement` is a valid CopyStmt.
 pub unsafe fn before_copy(statement: *mut pg_sys::CopyStmt) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid CopyStmt, whose relation is null or a RangeVar.
     unsafe {
         if (*statement).is_from || (*statement).relation.is_null() {
             return Ok(());
@@ -197,38 +194,33 @@ fn logs_of(tables: &[(ReplicatedTable, RowLogId)]) -> Vec<RowLogId> {
     logs
 }
 
-/// Waits until this node has applied what a majority knows, and says what that
-/// is. Nothing for logs that need not be looked at.
+/// Waits until this node has applied what a majority knows, and returns the tails of the logs that needed this check.
 fn roll_forward(logs: &[RowLogId]) -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
     if settings::consistency_model() == ConsistencyModel::Optimistic {
         return Ok(Vec::new());
     }
-    let transaction = compat::local_transaction_id();
-    let due: Vec<_> = LOOKED.with_borrow_mut(|looked| {
-        if looked.transaction != transaction {
-            *looked = Looked { transaction, ..Looked::default() };
-        }
-        logs.iter().copied().filter(|log| !looked.logs.contains(log)).collect()
+    let due: Vec<_> = CHECKED.with_current(|checked| {
+        logs.iter().copied().filter(|log| !checked.logs.contains(log)).collect()
     });
     if due.is_empty() {
         return Ok(Vec::new());
     }
     let tails: Vec<_> = tails()?.into_iter().filter(|(log, _)| due.contains(log)).collect();
     for (log, tail) in &tails {
-        if !progress::wait_for(*log, *tail, TIMEOUT) {
+        if !progress::wait_for(*log, *tail, ROW_LOG_READ_TIMEOUT) {
             return Err(behind(*log, *tail));
         }
     }
     Ok(tails)
 }
 
-/// Waits until this node has applied an entry, or the last one that a majority knows if that comes
-/// before it. Returns how far it is.
+/// Waits until this node has applied an entry, or the last one that a majority knows if that comes before it. Returns
+/// its position.
 pub fn roll_forward_to(log: RowLogId, wanted: RowLogPosition) -> Result<RowLogPosition, Report> {
     let tails = tails()?;
     let tail = tails.into_iter().find(|(it, _)| *it == log).map(|(_, tail)| tail);
     let wanted = wanted.min(tail.unwrap_or_default());
-    match progress::wait_for(log, wanted, TIMEOUT) {
+    match progress::wait_for(log, wanted, ROW_LOG_READ_TIMEOUT) {
         true => Ok(progress::position(log)),
         false => Err(behind(log, wanted)),
     }
@@ -247,13 +239,13 @@ fn tails() -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
 /// began, so later entries need not fail its stable functions.
 fn first_tail_of_statement(log: RowLogId, tail: RowLogPosition) -> RowLogPosition {
     let start = transaction::statement_start();
-    LOOKED.with_borrow_mut(|looked| {
-        looked.first_tails.retain(|_, (found_in, _)| *found_in == start);
-        looked.first_tails.entry(log).or_insert((start, tail)).1
+    CHECKED.with_current(|checked| {
+        checked.first_tails.retain(|_, (found_in, _)| *found_in == start);
+        checked.first_tails.entry(log).or_insert((start, tail)).1
     })
 }
 
-/// A snapshot that cannot be exchanged must see what was to be seen.
+/// Fails with 40001 unless the snapshot, which cannot be replaced, sees the log up to `tail`.
 fn check_snapshot(log: RowLogId, tail: RowLogPosition) -> Result<(), Report> {
     if position::seen(log)? >= tail {
         return Ok(());
@@ -277,7 +269,7 @@ fn behind(log: RowLogId, tail: RowLogPosition) -> Report {
         _ => None,
     };
     let at = progress::position(log);
-    let why = last_error.map(|why| format!(" It stands because of: {why}.")).unwrap_or_default();
+    let why = last_error.map(|why| format!(" The last error was: {why}.")).unwrap_or_default();
     Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         "this node could not apply a log in time",

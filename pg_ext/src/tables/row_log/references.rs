@@ -1,10 +1,9 @@
 //! What foreign keys between tables of one log make a transaction depend on.
 //!
-//! PostgreSQL checks them on the writer's node, with the rows as they are there.
-//! So who refers to a row says so in the log, and must not have missed that it is
-//! gone; who takes a row away says that, and must not have missed that it is
-//! referred to. Of two that have not seen each other the second is refused. Many
-//! may refer to the same row at a time, and change columns of it that are in no unique key.
+//! PostgreSQL checks them on the writer's node, with the rows as they are there. So a transaction that references a row
+//! declares that in the log, and must not have missed its deletion; one that deletes a row declares that, and must not
+//! have missed a reference to it. Of two that have not seen each other the second is refused. Many may refer to the
+//! same row at a time, and change columns of it that are in no unique key.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -25,7 +24,7 @@ pub struct References {
     of_others: Vec<Reference>,
 }
 
-/// One of them, by its columns in the table at hand.
+/// A foreign key, by its columns in the table at hand.
 struct Reference {
     seed: u64,
     columns: Vec<Column>,
@@ -38,29 +37,28 @@ struct Reference {
 pub struct Referred {
     to: BTreeSet<u64>,
     by: BTreeSet<u64>,
-    /// Those of both that stand for several keys: the same hash before and after a statement does
-    /// not show that the key has stayed.
+    /// The hashes in `to` and `by` that stand for several keys: the same hash before and after a statement does not
+    /// show that the key has stayed.
     ambiguous: BTreeSet<u64>,
 }
 
-/// What a statement has done about references: hashes to tell, and hashes that
-/// nobody may have told.
+/// A statement's effects on foreign keys, as hashes.
 pub struct Change {
-    /// To tell.
+    /// The hashes that the transaction declares in the log.
     pub told: Vec<u64>,
-    /// Not to have missed.
+    /// The hashes that no entry unseen by the transaction may have declared.
     pub untold: Vec<u64>,
 }
 
 impl References {
-    /// Of an open relation.
+    /// Reads the foreign keys from and to an open relation.
     ///
     /// # Safety
-    /// It is open and locked.
+    /// `relation` is open and locked.
     pub unsafe fn of(relation: pg_sys::Relation) -> Result<Self, Report> {
         let mut references = References { own: Vec::new(), of_others: Vec::new() };
-        // SAFETY: the caller's; lists of the relation cache are read before anything
-        // else may change them.
+        // SAFETY: `relation` is open and locked; lists of the relation cache are read before anything else may change
+        // them.
         unsafe {
             let triggers = (*relation).trigdesc;
             let count = triggers.as_ref().map_or(0, |all| all.numtriggers as usize);
@@ -89,15 +87,15 @@ impl References {
         Ok(references)
     }
 
-    /// Enters a row.
+    /// Adds the hashes of a row to `referred`.
     ///
     /// # Safety
     /// A slot with a row of the relation.
-    pub unsafe fn note(&self, slot: *mut pg_sys::TupleTableSlot, referred: &mut Referred) {
+    pub unsafe fn record(&self, slot: *mut pg_sys::TupleTableSlot, referred: &mut Referred) {
         if self.own.is_empty() && self.of_others.is_empty() {
             return;
         }
-        // SAFETY: the caller's.
+        // SAFETY: the slot holds a row of the relation whose columns the keys name.
         unsafe {
             let (values, nulls) = values_of(slot);
             let mut hash = |key: &Reference| {
@@ -119,15 +117,15 @@ impl References {
 }
 
 impl Referred {
-    /// Some unique key of the rows changes, which conflicts with the lock of a foreign key's check. If the log accepted
-    /// both transactions, its worker would wait for the one that waits for its turn to commit.
+    /// Treats the rows as deleted because a unique key changes, which conflicts with the lock of a foreign key's check.
+    /// If the log accepted both transactions, its worker would wait for the one that waits for its turn to commit.
     pub fn count_as_gone(&mut self) {
         self.ambiguous.extend(&self.by);
     }
 }
 
 impl Change {
-    /// From rows as they were and as they are.
+    /// Computes the effects from the old and the new rows.
     pub fn between(old: &Referred, new: &Referred) -> Self {
         let refers = new.to.iter().filter(|it| !old.to.contains(it) || new.ambiguous.contains(it));
         let gone = old.by.iter().filter(|it| !new.by.contains(it) || old.ambiguous.contains(it));
@@ -148,7 +146,7 @@ fn is_gone(hash: u64) -> u64 {
     !hash.rotate_left(1)
 }
 
-/// Copies: the relation cache may be renewed while they are looked at.
+/// Copies a relation's foreign keys, since the relation cache may be rebuilt while they are used.
 unsafe fn keys_of(relation: pg_sys::Relation) -> Vec<pg_sys::ForeignKeyCacheInfo> {
     // SAFETY: the relation is open.
     unsafe {

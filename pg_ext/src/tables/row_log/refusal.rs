@@ -9,7 +9,7 @@ use raft::RaftError;
 use crate::catalog::registry;
 use crate::node::log_client::log_error;
 
-/// Why an entry was not accepted.
+/// The error for an entry or command that the log has refused.
 pub fn refused(refusal: RowLogRefusal) -> Report {
     use PgSqlErrorCode::*;
     let table_name = |table| {
@@ -62,7 +62,7 @@ pub fn refused(refusal: RowLogRefusal) -> Report {
     }
 }
 
-/// The changes of a transaction do not fit.
+/// The error for a transaction whose changes do not fit into one entry.
 pub fn too_large() -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
@@ -72,7 +72,7 @@ pub fn too_large() -> Report {
     .hint("Split the change into several transactions; shardman.replicate_table() takes a filled table of any size.")
 }
 
-/// Nothing was appended, or the tail could not be confirmed.
+/// The error for a request that appended nothing, or could not confirm the tail.
 pub fn no_majority(error: RaftError, what: &str) -> Report {
     let is_silent =
         matches!(error, RaftError::NoLeader | RaftError::NotLeader | RaftError::Timeout { .. });
@@ -85,7 +85,7 @@ pub fn no_majority(error: RaftError, what: &str) -> Report {
         .hint("A majority of the voters must be up and reach each other. To read what this node has, SET shardman.consistency_model TO 'optimistic'.")
 }
 
-/// An answer of another kind than the question's.
+/// The error for a response that does not match its request.
 pub fn unexpected(what: impl std::fmt::Debug) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,

@@ -14,15 +14,15 @@ use crate::catalog::{ActingAs, registry};
 use crate::node::{identity, log_client};
 use crate::schema_change;
 
-/// How all logs stand, once this node knows what a majority knows.
-fn current() -> Result<RowLogsView, Report> {
+/// The state of all logs, once this node knows what a majority knows.
+fn confirmed_view() -> Result<RowLogsView, Report> {
     let confirmed = log_client::try_ask(&Request::Confirm)?;
     confirmed.map_err(|error| no_majority(error, "look at logs"))?;
-    known()
+    local_view()
 }
 
-/// The same as far as this node knows.
-fn known() -> Result<RowLogsView, Report> {
+/// The state of all logs as far as this node knows.
+pub fn local_view() -> Result<RowLogsView, Report> {
     match log_client::ask(&Request::RowLogs)? {
         Response::RowLogs(view) => Ok(view),
         other => Err(unexpected(other)),
@@ -34,10 +34,10 @@ pub fn id_of(name: &str) -> Result<RowLogId, Report> {
     let find = |view: RowLogsView| {
         view.named(name).map(|log| log.id).filter(|id| !buffer::removals().contains(id))
     };
-    if let Some(id) = find(known()?) {
+    if let Some(id) = find(local_view()?) {
         return Ok(id);
     }
-    find(current()?).ok_or_else(|| {
+    find(confirmed_view()?).ok_or_else(|| {
         Report::new(
             PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
             format!("log \"{name}\" does not exist"),
@@ -59,7 +59,7 @@ fn add(name: &str) -> Result<(), Report> {
             "the name of a log has 1 to 63 bytes",
         ));
     }
-    if known()?.named(name).is_some_and(|log| buffer::cancel_removal(log.id)) {
+    if local_view()?.named(name).is_some_and(|log| buffer::cancel_removal(log.id)) {
         return Ok(());
     }
     let command = RowLogCommand::Add { name: name.to_owned() };
@@ -67,8 +67,8 @@ fn add(name: &str) -> Result<(), Report> {
         Some(RowLogAnswer::Added { .. }) => {}
         other => return Err(unexpected(other)),
     }
-    // A statement that comes next on this node finds it.
-    current().map(drop)
+    // Make sure that the next statement on this node finds the log.
+    confirmed_view().map(drop)
 }
 
 #[pg_extern(sql = false)]
@@ -126,10 +126,10 @@ fn states() -> Result<pgrx::JsonB, Report> {
         return Ok(pgrx::JsonB(serde_json::json!([])));
     }
     let me = identity::my_identity()?.node_id;
-    let logs = known()?.logs.into_iter().map(|log| {
+    let logs = local_view()?.logs.into_iter().map(|log| {
         let mut applied: std::collections::BTreeMap<String, u64> =
             log.applied.iter().map(|(node, at)| (node.to_string(), at.0)).collect();
-        // The others tell now and then; this node knows.
+        // Nodes report their positions periodically, but this node's own is known exactly.
         applied.insert(me.to_string(), progress::position(log.id).0);
         let errors = log.errors.iter().map(|(node, why)| format!("node {node}: {why}"));
         let errors: Vec<_> = errors.collect();

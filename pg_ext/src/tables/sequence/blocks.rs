@@ -1,37 +1,34 @@
 //! What is left of this node's blocks, in shared memory.
 //!
-//! The counter itself is PostgreSQL's sequence. One lock keeps drawing (shared)
-//! apart from taking up a new block (exclusive): a value that is drawn under it
-//! is of the block that was looked at.
+//! The counter itself is PostgreSQL's sequence. One lock separates drawing values (shared) from installing a new block
+//! (exclusive), so a value that is drawn under it belongs to the block that was checked.
 #![allow(unsafe_code)]
 
-use pg::session;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use cluster::SequenceId;
-use pg::Report;
 use pg::shared_memory::{Shared, SharedLock};
+use pg::{Report, session};
 use pgrx::prelude::*;
 
 /// The blocks of this node's sequences.
 // SAFETY: atomics; all zeroes is a free slot.
 pub static SLOTS: Shared<Slot> = unsafe { Shared::zeroed(c"shardman sequences", || COUNT) };
-/// Keeps drawing apart from taking up a new block.
+/// Separates drawing values from installing a new block.
 pub static LOCK: SharedLock = SharedLock::new(c"shardman sequences");
 
-/// Sequences whose block is known at a time; further ones push others out, who
-/// then take a new block.
+/// The number of slots. Further sequences evict others, which then take a new block.
 const COUNT: usize = 4096;
-/// What a process that takes up a block has in its place, less its id.
-const TAKING_UP: i64 = i64::MIN;
-/// Places where a sequence may be, from the one that its OID points at.
-const REACH: usize = 8;
+/// While a process installs a block, `left` holds this value plus its process id.
+const INSTALLING: i64 = i64::MIN;
+/// The number of slots that are searched for a sequence, from the one that its OID hashes to.
+const PROBE_LENGTH: usize = 8;
 
 /// One sequence's block.
 pub struct Slot {
     /// The sequence's OID; 0 if the slot is free.
     rel: AtomicU32,
-    /// The life of the sequence that the block is of.
+    /// The generation of the sequence that the block belongs to.
     id: AtomicU64,
     /// The file whose counter was set for the block. A rollback of SET UNLOGGED brings another back.
     file: AtomicU32,
@@ -45,22 +42,22 @@ struct Held(*mut pg_sys::LWLock);
 impl Held {
     fn take(mode: pg_sys::LWLockMode::Type) -> Self {
         let lock = LOCK.as_ptr();
-        // SAFETY: there, in a backend that runs statements.
+        // SAFETY: the lock is allocated at start-up, before any backend runs statements.
         unsafe { pg_sys::LWLockAcquire(lock, mode) };
         Held(lock)
     }
 
-    /// Not in Drop: an error on the way has released it already.
+    /// Releases the lock. `Drop` cannot do this, because an error has released it already.
     fn release(self) {
         // SAFETY: taken in `take`, and no error has come between.
         unsafe { pg_sys::LWLockRelease(self.0) }
     }
 }
 
-fn reachable(rel: pg_sys::Oid) -> impl Iterator<Item = &'static Slot> {
+fn candidate_slots(rel: pg_sys::Oid) -> impl Iterator<Item = &'static Slot> {
     let home = rel.to_u32().wrapping_mul(0x9E37_79B1) as usize;
     let slots = SLOTS.all();
-    (0..REACH).filter_map(move |step| slots.get(home.wrapping_add(step) % COUNT))
+    (0..PROBE_LENGTH).filter_map(move |step| slots.get(home.wrapping_add(step) % COUNT))
 }
 
 /// Draws by `next` if this node's block has a value left. `next` runs under a
@@ -72,7 +69,7 @@ pub fn draw(
 ) -> Result<Option<i64>, Report> {
     let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_SHARED);
-    let slot = reachable(rel).find(|slot| is_of(slot, rel, id, file));
+    let slot = candidate_slots(rel).find(|slot| is_of(slot, rel, id, file));
     let has_value = slot.is_some_and(|slot| {
         slot.left.load(Ordering::Relaxed) > 0 && slot.left.fetch_sub(1, Ordering::Relaxed) > 0
     });
@@ -94,11 +91,10 @@ fn is_of(slot: &Slot, rel: pg_sys::Oid, id: SequenceId, file: u32) -> bool {
         && slot.id.load(Ordering::Relaxed) == id.0
 }
 
-/// Takes up a block of `count` values; `begin` puts PostgreSQL's sequence where
-/// the block begins, under the lock and with the same duty. That is on disk before a
-/// value is drawn: a server restored from its WAL shows which values may
-/// be in use.
-pub fn take_up(
+/// Installs a block of `count` values; `begin` puts PostgreSQL's sequence where the block begins, under the lock and
+/// without waiting for heavyweight locks. That is on disk before a value is drawn: a server restored from its WAL shows
+/// which values may be in use.
+pub fn install(
     rel: pg_sys::Oid,
     id: SequenceId,
     count: u32,
@@ -106,20 +102,20 @@ pub fn take_up(
 ) -> Result<(), Report> {
     let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_EXCLUSIVE);
-    let own = reachable(rel).find(|slot| slot.rel.load(Ordering::Relaxed) == rel.to_u32());
-    let free = || reachable(rel).find(|slot| slot.rel.load(Ordering::Relaxed) == 0);
-    if let Some(slot) = own.or_else(free).or_else(|| reachable(rel).next()) {
-        // Without values until the sequence stands where they begin.
+    let own = candidate_slots(rel).find(|slot| slot.rel.load(Ordering::Relaxed) == rel.to_u32());
+    let free = || candidate_slots(rel).find(|slot| slot.rel.load(Ordering::Relaxed) == 0);
+    if let Some(slot) = own.or_else(free).or_else(|| candidate_slots(rel).next()) {
+        // The block has no values until the sequence is set to its start.
         slot.left.store(0, Ordering::Relaxed);
         slot.rel.store(rel.to_u32(), Ordering::Relaxed);
         slot.id.store(id.0, Ordering::Relaxed);
         slot.file.store(file, Ordering::Relaxed);
         let begun = begin();
-        let ours = TAKING_UP + i64::from(session::process_id());
+        let ours = INSTALLING + i64::from(session::process_id());
         slot.left.store(ours, Ordering::Relaxed);
         held.release();
         begun?;
-        // SAFETY: a guarded call; the end of what this process has written last.
+        // SAFETY: the end of what this process has written last.
         unsafe { pg_sys::XLogFlush(pg_sys::XactLastRecEnd) };
         // Somebody may have set the sequence meanwhile, which has made the block void.
         let (count, order) = (i64::from(count), Ordering::Relaxed);
@@ -130,17 +126,17 @@ pub fn take_up(
     Ok(())
 }
 
-/// Gives up what is left of a block.
-pub fn give_up(id: SequenceId) {
-    give_up_where(|slot| slot.id.load(Ordering::Relaxed) == id.0);
+/// Discards what is left of a sequence's block.
+pub fn discard(id: SequenceId) {
+    discard_where(|slot| slot.id.load(Ordering::Relaxed) == id.0);
 }
 
-/// Gives up all blocks. A node that is marked as down does not hear of `setval`, which makes a block void.
+/// Discards all blocks. A node that is marked as down does not hear of `setval`, which makes a block void.
 pub fn give_up_blocks() {
-    give_up_where(|_| true);
+    discard_where(|_| true);
 }
 
-fn give_up_where(is_void: impl Fn(&Slot) -> bool) {
+fn discard_where(is_void: impl Fn(&Slot) -> bool) {
     let held = Held::take(pg_sys::LWLockMode::LW_EXCLUSIVE);
     for slot in SLOTS.all().iter().filter(|slot| is_void(slot)) {
         slot.left.store(0, Ordering::Relaxed);
@@ -152,7 +148,7 @@ fn give_up_where(is_void: impl Fn(&Slot) -> bool) {
 pub fn has_values(rel: pg_sys::Oid, id: SequenceId) -> bool {
     let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_SHARED);
-    let slot = reachable(rel).find(|slot| is_of(slot, rel, id, file));
+    let slot = candidate_slots(rel).find(|slot| is_of(slot, rel, id, file));
     let has_values = slot.is_some_and(|slot| slot.left.load(Ordering::Relaxed) > 0);
     held.release();
     has_values

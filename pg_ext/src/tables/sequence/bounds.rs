@@ -1,4 +1,4 @@
-//! What a sequence counts through, from PostgreSQL's catalogue.
+//! Reads the bounds of a sequence from PostgreSQL's catalogue.
 #![allow(unsafe_code)]
 
 use cluster::metadata::SequenceBounds;
@@ -22,7 +22,7 @@ struct SequenceRow {
 
 /// The bounds that are in force on this node.
 pub fn bounds_of(sequence: &ManagedSequence) -> Result<SequenceBounds, Report> {
-    // SAFETY: a syscache look-up; the row is read before it is given back.
+    // SAFETY: a syscache lookup; the row is read before it is given back.
     unsafe {
         let cache = pg_sys::SysCacheIdentifier::SEQRELID as i32;
         let tuple = pg_sys::SearchSysCache1(cache, pg_sys::Datum::from(sequence.rel));

@@ -19,18 +19,18 @@ use super::identity::identity_call;
 use crate::catalog::registry;
 
 thread_local! {
-    /// The table whose entry says something else than the catalogue.
+    /// The table whose entry in the relation cache differs from the catalogue.
     static CHANGED: Cell<pg_sys::Oid> = const { Cell::new(pg_sys::InvalidOid) };
 }
 
-/// The changed entry, until the COPY has run.
+/// A changed entry of the relation cache, to be restored after the COPY.
 #[must_use]
 pub struct IdentityDefaults {
     table: pg_sys::Oid,
 }
 
 impl IdentityDefaults {
-    /// Has the entry read anew.
+    /// Invalidates the changed entry of the relation cache.
     pub fn take_back(&self) {
         forget(self.table);
     }
@@ -66,15 +66,15 @@ fn forget(table: pg_sys::Oid) {
     unsafe { raw::RelationCacheInvalidateEntry(table) }
 }
 
-/// Looks at a COPY that PostgreSQL is about to run.
+/// Gives defaults to the managed identity columns that a COPY FROM leaves out.
 ///
 /// # Safety
 /// `statement` is a valid CopyStmt.
 pub unsafe fn before_copy(
     statement: *mut pg_sys::CopyStmt,
 ) -> Result<Option<IdentityDefaults>, Report> {
-    // SAFETY: the caller's; the table is locked as COPY will lock it; its
-    // descriptor is read and changed while it is open.
+    // SAFETY: `statement` is a valid parse tree; the table is locked as COPY will lock it; its descriptor is read and
+    // changed while it is open.
     unsafe {
         if !(*statement).is_from
             || (*statement).relation.is_null()
@@ -103,7 +103,7 @@ pub unsafe fn before_copy(
                 continue;
             }
             let sequence = compat::identity_sequence(relation, attribute.attnum);
-            calls.extend(identity_call(sequence, attribute.atttypid).map(|call| (at, call)));
+            calls.extend(identity_call(sequence, attribute.atttypid)?.map(|call| (at, call)));
         }
         let changed = (!calls.is_empty()).then_some(IdentityDefaults { table });
         if changed.is_some() {

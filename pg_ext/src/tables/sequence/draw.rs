@@ -21,7 +21,7 @@ use crate::node::log_client;
 
 /// How often a block is taken again whose answer was lost on the way.
 const ATTEMPTS: u32 = 3;
-/// Nobody else locks a relation as an object of a database with this part.
+/// The sub-id of the object lock that serializes refills. Nothing else locks a relation with it.
 const REFILL: u16 = 1;
 
 thread_local! {
@@ -33,7 +33,7 @@ thread_local! {
 /// `shardman.nextval(regclass)`: what PostgreSQL's own is replaced by.
 #[pg_extern(sql = false)]
 fn nextval(rel: pg_sys::Oid, fcinfo: pg_sys::FunctionCallInfo) -> i64 {
-    // SAFETY: the call that is being answered.
+    // SAFETY: the function manager keeps the call's data valid until it returns.
     let checks_permissions = unsafe { !is_identity_call(fcinfo) };
     next_value(rel, checks_permissions).or_raise()
 }
@@ -48,17 +48,17 @@ fn next_value(rel: pg_sys::Oid, checks_permissions: bool) -> Result<i64, Report>
             return Ok(value);
         }
         if checks_permissions {
-            may_draw(rel)?;
+            check_privileges(rel)?;
         }
         refill(sequence)?;
     }
 }
 
-/// `shardman.unused_value(regclass)`: for dumps. Of a sequence that is exhausted it is the end.
+/// `shardman.unused_value(regclass)`: for dumps. Returns the last value if the sequence is exhausted.
 #[pg_extern(sql = false)]
 fn unused_value(rel: pg_sys::Oid) -> i64 {
     let taken = || {
-        may_draw(rel)?;
+        check_privileges(rel)?;
         let known = registry()?;
         match known.sequence(rel) {
             Some(sequence) => {
@@ -96,13 +96,13 @@ fn read_given_values() -> Result<Vec<(pg_sys::Oid, i64)>, Report> {
     };
     let mut given = Vec::new();
     for sequence in known.sequences() {
-        let (rights, mut is_missing) = (pg_sys::ACL_SELECT as pg_sys::AclMode, false);
-        // SAFETY: a syscache look-up, which sets `is_missing` for a relation that is gone.
+        let (privileges, mut is_missing) = (pg_sys::ACL_SELECT as pg_sys::AclMode, false);
+        // SAFETY: a syscache lookup, which sets `is_missing` for a relation that is gone.
         let result = unsafe {
             pg_sys::pg_class_aclcheck_ext(
                 sequence.rel,
                 pg_sys::GetUserId(),
-                rights,
+                privileges,
                 &mut is_missing,
             )
         };
@@ -121,21 +121,21 @@ pub fn take_value(sequence: &ManagedSequence, bounds: &SequenceBounds) -> Result
     next.or_else(|| bounds.first_beyond()).ok_or_else(|| exhausted(sequence.rel, bounds))
 }
 
-/// PostgreSQL's own counting.
+/// Calls PostgreSQL's own `nextval`.
 fn native(rel: pg_sys::Oid, checks_permissions: bool) -> i64 {
     // SAFETY: a guarded call of a function that takes any OID.
     unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| raw::nextval_internal(rel, checks_permissions)) }
 }
 
-/// The lock that PostgreSQL's nextval takes itself, once a transaction: not to
-/// be waited for under a lightweight lock. It conflicts with ALTER and DROP.
+/// Takes the lock that PostgreSQL's nextval takes itself, once a transaction: it must not be awaited under a
+/// lightweight lock. It conflicts with ALTER and DROP.
 fn lock(rel: pg_sys::Oid) {
     let mine = (rel, compat::local_transaction_id());
     if LOCKED.get() == mine {
         return;
     }
-    // SAFETY: a guarded call; any OID can be locked. The transaction keeps the lock, as
-    // `LOCKED` has it, when a savepoint is rolled back; an abort brings the owner back.
+    // SAFETY: any OID can be locked. The transaction keeps the lock, as `LOCKED` has it, when a savepoint is rolled
+    // back; an abort brings the owner back.
     unsafe {
         let owner = pg_sys::CurrentResourceOwner;
         pg_sys::CurrentResourceOwner = pg_sys::TopTransactionResourceOwner;
@@ -145,11 +145,11 @@ fn lock(rel: pg_sys::Oid) {
     LOCKED.set(mine);
 }
 
-fn may_draw(rel: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: syscache look-ups; a palloc'd name or null.
+fn check_privileges(rel: pg_sys::Oid) -> Result<(), Report> {
+    // SAFETY: syscache lookups; a palloc'd name or null.
     let (allowed, name) = unsafe {
-        let rights = (pg_sys::ACL_USAGE | pg_sys::ACL_UPDATE) as pg_sys::AclMode;
-        let result = pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), rights);
+        let privileges = (pg_sys::ACL_USAGE | pg_sys::ACL_UPDATE) as pg_sys::AclMode;
+        let result = pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), privileges);
         (result == pg_sys::AclResult::ACLCHECK_OK, text_of(pg_sys::get_rel_name(rel)))
     };
     if allowed {
@@ -163,8 +163,7 @@ fn may_draw(rel: pg_sys::Oid) -> Result<(), Report> {
 fn refill(sequence: &ManagedSequence) -> Result<(), Report> {
     let rel = sequence.rel;
     let mode = pg_sys::ExclusiveLock as i32;
-    // SAFETY: guarded calls; an error on the way releases the lock with the
-    // (sub)transaction.
+    // SAFETY: an error on the way releases the lock with the (sub)transaction.
     unsafe { pg_sys::LockDatabaseObject(pg_sys::RelationRelationId, rel, REFILL, mode) };
     let is_there = blocks::has_values(rel, sequence.id);
     if !is_there {
@@ -172,18 +171,17 @@ fn refill(sequence: &ManagedSequence) -> Result<(), Report> {
         let Some(block) = take_block(sequence, &bounds, sequence.block_size)? else {
             return Err(exhausted(rel, &bounds));
         };
-        blocks::take_up(rel, sequence.id, block.count, || {
+        blocks::install(rel, sequence.id, block.count, || {
             set_native(rel, block.first, false);
             Ok(())
         })?;
     }
-    // SAFETY: taken above.
+    // SAFETY: this transaction has taken the lock at the start of the function.
     unsafe { pg_sys::UnlockDatabaseObject(pg_sys::RelationRelationId, rel, REFILL, mode) };
     Ok(())
 }
 
-/// PostgreSQL's own setval. Whoever may draw a value may not set the sequence:
-/// what is set here is the extension's doing.
+/// Calls PostgreSQL's own `setval` as the extension's owner: a user who may draw values may lack the privilege.
 pub fn set_native(rel: pg_sys::Oid, value: i64, is_called: bool) {
     let _acting = ActingAs::owner_of_the_catalogs();
     // SAFETY: a guarded call of a function of (oid, bigint, boolean).
@@ -195,7 +193,7 @@ pub fn set_native(rel: pg_sys::Oid, value: i64, is_called: bool) {
     }
 }
 
-/// `None` if the sequence is at its end.
+/// Takes a block from the metadata log; `None` if the sequence is exhausted.
 fn take_block(
     sequence: &ManagedSequence,
     bounds: &SequenceBounds,
@@ -227,7 +225,7 @@ pub fn propose(command: MetadataCommand) -> Result<Option<SequenceBlock>, Report
                     "the metadata worker gave an unexpected answer",
                 ));
             }
-            // A block that was taken without our knowing is a gap.
+            // A block whose answer was lost only leaves a gap.
             Err(report)
                 if attempt < ATTEMPTS
                     && report.code == PgSqlErrorCode::ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN =>

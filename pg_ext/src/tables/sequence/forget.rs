@@ -1,8 +1,8 @@
-//! Giving up blocks that a setval elsewhere has made void.
+//! Discards blocks that a `setval` on another node has made void.
 
 use cluster::SequenceId;
 use fdw::session;
-use pg::{OrRaise, Report};
+use pg::Report;
 use pgrx::prelude::*;
 
 use super::blocks;
@@ -10,7 +10,7 @@ use crate::catalog::registry;
 use crate::node::identity;
 use crate::rpc::{node_session, peers};
 
-/// Has all other active nodes give up their blocks of a sequence.
+/// Has all other active nodes discard their blocks of a sequence.
 pub fn on_other_nodes(id: SequenceId) -> Result<(), Report> {
     let me = identity::my_identity()?.node_id;
     let known = registry()?;
@@ -29,11 +29,11 @@ pub fn on_other_nodes(id: SequenceId) -> Result<(), Report> {
 #[pg_extern(sql = false)]
 fn forget_sequence_block(id: i64) {
     if !node_session::is_called_by_node("forget_sequence_block") {
-        Err::<(), _>(Report::new(
+        Report::new(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "only nodes of the cluster may call shardman.forget_sequence_block()",
-        ))
-        .or_raise();
+        )
+        .raise();
     }
-    blocks::give_up(SequenceId(id as u64));
+    blocks::discard(SequenceId(id as u64));
 }

@@ -5,16 +5,15 @@
 
 use std::ffi::c_void;
 
-use pg::{Report, compat, lists};
+use pg::{OrRaise, Report, compat, lists};
 use pgrx::pg_sys::{Node, NodeTag};
 use pgrx::prelude::*;
 
 use super::support::our_nextval;
 use crate::catalog::registry;
 
-/// The collation that a call made here is given: whoever may insert into the
-/// table needs no rights on its sequence. A user's call has none, since its
-/// argument is of a type without collations.
+/// The collation that a call made here is given: whoever may insert into the table needs no privileges on its sequence.
+/// A user's call has none, since its argument is of a type without collations.
 const IDENTITY: pg_sys::Oid = pg_sys::C_COLLATION_OID;
 
 /// Puts our calls in place of the identity values of managed sequences.
@@ -24,7 +23,7 @@ const IDENTITY: pg_sys::Oid = pg_sys::C_COLLATION_OID;
 pub unsafe fn replace_identity_values(
     query: *mut pg_sys::Query,
 ) -> Result<*mut pg_sys::Query, Report> {
-    // SAFETY: the caller's; the walker and the mutator need no context.
+    // SAFETY: `query` belongs to the planner; the walker and the mutator need no context.
     unsafe {
         let writes =
             (*query).commandType != pg_sys::CmdType::CMD_SELECT || (*query).hasModifyingCTE;
@@ -61,7 +60,7 @@ unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mu
             NodeTag::T_NextValueExpr => {
                 let drawn: *mut pg_sys::NextValueExpr = node.cast();
                 let call = identity_call((*drawn).seqid, (*drawn).typeId);
-                call.unwrap_or(node)
+                call.or_raise().unwrap_or(node)
             }
             NodeTag::T_Query => compat::mutate_query(node.cast(), mutate, context, 0).cast(),
             _ => compat::mutate_expression(node, mutate, context),
@@ -71,9 +70,12 @@ unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mu
 
 /// An expression that draws a value of an identity column's type; `None` if the
 /// sequence is not managed.
-pub fn identity_call(sequence: pg_sys::Oid, type_oid: pg_sys::Oid) -> Option<*mut Node> {
-    let is_managed = registry().ok()?.sequence(sequence).is_some();
-    let ours = our_nextval().filter(|_| is_managed)?;
+pub fn identity_call(
+    sequence: pg_sys::Oid,
+    type_oid: pg_sys::Oid,
+) -> Result<Option<*mut Node>, Report> {
+    let is_managed = registry()?.sequence(sequence).is_some();
+    let Some(ours) = our_nextval().filter(|_| is_managed) else { return Ok(None) };
     let cast = match type_oid {
         pg_sys::INT4OID => Some(pg_sys::F_INT4_INT8),
         pg_sys::INT2OID => Some(pg_sys::F_INT2_INT8),
@@ -92,15 +94,12 @@ pub fn identity_call(sequence: pg_sys::Oid, type_oid: pg_sys::Oid) -> Option<*mu
         );
         let call = call_of(ours, pg_sys::INT8OID, argument.cast());
         (*call.cast::<pg_sys::FuncExpr>()).inputcollid = IDENTITY;
-        Some(match cast {
-            Some(cast) => call_of(pg_sys::Oid::from(cast), type_oid, call),
-            None => call,
-        })
+        Ok(Some(cast.map_or(call, |cast| call_of(pg_sys::Oid::from(cast), type_oid, call))))
     }
 }
 
 unsafe fn call_of(function: pg_sys::Oid, returns: pg_sys::Oid, argument: *mut Node) -> *mut Node {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `argument` is a valid expression of the function's argument type.
     unsafe {
         let arguments = lists::list_of([argument]);
         let none = pg_sys::InvalidOid;
@@ -109,11 +108,11 @@ unsafe fn call_of(function: pg_sys::Oid, returns: pg_sys::Oid, argument: *mut No
     }
 }
 
-/// Whether a call of `shardman.nextval` was made here.
+/// Whether a call of `shardman.nextval` was built by [`identity_call`].
 ///
 /// # Safety
 /// `call` is the call that is being answered.
 pub unsafe fn is_identity_call(call: pg_sys::FunctionCallInfo) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: the function manager keeps the call's data valid until it returns.
     unsafe { (*call).fncollation == IDENTITY }
 }

@@ -1,7 +1,8 @@
-//! `setval` of a managed sequence: every node goes on from there.
+//! `setval` of a managed sequence: every node continues from the new value.
 #![allow(unsafe_code)]
 
 use cluster::metadata::{MetadataCommand, SequenceBlock};
+use pg::locks::lock_relation;
 use pg::strings::text_of;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
@@ -24,8 +25,7 @@ fn setval_is_called(rel: pg_sys::Oid, value: i64, is_called: bool) -> i64 {
 }
 
 fn set(rel: pg_sys::Oid, value: i64, is_called: bool) -> Result<i64, Report> {
-    // SAFETY: a guarded call; any OID can be locked.
-    unsafe { pg_sys::LockRelationOid(rel, pg_sys::RowExclusiveLock as i32) };
+    lock_relation(rel, pg_sys::RowExclusiveLock);
     let known = registry()?;
     match known.sequence(rel) {
         Some(sequence) => set_managed(sequence, value, is_called)?,
@@ -44,12 +44,11 @@ fn set(rel: pg_sys::Oid, value: i64, is_called: bool) -> Result<i64, Report> {
 
 fn set_managed(sequence: &ManagedSequence, value: i64, is_called: bool) -> Result<(), Report> {
     let rel = sequence.rel;
-    // SAFETY: syscache look-ups; a palloc'd name or null; these raise what
-    // PostgreSQL's own setval raises.
+    // SAFETY: syscache lookups; a palloc'd name or null; these raise what PostgreSQL's own setval raises.
     let name = unsafe {
         let name = text_of(pg_sys::get_rel_name(rel));
-        let rights = pg_sys::ACL_UPDATE as pg_sys::AclMode;
-        let result = pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), rights);
+        let privileges = pg_sys::ACL_UPDATE as pg_sys::AclMode;
+        let result = pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), privileges);
         if result != pg_sys::AclResult::ACLCHECK_OK {
             let denied = format!("permission denied for sequence {name}");
             let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
@@ -77,7 +76,7 @@ fn set_managed(sequence: &ManagedSequence, value: i64, is_called: bool) -> Resul
         count: sequence.block_size,
     };
     let block = propose(command)?.unwrap_or(SequenceBlock { first: value, count: 0 });
-    blocks::take_up(rel, sequence.id, block.count, || {
+    blocks::install(rel, sequence.id, block.count, || {
         set_native(rel, value, is_called);
         Ok(())
     })?;

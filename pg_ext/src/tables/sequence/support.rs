@@ -20,33 +20,31 @@ use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, database, registry};
 
-/// OIDs of our functions, looked up once a backend: the extension may be
-/// created anew under the backend's feet, so they are looked up again when
-/// they are gone.
+/// The cached OIDs of our functions. They are looked up again when they are gone: the extension may be recreated.
 #[derive(Clone, Copy)]
-struct Ours {
+struct Functions {
     nextval: pg_sys::Oid,
     setval: pg_sys::Oid,
     setval_is_called: pg_sys::Oid,
 }
 
 thread_local! {
-    static OURS: Cell<Option<Ours>> = const { Cell::new(None) };
+    static FUNCTIONS: Cell<Option<Functions>> = const { Cell::new(None) };
 }
 
 /// `shardman.nextval(regclass)`; `None` before CREATE EXTENSION.
 pub fn our_nextval() -> Option<pg_sys::Oid> {
-    ours().map(|ours| ours.nextval)
+    our_functions().map(|ours| ours.nextval)
 }
 
-fn ours() -> Option<Ours> {
-    if let Some(ours) = OURS.get()
-        // SAFETY: a syscache look-up that finds nothing for a function that is gone.
+fn our_functions() -> Option<Functions> {
+    if let Some(ours) = FUNCTIONS.get()
+        // SAFETY: a syscache lookup that finds nothing for a function that is gone.
         && unsafe { pg_sys::get_func_namespace(ours.nextval) } != pg_sys::InvalidOid
     {
         return Some(ours);
     }
-    let found = Ours {
+    let found = Functions {
         nextval: function(c"nextval", &[pg_sys::REGCLASSOID])?,
         setval: function(c"setval", &[pg_sys::REGCLASSOID, pg_sys::INT8OID])?,
         setval_is_called: function(
@@ -54,7 +52,7 @@ fn ours() -> Option<Ours> {
             &[pg_sys::REGCLASSOID, pg_sys::INT8OID, pg_sys::BOOLOID],
         )?,
     };
-    OURS.set(Some(found));
+    FUNCTIONS.set(Some(found));
     Some(found)
 }
 
@@ -87,13 +85,13 @@ pub unsafe extern "C-unwind" fn sequence_support_wrapper(
     unsafe {
         pg::callback(|| {
             let request: *mut c_void = (*call).args.as_slice(1)[0].value.cast_mut_ptr();
-            Ok(pg_sys::Datum::from(answer(request.cast())?))
+            Ok(pg_sys::Datum::from(simplify(request.cast())?))
         })
     }
 }
 
-/// Null where the call stays as it is, and for all other requests.
-unsafe fn answer(request: *mut pg_sys::Node) -> Result<*mut pg_sys::Node, Report> {
+/// Returns the call that replaces PostgreSQL's; null if it stays, and for other kinds of requests.
+unsafe fn simplify(request: *mut pg_sys::Node) -> Result<*mut pg_sys::Node, Report> {
     let nothing = std::ptr::null_mut();
     // SAFETY: casts follow the tags.
     unsafe {
@@ -107,7 +105,7 @@ unsafe fn answer(request: *mut pg_sys::Node) -> Result<*mut pg_sys::Node, Report
         if !may_be_managed(call)? {
             return Ok(nothing);
         }
-        let Some(ours) = ours() else { return Ok(nothing) };
+        let Some(ours) = our_functions() else { return Ok(nothing) };
         let replaced = match (*call).funcid.to_u32() {
             pg_sys::F_NEXTVAL => ours.nextval,
             pg_sys::F_SETVAL_REGCLASS_INT8 => ours.setval,
@@ -135,8 +133,8 @@ unsafe fn may_be_managed(call: *mut pg_sys::FuncExpr) -> Result<bool, Report> {
             return Ok(false);
         }
         let rel = pg_sys::Oid::from((*constant).constvalue.value() as u32);
-        // One of this node may become managed after a kept plan is checked, while the call waits for
-        // its lock. PostgreSQL's function would then draw values that are handed out again.
+        // A local sequence may become managed after a kept plan is checked, while the call waits for its lock.
+        // PostgreSQL's function would then draw values that are handed out again.
         let known = registry()?;
         let may_become = || {
             !known.members().is_empty()

@@ -1,4 +1,4 @@
-//! Refuses the action of a foreign key that would pass by a trigger FOR EACH STATEMENT.
+//! Refuses the action of a foreign key that would bypass a trigger FOR EACH STATEMENT.
 //!
 //! A key to a colocated or replicated table is a key of each partition, so its action is a statement on one
 //! partition, on that partition's node. The table's triggers for statements would not hear of the rows.
@@ -69,13 +69,12 @@ unsafe fn check(
     command: CmdType::Type,
     assigned: *const Bitmapset,
 ) -> Result<(), Report> {
-    // SAFETY: the caller's relation; this frame holds nothing to drop yet.
+    // SAFETY: `partition` is open; this frame holds nothing to drop yet.
     let Some(table) = (unsafe { parent_of(partition) }) else { return Ok(()) };
     if registry()?.table_of(table).is_none() {
         return Ok(());
     }
-    // SAFETY: guarded. A change of the table's triggers locks its partitions, too. The name is copied while the
-    // table is open.
+    // SAFETY: a change of the table's triggers locks its partitions, too. The name is copied while the table is open.
     let missed = unsafe {
         let is_assigned = |column: &i16| {
             let name = pg_sys::get_attname(table, *column, false);
@@ -122,7 +121,7 @@ thread_local! {
 /// An open relation.
 pub unsafe fn parent_of(relation: pg_sys::Relation) -> Option<Oid> {
     const LEAF: &[u8] = b"shard_";
-    // SAFETY: the caller's.
+    // SAFETY: an open relation has its row of pg_class, whose name ends with a NUL.
     unsafe {
         let name = CStr::from_ptr((*(*relation).rd_rel).relname.data.as_ptr()).to_bytes();
         if !(*(*relation).rd_rel).relispartition || !name.starts_with(LEAF) {
@@ -135,7 +134,7 @@ pub unsafe fn parent_of(relation: pg_sys::Relation) -> Option<Oid> {
         }
         Some(known.unwrap_or_else(|| {
             let mut parent = raw::get_partition_parent(partition, true);
-            // That of a range is a leaf.
+            // The parent of a range is a leaf.
             if raw::get_rel_relispartition(parent) {
                 parent = raw::get_partition_parent(parent, true);
             }

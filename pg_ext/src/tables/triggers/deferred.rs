@@ -1,9 +1,9 @@
 //! Constraint triggers that can be deferred, for rows of other nodes.
 //!
-//! PostgreSQL keeps rows of foreign tables for their triggers to the end of the statement and no
-//! longer. So such a trigger fires then in any case, and is put off here: it is queued up anew
-//! as an event of the table itself, without a row. PostgreSQL knows when that is due: at once,
-//! with SET CONSTRAINTS or with COMMIT; and forgets it with its savepoint. The row waits here.
+//! PostgreSQL keeps rows of foreign tables for their triggers to the end of the statement and no longer. So such a
+//! trigger fires then in any case, and is deferred here: it is queued up again as an event of the table itself, without
+//! a row. PostgreSQL knows when that is due: at once, with SET CONSTRAINTS or with COMMIT; and forgets it with its
+//! savepoint. The row waits here.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -17,31 +17,31 @@ use pgrx::pg_sys::{
     self, HeapTuple, Oid, SubTransactionId, SubXactEvent, Trigger, TriggerData, XactEvent,
 };
 
-/// What a trigger is to be told.
+/// The row change that a trigger is called with.
 #[derive(Clone, Copy)]
 pub struct Change {
     /// INSERT, UPDATE or DELETE, of a row.
     pub event: pg_sys::TriggerEvent,
-    /// The row, as it was if it was there before.
+    /// The old row, or the new one of an INSERT.
     pub row: HeapTuple,
-    /// What an UPDATE made of it; null otherwise.
+    /// The new row of an UPDATE; null otherwise.
     pub new: HeapTuple,
 }
 
 struct Waiting {
     trigger: Oid,
     change: Change,
-    /// Of triggers that run each other's statements.
+    /// The trigger depth at which the event was queued.
     depth: i32,
     queued_in: SubTransactionId,
-    /// It has fired, which a savepoint may undo.
+    /// The subtransaction in which the trigger has fired; a rollback undoes that.
     fired_in: Option<SubTransactionId>,
 }
 
 thread_local! {
-    /// In the order in which PostgreSQL has their events.
+    /// The waiting rows, in the order of their events in PostgreSQL's queue.
     static WAITING: RefCell<VecDeque<Waiting>> = const { RefCell::new(VecDeque::new()) };
-    /// The highest `fired_in` that any of them has had.
+    /// The highest `fired_in` that any waiting row has had.
     static LAST_FIRED_IN: Cell<SubTransactionId> = const { Cell::new(0) };
 }
 
@@ -50,7 +50,7 @@ thread_local! {
 /// # Safety
 /// An open relation.
 pub unsafe fn deferrable(table: pg_sys::Relation, trigger: Oid) -> *const Trigger {
-    // SAFETY: per the contract; the description has as many triggers as it says.
+    // SAFETY: `table` is open; the description has as many triggers as it says.
     unsafe {
         let Some(triggers) = (*table).trigdesc.as_ref() else { return null_mut() };
         let all = fdw::of_description(triggers);
@@ -61,16 +61,16 @@ pub unsafe fn deferrable(table: pg_sys::Relation, trigger: Oid) -> *const Trigge
     }
 }
 
-/// Puts a trigger off until it is due. A plain-old frame.
+/// Defers a trigger until it is due. A frame without destructors.
 ///
 /// # Safety
 /// In a trigger's call at the end of a statement; `trigger` is one of the open `table`.
 pub unsafe fn put_off(table: pg_sys::Relation, trigger: *const Trigger, change: Change) {
     const ALWAYS: c_char = b'A' as c_char;
     const PLAIN: c_char = pg_sys::RELKIND_RELATION as c_char;
-    // SAFETY: per the contract. What is made here is read by the call alone, which looks at
-    // the trigger, the relation's kind and OID, and the place of the row, which is none. It
-    // has conditions neither of columns nor of values: they held.
+    // SAFETY: `trigger` belongs to the open `table`. What is made here is read by the call alone, which looks at the
+    // trigger, the relation's kind and OID, and the place of the row, which is none. It has conditions neither of
+    // columns nor of values: they held.
     unsafe {
         let former = pg_sys::CurrentMemoryContext;
         pg_sys::CurrentMemoryContext = pg_sys::TopTransactionContext;
@@ -117,14 +117,13 @@ pub unsafe fn put_off(table: pg_sys::Relation, trigger: *const Trigger, change: 
     }
 }
 
-/// Whether a trigger that was put off is due: it is for a row and has none.
+/// Whether this call is that of a deferred trigger: a row event without a row.
 pub fn is_due(data: &TriggerData) -> bool {
     data.tg_event & pg_sys::TRIGGER_EVENT_ROW != 0 && data.tg_trigtuple.is_null()
 }
 
-/// What it is to be told, `None` if that is not known, and whether the rows are needed no more
-/// afterwards. Triggers that are due at once come before those that statements further out have
-/// queued up.
+/// Returns the change for a trigger that is due, if it is known, and whether its rows can be freed afterwards. Triggers
+/// that are due at once come before those that statements further out have queued up.
 pub fn take(trigger: Oid) -> Option<(Change, bool)> {
     // SAFETY: reads of the backend's variables.
     let (depth, here) = unsafe {
@@ -146,8 +145,8 @@ pub fn take(trigger: Oid) -> Option<(Change, bool)> {
     })
 }
 
-/// A statement's triggers have fired. Those that still wait are deferred, and take their turn among those of
-/// statements further out. Raises nothing.
+/// Called when a statement's triggers have fired. Those that still wait are deferred, and take their turn among those
+/// of statements further out. Raises nothing.
 pub fn end_statement() {
     WAITING.with_borrow_mut(|all| {
         let outer = || session::trigger_depth().max(1);
@@ -160,7 +159,7 @@ pub fn end_statement() {
 /// # Safety
 /// [`take`] has said that they are not needed after the trigger, which has been called.
 pub unsafe fn free(change: Change) {
-    // SAFETY: per the contract; copies of our own.
+    // SAFETY: both rows are our own copies, and are not used again.
     unsafe {
         raw::heap_freetuple(change.row);
         if !change.new.is_null() {

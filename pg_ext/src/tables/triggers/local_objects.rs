@@ -4,13 +4,13 @@
 //! may lack those that users have made. The coordinator decides alone and passes its decision on: if a row's node went
 //! by its own catalogues, each of the two could leave a trigger to the other.
 
-use pg::syscache;
 use std::cell::Cell;
 use std::ptr::null_mut;
 
 use cluster::metadata::LogVersion;
 use fdw::session::COORDINATOR_FIRES_TRIGGERS;
 use pg::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS};
+use pg::syscache;
 use pgrx::pg_sys::SysCacheIdentifier::{CASTSOURCETARGET, OPEROID, TSCONFIGOID};
 use pgrx::pg_sys::{self, Datum, Oid};
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
@@ -26,7 +26,7 @@ thread_local! {
     static CACHED: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
-/// Defines the setting and has changes of the catalogues noticed; once, at load.
+/// Defines the setting and registers the invalidation callbacks; called once, at load.
 #[allow(unsafe_code)]
 pub fn init() {
     GucRegistry::define_bool_guc(
@@ -70,7 +70,8 @@ pub fn coordinator_fires_all() -> bool {
 fn has_users_objects(catalog: Oid) -> bool {
     let lock = pg_sys::AccessShareLock as i32;
     let mut key = pg_sys::ScanKeyData::default();
-    // SAFETY: guarded calls in a transaction; the rows of these catalogues begin with their OID, which is their primary key.
+    // SAFETY: guarded calls in a transaction; the rows of these catalogues begin with their OID, which is their primary
+    // key.
     unsafe {
         let (at_least, first) = (pg_sys::BTGreaterEqualStrategyNumber, pg_sys::FirstNormalObjectId);
         pg_sys::ScanKeyInit(&raw mut key, 1, at_least as u16, pg_sys::F_OIDGE.into(), first.into());

@@ -1,7 +1,7 @@
 //! Triggers at the ranges of a leaf that another node writes.
 //!
-//! That node fires those which reach further than their row. PostgreSQL opens a range when its first row comes,
-//! too late to switch its triggers off: so their calls are passed over.
+//! That node fires those which reach further than their row. PostgreSQL opens a range when its first row comes, too
+//! late to switch its triggers off: so their calls are skipped.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -16,17 +16,17 @@ thread_local! {
     static FIRED: Cell<Option<(Oid, FiredBySender)>> = const { Cell::new(None) };
 }
 
-/// Another statement of that node begins.
+/// Resets the state when the coordinator's next statement begins.
 pub fn forget() {
     FIRED.set(None);
 }
 
-/// It writes a leaf with ranges.
+/// Records that the coordinator's statement writes a leaf with ranges, and which triggers fire there.
 ///
 /// # Safety
 /// The leaf is open.
 pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), Report> {
-    // SAFETY: the caller's; there are as many triggers as it says.
+    // SAFETY: `leaf` is open, and its description has `numtriggers` triggers.
     let (rel, triggers) =
         unsafe { ((*leaf).rd_id, (*leaf).trigdesc.as_ref().map(|it| fdw::of_description(it))) };
     // At the commit nothing tells which statement a call is for.
@@ -35,7 +35,7 @@ pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), R
             "a deferrable trigger of a table with ranges cannot fire for rows of other nodes",
         ));
     }
-    // The call of a built-in function cannot be passed over, and would undo what later triggers have done.
+    // The call of a built-in function cannot be skipped, and would undo what later triggers have done.
     let is_before = |it: &&pg_sys::Trigger| {
         fired.has(it) && it.tgtype & pg_sys::TRIGGER_TYPE_BEFORE as i16 != 0
     };
@@ -54,13 +54,13 @@ pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), R
     Ok(())
 }
 
-/// The row as it is, if the other node fires this trigger. A plain-old frame.
+/// Returns the unchanged row if the other node fires this trigger. A frame without destructors.
 ///
 /// # Safety
-/// What a trigger function of a partition is told.
+/// `data` belongs to a running call of a partition's trigger.
 pub unsafe fn passed_over(data: &TriggerData) -> Option<HeapTuple> {
     let (leaf, fired) = FIRED.get()?;
-    // SAFETY: the caller's; a partition has a parent.
+    // SAFETY: `data` has a trigger and an open relation; a partition has a parent.
     let is_fired = unsafe {
         fired.has(&*data.tg_trigger)
             && raw::get_partition_parent((*data.tg_relation).rd_id, true) == leaf

@@ -1,13 +1,11 @@
-//! Rows that this node changes by itself for another: triggers for each row that reach further
-//! than it fire there, where the client is, and are told of it instead of being called here. What those
-//! BEFORE the change are told of is not done here, but by the other node afterwards.
+//! Reports rows that this node changes by itself to the coordinator. Row triggers that reach beyond their row fire
+//! there, where the client is, instead of here. A change that is reported to BEFORE triggers is not made here, but by
+//! the coordinator afterwards.
 //!
-//! So it is while a statement runs that writes rows and that the other node has sent, or a function of
-//! ours for whose reports it waits: the one that changes copies of replicated tables, and with them what
-//! refers to them.
+//! Rows are reported during a writing statement that the coordinator has sent, and during the function that changes the
+//! copies of replicated tables and, with them, referencing rows.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::cell::RefCell;
 use std::ffi::c_char;
 use std::ptr::null_mut;
@@ -15,6 +13,7 @@ use std::ptr::null_mut;
 use fdw::FiredBySender;
 use pg::Report;
 use pg::compat::{self, raw};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid, TriggerData};
 
 use super::{actions, ranges};
@@ -25,12 +24,12 @@ thread_local! {
     static REPORTED: RefCell<Option<Vec<(Oid, FiredBySender)>>> = const { RefCell::new(None) };
 }
 
-/// A statement has been started in a node session. Raises nothing.
+/// Decides whether a statement that has started in a node session reports rows. Raises nothing.
 ///
 /// # Safety
-/// It is valid.
+/// `statement` is valid.
 pub unsafe fn begin(statement: *const pg_sys::QueryDesc) {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` belongs to the executor and outlives this call.
     let statement = unsafe { &*statement };
     if is_the_portals(statement) {
         ranges::forget();
@@ -38,18 +37,18 @@ pub unsafe fn begin(statement: *const pg_sys::QueryDesc) {
     }
 }
 
-/// A function that the other node has called is about to change rows.
+/// Begins reporting for a function that the coordinator has called to change rows.
 pub fn begin_in_function() {
     REPORTED.set(Some(Vec::new()));
 }
 
-/// Has the rows that a started statement changes in a table reported, if triggers are to hear of
-/// them. Raises nothing but what look-ups of functions do.
+/// Has the rows that a started statement changes in a table reported, if triggers are to hear of them. Raises nothing
+/// but what lookups of functions do.
 ///
 /// # Safety
 /// The executor's result relation.
 pub unsafe fn report_rows_of(info: *mut pg_sys::ResultRelInfo) {
-    // SAFETY: the caller's; an open relation.
+    // SAFETY: the relation of a result relation is open.
     unsafe {
         let relation = (*info).ri_RelationDesc;
         if !(*(*relation).rd_rel).relispartition || REPORTED.with_borrow(Option::is_none) {
@@ -70,9 +69,9 @@ pub unsafe fn report_rows_of(info: *mut pg_sys::ResultRelInfo) {
 /// Whether this trigger stands for a report. Raises nothing.
 ///
 /// # Safety
-/// What a trigger function is told.
+/// `data` belongs to a running call of a trigger.
 pub unsafe fn is_report(data: &TriggerData) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: the data of a trigger's call has a trigger and an open relation.
     unsafe {
         let relation = (*data.tg_relation).rd_id;
         data.tg_event & pg_sys::TRIGGER_EVENT_ROW != 0
@@ -86,10 +85,10 @@ pub unsafe fn is_report(data: &TriggerData) -> bool {
 /// Reports the row to the other node.
 ///
 /// # Safety
-/// As for [`is_report`], which has said so.
+/// `data` belongs to a running call of a trigger, for which [`is_report`] is true.
 pub unsafe fn send(data: &TriggerData) -> Result<(), pg::Error> {
     const KIND: c_char = fdw::CHANGED_ROW as c_char;
-    // SAFETY: the caller's; guarded calls that compose a message. It goes out with the answer.
+    // SAFETY: `data` is valid, and `pq_beginmessage` initializes the buffer. The message goes out with the answer.
     unsafe {
         if !compat::has_begun_block() {
             let message = "triggers of changed rows fire on another node, in the same transaction";

@@ -18,7 +18,7 @@ use pgrx::prelude::*;
 use crate::catalog::{database, registry};
 use crate::tables::references;
 
-/// The check of a partition's constraint, followed by a look at the rows that fail it.
+/// The check of a partition's constraint, followed by a check of the rows that fail it.
 #[repr(C)]
 struct Check {
     /// What the executor evaluates. It comes first, so that a pointer to it is one to the whole.
@@ -48,14 +48,14 @@ pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
 
 /// SAFETY: `statement` is valid.
 unsafe fn is_update(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` belongs to the executor and outlives this call.
     matches!(unsafe { (*statement).operation }, CmdType::CMD_UPDATE | CmdType::CMD_MERGE)
 }
 
 /// Wraps the checks of the partitions that rows may leave.
 ///
 /// # Safety
-/// As for [`concerns`].
+/// `statement` is valid and its executor started.
 pub unsafe fn watch(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     if !database::in_cluster_database() {
         return Ok(());
@@ -140,7 +140,7 @@ unsafe fn wrap(estate: *mut EState, partition: *mut ResultRelInfo, table: Kind) 
     }
 }
 
-/// Whether the row belongs to the partition. A plain-old frame.
+/// Whether the row belongs to the partition. A frame without destructors.
 unsafe extern "C-unwind" fn evaluate(
     expression: *mut ExprState,
     context: *mut ExprContext,
@@ -187,7 +187,7 @@ unsafe fn table_of(partition: *mut ResultRelInfo) -> pg_sys::Oid {
 /// SAFETY: an open result relation of the running statement.
 unsafe fn check_move(estate: *mut EState, partition: *mut ResultRelInfo) -> Result<(), Report> {
     let registry = registry()?;
-    // SAFETY: the caller's.
+    // SAFETY: `partition` is an open result relation of the statement that `estate` runs.
     let Some(table) = registry.table_of(unsafe { table_of(partition) }) else { return Ok(()) };
     let refused = || {
         let (column, table) = (table.distribution_columns.join("\", \""), printed_name(table.rel));
@@ -198,7 +198,7 @@ unsafe fn check_move(estate: *mut EState, partition: *mut ResultRelInfo) -> Resu
             .detail(format!("Foreign key constraint \"{constraint}\" references the table, and its ON DELETE or ON UPDATE action cannot follow a row to another partition."))
             .hint("Insert a row with the new value, change the referencing rows, and delete the old row."));
     }
-    // SAFETY: the caller's.
+    // SAFETY: `partition` is an open result relation of the statement that `estate` runs.
     if unsafe { can_move_rows(estate, partition, &table.distribution_columns) } {
         return Ok(());
     }
@@ -211,7 +211,7 @@ unsafe fn check_move(estate: *mut EState, partition: *mut ResultRelInfo) -> Resu
 /// distribution column, or has BEFORE triggers that fire where the client is. Otherwise each node changes its own
 /// rows, and could neither hand one over nor know that it has got one which is updated already.
 ///
-/// SAFETY: as for `check_move`.
+/// SAFETY: `partition` is an open result relation of the statement that `estate` runs.
 unsafe fn can_move_rows(
     estate: *mut EState,
     partition: *mut ResultRelInfo,

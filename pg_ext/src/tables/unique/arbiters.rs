@@ -26,12 +26,12 @@ use super::key::{Key, function, keys_of};
 use super::lookup::is_for_client;
 use super::proposed::{bases_of, conditions, is_not_null};
 
-/// Changes the INSERTs of a statement that have such arbiters.
+/// Rewrites the INSERTs of a statement whose arbiters are keys without the distribution columns.
 ///
 /// # Safety
 /// A query that the planner is about to be given.
 pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
-    // SAFETY: the caller's; only the top level and its CTEs can write.
+    // SAFETY: `query` belongs to the planner; only the top level and its CTEs can write.
     unsafe {
         let ctes = cells::<pg_sys::CommonTableExpr>((*query).cteList);
         let parts: Vec<*mut Query> =
@@ -52,13 +52,13 @@ pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
 
 /// `changed` are the tables whose rows other parts of the statement update or delete, `upserted` those with DO UPDATE.
 ///
-/// SAFETY: a part of such a query.
+/// SAFETY: `query` is the top level or a CTE of a query that is about to be planned.
 unsafe fn arbitrate_insert(
     query: *mut Query,
     changed: &[Oid],
     upserted: &[Oid],
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; the statement has locked its table.
+    // SAFETY: `query` is a valid query tree; the statement has locked its table.
     unsafe {
         if (*query).onConflict.is_null() {
             return Ok(());
@@ -108,14 +108,14 @@ fn field_of(row: *mut Node, column: &pg_sys::FormData_pg_attribute) -> *mut Node
     field.into_pg().cast()
 }
 
-/// Those of the table's keys that the statement means.
+/// The keys that the ON CONFLICT clause uses as arbiters.
 ///
 /// SAFETY: an INSERT with ON CONFLICT.
 unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
-    // SAFETY: the caller's; the clause is copied, and gets the form in which the planner looks at it.
+    // SAFETY: `query` is a valid query tree; the clause is copied, and gets the form in which the planner looks at it.
     unsafe {
         let clause = (*query).onConflict;
-        // PostgreSQL refuses them as arbiters.
+        // PostgreSQL refuses deferrable keys as arbiters.
         keys.retain(|key| key.deferral.is_none());
         if keys.is_empty() || (*clause).arbiterElems.is_null() && (*clause).constraint == InvalidOid
         {
@@ -135,7 +135,7 @@ unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
     }
 }
 
-/// The values of the keys have to be known before the row is in a partition.
+/// Refuses a statement in which the values of the keys are not known before the row is in a partition.
 ///
 /// SAFETY: an INSERT into the table.
 unsafe fn check(
@@ -144,7 +144,7 @@ unsafe fn check(
     keys: &[Rc<Key>],
     changed: &[Oid],
 ) -> Result<(), Report> {
-    // SAFETY: the caller's; the parser puts references to the range table into an INSERT's FROM.
+    // SAFETY: `query` is a valid query tree; the parser puts references to the range table into an INSERT's FROM.
     let why = unsafe {
         let columns = attributes(table.rd_att);
         let is_generated = |key: &Rc<Key>| {
@@ -183,7 +183,7 @@ unsafe fn check(
 
 /// SAFETY: an INSERT with ON CONFLICT into the key's table.
 unsafe fn action_of(query: *mut Query, table: &PgRelation, key: &Key, upserted: &[Oid]) -> Action {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `query` has an ON CONFLICT clause, and `table` is open.
     unsafe {
         let clause = &*(*query).onConflict;
         if clause.action == pg_sys::OnConflictAction::ONCONFLICT_NOTHING {
@@ -203,7 +203,7 @@ unsafe fn action_of(query: *mut Query, table: &PgRelation, key: &Key, upserted: 
 
 /// SAFETY: an INSERT into the table, with defaults among its values.
 unsafe fn proposed_row(query: *mut Query, table: &PgRelation) -> *mut pg_sys::RowExpr {
-    // SAFETY: the caller's; guarded calls that make nodes.
+    // SAFETY: `query` is a valid query tree; guarded calls that make nodes.
     unsafe {
         let value = |column: &pg_sys::FormData_pg_attribute| {
             let kind = if column.attisdropped { pg_sys::INT4OID } else { column.atttypid };
@@ -227,7 +227,7 @@ unsafe fn proposed_row(query: *mut Query, table: &PgRelation) -> *mut pg_sys::Ro
 ///
 /// SAFETY: an INSERT that [`check`] has passed, and an expression over its source.
 unsafe fn wrap_source(query: *mut Query, value: *mut pg_sys::Expr) -> i32 {
-    // SAFETY: the caller's; guarded calls that make nodes.
+    // SAFETY: `query` is a valid query tree; guarded calls that make nodes.
     unsafe {
         let name = || pg_sys::pstrdup(c"proposed".as_ptr());
         let inner = PgBox::<Query>::alloc_node(NodeTag::T_Query).into_pg();
@@ -285,7 +285,7 @@ unsafe extern "C-unwind" fn lower(node: *mut Node, depth: *mut c_void) -> bool {
 ///
 /// SAFETY: an INSERT into the table; the subquery has one column, of the table's row type.
 unsafe fn insert_from(query: *mut Query, table: &PgRelation, place: i32) {
-    // SAFETY: the caller's; guarded calls that make nodes.
+    // SAFETY: `query` is a valid query tree; guarded calls that make nodes.
     unsafe {
         let row = || row_at(table, place);
         // PostgreSQL checks the domain of a column that is left out.
@@ -306,6 +306,6 @@ unsafe fn insert_from(query: *mut Query, table: &PgRelation, place: i32) {
 
 /// SAFETY: a place in the query's range table, which begins with 1.
 unsafe fn entry_at(query: *mut Query, place: i32) -> *mut RangeTblEntry {
-    // SAFETY: the caller's.
+    // SAFETY: `place` lies within the range table of the valid `query`.
     unsafe { pg_sys::list_nth((*query).rtable, place - 1).cast() }
 }

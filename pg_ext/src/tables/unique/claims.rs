@@ -1,22 +1,21 @@
 //! Entries that ON CONFLICT has written ahead of their rows.
-#![allow(unsafe_code)]
 
-use pg::transaction;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 
+use pg::transaction;
 use pgrx::pg_sys::{MemoryContext, Oid, SubTransactionId};
 
 use super::entry::Entry;
 use super::key::Key;
 
-/// Those of one running statement.
+/// The claims of one running statement.
 struct Claims {
-    /// The statement's memory tells it from others.
+    /// The memory context that identifies the statement.
     statement: MemoryContext,
     made_in: SubTransactionId,
-    /// By the index of the key.
+    /// The claimed entries, by the key's index.
     entries: HashMap<(Oid, Entry), Rc<Key>>,
     /// Entries that subtransactions within the statement have taken, in that order. A rollback returns them.
     taken: Vec<(SubTransactionId, Rc<Key>, Entry)>,
@@ -27,7 +26,7 @@ thread_local! {
     static CLAIMS: RefCell<Vec<Claims>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A statement may make some from now on.
+/// Lets a statement claim entries from now on.
 pub fn begin(statement: MemoryContext) {
     let made_in = transaction::subtransaction_id();
     CLAIMS.with_borrow_mut(|all| {
@@ -37,29 +36,29 @@ pub fn begin(statement: MemoryContext) {
     });
 }
 
-/// Whether such a statement runs.
+/// Whether a statement that may claim entries is running.
 pub fn is_arbitrating() -> bool {
     CLAIMS.with_borrow(|all| !all.is_empty())
 }
 
-/// It has written an entry.
-pub fn note(key: &Rc<Key>, entry: Entry) {
+/// Records that the innermost statement has claimed an entry.
+pub fn record(key: &Rc<Key>, entry: Entry) {
     CLAIMS.with_borrow_mut(|all| all.last_mut()?.entries.insert((key.index, entry), key.clone()));
 }
 
-/// Whether there are any.
-pub fn are_there() -> bool {
+/// Whether any entry is claimed.
+pub fn exist() -> bool {
     CLAIMS.with_borrow(|all| all.iter().any(|it| !it.entries.is_empty()))
 }
 
-/// Whether an entry is one.
+/// Whether this entry is claimed.
 pub fn has(key: &Key, entry: &Entry) -> bool {
     CLAIMS.with_borrow(|all| {
         all.iter().any(|it| it.entries.contains_key(&(key.index, entry.clone())))
     })
 }
 
-/// The same; it is none from now on.
+/// Removes the claim on an entry, and returns whether there was one.
 pub fn take(key: &Key, entry: &Entry) -> bool {
     let here = transaction::subtransaction_id();
     CLAIMS.with_borrow_mut(|all| {
@@ -73,13 +72,13 @@ pub fn take(key: &Key, entry: &Entry) -> bool {
     })
 }
 
-/// Those that are left of a statement.
+/// Removes and returns the remaining claims of a statement.
 pub fn take_all_of(statement: MemoryContext) -> impl Iterator<Item = (Rc<Key>, Entry)> {
     let own = CLAIMS.with_borrow_mut(|all| all.pop_if(|it| it.statement == statement));
     own.into_iter().flat_map(|own| own.entries).map(|((_, entry), key)| (key, entry))
 }
 
-/// A subtransaction is rolled back.
+/// Undoes what the aborted subtransaction `first` and later ones have done to claims.
 pub fn forget_since(first: SubTransactionId) {
     CLAIMS.with_borrow_mut(|all| {
         all.retain(|it| it.made_in < first);

@@ -5,16 +5,15 @@
 //! PostgreSQL does the rest.
 #![allow(unsafe_code)]
 
-use pg::session;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use cluster::identifier::quote_identifier;
-use pg::Report;
 use pg::guc::with_settings;
 use pg::relation::{owner_of, qualified_name};
-use pg::strings::text_of;
+use pg::rows::Required;
 use pg::wait::pause;
+use pg::{Report, session, syscache};
 use pgrx::pg_sys::{Datum, FunctionCallInfo, Oid};
 use pgrx::prelude::*;
 
@@ -25,9 +24,10 @@ use super::lookup::for_plans_only;
 use super::{claims, queries};
 use crate::catalog::ActingAs;
 
-/// A row and its entry are on different nodes, where their transaction ends a moment apart.
-const AGREE_WITHIN: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(2);
+/// How long ON CONFLICT waits for the row of a unique key's entry: the two commit a moment apart on different nodes.
+const UNIQUE_CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often ON CONFLICT checks whether the entry of a unique key and its row agree.
+const UNIQUE_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What a statement does in a conflict.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,9 +36,10 @@ pub enum Action {
     Nothing,
     /// DO UPDATE.
     Update,
-    /// The same, and it reads distribution columns of EXCLUDED: they have to stay as they are.
+    /// DO UPDATE that reads distribution columns of EXCLUDED, which therefore must not change.
     UpdateInPlace,
-    /// DO NOTHING in a function or trigger, or beside DO UPDATE. The statement around it may have taken the row of an entry away.
+    /// DO NOTHING in a function or trigger, or beside DO UPDATE. The statement around it may have taken the row of an
+    /// entry away.
     NothingInside,
 }
 
@@ -64,7 +65,7 @@ pub unsafe extern "C-unwind" fn arbitrate_wrapper(call: FunctionCallInfo) -> Dat
 
 /// SAFETY: a call by the function manager.
 unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
-    // SAFETY: the caller's; as many arguments as it says.
+    // SAFETY: `call` comes from the function manager, and has `nargs` arguments.
     let (arguments, statement) =
         unsafe { ((*call).args.as_slice((*call).nargs as usize), (*(*call).flinfo).fn_mcxt) };
     let [proposed, rel, action, arbiters @ ..] = arguments else { return Err(for_plans_only()) };
@@ -72,7 +73,7 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
     let oid = |argument: &pg_sys::NullableDatum| Oid::from(argument.value.value() as u32);
     let arbiters: Vec<_> = arbiters.iter().map(oid).collect();
     // A rival may be a row of a statement whose trigger runs this one.
-    flush::write_down_keys(&arbiters)?;
+    flush::flush_keys(&arbiters)?;
     let action = [Action::Nothing, Action::Update, Action::UpdateInPlace, Action::NothingInside]
         [action.value.value()];
     // SAFETY: the statement has locked the table, of whose row type the first argument is.
@@ -86,9 +87,9 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
             Action::Nothing | Action::NothingInside => Ok(Datum::null()),
             _ if rival[key.width..] == entry[key.width..] => Ok(proposed.value),
             Action::UpdateInPlace => Err(is_elsewhere(key)),
-            // SAFETY: as above.
+            // SAFETY: `row` and `moved` are rows of the open table.
             Action::Update => unsafe {
-                let moved = beside(key, &rival, table.rd_att, &raw mut row);
+                let moved = with_distribution_of(key, &rival, table.rd_att, &raw mut row);
                 let is_same = |now: Entry| now[..key.width] == entry[..key.width];
                 let meets = !key.is_computed
                     || entry_of(key, table.rd_att, &mut row_of(moved)).is_some_and(is_same);
@@ -99,16 +100,16 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
     Ok(proposed.value)
 }
 
-/// Writes an entry, or returns the one that is in its way.
+/// Writes an entry, or returns the one that conflicts with it.
 fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, Report> {
     let updates = matches!(action, Action::Update | Action::UpdateInPlace);
     let mut missed = None;
     loop {
         if flush::run(key, Operation::InsertUnlessThere, &[entry])? == 1 {
-            claims::note(key, entry.clone());
+            claims::record(key, entry.clone());
             return Ok(None);
         }
-        if action == Action::Nothing && !claims::are_there() {
+        if action == Action::Nothing && !claims::exist() {
             return Ok(Some(entry.clone()));
         }
         if let Some(rival) = find_entry(key, entry)? {
@@ -131,10 +132,10 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
             }
         }
         // This statement itself may have taken the value from that row: then its end writes the entry.
-        if missed.get_or_insert_with(Instant::now).elapsed() > AGREE_WITHIN {
+        if missed.get_or_insert_with(Instant::now).elapsed() > UNIQUE_CONFLICT_TIMEOUT {
             return Ok(None);
         }
-        pause(PAUSE);
+        pause(UNIQUE_CONFLICT_POLL_INTERVAL);
     }
 }
 
@@ -179,12 +180,9 @@ fn query_for_row(key: &Key, entry: &Entry, locking: &str) -> Result<String, Repo
             0 => {
                 let print = "SELECT pg_catalog.pg_get_indexdef($1, $2, false)";
                 crate::catalog::queries::look_up(print, &[key.index.into(), at.into()])?
-                    .unwrap_or_default()
+                    .required("the expression of an index column")?
             }
-            // SAFETY: a syscache look-up of a column that exists.
-            number => {
-                quote_identifier(&unsafe { text_of(pg_sys::get_attname(key.rel, number, false)) })
-            }
+            number => quote_identifier(&syscache::column_name(key.rel, number)),
         };
         conditions.push(match value {
             Value::Null => format!("{name} IS NULL"),
@@ -208,7 +206,7 @@ fn query_for_row(key: &Key, entry: &Entry, locking: &str) -> Result<String, Repo
 /// A row with the distribution columns of another one.
 ///
 /// SAFETY: a row of the key's table, and its descriptor.
-unsafe fn beside(
+unsafe fn with_distribution_of(
     key: &Key,
     rival: &Entry,
     descriptor: pg_sys::TupleDesc,
@@ -219,7 +217,7 @@ unsafe fn beside(
         .map(|(column, it)| (i32::from(column.number), it.datum(), *it == Value::Null))
         .collect();
     let (count, numbers) = (numbers.len() as i32, numbers.as_mut_ptr());
-    // SAFETY: the caller's; guarded; as many values as columns, which are copied.
+    // SAFETY: `row` matches `descriptor`; as many values as columns, which are copied.
     unsafe {
         let (values, nulls) = (values.as_mut_ptr(), nulls.as_mut_ptr());
         let changed =

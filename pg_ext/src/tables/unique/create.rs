@@ -1,13 +1,14 @@
-//! Giving unique indexes their tables and triggers, and taking these away, by ordinary statements.
+//! Creates and drops the entry tables and triggers of unique keys, by ordinary statements.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::TableDefinition;
-use pg::Report;
 use pg::relation::{owner_of, qualified_name};
+use pg::rows::{Required, parse, parse_all};
 use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::PgRelation;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
@@ -23,23 +24,23 @@ use crate::schema_change::switched::note_switch;
 use crate::txn::statement_snapshot::with_latest_rows;
 
 /// Rows that are read at a time when a key is made.
-const TOGETHER: i64 = 8192;
+const FETCH_ROWS: i64 = 8192;
 
 thread_local! {
-    static IS_MAKING: Cell<bool> = const { Cell::new(false) };
+    static IS_INTERNAL_DDL: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether the statement that runs is one of this file.
-pub fn is_making() -> bool {
-    IS_MAKING.get()
+/// Whether this module has issued the running statement.
+pub fn is_internal_ddl() -> bool {
+    IS_INTERNAL_DDL.get()
 }
 
-/// What keeps a key, as the catalogues have it.
+/// The triggers that enforce a key, as the catalogues describe them.
 pub struct KeyTrigger {
     rel: Oid,
-    /// Of the trigger for rows.
+    /// The name of the row trigger.
     pub name: String,
-    /// Invalid if it is gone.
+    /// The key's index; invalid if it is gone.
     pub index: Oid,
     /// The table with the values.
     kept_in: String,
@@ -50,8 +51,8 @@ pub struct KeyTrigger {
     is_enabled: bool,
 }
 
-/// Those of a table; for none, those of all tables whose index is gone.
-pub fn keepers(rel: Option<Oid>) -> Result<Vec<KeyTrigger>, Report> {
+/// The key triggers of a table; with `None`, those of all tables whose index is gone.
+pub fn key_triggers(rel: Option<Oid>) -> Result<Vec<KeyTrigger>, Report> {
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,
         "SELECT t.tgrelid, k.name, k.index::pg_catalog.oid, k.kept_in, t.tgattr, shardman.changes_rows_before_update(k.rel), o.is_enabled
@@ -62,21 +63,23 @@ pub fn keepers(rel: Option<Oid>) -> Result<Vec<KeyTrigger>, Report> {
          WHERE coalesce(t.tgrelid OPERATOR(pg_catalog.=) $1, k.index IS NULL)",
         &[rel.into()],
     )?;
-    let read = |row: &Vec<Option<String>>| {
-        let text = |at: usize| row[at].as_deref().unwrap_or_default();
-        let oid = |at| Oid::from(text(at).parse::<u32>().unwrap_or_default());
-        let watched: Vec<_> = text(4).split(' ').filter_map(|number| number.parse().ok()).collect();
-        KeyTrigger {
-            rel: oid(0),
-            name: text(1).to_owned(),
-            index: oid(2),
-            kept_in: text(3).to_owned(),
-            misses_changes: text(5) == "t" && !watched.is_empty(),
-            is_enabled: text(6) == "t",
+    let rows = parse_all::<(Oid, String, Option<Oid>, String, String, bool, bool)>(&rows)?;
+    let mut triggers = Vec::new();
+    for (rel, name, index, kept_in, watched, has_before_update, is_enabled) in rows {
+        let watched: Vec<i16> = watched.split_whitespace().map(parse).collect::<Result<_, _>>()?;
+        let index = index.unwrap_or(pg_sys::InvalidOid);
+        let misses_changes = has_before_update && !watched.is_empty();
+        triggers.push(KeyTrigger {
+            rel,
+            name,
+            index,
+            kept_in,
             watched,
-        }
-    };
-    Ok(rows.iter().map(read).collect())
+            misses_changes,
+            is_enabled,
+        });
+    }
+    Ok(triggers)
 }
 
 impl KeyTrigger {
@@ -91,10 +94,9 @@ impl KeyTrigger {
         run(&format!("DROP TABLE {SCHEMA}.{}", self.kept_in))
     }
 
-    /// After a statement that may have dropped or renamed the index.
+    /// Drops or renames the triggers if a statement has dropped or renamed the index.
     pub fn follow_index(&self) -> Result<(), Report> {
-        // SAFETY: a syscache look-up; a palloc'd name or null.
-        match unsafe { text_of(pg_sys::get_rel_name(self.index)) } {
+        match syscache::relation_name(self.index) {
             name if name.is_empty() => self.remove(),
             name if name == self.name => Ok(()),
             name => {
@@ -104,11 +106,11 @@ impl KeyTrigger {
         }
     }
 
-    /// After a statement that may have made triggers or switched some off: a unique index cannot be.
+    /// Updates the triggers after a statement that may have created or disabled triggers: a key cannot be disabled.
     pub fn follow_triggers(&self) -> Result<(), Report> {
         if self.misses_changes {
             self.drop_trigger(&self.name)?;
-            watch(self.index, &self.kept_in)?;
+            create_row_trigger(self.index, &self.kept_in)?;
         } else if self.is_enabled {
             return Ok(());
         }
@@ -124,7 +126,7 @@ impl KeyTrigger {
 
 /// Whether the schema of the keys' tables is there: the extension makes it, from release 0.2.0 on.
 pub fn has_schema() -> bool {
-    // SAFETY: a syscache look-up.
+    // SAFETY: a syscache lookup.
     let schema = unsafe { pg_sys::get_namespace_oid(c"shardman_unique".as_ptr(), true) };
     schema != pg_sys::InvalidOid
 }
@@ -136,8 +138,8 @@ pub fn has_keys(rel: Oid) -> Result<bool, Report> {
     Ok(has_schema() && queries::look_up::<bool>(ANY, &[rel.into()])?.is_some())
 }
 
-/// Whether such an index has an expression or condition, and uses a column of one of these types. If their fields
-/// changed, a row's entry would not be found again.
+/// Whether a key without the distribution columns has an expression or condition, and uses a column of one of these
+/// types. If their fields changed, a row's entry would not be found again.
 pub fn computes_key_from(rel: Oid, types: &[Oid]) -> Result<bool, Report> {
     const ANY: &str = "
         SELECT true FROM shardman.spanning_index AS s
@@ -151,7 +153,7 @@ pub fn computes_key_from(rel: Oid, types: &[Oid]) -> Result<bool, Report> {
         && queries::look_up::<bool>(ANY, &[rel.into(), types.to_vec().into()])?.is_some())
 }
 
-/// Has those of them kept that are not. The transaction has made them, and keeps writers off the table.
+/// Sets up enforcement for a table's new keys. The transaction has created them, and blocks writers of the table.
 pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
     if !has_keys(rel)? {
         return Ok(());
@@ -164,13 +166,12 @@ pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
          ORDER BY s.index",
         &[rel.into()],
     )?;
-    for row in new {
-        let index = row[0].as_deref().and_then(|index| index.parse::<u32>().ok());
-        let key = Key::of_index(index.unwrap_or_default().into())?;
-        check(&key, row[1].clone())?;
-        make(key)?;
+    for (index, obstacle) in parse_all(&new)? {
+        let key = Key::of_index(index)?;
+        check(&key, obstacle)?;
+        create_entry_table(key)?;
     }
-    keepers(Some(rel))?.iter().try_for_each(KeyTrigger::follow_triggers)
+    key_triggers(Some(rel))?.iter().try_for_each(KeyTrigger::follow_triggers)
 }
 
 fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
@@ -190,7 +191,7 @@ fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
 
 /// A superuser writes the values of keys, and must not run the checks of a user's domain.
 fn may_hold_domains(type_oid: Oid) -> bool {
-    // SAFETY: syscache look-ups, which give no type for one of another kind.
+    // SAFETY: syscache lookups, which give no type for one of another kind.
     let (kind, parts) = unsafe {
         let parts =
             [pg_sys::get_element_type, pg_sys::get_range_subtype, pg_sys::get_multirange_range];
@@ -200,7 +201,7 @@ fn may_hold_domains(type_oid: Oid) -> bool {
         || parts.into_iter().any(|part| part != pg_sys::InvalidOid && may_hold_domains(part))
 }
 
-fn make(mut key: Key) -> Result<(), Report> {
+fn create_entry_table(mut key: Key) -> Result<(), Report> {
     let registry = registry()?;
     let Some(table) = registry.table_of(key.rel) else { return Ok(()) };
     // Rows are copied, which other nodes could not do again by themselves.
@@ -217,7 +218,10 @@ fn make(mut key: Key) -> Result<(), Report> {
         own.iter().zip(&key.columns).filter(is_fit).map(|it| it.0.as_str()).collect();
     let (placing, parts) = match placing.is_empty() {
         true => ("d1".to_owned(), 1),
-        false => (placing.join(", "), registry.placement(table.group_id).unwrap_or_default().len()),
+        false => (
+            placing.join(", "),
+            registry.placement(table.group_id).required("the placement of a sharded table")?.len(),
+        ),
     };
     let kind = if key.are_nulls_distinct { "PRIMARY KEY" } else { "UNIQUE NULLS NOT DISTINCT" };
     let (columns, own) = (columns.join(", "), own.join(", "));
@@ -228,7 +232,7 @@ fn make(mut key: Key) -> Result<(), Report> {
         key.kept_in,
         replicas.unwrap_or_default()
     ))?;
-    watch(key.index, &name)?;
+    create_row_trigger(key.index, &name)?;
     run(&format!(
         "CREATE TRIGGER truncate_{name} AFTER TRUNCATE ON {} FOR EACH STATEMENT EXECUTE FUNCTION shardman.keep_unique('{name}')",
         qualified_name(key.rel)
@@ -242,7 +246,7 @@ fn make(mut key: Key) -> Result<(), Report> {
     with_latest_rows(&[key.rel], || fill(&key))
 }
 
-/// For the table of a key; it needs no quotes.
+/// Chooses an unused name for a key's table that needs no quotes.
 fn free_name(key: &str, table: u64) -> String {
     let is_plain = key.len() <= 40 && pgrx::spi::quote_identifier(key) == key;
     let first = format!("{}_{table}", if is_plain { key } else { "key" });
@@ -266,7 +270,7 @@ fn clause(name: &str, column: &Column) -> String {
     }
 }
 
-fn watch(index: Oid, kept_in: &str) -> Result<(), Report> {
+fn create_row_trigger(index: Oid, kept_in: &str) -> Result<(), Report> {
     let print = "SELECT shardman.unique_key_trigger($1, $2)";
     run(&queries::look_up::<String>(print, &[index.into(), kept_in.into()])?.unwrap_or_default())
 }
@@ -286,8 +290,8 @@ fn fill(key: &Key) -> Result<(), Report> {
     while let Some(name) = cursor.take() {
         let entries = Spi::connect(|client| -> Result<Vec<Entry>, Report> {
             let mut open = client.find_cursor(&name)?;
-            let mut rows = as_owner(key.rel, || open.fetch(TOGETHER))?;
-            let is_last = (rows.len() as i64) < TOGETHER;
+            let mut rows = as_owner(key.rel, || open.fetch(FETCH_ROWS))?;
+            let is_last = (rows.len() as i64) < FETCH_ROWS;
             let mut entries = Vec::new();
             as_owner(key.rel, || {
                 rows.try_for_each(|row| {
@@ -307,7 +311,7 @@ fn fill(key: &Key) -> Result<(), Report> {
     Ok(())
 }
 
-/// Rebuilds the tables of a table's keys from its rows. All of them have all their partitions.
+/// Rebuilds the tables of a table's keys from its rows. None of these tables may lack a partition.
 pub fn rebuild(rel: Oid) -> Result<(), Report> {
     for key in keys_of(rel)? {
         schema_change::note_other_work();
@@ -329,13 +333,15 @@ pub fn after_truncate(rel: Oid, kept_in: &str) -> Result<(), Report> {
     keys_of(rel)?.iter().filter(|key| Some(key.entries) == entries).try_for_each(|key| fill(key))
 }
 
-/// The same for all keys of the table, ahead of their own triggers.
+/// Runs [`after_truncate`] for all keys of a table, ahead of their own triggers.
 pub fn rebuild_after_truncate(rel: Oid) -> Result<(), Report> {
-    flush::write_down_table(rel)?;
+    flush::flush_table(rel)?;
     if !has_keys(rel)? {
         return Ok(());
     }
-    keepers(Some(rel))?.iter().try_for_each(|keeper| after_truncate(rel, &keeper.kept_in))
+    key_triggers(Some(rel))?
+        .iter()
+        .try_for_each(|key_trigger| after_truncate(rel, &key_trigger.kept_in))
 }
 
 /// The tables that hold the values of a table's keys.
@@ -344,12 +350,12 @@ pub fn tables_of_keys(rel: Oid) -> Result<Vec<Oid>, Report> {
 }
 
 /// Drops what is left of keys whose indexes or tables are gone.
-pub fn drop_lost() -> Result<(), Report> {
-    // DROP EXTENSION takes it.
+pub fn drop_orphans() -> Result<(), Report> {
+    // DROP EXTENSION removes the schema.
     if !has_schema() {
         return Ok(());
     }
-    keepers(None)?.iter().try_for_each(KeyTrigger::remove)?;
+    key_triggers(None)?.iter().try_for_each(KeyTrigger::remove)?;
     let statements = queries::look_up::<Vec<String>>(
         "SELECT pg_catalog.array_agg(pg_catalog.format('DROP TABLE shardman_unique.%I', c.relname))
          FROM pg_catalog.pg_class AS c
@@ -365,7 +371,7 @@ pub fn drop_lost() -> Result<(), Report> {
 pub fn leave_out_triggers(rel: Oid, definition: &mut TableDefinition) -> Result<(), Report> {
     // Names are then quoted as in the definition, whatever `quote_all_identifiers` says.
     let _acting = ActingAs::owner_of_the_catalogs();
-    for name in keepers(Some(rel))?.iter().flat_map(KeyTrigger::triggers) {
+    for name in key_triggers(Some(rel))?.iter().flat_map(KeyTrigger::triggers) {
         let trigger = format!(" TRIGGER {}", pgrx::spi::quote_identifier(name));
         let is_its =
             |sql: &str| sql.starts_with(&format!("CREATE{trigger} ")) || sql.ends_with(&trigger);
@@ -374,15 +380,15 @@ pub fn leave_out_triggers(rel: Oid, definition: &mut TableDefinition) -> Result<
     Ok(())
 }
 
-/// A statement that names everything with its schema, and runs no expression of a user.
+/// Runs a statement that names everything with its schema, and runs no expression of a user.
 fn run(statement: &str) -> Result<(), Report> {
-    struct Making(bool);
-    impl Drop for Making {
+    struct InternalDdl(bool);
+    impl Drop for InternalDdl {
         fn drop(&mut self) {
-            IS_MAKING.set(self.0);
+            IS_INTERNAL_DDL.set(self.0);
         }
     }
-    let _making = Making(IS_MAKING.replace(true));
+    let _internal = InternalDdl(IS_INTERNAL_DDL.replace(true));
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run(statement)?)
 }

@@ -1,30 +1,28 @@
-//! Which DEFERRABLE keys are deferred now. PostgreSQL keeps what SET CONSTRAINTS has said to itself.
-#![allow(unsafe_code)]
+//! Tracks which DEFERRABLE keys are deferred, since PostgreSQL does not expose the state of SET CONSTRAINTS.
 
-use pg::transaction;
 use std::cell::{Cell, RefCell};
 
-use pg::session;
+use pg::{session, transaction};
 use pgrx::pg_sys::SubTransactionId;
 
 use super::key::Key;
 
 /// One SET CONSTRAINTS.
 struct Mode {
-    /// `None` for ALL.
+    /// The named constraints; `None` for ALL.
     names: Option<Vec<String>>,
     is_deferred: bool,
     set_in: SubTransactionId,
 }
 
 thread_local! {
-    /// Those of the transaction, in order.
+    /// The transaction's SET CONSTRAINTS commands, in order.
     static MODES: RefCell<Vec<Mode>> = const { RefCell::new(Vec::new()) };
     static WAITS_FOR_STATEMENT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// SET CONSTRAINTS has run.
-pub fn note(names: Option<Vec<String>>, is_deferred: bool) {
+/// Records a SET CONSTRAINTS command.
+pub fn record(names: Option<Vec<String>>, is_deferred: bool) {
     let set_in = transaction::subtransaction_id();
     MODES.with_borrow_mut(|modes| modes.push(Mode { names, is_deferred, set_in }));
 }
@@ -40,12 +38,12 @@ pub fn waits(key: &Key) -> bool {
     is_nested
 }
 
-/// Whether some that have waited for the outermost statement are due.
+/// Whether changes that have waited for the outermost statement are due.
 pub fn are_due() -> bool {
     WAITS_FOR_STATEMENT.get() && session::trigger_depth() == 0
 }
 
-/// They are looked at anew.
+/// Resets [`are_due`].
 pub fn forget_due() {
     WAITS_FOR_STATEMENT.set(false);
 }
@@ -57,7 +55,7 @@ pub fn is_deferred(key: &Key) -> bool {
     MODES.with_borrow(|modes| modes.iter().rfind(is_meant).map_or(initially, |it| it.is_deferred))
 }
 
-/// A subtransaction is rolled back.
+/// Forgets the commands of the aborted subtransaction `first` and later ones.
 pub fn forget_since(first: SubTransactionId) {
     MODES.with_borrow_mut(|modes| modes.retain(|it| it.set_in < first));
 }

@@ -17,14 +17,14 @@ use crate::tables::portable::check_unique_value;
 pub enum Value {
     /// NULL.
     Null,
-    /// One that is no pointer.
+    /// A value that is passed by value.
     Word(usize),
-    /// Others, in memory that is aligned for all of them.
+    /// A value that is passed by reference, in memory that is aligned for any type.
     Bytes(Rc<[u64]>),
 }
 
 impl Value {
-    /// A copy, out of any other table that PostgreSQL keeps parts of it in.
+    /// Copies a value, detoasting it.
     ///
     /// # Safety
     /// A value of this column, unless it is null.
@@ -35,7 +35,7 @@ impl Value {
         if column.is_by_value {
             return Value::Word(value.value());
         }
-        // SAFETY: per the contract; guarded; as many bytes as the type or the value says.
+        // SAFETY: `value` is of the column's type; as many bytes as the type or the value says.
         unsafe {
             let (start, size) = match column.length {
                 -1 => {
@@ -57,7 +57,7 @@ impl Value {
         }
     }
 
-    /// As PostgreSQL takes it; valid as long as this value.
+    /// The value as a Datum, which is valid as long as `self`.
     pub fn datum(&self) -> Datum {
         match self {
             Value::Null => Datum::null(),
@@ -71,7 +71,7 @@ impl Value {
 ///
 /// SAFETY: a detoasted array.
 unsafe fn without_unused_bitmap(array: *mut pg_sys::ArrayType) -> *mut pg_sys::ArrayType {
-    // SAFETY: guarded calls; an array's header is followed by `ndim` lengths and as many lower bounds.
+    // SAFETY: an array's header is followed by `ndim` lengths and as many lower bounds.
     unsafe {
         let pg_sys::ArrayType { ndim, dataoffset, elemtype, .. } = *array;
         if dataoffset == 0 || pg_sys::array_contains_nulls(array) {
@@ -110,12 +110,12 @@ unsafe fn without_unused_bitmap(array: *mut pg_sys::ArrayType) -> *mut pg_sys::A
 pub type Entry = Vec<Value>;
 
 /// The entry of a row. One that a partial index leaves out has none, nor one with a NULL in the key if those are
-/// distinct: such rows are in no other one's way.
+/// distinct: such rows conflict with no other.
 ///
 /// # Safety
 /// A row of the key's table, and its descriptor.
 pub unsafe fn entry_of(key: &Key, descriptor: TupleDesc, row: HeapTuple) -> Option<Entry> {
-    // SAFETY: the caller's; guarded; the slot has all columns, and is dropped after they are copied.
+    // SAFETY: `row` matches `descriptor`; the slot has all columns, and is dropped after they are copied.
     let entry = unsafe {
         let slot = pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsHeapTuple);
         pg_sys::ExecStoreHeapTuple(row, slot, false);
@@ -124,7 +124,8 @@ pub unsafe fn entry_of(key: &Key, descriptor: TupleDesc, row: HeapTuple) -> Opti
             let at = column.number as usize - 1;
             Value::copy(column, *(*slot).tts_values.add(at), *(*slot).tts_isnull.add(at))
         };
-        // A row's entry is computed again to delete it, and casts that PostgreSQL takes for immutable follow these settings.
+        // A row's entry is computed again to delete it, and casts that PostgreSQL takes for immutable follow these
+        // settings.
         let mut entry = match key.is_computed {
             true => TransmissionModes::within(&[EXACT_FLOATS, HEX_BYTES], || compute(key, slot)),
             false => Some(Vec::new()),
@@ -149,13 +150,14 @@ pub fn check_portable(key: &Key, entry: &Entry) -> Result<(), Report> {
     })
 }
 
-/// What the index has of a row.
+/// Computes the index values of a row; `None` if the index's condition excludes it.
 ///
 /// SAFETY: the slot holds a row of the key's table.
 unsafe fn compute(key: &Key, slot: *mut TupleTableSlot) -> Option<Entry> {
-    const MOST: usize = pg_sys::INDEX_MAX_KEYS as usize;
-    let (mut values, mut nulls) = ([Datum::null(); MOST], [true; MOST]);
-    // SAFETY: the caller's; guarded; all lives in the executor's state, out of which the values are copied.
+    const MAX_COLUMNS: usize = pg_sys::INDEX_MAX_KEYS as usize;
+    let (mut values, mut nulls) = ([Datum::null(); MAX_COLUMNS], [true; MAX_COLUMNS]);
+    // SAFETY: the slot holds a row of the index's table; all lives in the executor's state, out of which the values are
+    // copied.
     unsafe {
         let estate = pg_sys::CreateExecutorState();
         let outer = pg_sys::MemoryContextSwitchTo((*estate).es_query_cxt);
@@ -178,9 +180,9 @@ unsafe fn compute(key: &Key, slot: *mut TupleTableSlot) -> Option<Entry> {
 /// A value of a table's row type as a row.
 ///
 /// # Safety
-/// Such a value, which is not null.
+/// `value` is a composite value, and not null.
 pub unsafe fn row_of(value: Datum) -> pg_sys::HeapTupleData {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `value` is a composite value, and not null.
     unsafe {
         let whole = pg_sys::pg_detoast_datum(value.cast_mut_ptr());
         let t_len = pgrx::varlena::varsize_any(whole) as u32;

@@ -1,4 +1,4 @@
-//! Writing down what changed rows mean for unique keys, at the end of a statement.
+//! Flushes recorded changes to the tables of unique keys, at the end of a statement.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -19,21 +19,21 @@ use super::key::{Column, Key};
 use super::{claims, missing, queries};
 use crate::catalog::ActingAs;
 
-/// Rows of one statement.
-const TOGETHER: [usize; 5] = [2048, 256, 32, 4, 1];
+/// The numbers of rows that one statement may write.
+const BATCH_SIZES: [usize; 5] = [2048, 256, 32, 4, 1];
 /// A statement has less than 65,536 parameters.
-const MOST_VALUES: usize = 65_000;
-/// Conditions on several columns are looked at one by one.
-const MOST_CONDITIONS: usize = 32;
+const MAX_PARAMETERS: usize = 65_000;
+/// The most entries in one DELETE for a key of several columns, whose conditions are evaluated one by one.
+const MAX_CONDITIONS: usize = 32;
 
 /// What is done with rows of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// Fails if it is there.
+    /// Inserts entries, and fails on a duplicate.
     Insert,
-    /// Unless it is there; waits for a transaction that is writing the same.
+    /// Inserts entries that do not exist; waits for a transaction that is writing the same key.
     InsertUnlessThere,
-    /// By the key alone. Returns the entries.
+    /// Deletes entries by their keys alone, and returns them.
     Delete,
 }
 
@@ -44,7 +44,7 @@ pub struct Names {
     key: CString,
     /// `(email)=`, as PostgreSQL prints it.
     columns: CString,
-    /// The same for the table that holds the values.
+    /// `(k1)=`: the key's columns in the table that holds the values.
     own_columns: CString,
     /// Whether the user may see the key's values.
     shows_values: bool,
@@ -53,7 +53,7 @@ pub struct Names {
 }
 
 thread_local! {
-    /// Null while nothing is written. It is alive as long as this points to it.
+    /// The names of the key that is being written, or null. [`Written`] keeps them alive.
     static WRITTEN: Cell<*const Names> = const { Cell::new(std::ptr::null()) };
 }
 
@@ -62,50 +62,50 @@ pub fn is_writing() -> bool {
     !WRITTEN.get().is_null()
 }
 
-/// A statement with this memory has fired its triggers: entries go that it has claimed for rows which did
-/// not come. Raises nothing.
+/// Queues the deletion of entries that a statement claimed for rows it did not insert. Called after the triggers of the
+/// statement with this memory context have fired. Raises nothing.
 pub fn end_statement(statement: pg_sys::MemoryContext) {
     for (key, entry) in claims::take_all_of(statement) {
-        changes::note(Change { key, old: Some(entry), new: None }, trigger_depth() + 1);
+        changes::record(Change { key, old: Some(entry), new: None }, trigger_depth() + 1);
     }
 }
 
-/// Writes down the keys that the ending statement has changed.
+/// Flushes the keys that the ending statement has changed.
 pub fn write_down() -> Result<(), Report> {
     if deferral::are_due() {
-        changes::recall();
+        changes::requeue_deferred();
     }
-    // What this writes ends here, too, and has nothing to write down.
+    // The statements that write the entries end here, too, and have nothing to flush.
     write(&changes::take(Keys::OfStatement, deferral::waits))
 }
 
-/// Writes down the keys with these indexes, whichever statement has changed them.
-pub fn write_down_keys(indexes: &[pg_sys::Oid]) -> Result<(), Report> {
+/// Flushes the keys with these indexes, whichever statement has changed them.
+pub fn flush_keys(indexes: &[pg_sys::Oid]) -> Result<(), Report> {
     write(&changes::take(Keys::WithIndex(indexes), deferral::waits))
 }
 
-/// Writes down all changes, also those that were put off, except for keys that go on waiting.
-pub fn write_down_unless(waits: impl Fn(&Key) -> bool) -> Result<(), Report> {
-    changes::recall();
+/// Flushes all changes, also those that were deferred, except for keys that go on waiting.
+pub fn flush_unless(waits: impl Fn(&Key) -> bool) -> Result<(), Report> {
+    changes::requeue_deferred();
     write(&changes::take(Keys::All, waits))
 }
 
-/// Before a table is emptied or altered: what was put off for its keys would not fit afterwards.
-pub fn write_down_table(rel: pg_sys::Oid) -> Result<(), Report> {
-    write_down_unless(|key| key.rel != rel && deferral::waits(key))
+/// Flushes even the deferred changes of a table before it is emptied or altered: they would not fit afterwards.
+pub fn flush_table(rel: pg_sys::Oid) -> Result<(), Report> {
+    flush_unless(|key| key.rel != rel && deferral::waits(key))
 }
 
-/// SET CONSTRAINTS has run: what is due now is written down. No names stand for ALL.
+/// Records a SET CONSTRAINTS and flushes what has become due. `None` stands for ALL.
 pub fn set_constraints(names: Option<Vec<String>>, are_deferred: bool) -> Result<(), Report> {
-    deferral::note(names, are_deferred);
-    if are_deferred { Ok(()) } else { write_down_unless(is_deferred) }
+    deferral::record(names, are_deferred);
+    if are_deferred { Ok(()) } else { flush_unless(is_deferred) }
 }
 
-/// Writes down a key before the end of a statement that has many rows, if it only adds some: an order of
-/// its own matters where values go from row to row.
-pub fn write_down_arrivals(index: pg_sys::Oid) -> Result<(), Report> {
-    match changes::only_arrivals(index) {
-        true => write_down_keys(&[index]),
+/// Flushes a key before the end of a large statement, if it has only insertions: the order matters where values pass
+/// from row to row.
+pub fn flush_insertions(index: pg_sys::Oid) -> Result<(), Report> {
+    match changes::has_only_insertions(index) {
+        true => flush_keys(&[index]),
         false => Ok(()),
     }
 }
@@ -116,9 +116,9 @@ fn write(by_key: &[Vec<Rc<Change>>]) -> Result<(), Report> {
             continue;
         };
         let (mut gone, mut come) = settle(changes.iter().map(Rc::as_ref));
-        // An entry is stored once at most, so its other rows have not been noted yet.
+        // An entry is stored once at most, so its other rows have not been recorded yet.
         for pair in gone.windows(2).filter(|pair| pair[0] == pair[1]) {
-            missing::note(key, pair[0]);
+            missing::record(key, pair[0]);
         }
         gone.dedup();
         come.retain(|entry| !missing::settle(key, entry));
@@ -130,15 +130,15 @@ fn write(by_key: &[Vec<Rc<Change>>]) -> Result<(), Report> {
     Ok(())
 }
 
-/// Fails if another row has one of the values.
+/// Inserts entries, and fails if another row has one of the values.
 pub fn insert(key: &Key, come: &[&Entry]) -> Result<(), Report> {
-    in_parts(come, MOST_VALUES / key.columns.len(), |rows| {
+    in_batches(come, MAX_PARAMETERS / key.columns.len(), |rows| {
         run(key, Operation::Insert, rows).map(drop)
     })
 }
 
-/// A row that another transaction has written may be visible while what it means for the key is
-/// not, for a moment: the two are on different nodes. So what is not found is waited for.
+/// Deletes entries. Another transaction's row may become visible a moment before its entry, since the two are on
+/// different nodes. So an entry that is not found is waited for.
 fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
     // Entries of one statement have their NULLs in the same columns.
     let mut alike: BTreeMap<Vec<bool>, Vec<&Entry>> = BTreeMap::new();
@@ -150,8 +150,8 @@ fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
 }
 
 fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
-    let most = if key.width == 1 { MOST_VALUES } else { MOST_CONDITIONS };
-    in_parts(gone, most, |rows| {
+    let most = if key.width == 1 { MAX_PARAMETERS } else { MAX_CONDITIONS };
+    in_batches(gone, most, |rows| {
         let found: HashSet<_> =
             run_and_take(key, Operation::Delete, rows, || queries::entries(key))?
                 .into_iter()
@@ -170,19 +170,19 @@ fn delete_one(key: &Key, gone: &Entry) -> Result<(), Report> {
     let found = run_and_take(key, Operation::Delete, &[gone], || queries::entries(key))?;
     let others: Vec<_> = found.iter().filter(|it| it[key.width..] != gone[key.width..]).collect();
     if was_free || !others.is_empty() {
-        missing::note(key, gone);
+        missing::record(key, gone);
     }
     insert(key, &others)
 }
 
-/// Up to `most` at a time, in few different numbers: each has a plan.
-fn in_parts(
+/// Calls `run` for batches of up to `most` rows. There are few batch sizes, since each needs a plan.
+fn in_batches(
     rows: &[&Entry],
     most: usize,
     mut run: impl FnMut(&[&Entry]) -> Result<(), Report>,
 ) -> Result<(), Report> {
     let mut rest = rows;
-    for count in TOGETHER.into_iter().filter(|count| *count <= most) {
+    for count in BATCH_SIZES.into_iter().filter(|count| *count <= most) {
         while let Some((part, others)) = rest.split_at_checked(count) {
             run(part)?;
             rest = others;
@@ -191,7 +191,7 @@ fn in_parts(
     Ok(())
 }
 
-/// Returns how many rows it has changed.
+/// Runs an operation on entries, and returns how many it has changed.
 pub fn run(key: &Key, operation: Operation, rows: &[&Entry]) -> Result<u64, Report> {
     run_and_take(key, operation, rows, queries::count)
 }
@@ -208,7 +208,7 @@ fn run_and_take<R>(
     queries::run_with(acting, statement(key, operation, rows), values, take)
 }
 
-/// That a row of the key's table has the key of an entry, whose values are the parameters after so many.
+/// Builds the WHERE condition that matches the key of `entry`. Its parameters begin at `$(before + 1)`.
 pub fn condition(key: &Key, entry: &Entry, before: usize) -> String {
     let compare = |(place, (column, value)): (usize, (&Column, &Value))| match value {
         Value::Null => format!("k{place} IS NULL"),
@@ -249,7 +249,7 @@ fn statement(key: &Key, operation: Operation, rows: &[&Entry]) -> String {
 
 impl Names {
     fn of(key: &Key) -> Names {
-        // SAFETY: syscache look-ups; palloc'd texts or null.
+        // SAFETY: syscache lookups; palloc'd texts or null.
         let (schema, table, columns) = unsafe {
             let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(key.rel));
             let columns = pg_sys::pg_get_indexdef_columns(key.index, true);
@@ -271,18 +271,18 @@ impl Names {
         }
     }
 
-    /// Those of a key that is being made.
+    /// The names of a key that is being created.
     pub fn of_new(key: &Key) -> Names {
         let failure = format!("could not create unique index \"{}\"", key.name());
         Names { failure: CString::new(failure).unwrap_or_default(), ..Names::of(key) }
     }
 }
 
-/// While alive, errors are given the names.
+/// While this guard lives, errors use the user's names of a key.
 pub struct Written<'a>(std::marker::PhantomData<&'a Names>);
 
 impl Written<'_> {
-    /// Of the key that is written from now on.
+    /// Sets the names of the key that is about to be written.
     pub fn begin(names: &Names) -> Written<'_> {
         WRITTEN.set(names);
         Written(std::marker::PhantomData)
@@ -295,7 +295,7 @@ impl Drop for Written<'_> {
     }
 }
 
-/// Has a violation that is met while a key is written name it as the user does. A plain-old frame.
+/// Puts the user's names into a violation that is raised while a key is written. A frame without destructors.
 ///
 /// # Safety
 /// `report` is a copy of the open report, about a violated constraint.
@@ -336,7 +336,7 @@ pub unsafe fn rewrite_constraint_names(report: &ErrorData) {
 ///
 /// SAFETY: null or a C string.
 unsafe fn replaced(text: *const c_char, old: &CStr, new: &CStr) -> Option<*const c_char> {
-    // SAFETY: the caller's; what is built is allocated where the report's copy is.
+    // SAFETY: `text` is null or a C string; what is built is allocated where the report's copy is.
     unsafe {
         if text.is_null() || old.is_empty() {
             return None;

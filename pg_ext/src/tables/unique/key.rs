@@ -1,60 +1,59 @@
 //! A key as its index and its trigger describe it.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::rc::Rc;
 
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::{owner_of, qualified_name};
 use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, queries, registry};
 use crate::partitions::lookup::find;
 
-/// Of the tables that hold the values of keys.
+/// The schema of the tables that hold the values of keys.
 pub const SCHEMA: &str = "shardman_unique";
 
 /// A unique key without the distribution columns.
 #[derive(Debug)]
 pub struct Key {
-    /// The table that it is a key of.
+    /// The table that has the key.
     pub rel: Oid,
-    /// The unique index of that table.
+    /// The key's unique index.
     pub index: Oid,
-    /// The table that holds its values.
+    /// The table that holds the key's values.
     pub entries: Oid,
-    /// The same as SQL.
+    /// The qualified name of `entries`.
     pub kept_in: String,
-    /// Those of the key, then the distribution columns.
+    /// The key's columns, then the distribution columns.
     pub columns: Vec<Column>,
-    /// How many of them are the key's.
+    /// How many of `columns` belong to the key.
     pub width: usize,
-    /// Whether it has expressions or a condition.
+    /// Whether the key has expressions or a condition.
     pub is_computed: bool,
     /// False with NULLS NOT DISTINCT.
     pub are_nulls_distinct: bool,
-    /// Whether it is INITIALLY DEFERRED, if it is DEFERRABLE.
+    /// Whether the key is INITIALLY DEFERRED, if it is DEFERRABLE.
     pub deferral: Option<bool>,
 }
 
-/// A column, as values of it are handled.
+/// A column of an entry.
 #[derive(Clone, Debug)]
 pub struct Column {
-    /// In the table; 0 for an expression.
+    /// The attribute number in the table; 0 for an expression.
     pub number: i16,
-    /// Values are compared, not checked again: a domain's type stands for it.
+    /// The type, or a domain's base type: values are compared, but not checked again.
     pub type_oid: Oid,
-    /// What they are compared by; invalid for types without collations.
+    /// The collation for comparisons; invalid for types without collations.
     pub collation: Oid,
-    /// As PostgreSQL has it of types.
+    /// The type's `typlen`.
     pub length: i16,
-    /// Whether a value is no pointer.
+    /// Whether the type is passed by value.
     pub is_by_value: bool,
     /// Whether its type is an array type.
     pub is_array: bool,
@@ -65,15 +64,15 @@ pub struct Column {
 }
 
 thread_local! {
-    /// By the OIDs of the index and of the table with the values.
+    /// Cached keys, by the OIDs of the index and of the table with the values.
     static KNOWN: RefCell<HashMap<(Oid, Oid), Rc<Key>>> = RefCell::default();
-    /// By types.
+    /// Cached equality operators, by type.
     static EQUALITIES: RefCell<HashMap<Oid, String>> = RefCell::default();
 }
 
 /// The keys of a table that is locked.
 pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
-    // SAFETY: guarded; the triggers are copied while the table is open, and there are as many as it says.
+    // SAFETY: the triggers are copied while the table is open, and there are as many as it says.
     unsafe {
         let table = pg_sys::relation_open(rel, pg_sys::NoLock as i32);
         let triggers = pg_sys::CopyTriggerDesc((*table).trigdesc);
@@ -89,12 +88,12 @@ pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
     }
 }
 
-/// The key that a trigger keeps.
+/// The key that a trigger enforces.
 ///
 /// # Safety
 /// A trigger of the table, or its copy on a partition.
 pub unsafe fn key_of(rel: Oid, trigger: &pg_sys::Trigger) -> Result<Rc<Key>, Report> {
-    // SAFETY: syscache look-ups by the trigger's name.
+    // SAFETY: syscache lookups by the trigger's name.
     let index =
         unsafe { pg_sys::get_relname_relid(trigger.tgname, pg_sys::get_rel_namespace(rel)) };
     // SAFETY: there are as many arguments as it says.
@@ -112,17 +111,17 @@ pub unsafe fn key_of(rel: Oid, trigger: &pg_sys::Trigger) -> Result<Rc<Key>, Rep
 }
 
 impl Key {
-    /// One that has no table for its values yet.
+    /// Describes a key that has no table for its values yet.
     pub fn of_index(index: Oid) -> Result<Key, Report> {
-        // SAFETY: guarded; the index has a collation for each column of its key, and an expression for each
-        // without a number. An error leaves it to the transaction's end to close it.
+        // SAFETY: the index has a collation for each column of its key, and an expression for each without a number. An
+        // error leaves it to the transaction's end to close it.
         unsafe {
             let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
             let form = &*(*opened).rd_index;
             let (rel, are_nulls_distinct) = (form.indrelid, !form.indnullsnotdistinct);
             let deferral =
                 (!form.indimmediate).then(|| is_initially_deferred(index)).transpose()?;
-            // It computes the constant parts of expressions.
+            // `BuildIndexInfo` evaluates the constant parts of expressions.
             let info = &*as_owner(rel, || pg_sys::BuildIndexInfo(opened));
             let width = info.ii_NumIndexKeyAttrs as usize;
             let mut expressions = cells::<pg_sys::Node>(info.ii_Expressions);
@@ -152,16 +151,14 @@ impl Key {
         }
     }
 
-    /// Whether it is there: the transaction may have dropped it.
+    /// Whether the key still exists: the transaction may have dropped it.
     pub fn exists(&self) -> bool {
-        // SAFETY: a syscache look-up.
-        unsafe { pg_sys::get_rel_relkind(self.entries) != 0 }
+        syscache::relation_kind(self.entries) != 0
     }
 
-    /// As the user calls it.
+    /// The key's name as the user knows it.
     pub fn name(&self) -> String {
-        // SAFETY: a syscache look-up; a palloc'd name or null.
-        unsafe { text_of(pg_sys::get_rel_name(self.index)) }
+        syscache::relation_name(self.index)
     }
 }
 
@@ -174,13 +171,14 @@ fn is_initially_deferred(index: Oid) -> Result<bool, Report> {
     Ok(!rows.is_empty())
 }
 
-/// Runs functions of a table's owner, as PostgreSQL does for an index: with the owner's rights, and what they set is undone.
+/// Runs functions of a table's owner, as PostgreSQL does for an index: with the owner's privileges, and what they set
+/// is undone.
 pub fn as_owner<R>(rel: Oid, work: impl FnOnce() -> R) -> R {
     let _acting = ActingAs::restricted(owner_of(rel));
     // SAFETY: the level ends below, or with the transaction.
     let level = unsafe { pg_sys::NewGUCNestLevel() };
     let value = work();
-    // SAFETY: the level from above.
+    // SAFETY: `level` is the nest level that this function has opened.
     unsafe { pg_sys::AtEOXact_GUC(false, level) };
     value
 }
@@ -191,7 +189,7 @@ fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {
     let column = |name: &String| {
         let name = CString::new(name.as_str()).unwrap_or_default();
         let (mut type_oid, mut typmod, mut collation) = Default::default();
-        // SAFETY: syscache look-ups of a column that exists.
+        // SAFETY: syscache lookups of a column that exists.
         let number = unsafe {
             let number = pg_sys::get_attnum(rel, name.as_ptr());
             pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
@@ -205,7 +203,7 @@ fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {
 impl Column {
     fn new(number: i16, type_oid: Oid, collation: Oid) -> Result<Column, Report> {
         let (mut length, mut is_by_value) = (0, false);
-        // SAFETY: guarded look-ups.
+        // SAFETY: the lookups take any OID, and write only to the two local variables.
         let type_oid = unsafe {
             pg_sys::get_typlenbyval(type_oid, &mut length, &mut is_by_value);
             pg_sys::getBaseType(type_oid)
@@ -260,12 +258,12 @@ pub fn equality_of(type_oid: Oid) -> Result<String, Report> {
     Ok(printed)
 }
 
-/// What only a hand in the catalogues can bring about.
+/// The error that only a manual change of the catalogues can cause.
 pub fn damaged(detail: &str) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "a unique key without the distribution columns is damaged",
     )
     .detail(detail)
-    .hint("Drop the key and make it anew.")
+    .hint("Drop the key and create it again.")
 }

@@ -18,9 +18,9 @@ thread_local! {
     static MAY_FIND: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The planner turns to a statement. Only those that a client sends look rows up: what a function runs may see
-/// rows of a statement that has not come to its end, of which the key's table knows nothing yet.
-/// Returns what [`end_planning`] is to be given: planning may need queries of its own.
+/// Called when the planner begins a statement. Only those that a client sends look rows up: what a function runs may
+/// see rows of a statement that has not come to its end, of which the key's table knows nothing yet. Returns what
+/// [`end_planning`] is to be given: planning may need queries of its own.
 ///
 /// # Safety
 /// Null or a C string.
@@ -29,7 +29,7 @@ pub unsafe fn begin_planning(source: *const c_char) -> bool {
     MAY_FIND.replace(!source.is_null() && source == unsafe { pg_sys::debug_query_string })
 }
 
-/// It is planned. An error leaves this out: the next statement begins anew.
+/// Restores the state after planning. An error may skip this, since the next statement sets the state again.
 pub fn end_planning(outer: bool) {
     MAY_FIND.set(outer);
 }
@@ -77,8 +77,8 @@ pub unsafe extern "C-unwind" fn find_by_unique_key_wrapper(call: FunctionCallInf
 
 /// SAFETY: a call by the function manager.
 unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
-    // SAFETY: the caller's; as many arguments as it says, with the types that the expression says; guarded calls
-    // in the order that SPI asks for. The result is copied to where the caller's is.
+    // SAFETY: `call` has `nargs` arguments, of the types in its expression; SPI is connected while the result is copied
+    // to the calling memory context.
     unsafe {
         let arguments = (*call).args.as_slice((*call).nargs as usize);
         let [kept_in, place, values @ ..] = arguments else { return Err(for_plans_only()) };
@@ -105,7 +105,7 @@ unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
 ///
 /// SAFETY: SPI is connected.
 unsafe fn only_value() -> Result<(Datum, bool), Report> {
-    // SAFETY: guarded calls; SPI's table has `numvals` rows of one column.
+    // SAFETY: SPI's table has `numvals` rows of one column.
     unsafe {
         let Some(table) = pg_sys::SPI_tuptable.as_ref().filter(|table| table.numvals > 0) else {
             return Ok((Datum::null(), true));
@@ -133,7 +133,7 @@ unsafe fn only_value() -> Result<(Datum, bool), Report> {
     }
 }
 
-/// The two rows may be in different partitions, and the plan reads one.
+/// The error for a value that two visible rows have. They may be in different partitions, and the plan reads one.
 fn seen_twice() -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
@@ -147,7 +147,7 @@ fn seen_twice() -> Report {
 
 fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {
     let condition = |number| {
-        // SAFETY: a syscache look-up. The key's columns are the table's first.
+        // SAFETY: a syscache lookup. The key's columns are the table's first.
         let own = unsafe { pg_sys::get_atttype(kept_in, number as i16) };
         Ok(format!("k{number} {} ${number}", equality_of(own)?))
     };
@@ -156,7 +156,7 @@ fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {
     Ok(format!("SELECT d{place} FROM {table} WHERE {conditions}"))
 }
 
-/// For a call by hand.
+/// The error for a direct call of a function that only plans may call.
 pub fn for_plans_only() -> Report {
     Report::not_supported("this function is for the plans of shardman only")
 }

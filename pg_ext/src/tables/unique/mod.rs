@@ -1,14 +1,13 @@
 //! Unique keys without the distribution columns.
 //!
-//! Such a key is an ordinary unique index, which compares the rows of each partition. For those of
-//! different partitions it has a sharded table of its own in the schema `shardman_unique`, distributed by
-//! the key (`making`). That holds the key and the distribution columns of each row, its *entry*, and is
-//! written in the same transaction: a trigger of ours, which has the name of the index, notes what rows mean
-//! for the key (`changes`), and the end of the statement writes that down (`writing`), or that of the transaction if the key is
-//! deferred (`deferring`).
+//! Such a key is an ordinary unique index, which compares the rows of each partition. For those of different partitions
+//! it has a sharded table of its own in the schema `shardman_unique`, distributed by the key (`create`). That holds the
+//! key and the distribution columns of each row, its *entry*, and is written in the same transaction: a trigger of
+//! ours, which has the name of the index, records what rows mean for the key (`changes`), and the end of the statement
+//! writes the entries (`flush`), or that of the transaction if the key is deferred (`deferral`).
 //!
-//! Statements about a value of the key look up in that table which partition its row is in (`finding`). So
-//! does INSERT with ON CONFLICT (`arbiters`, `conflict`).
+//! Statements about a value of the key look up in that table which partition its row is in (`lookup`). So does INSERT
+//! with ON CONFLICT (`arbiters`, `conflict`).
 
 mod arbiters;
 mod changes;
@@ -36,5 +35,5 @@ pub use create::{
 pub use flush::{end_statement, is_writing, rewrite_constraint_names, set_constraints, write_down};
 pub use key::equality_of;
 pub use lookup::{begin_planning, end_planning, to_look_up};
-pub use queries::{Sees, run_kept_as};
+pub use queries::{Sees, run_prepared_as};
 pub use statements::{Later, before, can_be_kept};

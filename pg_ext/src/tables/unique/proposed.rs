@@ -30,7 +30,7 @@ pub fn bases_of(table: &PgRelation, number: i16) -> Vec<i16> {
 }
 
 fn generation(table: &PgRelation, column: &FormData_pg_attribute) -> Option<*mut Node> {
-    // SAFETY: guarded; a column of an open table.
+    // SAFETY: a column of an open table.
     (column.attgenerated != 0 && !column.attisdropped)
         .then(|| unsafe { pg_sys::build_column_default(table.as_ptr(), column.attnum.into()) })
 }
@@ -46,7 +46,7 @@ pub unsafe fn conditions(
     table: &PgRelation,
     value_of: impl Fn(&FormData_pg_attribute) -> *mut Node,
 ) -> Vec<*mut Node> {
-    // SAFETY: per the contract; guarded calls that make nodes or copy them.
+    // SAFETY: `query` is a valid query tree; guarded calls that make nodes or copy them.
     unsafe {
         let columns: Vec<_> =
             attributes(table.rd_att).iter().filter(|it| !it.attisdropped).collect();

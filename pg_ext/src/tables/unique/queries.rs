@@ -1,4 +1,4 @@
-//! Statements that keep keys, each planned once in a backend.
+//! Statements that enforce keys, each planned once in a backend.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -7,7 +7,6 @@ use std::ffi::{CString, c_char};
 
 use pg::Report;
 use pgrx::pg_sys::{self, Datum, Oid, SPIPlanPtr};
-use pgrx::prelude::*;
 
 use super::entry::{Entry, Value};
 use super::key::{Column, Key};
@@ -27,14 +26,14 @@ pub enum Sees {
     Same,
     /// What the transaction sees, with all that it has done.
     All,
-    /// That, and what others have committed since at REPEATABLE READ.
+    /// What the transaction has done and all that others have committed, even at REPEATABLE READ.
     Latest,
 }
 
 /// Runs a statement about the tables of keys.
 ///
 /// # Safety
-/// As of [`run_as`].
+/// `values` and `nulls` have an element for each of `types`, and the values are of those types.
 pub unsafe fn run<R>(
     statement: String,
     types: Vec<Oid>,
@@ -43,10 +42,10 @@ pub unsafe fn run<R>(
     sees: Sees,
     take: impl FnOnce() -> R,
 ) -> Result<R, Report> {
-    // Nobody else has rights there. Operators of types are made by superusers.
+    // Nobody else has privileges on these tables. Operators of types are made by superusers.
     let acting = ActingAs::owner_of_the_catalogs();
-    // SAFETY: the caller's.
-    unsafe { run_kept_as(acting, statement, types, values, nulls, sees, take) }
+    // SAFETY: `values` and `nulls` have an element for each of `types`, and the values are of those types.
+    unsafe { run_prepared_as(acting, statement, types, values, nulls, sees, take) }
 }
 
 /// Runs a statement whose parameters are values of columns.
@@ -59,8 +58,8 @@ pub fn run_with<'a, R>(
     let null = |value: &Value| if *value == Value::Null { b'n' } else { b' ' } as c_char;
     let (types, mut datums, nulls): (Vec<_>, Vec<_>, Vec<_>) =
         values.map(|(column, value)| (column.type_oid, value.datum(), null(value))).collect();
-    // SAFETY: a type, a value and a letter for each.
-    unsafe { run_kept_as(acting, statement, types, &mut datums, &nulls, Sees::All, take) }
+    // SAFETY: the three vectors have an element for each column, and the values outlive the call.
+    unsafe { run_prepared_as(acting, statement, types, &mut datums, &nulls, Sees::All, take) }
 }
 
 /// How many rows the last statement has found or changed.
@@ -92,12 +91,11 @@ pub fn entries(key: &Key) -> Vec<Entry> {
     }
 }
 
-/// Runs a statement and has `take` look at what has come of it, while SPI is connected. Everything in its
-/// text has its schema.
+/// Runs a statement and lets `take` read its result while SPI is connected. All names must be schema-qualified.
 ///
 /// # Safety
-/// There are as many values, and letters that say which are null, as types, which are theirs.
-pub unsafe fn run_kept_as<R>(
+/// `values` and `nulls` have an element for each of `types`, and the values are of those types.
+pub unsafe fn run_prepared_as<R>(
     _acting: ActingAs,
     statement: String,
     types: Vec<Oid>,
@@ -106,8 +104,8 @@ pub unsafe fn run_kept_as<R>(
     sees: Sees,
     take: impl FnOnce() -> R,
 ) -> Result<R, Report> {
-    // SAFETY: guarded calls in the order that SPI asks for; an error on the way unwinds, and the
-    // end of the transaction, or of its part, cleans SPI up.
+    // SAFETY: guarded calls in the order that SPI asks for; an error on the way unwinds, and the end of the
+    // transaction, or subtransaction, cleans SPI up.
     unsafe {
         if pg_sys::SPI_connect() != pg_sys::SPI_OK_CONNECT as i32 {
             return Err(failed("SPI_connect"));
@@ -146,7 +144,7 @@ unsafe fn plan(wanted: Prepared) -> Result<SPIPlanPtr, Report> {
     }
     let text = CString::new(wanted.0.as_str()).map_err(|_| failed("The text"))?;
     let mut types = wanted.1.clone();
-    // SAFETY: the caller's; a plan that is kept lives as long as the backend.
+    // SAFETY: SPI is connected; a plan that is kept lives as long as the backend.
     let plan = unsafe {
         let (number, options) = (types.len() as i32, pg_sys::CURSOR_OPT_GENERIC_PLAN as i32);
         let plan = pg_sys::SPI_prepare_cursor(text.as_ptr(), number, types.as_mut_ptr(), options);

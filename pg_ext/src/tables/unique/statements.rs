@@ -1,64 +1,58 @@
-//! What utility statements mean for keys: PostgreSQL makes, renames and drops their indexes, and what keeps
-//! them follows.
+//! Keeps the triggers and tables of keys in step with utility statements that create, rename or drop their indexes.
 #![allow(unsafe_code)]
 
-use pg::Report;
 use pg::lists::{cells, list_of};
 use pg::relation::{check_owner, printed_name, relation_of, table_of_index};
 use pg::strings::text_of;
-use pg::transaction;
+use pg::{Report, session, transaction};
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 
 use super::create::{
-    KeyTrigger, drop_lost, has_keys, has_schema, is_making, keep_new_keys, keepers,
+    KeyTrigger, drop_orphans, has_keys, has_schema, is_internal_ddl, keep_new_keys, key_triggers,
 };
-use super::flush::write_down_table;
+use super::flush::flush_table;
 use super::key::keys_of;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{database, registry};
 use crate::node::session_kind::is_node_session;
 use crate::settings;
 
-/// What is done when the statement is done.
+/// The work on keys that follows a utility statement.
 pub enum Later {
-    /// It creates this table.
+    /// The statement creates this table.
     NewTable(*mut pg_sys::RangeVar),
-    /// It changes a sharded table, which had these keys.
+    /// The statement changes a sharded table, which had these keys.
     Table(Oid, Vec<KeyTrigger>),
-    /// It may take tables or indexes.
+    /// The statement may drop tables or indexes.
     DropLost,
 }
 
-/// Whether the statement that begins may make such keys: this session will give them their tables.
+/// Whether the next statement may create keys without the distribution columns: this session will create their tables.
 pub fn can_be_kept() -> bool {
-    is_users() && settings::sync_schema()
+    is_user_statement() && settings::sync_schema()
 }
 
-/// Whether a statement of now is a user's.
-fn is_users() -> bool {
-    // SAFETY: reads variables of the backend.
-    let is_otherwise = unsafe {
-        pg_sys::IsAbortedTransactionBlockState()
-            || pg_sys::creating_extension
-            || pg_sys::IsBinaryUpgrade
-    };
-    !is_otherwise
+/// Whether the current statement is a user's.
+fn is_user_statement() -> bool {
+    !transaction::has_failed()
+        && !session::is_creating_extension()
+        && !session::is_major_upgrade()
         && !OwnWork::is_going_on()
-        && !is_making()
+        && !is_internal_ddl()
         && database::in_cluster_database()
         && !is_node_session()
         && has_schema()
 }
 
-/// Looks at a statement before it runs.
+/// Checks a utility statement before it runs, and returns the work that has to follow it.
 ///
 /// # Safety
 /// A valid utility statement.
 pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Report> {
     use pg_sys::NodeTag::*;
-    // SAFETY: the caller's; the tags name the structs.
+    // SAFETY: `statement` is a valid parse tree; the tags name the structs.
     unsafe {
         let named = match (*statement).type_ {
             T_IndexStmt => (*statement.cast::<pg_sys::IndexStmt>()).relation,
@@ -66,36 +60,36 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
             T_RenameStmt => (*statement.cast::<pg_sys::RenameStmt>()).relation,
             T_ReindexStmt => (*statement.cast::<pg_sys::ReindexStmt>()).relation,
             T_CreateTrigStmt => (*statement.cast::<pg_sys::CreateTrigStmt>()).relation,
-            T_CreateStmt if is_users() => {
+            T_CreateStmt if is_user_statement() => {
                 return Ok(Some(Later::NewTable(
                     (*statement.cast::<pg_sys::CreateStmt>()).relation,
                 )));
             }
-            T_DropStmt if is_users() => return before_drop(statement.cast()).map(Some),
-            T_DropOwnedStmt if is_users() => return Ok(Some(Later::DropLost)),
+            T_DropStmt if is_user_statement() => return before_drop(statement.cast()).map(Some),
+            T_DropOwnedStmt if is_user_statement() => return Ok(Some(Later::DropLost)),
             _ => return Ok(None),
         };
-        let rel = if is_users() { relation_of(named).map(table_of_index) } else { None };
+        let rel = if is_user_statement() { relation_of(named).map(table_of_index) } else { None };
         let Some(rel) = sharded(rel)? else { return Ok(None) };
         if (*statement).type_ == T_ReindexStmt {
             return warn_of_computed_keys(rel, relation_of(named)).map(|()| None);
         }
-        let mut kept = if has_keys(rel)? { keepers(Some(rel))? } else { Vec::new() };
+        let mut kept = if has_keys(rel)? { key_triggers(Some(rel))? } else { Vec::new() };
         match (*statement).type_ {
             T_AlterTableStmt => {
-                write_down_table(rel)?;
+                flush_table(rel)?;
                 kept = release_columns(statement.cast(), rel, kept)?;
             }
             T_CreateTrigStmt => {
                 let create = &*statement.cast::<pg_sys::CreateTrigStmt>();
                 if create.replace {
-                    leave_alone(rel, &text_of(create.trigname), "replace")?;
+                    refuse_trigger_change(rel, &text_of(create.trigname), "replace")?;
                 }
             }
             T_RenameStmt => {
                 let rename = &*statement.cast::<pg_sys::RenameStmt>();
                 if rename.renameType == pg_sys::ObjectType::OBJECT_TRIGGER {
-                    leave_alone(rel, &text_of(rename.subname), "rename")?;
+                    refuse_trigger_change(rel, &text_of(rename.subname), "rename")?;
                 }
             }
             _ => {}
@@ -119,19 +113,21 @@ fn warn_of_computed_keys(rel: Oid, named: Option<Oid>) -> Result<(), Report> {
 }
 
 impl Later {
-    /// Does it.
+    /// Updates the triggers and tables of keys after the statement has run.
     pub fn run(&self) -> Result<(), Report> {
         transaction::next_command();
         let (rel, kept) = match self {
-            // SAFETY: the statement's own, which lives as long as it runs.
+            // SAFETY: `name` belongs to the statement, which is still running.
             Later::NewTable(name) => (unsafe { relation_of(*name) }, &[][..]),
             Later::Table(rel, kept) => (Some(*rel), &kept[..]),
-            Later::DropLost => return drop_lost(),
+            Later::DropLost => return drop_orphans(),
         };
         // Another table may have taken its place.
         let Some(rel) = sharded(rel)? else { return Ok(()) };
         // Other transactions may have changed keys while the statement waited for its turn.
-        for now in if matches!(self, Later::Table(..)) { keepers(Some(rel))? } else { Vec::new() } {
+        for now in
+            if matches!(self, Later::Table(..)) { key_triggers(Some(rel))? } else { Vec::new() }
+        {
             kept.iter()
                 .find(|it| it.triggers() == now.triggers())
                 .unwrap_or(&now)
@@ -146,8 +142,8 @@ fn sharded(rel: Option<Oid>) -> Result<Option<Oid>, Report> {
     Ok(registry()?.table_of(rel).map(|table| table.rel))
 }
 
-/// PostgreSQL neither drops nor changes a column that a trigger names. So what keeps such keys goes, and is
-/// made anew if their indexes are. Returns the others.
+/// PostgreSQL neither drops nor changes a column that a trigger names. So the triggers and tables of such keys are
+/// dropped, and rebuilt if their indexes are. Returns the other keys.
 ///
 /// SAFETY: a valid ALTER TABLE of `rel`.
 unsafe fn release_columns(
@@ -156,7 +152,7 @@ unsafe fn release_columns(
     kept: Vec<KeyTrigger>,
 ) -> Result<Vec<KeyTrigger>, Report> {
     use pg_sys::AlterTableType::{AT_AlterColumnType, AT_DropColumn};
-    // SAFETY: the caller's; these commands name a column.
+    // SAFETY: `statement` is a valid parse tree; these commands name a column.
     let changed: Vec<_> = unsafe {
         cells::<pg_sys::AlterTableCmd>((*statement).cmds)
             .filter(|command| [AT_DropColumn, AT_AlterColumnType].contains(&(**command).subtype))
@@ -165,16 +161,17 @@ unsafe fn release_columns(
     };
     let (gone, others): (Vec<_>, _) =
         kept.into_iter().partition(|it| changed.iter().any(|column| it.watched.contains(column)));
-    for keeper in gone {
+    for key_trigger in gone {
         check_owner(rel)?;
-        keeper.remove()?;
+        key_trigger.remove()?;
     }
     Ok(others)
 }
 
 /// SAFETY: a valid DropStmt.
 unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<Later, Report> {
-    // SAFETY: the caller's; a trigger is named by a list of strings: its table's name, then its own.
+    // SAFETY: `statement` is a valid parse tree; a trigger is named by a list of strings: its table's name, then its
+    // own.
     unsafe {
         if (*statement).removeType != pg_sys::ObjectType::OBJECT_TRIGGER {
             return Ok(Later::DropLost);
@@ -183,21 +180,23 @@ unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<Later, Report>
             let mut names: Vec<_> = cells::<pg_sys::String>(names).collect();
             let Some(trigger) = names.pop() else { continue };
             if let Some(rel) = relation_of(pg_sys::makeRangeVarFromNameList(list_of(names))) {
-                leave_alone(rel, &text_of((*trigger).sval), "drop")?;
+                refuse_trigger_change(rel, &text_of((*trigger).sval), "drop")?;
             }
         }
     }
     Ok(Later::DropLost)
 }
 
-/// A key without its triggers would be none.
-fn leave_alone(rel: Oid, trigger: &String, verb: &str) -> Result<(), Report> {
-    let all = keepers(Some(rel))?;
-    let Some(keeper) = all.iter().find(|it| it.triggers().contains(trigger)) else { return Ok(()) };
+/// Refuses to drop, rename or replace a trigger that enforces a key.
+fn refuse_trigger_change(rel: Oid, trigger: &String, verb: &str) -> Result<(), Report> {
+    let all = key_triggers(Some(rel))?;
+    let Some(key_trigger) = all.iter().find(|it| it.triggers().contains(trigger)) else {
+        return Ok(());
+    };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
         format!("cannot {verb} trigger {trigger} on table {}", printed_name(rel)),
     )
-    .detail(format!("It keeps the unique key \"{}\".", keeper.name))
+    .detail(format!("It keeps the unique key \"{}\".", key_trigger.name))
     .hint("It follows the key's index or constraint."))
 }

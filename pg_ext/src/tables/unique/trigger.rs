@@ -1,4 +1,4 @@
-//! `shardman.keep_unique()`: the trigger that notes changes.
+//! `shardman.keep_unique()`: the trigger that records changes.
 #![allow(unsafe_code)]
 
 use pg::Report;
@@ -7,13 +7,13 @@ use pg::strings::text_of;
 use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
 use pgrx::prelude::*;
 
-use super::changes::{Change, note};
+use super::changes::{Change, record};
 use super::entry::{check_portable, entry_of};
 use super::key::key_of;
 use super::{claims, create, flush};
 
-/// So many changes of a key are kept in memory, if they are all of rows that come.
-const MANY: usize = 10_000;
+/// The number of pending changes at which a key is flushed early, if all are insertions.
+const MAX_PENDING_CHANGES: usize = 10_000;
 
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
@@ -27,13 +27,13 @@ pub extern "C-unwind" fn pg_finfo_keep_unique_wrapper() -> &'static pg_sys::Pg_f
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn keep_unique_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it; no destructor is live here.
-    unsafe { pg::callback(|| Ok(keep(call)?)) }
+    unsafe { pg::callback(|| Ok(record_change(call)?)) }
     Datum::null()
 }
 
 /// SAFETY: a call by the function manager.
-unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
-    // SAFETY: the caller's; the context of a trigger's call is its TriggerData.
+unsafe fn record_change(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
+    // SAFETY: `call` comes from the function manager; the context of a trigger's call is its TriggerData.
     unsafe {
         let context = (*call).context;
         if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
@@ -45,7 +45,7 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
         let data = &*context.cast::<TriggerData>();
         let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
         if event == pg_sys::TRIGGER_EVENT_TRUNCATE {
-            flush::write_down_table((*data.tg_relation).rd_id)?;
+            flush::flush_table((*data.tg_relation).rd_id)?;
             let kept_in = text_of(*(*data.tg_trigger).tgargs);
             return create::after_truncate((*data.tg_relation).rd_id, &kept_in);
         }
@@ -64,9 +64,9 @@ unsafe fn keep(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
         let new = new.filter(|entry| !claims::take(&key, entry));
         let index = key.index;
         if (old.is_some() || new.is_some())
-            && note(Change { key, old, new }, trigger_depth()) >= MANY
+            && record(Change { key, old, new }, trigger_depth()) >= MAX_PENDING_CHANGES
         {
-            flush::write_down_arrivals(index)?;
+            flush::flush_insertions(index)?;
         }
         Ok(())
     }

@@ -18,15 +18,15 @@ use crate::node::serving;
 use crate::tables::references;
 
 thread_local! {
-    /// The nodes that each such statement has used. Its number is the command id of its snapshot, which tells it from
-    /// the statements of its triggers and functions.
+    /// The nodes that each postponing statement has used. Its number is the command id of its snapshot, which
+    /// distinguishes it from the statements of its triggers and functions.
     static RUNNING: RefCell<BTreeMap<CommandId, BTreeSet<NodeId>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Stands last among the writing WITH queries that the executor runs to their end before it fires AFTER triggers.
 #[repr(C)]
 struct LastPart {
-    /// It comes first, so that a pointer to it is one to the whole.
+    /// The node comes first, so that a pointer to it is one to the whole.
     node: PlanState,
     number: CommandId,
 }
@@ -55,7 +55,7 @@ unsafe fn changed_in_steps(statement: *mut QueryDesc) -> impl Iterator<Item = pg
     }
 }
 
-/// Whether [`begin`] has anything to look at. Cheap, and raises nothing.
+/// Whether [`begin`] has anything to check. Cheap, and raises nothing.
 ///
 /// # Safety
 /// `statement` has been started.
@@ -109,7 +109,7 @@ pub fn number_for(node: NodeId) -> Option<CommandId> {
     })
 }
 
-/// Has the nodes fire the triggers, and takes up the rows that their actions report. A plain-old frame.
+/// Has the nodes fire the triggers, and processes the rows that their actions report. A frame without destructors.
 #[allow(unsafe_code)]
 unsafe extern "C-unwind" fn end(node: *mut PlanState) -> *mut pg_sys::TupleTableSlot {
     // SAFETY: only `begin` makes nodes with this function, and their statement is still running.

@@ -54,7 +54,8 @@ fn is_request(statement: &QueryDesc) -> bool {
     is_node_session() && is_the_portals(statement)
 }
 
-/// Has the triggers of foreign keys only note their events, if the coordinator asks for that. A plain-old frame.
+/// Has the triggers of foreign keys only record their events, if the coordinator asks for that. A frame without
+/// destructors.
 ///
 /// # Safety
 /// `statement` has run, and its AFTER triggers have not fired yet.
@@ -75,7 +76,7 @@ pub unsafe fn postpone(statement: *mut QueryDesc) {
                 if pg_sys::RI_FKey_trigger_type(trigger.tgfoid) != pg_sys::RI_TRIGGER_NONE as i32 {
                     let function = (*info).ri_TrigFunctions.add(at);
                     (*function).fn_oid = trigger.tgfoid;
-                    (*function).fn_addr = Some(note);
+                    (*function).fn_addr = Some(record_event);
                     (*function).fn_stats = pg_sys::TrackFunctionsLevel::TRACK_FUNC_ALL as u8;
                 }
             }
@@ -85,7 +86,7 @@ pub unsafe fn postpone(statement: *mut QueryDesc) {
 
 /// Stands in for the function of a foreign key's trigger. Raises nothing.
 #[allow(unsafe_code)]
-unsafe extern "C-unwind" fn note(call: pg_sys::FunctionCallInfo) -> Datum {
+unsafe extern "C-unwind" fn record_event(call: pg_sys::FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it as a trigger AFTER each row, which has a new row only for an UPDATE.
     let event = unsafe {
         let data = &*(*call).context.cast::<pg_sys::TriggerData>();
@@ -103,7 +104,7 @@ unsafe extern "C-unwind" fn note(call: pg_sys::FunctionCallInfo) -> Datum {
     Datum::null()
 }
 
-/// Fires the postponed triggers of a statement, if this request asks for that. A plain-old frame.
+/// Fires the postponed triggers of a statement, if this request asks for that. A frame without destructors.
 ///
 /// # Safety
 /// `request` has been started and has not ended.
@@ -192,7 +193,7 @@ unsafe fn enqueue(estate: *mut pg_sys::EState, event: Event) -> Result<(), Repor
     Ok(())
 }
 
-/// Refuses to commit while a trigger has not fired. A plain-old frame.
+/// Refuses to commit while a trigger has not fired. A frame without destructors.
 #[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
