@@ -1,26 +1,27 @@
-//! ANALYZE: size, count and a random sample from the other side.
+//! ANALYZE of foreign tables: fetches the size, the row count and a random sample from the remote server.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
 
 use cluster::environment;
 use pg::attributes::attributes;
+use pg::rows::{TextRow, parse_all, parse_first};
 use pg::{Error, callback, strings};
 use pgrx::pg_sys;
 
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::session::{self, Request, Slot, Statement};
-use crate::transport::{RowBuffer, Ticket};
+use crate::transport::{Reply, RowBuffer, Ticket};
 use crate::types::{RowReader, TransmissionModes};
 
-/// A plain-old frame.
+/// AnalyzeForeignTable. A frame without destructors.
 pub unsafe extern "C-unwind" fn analyze_table(
     relation: pg_sys::Relation,
     function: *mut pg_sys::AcquireSampleRowsFunc,
     pages: *mut pg_sys::BlockNumber,
 ) -> bool {
-    // SAFETY: called by ANALYZE with an open relation; no destructor here.
+    // SAFETY: called by ANALYZE with an open relation; this frame has no destructors.
     unsafe {
         *function = Some(acquire_sample);
         *pages = callback(|| remote_pages((*relation).rd_id));
@@ -28,7 +29,7 @@ pub unsafe extern "C-unwind" fn analyze_table(
     true
 }
 
-/// A plain-old frame.
+/// The `AcquireSampleRowsFunc` of a foreign table. A frame without destructors.
 unsafe extern "C-unwind" fn acquire_sample(
     relation: pg_sys::Relation,
     _level: i32,
@@ -58,32 +59,22 @@ fn open(relid: pg_sys::Oid) -> Result<(Rc<Slot>, RemoteRelation), Error> {
     Ok((session::acquire(placement.target(user))?, relation))
 }
 
-fn query(
-    slot: &Rc<Slot>,
-    sql: Vec<u8>,
-    formats: Vec<i16>,
-) -> Result<crate::transport::Reply, Error> {
-    let statement = Statement {
-        sql: sql.into(),
-        types: Rc::new([]),
-        parameter_formats: Rc::new([]),
-        result_formats: formats.into(),
-        is_kept: false,
-    };
-    let request = Request { statement: &statement, parameters: &[], portal: "", max_rows: 0 };
+fn query(slot: &Rc<Slot>, sql: Vec<u8>, formats: Vec<i16>) -> Result<Reply, Error> {
+    let statement = Statement { result_formats: formats.into(), ..Statement::one_off(sql.into()) };
+    let request = Request::new(&statement, &[]);
     // A node runs it with this session's settings.
     let ticket = TransmissionModes::within(environment::PLANNER, || slot.send(&request))?;
     session::collect(slot, ticket, &statement)
 }
 
 /// The rows of a query on the server of a foreign table, as text.
-pub fn ask(relid: pg_sys::Oid, sql: String) -> Result<Vec<Vec<Option<String>>>, Error> {
+pub fn ask(relid: pg_sys::Oid, sql: String) -> Result<Vec<TextRow>, Error> {
     let (slot, _) = open(relid)?;
     Ok(query(&slot, sql.into_bytes(), Vec::new())?.rows.to_text())
 }
 
-/// Bytes, and pages and rows as they were counted, of a relation `c` of `pg_class` there, or of the
-/// tables that it is partitioned into.
+/// A subquery for the current size in bytes, and the last counted pages and rows, of the `pg_class` row `c`. For a
+/// partitioned table it sums up the partitions.
 pub const SIZE_WITH_RANGES: &str = "(\
     SELECT pg_catalog.sum(pg_catalog.pg_relation_size(t.oid))::pg_catalog.int8 AS size, \
     pg_catalog.sum(t.relpages) AS pages, pg_catalog.sum(t.reltuples) AS tuples \
@@ -91,12 +82,12 @@ pub const SIZE_WITH_RANGES: &str = "(\
     CASE WHEN c.relkind OPERATOR(pg_catalog.=) 'p' THEN ARRAY(SELECT i.inhrelid FROM pg_catalog.pg_inherits i \
     WHERE i.inhparent OPERATOR(pg_catalog.=) c.oid) ELSE ARRAY[c.oid] END))";
 
-/// What the other side's catalogue says of a relation.
+/// What the remote server's catalogue says of a relation.
 struct Size {
-    kind: u8,
-    /// Now; 0 for what has no storage.
+    kind: char,
+    /// The current number of pages; 0 for a relation without storage.
     pages: f64,
-    /// As it was when somebody over there counted; `None` if nobody has.
+    /// The last row count, scaled to the current size; `None` if the rows were never counted.
     rows: Option<f64>,
 }
 
@@ -107,17 +98,15 @@ fn size(slot: &Rc<Slot>, relation: &RemoteRelation) -> Result<Size, Error> {
          FROM pg_catalog.pg_class c CROSS JOIN LATERAL {SIZE_WITH_RANGES} s \
          WHERE c.oid OPERATOR(pg_catalog.=) {name}::pg_catalog.regclass"
     );
-    let rows = query(slot, sql.into_bytes(), Vec::new())?.rows.to_text();
-    let cell = |i: usize| rows.first().and_then(|r| r.get(i)).and_then(|c| c.as_deref());
-    let number = |i: usize| cell(i).and_then(|c| c.parse::<f64>().ok()).unwrap_or(0.0);
-    let (pages, counted_pages, counted) = (number(1), number(2), number(3));
-    // As many on each page as there were then.
+    let reply = query(slot, sql.into_bytes(), Vec::new())?.rows.to_text();
+    // The remote snapshot may not see the relation, and the sums are NULL for a table without partitions.
+    let (kind, pages, counted_pages, counted): (char, Option<f64>, Option<f64>, Option<f64>) =
+        parse_all(&reply)?.pop().unwrap_or_default();
+    let [pages, counted_pages, counted] =
+        [pages, counted_pages, counted].map(|it| it.unwrap_or(0.0));
+    // Assume that the number of rows per page has not changed.
     let growth = if pages > 0.0 && counted_pages > 0.0 { pages / counted_pages } else { 1.0 };
-    Ok(Size {
-        kind: cell(0).and_then(|c| c.bytes().next()).unwrap_or_default(),
-        pages,
-        rows: (counted > 0.0).then_some(counted * growth),
-    })
+    Ok(Size { kind, pages, rows: (counted > 0.0).then_some(counted * growth) })
 }
 
 fn remote_pages(relid: pg_sys::Oid) -> Result<u32, Error> {
@@ -127,13 +116,11 @@ fn remote_pages(relid: pg_sys::Oid) -> Result<u32, Error> {
 
 fn count(slot: &Rc<Slot>, relation: &RemoteRelation) -> Result<f64, Error> {
     let sql = [b"SELECT pg_catalog.count(*) FROM ", relation.sql_name.as_slice()].concat();
-    let rows = query(slot, sql, Vec::new())?.rows.to_text();
-    let cell = rows.first().and_then(|r| r.first()).and_then(|c| c.as_deref());
-    Ok(cell.and_then(|c| c.parse().ok()).unwrap_or(0.0))
+    Ok(parse_first(&query(slot, sql, Vec::new())?.rows.to_text())?)
 }
 
-/// How the other side picks the sample: the FROM clause's end, and how many rows
-/// the relation has; `None` if all rows are to be sent and counted here.
+/// Chooses how the remote server samples. Returns the text that follows the table in FROM, and the relation's row
+/// count; `None` if all rows are to be fetched and counted here.
 fn choice(
     slot: &Rc<Slot>,
     relation: &RemoteRelation,
@@ -144,7 +131,7 @@ fn choice(
         return Ok(None);
     }
     let size = size(slot, relation)?;
-    // Two passes over there are less than all rows on the way here.
+    // Two remote passes cost less than fetching all rows.
     let Some(rows) = size.rows else {
         let sorted = format!(" ORDER BY pg_catalog.random() LIMIT {wanted}");
         return Ok(Some((sorted, count(slot, relation)?)));
@@ -153,7 +140,7 @@ fn choice(
     if fraction >= 0.8 {
         return Ok(None);
     }
-    let has_blocks = matches!(size.kind, b'r' | b'm' | b'p');
+    let has_blocks = matches!(size.kind, 'r' | 'm' | 'p');
     let end = match method {
         "system" if has_blocks => format!(" TABLESAMPLE SYSTEM ({})", fraction * 100.0),
         "auto" | "bernoulli" if has_blocks => {
@@ -170,8 +157,8 @@ unsafe fn sample(
     wanted: i32,
     total: *mut f64,
 ) -> Result<i32, Error> {
-    // SAFETY: ANALYZE's pointers; guarded calls. Tuples are formed in the
-    // context that is current, which is ANALYZE's.
+    // SAFETY: `relation` is open, `rows` has room for `wanted` tuples, and `total` is writable. Tuples are formed in
+    // the current memory context, which is ANALYZE's.
     unsafe {
         let descriptor = (*relation).rd_att;
         let natts = (*descriptor).natts as usize;
@@ -199,7 +186,7 @@ unsafe fn sample(
             let mut position = 0;
             while let Some(body) = chunk.next_row(&mut position) {
                 seen += 1;
-                // Of more than wanted each has the same chance.
+                // Reservoir sampling: each row has the same chance to be kept.
                 let place = match seen <= wanted {
                     true => seen - 1,
                     false => (pg_sys::anl_random_fract() * seen as f64) as usize,
@@ -235,14 +222,9 @@ const CHUNK: i32 = 10_000;
 
 impl Chunks {
     fn open(slot: Rc<Slot>, sql: Vec<u8>, formats: Vec<i16>) -> Result<Chunks, Error> {
-        let statement = Statement {
-            sql: sql.into(),
-            types: Rc::new([]),
-            parameter_formats: Rc::new([]),
-            result_formats: formats.into(),
-            is_kept: false,
-        };
-        let portal = slot.enter_for(statement.look())?.new_portal();
+        let statement =
+            Statement { result_formats: formats.into(), ..Statement::one_off(sql.into()) };
+        let portal = slot.enter_for(statement.style())?.new_portal();
         let request =
             Request { statement: &statement, parameters: &[], portal: &portal, max_rows: CHUNK };
         let pending = Some(slot.send(&request)?);
@@ -253,7 +235,7 @@ impl Chunks {
     fn next(&mut self) -> Result<Option<RowBuffer>, Error> {
         let Some(ticket) = self.pending.take() else { return Ok(None) };
         let reply = session::collect(&self.slot, ticket, &self.statement)?;
-        let mut session = self.slot.enter_for(self.statement.look())?;
+        let mut session = self.slot.enter_for(self.statement.style())?;
         if reply.suspended {
             self.pending = Some(session.continue_portal(&self.portal, CHUNK)?);
         } else {

@@ -1,6 +1,5 @@
-//! What the wrapper asks of the cluster: where a leaf lives, how its node is
-//! reached, and what a session there must say first. Values only; the cdylib
-//! implements it over the shard map, tests over a setting.
+//! What the wrapper needs to know about the cluster: where a leaf is, how to reach its node, and how a session there
+//! begins. Only plain values cross this interface. The extension implements it over the shard map.
 
 use std::rc::Rc;
 use std::sync::OnceLock;
@@ -16,7 +15,7 @@ use pgrx::pg_sys;
 pub struct Endpoint {
     /// The node.
     pub node: NodeId,
-    /// As messages and EXPLAIN show it.
+    /// The node's name in messages and EXPLAIN.
     pub name: String,
     /// Host name, address, or directory of a Unix socket.
     pub host: String,
@@ -28,8 +27,7 @@ pub struct Endpoint {
     pub dbname: String,
     /// Role that logs in.
     pub user: String,
-    /// Its secret, if it needs one; behind it others that the node may have while that is
-    /// changed.
+    /// The role's password, if it needs one, followed by those that the node may have during a password change.
     pub passwords: Vec<Credential>,
     /// Changes whenever another field does.
     pub generation: u64,
@@ -60,9 +58,9 @@ pub struct Family {
 pub struct UniqueKey {
     /// The key's columns in the table.
     pub columns: Vec<i16>,
-    /// The sharded table that holds them and the distribution columns of each row, distributed by them.
+    /// The sharded table that maps the key to each row's distribution columns. It is distributed by the key.
     pub kept_in: pg_sys::Oid,
-    /// A function that finds a distribution column there: of that table, the column's place, and the values.
+    /// The function that looks up a distribution column, given `kept_in`, the column's position and the key's values.
     pub finder: pg_sys::Oid,
 }
 
@@ -88,8 +86,8 @@ pub enum Reading {
     Unknown,
 }
 
-/// Implemented by the cdylib. Every method runs inside a transaction unless it
-/// says otherwise, and returns a refusal instead of raising.
+/// Implemented by the extension. Every method runs inside a transaction unless it says otherwise, and returns errors
+/// instead of raising them.
 pub trait ClusterMap: Sync {
     /// The node of a foreign table that is a leaf of a sharded table; `None`
     /// for a foreign table of a server that a user created.
@@ -126,12 +124,12 @@ pub trait ClusterMap: Sync {
         Ok(Vec::new())
     }
 
-    /// Whether the running INSERT looks for rows that it has inserted: none may wait for a batch.
+    /// Whether the running INSERT looks up rows that it has inserted, so that rows must not be batched.
     fn looks_at_inserted_rows(&self) -> bool {
         false
     }
 
-    /// A part of the running statement has been started, which the hooks on the executor do not see.
+    /// Records the start of a nested part of the running statement, which the executor hooks do not see.
     ///
     /// # Safety
     /// `part` is valid and its executor started.
@@ -140,7 +138,7 @@ pub trait ClusterMap: Sync {
         Ok(())
     }
 
-    /// Whether a sharded table has a [`ClusterMap::range_column`]. Raises errors as a catalogue look-up does.
+    /// Whether a sharded table has a [`ClusterMap::range_column`]. Raises errors as a catalogue lookup does.
     fn has_ranges(&self, parent: pg_sys::Oid) -> bool;
 
     /// The column by which the partitions of a sharded table are divided into ranges, if they are.
@@ -148,7 +146,7 @@ pub trait ClusterMap: Sync {
         Ok(None)
     }
 
-    /// Whether two rows of such a partition are in the same range, by the ctids that its node has given them.
+    /// Whether two rows of a partition with ranges are in the same range, judging by their remote ctids.
     fn are_in_one_range(&self, _rows: [pg_sys::ItemPointerData; 2]) -> bool {
         true
     }
@@ -163,9 +161,8 @@ pub trait ClusterMap: Sync {
         false
     }
 
-    /// Replicas on this node in place of foreign leaves of one partition, if they have everything
-    /// that was committed there before this call. `sees` tells whether the statement sees what a
-    /// transaction of this node has done.
+    /// Replicas on this node in place of remote partitions of one partition, if they have everything that was committed
+    /// there before this call. `sees` tells whether the statement sees what a transaction of this node has done.
     fn replicas(
         &self,
         _leaves: &[pg_sys::Oid],
@@ -185,7 +182,7 @@ pub trait ClusterMap: Sync {
         false
     }
 
-    /// Whether even the triggers that only look at their row fire on the client's node.
+    /// Whether even the triggers that only look at their row fire on the coordinator.
     fn coordinator_fires_all_triggers(&self) -> bool {
         false
     }
@@ -199,19 +196,19 @@ pub trait ClusterMap: Sync {
     /// How to reach a node.
     fn endpoint(&self, node: NodeId) -> Result<Endpoint, Report>;
 
-    /// The same of one that keeps rows for this node: also for a session that works for another.
+    /// How to reach a node that keeps rows for this node. Unlike `endpoint`, this also works in a node session.
     fn supplier(&self, node: NodeId) -> Result<Endpoint, Report> {
         self.endpoint(node)
     }
 
-    /// What nodes log in to each other with, as it is by now.
+    /// The latest credentials with which nodes log in to each other.
     fn latest_credentials(&self) -> Result<Vec<Credential>, Report>;
 
     /// This node, if it is in a cluster.
     fn local_node(&self) -> Option<NodeId>;
 
-    /// How long the machine of a node may be silent before its sessions are given up; `None`
-    /// for as long as that of any server.
+    /// How long a node's host may be silent before its sessions are closed; `None` for the default timeout of all
+    /// servers.
     fn longest_silence(&self) -> Option<Duration> {
         None
     }
@@ -222,7 +219,7 @@ pub trait ClusterMap: Sync {
         None
     }
 
-    /// What a session is told first that has worked for another backend of this server.
+    /// The first command for a session that was taken over from another backend of this server.
     fn greeting(&self, _node: NodeId) -> Option<String> {
         None
     }
@@ -233,7 +230,7 @@ pub trait ClusterMap: Sync {
         Ok(())
     }
 
-    /// Takes note that this transaction turns to a node. Called for each statement.
+    /// Records that this transaction uses a node. Called for each statement.
     fn note_use(&self, _node: NodeId) {}
 
     /// The `generation` of [`ClusterMap::endpoint`], asked for each statement.
@@ -248,9 +245,8 @@ pub trait ClusterMap: Sync {
         Ok(())
     }
 
-    /// A participant of the local transaction, which is committed, is still
-    /// prepared: recovery shall finish it. Waits for that up to the deadline and
-    /// returns whether it happened. Called in COMMIT: nothing in it may raise.
+    /// Asks recovery to finish a participant that is still prepared although the local transaction has committed.
+    /// Returns whether that happened before the deadline. Called in COMMIT: must not raise.
     fn leave_to_recovery(&self, _deadline: Instant) -> bool {
         false
     }
@@ -269,12 +265,10 @@ pub trait ClusterMap: Sync {
         true
     }
 
-    /// Takes note of a transaction's end. Called in COMMIT and ABORT: must not
-    /// raise.
+    /// Records how a transaction has ended. Called in COMMIT and ABORT: must not raise.
     fn note_end(&self, _how: Ended) {}
 
-    /// Writes the decision row(s) into the local transaction, before the first
-    /// PREPARE is sent. The seam for recovery; nothing by default.
+    /// Writes the decision rows, on which recovery relies, into the local transaction before the first PREPARE is sent.
     fn record_decision(&self, _participants: &[PreparedParticipant]) -> Result<(), Report> {
         Ok(())
     }
@@ -282,7 +276,7 @@ pub trait ClusterMap: Sync {
 
 static MAP: OnceLock<&'static dyn ClusterMap> = OnceLock::new();
 
-/// Tells the wrapper whom to ask; once, at load. Later calls are ignored.
+/// Registers the cluster map when the library is loaded. Later calls are ignored.
 pub fn register(map: &'static dyn ClusterMap) {
     let _ = MAP.set(map);
 }

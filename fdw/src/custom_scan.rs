@@ -8,21 +8,20 @@ use pgrx::pg_sys::{
     self, CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, NodeTag,
 };
 
-/// The next of the rows that `next` returns that meets the node's conditions, as the node shows it.
-/// Unguarded: its errors pass over the caller's frame.
+/// Returns the projection of the next row from `next` that passes the node's conditions. The call is unguarded, so
+/// errors jump over the caller's frame.
 ///
 /// # Safety
-/// The executor's node; `next` returns the slots that the executor knows; the caller is a
-/// plain-old frame.
+/// `node` is being executed, `next` returns slots that the executor knows, and the caller's frame has no destructors.
 pub unsafe fn next_row(
     node: *mut CustomScanState,
     next: unsafe extern "C-unwind" fn(*mut pg_sys::ScanState) -> *mut pg_sys::TupleTableSlot,
 ) -> *mut pg_sys::TupleTableSlot {
-    // SAFETY: per the contract.
+    // SAFETY: `node` is being executed, and no frame that an error would skip has destructors.
     unsafe { raw::ExecScan(&raw mut (*node).ss, Some(next), Some(recheck)) }
 }
 
-/// There is nothing to look at again.
+/// The recheck method for `ExecScan`. Our nodes have no conditions to recheck.
 unsafe extern "C-unwind" fn recheck(
     _node: *mut pg_sys::ScanState,
     _slot: *mut pg_sys::TupleTableSlot,
@@ -30,12 +29,12 @@ unsafe extern "C-unwind" fn recheck(
     true
 }
 
-/// Has the executor begin such a scan anew. Unguarded.
+/// Resets the executor's scan state for a rescan. The call is unguarded.
 ///
 /// # Safety
-/// The executor's node; the caller is a plain-old frame.
+/// `node` is being executed, and the caller's frame has no destructors.
 pub unsafe fn restart(node: *mut CustomScanState) {
-    // SAFETY: per the contract.
+    // SAFETY: `node` is being executed, and no frame that an error would skip has destructors.
     unsafe { raw::ExecScanReScan(&raw mut (*node).ss) }
 }
 
@@ -58,7 +57,7 @@ pub struct Calls {
     ),
 }
 
-/// What a plan names.
+/// Builds the method table of a `CustomScan` plan node.
 pub const fn scan_methods(
     name: &'static CStr,
     create: unsafe extern "C-unwind" fn(*mut CustomScan) -> *mut pg_sys::Node,
@@ -66,7 +65,7 @@ pub const fn scan_methods(
     Methods(CustomScanMethods { CustomName: name.as_ptr(), CreateCustomScanState: Some(create) })
 }
 
-/// What the state of such a node names. None of ours runs in parallel workers.
+/// Builds the method table of a `CustomScanState`. None of our nodes runs in parallel workers.
 pub const fn exec_methods(name: &'static CStr, calls: Calls) -> Methods<CustomExecMethods> {
     Methods(CustomExecMethods {
         CustomName: name.as_ptr(),
@@ -85,12 +84,12 @@ pub const fn exec_methods(name: &'static CStr, calls: Calls) -> Methods<CustomEx
     })
 }
 
-/// The state of a node that has not begun.
+/// Allocates the zeroed executor state of a node.
 ///
 /// # Safety
 /// `T` begins with a `CustomScanState` and may be zeroed.
 pub unsafe fn new_state<T>(methods: &'static Methods<CustomExecMethods>) -> *mut pg_sys::Node {
-    // SAFETY: per the contract; guarded; zeroed memory of its size.
+    // SAFETY: the allocation has the size of `T`, which begins with a `CustomScanState` and may be zeroed.
     unsafe {
         let state: *mut CustomScanState = pg_sys::palloc0(size_of::<T>()).cast();
         (*state).ss.ps.type_ = NodeTag::T_CustomScanState;
@@ -99,8 +98,8 @@ pub unsafe fn new_state<T>(methods: &'static Methods<CustomExecMethods>) -> *mut
     }
 }
 
-/// Makes a kind of node known; once, at load.
+/// Registers a kind of plan node when the library is loaded.
 pub fn register(methods: &'static Methods<CustomScanMethods>) {
-    // SAFETY: guarded; the table lives as long as the process.
+    // SAFETY: the table lives as long as the process.
     unsafe { pg_sys::RegisterCustomScanMethods(&raw const methods.0) }
 }

@@ -9,12 +9,12 @@ use pgrx::pg_sys;
 use crate::cluster_map;
 use crate::placement::Placement;
 
-/// `Node: n2`, or the server's name.
+/// Shows the property `Node`, with the name of the node or foreign server.
 ///
 /// # Safety
-/// `es` is EXPLAIN's.
+/// `es` is the state of the running EXPLAIN.
 pub unsafe fn node(es: *mut pg_sys::ExplainState, placement: Placement) {
-    // SAFETY: guarded look-up; the result is copied at once.
+    // SAFETY: the lookups take any OID, and their results are copied at once.
     let name = match placement {
         Placement::Node(node) => cluster_map::map()
             .and_then(|m| m.endpoint(node).ok())
@@ -23,21 +23,21 @@ pub unsafe fn node(es: *mut pg_sys::ExplainState, placement: Placement) {
             text_of((*pg_sys::GetForeignServer(server)).servername)
         },
     };
-    // SAFETY: per the contract.
+    // SAFETY: `es` is the state of the running EXPLAIN.
     unsafe { text(es, c"Node", name.as_bytes()) }
 }
 
 /// # Safety
-/// `es` is EXPLAIN's.
+/// `es` is the state of the running EXPLAIN.
 pub unsafe fn text(es: *mut pg_sys::ExplainState, label: &CStr, value: &[u8]) {
     let value = CString::new(value).unwrap_or_default();
-    // SAFETY: guarded; both strings are read during the call.
+    // SAFETY: both strings are read during the call.
     unsafe { pg_sys::ExplainPropertyText(label.as_ptr(), value.as_ptr(), es) }
 }
 
 /// # Safety
-/// `es` is EXPLAIN's.
+/// `es` is the state of the running EXPLAIN.
 pub unsafe fn integer(es: *mut pg_sys::ExplainState, label: &CStr, value: i64) {
-    // SAFETY: guarded; the label is read during the call.
+    // SAFETY: the label is read during the call.
     unsafe { pg_sys::ExplainPropertyInteger(label.as_ptr(), std::ptr::null(), value, es) }
 }

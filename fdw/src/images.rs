@@ -5,8 +5,7 @@
 use pg::attributes::attributes;
 use pg::memory::{ContextGuard, tuple_context};
 use pg::{Error, Report};
-use pgrx::PgSqlErrorCode;
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 use sha2::{Digest, Sha256};
 
 use crate::types::{ColumnReader, EncodingGuard, Format, ParameterWriter, TransmissionModes};
@@ -14,10 +13,10 @@ use crate::types::{ColumnReader, EncodingGuard, Format, ParameterWriter, Transmi
 /// Rows handled before their memory is reset at once.
 const ROWS_PER_RESET: u32 = 64;
 
-/// Stands for a row of a table without a primary key: rows with the same values have the same.
+/// Identifies a row of a table without a primary key. Rows with the same values have the same digest.
 pub type RowDigest = [u8; 16];
 
-/// Of the image of a row.
+/// Computes the digest of a row image.
 pub fn digest(image: &[u8]) -> RowDigest {
     let mut digest = RowDigest::default();
     let length = digest.len();
@@ -28,7 +27,7 @@ pub fn digest(image: &[u8]) -> RowDigest {
 /// Makes images of rows. Between rows the session's own settings are in force, since a request
 /// that carries the images passes them on to triggers.
 pub struct ImageWriter {
-    /// Index in the descriptor, of all columns that exist.
+    /// For each column that is not dropped, its index in the descriptor and its writer.
     columns: Vec<(usize, ParameterWriter)>,
     /// Positions in `columns`.
     key: Vec<usize>,
@@ -40,13 +39,13 @@ pub struct ImageWriter {
 }
 
 impl ImageWriter {
-    /// For rows of `descriptor` whose key are the attributes `key`, in order; a digest of the
-    /// whole row if there are none.
+    /// Creates a writer for rows of `descriptor`. `key` lists the key's attribute numbers in order; if it is empty, a
+    /// digest of the whole row serves as the key.
     ///
     /// # Safety
     /// The descriptor and the current memory context outlive the writer.
     pub unsafe fn new(descriptor: pg_sys::TupleDesc, key: &[i16]) -> ImageWriter {
-        // SAFETY: per the contract.
+        // SAFETY: the descriptor and the current memory context outlive the writer.
         unsafe {
             let parent = pg_sys::CurrentMemoryContext;
             let attributes = attributes(descriptor);
@@ -67,18 +66,18 @@ impl ImageWriter {
     /// # Safety
     /// The slot holds a row of the descriptor.
     pub unsafe fn row(&mut self, slot: *mut pg_sys::TupleTableSlot) -> Result<(), Error> {
-        // SAFETY: the caller's.
+        // SAFETY: `slot` holds a row of the writer's descriptor.
         unsafe { self.write(slot, None) }
     }
 
     /// Appends the key's columns, or the digest.
     ///
     /// # Safety
-    /// As for `row`.
+    /// The slot holds a row of the descriptor.
     pub unsafe fn key(&mut self, slot: *mut pg_sys::TupleTableSlot) -> Result<(), Error> {
         if self.key.is_empty() {
             let start = self.bytes.len();
-            // SAFETY: the caller's.
+            // SAFETY: `slot` holds a row of the writer's descriptor.
             unsafe { self.row(slot) }?;
             let digest = digest(&self.bytes[start..]);
             self.bytes.truncate(start);
@@ -86,7 +85,7 @@ impl ImageWriter {
             return Ok(());
         }
         let key = std::mem::take(&mut self.key);
-        // SAFETY: the caller's.
+        // SAFETY: `slot` holds a row of the writer's descriptor.
         let written = unsafe { self.write(slot, Some(&key)) };
         self.key = key;
         written
@@ -97,8 +96,7 @@ impl ImageWriter {
         slot: *mut pg_sys::TupleTableSlot,
         only: Option<&[usize]>,
     ) -> Result<(), Error> {
-        // SAFETY: the caller's slot; deforming is guarded, and its arrays have an
-        // entry for each attribute of the descriptor.
+        // SAFETY: `slot` holds a row, and once it is deformed its arrays have an entry for each attribute.
         unsafe {
             if self.rows == ROWS_PER_RESET {
                 pg_sys::MemoryContextReset(self.context);
@@ -144,12 +142,12 @@ pub struct ImageReader {
 }
 
 impl ImageReader {
-    /// As [`ImageWriter::new`].
+    /// Creates a reader for the images of an [`ImageWriter`] with the same columns and key.
     ///
     /// # Safety
-    /// As there.
+    /// The descriptor and the current memory context outlive the reader.
     pub unsafe fn new(descriptor: pg_sys::TupleDesc, key: &[i16]) -> ImageReader {
-        // SAFETY: per the contract.
+        // SAFETY: the descriptor and the current memory context outlive the reader.
         unsafe {
             let parent = pg_sys::CurrentMemoryContext;
             let attributes = attributes(descriptor);
@@ -175,13 +173,13 @@ impl ImageReader {
     /// Stores the next row of `input` in a virtual slot.
     ///
     /// # Safety
-    /// The slot is virtual, of the descriptor.
+    /// The slot is virtual and has the reader's descriptor.
     pub unsafe fn row(
         &mut self,
         input: &mut &[u8],
         slot: *mut pg_sys::TupleTableSlot,
     ) -> Result<(), Error> {
-        // SAFETY: the caller's.
+        // SAFETY: `slot` is virtual and has the reader's descriptor.
         unsafe { self.read(input, slot, None) }
     }
 
@@ -192,7 +190,7 @@ impl ImageReader {
         Ok(*digest)
     }
 
-    /// Passes over the next row of `input`.
+    /// Skips the next row of `input`.
     pub fn pass_over(&self, input: &mut &[u8]) -> Result<(), Error> {
         self.columns.iter().try_for_each(|_| next_field(input).map(drop))
     }
@@ -200,14 +198,14 @@ impl ImageReader {
     /// Stores the next key of `input` in a virtual slot; other columns are NULL.
     ///
     /// # Safety
-    /// As for `row`.
+    /// The slot is virtual and has the reader's descriptor.
     pub unsafe fn key(
         &mut self,
         input: &mut &[u8],
         slot: *mut pg_sys::TupleTableSlot,
     ) -> Result<(), Error> {
         let key = std::mem::take(&mut self.key);
-        // SAFETY: the caller's.
+        // SAFETY: `slot` is virtual and has the reader's descriptor.
         let read = unsafe { self.read(input, slot, Some(&key)) };
         self.key = key;
         read
@@ -219,7 +217,7 @@ impl ImageReader {
         slot: *mut pg_sys::TupleTableSlot,
         only: Option<&[usize]>,
     ) -> Result<(), Error> {
-        // SAFETY: the caller's slot, whose arrays have natts entries; values are
+        // SAFETY: `slot` is virtual, and its arrays have natts entries; values are
         // made in the reader's own context.
         unsafe {
             pg_sys::ExecClearTuple(slot);

@@ -1,8 +1,7 @@
-//! IMPORT FOREIGN SCHEMA: one CREATE FOREIGN TABLE for each table, view, foreign
-//! table or materialised view of a schema on a user's own server.
+//! IMPORT FOREIGN SCHEMA: one CREATE FOREIGN TABLE for each table, view, foreign table or materialised view of a schema
+//! on a foreign server.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::ffi::CString;
 use std::ptr::null_mut;
 use std::rc::Rc;
@@ -10,6 +9,7 @@ use std::rc::Rc;
 use pg::lists::cells;
 use pg::strings::{bytes_of, quote_identifier, quote_literal_bytes, text_of};
 use pg::{Error, Report, callback};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, ImportForeignSchemaType};
 
 use crate::options::{Carrier, parse_bool, spec};
@@ -17,7 +17,7 @@ use crate::placement::Placement;
 use crate::session::{self, Request, Slot, Statement};
 use crate::transport::fields;
 
-/// What the definitions keep of the remote ones.
+/// Which properties of the remote columns are imported.
 struct Wanted {
     collations: bool,
     defaults: bool,
@@ -25,12 +25,12 @@ struct Wanted {
     not_null: bool,
 }
 
-/// A plain-old frame.
+/// ImportForeignSchema. A frame without destructors.
 pub unsafe extern "C-unwind" fn import_schema(
     statement: *mut pg_sys::ImportForeignSchemaStmt,
     server: pg_sys::Oid,
 ) -> *mut pg_sys::List {
-    // SAFETY: called by PostgreSQL with a valid statement; no destructor here.
+    // SAFETY: called by PostgreSQL with a valid statement; this frame has no destructors.
     unsafe { callback(|| commands(statement, server)) }
 }
 
@@ -38,7 +38,7 @@ unsafe fn commands(
     statement: *const pg_sys::ImportForeignSchemaStmt,
     server: pg_sys::Oid,
 ) -> Result<*mut pg_sys::List, Error> {
-    // SAFETY: the caller's statement; guarded.
+    // SAFETY: `statement` is the running IMPORT FOREIGN SCHEMA; the list receives palloc'd copies of the commands.
     unsafe {
         let wanted = wanted((*statement).options)?;
         let schema = bytes_of((*statement).remote_schema);
@@ -77,7 +77,7 @@ unsafe fn commands(
 
 unsafe fn wanted(options: *mut pg_sys::List) -> Result<Wanted, Error> {
     let mut wanted = Wanted { collations: true, defaults: false, generated: true, not_null: true };
-    // SAFETY: DefElems, by the grammar; guarded.
+    // SAFETY: the grammar makes `options` a list of DefElems.
     unsafe {
         for option in cells::<pg_sys::DefElem>(options) {
             let name = text_of((*option).defname);
@@ -106,8 +106,8 @@ unsafe fn wanted(options: *mut pg_sys::List) -> Result<Wanted, Error> {
     Ok(wanted)
 }
 
-/// A query for table names and the text of their columns. Identifiers are always
-/// quoted: what has to be is for this server to say.
+/// Builds the query for table names and their column definitions. Identifiers are always quoted, because the remote
+/// server cannot know which ones need quotes here.
 unsafe fn definitions(
     statement: *const pg_sys::ImportForeignSchemaStmt,
     schema: &[u8],
@@ -150,7 +150,7 @@ unsafe fn definitions(
     )
     .into_bytes();
     sql.extend(quote_literal_bytes(schema));
-    // SAFETY: the caller's statement, whose list holds RangeVars.
+    // SAFETY: `statement` is being executed, and its table list holds RangeVars.
     let (kind, names) = unsafe {
         let names: Vec<Vec<u8>> = cells::<pg_sys::RangeVar>((*statement).table_list)
             .map(|table| quote_literal_bytes(&bytes_of((*table).relname)))
@@ -177,14 +177,8 @@ unsafe fn definitions(
 type Row = Vec<Option<Vec<u8>>>;
 
 fn query(slot: &Rc<Slot>, sql: Vec<u8>) -> Result<Vec<Row>, Error> {
-    let statement = Statement {
-        sql: sql.into(),
-        types: Rc::new([]),
-        parameter_formats: Rc::new([]),
-        result_formats: Rc::new([]),
-        is_kept: false,
-    };
-    let request = Request { statement: &statement, parameters: &[], portal: "", max_rows: 0 };
+    let statement = Statement::one_off(sql.into());
+    let request = Request::new(&statement, &[]);
     let ticket = slot.send(&request)?;
     let reply = session::collect(slot, ticket, &statement)?;
     let mut rows = Vec::new();

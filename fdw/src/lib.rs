@@ -1,12 +1,11 @@
 //! How a statement reaches partitions on other nodes: the wrapper
 //! `shardman_fdw`, its driver and its remote transactions.
 //!
-//! Folders are layers, each knowing only those below. From above: `node_statement`
-//! (one statement a node), `router` (statements about one key), `modify`, `scan` and
-//! `analyze` (callbacks of foreign tables), `deparse` and `shippable` (what can be
-//! sent, and how), `session` (one remote transaction per backend and endpoint),
-//! `transport` (the wire protocol without blocking). `error::border` is the only
-//! place that raises.
+//! Folders are layers, each knowing only those below. From above: `node_statement` (one statement per node), `router`
+//! (statements about one key), `modify`, `scan` and `analyze` (callbacks of foreign tables), `deparse` and `shippable`
+//! (what can be sent, and how), `session` (one remote transaction per backend and endpoint), `row_triggers`, `types`
+//! (values on the wire), `transport` (the wire protocol without blocking), `options`. Errors are returned up to
+//! [`pg::callback`], which raises them.
 
 mod analyze;
 mod cluster_map;

@@ -1,8 +1,7 @@
-//! A statement that is part of the running one, by PostgreSQL's own planner and executor.
+//! Runs a nested part of the current statement with PostgreSQL's own planner and executor.
 //!
-//! Plain-old frames throughout: the server's functions are called as they are, so
-//! that an error in a row keeps its constraint and its context. Hooks on the
-//! executor see the running statement, once, and not this part of it.
+//! No frame here has destructors: the server's functions are called unguarded, so that an error in a row keeps its
+//! constraint and its context. Executor hooks see only the outer statement.
 #![allow(unsafe_code)]
 
 use std::ffi::c_char;
@@ -19,16 +18,16 @@ use pgrx::pg_sys::{
 /// What the executor takes for the end: no row.
 pub const NO_ROW: *mut TupleTableSlot = null_mut();
 
-/// Plans a query over local leaves.
+/// Plans a query over local partitions.
 ///
 /// # Safety
-/// `query` is over local leaves that are locked; the caller is a plain-old frame.
+/// `query` is over local partitions that are locked; the caller's frame has no destructors.
 pub unsafe fn plan(
     query: *mut Query,
     source: *const c_char,
     parameters: ParamListInfo,
 ) -> *mut PlannedStmt {
-    // SAFETY: per the contract.
+    // SAFETY: the relations of `query` are locked, and no frame that an error would skip has destructors.
     unsafe {
         let planned = raw::standard_planner(query, source, 0, parameters);
         if !(*planned).subplans.is_null() {
@@ -44,20 +43,20 @@ pub unsafe fn plan(
 /// Plans a query over any tables, as one that a client sends.
 ///
 /// # Safety
-/// `query` is valid, analysed and rewritten, and the caller's own; the caller is a plain-old frame.
+/// `query` is valid, analysed and rewritten, and the caller's own; the caller's frame has no destructors.
 pub unsafe fn replan(
     query: *mut Query,
     source: *const c_char,
     parameters: ParamListInfo,
 ) -> *mut PlannedStmt {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is rewritten and may be modified, and no frame that an error would skip has destructors.
     unsafe {
         raw::AcquireRewriteLocks(query, true, false);
         raw::pg_plan_query(query, source, 0, parameters)
     }
 }
 
-/// Values for `$1`, `$2`, … of such a statement.
+/// Builds the values for `$1`, `$2`, … of a nested statement.
 ///
 /// # Safety
 /// Both arrays have an entry for each of the types.
@@ -67,7 +66,7 @@ pub unsafe fn parameters(
     nulls: *const bool,
     flags: u32,
 ) -> ParamListInfo {
-    // SAFETY: per the contract; guarded; an array of that many entries follows the header.
+    // SAFETY: `values`, `nulls` and the array that `makeParamList` allocates each have `types.len()` entries.
     unsafe {
         let list = pg_sys::makeParamList(types.len() as i32);
         let entries = (*list).params.as_mut_ptr();
@@ -88,9 +87,9 @@ pub unsafe fn parameters(
 pub struct Evaluation {
     /// The prepared expressions.
     pub expressions: *mut *mut ExprState,
-    /// Their results.
+    /// The result of each expression.
     pub values: *mut pg_sys::Datum,
-    /// Whether those are NULL.
+    /// Whether each result is NULL.
     pub nulls: *mut bool,
     /// The length of each of the three arrays.
     pub count: usize,
@@ -99,12 +98,12 @@ pub struct Evaluation {
 /// Evaluates expressions.
 ///
 /// # Safety
-/// The arrays are valid; the caller is a plain-old frame, so that an error in an expression keeps all its fields.
+/// The arrays are valid; the caller's frame has no destructors, so that an error in an expression keeps all its fields.
 pub unsafe fn evaluate(evaluation: Evaluation, context: *mut ExprContext) {
     let Evaluation { expressions, values, nulls, count } = evaluation;
     let mut i = 0;
     while i < count {
-        // SAFETY: per the contract.
+        // SAFETY: the three arrays have `count` entries, and this frame has no destructors.
         unsafe {
             let state = *expressions.add(i);
             if let Some(evaluate) = (*state).evalfunc {
@@ -115,20 +114,21 @@ pub unsafe fn evaluate(evaluation: Evaluation, context: *mut ExprContext) {
     }
 }
 
-/// Starts it within the statement that `estate` runs: same snapshot, same flags.
+/// Starts a plan within the statement that `estate` runs, with the same snapshot and flags.
 ///
 /// Its AFTER triggers are queued for the end of that statement, when all nodes have changed their rows.
 /// A queue of its own would also take the events that other nodes report meanwhile, and lose them.
 ///
 /// # Safety
-/// As [`plan`]; `estate`'s query context is current.
+/// The plan's relations are locked, the query context of `estate` is current, and the caller's frame has no
+/// destructors.
 pub unsafe fn start(
     estate: *mut EState,
     planned: *mut PlannedStmt,
     parameters: ParamListInfo,
 ) -> *mut QueryDesc {
-    // SAFETY: per the contract. The receiver is never called: rows are taken from
-    // the plan itself.
+    // SAFETY: `estate` and its snapshot outlive the query. The receiver is never called: rows are taken from the plan
+    // itself.
     unsafe {
         let query = raw::CreateQueryDesc(
             planned,
@@ -142,7 +142,8 @@ pub unsafe fn start(
         );
         let explains = (*estate).es_top_eflags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32;
         raw::standard_ExecutorStart(query, explains | pg_sys::EXEC_FLAG_SKIP_TRIGGERS as i32);
-        // It may get here after later commands, of triggers or beside a cursor, and has to take their changes for later.
+        // Triggers, or statements beside a cursor, may have run later commands by now. Their changes must count as
+        // later.
         if (*query).operation == CmdType::CMD_SELECT {
             (*(*query).estate).es_output_cid = (*(*estate).es_snapshot).curcid;
         } else if (*(*estate).es_plannedstmt).commandType != CmdType::CMD_SELECT {
@@ -162,7 +163,7 @@ pub unsafe fn start(
 /// # Safety
 /// `query` was started by [`start`] for `outer`.
 pub unsafe fn next(outer: *mut EState, query: *mut QueryDesc) -> *mut TupleTableSlot {
-    // SAFETY: per the contract.
+    // SAFETY: `start` has started `query`, which has not ended; this frame has no destructors.
     unsafe {
         let estate = (*query).estate;
         if (*estate).es_finished {
@@ -194,9 +195,9 @@ pub unsafe fn next(outer: *mut EState, query: *mut QueryDesc) -> *mut TupleTable
 }
 
 /// # Safety
-/// `query` was started by [`start`]; the caller is a plain-old frame.
+/// `query` was started by [`start`]; the caller's frame has no destructors.
 pub unsafe fn end(query: *mut QueryDesc) {
-    // SAFETY: per the contract.
+    // SAFETY: `start` has started `query`, which has not ended; this frame has no destructors.
     unsafe {
         let estate = (*query).estate;
         let explains = (*estate).es_top_eflags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32 != 0;

@@ -6,8 +6,7 @@ use pg::attributes::Attribute;
 use pg::strings::{bytes_of, quote_identifier};
 use pg::tuples::{HEADER_COLUMNS, system_column};
 use pg::{Error, Report};
-use pgrx::PgSqlErrorCode;
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::{cluster_map, options};
 
@@ -22,7 +21,7 @@ pub enum Placement {
 }
 
 impl Placement {
-    /// Asks the cluster map, then the catalogue.
+    /// Looks up a foreign table in the cluster map, then in the catalogue.
     pub fn of(relid: pg_sys::Oid) -> Result<Placement, Error> {
         if let Some(map) = cluster_map::map()
             && let Some(node) = map.node_of_leaf(relid)?
@@ -39,8 +38,8 @@ impl Placement {
         header.chain([pg_sys::SelfItemPointerAttributeNumber])
     }
 
-    /// Of tables that a plan reads in one remote statement: the one place of all,
-    /// or a refusal after which the statement may be run again.
+    /// The common placement of tables that a plan reads in one remote statement. If they are no longer colocated, the
+    /// error says that the statement can be retried.
     pub fn of_all(relids: &[pg_sys::Oid]) -> Result<Placement, Error> {
         let Some((first, rest)) = relids.split_first() else {
             return Err(Report::internal("a foreign scan reads no table").into());
@@ -60,9 +59,9 @@ impl Placement {
     }
 }
 
-/// Names of a relation and its columns on the other side.
+/// Names of a relation and its columns on the remote server.
 pub struct RemoteRelation {
-    /// As SQL, qualified.
+    /// The qualified and quoted name.
     pub sql_name: Vec<u8>,
     relid: pg_sys::Oid,
     has_own_names: bool,
@@ -71,7 +70,7 @@ pub struct RemoteRelation {
 impl RemoteRelation {
     /// Looks the names up in the catalogue.
     pub fn of(relid: pg_sys::Oid, placement: Placement) -> RemoteRelation {
-        // SAFETY: guarded look-ups; results are copied at once.
+        // SAFETY: the lookups take any OID, and their results are copied at once.
         let (name, schema) = unsafe {
             let name = bytes_of(pg_sys::get_rel_name(relid));
             (name, bytes_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(relid))))
@@ -95,12 +94,12 @@ impl RemoteRelation {
         }
     }
 
-    /// A column's name there, as SQL.
+    /// A column's remote name, quoted for SQL.
     pub fn column(&self, attribute: &Attribute) -> Vec<u8> {
         quote_identifier(&self.column_name(attribute))
     }
 
-    /// A column's name there.
+    /// A column's remote name.
     pub fn column_name(&self, attribute: &Attribute) -> Vec<u8> {
         let own = if self.has_own_names {
             options::column_name(self.relid, attribute.number)
@@ -110,7 +109,7 @@ impl RemoteRelation {
         own.unwrap_or_else(|| attribute.name.clone())
     }
 
-    /// The name there, as SQL, of the column with this number; negative for a system column.
+    /// The quoted remote name of the column `number`, which is negative for a system column.
     pub fn column_by_number(&self, attributes: &[Attribute], number: i32) -> Vec<u8> {
         let found = attributes.iter().find(|a| i32::from(a.number) == number);
         found.map_or_else(|| system_column(number).0.into(), |a| self.column(a))

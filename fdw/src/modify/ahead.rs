@@ -1,8 +1,8 @@
-//! UPDATE and DELETE row by row without waiting for each answer.
+//! Pipelined UPDATE and DELETE: rows are sent one by one without waiting for each reply.
 //!
-//! Where triggers here want to see each row, it was locked when it was read, and they have made of
-//! it what it becomes: the owner's answer brings nothing new. Answers are looked at when many are
-//! owed, and when the plan has no more rows, so that errors are the statement's.
+//! If local triggers see each row, the row was locked when it was read and its new values are known here, so the
+//! owner's reply adds nothing. Replies are checked when many are pending and when the plan has no more rows, so that
+//! errors are raised by the statement that caused them.
 #![allow(unsafe_code)]
 
 use pg::attributes::attributes;
@@ -16,20 +16,20 @@ use super::state::ModifyState;
 use crate::transport::Ticket;
 use crate::{row_triggers, session};
 
-/// Answers that may be owed for one partition.
-const MOST: usize = 200;
+/// The maximum number of pending replies for one partition.
+const MAX_PENDING: usize = 200;
 
-/// Whether it is known what becomes of the rows of a partition. Each has to come once: what is
-/// changed twice counts once.
+/// Whether the changes of a partition can be pipelined, because their outcome is known in advance. The plan must return
+/// each row only once, since a row that is changed twice counts once.
 ///
 /// # Safety
-/// The executor's pointers, of an UPDATE or DELETE.
+/// `node` and `info` belong to a running UPDATE or DELETE.
 pub unsafe fn is_possible(
     node: *mut ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
     private: &ModifyPrivate,
 ) -> Result<bool, Error> {
-    // SAFETY: per the contract; a ModifyTable's plan; guarded.
+    // SAFETY: the relation of `info` is open, and the plan of `node` is a ModifyTable.
     unsafe {
         let (relation, operation) = ((*info).ri_RelationDesc, (*node).operation);
         let returning = &private.returning;
@@ -50,12 +50,12 @@ pub unsafe fn is_possible(
 /// Whether nothing but the statement's triggers can keep a row from being changed: each comes once,
 /// and was locked when it was read.
 ///
-/// SAFETY: the executor's pointers, of an UPDATE or DELETE.
+/// SAFETY: `node` and `info` belong to a running UPDATE or DELETE.
 unsafe fn has_rows_to_itself(
     node: *mut ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
 ) -> Result<bool, Error> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the relation of `info` is open, and an UPDATE or DELETE has a subplan.
     unsafe {
         let (relation, operation) = ((*info).ri_RelationDesc, (*node).operation);
         Ok(!(*(*(*node).ps.state).es_plannedstmt).hasModifyingCTE
@@ -68,9 +68,9 @@ unsafe fn has_rows_to_itself(
 /// Whether a plan has no join that could repeat a row.
 ///
 /// # Safety
-/// A finished plan.
+/// `plan` is a finished plan tree.
 pub unsafe fn gives_each_row_once(plan: *mut Plan) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `plan` is a finished plan tree, and each cast follows the node's tag.
     unsafe {
         match (*plan).type_ {
             NodeTag::T_Append => {
@@ -88,15 +88,15 @@ pub unsafe fn gives_each_row_once(plan: *mut Plan) -> bool {
 }
 
 impl ModifyState {
-    /// Sends the row that was composed.
-    pub fn go_ahead(&mut self) -> Result<(), Error> {
+    /// Sends the composed row without waiting for the reply.
+    pub fn send_pipelined(&mut self) -> Result<(), Error> {
         let (ticket, _) = self.send(1)?;
         self.owed.push(ticket);
-        if self.owed.len() >= MOST { self.settle() } else { Ok(()) }
+        if self.owed.len() >= MAX_PENDING { self.await_pipelined() } else { Ok(()) }
     }
 
-    /// Looks at the answers.
-    pub fn settle(&mut self) -> Result<(), Error> {
+    /// Waits for all pending replies and checks that each row was changed.
+    pub fn await_pipelined(&mut self) -> Result<(), Error> {
         let owed: Vec<Ticket> = std::mem::take(&mut self.owed);
         for ticket in owed {
             let reply = session::collect(&self.slot, ticket, &self.one_row)?;
@@ -108,7 +108,7 @@ impl ModifyState {
     }
 }
 
-/// A trigger has changed the row before its statement did, as PostgreSQL says it.
+/// PostgreSQL's error for a row that a trigger has changed before its statement did.
 pub fn modified_by_trigger(command: CmdType::Type) -> Error {
     let done = if command == CmdType::CMD_DELETE { "deleted" } else { "updated" };
     Report::new(

@@ -1,10 +1,9 @@
-//! Rows collected for one relation and sent many at a time: of COPY, and of an
-//! INSERT whose rows nobody looks at. The answer is waited for only before the
-//! relation's next rows go, or at the end, so that the owners of several leaves
-//! work at the same time as this server and each other.
+//! Buffers the rows of one relation and sends many at a time, for COPY and for an INSERT whose rows are not read back.
+//! A reply is awaited only before the relation's next rows are sent, or at the end, so that this server and the owners
+//! of several leaves all work in parallel.
 //!
-//! To a node they go by the COPY protocol; to a user's own server, which may
-//! have a view, a rule or row security there, as INSERT of several rows.
+//! To a node they go by the COPY protocol; to a foreign server, which may have a view, a rule or row security there, as
+//! INSERT of several rows.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -20,7 +19,7 @@ use crate::transport::Ticket;
 /// The first rows of a relation are sent at this many bytes, so that its owner
 /// has something to do soon; each time after that at twice as many.
 const FIRST_BYTES: usize = 32 * 1024;
-/// Never at more.
+/// The largest size at which a relation's rows are sent.
 const MOST_BYTES: usize = 256 * 1024;
 /// What the rows of all relations may occupy, roughly, before they are sent.
 const ALL_BYTES: usize = 32 * 1024 * 1024;
@@ -28,53 +27,53 @@ const ALL_BYTES: usize = 32 * 1024 * 1024;
 const FEWEST_BYTES: usize = 8 * 1024;
 
 thread_local! {
-    /// Who may hold rows that are not sent.
-    static HOLDERS: RefCell<Vec<Holder>> = const { RefCell::new(Vec::new()) };
+    /// The modifications that may have unsent rows.
+    static BUFFERING: RefCell<Vec<Buffering>> = const { RefCell::new(Vec::new()) };
 }
 
 #[derive(Clone, Copy)]
-struct Holder {
+struct Buffering {
     estate: *mut pg_sys::EState,
     state: *mut ModifyState,
 }
 
 /// Rows composed and not sent.
 pub struct Buffer {
-    /// For a node.
+    /// How rows are encoded for COPY; `None` if they are sent by INSERT.
     pub copy: Option<CopyIn>,
     rows: usize,
     limit: usize,
 }
 
 impl Buffer {
-    /// An empty one.
+    /// Creates an empty buffer.
     pub fn new(copy: Option<CopyIn>) -> Buffer {
         Buffer { copy, rows: 0, limit: FIRST_BYTES }
     }
 }
 
-/// Rows whose answer has not been looked at.
+/// Rows that were sent and whose reply has not been checked.
 pub struct InFlight {
     ticket: Ticket,
     statement: Statement,
-    /// Of COPY: of each row, which one of the user's it was.
+    /// For COPY, the number of each row in the user's input.
     origins: Vec<u64>,
 }
 
-/// Enters a state that collects rows; it leaves when it is dropped.
+/// Registers a state that buffers rows. The state unregisters itself when it is dropped.
 ///
 /// # Safety
 /// `state` is in its final place; `estate` is that of the statement.
-pub unsafe fn hold(state: *mut ModifyState, estate: *mut pg_sys::EState) {
-    HOLDERS.with(|holders| holders.borrow_mut().push(Holder { estate, state }));
+pub unsafe fn register(state: *mut ModifyState, estate: *mut pg_sys::EState) {
+    BUFFERING.with(|buffering| buffering.borrow_mut().push(Buffering { estate, state }));
 }
 
-/// The state is going away.
-pub fn let_go(state: *const ModifyState) {
+/// Unregisters a state that is being dropped.
+pub fn unregister(state: *const ModifyState) {
     // Called by Drop: never panics. No borrow outlives a statement above.
-    let _ = HOLDERS.try_with(|holders| {
-        if let Ok(mut holders) = holders.try_borrow_mut() {
-            holders.retain(|h| !std::ptr::eq(h.state, state));
+    let _ = BUFFERING.try_with(|buffering| {
+        if let Ok(mut buffering) = buffering.try_borrow_mut() {
+            buffering.retain(|h| !std::ptr::eq(h.state, state));
         }
     });
 }
@@ -86,27 +85,26 @@ pub fn let_go(state: *const ModifyState) {
 /// `estate` is that of a running statement, and no reference to one of its
 /// states is alive.
 pub unsafe fn send_all(estate: *mut pg_sys::EState) -> Result<(), Error> {
-    let mine: Vec<Holder> = HOLDERS.with(|holders| {
-        let mut holders = holders.borrow_mut();
-        let mine = holders.iter().filter(|h| h.estate == estate).copied().collect();
-        holders.retain(|h| h.estate != estate);
+    let mine: Vec<Buffering> = BUFFERING.with(|buffering| {
+        let mut buffering = buffering.borrow_mut();
+        let mine = buffering.iter().filter(|h| h.estate == estate).copied().collect();
+        buffering.retain(|h| h.estate != estate);
         mine
     });
-    for holder in mine {
-        // SAFETY: a state removes itself when it goes; none is borrowed, per
-        // the contract.
-        unsafe { (*holder.state).send_buffer()? };
+    for entry in mine {
+        // SAFETY: a state unregisters itself when it is dropped, and no reference to it is alive.
+        unsafe { (*entry.state).send_buffer()? };
     }
     Ok(())
 }
 
 impl ModifyState {
-    /// Takes a row; sends what was collected when it is enough.
+    /// Adds a row to the buffer, and sends the buffer when it is full.
     ///
     /// # Safety
-    /// As [`ModifyState::compose`].
+    /// `row` is a filled slot of the relation.
     pub unsafe fn buffer_row(&mut self, row: *mut pg_sys::TupleTableSlot) -> Result<(), Error> {
-        // SAFETY: per the contract.
+        // SAFETY: `row` is a filled slot of the relation, and an INSERT needs no plan row.
         unsafe { self.compose(row, std::ptr::null_mut())? };
         let (composed, batch_size) = (self.composed(), self.batch_size);
         let Some(buffer) = &mut self.buffer else { return Ok(()) };
@@ -114,8 +112,8 @@ impl ModifyState {
         let is_full =
             composed >= buffer.limit || buffer.copy.is_none() && buffer.rows >= batch_size;
         if is_full {
-            let holders = HOLDERS.with(|holders| holders.borrow().len()).max(1);
-            let share = (ALL_BYTES / holders).clamp(FEWEST_BYTES, MOST_BYTES);
+            let buffering = BUFFERING.with(|buffering| buffering.borrow().len()).max(1);
+            let share = (ALL_BYTES / buffering).clamp(FEWEST_BYTES, MOST_BYTES);
             buffer.limit = (buffer.limit * 2).min(share);
             self.send_buffer()?;
         }

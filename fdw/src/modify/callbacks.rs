@@ -1,4 +1,4 @@
-//! The executor's calls, as plain-old frames.
+//! The executor's callbacks for modifications. Their frames have no destructors.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -7,7 +7,7 @@ use pg::callback;
 use pg::compat::raw;
 use pgrx::pg_sys::{self, EState, List, ModifyTableState, ResultRelInfo, TupleTableSlot};
 
-use super::looking_again::look_again;
+use super::looking_again::recheck_row;
 use super::state::ModifyState;
 use super::update::Done;
 use super::{
@@ -26,7 +26,7 @@ pub unsafe extern "C-unwind" fn begin_modify(
     if flags as u32 & pg_sys::EXEC_FLAG_EXPLAIN_ONLY != 0 {
         return;
     }
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe { callback(|| updating::begin(node, info, private)) }
 }
 
@@ -35,21 +35,21 @@ pub unsafe extern "C-unwind" fn begin_insert(
     node: *mut ModifyTableState,
     info: *mut ResultRelInfo,
 ) {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe { callback(|| inserting::begin(node, info)) }
 }
 
-/// Checks a new row by the policies of its table, which the executor does for local
-/// tables only. A plain-old frame.
+/// Checks a new row by the policies of its table, which the executor does for local tables only. A frame without
+/// destructors.
 unsafe fn check_policies(estate: *mut EState, info: *mut ResultRelInfo, slot: *mut TupleTableSlot) {
-    // SAFETY: the executor's pointers; no destructor here.
+    // SAFETY: `slot` holds a row of `info`, which belongs to `estate`; this frame has no destructors.
     unsafe {
         if (*info).ri_WithCheckOptions.is_null() {
             return;
         }
         raw::ExecWithCheckOptions(pg_sys::WCOKind::WCO_RLS_INSERT_CHECK, info, slot, estate);
-        // Rows that an UPDATE moves are inserted, too, and checked as that says. With ON
-        // CONFLICT DO UPDATE that is for the rows in the way.
+        // A row that an UPDATE moves is inserted, too, and must pass the UPDATE policies. With ON CONFLICT DO UPDATE
+        // those policies apply to the conflicting rows instead.
         if (*info).ri_onConflict.is_null() {
             raw::ExecWithCheckOptions(pg_sys::WCOKind::WCO_RLS_UPDATE_CHECK, info, slot, estate);
         }
@@ -63,25 +63,25 @@ pub unsafe extern "C-unwind" fn insert(
     slot: *mut TupleTableSlot,
     _plan_slot: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let row = insert_row(estate, info, slot);
-        reported::take_up(estate);
+        reported::take_up_reports(estate);
         row
     }
 }
 
-/// A plain-old frame.
+/// Inserts one row, or resolves its conflict. A frame without destructors.
 unsafe fn insert_row(
     estate: *mut EState,
     info: *mut ResultRelInfo,
     slot: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         row_triggers::begin_row(info, pg_sys::CmdType::CMD_INSERT);
         check_policies(estate, info, slot);
-        match callback(|| inserting::one(info, slot)) {
+        match callback(|| inserting::insert_one(info, slot)) {
             inserting::Done::Row(row) => {
                 if !row.is_null() {
                     let capture = callback(|| inserting::copied_to(info));
@@ -93,7 +93,7 @@ unsafe fn insert_row(
                 }
                 row
             }
-            inserting::Done::InTheWay => resolving::resolve(estate, info, slot),
+            inserting::Done::Conflicting => resolving::resolve(estate, info, slot),
         }
     }
 }
@@ -106,7 +106,7 @@ pub unsafe extern "C-unwind" fn batch_insert(
     _plan_slots: *mut *mut TupleTableSlot,
     count: *mut i32,
 ) -> *mut *mut TupleTableSlot {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let mut i = 0;
         while i < *count as usize {
@@ -115,14 +115,14 @@ pub unsafe extern "C-unwind" fn batch_insert(
         }
         let inserted = callback(|| inserting::batch(info, slots, *count as usize));
         *count = inserted as i32;
-        reported::take_up(estate);
+        reported::take_up_reports(estate);
     }
     slots
 }
 
 /// GetForeignModifyBatchSize.
 pub unsafe extern "C-unwind" fn batch_size(info: *mut ResultRelInfo) -> i32 {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe { callback(|| Ok(inserting::batch_size(info) as i32)) }
 }
 
@@ -133,22 +133,22 @@ pub unsafe extern "C-unwind" fn update(
     slot: *mut TupleTableSlot,
     plan_slot: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let row = update_row(estate, info, slot, plan_slot);
-        reported::take_up(estate);
+        reported::take_up_reports(estate);
         row
     }
 }
 
-/// A plain-old frame.
+/// Updates or moves one row, and rechecks it after a concurrent change. A frame without destructors.
 unsafe fn update_row(
     estate: *mut EState,
     info: *mut ResultRelInfo,
     slot: *mut TupleTableSlot,
     plan_slot: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let (mut slot, mut old) = (slot, plan_slot);
         let operation = pg_sys::CmdType::CMD_UPDATE;
@@ -159,7 +159,7 @@ unsafe fn update_row(
         }
         loop {
             check_policies(estate, info, slot);
-            match callback(|| updating::one(info, slot, old)) {
+            match callback(|| updating::change_one(info, slot, old)) {
                 Done::Row(row) => {
                     if !row.is_null() && !transition.is_null() {
                         let mut old = moving::old_row(info, plan_slot);
@@ -181,7 +181,7 @@ unsafe fn update_row(
                     raw::ExecARInsertTriggers(estate, info, slot, null_mut(), null_mut());
                     return slot;
                 }
-                Done::TakenAway => {
+                Done::MovedOut => {
                     let mut old = moving::old_row(info, plan_slot);
                     let old = old.as_mut().map_or(null_mut(), |row| &raw mut *row);
                     transition::collect(transition, operation, estate, info, old, null_mut());
@@ -190,9 +190,9 @@ unsafe fn update_row(
                     let is_there = moving::insert(node, info, slot);
                     return if is_there { slot } else { null_mut() };
                 }
-                // It was locked as it is: a trigger leaves it so.
+                // The newest version is locked, so a remote trigger has skipped the update.
                 Done::NotFound if old != plan_slot => return null_mut(),
-                Done::NotFound => (slot, old) = look_again(estate, info, slot, plan_slot),
+                Done::NotFound => (slot, old) = recheck_row(estate, info, slot, plan_slot),
             }
             if slot.is_null() {
                 return slot;
@@ -208,27 +208,27 @@ pub unsafe extern "C-unwind" fn delete(
     slot: *mut TupleTableSlot,
     plan_slot: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let row = delete_row(estate, info, slot, plan_slot);
-        reported::take_up(estate);
+        reported::take_up_reports(estate);
         row
     }
 }
 
-/// A plain-old frame.
+/// Deletes one row, and rechecks it after a concurrent change. A frame without destructors.
 unsafe fn delete_row(
     estate: *mut EState,
     info: *mut ResultRelInfo,
     slot: *mut TupleTableSlot,
     plan_slot: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let mut old = plan_slot;
         let transition = callback(|| updating::collected_in(info));
         loop {
-            match callback(|| updating::one(info, slot, old)) {
+            match callback(|| updating::change_one(info, slot, old)) {
                 Done::Row(row) => {
                     if !row.is_null() && !transition.is_null() {
                         let mut old = moving::old_row(info, plan_slot);
@@ -239,10 +239,10 @@ unsafe fn delete_row(
                     return row;
                 }
                 Done::NotFound if old == plan_slot => {
-                    (_, old) = look_again(estate, info, slot, plan_slot);
+                    (_, old) = recheck_row(estate, info, slot, plan_slot);
                 }
                 // Only an UPDATE moves rows.
-                Done::NotFound | Done::TakenAway | Done::InOtherRange => return null_mut(),
+                Done::NotFound | Done::MovedOut | Done::InOtherRange => return null_mut(),
             }
             if old.is_null() {
                 return old;
@@ -251,13 +251,13 @@ unsafe fn delete_row(
     }
 }
 
-/// EndForeignModify: nothing is on its way then.
+/// EndForeignModify. No request is pending at this point.
 pub unsafe extern "C-unwind" fn end_modify(_estate: *mut EState, _info: *mut ResultRelInfo) {}
 
 /// EndForeignInsert. The first of a statement's relations has all of them send
 /// their last rows, then each waits for its own.
 pub unsafe extern "C-unwind" fn end_insert(estate: *mut EState, info: *mut ResultRelInfo) {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         callback(|| {
             buffer::send_all(estate)?;

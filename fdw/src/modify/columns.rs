@@ -1,4 +1,4 @@
-//! Which columns travel in a modification, there and back.
+//! The columns that a remote modification has to return.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -14,7 +14,7 @@ use crate::placement::Placement;
 /// # Safety
 /// `expressions` are valid expression lists; `varnos` the range table indexes
 /// that may stand for the relation in them.
-pub unsafe fn looked_at(
+pub unsafe fn referenced_columns(
     placement: Placement,
     expressions: &[*mut pg_sys::List],
     varnos: &[u32],
@@ -24,11 +24,11 @@ pub unsafe fn looked_at(
     let mut used: *mut pg_sys::Bitmapset = null_mut();
     for list in expressions {
         for varno in varnos {
-            // SAFETY: guarded; per the contract.
+            // SAFETY: `list` is a valid expression list.
             unsafe { pg_sys::pull_varattnos((*list).cast(), *varno, &raw mut used) };
         }
     }
-    // SAFETY: guarded; the members are attribute numbers plus 7.
+    // SAFETY: `used` is null or a set of attribute numbers plus 7 that `pull_varattnos` has built.
     let is_used = |number: i32| unsafe {
         pg_sys::bms_is_member(number - pg_sys::FirstLowInvalidHeapAttributeNumber, used)
     };

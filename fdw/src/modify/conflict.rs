@@ -1,21 +1,17 @@
 //! INSERT with ON CONFLICT over partitions of which some are elsewhere.
 //!
-//! PostgreSQL looks, for each partition that a row is routed to, for the indexes
-//! that stand for the parent's arbiters, and gives up if they are not there; a
-//! foreign leaf has no indexes. The owner does the arbitration. So while the
-//! partition is set up the parent's list is away, and comes back before the next
-//! row is asked for (`ARBITERS_AWAY`): a local partition that is set up later
-//! must find it.
+//! For each partition that a row is routed to, PostgreSQL looks for the indexes that correspond to the parent's
+//! arbiters, and fails without them. A remote partition has no indexes; its owner does the arbitration. So the parent's
+//! list is hidden while the partition is set up (`HIDDEN_ARBITERS`). It is restored before the next row is fetched,
+//! because a local partition that is set up later needs it.
 //!
-//! Rows of one leaf may go in several requests, which are several commands over
-//! there. That the user's statement changes no row twice PostgreSQL notices
-//! within a command only; `shardman.is_first_change` notices it between them, by
-//! the number of the command with which the statement began.
+//! The rows of one leaf may be sent in several requests, each of which is a remote command. PostgreSQL detects a row
+//! that is changed twice only within one command. `shardman.is_first_change` detects it across commands, by the command
+//! id with which the statement began.
 //!
-//! What DO UPDATE says may mean something on this node only (volatile functions,
-//! sub-selects, functions that are not built in, row security), or triggers may fire here.
-//! Then the owner locks the row in the way, and `resolving` does here what PostgreSQL would
-//! do next.
+//! What DO UPDATE says may mean something on this node only (volatile functions, sub-selects, functions that are not
+//! built in, row security), or triggers may fire here. Then the owner locks the conflicting row, and `resolving` does
+//! here what PostgreSQL would do next.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -35,18 +31,18 @@ use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 /// A clause and the values of its parameters.
 #[derive(Default)]
 pub struct Conflict {
-    /// In the INSERT.
+    /// The clause of the remote INSERT.
     pub on: OnConflict,
-    /// Types and formats of the parameters.
+    /// The types and formats of the parameters.
     pub parameters: Vec<(u32, Format)>,
-    /// Their values in wire form.
+    /// The values of the parameters in wire format.
     pub wire: Vec<u8>,
     /// What DO UPDATE does to a row is computed on this node.
     pub is_resolved_here: bool,
 }
 
-/// An arbiter list that is away.
-struct Away {
+/// An arbiter list that is hidden from tuple routing.
+struct HiddenArbiters {
     /// The node that rows come from, and its function.
     source: *mut pg_sys::PlanState,
     function: pg_sys::ExecProcNodeMtd,
@@ -55,21 +51,18 @@ struct Away {
 }
 
 thread_local! {
-    /// Entries that an error left behind are void: `source` is looked for only
-    /// after it was entered anew.
-    static ARBITERS_AWAY: RefCell<Vec<Away>> = const { RefCell::new(Vec::new()) };
-    /// With which command a statement began on a node.
-    static BEGINNINGS: RefCell<Vec<(*mut pg_sys::EState, Placement, i32)>> =
+    /// Entries left behind by an error are harmless: a `source` is looked up only after its entry was replaced.
+    static HIDDEN_ARBITERS: RefCell<Vec<HiddenArbiters>> = const { RefCell::new(Vec::new()) };
+    /// The command id with which each statement began on each node.
+    static FIRST_COMMAND_IDS: RefCell<Vec<(*mut pg_sys::EState, Placement, i32)>> =
         const { RefCell::new(Vec::new()) };
 }
 
-/// The clause for a leaf of `root`; puts the parent's arbiters away.
-/// `has_one_row`: the statement writes a single row. `fires_triggers`: here, so that what is
-/// done to each row has to be known here.
+/// Builds the clause for a leaf of `root`, and hides the parent's arbiters. `has_one_row`: the statement writes a
+/// single row. `fires_triggers`: triggers fire here, so the outcome for each row has to be known here.
 ///
 /// # Safety
-/// The executor's pointers, from BeginForeignInsert; the plan has a conflict
-/// action.
+/// The pointers are those of BeginForeignInsert, and the plan has a conflict action.
 pub unsafe fn begin(
     node: *mut pg_sys::ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
@@ -78,7 +71,7 @@ pub unsafe fn begin(
     has_one_row: bool,
     fires_triggers: bool,
 ) -> Result<Conflict, Error> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the plan of `node` is a ModifyTable with a conflict action, and both relations are open.
     unsafe {
         let plan: *mut pg_sys::ModifyTable = (*node).ps.plan.cast();
         let updates = (*plan).onConflictAction == pg_sys::OnConflictAction::ONCONFLICT_UPDATE;
@@ -87,7 +80,7 @@ pub unsafe fn begin(
         let relation = (*root).ri_RelationDesc;
         refuse_ambiguous_arbiters(&oids((*plan).arbiterIndexes), relation)?;
         // Transition tables hold inserted and updated rows apart.
-        let is_told_apart = fires_triggers
+        let needs_outcome = fires_triggers
             || !(*node).mt_transition_capture.is_null()
             || !(*node).mt_oc_transition_capture.is_null();
         // A value that is sent is computed first, whereas a sub-select is to run only if there is a conflict.
@@ -96,7 +89,7 @@ pub unsafe fn begin(
                 .into_iter()
                 .any(|it| !pg_sys::pull_paramids(it).is_null());
         let sent = if updates
-            && (is_told_apart || runs_sub_select || checks_conflicts((*info).ri_WithCheckOptions))
+            && (needs_outcome || runs_sub_select || checks_conflicts((*info).ri_WithCheckOptions))
         {
             None
         } else {
@@ -121,12 +114,12 @@ pub unsafe fn begin(
             },
         };
         if is_guarded {
-            let beginning = beginning((*node).ps.state, there)?;
+            let first_command_id = first_command_id((*node).ps.state, there)?;
             conflict.parameters.push((pg_sys::INT4OID.to_u32(), Format::Binary));
             conflict.wire.extend(4i32.to_be_bytes());
-            conflict.wire.extend(beginning.to_be_bytes());
+            conflict.wire.extend(first_command_id.to_be_bytes());
         }
-        put_arbiters_away(node, root);
+        hide_arbiters(node, root);
         Ok(conflict)
     }
 }
@@ -139,7 +132,7 @@ unsafe fn refuse_ambiguous_arbiters(
     arbiters: &[pg_sys::Oid],
     table: pg_sys::Relation,
 ) -> Result<(), Error> {
-    // SAFETY: guarded; an open index has a collation and an operator family for each key column.
+    // SAFETY: an open index has a collation and an operator family for each key column.
     let describe = |oid| unsafe {
         let index = pg_sys::index_open(oid, pg_sys::AccessShareLock as i32);
         let form = &*(*index).rd_index;
@@ -165,7 +158,7 @@ unsafe fn refuse_ambiguous_arbiters(
     let Some((columns, equality)) = arbiters.iter().find_map(|it| describe(*it)) else {
         return Ok(());
     };
-    // SAFETY: guarded; the table is open.
+    // SAFETY: the table is open.
     let others = unsafe { oids(pg_sys::RelationGetIndexList(table)) };
     let mut others = others.into_iter().filter(|it| !arbiters.contains(it)).filter_map(describe);
     if !others.any(|other| other.0 == columns && other.1 != equality) {
@@ -185,8 +178,7 @@ impl Conflict {
 
     /// SAFETY: expressions of the node's plan without columns.
     unsafe fn evaluate(&mut self, node: *mut pg_sys::ModifyTableState, list: *mut pg_sys::List) {
-        // SAFETY: the caller's; the evaluation is guarded like any call of the
-        // server's functions.
+        // SAFETY: `list` holds expressions of the node's plan without columns; `evalfunc` is called inside a guard.
         unsafe {
             for expression in cells::<pg_sys::Expr>(list) {
                 let state = pg_sys::ExecInitExpr(expression, &raw mut (*node).ps);
@@ -216,8 +208,8 @@ impl Conflict {
 }
 
 /// The command with which the statement began on a node, asked once.
-fn beginning(estate: *mut pg_sys::EState, there: Placement) -> Result<i32, Error> {
-    let known = BEGINNINGS.with_borrow(|all| {
+fn first_command_id(estate: *mut pg_sys::EState, there: Placement) -> Result<i32, Error> {
+    let known = FIRST_COMMAND_IDS.with_borrow(|all| {
         all.iter().find(|(e, p, _)| *e == estate && *p == there).map(|(_, _, command)| *command)
     });
     if let Some(command) = known {
@@ -231,23 +223,23 @@ fn beginning(estate: *mut pg_sys::EState, there: Placement) -> Result<i32, Error
     let Some(command) = command else {
         return Err(Report::internal("a node did not say the number of its command").into());
     };
-    BEGINNINGS.with_borrow_mut(|all| all.push((estate, there, command)));
+    FIRST_COMMAND_IDS.with_borrow_mut(|all| all.push((estate, there, command)));
     Ok(command)
 }
 
-/// The statement of this executor state is over.
+/// Forgets the first command ids of a statement that has ended.
 pub fn forget(estate: *mut pg_sys::EState) {
-    // Also called when memory is given back: it raises nothing.
-    let _ = BEGINNINGS.try_with(|all| {
+    // This also runs while a memory context is deleted, so it must not raise.
+    let _ = FIRST_COMMAND_IDS.try_with(|all| {
         if let Ok(mut all) = all.try_borrow_mut() {
             all.retain(|(e, _, _)| *e != estate);
         }
     });
 }
 
-/// SAFETY: the executor's pointers.
-unsafe fn put_arbiters_away(node: *mut pg_sys::ModifyTableState, root: *mut pg_sys::ResultRelInfo) {
-    // SAFETY: the caller's: a running INSERT has a source of rows.
+/// SAFETY: `node` is a running INSERT, and `root` is its target.
+unsafe fn hide_arbiters(node: *mut pg_sys::ModifyTableState, root: *mut pg_sys::ResultRelInfo) {
+    // SAFETY: a running INSERT has a subplan, and `root` lives as long as it.
     unsafe {
         let list = (*root).ri_onConflictArbiterIndexes;
         if list.is_null() {
@@ -256,19 +248,19 @@ unsafe fn put_arbiters_away(node: *mut pg_sys::ModifyTableState, root: *mut pg_s
         let source = (*node).ps.lefttree;
         let function = (*source).ExecProcNode;
         (*root).ri_onConflictArbiterIndexes = std::ptr::null_mut();
-        (*source).ExecProcNode = Some(bring_arbiters_back);
-        ARBITERS_AWAY.with_borrow_mut(|all| {
-            all.retain(|away| away.source != source);
-            all.push(Away { source, function, root, list });
+        (*source).ExecProcNode = Some(restore_arbiters_and_fetch);
+        HIDDEN_ARBITERS.with_borrow_mut(|all| {
+            all.retain(|hidden| hidden.source != source);
+            all.push(HiddenArbiters { source, function, root, list });
         });
     }
 }
 
-/// In place of the source's own function, once. A plain-old frame.
-unsafe extern "C-unwind" fn bring_arbiters_back(
+/// Replaces the subplan's `ExecProcNode` for one call, to restore the arbiters. A frame without destructors.
+unsafe extern "C-unwind" fn restore_arbiters_and_fetch(
     source: *mut pg_sys::PlanState,
 ) -> *mut pg_sys::TupleTableSlot {
-    // SAFETY: installed by `put_arbiters_away`, in the same execution of the
+    // SAFETY: installed by `hide_arbiters`, in the same execution of the
     // same node. No destructor is alive when the source's function runs.
     unsafe {
         let function = restore(source);
@@ -280,27 +272,27 @@ unsafe extern "C-unwind" fn bring_arbiters_back(
     }
 }
 
-/// SAFETY: as above.
+/// SAFETY: `hide_arbiters` was called for `source` in the current execution.
 unsafe fn restore(source: *mut pg_sys::PlanState) -> pg_sys::ExecProcNodeMtd {
-    let away = ARBITERS_AWAY.with_borrow_mut(|all| {
-        let at = all.iter().position(|away| away.source == source)?;
+    let hidden = HIDDEN_ARBITERS.with_borrow_mut(|all| {
+        let at = all.iter().position(|hidden| hidden.source == source)?;
         Some(all.swap_remove(at))
     })?;
-    // SAFETY: the caller's.
-    unsafe { (*away.root).ri_onConflictArbiterIndexes = away.list };
-    away.function
+    // SAFETY: `root` belongs to the INSERT that is fetching from `source`.
+    unsafe { (*hidden.root).ri_onConflictArbiterIndexes = hidden.list };
+    hidden.function
 }
 
-/// `WCO_VIEW_CONFLICT_CHECK`, which only newer minor releases have: the row that is there must be in the view.
+/// `WCO_VIEW_CONFLICT_CHECK`, which only newer minor releases have: the conflicting row must be in the view.
 pub const VIEW_CONFLICT_CHECK: pg_sys::WCOKind::Type =
     pg_sys::WCOKind::WCO_RLS_MERGE_DELETE_CHECK + 1;
 
-/// Whether a policy or a view looks at the row that is there, or at what becomes of it before it is written.
+/// Whether a policy or a view checks the conflicting row, or its new version before that is written.
 ///
-/// SAFETY: a list of WithCheckOption.
+/// SAFETY: `options` is a list of WithCheckOption nodes.
 unsafe fn checks_conflicts(options: *mut pg_sys::List) -> bool {
     use pg_sys::WCOKind::{WCO_RLS_INSERT_CHECK, WCO_VIEW_CHECK};
-    // SAFETY: the caller's.
+    // SAFETY: `options` is a list of WithCheckOption nodes.
     unsafe {
         cells::<pg_sys::WithCheckOption>(options)
             .any(|o| !matches!((*o).kind, WCO_VIEW_CHECK | WCO_RLS_INSERT_CHECK))

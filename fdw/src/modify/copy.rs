@@ -10,7 +10,7 @@ use crate::types::{ParameterWriter, TransmissionModes};
 
 /// What a binary COPY begins with: signature, no flags, no extension.
 const HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
-/// And ends with.
+/// What a binary COPY ends with.
 const TRAILER: &[u8] = &(-1i16).to_be_bytes();
 
 /// How a relation's rows are written for COPY.
@@ -28,7 +28,7 @@ pub struct CopyIn {
 enum Form {
     /// Each row begins with the number of its columns.
     Binary { columns: [u8; 2] },
-    /// A writer per column, of the type's output.
+    /// One writer per column, which calls the type's output function.
     Text { writers: Vec<(i16, ParameterWriter)>, scratch: Vec<u8> },
 }
 
@@ -50,8 +50,7 @@ impl CopyIn {
         CopyIn { command, relation, user_table: None, form, origins: Vec::new() }
     }
 
-    /// The rows come from the user's COPY into the table of this name: errors
-    /// shall say which row it was.
+    /// Makes errors name the failing row of the user's COPY into `table`.
     pub fn reporting_rows_of(mut self, table: Vec<u8>) -> CopyIn {
         self.user_table = Some(table);
         self
@@ -61,7 +60,7 @@ impl CopyIn {
     /// written already.
     ///
     /// # Safety
-    /// As [`ParameterWriter::write`], for the row's arrays of all attributes.
+    /// The arrays hold all attributes of a row, and each value meets the contract of [`ParameterWriter::write`].
     pub unsafe fn begin_row(
         &mut self,
         values: *const pg_sys::Datum,
@@ -84,9 +83,9 @@ impl CopyIn {
                     }
                     let at = *number as usize - 1;
                     scratch.clear();
-                    // SAFETY: per the contract.
+                    // SAFETY: the row's arrays have an entry for each attribute.
                     unsafe { writer.write(*values.add(at), *nulls.add(at), scratch) };
-                    // SAFETY: as above.
+                    // SAFETY: the row's arrays have an entry for each attribute.
                     if unsafe { *nulls.add(at) } {
                         wire.extend_from_slice(b"\\N");
                     } else {
@@ -100,8 +99,7 @@ impl CopyIn {
         }
     }
 
-    /// The parameters of the one row in `wire`, as a statement takes them;
-    /// `None` if the form is another.
+    /// The single row in `wire` as statement parameters; `None` in text format.
     pub fn parameters<'a>(&self, wire: &'a [u8]) -> Option<&'a [u8]> {
         match self.form {
             Form::Binary { .. } => wire.get(2..),
@@ -122,9 +120,8 @@ impl CopyIn {
         std::mem::take(&mut self.origins)
     }
 
-    /// Says in the user's words where an error is. PostgreSQL names the line of
-    /// the COPY that runs: over there that is ours, of one relation's rows; here
-    /// it is the line that has been read meanwhile.
+    /// Rewrites an error's context to name the row of the user's input. PostgreSQL's own line numbers would mislead:
+    /// the remote one counts the rows of one relation, and the local one is the line that was read last.
     pub fn explain(&self, error: Error, origins: &[u64]) -> Error {
         let Error::Remote { node, command, error: mut remote } = error else { return error };
         let context = remote.context.take().unwrap_or_default();
@@ -134,7 +131,7 @@ impl CopyIn {
         let is_place = |line: &Vec<u8>| line.starts_with(&start);
         let (at, line) = match lines.iter().position(is_place) {
             Some(at) => (at, first_number(&lines.remove(at)[start.len()..])),
-            // It went by itself, as an INSERT.
+            // A single row was sent as an INSERT.
             None => (lines.len(), (origins.len() == 1).then_some(1)),
         };
         if let Some(line) = line
@@ -189,11 +186,9 @@ fn row_of_copy() -> u64 {
     }
 }
 
-/// An error is about to be raised that names its row itself: PostgreSQL's COPY
-/// shall not add the line that it has read last.
+/// Keeps COPY from adding its current line to the context of an error that names its row itself.
 fn leave_copy_context() {
-    // SAFETY: the stack's top is valid while we run below it; whoever catches
-    // the error restores the stack that he began with.
+    // SAFETY: the top entry belongs to a calling frame; whatever catches the error restores the stack.
     unsafe {
         if let Some(top) = pg_sys::error_context_stack.as_ref()
             && top

@@ -6,10 +6,10 @@
 use pg::compat::raw;
 use pgrx::pg_sys;
 
-/// Calls `work` one level of triggers deeper, in the current memory context. A plain-old frame.
+/// Calls `work` one level of triggers deeper, in the current memory context. A frame without destructors.
 ///
 /// # Safety
-/// `estate` is a running statement's, and `work` is a plain-old frame, too.
+/// `estate` belongs to a running statement, and the frame of `work` has no destructors.
 #[allow(unsafe_code)]
 pub unsafe fn within_trigger(estate: *mut pg_sys::EState, work: &mut dyn FnMut()) {
     // SAFETY: reads a variable of the backend.

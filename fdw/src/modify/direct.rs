@@ -9,25 +9,24 @@ use pgrx::pg_sys;
 use super::reported;
 use crate::scan::{self, ScanState};
 
-/// IterateDirectModify. A plain-old frame.
+/// IterateDirectModify. A frame without destructors.
 pub unsafe extern "C-unwind" fn iterate_direct(
     node: *mut pg_sys::ForeignScanState,
 ) -> *mut pg_sys::TupleTableSlot {
-    // SAFETY: called by the executor after `begin`; no destructor here, and the
-    // scan's frame is a plain-old one, too.
+    // SAFETY: the executor calls this after `begin`; neither this frame nor the scan's has destructors.
     unsafe {
         let slot = scan::iterate(node);
         callback(|| {
             count(node, slot);
             Ok(())
         });
-        reported::take_up((*node).ss.ps.state);
+        reported::take_up_reports((*node).ss.ps.state);
         slot
     }
 }
 
 unsafe fn count(node: *mut pg_sys::ForeignScanState, slot: *mut pg_sys::TupleTableSlot) {
-    // SAFETY: the executor's pointers; PlanDirectModify put the flag last.
+    // SAFETY: `node` is a running direct modification, and PlanDirectModify put the flag last in `fdw_private`.
     unsafe {
         let is_empty = (*slot).tts_flags as u32 & pg_sys::TTS_FLAG_EMPTY != 0;
         let projection = (*(*node).resultRelInfo).ri_projectReturning;

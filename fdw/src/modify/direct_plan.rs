@@ -1,6 +1,5 @@
-//! PlanDirectModify: an UPDATE or DELETE whose every part means the same on
-//! the other side goes there as one statement. The owner then locks, checks
-//! again after a concurrent update, and counts, as for a local table.
+//! PlanDirectModify: an UPDATE or DELETE whose every part means the same on the remote server goes there as one
+//! statement. The owner then locks, checks again after a concurrent update, and counts, as for a local table.
 //!
 //! PostgreSQL does not ask if the leaf has row triggers, generated columns,
 //! WITH CHECK OPTION or transition tables.
@@ -17,7 +16,7 @@ use pg::tuples::HEADER_COLUMNS;
 use pg::{Error, callback};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
-use super::columns::looked_at;
+use super::columns::referenced_columns;
 use crate::deparse::{Direct, Parameters, direct_statement};
 use crate::placement::Placement;
 use crate::row_triggers;
@@ -36,14 +35,14 @@ const HANDLED: &[Clause] = &[
     Clause::SubSelect,
 ];
 
-/// A plain-old frame.
+/// PlanDirectModify. A frame without destructors.
 pub unsafe extern "C-unwind" fn plan_direct(
     root: *mut pg_sys::PlannerInfo,
     plan: *mut pg_sys::ModifyTable,
     index: pg_sys::Index,
     subplan: i32,
 ) -> bool {
-    // SAFETY: called by the planner; no destructor here.
+    // SAFETY: the planner passes valid pointers; this frame has no destructors.
     unsafe {
         callback(|| {
             Ok(match consider(root, plan, index, subplan)? {
@@ -58,7 +57,7 @@ pub unsafe extern "C-unwind" fn plan_direct(
     }
 }
 
-fn no<T>(reason: &'static str) -> Result<T, NotShippable> {
+fn not_shippable<T>(reason: &'static str) -> Result<T, NotShippable> {
     Err(NotShippable { reason })
 }
 
@@ -70,27 +69,29 @@ unsafe fn consider(
     index: u32,
     subplan: i32,
 ) -> Result<Result<(), NotShippable>, Error> {
-    // SAFETY: the planner's pointers; guarded calls. The relation is locked.
+    // SAFETY: `root` and `plan` belong to the planner, which has locked the relation at `index`.
     unsafe {
         let operation = (*plan).operation;
         if !matches!(operation, CmdType::CMD_UPDATE | CmdType::CMD_DELETE) {
-            return Ok(no("it is neither UPDATE nor DELETE"));
+            return Ok(not_shippable("it is neither UPDATE nor DELETE"));
         }
         if !Clauses::of_query(&*(*root).parse).are_among(HANDLED) {
-            return Ok(no("it has a clause that cannot be sent"));
+            return Ok(not_shippable("it has a clause that cannot be sent"));
         }
         if is_written_elsewhere(root) {
-            return Ok(no("another part of the statement writes to the same table"));
+            return Ok(not_shippable("another part of the statement writes to the same table"));
         }
         if calls_any((*(*root).parse).returningList.cast(), is_users_volatile) {
-            return Ok(no("a function in RETURNING would see rows that are changed after its own"));
+            return Ok(not_shippable(
+                "a function in RETURNING would see rows that are changed after its own",
+            ));
         }
         let scan = scan_of(plan, index, subplan);
         if scan.is_null() {
-            return Ok(no("the rows come from a join or another node of the plan"));
+            return Ok(not_shippable("the rows come from a join or another node of the plan"));
         }
         if !(*scan).scan.plan.qual.is_null() || !(*scan).scan.plan.lefttree.is_null() {
-            return Ok(no("a condition is evaluated here"));
+            return Ok(not_shippable("a condition is evaluated here"));
         }
         let rte = *(*root).simple_rte_array.add(index as usize);
         let relid = (*rte).relid;
@@ -98,17 +99,17 @@ unsafe fn consider(
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
         let all = attributes((*relation).rd_att);
         let key = key_columns(relation);
-        let has_triggers = row_triggers::hold_rows_up(relation, operation)?;
+        let has_triggers = row_triggers::prevent_direct_modify(relation, operation)?;
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         if has_triggers {
-            return Ok(no("triggers here want to see the rows"));
+            return Ok(not_shippable("triggers here want to see the rows"));
         }
 
         let mut parameters = Parameters::of_plan(root);
         let assignments = if operation == CmdType::CMD_UPDATE {
             match assignments(root, index, placement, key, &mut parameters) {
                 Ok(assignments) if assignments.is_empty() => {
-                    return Ok(no("it assigns to generated columns only"));
+                    return Ok(not_shippable("it assigns to generated columns only"));
                 }
                 Ok(assignments) => assignments,
                 Err(reason) => return Ok(Err(reason)),
@@ -124,9 +125,9 @@ unsafe fn consider(
         let returning_list = cells::<pg_sys::List>((*plan).returningLists)
             .nth(subplan as usize)
             .unwrap_or(null_mut());
-        let mut returning = looked_at(placement, &[returning_list], &[index], &all, false);
+        let mut returning = referenced_columns(placement, &[returning_list], &[index], &all, false);
         if !returning_list.is_null() && returning.is_empty() {
-            // One row there for one row here, whatever is in it.
+            // RETURNING needs one remote row for each changed row, whatever its columns.
             returning.push(pg_sys::SelfItemPointerAttributeNumber);
         }
         let direct = Direct {
@@ -141,7 +142,7 @@ unsafe fn consider(
             rte,
         };
         let Some(sql) = direct_statement(&direct) else {
-            return Ok(no("columns are called otherwise over there"));
+            return Ok(not_shippable("columns are called otherwise over there"));
         };
         let private = ScanPrivate {
             sql,
@@ -198,7 +199,7 @@ unsafe fn scan_of(
 /// such sets. An update of one of them may move the row and goes row by row.
 unsafe fn key_columns(relation: pg_sys::Relation) -> *mut pg_sys::Bitmapset {
     let mut columns: *mut pg_sys::Bitmapset = null_mut();
-    // SAFETY: guarded; the constraint's Vars have the number 1.
+    // SAFETY: the constraint's Vars have the number 1.
     unsafe {
         let constraint = compat::partition_constraint(relation);
         pg_sys::pull_varattnos(constraint.cast(), 1, &raw mut columns);
@@ -214,7 +215,7 @@ unsafe fn assignments(
     parameters: &mut Parameters,
 ) -> Result<Vec<(i16, *mut Node)>, NotShippable> {
     let there = placement;
-    // SAFETY: guarded; the lists are fresh copies: entries, attribute numbers.
+    // SAFETY: the lists are fresh copies: entries, attribute numbers.
     unsafe {
         let (mut entries, mut numbers) = (null_mut(), null_mut());
         pg_sys::get_translated_update_targetlist(root, index, &raw mut entries, &raw mut numbers);
@@ -223,15 +224,15 @@ unsafe fn assignments(
             let offset = pg_sys::FirstLowInvalidHeapAttributeNumber;
             // Bit 7 stands for the whole row.
             if pg_sys::bms_is_member(number - offset, key) || pg_sys::bms_is_member(-offset, key) {
-                return no("it assigns to a column of the partition key");
+                return not_shippable("it assigns to a column of the partition key");
             }
             let expression: *mut Node = (*entry).expr.cast();
             if may_run_sub_select(root, expression) {
-                return no("a sub-select calls a volatile function");
+                return not_shippable("a sub-select calls a volatile function");
             }
             let value = match is_shippable(expression, index, there) {
                 Ok(()) => parameters.number_operand(expression),
-                // The same for all rows: computed here once.
+                // The value is the same for all rows, so it is computed here once.
                 Err(_) if is_constant_here(expression) => parameters.value(expression),
                 Err(reason) => return Err(reason),
             };
@@ -242,7 +243,7 @@ unsafe fn assignments(
 }
 
 unsafe fn is_constant_here(expression: *mut Node) -> bool {
-    // SAFETY: guarded walks over a valid expression.
+    // SAFETY: `expression` is a valid expression tree.
     unsafe {
         !pg_sys::contain_var_clause(expression)
             && !pg_sys::contain_volatile_functions(expression)
@@ -251,8 +252,8 @@ unsafe fn is_constant_here(expression: *mut Node) -> bool {
     }
 }
 
-/// Whether a parameter in it is set by a sub-select that runs once a row, or a
-/// user's function is called, which should not run if no row qualifies.
+/// Whether an expression has a parameter that a sub-select sets for each row, or calls a user's function, which should
+/// not run if no row qualifies.
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn has_more_to_run(node: *mut Node, context: *mut c_void) -> bool {
     if node.is_null() {
@@ -280,7 +281,7 @@ unsafe extern "C-unwind" fn has_more_to_run(node: *mut Node, context: *mut c_voi
 /// Whether the list reads one of the [`HEADER_COLUMNS`].
 unsafe fn mentions_system_columns(list: *mut pg_sys::List, index: u32) -> bool {
     let mut used: *mut pg_sys::Bitmapset = null_mut();
-    // SAFETY: guarded; the members are attribute numbers plus 7.
+    // SAFETY: `used` is null or a set of attribute numbers plus 7 that `pull_varattnos` has built.
     unsafe {
         pg_sys::pull_varattnos(list.cast(), index, &raw mut used);
         HEADER_COLUMNS

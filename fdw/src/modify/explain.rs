@@ -12,7 +12,7 @@ use crate::deparse::{OnConflict, delete_statement, insert_statement, update_stat
 use crate::explain::{integer, node, text};
 use crate::placement::{Placement, RemoteRelation};
 
-/// A plain-old frame.
+/// ExplainForeignModify. A frame without destructors.
 pub unsafe extern "C-unwind" fn explain_modify(
     state: *mut pg_sys::ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
@@ -20,7 +20,7 @@ pub unsafe extern "C-unwind" fn explain_modify(
     _subplan: i32,
     es: *mut pg_sys::ExplainState,
 ) {
-    // SAFETY: called by EXPLAIN with the executor's pointers; no destructor here.
+    // SAFETY: called by EXPLAIN with the executor's pointers; this frame has no destructors.
     unsafe {
         callback(|| {
             let relation = (*info).ri_RelationDesc;

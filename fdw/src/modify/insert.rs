@@ -9,7 +9,7 @@ use pg::{Error, Report, compat};
 use pgrx::pg_sys::OnConflictAction::{ONCONFLICT_NONE, ONCONFLICT_NOTHING, ONCONFLICT_UPDATE};
 use pgrx::pg_sys::{self, CmdType};
 
-use super::columns::looked_at;
+use super::columns::referenced_columns;
 use super::conflict::{self, Conflict};
 use super::private::ModifyPrivate;
 use super::readers::has_readers;
@@ -22,12 +22,12 @@ use crate::row_triggers;
 /// BeginForeignInsert: a row will be routed here, or COPY begins.
 ///
 /// # Safety
-/// The executor's pointers.
+/// `node` and `info` are the arguments of BeginForeignInsert.
 pub unsafe fn begin(
     node: *mut pg_sys::ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
 ) -> Result<(), Error> {
-    // SAFETY: per the contract; guarded calls.
+    // SAFETY: `node` and `info` live as long as the statement. The plan is null for COPY, which is checked before use.
     unsafe {
         let plan: *mut pg_sys::ModifyTable = (*node).ps.plan.cast();
         let estate = (*node).ps.state;
@@ -91,11 +91,11 @@ pub unsafe fn begin(
         }
         varnos.retain(|v| *v != 0);
         let returning =
-            looked_at(Placement::of((*relation).rd_id)?, &looks, &varnos, &all, after_row);
+            referenced_columns(Placement::of((*relation).rd_id)?, &looks, &varnos, &all, after_row);
         let user = compat::user_of_target(estate, info);
         // A trigger for the statement runs before EndForeignInsert. One BEFORE each row runs with
         // the leaf, and may leave rows out.
-        let takes_all = row_triggers::take_inserts_as_they_come((*root).ri_TrigDesc);
+        let takes_all = row_triggers::allow_buffered_inserts((*root).ri_TrigDesc);
         let is_plain_copy = plan.is_null()
             && !after_row
             && !before_row
@@ -107,8 +107,8 @@ pub unsafe fn begin(
             && (*info).ri_TrigDesc.is_null()
             && (*info).ri_WithCheckOptions.is_null();
         let is_sole_row = is_plain && inserts_one_row(plan);
-        // On a user's own server a trigger may leave rows out. With a CTE that
-        // writes, the executor may end long after the count was told.
+        // On a foreign server a trigger may skip rows. With a data-modifying CTE, the executor may end long after the
+        // row count was reported.
         let statement = (*estate).es_plannedstmt;
         let is_plain_insert = is_plain
             && !is_sole_row
@@ -171,7 +171,7 @@ pub unsafe fn begin(
 
 /// The table that the statement names, which `info` is or is a partition of.
 unsafe fn root_of(info: *mut pg_sys::ResultRelInfo) -> *mut pg_sys::ResultRelInfo {
-    // SAFETY: the executor's pointer.
+    // SAFETY: `info` is a result relation of the running statement.
     let root = unsafe { (*info).ri_RootResultRelInfo };
     if root.is_null() { info } else { root }
 }
@@ -179,7 +179,7 @@ unsafe fn root_of(info: *mut pg_sys::ResultRelInfo) -> *mut pg_sys::ResultRelInf
 /// Whether the plan is `INSERT … VALUES` of one row without anything volatile:
 /// what a function has done here besides could still fail.
 unsafe fn inserts_one_row(plan: *mut pg_sys::ModifyTable) -> bool {
-    // SAFETY: null or a valid plan; guarded walk.
+    // SAFETY: `plan` is null or valid, and an INSERT has a subplan.
     unsafe {
         if plan.is_null() || (*plan).operation != CmdType::CMD_INSERT {
             return false;
@@ -191,24 +191,24 @@ unsafe fn inserts_one_row(plan: *mut pg_sys::ModifyTable) -> bool {
     }
 }
 
-/// What came of a row.
+/// The outcome of inserting a row.
 #[derive(Clone, Copy)]
 pub enum Done {
-    /// As the executor wants it: null if the remote side left it out.
+    /// The slot to return to the executor; null if the remote side skipped the row.
     Row(*mut pg_sys::TupleTableSlot),
-    /// Another is in its way, which [`super::resolving::resolve`] is to change.
-    InTheWay,
+    /// The row conflicts with an existing one, which [`super::resolving::resolve`] has to update.
+    Conflicting,
 }
 
-/// One row.
+/// Inserts or buffers one row.
 ///
 /// # Safety
-/// The executor's pointers.
-pub unsafe fn one(
+/// `info` and `slot` are the arguments of ExecForeignInsert.
+pub unsafe fn insert_one(
     info: *mut pg_sys::ResultRelInfo,
     slot: *mut pg_sys::TupleTableSlot,
 ) -> Result<Done, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `info` is a result relation of this wrapper, and `slot` holds one of its rows.
     unsafe {
         let state = state(info)?;
         if state.buffer.is_some() {
@@ -224,46 +224,46 @@ pub unsafe fn one(
         if let (false, Some(resolver)) = (is_inserted, &mut state.resolver)
             && resolver.find(&state.slot, info, slot)?
         {
-            return Ok(Done::InTheWay);
+            return Ok(Done::Conflicting);
         }
         Ok(Done::Row(if is_inserted { slot } else { null_mut() }))
     }
 }
 
-/// Where the rows are collected for triggers that see them together, null if they are not;
-/// and as what: an UPDATE inserts the rows that it moves.
+/// The transition capture for inserted rows, or null, and the command for which they count: an UPDATE inserts the rows
+/// that it moves.
 ///
 /// # Safety
-/// The executor's pointer.
+/// `info` is a result relation of this wrapper in a running statement.
 pub unsafe fn collected_in(
     info: *mut pg_sys::ResultRelInfo,
 ) -> Result<(*mut Transition, CmdType::Type), Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
     let state = unsafe { state(info)? };
     Ok((state.transition, state.collected_as))
 }
 
-/// Where the rows of a COPY are collected; null if they are not.
+/// The transition capture of a COPY; null if it has none.
 ///
 /// # Safety
-/// The executor's pointer.
+/// `info` is a result relation of this wrapper in a running statement.
 pub unsafe fn copied_to(
     info: *mut pg_sys::ResultRelInfo,
 ) -> Result<*mut pg_sys::TransitionCaptureState, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
     Ok(unsafe { state(info)? }.copied_to)
 }
 
-/// Several rows, which come back if triggers want to see them; the number that were inserted.
+/// Inserts several rows and returns how many were inserted. The rows are read back if triggers need them.
 ///
 /// # Safety
-/// The executor's pointers; `slots` has `count` entries.
+/// The arguments are those of ExecForeignBatchInsert; `slots` has `count` entries.
 pub unsafe fn batch(
     info: *mut pg_sys::ResultRelInfo,
     slots: *mut *mut pg_sys::TupleTableSlot,
     count: usize,
 ) -> Result<u64, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `slots` has `count` filled slots of the relation of `info`.
     unsafe {
         let state = state(info)?;
         for i in 0..count {
@@ -280,11 +280,11 @@ pub unsafe fn batch(
 /// How many rows the executor may hand over at once.
 ///
 /// # Safety
-/// The executor's pointers.
+/// `info` is a result relation of this wrapper in a running statement.
 pub unsafe fn batch_size(info: *mut pg_sys::ResultRelInfo) -> usize {
-    // SAFETY: per the contract.
+    // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
     unsafe {
-        // Those AFTER each row that are fired here for a leaf get the rows of a batch.
+        // AFTER ROW triggers that fire here for a leaf also work with batches.
         let sees_batches = ModifyState::of(info).is_some_and(|state| state.fires_triggers);
         let triggers = (*info).ri_TrigDesc.as_ref();
         let root = root_of(info);
@@ -317,7 +317,7 @@ pub unsafe fn batch_size(info: *mut pg_sys::ResultRelInfo) -> usize {
 
 unsafe fn state<'a>(info: *mut pg_sys::ResultRelInfo) -> Result<&'a mut ModifyState, Error> {
     let missing = || Report::internal("a foreign insert was not begun");
-    // SAFETY: the executor's pointer; `begin` set the other, which lives as long.
+    // SAFETY: `ri_FdwState` and `incoming` are null or states that live as long as the statement.
     unsafe {
         let state = ModifyState::of(info).ok_or_else(missing)?;
         match state.incoming.as_mut() {

@@ -1,7 +1,7 @@
 //! BEFORE UPDATE triggers of a row that leaves another node.
 //!
-//! They are declared over there and run there (`shardman.before_update`), before the
-//! row is deleted, and what they make of the new row is what is inserted.
+//! They are declared on the remote server and run there (`shardman.before_update`), before the row is deleted, and what
+//! they make of the new row is what is inserted.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
@@ -27,19 +27,19 @@ impl Leaving {
     /// `assigned` are the columns that the UPDATE assigns to.
     ///
     /// # Safety
-    /// An open relation; `context` lives as long as the statement.
+    /// `relation` is open, and `context` lives as long as the statement.
     pub unsafe fn new(
         relation: pg_sys::Relation,
         there: &RemoteRelation,
         assigned: &[Attribute],
         context: pg_sys::MemoryContext,
     ) -> Leaving {
-        // SAFETY: per the contract.
+        // SAFETY: `relation` is open.
         let (all, descriptor) = unsafe { (attributes((*relation).rd_att), (*relation).rd_att) };
         let columns: Vec<i32> = all.iter().map(|a| i32::from(a.number)).collect();
-        // SAFETY: per the contract.
+        // SAFETY: the descriptor and `context` live as long as the statement.
         let rows = unsafe { Returning::new(&all, &columns, descriptor, context) };
-        // SAFETY: per the contract.
+        // SAFETY: `context` lives as long as the statement.
         let writer = |a: &Attribute| unsafe { ParameterWriter::new(a.type_oid, context) };
         let writers: Vec<_> = all.iter().map(|a| (a.number, writer(a))).collect();
         let join = |parts: Vec<Vec<u8>>| parts.join(&b", "[..]);
@@ -77,8 +77,8 @@ impl Leaving {
         Leaving { statement, writers, rows }
     }
 
-    /// Runs the triggers for the new row in `slot` and puts there what they make of
-    /// it; false if they leave the row as it is. `wire` has the ctid of the old one.
+    /// Runs the triggers for the new row in `slot` and stores their result there. Returns false if they skip the
+    /// update. `wire` holds the old row's ctid.
     ///
     /// # Safety
     /// `slot` is a filled slot of the relation.
@@ -92,7 +92,7 @@ impl Leaving {
         {
             let _encoding = EncodingGuard::enter();
             let modes = has_text.then(|| TransmissionModes::enter(None));
-            // SAFETY: guarded; afterwards the arrays hold all attributes.
+            // SAFETY: the slot holds a row, and after `slot_getallattrs` its arrays have all attributes.
             unsafe {
                 pg_sys::slot_getallattrs(slot);
                 for (number, writer) in &mut self.writers {
@@ -106,12 +106,11 @@ impl Leaving {
                 modes.leave();
             }
         }
-        let request =
-            Request { statement: &self.statement, parameters: wire, portal: "", max_rows: 0 };
+        let request = Request::new(&self.statement, wire);
         let sent = on.send_write(&request);
         wire.clear();
         let reply = session::collect(on, sent?, &self.statement)?;
-        // SAFETY: per the contract.
+        // SAFETY: `slot` has the relation's descriptor.
         unsafe { self.rows.store(&reply.rows, slot) }
     }
 }

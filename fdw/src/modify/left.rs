@@ -1,17 +1,17 @@
-//! Changes that another node has left to this one: what MERGE or the action of a foreign key was about to
-//! do to a row that lies there, whose triggers BEFORE each row fire here.
+//! Changes that another node has delegated to this one: MERGE or a foreign key action was about to change a row there,
+//! but the row's BEFORE triggers fire here.
 //!
-//! The row is locked over there. Here its triggers fire, the wrapper makes the change, and it
-//! counts among the rows of this statement.
+//! The row is locked on the remote server. Here its triggers fire, the wrapper makes the change, and it counts among
+//! the rows of this statement.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::collections::HashMap;
 use std::ptr::null_mut;
 
 use pg::attributes::attributes;
 use pg::compat::{self, raw};
-use pg::{Error, Report, callback};
+use pg::{Error, Report, callback, transaction};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, CmdType, EState, ItemPointerData, LockClauseStrength, Oid};
 
 use super::ahead::modified_by_trigger;
@@ -26,9 +26,9 @@ use crate::deparse::RowLock;
 /// The number of ctid as a column.
 const CTID: i32 = pg_sys::SelfItemPointerAttributeNumber;
 
-/// Where rows are that were changed, by where they were; `None` if they were deleted. The other node may
-/// have reported a row several times before the first of its changes was made.
-pub type Made = HashMap<(usize, Place), Option<ItemPointerData>>;
+/// Maps the old ctid of each changed row to its new one, or to `None` if it was deleted. The other node may have
+/// reported a row several times before the first of its changes was applied.
+pub type Applied = HashMap<(usize, Place), Option<ItemPointerData>>;
 
 /// A ctid.
 type Place = (u16, u16, u16);
@@ -41,19 +41,20 @@ fn place_of(ctid: ItemPointerData) -> Place {
 pub struct Writer {
     command: CmdType::Type,
     user: Oid,
-    /// It goes with the statement's memory.
+    /// The state is freed with the statement's memory.
     state: *mut ModifyState,
 }
 
-/// Fires the triggers BEFORE a change and makes it. False if there is none: a trigger leaves the row as it
-/// is. A plain-old frame, as the user who makes it.
+/// Fires the BEFORE triggers of a change and applies it as the current user. Returns false if the row is gone or a
+/// trigger skips it. A frame without destructors.
 ///
 /// # Safety
-/// The executor's state; the change is the queue's present one.
-pub unsafe fn make(estate: *mut EState, queue: *mut Queue, change: *mut Change) -> bool {
-    // SAFETY: per the contract; no destructor in this frame.
+/// `queue` belongs to the running statement `estate`, and `change` is its current change.
+pub unsafe fn apply(estate: *mut EState, queue: *mut Queue, change: *mut Change) -> bool {
+    // SAFETY: `change` is the current change of `queue`, which lives as long as `estate`; this frame has no
+    // destructors.
     unsafe {
-        if !callback(|| (*queue).find_now(&mut *change)) {
+        if !callback(|| (*queue).refetch_if_changed(&mut *change)) {
             return false;
         }
         let statement = (*estate).es_plannedstmt;
@@ -64,17 +65,17 @@ pub unsafe fn make(estate: *mut EState, queue: *mut Queue, change: *mut Change) 
             true => within_trigger(estate, &mut fire),
             false => fire(),
         }
-        let is_made = goes_on && callback(|| (*queue).write(&*change));
-        if is_made && !(*change).is_action && !statement.is_null() && (*statement).canSetTag {
+        let is_applied = goes_on && callback(|| (*queue).write(&*change));
+        if is_applied && !(*change).is_action && !statement.is_null() && (*statement).canSetTag {
             (*estate).es_processed += 1;
         }
-        is_made
+        is_applied
     }
 }
 
-/// A plain-old frame. SAFETY: as for `make`.
+/// A frame without destructors. SAFETY: `change` is the queue's current change.
 unsafe fn fire_before(estate: *mut EState, change: *const Change) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: the rows of the current change are valid, and its relation has a trigger descriptor.
     unsafe {
         let Change { command, info, old, new, .. } = *change;
         let triggers = (*info).ri_TrigDesc;
@@ -97,21 +98,22 @@ unsafe fn fire_before(estate: *mut EState, change: *const Change) -> bool {
 impl Queue {
     /// Looks a row up that was changed after it had been reported. False if it is gone.
     ///
-    /// SAFETY: the present change.
-    unsafe fn find_now(&mut self, change: &mut Change) -> Result<bool, Error> {
+    /// SAFETY: `change` is the queue's current change.
+    unsafe fn refetch_if_changed(&mut self, change: &mut Change) -> Result<bool, Error> {
         if change.command == CmdType::CMD_INSERT {
             return Ok(true);
         }
-        // SAFETY: the caller's; slots and columns are the partition's; guarded.
+        // SAFETY: the leaf is open, and its slots hold the rows of the current change.
         unsafe {
             let leaf = &mut self.leaves[change.leaf];
-            let Some(made) = self.made.get(&(change.leaf, place_of((*leaf.old).tts_tid))) else {
+            let Some(applied) = self.applied.get(&(change.leaf, place_of((*leaf.old).tts_tid)))
+            else {
                 return Ok(true);
             };
             if !change.is_action {
-                return Err(second_time());
+                return Err(affected_twice());
             }
-            let Some(mut ctid) = *made else { return Ok(false) };
+            let Some(mut ctid) = *applied else { return Ok(false) };
             let relation = (*leaf.info).ri_RelationDesc;
             let wait = pg_sys::LockWaitPolicy::LockWaitBlock;
             let lock = RowLock { strength: LockClauseStrength::LCS_FORUPDATE, wait };
@@ -132,47 +134,47 @@ impl Queue {
         Ok(true)
     }
 
-    /// Makes the change over there. False if the row was left out.
+    /// Applies the change on the other node. Returns false if the row was skipped.
     ///
-    /// SAFETY: the present change.
+    /// SAFETY: `change` is the queue's current change.
     unsafe fn write(&mut self, change: &Change) -> Result<bool, Error> {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: the leaf is open, and its slots hold the rows of the current change.
         unsafe {
             let leaf = &mut self.leaves[change.leaf];
             let before = (*leaf.old).tts_tid;
             let state = &mut *leaf.writer(self.estate, change.command)?;
             state.compose(change.new, leaf.old)?;
             let reply = state.execute(1)?;
-            // Not for the statements of the triggers that come next.
-            self.note_consequences();
-            let is_made = match &mut state.returning {
+            // Take the new reports now, so that the statements of the next triggers do not get them.
+            self.take_new_reports();
+            let is_applied = match &mut state.returning {
                 Some(returning) => returning.store(&reply.rows, change.new)?,
                 None => reply.affected() > 0,
             };
             if change.command == CmdType::CMD_INSERT {
-                return Ok(is_made);
+                return Ok(is_applied);
             }
-            if !is_made {
+            if !is_applied {
                 return Err(lost(change.command));
             }
             let is_there = change.command == CmdType::CMD_UPDATE;
             let now = is_there.then(|| (*change.new).tts_tid);
-            self.made.insert((change.leaf, place_of(before)), now);
-            Ok(is_made)
+            self.applied.insert((change.leaf, place_of(before)), now);
+            Ok(is_applied)
         }
     }
 }
 
 impl Leaf {
-    /// What writes rows as the present user.
+    /// The state that runs `command` on this leaf as the current user. It is created at first use.
     ///
-    /// SAFETY: the state of the statement that the leaf was made for.
+    /// SAFETY: `estate` is the statement for which the leaf was opened.
     unsafe fn writer(
         &mut self,
         estate: *mut EState,
         command: CmdType::Type,
     ) -> Result<*mut ModifyState, Error> {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: the leaf's relation stays open as long as `estate`, in whose memory the state is created.
         unsafe {
             let user = pg_sys::GetUserId();
             let known = self.writers.iter().find(|it| (it.command, it.user) == (command, user));
@@ -211,7 +213,7 @@ impl Leaf {
     }
 }
 
-fn second_time() -> Error {
+fn affected_twice() -> Error {
     Report::new(
         PgSqlErrorCode::ERRCODE_CARDINALITY_VIOLATION,
         "MERGE command cannot affect row a second time",
@@ -220,10 +222,9 @@ fn second_time() -> Error {
     .into()
 }
 
-/// The row is locked, so it was this transaction; or a snapshot does not see it.
+/// The error for a locked row that was not found: this transaction has changed it, or the snapshot does not see it.
 fn lost(command: CmdType::Type) -> Error {
-    // SAFETY: reads the backend's variable.
-    if unsafe { pg_sys::XactIsoLevel } >= pg_sys::XACT_REPEATABLE_READ as i32 {
+    if transaction::isolation() >= pg_sys::XACT_REPEATABLE_READ {
         let message = "could not serialize access due to concurrent update";
         return Report::new(PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE, message).into();
     }

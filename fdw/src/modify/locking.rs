@@ -1,8 +1,8 @@
-//! One row of another node, locked and as it is now.
+//! Locks one row of another node and fetches its newest version.
 //!
-//! The row is named by where it was when the statement read it. The other side looks it up
-//! with the statement's snapshot, in which it still is there, and from there PostgreSQL
-//! finds the newest version, waits for transactions that are changing it, and locks it.
+//! The row is identified by the ctid at which the statement read it. The other node looks it up with the statement's
+//! snapshot, which still sees it. From there PostgreSQL finds the newest version, waits for transactions that are
+//! changing it, and locks it.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
@@ -28,26 +28,26 @@ pub struct RowLocker {
     rows: Returning,
 }
 
-/// What came of it.
+/// Which version of a row was locked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Locked {
-    /// Nothing: it has been deleted, changed by the statement itself, or is to be skipped.
+    /// None: the row was deleted, was changed by the statement itself, or is to be skipped.
     None,
     /// The row that was read.
     Unchanged,
-    /// A newer version of it.
+    /// A newer version than the one that was read.
     Changed,
 }
 
 impl RowLocker {
     /// # Safety
-    /// The executor's pointers; the result goes with the statement's memory context.
+    /// `relation` is open in the running statement `estate`, and the result does not outlive that statement's memory.
     pub unsafe fn new(
         estate: *mut pg_sys::EState,
         relation: pg_sys::Relation,
         lock: RowLock,
     ) -> Result<RowLocker, Error> {
-        // SAFETY: per the contract; guarded.
+        // SAFETY: `relation` is open, and the query context of `estate` outlives the locker.
         unsafe {
             let relid = (*relation).rd_id;
             let context = (*estate).es_query_cxt;
@@ -92,7 +92,7 @@ impl RowLocker {
             session.holds = true;
             session.new_portal_with(&self.snapshot, SnapshotName::portal_for_newest)?
         };
-        // SAFETY: per the contract; a tid is a pointer to six bytes.
+        // SAFETY: `ctid` points to an `ItemPointerData`, and `row` has the relation's descriptor.
         unsafe {
             let is_there = self.fetch(&portal, ctid, row)?;
             self.slot.lease()?.close_portal(portal);
@@ -108,18 +108,18 @@ impl RowLocker {
     /// Puts the row that is at `ctid` by now into `row`; false if there is none.
     ///
     /// # Safety
-    /// As [`lock`](Self::lock).
+    /// `ctid` is a tid; `row` has the relation's descriptor.
     pub unsafe fn read(
         &mut self,
         ctid: pg_sys::Datum,
         row: *mut pg_sys::TupleTableSlot,
     ) -> Result<bool, Error> {
         self.slot.enter()?.holds = true;
-        // SAFETY: per the contract.
+        // SAFETY: `ctid` points to an `ItemPointerData`, and `row` has the relation's descriptor.
         unsafe { self.fetch("", ctid, row) }
     }
 
-    /// SAFETY: as for `lock`.
+    /// SAFETY: `ctid` is a tid; `row` has the relation's descriptor.
     unsafe fn fetch(
         &mut self,
         portal: &str,
@@ -127,13 +127,13 @@ impl RowLocker {
         row: *mut pg_sys::TupleTableSlot,
     ) -> Result<bool, Error> {
         let mut wire = Vec::new();
-        // SAFETY: the caller's.
+        // SAFETY: `ctid` is a tid, the type of this writer.
         unsafe { self.ctid.write(ctid, false, &mut wire) };
         let request =
             Request { statement: &self.statement, parameters: &wire, portal, max_rows: 0 };
         let ticket = self.slot.send(&request)?;
         let reply = session::collect(&self.slot, ticket, &self.statement)?;
-        // SAFETY: the caller's.
+        // SAFETY: `row` has the relation's descriptor.
         unsafe {
             let is_there = self.rows.store(&reply.rows, row)?;
             (*row).tts_tableOid = self.relid;
@@ -142,8 +142,7 @@ impl RowLocker {
     }
 }
 
-/// RefetchForeignRow: LockRows is about to return a row of a foreign leaf. A plain-old
-/// frame.
+/// RefetchForeignRow: LockRows is about to return a row of a remote partition. A frame without destructors.
 pub unsafe extern "C-unwind" fn refetch(
     estate: *mut pg_sys::EState,
     mark: *mut pg_sys::ExecRowMark,
@@ -151,7 +150,7 @@ pub unsafe extern "C-unwind" fn refetch(
     row: *mut pg_sys::TupleTableSlot,
     is_updated: *mut bool,
 ) {
-    // SAFETY: called by the executor; no destructor here.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         *is_updated = callback(|| {
             if (*mark).ermExtra.is_null() {

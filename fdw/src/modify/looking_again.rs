@@ -1,9 +1,8 @@
-//! UPDATE and DELETE of a row that somebody else has changed since the statement read it.
+//! Rechecks a row of an UPDATE or DELETE that another transaction has changed since the statement read it.
 //!
-//! Rows are read without locks: those that no join or condition leaves over are nobody's
-//! affair. A change is sent for the version that was read. If there is another one by now,
-//! that is locked and fetched, and the statement's conditions and values are evaluated for
-//! it, as READ COMMITTED has it (PostgreSQL does so for its own tables: `EvalPlanQual`).
+//! Rows are read without locks, so that rows which a join or condition filters out block nobody. A change is sent for
+//! the version that was read. If there is a newer one by then, it is locked and fetched, and the statement's conditions
+//! and values are evaluated for it, as READ COMMITTED requires (`EvalPlanQual`).
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -24,8 +23,7 @@ use crate::placement::Placement;
 use crate::row_triggers::want_rows_of_leaf;
 use crate::session::{self, StatementSnapshot};
 
-/// Whether the rows that an UPDATE or DELETE changes were read without locks: the other side
-/// of `scan::plan::row_lock`.
+/// Whether the rows of an UPDATE or DELETE were read without locks. Must agree with `scan::plan::row_lock`.
 ///
 /// # Safety
 /// `node` is the executor's, or null; `relation` is open.
@@ -34,40 +32,41 @@ pub unsafe fn may_have_changed(
     placement: Placement,
     relation: pg_sys::Relation,
 ) -> bool {
-    // SAFETY: per the contract; a ModifyTable's plan.
+    // SAFETY: the plan of a ModifyTableState is a ModifyTable.
     let moves_rows = |node: &ModifyTableState| unsafe {
         (*node.ps.plan.cast::<pg_sys::ModifyTable>()).partColsUpdated
     };
-    // SAFETY: per the contract.
+    // SAFETY: `node` is null or belongs to the running executor.
     matches!(placement, Placement::Node(_))
         && unsafe { node.as_ref() }.is_some_and(|node| {
-            // SAFETY: a leaf, since it is on a node.
+            // SAFETY: `relation` is open, and is a leaf because it is on a node.
             !moves_rows(node) && !unsafe { want_rows_of_leaf(relation, node.operation) }
         })
 }
 
-/// What rows of one relation are looked at again with.
-pub struct LookingAgain {
+/// The state for rechecking the rows of one relation.
+pub struct Recheck {
     locker: RowLocker,
-    /// Where the statement has read the rows of which it has locked a newer version.
+    /// The original ctids of the rows of which the statement has locked a newer version.
     followed: Changed,
     /// The newest version of the row at hand.
     pub row: *mut TupleTableSlot,
 }
 
-/// The statement's new row for the newest version of one that was changed meanwhile, and
-/// that version; nulls if it is not to be changed. A plain-old frame.
+/// Rechecks a concurrently changed row. Returns the recomputed new row and the newest version of the old one, or nulls
+/// if the row is not to be changed. A frame without destructors.
 ///
 /// # Safety
-/// The executor's pointers; `plan_row` is the one at hand, `slot` what a DELETE returns.
-pub unsafe fn look_again(
+/// The arguments are those of ExecForeignUpdate or ExecForeignDelete.
+pub unsafe fn recheck_row(
     estate: *mut EState,
     info: *mut ResultRelInfo,
     slot: *mut TupleTableSlot,
     plan_row: *mut TupleTableSlot,
 ) -> (*mut TupleTableSlot, *mut TupleTableSlot) {
     const NOTHING: (*mut TupleTableSlot, *mut TupleTableSlot) = (null_mut(), null_mut());
-    // SAFETY: per the contract; no destructor in this frame.
+    // SAFETY: `info` belongs to a running UPDATE or DELETE, and `newest` is one of its rows; this frame has no
+    // destructors.
     unsafe {
         let (node, newest) = callback(|| lock_newest(estate, info, slot, plan_row));
         if newest.is_null() {
@@ -90,21 +89,21 @@ pub unsafe fn look_again(
     }
 }
 
-/// The modification, and the row as it is now; null if it has not been changed by others,
-/// but deleted, changed by the statement itself, or kept as it is by a trigger. A change by one of the
-/// statement's triggers or functions is an error.
+/// Locks the newest version of a row, and returns the ModifyTable node and that version. The version is null if the row
+/// was not updated concurrently but deleted, changed by the statement itself, or skipped by a trigger. A change by one
+/// of the statement's triggers or functions is an error.
 unsafe fn lock_newest(
     estate: *mut EState,
     info: *mut ResultRelInfo,
     slot: *mut TupleTableSlot,
     plan_row: *mut TupleTableSlot,
 ) -> Result<(*mut ModifyTableState, *mut TupleTableSlot), Error> {
-    // SAFETY: the executor's pointers; guarded.
+    // SAFETY: `info` belongs to a running UPDATE or DELETE, so its state has a node; `plan_row` is the current row.
     unsafe {
         let missing = || Report::internal("a foreign modification was not begun");
         let state = ModifyState::of(info).ok_or_else(missing)?;
         let relation = (*info).ri_RelationDesc;
-        if state.looking_again.is_none() {
+        if state.recheck.is_none() {
             let root = (*info).ri_RootResultRelInfo;
             let target = if root.is_null() { info } else { root };
             let keeps_key = (*state.node).operation == CmdType::CMD_UPDATE
@@ -121,10 +120,10 @@ unsafe fn lock_newest(
                 pg_sys::table_slot_create(relation, &raw mut (*estate).es_tupleTable)
             });
             let locker = RowLocker::new(estate, relation, lock)?;
-            state.looking_again = Some(LookingAgain { locker, followed: Changed::new(), row });
+            state.recheck = Some(Recheck { locker, followed: Changed::new(), row });
         }
         let (ctid, place) = (state.ctid_of(plan_row)?, state.place_of(plan_row)?);
-        let again = state.looking_again.as_mut().ok_or_else(missing)?;
+        let again = state.recheck.as_mut().ok_or_else(missing)?;
         match again.locker.lock(ctid, again.row)? {
             Locked::Changed => {
                 again.followed.insert(place);

@@ -41,6 +41,6 @@ pub use explain::explain_modify;
 pub use locking::refetch;
 pub use plan::{add_update_targets, is_updatable, plan_modify};
 pub use readers::{Readers, note_readers_of_copy};
-pub use reported::{take_up as take_up_reports, take_up_alone};
+pub use reported::{take_up_alone, take_up_reports};
 pub use transition::{begin_counting, end_counting};
 pub use truncate::truncate;

@@ -17,19 +17,18 @@ use super::{ahead, transition};
 use crate::session::{self, Target};
 use crate::{cluster_map, row_triggers};
 
-/// Whether the new row belongs to another partition than the old one. Only of
-/// a partition that is updated through a parent: otherwise the row is refused
-/// over there.
+/// Whether the new row belongs to another partition than the old one. False unless the partition is updated through its
+/// parent; otherwise the remote server refuses the row.
 ///
 /// # Safety
-/// The executor's pointers; `slot` holds the whole new row.
+/// `state` belongs to the result relation `info`, and `slot` holds the whole new row.
 pub unsafe fn belongs_elsewhere(
     state: &ModifyState,
     info: *mut pg_sys::ResultRelInfo,
     slot: *mut pg_sys::TupleTableSlot,
 ) -> Result<bool, Error> {
     let node = state.node;
-    // SAFETY: per the contract; guarded calls.
+    // SAFETY: `node` is checked for null, the relation is open, and `slot` holds the whole new row.
     unsafe {
         if state.operation != pg_sys::CmdType::CMD_UPDATE
             || node.is_null()
@@ -44,18 +43,18 @@ pub unsafe fn belongs_elsewhere(
     }
 }
 
-/// Takes a row away that belongs elsewhere, after its BEFORE UPDATE triggers, which may
-/// change the new one. False if they leave it as it is, or it is no longer there.
+/// Deletes a row that moves to another partition, after its BEFORE UPDATE triggers, which may change the new row.
+/// Returns false if they skip the update or the row is gone.
 ///
 /// # Safety
-/// As [`belongs_elsewhere`]; `plan_slot` has the old row's ctid.
-pub unsafe fn take_away(
+/// [`belongs_elsewhere`] has returned true for these arguments, and `plan_slot` has the old row's ctid.
+pub unsafe fn delete_moved_row(
     state: &mut ModifyState,
     info: *mut pg_sys::ResultRelInfo,
     slot: *mut pg_sys::TupleTableSlot,
     plan_slot: *mut pg_sys::TupleTableSlot,
 ) -> Result<bool, Error> {
-    // SAFETY: per the contract; guarded calls.
+    // SAFETY: the state of an UPDATE has a node; `slot` holds the new row and `plan_slot` the old row's ctid.
     unsafe {
         let of_parent = (*(*state.node).rootResultRelInfo).ri_TrigDesc;
         let has_any = of_parent.as_ref().is_some_and(|t| t.trig_update_before_row);
@@ -72,7 +71,7 @@ pub unsafe fn take_away(
                 .into());
             }
         }
-        let was_there = state.take_away(plan_slot)?;
+        let was_there = state.delete_moved_row(plan_slot)?;
         if !was_there {
             check_lost_row(state, info, pg_sys::CmdType::CMD_DELETE)?;
         }
@@ -99,10 +98,10 @@ pub unsafe fn check_lost_row(
     if is_lost { Err(ahead::modified_by_trigger(state.operation)) } else { Ok(()) }
 }
 
-/// Whether the node has moved a row that it has updated to another range, and triggers here are to hear of it.
+/// Whether the node has moved an updated row to another range, and local triggers have to fire for that.
 ///
 /// # Safety
-/// The executor's pointers; `slot` holds the row as it came back, `plan_slot` has the old row's ctid.
+/// `state` belongs to `info`; `slot` holds the returned row, and `plan_slot` has the old row's ctid.
 pub unsafe fn has_changed_range(
     state: &ModifyState,
     info: *mut pg_sys::ResultRelInfo,
@@ -129,10 +128,10 @@ pub unsafe fn has_changed_range(
     Ok(true)
 }
 
-/// Triggers for UPDATE that the executor runs around our call: that the row was
-/// deleted and inserted instead, it would not know.
+/// Whether the executor fires UPDATE row triggers around our callback. It would not know that the row was deleted and
+/// inserted instead.
 unsafe fn has_row_triggers(triggers: *const pg_sys::TriggerDesc) -> bool {
-    // SAFETY: null or valid.
+    // SAFETY: `triggers` is null or the descriptor of an open result relation.
     unsafe {
         triggers.as_ref().is_some_and(|t| t.trig_update_before_row || t.trig_update_after_row)
     }
@@ -141,26 +140,26 @@ unsafe fn has_row_triggers(triggers: *const pg_sys::TriggerDesc) -> bool {
 /// The executor's node of the UPDATE that `info` belongs to.
 ///
 /// # Safety
-/// The executor's pointer, of a modification that was begun.
+/// `info` is a result relation of this wrapper in a running statement.
 pub unsafe fn node_of(
     info: *mut pg_sys::ResultRelInfo,
 ) -> Result<*mut pg_sys::ModifyTableState, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
     unsafe { ModifyState::of(info) }
         .map(|state| state.node)
         .ok_or_else(|| Report::internal("a foreign modification was not begun").into())
 }
 
-/// A row as it was before the statement; `None` if the plan has left it out, since nobody
-/// wants to see it. A plain-old frame.
+/// A row as it was before the statement; `None` if the plan has left it out, since nobody wants to see it. A frame
+/// without destructors.
 ///
 /// # Safety
-/// The executor's pointers, of an UPDATE or a DELETE.
+/// `info` belongs to a running UPDATE or DELETE, and `plan_slot` is the current row of its plan.
 pub unsafe fn old_row(
     info: *mut pg_sys::ResultRelInfo,
     plan_slot: *mut pg_sys::TupleTableSlot,
 ) -> Option<pg_sys::HeapTupleData> {
-    // SAFETY: per the contract: the value of the junk column is a row.
+    // SAFETY: `ri_RowIdAttNo` is a junk column of `plan_slot`, whose value is a whole row.
     unsafe {
         let number = (*info).ri_RowIdAttNo;
         let at = usize::try_from(number - 1).ok()?;
@@ -182,18 +181,18 @@ pub unsafe fn old_row(
     }
 }
 
-/// Runs the BEFORE DELETE triggers of a row that is to be taken away, if it is and they fire
-/// here. False if they leave it where it is. A plain-old frame.
+/// Fires the local BEFORE DELETE triggers of a row if it moves to another partition. Returns false if they skip the
+/// deletion. A frame without destructors.
 ///
 /// # Safety
-/// The executor's pointers, of an UPDATE; `slot` holds the whole new row.
+/// The arguments are those of ExecForeignUpdate; `slot` holds the whole new row.
 pub unsafe fn fire_before_delete(
     estate: *mut pg_sys::EState,
     info: *mut pg_sys::ResultRelInfo,
     slot: *mut pg_sys::TupleTableSlot,
     plan_slot: *mut pg_sys::TupleTableSlot,
 ) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `info` and the slots belong to a running UPDATE; this frame has no destructors.
     unsafe {
         let triggers = (*info).ri_TrigDesc;
         if triggers.is_null() || !(*triggers).trig_delete_before_row {
@@ -209,17 +208,17 @@ pub unsafe fn fire_before_delete(
     }
 }
 
-/// Queues up the AFTER DELETE triggers of a row that was taken away, if they fire here, and
-/// keeps PostgreSQL from those AFTER UPDATE. A plain-old frame.
+/// Queues the local AFTER DELETE triggers of a moved row, and keeps PostgreSQL from firing its AFTER UPDATE triggers. A
+/// frame without destructors.
 ///
 /// # Safety
-/// The executor's pointers; `old` is null or the row.
+/// `info` is a result relation of `estate`; `old` is null or the deleted row.
 pub unsafe fn fire_after_delete(
     estate: *mut pg_sys::EState,
     info: *mut pg_sys::ResultRelInfo,
     old: *mut pg_sys::HeapTupleData,
 ) {
-    // SAFETY: per the contract.
+    // SAFETY: the trigger descriptor is the statement's own copy, and `old` is checked for null.
     unsafe {
         let Some(triggers) = (*info).ri_TrigDesc.as_mut() else { return };
         triggers.trig_update_after_row = false;
@@ -230,18 +229,18 @@ pub unsafe fn fire_after_delete(
     }
 }
 
-/// Inserts a row that was deleted from the partition `info`. False if where it
-/// belongs it was left out. A plain-old frame.
+/// Routes and inserts a row that was deleted from the partition `info`. Returns false if the new partition skips it. A
+/// frame without destructors.
 ///
 /// # Safety
-/// The executor's pointers; `node` is the UPDATE's, `slot` holds the whole row.
+/// `info` is a result relation of the running UPDATE `node`, and `slot` holds the whole row.
 pub unsafe fn insert(
     node: *mut pg_sys::ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
     slot: *mut pg_sys::TupleTableSlot,
 ) -> bool {
-    // SAFETY: per the contract. What is made for routing lives and ends as if
-    // the executor had made it.
+    // SAFETY: `node` is a running UPDATE. The routing state is created in its query context, and the executor cleans it
+    // up like its own.
     unsafe {
         let estate = (*node).ps.state;
         let root = (*node).rootResultRelInfo;
@@ -324,7 +323,7 @@ pub unsafe fn insert(
 ///
 /// SAFETY: `from` holds a row, and both slots have the same columns.
 unsafe fn copy_by_name(from: *mut pg_sys::TupleTableSlot, to: *mut pg_sys::TupleTableSlot) {
-    // SAFETY: per the contract; the new tuple is formed before `to`, into which values may point, is cleared.
+    // SAFETY: the new tuple is formed before `to`, into which values may point, is cleared.
     unsafe {
         let map =
             pg_sys::convert_tuples_by_name((*from).tts_tupleDescriptor, (*to).tts_tupleDescriptor);

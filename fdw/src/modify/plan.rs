@@ -6,27 +6,27 @@ use pg::lists::cells;
 use pg::{Error, Report, callback, compat};
 use pgrx::pg_sys::{self, CmdType};
 
-use super::columns::looked_at;
+use super::columns::referenced_columns;
 use super::private::ModifyPrivate;
 use crate::placement::Placement;
 use crate::{options, row_triggers};
 
-/// A row is found again by its ctid over there; triggers want what it was. A plain-old
-/// frame.
+/// AddForeignUpdateTargets: adds the remote ctid, which identifies a row, and the old row if triggers need it. A frame
+/// without destructors.
 pub unsafe extern "C-unwind" fn add_update_targets(
     root: *mut pg_sys::PlannerInfo,
     index: pg_sys::Index,
     _rte: *mut pg_sys::RangeTblEntry,
     relation: pg_sys::Relation,
 ) {
-    // SAFETY: called by the planner; no destructor here.
+    // SAFETY: the planner passes valid pointers; this frame has no destructors.
     unsafe {
         callback(|| {
             let ctid = pg_sys::SelfItemPointerAttributeNumber as i16;
             let variable =
                 pg_sys::makeVar(index as i32, ctid, pg_sys::TIDOID, -1, pg_sys::InvalidOid, 0);
             pg_sys::add_row_identity_var(root, variable, index, c"ctid".as_ptr());
-            // PostgreSQL adds it for UPDATE, and where it knows of triggers.
+            // PostgreSQL adds the whole row itself for UPDATE, and where it knows of triggers.
             let is_delete = (*(*root).parse).commandType == CmdType::CMD_DELETE;
             if is_delete && row_triggers::want_rows_of(relation, CmdType::CMD_DELETE)? {
                 let (record, none) = (pg_sys::RECORDOID, pg_sys::InvalidOid);
@@ -38,9 +38,9 @@ pub unsafe extern "C-unwind" fn add_update_targets(
     }
 }
 
-/// Which commands the table takes. A plain-old frame.
+/// IsForeignRelUpdatable. A frame without destructors.
 pub unsafe extern "C-unwind" fn is_updatable(relation: pg_sys::Relation) -> i32 {
-    // SAFETY: called with an open relation; no destructor here.
+    // SAFETY: called with an open relation; this frame has no destructors.
     unsafe {
         callback(|| {
             let (server, own) = options::table_options((*relation).rd_id);
@@ -53,14 +53,14 @@ pub unsafe extern "C-unwind" fn is_updatable(relation: pg_sys::Relation) -> i32 
     }
 }
 
-/// A plain-old frame.
+/// PlanForeignModify. A frame without destructors.
 pub unsafe extern "C-unwind" fn plan_modify(
     root: *mut pg_sys::PlannerInfo,
     plan: *mut pg_sys::ModifyTable,
     index: pg_sys::Index,
     subplan: i32,
 ) -> *mut pg_sys::List {
-    // SAFETY: called by the planner; no destructor here.
+    // SAFETY: the planner passes valid pointers; this frame has no destructors.
     unsafe { callback(|| private(root, plan, index, subplan).map(|p| p.to_list())) }
 }
 
@@ -70,7 +70,7 @@ unsafe fn private(
     index: pg_sys::Index,
     subplan: i32,
 ) -> Result<ModifyPrivate, Error> {
-    // SAFETY: the planner's pointers; guarded calls. The relation is locked.
+    // SAFETY: `root` and `plan` belong to the planner, which has locked the relation at `index`.
     unsafe {
         let rte = *(*root).simple_rte_array.add(index as usize);
         let relation = pg_sys::table_open((*rte).relid, pg_sys::NoLock as i32);
@@ -110,7 +110,7 @@ unsafe fn private(
                 attributes.iter().any(|a| a.name == column.as_bytes() && is_assigned(a))
                     || row_triggers::owner_changes_rows(relation, operation)
             });
-        let mut returning = looked_at(
+        let mut returning = referenced_columns(
             Placement::of((*relation).rd_id)?,
             &looks,
             &[index],

@@ -3,10 +3,10 @@
 use pg::compat::raw;
 use pgrx::pg_sys::{self, CmdType, EState, ResultRelInfo, TupleTableSlot};
 
-/// Checks an updated row, whose generated columns are computed for that. A plain-old frame.
+/// Checks an updated row, whose generated columns are computed for that. A frame without destructors.
 ///
 /// # Safety
-/// The executor's pointers; `row` is a whole row of `info`, which `command` is about to store.
+/// `info` belongs to `estate`; `row` is a whole row of `info`, which `command` is about to store.
 #[allow(unsafe_code)]
 pub unsafe fn check_updated(
     estate: *mut EState,

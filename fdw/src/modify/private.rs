@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 use pg::lists::{cells, int_list, ints};
 use pgrx::pg_sys;
 
-/// The parts, in the list's order.
+/// The contents of a modification's `fdw_private`, in the order of the list.
 pub struct ModifyPrivate {
     /// Columns that are assigned.
     pub targets: Vec<i32>,
@@ -17,18 +17,18 @@ pub struct ModifyPrivate {
 }
 
 impl ModifyPrivate {
-    /// As a list that PostgreSQL can copy.
+    /// Converts the fields to a list that PostgreSQL can copy.
     pub fn to_list(&self) -> *mut pg_sys::List {
         let flags = [i32::from(self.does_nothing_on_conflict)];
         let parts = [int_list(&self.targets), int_list(&self.returning), int_list(&flags)];
-        // SAFETY: guarded; allocates in the planner's context.
+        // SAFETY: each call extends null or the result of the previous call, in the planner's memory context.
         parts.iter().fold(null_mut(), |list, part| unsafe { pg_sys::lappend(list, (*part).cast()) })
     }
 
     /// # Safety
     /// `list` was made by [`ModifyPrivate::to_list`].
     pub unsafe fn from_list(list: *const pg_sys::List) -> ModifyPrivate {
-        // SAFETY: per the contract: three integer lists.
+        // SAFETY: `to_list` has built `list` from three integer lists.
         unsafe {
             let mut parts = cells::<pg_sys::List>(list).map(|l| ints(l));
             let targets = parts.next().unwrap_or_default();

@@ -18,10 +18,10 @@ use pgrx::pg_sys::{self, CmdType};
 
 use crate::shippable::{is_users_volatile, sees_inserted_rows};
 
-/// Stands among a plan's dependencies, where PostgreSQL takes it for the id of a cache that never changes, if the
-/// statement calls a function that may read the rows which it has inserted so far.
+/// Marks a plan that calls a function which may read the rows inserted so far. The mark is stored among the plan's
+/// dependencies, where PostgreSQL takes it for the id of a cache that never changes.
 const HAS_READERS: i32 = -1;
-/// Likewise if a statement that inserts rows calls any volatile function of a user's.
+/// Marks, like [`HAS_READERS`], a plan that inserts rows and calls any user-defined volatile function.
 const HAS_EFFECTS: i32 = -2;
 
 /// PostgreSQL's functions that run a query under the snapshot of their statement.
@@ -40,7 +40,7 @@ const RUN_QUERIES: [u32; 11] = [
 ];
 
 thread_local! {
-    /// The tables whose last COPY FROM calls such a function. A COPY has no plan that could say so.
+    /// The tables whose last COPY FROM calls a function that may read inserted rows. COPY has no plan to mark.
     static COPIED_WITH_READERS: RefCell<HashSet<pg_sys::Oid>> = RefCell::default();
 }
 
@@ -56,7 +56,7 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Ask before the query is planned, which changes it.
+    /// Finds the functions that `query` calls. Call this before planning, which changes the query.
     ///
     /// # Safety
     /// `query` is valid.
@@ -78,8 +78,8 @@ impl Readers {
         self.of_inserted_rows || self.with_effects || self.built_in
     }
 
-    /// Enters them among the dependencies of the query's plan. A built-in function is entered like
-    /// a user's, with which the statement shares its snapshots of other nodes.
+    /// Records the findings among the plan's dependencies. A built-in function is recorded like a user-defined one,
+    /// with which the statement shares its snapshots of other nodes.
     ///
     /// # Safety
     /// `planned` has just been made, in the current memory context.
@@ -106,12 +106,12 @@ impl Readers {
     }
 }
 
-/// Looks at the defaults and the condition of a COPY that PostgreSQL is about to run.
+/// Records whether the defaults or the condition of a COPY that is about to run may read the inserted rows.
 ///
 /// # Safety
 /// `copy` is a valid statement.
 pub unsafe fn note_readers_of_copy(copy: *mut pg_sys::CopyStmt) {
-    // SAFETY: guarded calls; the table is locked as COPY will lock it, and is read while it is open.
+    // SAFETY: the table is locked as COPY will lock it, and is read while it is open.
     let (table, has_readers) = unsafe {
         if !(*copy).is_from || (*copy).relation.is_null() {
             return;
@@ -174,7 +174,7 @@ unsafe extern "C-unwind" fn names_a_reader(node: *mut pg_sys::Node, nothing: *mu
 /// # Safety
 /// `estate` is null or a running statement's.
 pub unsafe fn has_readers(estate: *mut pg_sys::EState, table: pg_sys::Oid) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `estate` is null or belongs to a running statement.
     let noted = unsafe { is_noted(estate, HAS_READERS) };
     noted.unwrap_or_else(|| COPIED_WITH_READERS.with_borrow(|tables| tables.contains(&table)))
 }
@@ -182,15 +182,15 @@ pub unsafe fn has_readers(estate: *mut pg_sys::EState, table: pg_sys::Oid) -> bo
 /// Whether an INSERT calls a volatile function of a user's.
 ///
 /// # Safety
-/// As for [`has_readers`].
+/// `estate` is null or belongs to a running statement.
 pub unsafe fn has_effects(estate: *mut pg_sys::EState) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `estate` is null or belongs to a running statement.
     unsafe { is_noted(estate, HAS_EFFECTS) == Some(true) }
 }
 
-/// `None` for COPY, which has no plan.
+/// Whether the plan carries the mark `note`; `None` for COPY, which has no plan.
 ///
-/// SAFETY: as for `has_readers`.
+/// SAFETY: `estate` is null or belongs to a running statement.
 unsafe fn is_noted(estate: *mut pg_sys::EState, note: i32) -> Option<bool> {
     // SAFETY: a plan has a list of PlanInvalItems.
     unsafe {

@@ -1,11 +1,9 @@
-//! The client's side of triggers for rows that another node changes by itself (`row_triggers::report`).
+//! The coordinator's side of triggers for rows that another node changes by itself (`row_triggers::report`).
 //!
-//! What it has done is queued up here for the triggers AFTER each row, as if the wrapper had changed the
-//! rows one by one. What it has left to this node, since triggers BEFORE each row fire here, the wrapper
-//! does now (`left`).
+//! Changes that the node has made are queued here for the AFTER ROW triggers, as if the wrapper had changed the rows
+//! one by one. Changes that it has delegated, because BEFORE ROW triggers fire here, are applied by [`super::left`].
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ptr::null_mut;
@@ -14,36 +12,36 @@ use pg::attributes::attributes;
 use pg::compat::{self, raw};
 use pg::memory::tuple_context;
 use pg::{Error, Report, callback};
-use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{
     self, CmdType, EState, HeapTuple, ItemPointerData, Oid, ResultRelInfo, Trigger, TupleTableSlot,
 };
+use pgrx::{PgMemoryContexts, PgSqlErrorCode};
 
-use super::left::{self, Made, Writer};
+use super::left::{self, Applied, Writer};
 use crate::images::ImageReader;
 use crate::row_triggers;
 use crate::row_triggers::{fire_after, fire_before, install, of_description, parent_of};
 use crate::transport::Changes;
 
 thread_local! {
-    /// Of all statements that run and have queued up any. They are in the statements' memory.
+    /// The queues of all running statements. Each lives in its statement's memory.
     static QUEUES: RefCell<Vec<*mut Queue>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Does what is left to this node of what has been reported, and has PostgreSQL fire the triggers AFTER
-/// each row at the end of the statement that `estate` runs. A plain-old frame.
+/// Processes the reported rows: applies delegated changes, and queues AFTER ROW triggers for the end of the statement
+/// that `estate` runs. A frame without destructors.
 ///
 /// # Safety
-/// The executor's; the statement has not ended.
-pub unsafe fn take_up(estate: *mut EState) {
+/// `estate` belongs to a statement that has not ended.
+pub unsafe fn take_up_reports(estate: *mut EState) {
     if !row_triggers::are_any() {
         return;
     }
-    // As in the queries of foreign keys.
+    // The security context in which PostgreSQL runs the queries of foreign keys.
     const AS_OWNER: i32 =
         (pg_sys::SECURITY_LOCAL_USERID_CHANGE | pg_sys::SECURITY_NOFORCE_RLS) as i32;
-    // SAFETY: per the contract; no destructor in this frame. An error ends the transaction or the
-    // savepoint, which puts the user back.
+    // SAFETY: the queue lives as long as `estate`, and this frame has no destructors. After an error, the abort of the
+    // transaction or subtransaction restores the user.
     unsafe {
         let queue = callback(|| Ok(Queue::begin(estate)));
         let (mut user, mut context) = (pg_sys::InvalidOid, 0);
@@ -57,21 +55,21 @@ pub unsafe fn take_up(estate: *mut EState) {
                 let owner = (*(*(*change.info).ri_RelationDesc).rd_rel).relowner;
                 pg_sys::SetUserIdAndSecContext(owner, context | AS_OWNER);
             }
-            if !change.is_left || left::make(estate, queue, &raw mut change) {
-                queue_up(estate, &raw const change);
+            if !change.is_delegated || left::apply(estate, queue, &raw mut change) {
+                queue_after_triggers(estate, &raw const change);
             }
             pg_sys::SetUserIdAndSecContext(user, context);
         }
     }
 }
 
-/// Has the triggers AFTER a change fire. From 18 on they run as the user that has made it, who is the
-/// present one. A plain-old frame.
+/// Queues the AFTER triggers of a change. From PostgreSQL 18 on they run as the user who is current now, and who has
+/// made the change. A frame without destructors.
 ///
-/// SAFETY: as for `take_up`; the change is the queue's present one.
-unsafe fn queue_up(estate: *mut EState, change: *const Change) {
+/// SAFETY: `estate` belongs to a running statement, and `change` is its queue's current change.
+unsafe fn queue_after_triggers(estate: *mut EState, change: *const Change) {
     let (none, nobody, nowhere) = (null_mut(), null_mut(), null_mut());
-    // SAFETY: the caller's.
+    // SAFETY: the rows of the current change are valid, and its relation has a trigger descriptor.
     unsafe {
         let Change { command, info, old, new, .. } = *change;
         match command {
@@ -98,8 +96,8 @@ unsafe fn queue_up(estate: *mut EState, change: *const Change) {
     }
 }
 
-/// The same in a function, for what it has had other nodes do; the triggers AFTER each row fire at once.
-/// A plain-old frame.
+/// Processes reported rows outside an executor, for a function that has had other nodes change rows. AFTER ROW triggers
+/// fire at once. A frame without destructors.
 ///
 /// # Safety
 /// In a transaction, with an active snapshot.
@@ -107,12 +105,12 @@ pub unsafe fn take_up_alone() {
     if !row_triggers::are_any() {
         return;
     }
-    // SAFETY: per the contract; no destructor in this frame. What is left open by an error ends with the
-    // transaction or the savepoint.
+    // SAFETY: a transaction and a snapshot are active, and this frame has no destructors. After an error, the abort
+    // releases what is still open.
     unsafe {
         let estate = raw::CreateExecutorState();
         raw::AfterTriggerBeginQuery();
-        take_up(estate);
+        take_up_reports(estate);
         raw::AfterTriggerEndQuery(estate);
         raw::ExecResetTupleTable((*estate).es_tupleTable, false);
         raw::ExecCloseResultRelations(estate);
@@ -120,14 +118,14 @@ pub unsafe fn take_up_alone() {
     }
 }
 
-/// A change as PostgreSQL is told of it.
+/// A reported change, in the form that PostgreSQL's trigger functions take.
 #[derive(Clone, Copy)]
 pub struct Change {
     /// `CMD_NOTHING` after the last one.
     pub command: CmdType::Type,
-    /// It is still to be made.
-    pub is_left: bool,
-    /// The action of a foreign key makes it, and not the statement.
+    /// Whether the change was delegated to this node and is still to be applied.
+    pub is_delegated: bool,
+    /// Whether a foreign key action causes the change, and not the statement itself.
     pub is_action: bool,
     pub info: *mut ResultRelInfo,
     pub old: HeapTuple,
@@ -136,28 +134,28 @@ pub struct Change {
     pub leaf: usize,
 }
 
-/// Rows that are being queued up.
+/// The reported changes that one statement has yet to process.
 pub struct Queue {
     pub estate: *mut EState,
-    /// The first ones are being queued up.
+    /// Batches of reports; the first one is being processed.
     changes: VecDeque<Changes>,
     pub leaves: Vec<Leaf>,
-    /// What has been made here.
-    pub made: Made,
-    /// For one row.
+    /// The delegated changes that have been applied.
+    pub applied: Applied,
+    /// Memory that is reset for each row.
     context: pg_sys::MemoryContext,
 }
 
 /// A partition of another node.
 pub struct Leaf {
     name: Vec<u8>,
-    /// Its triggers fire with this one.
+    /// The result relation with all triggers of the partition.
     pub info: *mut ResultRelInfo,
-    /// The same with those triggers only that mind changes of `columns`.
+    /// A copy of `info` without the UPDATE OF triggers that name none of `columns`.
     of_columns: *mut ResultRelInfo,
     columns: Option<Vec<u16>>,
     reader: ImageReader,
-    /// The row as it was, and where it is.
+    /// The old row, with its ctid.
     pub old: *mut TupleTableSlot,
     new: *mut TupleTableSlot,
     pub writers: Vec<Writer>,
@@ -165,7 +163,7 @@ pub struct Leaf {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        // Called when the statement's memory goes: never panics.
+        // This runs while the statement's memory is deleted, so it must not panic.
         let _ = QUEUES.try_with(|queues| {
             if let Ok(mut queues) = queues.try_borrow_mut() {
                 queues.retain(|queue| !std::ptr::eq(*queue, self));
@@ -175,11 +173,11 @@ impl Drop for Queue {
 }
 
 impl Queue {
-    /// The statement's, which lives as long as it, with what has been reported since.
+    /// Returns the statement's queue, which lives as long as the statement, after adding the new reports to it.
     ///
-    /// SAFETY: the executor's state.
+    /// SAFETY: `estate` belongs to a running statement.
     unsafe fn begin(estate: *mut EState) -> *mut Queue {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: `estate` is running, and a queue removes itself from `QUEUES` when it is dropped.
         unsafe {
             let mut changes = row_triggers::take();
             let known = QUEUES.with_borrow(|queues| {
@@ -192,23 +190,23 @@ impl Queue {
             let home = (*estate).es_query_cxt;
             let context = tuple_context(home);
             let queue =
-                Queue { estate, changes, leaves: Vec::new(), made: Made::default(), context };
+                Queue { estate, changes, leaves: Vec::new(), applied: Applied::default(), context };
             let queue = PgMemoryContexts::For(home).leak_and_drop_on_delete(queue);
             QUEUES.with_borrow_mut(|queues| queues.push(queue));
             queue
         }
     }
 
-    /// Takes what has been reported of a change that was made here.
-    pub fn note_consequences(&mut self) {
+    /// Appends the reports that applying a delegated change has caused.
+    pub fn take_new_reports(&mut self) {
         self.changes.append(&mut row_triggers::take());
     }
 
-    /// The row in a slot, until the next change.
+    /// Forms a tuple from a slot. It is valid until the next change.
     ///
-    /// SAFETY: a filled slot.
+    /// SAFETY: `slot` holds a row with all attributes extracted.
     pub unsafe fn row_in(&self, slot: *mut TupleTableSlot) -> HeapTuple {
-        // SAFETY: the caller's; guarded.
+        // SAFETY: `slot` holds a row with all attributes extracted.
         unsafe {
             let former = pg_sys::MemoryContextSwitchTo(self.context);
             let row = pg_sys::heap_form_tuple(
@@ -225,7 +223,7 @@ impl Queue {
     unsafe fn next(&mut self) -> Result<Change, Error> {
         let nothing = Change {
             command: CmdType::CMD_NOTHING,
-            is_left: false,
+            is_delegated: false,
             is_action: false,
             info: null_mut(),
             old: null_mut(),
@@ -241,23 +239,23 @@ impl Queue {
         }
         let Some(changes) = self.changes.front() else { return Ok(nothing) };
         let report = RowReport::read(changes.present()).ok_or_else(short)?;
-        let RowReport { event, is_left, is_action, name, columns, place, mut images } = report;
+        let RowReport { event, is_delegated, is_action, name, columns, place, mut images } = report;
         let at = match self.leaves.iter().position(|leaf| leaf.name == name) {
             Some(at) => at,
             None => {
-                // SAFETY: the state of a running statement.
+                // SAFETY: the queue does not outlive `self.estate`.
                 self.leaves.push(unsafe { Leaf::find(self.estate, name)? });
                 self.leaves.len() - 1
             }
         };
         let leaf = &mut self.leaves[at];
-        // SAFETY: slots and reader are of the leaf; guarded. Nothing points to the former row.
+        // SAFETY: the slots and the reader have the leaf's descriptor, and nothing points to the previous row.
         unsafe {
-            leaf.choose(self.estate, columns);
+            leaf.select_triggers(self.estate, columns);
             pg_sys::MemoryContextReset(self.context);
             leaf.reader.forget_rows();
             let info = leaf.of_columns;
-            let mut change = Change { info, is_left, is_action, leaf: at, ..nothing };
+            let mut change = Change { info, is_delegated, is_action, leaf: at, ..nothing };
             let old = leaf.old;
             if event != pg_sys::TRIGGER_EVENT_INSERT {
                 leaf.reader.row(&mut images, old)?;
@@ -277,7 +275,7 @@ impl Queue {
             };
             // The owner has left triggers out, which would otherwise fire nowhere.
             let leaf = &self.leaves[at];
-            let fire_here = if is_left { fire_before } else { fire_after };
+            let fire_here = if is_delegated { fire_before } else { fire_after };
             if !fire_here((*leaf.info).ri_TrigDesc, change.command) {
                 return Err(unknown(&leaf.name));
             }
@@ -287,10 +285,10 @@ impl Queue {
 }
 
 impl Leaf {
-    /// SAFETY: the state of a running statement.
+    /// SAFETY: `estate` belongs to a running statement.
     unsafe fn find(estate: *mut EState, name: &[u8]) -> Result<Leaf, Error> {
         const LOCK: i32 = pg_sys::RowExclusiveLock as i32;
-        // SAFETY: the caller's; guarded. The relation is open as long as the statement runs.
+        // SAFETY: `estate` is running and keeps the relation open; `text` is NUL-terminated.
         unsafe {
             let schema = pg_sys::get_namespace_oid(c"shardman_remote".as_ptr(), false);
             let text = [name, b"\0"].concat();
@@ -322,20 +320,20 @@ impl Leaf {
         }
     }
 
-    /// Whether the present change assigns to a column, by its position among those that exist.
+    /// Whether the current change assigns to a column, by its position among those that exist.
     pub fn has_assigned(&self, column: u16) -> bool {
         self.columns.as_ref().is_some_and(|columns| columns.contains(&column))
     }
 
-    /// Leaves out triggers for the UPDATE of columns that were not assigned. What was is told by
-    /// the owner: the statement may have no entry for this relation.
+    /// Disables the UPDATE OF triggers whose columns were not assigned. The owner reports the assigned columns, because
+    /// the statement may have no range table entry for this relation.
     ///
-    /// SAFETY: the state of the statement that the leaf was made for.
-    unsafe fn choose(&mut self, estate: *mut EState, columns: Vec<u16>) {
+    /// SAFETY: `estate` is the statement for which the leaf was opened.
+    unsafe fn select_triggers(&mut self, estate: *mut EState, columns: Vec<u16>) {
         if self.columns.as_ref() == Some(&columns) {
             return;
         }
-        // SAFETY: the caller's; guarded; a copy of our own is changed.
+        // SAFETY: `self.info` is open and has triggers; only copies in the memory of `estate` are changed.
         unsafe {
             let home = pg_sys::MemoryContextSwitchTo((*estate).es_query_cxt);
             let all = attributes((*(*self.info).ri_RelationDesc).rd_att);
@@ -369,25 +367,25 @@ impl Leaf {
     }
 }
 
-/// As [`row_triggers::report`] writes it.
+/// One report, in the format that `row_triggers::report` writes.
 struct RowReport<'a> {
     event: u32,
-    is_left: bool,
+    is_delegated: bool,
     is_action: bool,
     name: &'a [u8],
     columns: Vec<u16>,
-    /// Where the row is that is still to be changed.
+    /// The ctid of the row of a delegated change.
     place: ItemPointerData,
     images: &'a [u8],
 }
 
 impl RowReport<'_> {
-    /// `None` if it is cut short.
+    /// Parses a report; `None` if it is truncated.
     fn read(bytes: &[u8]) -> Option<RowReport<'_>> {
         let (first, rest) = bytes.split_first()?;
         let first = u32::from(*first);
         let event = first & pg_sys::TRIGGER_EVENT_OPMASK;
-        let is_left = first & pg_sys::TRIGGER_EVENT_BEFORE != 0;
+        let is_delegated = first & pg_sys::TRIGGER_EVENT_BEFORE != 0;
         let is_action = first & row_triggers::IS_ACTION != 0;
         let (length, rest) = rest.split_first_chunk::<2>()?;
         let (name, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
@@ -396,14 +394,14 @@ impl RowReport<'_> {
             rest.split_at_checked(2 * usize::from(u16::from_be_bytes(*count)))?;
         let columns = columns.as_chunks::<2>().0.iter().map(|at| u16::from_be_bytes(*at)).collect();
         let mut place = ItemPointerData::default();
-        if is_left && event != pg_sys::TRIGGER_EVENT_INSERT {
+        if is_delegated && event != pg_sys::TRIGGER_EVENT_INSERT {
             let (ctid, rest) = images.split_first_chunk::<6>()?;
             let part = |at: usize| u16::from_be_bytes([ctid[at], ctid[at + 1]]);
             place.ip_blkid = pg_sys::BlockIdData { bi_hi: part(0), bi_lo: part(2) };
             place.ip_posid = part(4);
             images = rest;
         }
-        Some(RowReport { event, is_left, is_action, name, columns, place, images })
+        Some(RowReport { event, is_delegated, is_action, name, columns, place, images })
     }
 }
 

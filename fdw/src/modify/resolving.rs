@@ -1,9 +1,8 @@
 //! ON CONFLICT DO UPDATE of a row on another node with values that are computed here.
 //!
-//! The INSERT has locked the row over there and left it as it is
-//! (`shardman.note_conflict`). It is fetched, condition, policies and assignments are
-//! evaluated by the executor's own expressions for this partition, and an UPDATE by
-//! ctid changes it. That is up to two more round trips for each such row.
+//! The INSERT has locked the row on the remote server and left it as it is (`shardman.note_conflict`). It is fetched,
+//! condition, policies and assignments are evaluated by the executor's own expressions for this partition, and an
+//! UPDATE by ctid changes it. That is up to two more round trips for each such row.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
@@ -29,11 +28,11 @@ use crate::session::{self, Request, Slot, Statement};
 /// The number of ctid as a column.
 const CTID: i32 = pg_sys::SelfItemPointerAttributeNumber;
 
-/// What changes rows that are in the way.
+/// Updates the rows with which an INSERT conflicts.
 pub struct Resolver {
-    /// Of the INSERT.
+    /// The executor's node of the INSERT.
     node: *mut ModifyTableState,
-    /// Fetches the row in the way.
+    /// Fetches the conflicting row.
     existing: Lookup,
     /// Fetches the row that was to be inserted, if triggers may have changed it.
     proposed: Option<Lookup>,
@@ -50,14 +49,11 @@ struct Lookup {
 impl Lookup {
     /// `select` has a column for each of `columns`.
     ///
-    /// SAFETY: as [`Returning::new`].
+    /// SAFETY: the descriptor and the memory context of `rows` outlive the value.
     unsafe fn new(select: Vec<u8>, rows: Returning) -> Lookup {
         let statement = Statement {
-            sql: select.into(),
-            types: Rc::new([]),
-            parameter_formats: Rc::new([]),
             result_formats: rows.formats().into(),
-            is_kept: true,
+            ..Statement::prepared(select.into())
         };
         Lookup { statement, rows }
     }
@@ -66,20 +62,19 @@ impl Lookup {
     ///
     /// SAFETY: `slot` has the relation's descriptor.
     unsafe fn run(&mut self, on: &Rc<Slot>, slot: *mut TupleTableSlot) -> Result<bool, Error> {
-        let request =
-            Request { statement: &self.statement, parameters: &[], portal: "", max_rows: 0 };
+        let request = Request::new(&self.statement, &[]);
         let reply = session::collect(on, on.send(&request)?, &self.statement)?;
-        // SAFETY: the caller's.
+        // SAFETY: `slot` has the relation's descriptor.
         unsafe { self.rows.store(&reply.rows, slot) }
     }
 }
 
 impl Resolver {
-    /// For a partition of the INSERT's table.
+    /// Creates the resolver for a partition of the INSERT's table.
     ///
     /// # Safety
-    /// The executor's pointers, from BeginForeignInsert. `returning` are the columns
-    /// that the INSERT brings back; `fires_triggers` if that is done here.
+    /// The pointers are those of BeginForeignInsert. `returning` lists the columns that the INSERT returns, and
+    /// `fires_triggers` says whether triggers fire here.
     pub unsafe fn create(
         node: *mut ModifyTableState,
         info: *mut ResultRelInfo,
@@ -88,7 +83,7 @@ impl Resolver {
         returning: Vec<i32>,
         fires_triggers: bool,
     ) -> Result<Resolver, Error> {
-        // SAFETY: per the contract; guarded.
+        // SAFETY: the plan of `node` is a ModifyTable, and both relations stay open as long as its query context.
         unsafe {
             let relation = (*info).ri_RelationDesc;
             let context = (*(*node).ps.state).es_query_cxt;
@@ -157,20 +152,18 @@ impl Resolver {
         }
     }
 
-    /// After an INSERT that inserted nothing: fetches the row that was in its way,
-    /// for the executor's expressions, and what was to be inserted, into `proposed`.
-    /// False if there was none: a trigger left the row out.
+    /// After an INSERT that inserted nothing, fetches the conflicting row for the executor's expressions, and the
+    /// proposed row into `proposed`. Returns false if there was no conflict, because a trigger skipped the row.
     ///
     /// # Safety
-    /// The executor's pointers, from ExecForeignInsert.
+    /// `info` and `proposed` are the arguments of ExecForeignInsert.
     pub unsafe fn find(
         &mut self,
         on: &Rc<Slot>,
         info: *mut ResultRelInfo,
         proposed: *mut TupleTableSlot,
     ) -> Result<bool, Error> {
-        // SAFETY: per the contract; the executor has prepared the partition for DO
-        // UPDATE, since the plan says so.
+        // SAFETY: the executor has prepared the partition for DO UPDATE, since the plan says so.
         unsafe {
             let is_there = self.existing.run(on, (*(*info).ri_onConflict).oc_Existing)?;
             if let (true, Some(lookup)) = (is_there, &mut self.proposed) {
@@ -180,15 +173,15 @@ impl Resolver {
         }
     }
 
-    /// SAFETY: the executor's pointers; `new` holds the whole new row. The row that
-    /// comes back is put into `slot`.
+    /// Sends the UPDATE and stores the returned row in `slot`. SAFETY: `info` is prepared for DO UPDATE, and `new`
+    /// holds the whole new row.
     unsafe fn change(
         &mut self,
         info: *mut ResultRelInfo,
         new: *mut TupleTableSlot,
         slot: *mut TupleTableSlot,
     ) -> Result<*mut TupleTableSlot, Error> {
-        // SAFETY: the caller's; the state lives as long as the statement.
+        // SAFETY: `self.node` and `self.update` live as long as the statement, and `find` has filled `oc_Existing`.
         unsafe {
             if !pg_sys::ExecPartitionCheck(info, new, (*self.node).ps.state, false) {
                 return Err(Report::not_supported("invalid ON UPDATE specification",
@@ -208,19 +201,18 @@ impl Resolver {
     }
 }
 
-/// DO UPDATE of the row that [`Resolver::find`] has found. Null if the condition or a
-/// trigger leaves it as it is. A plain-old frame.
+/// DO UPDATE of the row that [`Resolver::find`] has found. Null if the condition or a trigger leaves it as it is. A
+/// frame without destructors.
 ///
 /// # Safety
-/// The executor's pointers, from ExecForeignInsert; `slot` holds the proposed row.
+/// The arguments are those of ExecForeignInsert; `slot` holds the proposed row.
 pub unsafe fn resolve(
     estate: *mut EState,
     info: *mut ResultRelInfo,
     slot: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
     let nothing = std::ptr::null_mut();
-    // SAFETY: per the contract; no destructor here. The expressions were prepared by
-    // the executor for these three slots.
+    // SAFETY: this frame has no destructors. The expressions were prepared by the executor for these three slots.
     unsafe {
         let node = callback(|| resolver(info).map(|resolver| resolver.node));
         let (existing, new) =
@@ -280,21 +272,21 @@ pub unsafe fn resolve(
     }
 }
 
-/// SAFETY: the executor's pointer, of an INSERT that has a resolver.
+/// SAFETY: `info` is a result relation of this wrapper in a running INSERT.
 unsafe fn resolver<'a>(info: *mut ResultRelInfo) -> Result<&'a mut Resolver, Error> {
-    // SAFETY: the caller's.
+    // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
     unsafe { ModifyState::of(info) }
         .and_then(|state| state.resolver.as_mut())
         .ok_or_else(|| Report::internal("a row in the way of an INSERT was not asked for").into())
 }
 
-/// In the memory of a row, as the executor does. SAFETY: a prepared expression.
+/// Evaluates an expression in per-tuple memory. SAFETY: `expression` was prepared for `context`.
 unsafe fn evaluate(
     expression: *mut pg_sys::ExprState,
     context: *mut pg_sys::ExprContext,
     is_null: *mut bool,
 ) -> pg_sys::Datum {
-    // SAFETY: the caller's. An error ends the statement, which resets the context.
+    // SAFETY: `expression` was prepared for `context`. After an error, the abort restores the memory context.
     unsafe {
         let home = pg_sys::CurrentMemoryContext;
         pg_sys::CurrentMemoryContext = (*context).ecxt_per_tuple_memory;
@@ -309,7 +301,7 @@ unsafe fn evaluate(
 
 /// SAFETY: a valid slot.
 unsafe fn clear(slot: *mut TupleTableSlot) {
-    // SAFETY: the caller's.
+    // SAFETY: `slot` is an initialized slot, so it has its table of operations.
     unsafe {
         if let Some(clear) = (*(*slot).tts_ops).clear {
             clear(slot);

@@ -20,7 +20,7 @@ pub struct Returning {
 }
 
 impl Returning {
-    /// For rows of another node.
+    /// Creates a reader for the rows of another node.
     ///
     /// # Safety
     /// `descriptor` and `context` outlive the value.
@@ -31,14 +31,14 @@ impl Returning {
         context: pg_sys::MemoryContext,
     ) -> Returning {
         let from = Placement::Node(cluster::NodeId(0));
-        // SAFETY: per the contract.
+        // SAFETY: `descriptor` and `context` outlive the value.
         unsafe { Returning::from(from, attributes, columns, descriptor, context) }
     }
 
-    /// For rows of a node or a foreign server.
+    /// Creates a reader for the rows of a node or a foreign server.
     ///
     /// # Safety
-    /// As [`Returning::new`].
+    /// `descriptor` and `context` outlive the value.
     pub unsafe fn from(
         from: Placement,
         attributes: &[Attribute],
@@ -46,10 +46,10 @@ impl Returning {
         descriptor: pg_sys::TupleDesc,
         context: pg_sys::MemoryContext,
     ) -> Returning {
-        // SAFETY: per the contract.
+        // SAFETY: `descriptor` is a valid tuple descriptor.
         let natts = unsafe { (*descriptor).natts } as usize;
         Returning {
-            // SAFETY: per the contract.
+            // SAFETY: `descriptor` and `context` outlive the value.
             rows: unsafe { RowReader::new(from, attributes, columns, natts, context) },
             descriptor,
             values: vec![pg_sys::Datum::from(0usize); natts],
@@ -72,11 +72,11 @@ impl Returning {
         rows: &RowBuffer,
         slot: *mut pg_sys::TupleTableSlot,
     ) -> Result<bool, Error> {
-        // SAFETY: per the contract.
+        // SAFETY: `slot` has the relation's descriptor.
         unsafe { self.store_next(rows, &mut 0, slot) }
     }
 
-    /// Stores all of `rows`, each in a slot that keeps it; their number.
+    /// Stores and materializes each of `rows` in its own slot, and returns their number.
     ///
     /// # Safety
     /// There are at least as many slots, which have the relation's descriptor.
@@ -86,7 +86,7 @@ impl Returning {
         slots: *mut *mut pg_sys::TupleTableSlot,
     ) -> Result<usize, Error> {
         let (mut position, mut count) = (0, 0);
-        // SAFETY: per the contract; guarded.
+        // SAFETY: there is a slot with the relation's descriptor for each row.
         unsafe {
             while self.store_next(rows, &mut position, *slots.add(count))? {
                 pg_sys::ExecMaterializeSlot(*slots.add(count));

@@ -1,8 +1,8 @@
 //! Stands between an UPDATE or DELETE and the plan that gives it its rows.
 //!
-//! At the end of the rows it waits for the changes that went `ahead`. And it leaves out a row of another node
-//! that a join repeats after it was changed: PostgreSQL notices that of its own rows before their BEFORE
-//! triggers fire, but fires those of a foreign table without a look.
+//! After the last row it waits for the pipelined changes. It also skips a remote row that a join repeats after the row
+//! was changed: PostgreSQL detects this for local rows before their BEFORE triggers fire, but fires those of a foreign
+//! table without checking.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -24,21 +24,21 @@ pub type Changed = HashSet<(u32, u16)>;
 /// A running statement.
 struct Watched {
     node: *mut ModifyTableState,
-    /// Where its rows come from, and how that is asked.
+    /// The subplan, whose original `ExecProcNode` is `fetch`.
     source: *mut PlanState,
     fetch: Fetch,
-    /// The partitions that need it.
+    /// The partitions that pipeline their changes or have to skip repeated rows.
     partitions: Vec<(Oid, *mut ModifyState)>,
 }
 
 thread_local! {
-    /// All of them. They are in the statements' memory.
+    /// All watched statements. Each entry lives in its statement's memory.
     static RUNNING: RefCell<Vec<*mut Watched>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        // Called when the statement's memory goes: never panics.
+        // This runs while the statement's memory is deleted, so it must not panic.
         let _ = RUNNING.try_with(|running| {
             if let Ok(mut running) = running.try_borrow_mut() {
                 running.retain(|it| !std::ptr::eq(*it, self));
@@ -47,12 +47,12 @@ impl Drop for Watched {
     }
 }
 
-/// Has the statement's rows pass by, for the sake of one partition.
+/// Intercepts the rows of the statement's subplan on behalf of one partition.
 ///
 /// # Safety
 /// `node` is the executor's, of an UPDATE or DELETE, and `state` is that of the partition `relid`.
 pub unsafe fn watch(node: *mut ModifyTableState, relid: Oid, state: *mut ModifyState) {
-    // SAFETY: per the contract. The plan's nodes are asked through this pointer, which ExecInitNode has set.
+    // SAFETY: an UPDATE or DELETE has a subplan, whose `ExecProcNode` ExecInitNode has set.
     unsafe {
         let source = (*node).ps.lefttree;
         let watched = watching(source).unwrap_or_else(|| {
@@ -76,7 +76,7 @@ fn watching(source: *mut PlanState) -> Option<*mut Watched> {
     RUNNING.with_borrow(|all| all.iter().copied().find(|it| unsafe { (**it).source } == source))
 }
 
-/// The next row of the plan; at the end all answers are there. A plain-old frame.
+/// Returns the subplan's next row; after the last one, waits for all replies. A frame without destructors.
 unsafe extern "C-unwind" fn next(source: *mut PlanState) -> *mut TupleTableSlot {
     // SAFETY: called by the executor, for a plan of which `watch` has changed the pointer; no
     // destructor is live here.
@@ -85,14 +85,16 @@ unsafe extern "C-unwind" fn next(source: *mut PlanState) -> *mut TupleTableSlot 
         loop {
             (*source).ExecProcNode = Some((*watched).fetch);
             let row = ((*watched).fetch)(source);
-            // The first call finds out how the next ones are to be made.
+            // At its first call, `ExecProcNode` replaces itself.
             if let Some(fetch) = (*source).ExecProcNode {
                 (*watched).fetch = fetch;
             }
             (*source).ExecProcNode = Some(next);
             if row.is_null() || u32::from((*row).tts_flags) & pg_sys::TTS_FLAG_EMPTY != 0 {
-                callback(|| (*watched).partitions.iter().try_for_each(|it| (*it.1).settle()));
-                reported::take_up((*source).state);
+                callback(|| {
+                    (*watched).partitions.iter().try_for_each(|it| (*it.1).await_pipelined())
+                });
+                reported::take_up_reports((*source).state);
                 return row;
             }
             if !callback(|| (*watched).has_changed(row)) {
@@ -103,7 +105,7 @@ unsafe extern "C-unwind" fn next(source: *mut PlanState) -> *mut TupleTableSlot 
 }
 
 impl Watched {
-    /// SAFETY: `row` is one of the plan.
+    /// SAFETY: `row` is a row of the subplan.
     unsafe fn has_changed(&self, row: *mut TupleTableSlot) -> Result<bool, Error> {
         // SAFETY: a statement with several result relations has a junk column for the row's, which is not null.
         unsafe {
@@ -120,12 +122,12 @@ impl Watched {
 }
 
 impl ModifyState {
-    /// Notes that the row of the plan has been changed, if a join may repeat it.
+    /// Records that the row of the plan has been changed, if a join may repeat it.
     ///
     /// # Safety
-    /// `row` is one of the plan, for this partition.
+    /// `row` is a row of the subplan for this partition.
     pub unsafe fn note_changed(&mut self, row: *mut TupleTableSlot) -> Result<(), Error> {
-        // SAFETY: per the contract.
+        // SAFETY: `row` is a row of the subplan.
         let place = self.changed.is_some().then(|| unsafe { self.place_of(row) }).transpose()?;
         self.changed.iter_mut().for_each(|changed| changed.extend(place));
         Ok(())
@@ -134,7 +136,7 @@ impl ModifyState {
     /// The block and offset of a row of the plan.
     ///
     /// # Safety
-    /// As for `note_changed`.
+    /// `row` is a row of the subplan for this partition.
     pub unsafe fn place_of(&self, row: *mut TupleTableSlot) -> Result<(u32, u16), Error> {
         // SAFETY: a ctid is passed by reference.
         let ctid = unsafe { *self.ctid_of(row)?.cast_mut_ptr::<pg_sys::ItemPointerData>() };

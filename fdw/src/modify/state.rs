@@ -5,9 +5,9 @@ use std::rc::Rc;
 
 use cluster::sharding::MOVES_ROW;
 use cluster::txn::SnapshotName;
-use pg::Error;
 use pg::attributes::{Attribute, attributes};
 use pg::strings::bytes_of;
+use pg::{Error, Report};
 use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{self, CmdType};
 
@@ -15,7 +15,7 @@ use super::buffer::{self, Buffer, InFlight};
 use super::conflict::{self, Conflict};
 use super::copy::CopyIn;
 use super::leaving::Leaving;
-use super::looking_again::{LookingAgain, may_have_changed};
+use super::looking_again::{Recheck, may_have_changed};
 use super::private::ModifyPrivate;
 use super::resolving::Resolver;
 use super::returning::Returning;
@@ -31,49 +31,47 @@ use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
 /// Rows of one INSERT unless an option says otherwise.
 const BATCH_SIZE: usize = 1000;
-/// The protocol's bound.
+/// The protocol's limit on the parameters of one statement.
 const MAX_PARAMETERS: usize = 65535;
 
 /// `ri_FdwState` of a foreign result relation.
 pub struct ModifyState {
-    /// Where it goes.
+    /// The session to which rows are sent.
     pub slot: Rc<Slot>,
     /// INSERT, UPDATE or DELETE.
     pub operation: CmdType::Type,
     /// The executor's node; null for INSERT.
     pub node: *mut pg_sys::ModifyTableState,
-    /// Of a partition that is updated, and to which rows of others move: its
-    /// INSERT. Null until the first comes.
+    /// The INSERT for rows that an UPDATE moves into this partition while it also updates it. Null until the first one.
     pub incoming: *mut ModifyState,
-    /// A row that is not found is looked for: it has not been locked, and may have been
-    /// changed since it was read.
+    /// Whether rows were read without locks, so that one which is not found has to be rechecked.
     pub may_have_changed: bool,
-    /// What that is done with; `None` until one is.
-    pub looking_again: Option<LookingAgain>,
-    /// Triggers of rows that are taken away; `None` until one is.
+    /// The state for rechecks; `None` until the first one.
+    pub recheck: Option<Recheck>,
+    /// Runs the remote BEFORE UPDATE triggers of rows that move out; `None` until the first one.
     leaving: Option<Leaving>,
-    /// AFTER ROW triggers fire here and not over there.
+    /// AFTER ROW triggers fire here and not on the remote server.
     pub fires_triggers: bool,
-    /// They are to hear of rows that an UPDATE takes to another range of the partition.
+    /// Whether local triggers fire for rows that an UPDATE moves to another range of the partition.
     pub watches_ranges: bool,
     /// Where changed rows are collected for triggers; null if they are not.
     pub transition: *mut Transition,
-    /// What they count as there.
+    /// The command for which rows count in the transition tables.
     pub collected_as: CmdType::Type,
-    /// The same of a COPY; null if it collects nothing.
+    /// The transition capture of a COPY; null if it has none.
     pub copied_to: *mut pg_sys::TransitionCaptureState,
     relation: RemoteRelation,
-    /// The same as the target of statements, which says where triggers fire.
+    /// `relation` as the target of statements, with the alias that says where triggers fire.
     target: RemoteRelation,
     targets: Vec<Attribute>,
     returning_names: Vec<Vec<u8>>,
     conflict: Conflict,
-    /// Whose statement it is; null but for INSERT.
+    /// The executor state of an INSERT; null for other commands.
     pub estate: *mut pg_sys::EState,
     /// One per parameter of a row: not for generated columns.
     writers: Vec<(i16, ParameterWriter)>,
     has_text_parameters: bool,
-    /// Of the junk column in the plan's rows, and its writer.
+    /// The number of the junk ctid column in the plan's rows, and its writer.
     ctid: Option<(i16, ParameterWriter)>,
     /// Set if rows come back.
     pub returning: Option<Returning>,
@@ -81,17 +79,16 @@ pub struct ModifyState {
     pub resolver: Option<Resolver>,
     /// Rows of one INSERT, at most.
     pub batch_size: usize,
-    /// Set if rows are collected: nobody looks at them before
-    /// `EndForeignInsert`, and all of them count.
+    /// Set if rows are buffered: nothing reads them before `EndForeignInsert`, and all of them count.
     pub buffer: Option<Buffer>,
     /// The rows that are on their way.
     pub in_flight: Option<InFlight>,
     /// Set if one row is all that the statement writes: its executor's state.
     pub sole_row_of: *mut pg_sys::EState,
-    /// Rows are sent without waiting for the answers, of which these are owed.
-    pub goes_ahead: bool,
+    /// Whether rows are sent without waiting for the replies.
+    pub is_pipelined: bool,
     pub owed: Vec<Ticket>,
-    /// Set if a join may repeat rows.
+    /// The rows changed so far; set only if a join may repeat rows.
     pub changed: Option<Changed>,
     pub one_row: Statement,
     full_batch: Option<Statement>,
@@ -105,32 +102,32 @@ pub struct Shape {
     pub operation: CmdType::Type,
     /// The executor's node of an UPDATE or DELETE; null for INSERT.
     pub node: *mut pg_sys::ModifyTableState,
-    /// Columns there and back.
+    /// The columns that are assigned and returned.
     pub private: ModifyPrivate,
-    /// Of an INSERT.
+    /// The ON CONFLICT clause of an INSERT.
     pub conflict: Conflict,
-    /// The statement's, of an INSERT; null otherwise.
+    /// The executor state of an INSERT; null for other commands.
     pub estate: *mut pg_sys::EState,
     /// The executor's relation.
     pub relation: pg_sys::Relation,
-    /// AFTER ROW triggers fire here and not over there.
+    /// AFTER ROW triggers fire here and not on the remote server.
     pub fires_triggers: bool,
     /// Where changed rows are collected for triggers; null if they are not.
     pub transition: *mut Transition,
-    /// Whose rights are used; `InvalidOid` for the current user's.
+    /// The user whose privileges apply; `InvalidOid` for the current user.
     pub user: pg_sys::Oid,
     /// Number of the ctid column in the plan's rows, for UPDATE and DELETE; -1 if it
     /// is the rows' own.
     pub ctid: Option<i16>,
-    /// Lives as long as the statement.
+    /// A memory context that lives as long as the statement.
     pub context: pg_sys::MemoryContext,
-    /// Collect rows, for whom.
+    /// Set if rows are to be buffered.
     pub buffered_for: Option<Collector>,
 }
 
-/// Whose rows are collected.
+/// The statement whose rows are buffered.
 pub struct Collector {
-    /// The statement's.
+    /// The statement's executor state.
     pub estate: *mut pg_sys::EState,
     /// The table that COPY names; `None` for INSERT.
     pub copied_table: Option<Vec<u8>>,
@@ -142,8 +139,8 @@ impl ModifyState {
     /// # Safety
     /// The pointers in `shape` are the executor's.
     pub unsafe fn create(shape: Shape) -> Result<*mut ModifyState, Error> {
-        // SAFETY: the executor's pointers; guarded calls. The state is dropped
-        // with the context, and dropping it does no I/O.
+        // SAFETY: `shape.relation` is open as long as `shape.context` lives. The state is dropped with the context, and
+        // dropping it does no I/O.
         unsafe {
             let relid = (*shape.relation).rd_id;
             let descriptor = (*shape.relation).rd_att;
@@ -199,7 +196,7 @@ impl ModifyState {
                 Some(Collector { copied_table: Some(_), .. }) => Some(Buffer::new(None)),
                 _ => None,
             };
-            let is_holder = buffer.is_some();
+            let is_buffered = buffer.is_some();
             let returning = (!private.returning.is_empty()).then(|| {
                 Returning::from(placement, &all, &private.returning, descriptor, shape.context)
             });
@@ -209,7 +206,7 @@ impl ModifyState {
                 node: shape.node,
                 incoming: std::ptr::null_mut(),
                 may_have_changed: may_have_changed(shape.node, placement, shape.relation),
-                looking_again: None,
+                recheck: None,
                 leaving: None,
                 returning_names: private
                     .returning
@@ -235,14 +232,8 @@ impl ModifyState {
                 buffer,
                 in_flight: None,
                 sole_row_of: std::ptr::null_mut(),
-                one_row: Statement {
-                    sql: Rc::new([]),
-                    types: Rc::new([]),
-                    parameter_formats: Rc::new([]),
-                    result_formats: Rc::new([]),
-                    is_kept: true,
-                },
-                goes_ahead: false,
+                one_row: Statement::prepared(Rc::new([])),
+                is_pipelined: false,
                 owed: Vec::new(),
                 changed: None,
                 full_batch: None,
@@ -252,9 +243,9 @@ impl ModifyState {
             let mut home = PgMemoryContexts::For(shape.context);
             let state = home.leak_and_drop_on_delete(state);
             if let Some(collector) = shape.buffered_for
-                && is_holder
+                && is_buffered
             {
-                buffer::hold(state, collector.estate);
+                buffer::register(state, collector.estate);
             }
             Ok(state)
         }
@@ -263,7 +254,7 @@ impl ModifyState {
     /// # Safety
     /// `info` has a state of this kind, and its owner calls one at a time.
     pub unsafe fn of<'a>(info: *mut pg_sys::ResultRelInfo) -> Option<&'a mut ModifyState> {
-        // SAFETY: per the contract; null under EXPLAIN.
+        // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
         unsafe { (*info).ri_FdwState.cast::<ModifyState>().as_mut() }
     }
 
@@ -312,13 +303,13 @@ impl ModifyState {
         if self.wire.is_empty() {
             self.wire.extend(&self.conflict.wire);
         }
-        // SAFETY: per the contract.
+        // SAFETY: if the modification uses a ctid, `plan_row` has it.
         unsafe { self.compose_ctid(plan_row)? };
         if self.writers.is_empty() {
             return Ok(());
         }
         if let Some(Buffer { copy: Some(copy), .. }) = &mut self.buffer {
-            // SAFETY: guarded; afterwards the arrays hold all attributes.
+            // SAFETY: the slot holds a row, and after `slot_getallattrs` its arrays have all attributes.
             let goes_on = unsafe {
                 pg_sys::slot_getallattrs(row);
                 copy.begin_row((*row).tts_values, (*row).tts_isnull, &mut self.wire)
@@ -328,7 +319,7 @@ impl ModifyState {
             }
         }
         let modes = self.has_text_parameters.then(|| TransmissionModes::enter(None));
-        // SAFETY: guarded; afterwards the arrays hold all attributes.
+        // SAFETY: the slot holds a row, and after `slot_getallattrs` its arrays have all attributes.
         unsafe {
             pg_sys::slot_getallattrs(row);
             for (number, writer) in &mut self.writers {
@@ -347,24 +338,24 @@ impl ModifyState {
         if self.ctid.is_none() {
             return Ok(());
         }
-        // SAFETY: the callers'.
+        // SAFETY: if the modification uses a ctid, `plan_row` has it.
         let ctid = unsafe { self.ctid_of(plan_row)? };
         if let Some((_, writer)) = &mut self.ctid {
-            // SAFETY: as above.
+            // SAFETY: `ctid` is a tid that is not null.
             unsafe { writer.write(ctid, false, &mut self.wire) };
         }
         Ok(())
     }
 
-    /// Where the row is that is to be changed.
+    /// The ctid of the row that is to be changed.
     ///
     /// # Safety
-    /// `row` is one of the plan, or the relation's own as it was looked at again.
+    /// `row` is a row of the subplan, or the relation's own row from a recheck.
     pub unsafe fn ctid_of(&self, row: *mut pg_sys::TupleTableSlot) -> Result<pg_sys::Datum, Error> {
         let number = self.ctid.as_ref().map_or(-1, |(number, _)| *number);
-        let is_newest = self.looking_again.as_ref().is_some_and(|again| again.row == row);
+        let is_newest = self.recheck.as_ref().is_some_and(|again| again.row == row);
         let mut is_null = false;
-        // SAFETY: guarded; the junk column exists in the plan's rows.
+        // SAFETY: the junk column exists in the plan's rows.
         let ctid = unsafe {
             if number < 0 || is_newest {
                 (&raw mut (*row).tts_tid).into()
@@ -373,23 +364,23 @@ impl ModifyState {
             }
         };
         if is_null {
-            return Err(pg::Report::internal("ctid is null").into());
+            return Err(Report::internal("ctid is null").into());
         }
         Ok(ctid)
     }
 
-    /// Runs the BEFORE UPDATE triggers of a row that is to be taken away, whose new
-    /// form in `row` they may change. False if they leave it as it is.
+    /// Runs the BEFORE UPDATE triggers of a row that moves out. They may change the new row in `row`. Returns false if
+    /// they skip the update.
     ///
     /// # Safety
-    /// As [`ModifyState::compose`]; the executor's relation.
+    /// `relation` is open, `row` is a filled slot of it, and `plan_row` has the old row's ctid.
     pub unsafe fn before_update(
         &mut self,
         relation: pg_sys::Relation,
         row: *mut pg_sys::TupleTableSlot,
         plan_row: *mut pg_sys::TupleTableSlot,
     ) -> Result<bool, Error> {
-        // SAFETY: per the contract; the node's state lives as long as the statement.
+        // SAFETY: the state of an UPDATE has a node, whose query context lives as long as the statement.
         unsafe {
             self.compose_ctid(plan_row)?;
             let context = (*(*self.node).ps.state).es_query_cxt;
@@ -404,12 +395,12 @@ impl ModifyState {
     /// it is no longer there.
     ///
     /// # Safety
-    /// As [`ModifyState::compose`].
-    pub unsafe fn take_away(
+    /// `plan_row` has the row's ctid.
+    pub unsafe fn delete_moved_row(
         &mut self,
         plan_row: *mut pg_sys::TupleTableSlot,
     ) -> Result<bool, Error> {
-        // SAFETY: per the contract.
+        // SAFETY: if the modification uses a ctid, `plan_row` has it.
         unsafe { self.compose_ctid(plan_row)? };
         let statement = Statement {
             sql: [MOVES_ROW.as_bytes(), &delete_statement(&self.target, true, &[])].concat().into(),
@@ -418,15 +409,14 @@ impl ModifyState {
             result_formats: Rc::new([]),
             is_kept: true,
         };
-        let request =
-            Request { statement: &statement, parameters: &self.wire, portal: "", max_rows: 0 };
+        let request = Request::new(&statement, &self.wire);
         let sent = self.slot.send_write(&request);
         self.wire.clear();
         Ok(session::collect(&self.slot, sent?, &statement)?.affected() > 0)
     }
 
-    /// Sends the composed change of a row that is gone with the statement's snapshot. It changes nothing, but
-    /// PostgreSQL fails it if a later command of the same transaction has taken the row away.
+    /// Sends the composed change of a vanished row under the statement's snapshot. It changes nothing, but PostgreSQL
+    /// raises an error if a later command of the same transaction has removed the row.
     pub fn check_gone(&mut self, snapshot: &StatementSnapshot) -> Result<(), Error> {
         let portal =
             self.slot.enter()?.new_portal_with(snapshot, SnapshotName::portal_for_change)?;
@@ -452,7 +442,7 @@ impl ModifyState {
         let Some(Buffer { copy: Some(copy), .. }) = &self.buffer else {
             return self.send_parameters(rows, 0);
         };
-        // A statement that is prepared over there is cheaper for one row.
+        // A statement that is prepared on the remote server is cheaper for one row.
         if rows == 1
             && let Some(parameters) = copy.parameters(&self.wire)
         {
@@ -464,13 +454,7 @@ impl ModifyState {
         session.take_snapshots()?;
         let sent = session.copy_in(&command, &copy.data(&self.wire));
         self.wire.clear();
-        let statement = Statement {
-            sql: command,
-            types: Rc::new([]),
-            parameter_formats: Rc::new([]),
-            result_formats: Rc::new([]),
-            is_kept: false,
-        };
+        let statement = Statement::one_off(command);
         Ok((sent?, statement))
     }
 
@@ -496,7 +480,7 @@ impl ModifyState {
             self.statement(rows, false)
         };
         let parameters = self.wire.get(skipped..).unwrap_or_default();
-        let request = Request { statement: &statement, parameters, portal: "", max_rows: 0 };
+        let request = Request::new(&statement, parameters);
         let sent = self.slot.send_write(&request);
         self.wire.clear();
         Ok((sent?, statement))
@@ -507,13 +491,8 @@ impl ModifyState {
         let estate = self.sole_row_of;
         // SAFETY: set by `begin` to the state of the statement that runs.
         if rows == 1 && !estate.is_null() && unsafe { session::is_whole_transaction(estate) } {
-            let request = Request {
-                statement: &self.one_row,
-                parameters: &self.wire,
-                portal: "",
-                max_rows: 0,
-            };
-            if let Some(reply) = self.slot.run_alone(&request, Errand::Write)? {
+            let request = Request::new(&self.one_row, &self.wire);
+            if let Some(reply) = self.slot.run_autocommit(&request, Errand::Write)? {
                 self.wire.clear();
                 return Ok(reply);
             }
@@ -525,7 +504,7 @@ impl ModifyState {
 
 impl Drop for ModifyState {
     fn drop(&mut self) {
-        buffer::let_go(self);
+        buffer::unregister(self);
         if !self.conflict.parameters.is_empty() {
             conflict::forget(self.estate);
         }

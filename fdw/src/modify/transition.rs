@@ -5,8 +5,8 @@
 //! and the capture seems to want nothing while PostgreSQL goes on with the row. That ends
 //! when the plan is asked for the next one.
 //!
-//! COPY asks no plan. There PostgreSQL is told that nothing has come of the row, so that it goes on
-//! to the next, and the rows are counted here.
+//! COPY has no plan. There the wrapper reports each row as skipped, so that PostgreSQL goes on to the next, and counts
+//! the rows itself.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -18,7 +18,7 @@ use pgrx::pg_sys::{
     self, CmdType, PlanState, ResultRelInfo, TransitionCaptureState, TupleTableSlot,
 };
 
-/// What a capture collects: rows deleted, updated as they were, as they are, inserted.
+/// Which rows a capture collects: deleted, old updated, new updated, inserted.
 type Wants = [bool; 4];
 
 type Fetch = unsafe extern "C-unwind" fn(*mut PlanState) -> *mut TupleTableSlot;
@@ -28,20 +28,20 @@ pub struct Transition {
     capture: *mut TransitionCaptureState,
     /// The plan that the rows come from.
     source: *mut PlanState,
-    /// How it is asked, and what the capture wants, while that is hidden.
+    /// The original `ExecProcNode` of `source` and the capture's flags, while the capture is hidden.
     hidden: Option<(Fetch, Wants)>,
 }
 
 thread_local! {
     /// Rows of the running COPY that it has not counted.
     static COPIED: Cell<u64> = const { Cell::new(0) };
-    /// Of all statements that run. They are in the statements' memory.
+    /// The captures of all running statements. Each lives in its statement's memory.
     static RUNNING: RefCell<Vec<*mut Transition>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Drop for Transition {
     fn drop(&mut self) {
-        // Called when the statement's memory goes: never panics.
+        // This runs while the statement's memory is deleted, so it must not panic.
         let _ = RUNNING.try_with(|running| {
             if let Ok(mut running) = running.try_borrow_mut() {
                 running.retain(|transition| !std::ptr::eq(*transition, self));
@@ -50,12 +50,13 @@ impl Drop for Transition {
     }
 }
 
-/// The one of the statement that `node` belongs to; null if it collects nothing, or cannot.
+/// The transition capture of the statement that `node` belongs to; null if it has no capture or no subplan.
 ///
 /// # Safety
-/// The executor's node, begun.
+/// `node` belongs to a running statement.
 pub unsafe fn of(node: *mut pg_sys::ModifyTableState) -> *mut Transition {
-    // SAFETY: per the contract. COPY's node has no plan.
+    // SAFETY: `node` is running, and an entry removes itself from `RUNNING` when it is dropped. COPY's node has no
+    // plan.
     unsafe {
         let capture = (*node).mt_transition_capture;
         let source = (*node).ps.lefttree;
@@ -74,11 +75,11 @@ pub unsafe fn of(node: *mut pg_sys::ModifyTableState) -> *mut Transition {
     }
 }
 
-/// Hands a changed row to the capture, and has PostgreSQL not do the same. A plain-old frame.
+/// Hands a changed row to the capture, and has PostgreSQL not do the same. A frame without destructors.
 ///
 /// # Safety
-/// The executor's pointers; `transition` is null or of [`of`]. `old` and `new` are null or the
-/// row as it was and is, with the columns of the relation.
+/// `info` belongs to `estate`, and `transition` is null or a result of [`of`]. `old` and `new` are null or have the
+/// columns of the relation.
 pub unsafe fn collect(
     transition: *mut Transition,
     operation: CmdType::Type,
@@ -87,17 +88,17 @@ pub unsafe fn collect(
     old: *mut pg_sys::HeapTupleData,
     new: *mut TupleTableSlot,
 ) {
-    // SAFETY: per the contract. The relation's copy is read by the calls alone.
+    // SAFETY: the capture and `info` live as long as the statement, and PostgreSQL keeps no pointer to `plain`.
     unsafe {
         let Some(transition) = transition.as_mut() else { return };
         transition.show();
         let capture = transition.capture;
         let mut plain = *info;
         plain.ri_FdwRoutine = null_mut();
-        // Row triggers are another matter.
+        // Row triggers are queued separately.
         plain.ri_TrigDesc = null_mut();
         let plain = &raw mut plain;
-        // It may have been changed over there.
+        // The other node may have changed the row.
         (*capture).tcs_original_insert_tuple = null_mut();
         match operation {
             CmdType::CMD_INSERT => {
@@ -124,11 +125,11 @@ pub unsafe fn collect(
     }
 }
 
-/// The same for a row that was in the way of an INSERT and has been changed instead: it is in
-/// the tables of the UPDATE, and not in that of the INSERT. A plain-old frame.
+/// Captures a row that ON CONFLICT has updated. It belongs in the transition tables of the UPDATE, and not in that of
+/// the INSERT. A frame without destructors.
 ///
 /// # Safety
-/// As [`collect`]; `node` is the INSERT's.
+/// The contract of [`collect`] holds, and `node` is the running INSERT.
 pub unsafe fn collect_conflicting(
     transition: *mut Transition,
     node: *mut pg_sys::ModifyTableState,
@@ -137,7 +138,7 @@ pub unsafe fn collect_conflicting(
     old: *mut pg_sys::HeapTupleData,
     new: *mut TupleTableSlot,
 ) {
-    // SAFETY: per the contract. The relation's copy is read by the call alone.
+    // SAFETY: the capture and `info` live as long as the statement, and PostgreSQL keeps no pointer to `plain`.
     unsafe {
         let capture = (*node).mt_oc_transition_capture;
         if !capture.is_null() {
@@ -164,11 +165,11 @@ pub unsafe fn collect_conflicting(
     }
 }
 
-/// The same for a row of COPY, whose triggers are fired here, too. What is returned to COPY is
-/// null. A plain-old frame.
+/// Captures a row of COPY and queues its triggers. Returns the null that COPY is to receive. A frame without
+/// destructors.
 ///
 /// # Safety
-/// As [`collect`]; `capture` is the COPY's.
+/// `capture`, `estate` and `info` belong to the running COPY, and `row` has the columns of `info`.
 pub unsafe fn collect_copied(
     capture: *mut TransitionCaptureState,
     estate: *mut pg_sys::EState,
@@ -176,7 +177,7 @@ pub unsafe fn collect_copied(
     row: *mut TupleTableSlot,
 ) -> *mut TupleTableSlot {
     let (none, nobody) = (null_mut(), null_mut());
-    // SAFETY: per the contract. The relation's copy is read by the call alone.
+    // SAFETY: the capture and `info` live as long as the statement, and PostgreSQL keeps no pointer to `plain`.
     unsafe {
         let mut plain = *info;
         plain.ri_FdwRoutine = null_mut();
@@ -189,20 +190,20 @@ pub unsafe fn collect_copied(
     null_mut()
 }
 
-/// A statement begins. Returns what [`end_counting`] is to be given. Raises nothing.
+/// Starts counting captured COPY rows for a statement. Returns the argument for [`end_counting`]. Raises nothing.
 pub fn begin_counting() -> u64 {
     COPIED.replace(0)
 }
 
-/// It has ended: the rows of a COPY that PostgreSQL has not counted. Raises nothing.
+/// Returns the number of rows of the finished COPY that PostgreSQL has not counted. Raises nothing.
 pub fn end_counting(outer: u64) -> u64 {
     COPIED.replace(outer)
 }
 
 impl Transition {
-    /// SAFETY: the statement runs.
+    /// SAFETY: the statement is still running.
     unsafe fn hide(&mut self) {
-        // SAFETY: the caller's; the plan's nodes are asked through this pointer.
+        // SAFETY: the capture and the subplan live as long as the statement.
         unsafe {
             let capture = &mut *self.capture;
             let wants = [
@@ -219,10 +220,10 @@ impl Transition {
         }
     }
 
-    /// SAFETY: as for `hide`.
+    /// SAFETY: the statement is still running.
     unsafe fn show(&mut self) {
         if let Some((fetch, wants)) = self.hidden.take() {
-            // SAFETY: the caller's.
+            // SAFETY: the capture and the subplan live as long as the statement.
             unsafe {
                 (*self.source).ExecProcNode = Some(fetch);
                 self.set(wants);
@@ -230,9 +231,9 @@ impl Transition {
         }
     }
 
-    /// SAFETY: as for `hide`.
+    /// SAFETY: the statement is still running.
     unsafe fn set(&mut self, wants: Wants) {
-        // SAFETY: the caller's.
+        // SAFETY: the capture and the subplan live as long as the statement.
         let capture = unsafe { &mut *self.capture };
         [
             capture.tcs_delete_old_table,
@@ -243,8 +244,7 @@ impl Transition {
     }
 }
 
-/// The statement goes on to its next row, or has had the last: the capture is as it was. A
-/// plain-old frame.
+/// Restores the capture's flags, then fetches the subplan's next row. A frame without destructors.
 unsafe extern "C-unwind" fn fetch_next(source: *mut PlanState) -> *mut TupleTableSlot {
     // SAFETY: called by the executor, for a plan of which `hide` has changed the pointer.
     unsafe {

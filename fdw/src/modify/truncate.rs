@@ -1,25 +1,22 @@
 //! TRUNCATE: one statement per node, sent to all before any is waited for.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
-use std::rc::Rc;
-
 use pg::lists::cells;
 use pg::{Error, Report, callback};
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::deparse::truncate_statement;
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::session::{self, Request, Statement, Target};
 
-/// A plain-old frame.
+/// ExecForeignTruncate. A frame without destructors.
 pub unsafe extern "C-unwind" fn truncate(
     relations: *mut pg_sys::List,
     behavior: pg_sys::DropBehavior::Type,
     restarts_sequences: bool,
 ) {
-    // SAFETY: called with open relations; no destructor here.
+    // SAFETY: called with open relations; this frame has no destructors.
     unsafe {
         callback(|| {
             let cascades = behavior == pg_sys::DropBehavior::DROP_CASCADE;
@@ -53,16 +50,11 @@ fn run(relids: &[pg_sys::Oid], cascades: bool, restarts: bool) -> Result<(), Err
     }
     let mut sent = Vec::with_capacity(groups.len());
     for (target, relations) in groups {
-        let statement = Statement {
-            sql: truncate_statement(&relations, cascades, restarts).into(),
-            types: Rc::new([]),
-            parameter_formats: Rc::new([]),
-            result_formats: Rc::new([]),
-            is_kept: false,
-        };
+        let statement =
+            Statement::one_off(truncate_statement(&relations, cascades, restarts).into());
         let slot = session::acquire(target)?;
         slot.enter()?.wrote = true;
-        let request = Request { statement: &statement, parameters: &[], portal: "", max_rows: 0 };
+        let request = Request::new(&statement, &[]);
         let ticket = slot.send(&request)?;
         sent.push((slot, ticket, statement));
     }

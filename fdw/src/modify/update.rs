@@ -8,7 +8,7 @@ use pgrx::pg_sys::{self, CmdType};
 
 use super::ahead;
 use super::conflict::Conflict;
-use super::moving::{belongs_elsewhere, check_lost_row, has_changed_range, take_away};
+use super::moving::{belongs_elsewhere, check_lost_row, delete_moved_row, has_changed_range};
 use super::private::ModifyPrivate;
 use super::source::{self, Changed};
 use super::state::{ModifyState, Shape};
@@ -19,13 +19,13 @@ use crate::session::Target;
 /// BeginForeignModify, for INSERT too.
 ///
 /// # Safety
-/// The executor's pointers; `private` from PlanForeignModify.
+/// The arguments are those of BeginForeignModify; `private` comes from PlanForeignModify.
 pub unsafe fn begin(
     node: *mut pg_sys::ModifyTableState,
     info: *mut pg_sys::ResultRelInfo,
     private: *mut pg_sys::List,
 ) -> Result<(), Error> {
-    // SAFETY: per the contract; guarded calls.
+    // SAFETY: `node` and `info` live as long as the statement, and an UPDATE or DELETE has a subplan.
     unsafe {
         let estate = (*node).ps.state;
         let operation = (*node).operation;
@@ -41,8 +41,8 @@ pub unsafe fn begin(
             None
         };
         let mut private = ModifyPrivate::from_list(private);
-        let goes_ahead = ctid.is_some() && ahead::is_possible(node, info, &private)?;
-        if goes_ahead {
+        let is_pipelined = ctid.is_some() && ahead::is_possible(node, info, &private)?;
+        if is_pipelined {
             private.returning.clear();
         }
         let fires_triggers = row_triggers::install(estate, info)?;
@@ -65,7 +65,7 @@ pub unsafe fn begin(
         })?;
         (*state).watches_ranges = watches_ranges;
         (*info).ri_FdwState = state.cast();
-        (*state).goes_ahead = goes_ahead;
+        (*state).is_pipelined = is_pipelined;
         let is_on_node = matches!((&*state).slot.target, Target::Node(_));
         let fires_before = (*info).ri_TrigDesc.as_ref().is_some_and(|triggers| {
             triggers.trig_update_before_row || triggers.trig_delete_before_row
@@ -76,49 +76,49 @@ pub unsafe fn begin(
         {
             (*state).changed = Some(Changed::new());
         }
-        if goes_ahead || (*state).changed.is_some() {
+        if is_pipelined || (*state).changed.is_some() {
             source::watch(node, (*(*info).ri_RelationDesc).rd_id, state);
         }
     }
     Ok(())
 }
 
-/// What came of a row.
+/// The outcome of updating or deleting a row.
 #[derive(Clone, Copy)]
 pub enum Done {
-    /// As the executor wants it: null if the row is no longer there.
+    /// The slot to return to the executor; null if the row is gone.
     Row(*mut pg_sys::TupleTableSlot),
-    /// Its node has moved it to another range of the partition.
+    /// The node has moved the row to another range of the partition.
     InOtherRange,
-    /// It was deleted there and is to be inserted where it belongs now.
-    TakenAway,
-    /// It is not as it was read: see [`super::looking_again`].
+    /// The row was deleted and has to be inserted into its new partition.
+    MovedOut,
+    /// The version that was read is gone, so the row has to be rechecked.
     NotFound,
 }
 
-/// One row.
+/// Updates or deletes one row.
 ///
 /// # Safety
-/// The executor's pointers.
-pub unsafe fn one(
+/// The arguments are those of ExecForeignUpdate or ExecForeignDelete.
+pub unsafe fn change_one(
     info: *mut pg_sys::ResultRelInfo,
     slot: *mut pg_sys::TupleTableSlot,
     plan_slot: *mut pg_sys::TupleTableSlot,
 ) -> Result<Done, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `slot` has the descriptor of `info`, and `plan_slot` has the old row's ctid.
     unsafe {
         let state = ModifyState::of(info)
             .ok_or_else(|| Error::from(Report::internal("a foreign modification was not begun")))?;
         if belongs_elsewhere(state, info, slot)? {
-            let was_there = take_away(state, info, slot, plan_slot)?;
+            let was_there = delete_moved_row(state, info, slot, plan_slot)?;
             if was_there {
                 state.note_changed(plan_slot)?;
             }
-            return Ok(if was_there { Done::TakenAway } else { Done::Row(null_mut()) });
+            return Ok(if was_there { Done::MovedOut } else { Done::Row(null_mut()) });
         }
         state.compose(slot, plan_slot)?;
-        if state.goes_ahead {
-            state.go_ahead()?;
+        if state.is_pipelined {
+            state.send_pipelined()?;
             return Ok(Done::Row(slot));
         }
         let reply = state.execute(1)?;
@@ -141,11 +141,11 @@ pub unsafe fn one(
     }
 }
 
-/// Where the rows are collected for triggers that see them together; null if they are not.
+/// The transition capture for changed rows; null if there is none.
 ///
 /// # Safety
-/// The executor's pointer.
+/// `info` is a result relation of this wrapper in a running statement.
 pub unsafe fn collected_in(info: *mut pg_sys::ResultRelInfo) -> Result<*mut Transition, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
     Ok(unsafe { ModifyState::of(info) }.map_or(null_mut(), |state| state.transition))
 }

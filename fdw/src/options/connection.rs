@@ -1,13 +1,12 @@
-//! How a server that a user created is reached, and who may.
+//! The connection parameters of a user-created foreign server, and the checks of who may use them.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use pg::Report;
 use pg::strings::text_of;
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::lookup::OptionList;
 
@@ -15,7 +14,7 @@ use super::lookup::OptionList;
 pub struct ServerConnection {
     /// Local name of the server.
     pub server_name: String,
-    /// Of server and mapping options together.
+    /// A hash of the options of the server and the user mapping.
     pub generation: u64,
     /// Host name, address or socket directory.
     pub host: String,
@@ -29,13 +28,13 @@ pub struct ServerConnection {
     pub dbname: String,
     /// Remote role.
     pub user: String,
-    /// Secret.
+    /// The remote role's password.
     pub password: Option<String>,
     /// A connection that did not need the password is refused.
     pub password_must_be_used: bool,
-    /// Of the remote session.
+    /// The `application_name` of the remote session.
     pub application_name: Option<String>,
-    /// Of each address.
+    /// The timeout for connecting to each address.
     pub connect_timeout: Option<Duration>,
     /// Command-line options of the remote session.
     pub options: Option<String>,
@@ -43,14 +42,14 @@ pub struct ServerConnection {
     pub is_kept: bool,
 }
 
-/// The server of all foreign leaves. Everybody may use it, since owners of sharded
-/// tables must; where its tables are, the shard map says.
+/// The foreign server of all remote partitions. Everybody may use it, since owners of sharded tables must. The shard
+/// map says where its tables are.
 const LEAVES_SERVER: &str = "shardman";
 
 /// Resolves a server for a local user. A user who is no superuser must bring a
 /// password, so that the local server's own identity is never lent.
 pub fn connection(server: pg_sys::Oid, user: pg_sys::Oid) -> Result<ServerConnection, Report> {
-    // SAFETY: guarded look-ups; results are copied at once.
+    // SAFETY: the lookups take any OID, and their results are copied at once.
     let (server_name, local_user, options, mapping, is_superuser) = unsafe {
         let found = pg_sys::GetForeignServer(server);
         let mapping = pg_sys::GetUserMapping(user, server);

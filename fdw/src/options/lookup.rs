@@ -15,7 +15,7 @@ impl OptionList {
     /// # Safety
     /// `list` is NIL or a list of DefElems with string arguments.
     pub unsafe fn read(list: *const pg_sys::List) -> OptionList {
-        // SAFETY: per the contract.
+        // SAFETY: `list` is NIL or a list of DefElems with string arguments.
         unsafe {
             OptionList(
                 cells::<pg_sys::DefElem>(list)
@@ -30,17 +30,17 @@ impl OptionList {
         self.0.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// As a Boolean.
+    /// The value of a Boolean option.
     pub fn get_bool(&self, name: &str) -> Option<bool> {
         self.get(name).and_then(parse_bool)
     }
 
-    /// As a number; validated when it was set.
+    /// The value of a numeric option, which was validated when it was set.
     pub fn get_number<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
         self.get(name).and_then(|v| v.trim().parse().ok())
     }
 
-    /// These options, and `fallback`'s where these are silent.
+    /// Adds the options of `fallback` that are not set here.
     pub fn or(mut self, fallback: OptionList) -> OptionList {
         for (name, value) in fallback.0 {
             if self.get(&name).is_none() {
@@ -53,13 +53,13 @@ impl OptionList {
 
 /// A server's options.
 pub fn server_options(server: pg_sys::Oid) -> OptionList {
-    // SAFETY: guarded look-up; the result is copied at once.
+    // SAFETY: the lookups take any OID, and their results are copied at once.
     unsafe { OptionList::read((*pg_sys::GetForeignServer(server)).options) }
 }
 
 /// A foreign table's server and its own options.
 pub fn table_options(relid: pg_sys::Oid) -> (pg_sys::Oid, OptionList) {
-    // SAFETY: guarded look-up; the result is copied at once.
+    // SAFETY: the lookups take any OID, and their results are copied at once.
     unsafe {
         let table = pg_sys::GetForeignTable(relid);
         ((*table).serverid, OptionList::read((*table).options))
@@ -68,7 +68,7 @@ pub fn table_options(relid: pg_sys::Oid) -> (pg_sys::Oid, OptionList) {
 
 /// The `column_name` of a foreign table's column, if it has that option.
 pub fn column_name(relid: pg_sys::Oid, column: i16) -> Option<Vec<u8>> {
-    // SAFETY: guarded look-up; the result is copied at once.
+    // SAFETY: the lookups take any OID, and their results are copied at once.
     unsafe {
         let list = pg_sys::GetForeignColumnOptions(relid, column);
         if list.is_null() {

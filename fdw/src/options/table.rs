@@ -1,4 +1,4 @@
-//! Every option, once: what may carry it, what it may hold, what it does.
+//! The table of all options: where each may be set, its values, and its effect.
 
 use pgrx::pg_sys;
 
@@ -18,7 +18,7 @@ pub enum Carrier {
 }
 
 impl Carrier {
-    /// The command whose OPTIONS it is.
+    /// The command in which such options are set.
     pub fn command(self) -> &'static str {
         match self {
             Carrier::Server => "CREATE SERVER",
@@ -29,7 +29,7 @@ impl Carrier {
         }
     }
 
-    /// From the catalogue that PostgreSQL's validator call names.
+    /// The kind of object that the catalogue of a validator call holds.
     pub fn of_catalog(catalog: pg_sys::Oid) -> Option<Carrier> {
         match catalog {
             pg_sys::ForeignServerRelationId => Some(Carrier::Server),
@@ -46,11 +46,11 @@ impl Carrier {
 pub enum Kind {
     /// Any text.
     Text,
-    /// As boolin takes it.
+    /// A Boolean, as `boolin` accepts it.
     Boolean,
-    /// Both ends inclusive.
+    /// An integer between these limits, inclusive.
     Integer(i64, i64),
-    /// At least this.
+    /// A number with this minimum.
     Number(f64),
     /// Identifiers, separated by commas.
     Names,
@@ -60,13 +60,13 @@ pub enum Kind {
 
 /// One option.
 pub struct OptionSpec {
-    /// As written in OPTIONS.
+    /// The option's name in OPTIONS.
     pub name: &'static str,
-    /// Where it may stand.
+    /// The objects on which the option may be set.
     pub carriers: &'static [Carrier],
-    /// Its values.
+    /// The values that the option accepts.
     pub kind: Kind,
-    /// What holds where it does not stand; empty if nothing does.
+    /// A description of the default; empty if there is none.
     pub default: &'static str,
     /// The effect, one sentence.
     pub doc: &'static str,
@@ -84,7 +84,7 @@ const fn option(
     OptionSpec { name, carriers, kind, default, doc }
 }
 
-/// Alphabetical.
+/// All options, in alphabetical order.
 #[rustfmt::skip]
 pub const OPTIONS: &[OptionSpec] = &[
     option("analyze_sampling", &[Server, Table],
@@ -159,7 +159,7 @@ pub const OPTIONS: &[OptionSpec] = &[
 ];
 
 impl OptionSpec {
-    /// What it may hold, in words.
+    /// Describes the values that the option accepts.
     pub fn values(&self) -> String {
         match self.kind {
             Kind::Text => "text".to_string(),

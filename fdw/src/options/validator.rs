@@ -1,11 +1,9 @@
-//! Refuses options that do not exist, stand in the wrong place, or hold what
-//! they may not.
-#![allow(unsafe_code)]
+//! Refuses options that are unknown, are set on the wrong kind of object, or have invalid values.
 
 use cluster::identifier;
 use pg::Report;
-use pgrx::PgSqlErrorCode;
-use pgrx::pg_sys;
+use pg::session::is_superuser;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::table::{ABSENT, Carrier, Kind, OPTIONS, OptionSpec};
 
@@ -17,7 +15,7 @@ pub fn validate_options(options: &[String], catalog: pg_sys::Oid) -> Result<(), 
         let carrier = Carrier::of_catalog(catalog);
         let spec = spec(name, carrier)?;
         check(spec, value)?;
-        // The server reads these files, whatever the user may.
+        // The server reads these files regardless of the user's privileges.
         if carrier == Some(Carrier::UserMapping)
             && ["sslcert", "sslkey"].contains(&name)
             && !is_superuser()
@@ -30,7 +28,7 @@ pub fn validate_options(options: &[String], catalog: pg_sys::Oid) -> Result<(), 
     Ok(())
 }
 
-/// The option of that name that may stand there, or a refusal that says which may.
+/// Looks up an option for a kind of object. The error for an unknown one suggests valid options.
 pub fn spec(name: &str, carrier: Option<Carrier>) -> Result<&'static OptionSpec, Report> {
     let valid: Vec<&OptionSpec> =
         OPTIONS.iter().filter(|o| carrier.is_some_and(|c| o.carriers.contains(&c))).collect();
@@ -113,10 +111,6 @@ fn check(spec: &OptionSpec, value: &str) -> Result<(), Report> {
 
 fn superusers_only(message: impl Into<String>) -> Report {
     Report::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
-}
-
-fn is_superuser() -> bool {
-    pg::session::is_superuser()
 }
 
 /// The spellings that boolin takes, abbreviations aside.

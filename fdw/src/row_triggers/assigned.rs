@@ -20,7 +20,7 @@ struct Wrapped {
 /// # Safety
 /// `info` is the caller's own copy and has triggers. The current memory context lives as long as it is used.
 pub unsafe fn pass_assigned_columns(info: *mut ResultRelInfo, numbers: impl Iterator<Item = i16>) {
-    // SAFETY: guarded calls. The array has a zeroed entry for each trigger, and PostgreSQL looks up those that stay so.
+    // SAFETY: the array has a zeroed entry for each trigger, and PostgreSQL looks up those that stay so.
     unsafe {
         let triggers = of_description(&*(*info).ri_TrigDesc);
         if !triggers.iter().any(|it| is_builtin(it.tgfoid)) {
@@ -45,7 +45,7 @@ pub unsafe fn pass_assigned_columns(info: *mut ResultRelInfo, numbers: impl Iter
     }
 }
 
-/// A plain-old frame.
+/// Calls the wrapped trigger function with the assigned columns. A frame without destructors.
 unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
     // SAFETY: called as a trigger, through an entry that `pass_assigned_columns` has made.
     unsafe {

@@ -1,15 +1,14 @@
-//! Triggers for rows on other nodes fire here, where the client is: what they write, notify
-//! and find is the client's session.
+//! Triggers for rows on other nodes fire on the coordinator, so that they read, write and notify in the client's
+//! session.
 //!
-//! They are the parent's. PostgreSQL fires triggers of foreign tables around the changes that
-//! wrappers make, so the foreign leaf is made to look as if it had them. The owner of the row
-//! is told by an alias of the leaf not to fire its own.
+//! The triggers are those of the parent. PostgreSQL fires a foreign table's triggers around the wrapper's changes, so
+//! the remote partition is made to look as if it had them. An alias of the leaf tells the row's owner not to fire its
+//! own.
 //!
-//! Those that only look at the row or make it what it is stay with its owner, as that saves a way
-//! (`reach`): all BEFORE triggers of a table or none, since each sees what the one before it has
-//! done, and all AFTER triggers or none. Where a node changes rows by itself, it reports them
-//! for the AFTER triggers of this side, and leaves those changes to it that BEFORE triggers of this
-//! side have to see first (`report`, `reported`, `modify::reported`).
+//! Triggers that only read or change their own row fire on its owner, which saves a round trip (`reach`). That applies
+//! to all BEFORE triggers of a table or to none, since each sees the result of the previous one, and to all AFTER
+//! triggers or none. A node that changes rows by itself reports them for the coordinator's AFTER triggers, and
+//! delegates the changes that its BEFORE triggers have to see first (`report`, `reported`, `modify::reported`).
 #![allow(unsafe_code)]
 
 mod assigned;
@@ -47,17 +46,17 @@ const WHEN: i16 = BEFORE | pg_sys::TRIGGER_TYPE_INSTEAD as i16;
 /// Which triggers of a table fire where the client is.
 #[derive(Clone, Copy)]
 pub struct FiredBySender {
-    /// Those BEFORE each row.
+    /// The BEFORE ROW triggers.
     before: bool,
-    /// Those AFTER it.
+    /// The AFTER ROW triggers.
     after: bool,
 }
 
 impl FiredBySender {
     /// # Safety
-    /// A valid description, of the parent or of a leaf.
+    /// `triggers` is a valid descriptor of the parent or of a leaf.
     unsafe fn of(triggers: &TriggerDesc) -> FiredBySender {
-        // SAFETY: per the contract.
+        // SAFETY: the descriptor is valid, so it has `numtriggers` entries.
         let triggers = unsafe { of_description(triggers) };
         let at = |when| triggers.iter().filter(move |it| is_users(it, when) && !is_disabled(it));
         let reach = |when| at(when).any(|it| reach::reach_of(it).is_beyond_row);
@@ -65,35 +64,35 @@ impl FiredBySender {
         let is_secured =
             || at(BEFORE).next().is_some_and(|it| tables::is_on_secured_table(it.tgoid));
         let before = reach(BEFORE) || is_secured();
-        // What these have made of a row is sent with all columns assigned, which would fire every `UPDATE OF`.
+        // A row that BEFORE triggers have seen is sent with all columns assigned, which would fire every `UPDATE OF`.
         let minds_columns = before && at(AFTER).any(|it| !columns_of(it).is_empty());
         FiredBySender { before, after: minds_columns || reach(AFTER) }
     }
 
-    /// Whether the triggers BEFORE UPDATE of each row are among them.
+    /// Whether BEFORE UPDATE row triggers fire on the coordinator.
     ///
     /// # Safety
-    /// Null or a valid description, of the parent or of a leaf.
+    /// `triggers` is null or a valid descriptor of the parent or of a leaf.
     pub unsafe fn before_update(triggers: *const TriggerDesc) -> bool {
-        // SAFETY: per the contract.
+        // SAFETY: `triggers` is null or a valid trigger descriptor.
         unsafe { fire_before(triggers, CmdType::CMD_UPDATE) }
     }
 
-    /// What an alias says of them; `None` if it is another.
+    /// Decodes the alias of a leaf; `None` if it says nothing about triggers.
     pub fn said_by(alias: &CStr) -> Option<FiredBySender> {
         let (before, after) =
             ([BEFORE_FIRED, ALL_FIRED].contains(&alias), [AFTER_FIRED, ALL_FIRED].contains(&alias));
         (before || after).then_some(FiredBySender { before, after })
     }
 
-    /// Whether this one does.
+    /// Whether `trigger` fires on the coordinator.
     pub fn has(self, trigger: &Trigger) -> bool {
         self.after && is_users(trigger, AFTER) || self.before && is_users(trigger, BEFORE)
     }
 }
 
-/// Whether it fires for each row, at this time, and has to see more than the rows of one node: a user's
-/// does, and of the internal ones those of foreign keys between nodes.
+/// Whether `trigger` is a row trigger with the timing `when` that may need more than the rows of one node: a
+/// user-defined one, or the internal one of a foreign key between nodes.
 fn is_users(trigger: &Trigger, when: i16) -> bool {
     let is_between_nodes =
         trigger.tgconstraint != pg_sys::InvalidOid && !is_builtin(trigger.tgfoid);
@@ -105,23 +104,23 @@ fn is_disabled(trigger: &Trigger) -> bool {
     trigger.tgenabled == DISABLED
 }
 
-/// The columns of `UPDATE OF`; none for any.
+/// The columns of `UPDATE OF`; empty if the trigger fires for any column.
 pub fn columns_of(trigger: &Trigger) -> &[i16] {
     match trigger.tgnattr {
         0 => &[],
-        // SAFETY: as many as it says.
+        // SAFETY: `tgattr` has `tgnattr` entries.
         count => unsafe { std::slice::from_raw_parts(trigger.tgattr, count as usize) },
     }
 }
 
-/// Whether one of them fires for rows to which an UPDATE assigns these columns, as far as can be told before:
-/// generated columns may follow.
+/// Whether a trigger fires on the coordinator for an UPDATE of the columns `assigned`. Generated columns that change as
+/// a result are not considered.
 ///
 /// # Safety
-/// As [`fire_for`].
+/// `triggers` is null or a valid descriptor of the parent or of a leaf.
 pub unsafe fn fire_for_columns(triggers: *const TriggerDesc, assigned: &[i16]) -> bool {
     let event = event_of(CmdType::CMD_UPDATE);
-    // SAFETY: per the contract.
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     unsafe {
         fire_before(triggers, CmdType::CMD_UPDATE)
             || triggers.as_ref().is_some_and(|triggers| {
@@ -148,37 +147,37 @@ pub fn event_of(command: CmdType::Type) -> i16 {
     event as i16
 }
 
-/// Whether one of them fires for rows that a command changes.
+/// Whether a row trigger for `command` fires on the coordinator.
 ///
 /// # Safety
-/// Null or a valid description, of the parent or of a leaf.
+/// `triggers` is null or a valid descriptor of the parent or of a leaf.
 pub unsafe fn fire_for(triggers: *const TriggerDesc, command: CmdType::Type) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     unsafe { fire_before(triggers, command) || fire_after(triggers, command) }
 }
 
-/// The same of those BEFORE the change, which have to see the rows first.
+/// Whether a BEFORE ROW trigger for `command` fires on the coordinator, which then has to see each row first.
 ///
 /// # Safety
-/// As [`fire_for`].
+/// `triggers` is null or a valid descriptor of the parent or of a leaf.
 pub unsafe fn fire_before(triggers: *const TriggerDesc, command: CmdType::Type) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     unsafe { fire_at(triggers, command, BEFORE) }
 }
 
-/// The same of those AFTER it, which rows can be reported to.
+/// Whether an AFTER ROW trigger for `command` fires on the coordinator, to which rows can be reported.
 ///
 /// # Safety
-/// As [`fire_for`].
+/// `triggers` is null or a valid descriptor of the parent or of a leaf.
 pub unsafe fn fire_after(triggers: *const TriggerDesc, command: CmdType::Type) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     unsafe { fire_at(triggers, command, AFTER) }
 }
 
-/// SAFETY: as for `fire_for`.
+/// SAFETY: `triggers` is null or a valid trigger descriptor.
 unsafe fn fire_at(triggers: *const TriggerDesc, command: CmdType::Type, when: i16) -> bool {
     let event = event_of(command);
-    // SAFETY: the caller's.
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     unsafe {
         triggers.as_ref().is_some_and(|triggers| {
             let fired = FiredBySender::of(triggers);
@@ -188,14 +187,13 @@ unsafe fn fire_at(triggers: *const TriggerDesc, command: CmdType::Type, when: i1
     }
 }
 
-/// Whether the triggers of a sharded table care how, and when, rows get to their nodes, and let
-/// all of them pass.
+/// Whether the triggers of a sharded table skip no inserted row, and do not depend on when rows reach their nodes.
 ///
 /// # Safety
-/// Null or a valid description, of the parent.
-pub unsafe fn take_inserts_as_they_come(triggers: *const TriggerDesc) -> bool {
+/// `triggers` is null or a valid descriptor of the parent.
+pub unsafe fn allow_buffered_inserts(triggers: *const TriggerDesc) -> bool {
     let event = event_of(CmdType::CMD_INSERT);
-    // SAFETY: per the contract.
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     unsafe {
         triggers.as_ref().is_none_or(|triggers| {
             !fire_before(triggers, CmdType::CMD_INSERT)
@@ -207,7 +205,7 @@ pub unsafe fn take_inserts_as_they_come(triggers: *const TriggerDesc) -> bool {
                     .all(|it| {
                         let reach = reach::reach_of(it);
                         !reach.is_beyond_row
-                            && (is_users(it, AFTER) || is_users(it, BEFORE) && !reach.may_hold_back)
+                            && (is_users(it, AFTER) || is_users(it, BEFORE) && !reach.may_skip_row)
                     })
         })
     }
@@ -216,9 +214,9 @@ pub unsafe fn take_inserts_as_they_come(triggers: *const TriggerDesc) -> bool {
 /// What a leaf on another node is called in statements whose triggers fire here.
 ///
 /// # Safety
-/// An open relation that is one.
+/// The relation is an open remote partition.
 pub unsafe fn alias_of(leaf: pg_sys::Relation) -> &'static CStr {
-    // SAFETY: per the contract; the description is a copy.
+    // SAFETY: `leaf` is open, and `of_parent` returns null or a copy of the descriptor.
     let fired = unsafe { of_parent(leaf).as_ref().map(|triggers| FiredBySender::of(triggers)) };
     match fired {
         Some(FiredBySender { before: true, after: false }) => BEFORE_FIRED,
@@ -230,9 +228,9 @@ pub unsafe fn alias_of(leaf: pg_sys::Relation) -> &'static CStr {
 /// Whether triggers that fire here may change what an UPDATE writes to a leaf on another node.
 ///
 /// # Safety
-/// An open relation.
+/// `relation` is open.
 pub unsafe fn change_rows_of(relation: pg_sys::Relation) -> Result<bool, Error> {
-    // SAFETY: per the contract; the description is a copy.
+    // SAFETY: `relation` is open, and its parent is looked up only if it is a leaf.
     unsafe {
         Ok(is_leaf(relation)?
             && of_parent(relation).as_ref().is_some_and(|triggers| triggers.trig_update_before_row))
@@ -243,35 +241,35 @@ pub unsafe fn change_rows_of(relation: pg_sys::Relation) -> Result<bool, Error> 
 /// and triggers want to see them, one by one or together in transition tables.
 ///
 /// # Safety
-/// An open relation.
+/// `relation` is open.
 pub unsafe fn want_rows_of(
     relation: pg_sys::Relation,
     command: CmdType::Type,
 ) -> Result<bool, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `relation` is open, and its parent is looked up only if it is a leaf.
     unsafe { Ok(is_leaf(relation)? && want_rows_of_leaf(relation, command)) }
 }
 
-/// The same of a leaf on another node.
+/// Whether triggers on the coordinator need the rows that `command` changes in a remote partition.
 ///
 /// # Safety
-/// An open relation that is one.
+/// The relation is an open remote partition.
 pub unsafe fn want_rows_of_leaf(relation: pg_sys::Relation, command: CmdType::Type) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `relation` is an open leaf, and `of_parent` returns null or a copy of the descriptor.
     unsafe {
         let triggers = of_parent(relation);
-        fire_for(triggers, command) || want_tables(triggers, command)
+        fire_for(triggers, command) || has_transition_tables(triggers, command)
     }
 }
 
-/// The column by which a leaf on another node is divided into ranges, if it is and triggers for its rows fire
-/// here. To them a row that goes to another range is deleted and inserted.
+/// The range column of a remote partition, if it has one and its row triggers fire here. For those triggers, a row that
+/// moves to another range is deleted and inserted.
 ///
 /// # Safety
-/// An open relation.
+/// `relation` is open.
 pub unsafe fn watched_range_column(relation: pg_sys::Relation) -> Result<Option<String>, Error> {
     use CmdType::{CMD_DELETE, CMD_INSERT, CMD_UPDATE};
-    // SAFETY: per the contract; the description is a copy.
+    // SAFETY: `relation` is open, and its parent is looked up only if it is a leaf.
     unsafe {
         let Some(map) = cluster_map::map() else { return Ok(None) };
         if !is_leaf(relation)? {
@@ -289,18 +287,18 @@ pub unsafe fn watched_range_column(relation: pg_sys::Relation) -> Result<Option<
 /// triggers want to see each row before it is changed, or all of them together.
 ///
 /// # Safety
-/// An open relation.
-pub unsafe fn hold_rows_up(
+/// `relation` is open.
+pub unsafe fn prevent_direct_modify(
     relation: pg_sys::Relation,
     command: CmdType::Type,
 ) -> Result<bool, Error> {
-    // SAFETY: per the contract.
+    // SAFETY: `relation` is open, and its parent is looked up only if it is a leaf.
     unsafe {
         if !is_leaf(relation)? {
             return Ok(false);
         }
         let triggers = of_parent(relation);
-        Ok(fire_before(triggers, command) || want_tables(triggers, command))
+        Ok(fire_before(triggers, command) || has_transition_tables(triggers, command))
     }
 }
 
@@ -308,9 +306,9 @@ pub unsafe fn hold_rows_up(
 /// there.
 ///
 /// # Safety
-/// An open relation that is a leaf on another node.
+/// The relation is an open remote partition.
 pub unsafe fn owner_changes_rows(relation: pg_sys::Relation, command: CmdType::Type) -> bool {
-    // SAFETY: per the contract; guarded; the parent is locked by the statement.
+    // SAFETY: `relation` is an open leaf, and the statement has locked its parent.
     unsafe {
         let parent = pg_sys::RelationIdGetRelation(parent_of((*relation).rd_id));
         if parent.is_null() {
@@ -327,9 +325,9 @@ pub unsafe fn owner_changes_rows(relation: pg_sys::Relation, command: CmdType::T
     }
 }
 
-/// SAFETY: null or a valid description.
-unsafe fn want_tables(triggers: *const TriggerDesc, command: CmdType::Type) -> bool {
-    // SAFETY: the caller's.
+/// SAFETY: `triggers` is null or a valid trigger descriptor.
+unsafe fn has_transition_tables(triggers: *const TriggerDesc, command: CmdType::Type) -> bool {
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     unsafe { triggers.as_ref() }.is_some_and(|t| match command {
         CmdType::CMD_INSERT => t.trig_insert_new_table,
         CmdType::CMD_UPDATE => t.trig_update_old_table || t.trig_update_new_table,
@@ -338,17 +336,16 @@ unsafe fn want_tables(triggers: *const TriggerDesc, command: CmdType::Type) -> b
     })
 }
 
-/// Has PostgreSQL fire them for a result relation of a running statement. Returns whether
-/// there are any.
+/// Installs the triggers that fire on the coordinator in a result relation. Returns whether there are any.
 ///
 /// # Safety
-/// The executor's pointers; the relation is a leaf on another node.
+/// `info` is a foreign result relation of the running statement `estate`.
 pub unsafe fn install(
     estate: *mut pg_sys::EState,
     info: *mut pg_sys::ResultRelInfo,
 ) -> Result<bool, Error> {
-    // SAFETY: per the contract; guarded calls, in a context that lives as long as the
-    // statement. Functions and conditions are prepared when they are needed.
+    // SAFETY: `info` is open, and all allocations live as long as the statement. PostgreSQL fills the zeroed entries
+    // for functions and conditions on first use.
     unsafe {
         let relation = (*info).ri_RelationDesc;
         if !(*info).ri_TrigDesc.is_null() || !is_leaf(relation)? {
@@ -358,8 +355,7 @@ pub unsafe fn install(
         let triggers = of_parent(relation);
         let count = triggers.as_ref().map_or(0, |triggers| triggers.numtriggers as usize);
         if count > 0 {
-            // Rows are queued up with the one, and fired with the other, which stands for
-            // the relation without its parent.
+            // Events are queued through `info` but fired through `alone`, which is the relation without its parent.
             let (relid, no_root) = ((*relation).rd_id, std::ptr::null_mut());
             let alone = pg_sys::ExecGetTriggerResultRel(estate, relid, no_root);
             for info in [info, alone] {
@@ -375,13 +371,12 @@ pub unsafe fn install(
     }
 }
 
-/// A row's change begins, whose AFTER triggers are those of the command unless something else
-/// comes of it. Raises nothing.
+/// Enables the AFTER ROW triggers of `command` for the next row; a conflict or a move disables them. Raises nothing.
 ///
 /// # Safety
-/// The executor's pointer.
+/// `info` is a result relation of a running statement.
 pub unsafe fn begin_row(info: *mut pg_sys::ResultRelInfo, command: CmdType::Type) {
-    // SAFETY: per the contract: null or valid.
+    // SAFETY: `ri_TrigDesc` is null or the statement's own copy.
     unsafe {
         let Some(triggers) = (*info).ri_TrigDesc.as_mut() else { return };
         let event = event_of(command);
@@ -395,9 +390,9 @@ pub unsafe fn begin_row(info: *mut pg_sys::ResultRelInfo, command: CmdType::Type
     }
 }
 
-/// SAFETY: an open relation.
+/// SAFETY: `relation` is open.
 unsafe fn is_leaf(relation: pg_sys::Relation) -> Result<bool, Error> {
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is open.
     let (is_partition, relid) =
         unsafe { ((*(*relation).rd_rel).relispartition, (*relation).rd_id) };
     match cluster_map::map() {
@@ -412,8 +407,7 @@ unsafe fn is_leaf(relation: pg_sys::Relation) -> Result<bool, Error> {
 /// SAFETY: an open leaf.
 unsafe fn of_parent(leaf: pg_sys::Relation) -> *mut TriggerDesc {
     let none = std::ptr::null_mut();
-    // SAFETY: the caller's; guarded calls. The parent is locked by the statement, and what is
-    // kept of it is copied.
+    // SAFETY: `leaf` is open. The statement has locked the parent, and what is kept of it is copied.
     unsafe {
         let parent = pg_sys::RelationIdGetRelation(parent_of((*leaf).rd_id));
         if parent.is_null() {
@@ -423,7 +417,7 @@ unsafe fn of_parent(leaf: pg_sys::Relation) -> *mut TriggerDesc {
             let triggers = pg_sys::CopyTriggerDesc((*parent).trigdesc);
             watch_generated_columns(&mut *triggers, (*parent).rd_att);
             keep_fired_by_sender(&mut *triggers);
-            fit(&mut *triggers, (*parent).rd_att, (*leaf).rd_att);
+            map_columns_to_leaf(&mut *triggers, (*parent).rd_att, (*leaf).rd_att);
             triggers
         } else {
             none
@@ -433,7 +427,7 @@ unsafe fn of_parent(leaf: pg_sys::Relation) -> *mut TriggerDesc {
     }
 }
 
-/// The table that a leaf belongs to, for ever.
+/// The parent of a leaf. It never changes, so the cache is never invalidated.
 pub fn parent_of(leaf: pg_sys::Oid) -> pg_sys::Oid {
     thread_local! {
         static PARENTS: RefCell<HashMap<pg_sys::Oid, pg_sys::Oid>> = RefCell::default();
@@ -446,15 +440,15 @@ pub fn parent_of(leaf: pg_sys::Oid) -> pg_sys::Oid {
     })
 }
 
-/// SAFETY: null or valid.
+/// SAFETY: `triggers` is null or a valid trigger descriptor.
 unsafe fn has_any(triggers: *const TriggerDesc) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `triggers` is null or a valid trigger descriptor.
     let Some(t) = (unsafe { triggers.as_ref() }) else { return false };
     let has_tables = t.trig_insert_new_table
         || t.trig_update_old_table
         || t.trig_update_new_table
         || t.trig_delete_old_table;
-    // SAFETY: as above.
+    // SAFETY: the descriptor is valid, so it has `numtriggers` entries.
     has_tables
         || unsafe {
             let fired = FiredBySender::of(t);
@@ -462,17 +456,17 @@ unsafe fn has_any(triggers: *const TriggerDesc) -> bool {
         }
 }
 
-/// The triggers that it describes.
+/// The triggers in a descriptor.
 ///
 /// # Safety
-/// A valid description.
+/// `triggers` is a valid descriptor.
 pub unsafe fn of_description(triggers: &TriggerDesc) -> &[Trigger] {
-    // SAFETY: the caller's; as many as it says.
+    // SAFETY: a valid descriptor has `numtriggers` entries.
     unsafe { std::slice::from_raw_parts(triggers.triggers, triggers.numtriggers as usize) }
 }
 
-/// Beside a trigger BEFORE UPDATE, PostgreSQL takes every generated column for assigned. It does not do so for a
-/// foreign leaf, which has no triggers of its own.
+/// Beside a trigger BEFORE UPDATE, PostgreSQL takes every generated column for assigned. It does not do so for a remote
+/// partition, which has no triggers of its own.
 ///
 /// SAFETY: `triggers` is a copy of the caller's own, of the table that `columns` describes.
 unsafe fn watch_generated_columns(triggers: &mut TriggerDesc, columns: pg_sys::TupleDesc) {
@@ -491,18 +485,17 @@ unsafe fn watch_generated_columns(triggers: &mut TriggerDesc, columns: pg_sys::T
     }
 }
 
-/// Leaves all others out.
+/// Removes the triggers that do not fire on the coordinator.
 unsafe fn keep_fired_by_sender(triggers: &mut TriggerDesc) {
-    // SAFETY: a copy of our own with as many entries as it says.
+    // SAFETY: `triggers` is a private copy with `numtriggers` entries.
     let (fired, all) = unsafe { (FiredBySender::of(triggers), of_description(triggers)) };
     let kept: Vec<Trigger> = all.iter().filter(|trigger| fired.has(trigger)).copied().collect();
     for (at, trigger) in kept.iter().enumerate() {
-        // Where the row belongs is looked at again after a BEFORE trigger of a partition. Rows of
-        // foreign tables are kept to the end of the statement: a trigger that is fired then can
-        // still be put off.
+        // `tgisclone` has the partition constraint rechecked after a BEFORE trigger. Rows of foreign tables are kept
+        // only until the end of the statement; a trigger that fires then can still be deferred.
         let it =
             Trigger { tgisclone: true, tgdeferrable: false, tginitdeferred: false, ..*trigger };
-        // SAFETY: there are no more of them than before.
+        // SAFETY: `kept` is no longer than the array.
         unsafe { *triggers.triggers.add(at) = it };
     }
     let fires = |command, when| {
@@ -527,10 +520,14 @@ unsafe fn keep_fired_by_sender(triggers: &mut TriggerDesc) {
     };
 }
 
-/// Columns have other numbers in a leaf that was made after some had been dropped.
-unsafe fn fit(triggers: &mut TriggerDesc, parent: pg_sys::TupleDesc, leaf: pg_sys::TupleDesc) {
+/// Maps the triggers' column numbers to those of the leaf, which differ if it was created after columns were dropped.
+unsafe fn map_columns_to_leaf(
+    triggers: &mut TriggerDesc,
+    parent: pg_sys::TupleDesc,
+    leaf: pg_sys::TupleDesc,
+) {
     const OLD_AND_NEW: [i32; 2] = [1, 2];
-    // SAFETY: guarded calls; the triggers are a copy of our own, their texts node trees.
+    // SAFETY: the triggers are a copy of our own, their texts node trees.
     unsafe {
         let map = compat::attribute_map(leaf, parent);
         if map.is_null() {

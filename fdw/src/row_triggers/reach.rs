@@ -1,13 +1,13 @@
 //! Which trigger functions need the client's session.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, c_void};
 
 use pg::functions::spell_out_defaults;
 use pg::strings::bytes_of;
+use pg::syscache;
 use pgrx::pg_sys::SysCacheIdentifier::{PROCNAMEARGSNSP, PROCOID};
 use pgrx::pg_sys::{self, Datum, Oid};
 
@@ -18,8 +18,8 @@ use crate::types::is_builtin;
 /// Built-in functions that give another value each time, and do nothing else.
 const ONLY_VOLATILE: [&str; 4] = ["clock_timestamp", "gen_random_uuid", "random", "timeofday"];
 
-/// How the names of built-in functions begin that tell something of the session, the transaction, the catalogues or the
-/// server they run in, which is another on the row's node.
+/// Name prefixes of built-in functions that depend on the session, the transaction, the catalogues or the server, and
+/// so may give another result on the row's node.
 const OF_THE_NODE: [&str; 17] = [
     "col_description",
     "current_schema",
@@ -41,24 +41,24 @@ const OF_THE_NODE: [&str; 17] = [
 ];
 
 thread_local! {
-    /// What is known of functions; empty after any has changed.
+    /// The reach of each function; cleared when any function changes.
     static KNOWN: RefCell<HashMap<Oid, Reach>> = RefCell::default();
-    /// The same of conditions.
+    /// Whether each WHEN condition depends on more than the row; cleared when any function changes.
     static CONDITIONS: RefCell<HashMap<CString, bool>> = RefCell::default();
 }
 
 /// What a trigger function may do.
 #[derive(Clone, Copy)]
 pub struct Reach {
-    /// More than look at its row and change it.
+    /// The function may do more than read and change its row.
     pub is_beyond_row: bool,
-    /// Hold back a row that is inserted.
-    pub may_hold_back: bool,
+    /// The function may skip an inserted row.
+    pub may_skip_row: bool,
 }
 
-/// Has changes of functions noticed; once, at load.
+/// Registers the invalidation callback for functions when the library is loaded.
 pub fn init() {
-    // SAFETY: guarded; a plain function that only forgets what is known and planned.
+    // SAFETY: a plain function that only forgets what is known and planned.
     unsafe {
         pg_sys::CacheRegisterSyscacheCallback(PROCOID as i32, Some(forget), Datum::from(0usize))
     };
@@ -82,8 +82,8 @@ pub fn reach_of(trigger: &pg_sys::Trigger) -> Reach {
     if reach.is_beyond_row || is_builtin(trigger.tgfoid) {
         return reach;
     }
-    // A constraint trigger may fire at COMMIT, whose user the row's node need not know.
-    // With ranges it cannot be deferred on the client's node.
+    // A constraint trigger may fire at COMMIT, whose user the row's node need not know. With ranges it cannot be
+    // deferred on the coordinator.
     if trigger.tgconstraint != pg_sys::InvalidOid && !is_on_table_with_ranges(trigger.tgoid) {
         reach.is_beyond_row = true;
     } else if !trigger.tgqual.is_null() {
@@ -96,7 +96,7 @@ pub fn reach_of(trigger: &pg_sys::Trigger) -> Reach {
 /// Whether a condition, as the text of its tree, depends on more than the row.
 fn condition_reaches_out(condition: &CStr) -> bool {
     CONDITIONS.with_borrow(|known| known.get(condition).copied()).unwrap_or_else(|| {
-        // SAFETY: guarded; PostgreSQL has stored the text as that of an expression.
+        // SAFETY: PostgreSQL has stored the text as that of an expression.
         let is_mutable = unsafe {
             let tree = pg_sys::stringToNode(condition.as_ptr()).cast();
             pg_sys::contain_mutable_functions(spell_out_defaults(tree))
@@ -108,11 +108,11 @@ fn condition_reaches_out(condition: &CStr) -> bool {
 
 fn reach_of_function(function: Oid) -> Reach {
     if is_builtin(function) {
-        return Reach { is_beyond_row: false, may_hold_back: false };
+        return Reach { is_beyond_row: false, may_skip_row: false };
     }
     let known = KNOWN.with_borrow(|known| known.get(&function).copied());
     let mut reach = known.unwrap_or_else(|| {
-        let reach = look_into(function);
+        let reach = analyse_function(function);
         KNOWN.with_borrow_mut(|known| known.insert(function, reach));
         reach
     });
@@ -120,11 +120,10 @@ fn reach_of_function(function: Oid) -> Reach {
     reach
 }
 
-/// Only functions in PL/pgSQL can be looked into.
-fn look_into(function: Oid) -> Reach {
-    const UNKNOWN: Reach = Reach { is_beyond_row: true, may_hold_back: true };
-    // SAFETY: guarded look-ups in a transaction; the entry is released after its text was
-    // copied.
+/// Analyses the source of a function. Only PL/pgSQL can be analysed.
+fn analyse_function(function: Oid) -> Reach {
+    const UNKNOWN: Reach = Reach { is_beyond_row: true, may_skip_row: true };
+    // SAFETY: guarded lookups in a transaction; the entry is released after its text was copied.
     unsafe {
         let plpgsql = pg_sys::get_language_oid(c"plpgsql".as_ptr(), true);
         let entry = pg_sys::SearchSysCache1(PROCOID as i32, Datum::from(function));
@@ -141,7 +140,7 @@ fn look_into(function: Oid) -> Reach {
         let source = String::from_utf8_lossy(&source);
         Reach {
             is_beyond_row: !cluster::minds_its_row_only(&source, is_harmless),
-            may_hold_back: !cluster::lets_rows_pass(&source),
+            may_skip_row: !cluster::lets_rows_pass(&source),
         }
     }
 }
@@ -152,19 +151,18 @@ fn is_harmless(name: &str, argument: Option<&str>) -> bool {
     if ONLY_VOLATILE.contains(&name) {
         return true;
     }
-    // Of PostgreSQL's own settings not all are told to nodes.
-    let is_told = |setting: &str| setting.contains('.') && !setting.starts_with("shardman.");
+    // Not all of PostgreSQL's own settings are sent to nodes.
+    let is_forwarded = |setting: &str| setting.contains('.') && !setting.starts_with("shardman.");
     if OF_THE_NODE.iter().any(|it| name.starts_with(it))
         // Send functions write text in the client's encoding.
         || name.ends_with("send")
-        || name == "current_setting" && !argument.is_some_and(is_told)
+        || name == "current_setting" && !argument.is_some_and(is_forwarded)
     {
         return false;
     }
     let Ok(name) = CString::new(name) else { return false };
     let none = Datum::from(0usize);
-    // SAFETY: guarded; the list has as many members as it says, and is released after they
-    // were read.
+    // SAFETY: the list has `n_members` entries, and is released after they were read.
     unsafe {
         let list = pg_sys::SearchSysCacheList(
             PROCNAMEARGSNSP as i32,

@@ -1,11 +1,10 @@
 //! The owner's side of triggers that fire where the client is: rows that a node changes by itself.
 //!
-//! With a whole statement, with MERGE or by the action of a foreign key, rows do not pass by the
-//! client's node. So their owner reports them there, as they were and as they are, instead of
-//! firing the triggers AFTER each row that reach further than it. Triggers BEFORE each row that do
-//! have to see it first: then the owner reports what it was about to do and leaves it undone, and the
-//! client's node does it. One trigger stands for all of a kind: it is called for each row, whatever
-//! its conditions are, which the other side looks at.
+//! Rows that are changed by a whole forwarded statement, by MERGE or by a foreign key action do not pass through the
+//! coordinator. So instead of firing AFTER ROW triggers that reach beyond the row, the owner reports the old and the
+//! new row. If BEFORE ROW triggers reach beyond it, the owner reports the intended change and skips it, and the
+//! coordinator applies it. One trigger stands for all of a kind. It is called for every row, and the coordinator checks
+//! the conditions.
 #![allow(unsafe_code)]
 
 use std::ffi::c_char;
@@ -19,17 +18,16 @@ use super::{AFTER, BEFORE, FiredBySender, columns_of, is_disabled, is_users, par
 use crate::images::ImageWriter;
 use crate::types::is_builtin;
 
-/// In the first byte of a report: the action of a foreign key does it, and not the statement.
+/// A flag in the first byte of a report: a foreign key action causes the change, and not the statement itself.
 pub const IS_ACTION: u32 = 0x10;
 
-/// Has one trigger of a started statement stand for those BEFORE each row that are to fire at the
-/// other node, and one for those AFTER it. `None` if there are none. Raises nothing but what look-ups
-/// of functions do.
+/// Replaces the BEFORE ROW and the AFTER ROW triggers that fire on the coordinator by one reporting trigger each.
+/// `None` if there are none. Only function lookups may raise.
 ///
 /// # Safety
-/// The executor's result relation, a leaf with a description of triggers of its own.
+/// `info` is a leaf of a started statement, with its own copy of the trigger descriptor.
 pub unsafe fn report_rows(info: *mut ResultRelInfo) -> Option<FiredBySender> {
-    // SAFETY: per the contract; the description is not changed by anybody else.
+    // SAFETY: the descriptor has `numtriggers` entries, and nothing else changes it.
     unsafe {
         let triggers = (*info).ri_TrigDesc.as_mut()?;
         let fired = FiredBySender::of(triggers);
@@ -44,19 +42,19 @@ pub unsafe fn report_rows(info: *mut ResultRelInfo) -> Option<FiredBySender> {
     }
 }
 
-/// The first one that is there for an event stands for all of this time.
+/// For each event, makes the first enabled trigger with the timing `when` stand for all others.
 fn stand_for_all(triggers: &mut [Trigger], when: i16) {
     const EVENTS: i16 = (pg_sys::TRIGGER_TYPE_INSERT
         | pg_sys::TRIGGER_TYPE_UPDATE
         | pg_sys::TRIGGER_TYPE_DELETE) as i16;
     const ALWAYS: c_char = b'A' as c_char;
-    // Calls of built-in functions are not ours to see: another one is named. If all are built in, they fire here.
+    // No hook sees calls of built-in functions, so use another function. If all are built in, they fire here.
     let called = triggers.iter().find(|it| is_users(it, when) && !is_builtin(it.tgfoid));
     let Some(called) = called.map(|it| it.tgfoid) else { return };
-    // Those before a row see every one, as each may see what another has made of it.
+    // BEFORE triggers get every row, as each may see what another has made of it.
     let columns = if when == AFTER { watched_columns(triggers) } else { Vec::new() };
     let count = columns.len() as i16;
-    // SAFETY: guarded; a copy that lives as long as the description, which is the statement's.
+    // SAFETY: a copy that lives as long as the description, which is the statement's.
     let columns = unsafe { copied(&columns) };
     let mut events = EVENTS;
     for trigger in triggers.iter_mut().filter(|it| is_users(it, when)) {
@@ -73,7 +71,7 @@ fn stand_for_all(triggers: &mut [Trigger], when: i16) {
     }
 }
 
-/// The columns whose assignment the triggers AFTER an UPDATE wait for; none if one waits for any.
+/// The columns that the AFTER UPDATE triggers name in `UPDATE OF`; empty if one of them fires for any column.
 fn watched_columns(triggers: &[Trigger]) -> Vec<i16> {
     const UPDATE: i16 = pg_sys::TRIGGER_TYPE_UPDATE as i16;
     let mut columns = Vec::new();
@@ -95,7 +93,7 @@ unsafe fn copied(columns: &[i16]) -> *mut i16 {
     if columns.is_empty() {
         return std::ptr::null_mut();
     }
-    // SAFETY: the caller's; room for as many.
+    // SAFETY: the allocation has the size of `columns`.
     unsafe {
         let copy: *mut i16 = pg_sys::palloc(size_of_val(columns)).cast();
         copy.copy_from_nonoverlapping(columns.as_ptr(), columns.len());
@@ -107,15 +105,15 @@ unsafe fn copied(columns: &[i16]) -> *mut i16 {
 /// to be changed, and the row as it was and is.
 ///
 /// # Safety
-/// What a trigger for each row of a leaf is told.
+/// `data` is the argument of a row trigger on a leaf.
 pub unsafe fn report(data: &TriggerData, is_action: bool) -> Result<Vec<u8>, Error> {
     const OPERATION: u32 = pg_sys::TRIGGER_EVENT_OPMASK;
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the relation and the slots in `data` are valid during the trigger call.
     unsafe {
         let relation = data.tg_relation;
         let event = data.tg_event & OPERATION;
         let when = data.tg_event & pg_sys::TRIGGER_EVENT_BEFORE;
-        // The other node knows a range by its leaf, in which the place of a row is another one.
+        // The other node knows a range only as part of its leaf, in which a row has another ctid.
         let parent = parent_of((*relation).rd_id);
         let name = match pg_sys::get_rel_relispartition(parent) {
             false => bytes_of((&raw mut (*(*relation).rd_rel).relname.data).cast()),

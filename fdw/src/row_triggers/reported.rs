@@ -8,21 +8,21 @@ use pg::{Error, Report};
 use crate::transport::Changes;
 
 thread_local! {
-    /// What answers have brought and no statement has taken.
+    /// Reports that have come with replies and that no statement has taken.
     static REPORTED: RefCell<VecDeque<Changes>> = RefCell::default();
 }
 
-/// Takes what came with an answer.
+/// Records the reports that came with a reply.
 pub fn note(changes: Changes) {
     REPORTED.with_borrow_mut(|reported| reported.push_back(changes));
 }
 
-/// All that has been noted since the last call.
+/// Takes all reports that were recorded since the last call.
 pub fn take() -> VecDeque<Changes> {
     REPORTED.take()
 }
 
-/// The transaction, or a savepoint, is over, and with it the changes. Raises nothing.
+/// Discards the reports when a transaction ends or a subtransaction aborts. Raises nothing.
 pub fn forget() {
     REPORTED.with(|reported| drop(reported.take()));
 }
@@ -35,7 +35,7 @@ pub fn check_all_fired() -> Result<(), Error> {
     }
 }
 
-/// Whether any have been noted since.
+/// Whether any reports are waiting to be taken.
 pub fn are_any() -> bool {
     REPORTED.with_borrow(|reported| !reported.is_empty())
 }

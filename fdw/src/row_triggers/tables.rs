@@ -1,10 +1,10 @@
 //! Properties of a trigger's table that decide where the trigger fires.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::cell::RefCell;
 use std::collections::HashMap;
 
+use pg::syscache;
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Datum, Oid};
 
@@ -14,7 +14,7 @@ use crate::cluster_map;
 /// Whether row security is enabled on the table that has a trigger, or whose partition has it.
 pub fn is_on_secured_table(trigger: Oid) -> bool {
     let Some(table) = root_table_of(trigger) else { return false };
-    // SAFETY: guarded look-ups; the cache's entry is released after it has been read.
+    // SAFETY: the cache's entry is released after it has been read.
     unsafe {
         let entry =
             pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, Datum::from(table));
@@ -54,10 +54,10 @@ fn root_table_of(trigger: Oid) -> Option<Oid> {
     Some(table)
 }
 
-/// PostgreSQL's description of a trigger does not name its table.
+/// Looks up the table of a trigger, which PostgreSQL's `Trigger` struct does not name.
 fn table_of(trigger: Oid) -> Option<Oid> {
     let lock = pg_sys::AccessShareLock as i32;
-    // SAFETY: guarded; the row is a copy of one of pg_trigger, or null.
+    // SAFETY: the row is a copy of one of pg_trigger, or null.
     unsafe {
         let catalog = pg_sys::table_open(pg_sys::TriggerRelationId, lock);
         let row =

@@ -15,7 +15,7 @@ use super::relation::RelationPlan;
 use super::source::Source;
 use super::state::ScanState;
 use super::upper::upper_is_async;
-use super::waits::request_with_news;
+use super::waits::ready_request;
 use crate::placement::Placement;
 
 /// Whether scans of a relation may run at the same time as others: by default
@@ -26,10 +26,10 @@ use crate::placement::Placement;
 pub fn may_run_asynchronously(
     placement: Placement,
     options: &crate::options::OptionList,
-    wants_its_order: bool,
+    locks_in_scan_order: bool,
 ) -> bool {
     let by_default = matches!(placement, Placement::Node(_));
-    !wants_its_order && options.get_bool("async_capable").unwrap_or(by_default)
+    !locks_in_scan_order && options.get_bool("async_capable").unwrap_or(by_default)
 }
 
 /// Whether a query is part of a subquery that picks rows by their order. A plan may run that several
@@ -45,7 +45,7 @@ pub unsafe fn must_repeat_its_rows(root: *const pg_sys::PlannerInfo) -> bool {
     }
 }
 
-/// A plain-old frame.
+/// IsForeignPathAsyncCapable. A frame without destructors.
 pub unsafe extern "C-unwind" fn is_async_capable(path: *mut pg_sys::ForeignPath) -> bool {
     use pg_sys::RelOptKind::{RELOPT_BASEREL, RELOPT_OTHER_MEMBER_REL};
     use pg_sys::RelOptKind::{RELOPT_JOINREL, RELOPT_OTHER_JOINREL};
@@ -64,13 +64,13 @@ pub unsafe extern "C-unwind" fn is_async_capable(path: *mut pg_sys::ForeignPath)
     }
 }
 
-/// The next row if it is here; otherwise its chunk is on its way.
+/// ForeignAsyncRequest: returns the next row if it has arrived, and otherwise requests its chunk.
 pub unsafe extern "C-unwind" fn request(request: *mut pg_sys::AsyncRequest) {
-    // SAFETY: called by Append; no destructor in this frame.
+    // SAFETY: called by Append; this frame has no destructors.
     unsafe { produce(request) }
 }
 
-/// Has the socket watched, unless another scan of the same Append does.
+/// ForeignAsyncConfigureWait: adds the socket to the wait set, unless another scan of the same Append does.
 ///
 /// A row's conditions may hold sub-selects, which read from the same sessions: they may
 /// bring in what other scans wait for, and the socket would be silent about that for ever.
@@ -78,8 +78,7 @@ pub unsafe extern "C-unwind" fn request(request: *mut pg_sys::AsyncRequest) {
 /// then on nothing is read until the Append waits, and each session has one scan that
 /// watches it.
 pub unsafe extern "C-unwind" fn configure_wait(request: *mut pg_sys::AsyncRequest) {
-    // SAFETY: called by Append while it builds its wait set; no destructor in
-    // this frame.
+    // SAFETY: called by Append while it builds its wait set; this frame has no destructors.
     unsafe {
         deliver_to_all((*request).requestor, std::ptr::null_mut());
         if !(*request).callback_pending {
@@ -100,9 +99,9 @@ pub unsafe extern "C-unwind" fn configure_wait(request: *mut pg_sys::AsyncReques
     }
 }
 
-/// The socket has something: for this scan, for others, or only a part.
+/// ForeignAsyncNotify. The data on the socket may be for this scan or for others, and may be incomplete.
 pub unsafe extern "C-unwind" fn notify(request: *mut pg_sys::AsyncRequest) {
-    // SAFETY: called by Append; no destructor in this frame.
+    // SAFETY: called by Append; this frame has no destructors.
     unsafe {
         let node = (*request).requestee.cast();
         callback(|| ScanState::of(node).receive());
@@ -112,15 +111,15 @@ pub unsafe extern "C-unwind" fn notify(request: *mut pg_sys::AsyncRequest) {
     }
 }
 
-/// Hands out the chunks that have arrived for scans of an Append, but for one of them.
+/// Delivers the chunks that have arrived for the scans of an Append, except for the request `but`.
 ///
 /// # Safety
 /// `append` is running. May longjmp.
 unsafe fn deliver_to_all(append: *mut pg_sys::PlanState, but: *mut pg_sys::AsyncRequest) {
     loop {
-        // SAFETY: per the contract; no destructor in this frame.
+        // SAFETY: `append` is running, and `request` is pending in it; this frame has no destructors.
         unsafe {
-            let request = callback(|| Ok(request_with_news(append, but)));
+            let request = callback(|| Ok(ready_request(append, but)));
             if request.is_null() {
                 return;
             }
@@ -134,12 +133,12 @@ unsafe fn deliver_to_all(append: *mut pg_sys::PlanState, but: *mut pg_sys::Async
 /// # Safety
 /// `request` is Append's, to a scan that has begun. May longjmp.
 unsafe fn produce(request: *mut pg_sys::AsyncRequest) {
-    // SAFETY: per the contract. ExecProcNodeReal applies local conditions and
-    // the projection to the rows that `iterate` finds.
+    // SAFETY: the requestee is one of our scans and has begun. ExecProcNodeReal applies local conditions and the
+    // projection to the rows that `iterate` finds.
     unsafe {
         let node: *mut pg_sys::ForeignScanState = (*request).requestee.cast();
         callback(|| {
-            ScanState::of(node).wait_no_more();
+            ScanState::of(node).clear_waiting();
             Ok(())
         });
         let Some(next) = (*node).ss.ps.ExecProcNodeReal else { return };
@@ -147,7 +146,7 @@ unsafe fn produce(request: *mut pg_sys::AsyncRequest) {
         let is_row = !slot.is_null() && u32::from((*slot).tts_flags) & pg_sys::TTS_FLAG_EMPTY == 0;
         if is_row {
             raw::ExecAsyncRequestDone(request, slot);
-        } else if callback(|| ScanState::of(node).wait_as(request)) {
+        } else if callback(|| ScanState::of(node).register_waiting(request)) {
             raw::ExecAsyncRequestPending(request);
         } else {
             raw::ExecAsyncRequestDone(request, std::ptr::null_mut());
@@ -155,12 +154,12 @@ unsafe fn produce(request: *mut pg_sys::AsyncRequest) {
     }
 }
 
-/// As Append's own notification, for a request whose turn it is not.
+/// Does what Append's own notification does, for a request that Append is not processing.
 ///
 /// # Safety
 /// `request` is pending. May longjmp.
 unsafe fn deliver(request: *mut pg_sys::AsyncRequest) {
-    // SAFETY: per the contract.
+    // SAFETY: `request` is pending in a running Append; this frame has no destructors.
     unsafe {
         (*request).callback_pending = false;
         produce(request);

@@ -1,7 +1,7 @@
 //! Statistics for leaves on other nodes, from a leaf that is here.
 //!
-//! A foreign leaf has none of its own until somebody analyses it. The partitions of
-//! a sharded table are alike, and autovacuum keeps those that are here analysed.
+//! A remote partition has none of its own until somebody analyses it. The partitions of a sharded table are alike, and
+//! autovacuum keeps those that are here analysed.
 #![allow(unsafe_code)]
 
 use std::ffi::c_char;
@@ -14,22 +14,22 @@ use crate::cluster_map;
 static mut PREVIOUS: pg_sys::get_relation_stats_hook_type = None;
 
 /// Installs the hook. Called once, at load.
-pub fn init() {
-    // SAFETY: as for every hook, set before any backend exists.
+pub fn borrow_statistics() {
+    // SAFETY: the hook is set before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::get_relation_stats_hook;
         pg_sys::get_relation_stats_hook = Some(relation_stats);
     }
 }
 
-/// A plain-old frame.
+/// The `get_relation_stats_hook`. A frame without destructors.
 unsafe extern "C-unwind" fn relation_stats(
     root: *mut pg_sys::PlannerInfo,
     rte: *mut pg_sys::RangeTblEntry,
     column: pg_sys::AttrNumber,
     found: *mut pg_sys::VariableStatData,
 ) -> bool {
-    // SAFETY: called by the planner with valid pointers; no destructor here.
+    // SAFETY: the planner passes valid pointers; this frame has no destructors.
     unsafe {
         if let Some(previous) = PREVIOUS
             && previous(root, rte, column, found)
@@ -45,7 +45,7 @@ unsafe extern "C-unwind" fn relation_stats(
         }
         (*found).statsTuple = tuple;
         (*found).freefunc = Some(release);
-        // Only operators that tell nothing of the values look into them.
+        // Only leakproof operators may see the borrowed values.
         (*found).acl_ok = false;
         true
     }
@@ -58,7 +58,7 @@ fn borrowed(relid: pg_sys::Oid, column: pg_sys::AttrNumber) -> pg_sys::HeapTuple
     let Some(map) = cluster_map::map() else { return none };
     let Some(leaf) = map.family_of_leaf(relid).and_then(|family| family.here) else { return none };
     let cache = pg_sys::SysCacheIdentifier::STATRELATTINH as i32;
-    // SAFETY: guarded look-ups.
+    // SAFETY: the lookups take any OID, and their results are checked for null.
     unsafe {
         let statistics = |relid: pg_sys::Oid, column: pg_sys::AttrNumber| {
             pg_sys::SearchSysCache3(
@@ -84,7 +84,7 @@ fn borrowed(relid: pg_sys::Oid, column: pg_sys::AttrNumber) -> pg_sys::HeapTuple
     }
 }
 
-/// A plain-old frame.
+/// Releases a borrowed row of pg_statistic. A frame without destructors.
 unsafe extern "C-unwind" fn release(tuple: pg_sys::HeapTuple) {
     // SAFETY: the planner gives back what `borrowed` found.
     unsafe {

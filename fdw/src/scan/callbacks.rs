@@ -1,4 +1,4 @@
-//! The executor's calls, as plain-old frames.
+//! The executor's callbacks for scans. Their frames have no destructors.
 #![allow(unsafe_code)]
 
 use pg::callback;
@@ -8,21 +8,21 @@ use pgrx::pg_sys;
 use super::state::{ScanState, Step};
 use crate::nested;
 
-/// Makes the state; only statements that write send something now.
+/// BeginForeignScan: creates the state. Only scans that are bound ahead send something now.
 pub unsafe extern "C-unwind" fn begin(node: *mut pg_sys::ForeignScanState, flags: i32) {
     if flags as u32 & pg_sys::EXEC_FLAG_EXPLAIN_ONLY != 0 {
         return;
     }
-    // SAFETY: called by the executor; no destructor in this frame.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe { callback(|| ScanState::begin(node)) }
 }
 
-/// The next row, or an empty slot.
+/// IterateForeignScan: returns the next row, or an empty slot.
 pub unsafe extern "C-unwind" fn iterate(
     node: *mut pg_sys::ForeignScanState,
 ) -> *mut pg_sys::TupleTableSlot {
-    // SAFETY: called by the executor after `begin`; no destructor in this
-    // frame, so an error in a parameter's expression keeps all its fields.
+    // SAFETY: called by the executor after `begin`; this frame has no destructors, so an error in a parameter's
+    // expression keeps all its fields.
     unsafe {
         loop {
             match callback(|| ScanState::of(node).step(node)) {
@@ -33,9 +33,9 @@ pub unsafe extern "C-unwind" fn iterate(
     }
 }
 
-/// From the start again, with the same parameters or new ones.
+/// ReScanForeignScan: restarts the scan, with the same parameters or new ones.
 pub unsafe extern "C-unwind" fn rescan(node: *mut pg_sys::ForeignScanState) {
-    // SAFETY: called by the executor after `begin`; no destructor in this frame.
+    // SAFETY: called by the executor after `begin`; this frame has no destructors.
     unsafe {
         if !(*node).fdw_state.is_null() {
             callback(|| {
@@ -46,7 +46,7 @@ pub unsafe extern "C-unwind" fn rescan(node: *mut pg_sys::ForeignScanState) {
     }
 }
 
-/// Closes the portal with the next request.
+/// EndForeignScan: has the portal closed with the next request.
 pub unsafe extern "C-unwind" fn end(node: *mut pg_sys::ForeignScanState) {
     // SAFETY: called by the executor; the state is null under EXPLAIN.
     unsafe {
@@ -59,14 +59,14 @@ pub unsafe extern "C-unwind" fn end(node: *mut pg_sys::ForeignScanState) {
     }
 }
 
-/// Checks a row again: of one relation by conditions that core holds, of a join
-/// by joining the rows at hand here.
+/// RecheckForeignScan. PostgreSQL rechecks the conditions of a single relation itself; a join is rechecked by joining
+/// the current rows locally.
 pub unsafe extern "C-unwind" fn recheck(
     node: *mut pg_sys::ForeignScanState,
     slot: *mut pg_sys::TupleTableSlot,
 ) -> bool {
-    // SAFETY: called by the executor; no destructor in this frame. A join that
-    // can be checked has its local plan as the outer child, of the same columns.
+    // SAFETY: the executor passes valid pointers; this frame has no destructors. A join that can be checked has its
+    // local plan as the outer child, of the same columns.
     unsafe {
         let plan: *mut pg_sys::ForeignScan = (*node).ss.ps.plan.cast();
         let local_join = (*node).ss.ps.lefttree;

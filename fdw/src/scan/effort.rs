@@ -1,4 +1,4 @@
-//! What a scan has asked of the other side, for EXPLAIN (ANALYZE, VERBOSE).
+//! What a scan has asked of the remote server, for EXPLAIN (ANALYZE, VERBOSE).
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -13,15 +13,14 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// The executor has nothing to do for this scan until its chunk comes. Until
-    /// [`Effort::received`], calls after the first change nothing.
+    /// Starts the clock for a wait for a chunk. Further calls before [`Effort::received`] change nothing.
     pub fn begin_to_wait(&self) {
         if self.waits_since.get().is_none() {
             self.waits_since.set(Some(Instant::now()));
         }
     }
 
-    /// A chunk of so many rows is here.
+    /// Counts a chunk of `rows` rows and stops the clock.
     pub fn received(&self, rows: usize) {
         self.requests.set(self.requests.get() + 1);
         self.rows.set(self.rows.get() + rows as u64);
@@ -35,12 +34,12 @@ impl Effort {
         self.requests.get()
     }
 
-    /// Rows in them.
+    /// Rows that were received.
     pub fn rows(&self) -> u64 {
         self.rows.get()
     }
 
-    /// Time during which the scan waited for them.
+    /// Time during which the scan waited for chunks.
     pub fn waited(&self) -> Duration {
         self.waited.get()
     }

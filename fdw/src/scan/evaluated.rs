@@ -9,17 +9,17 @@ use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
 /// Expressions of the plan and what they were last evaluated to.
 pub struct Evaluated {
-    /// From value to wire, one per parameter.
+    /// One writer per parameter.
     pub writers: Vec<ParameterWriter>,
     /// ExprStates, one per parameter.
     pub expressions: *mut *mut pg_sys::ExprState,
-    /// Their results.
+    /// The value of each parameter.
     pub values: *mut pg_sys::Datum,
-    /// Whether those are NULL.
+    /// Whether each value is NULL.
     pub nulls: *mut bool,
-    /// Evaluated, or being so, for the present run.
+    /// Whether evaluation has begun for the current run.
     pub is_fresh: bool,
-    /// In wire form.
+    /// The values in wire format.
     pub wire: Vec<u8>,
 }
 
@@ -33,7 +33,7 @@ impl Evaluated {
         expressions: *mut pg_sys::List,
         context: pg_sys::MemoryContext,
     ) -> Evaluated {
-        // SAFETY: per the contract.
+        // SAFETY: `node` is being initialised, and `context` lives as long as its query.
         unsafe {
             let mut evaluated = Evaluated::unwritten(node.cast(), expressions, context);
             evaluated.add_writers(expressions, context);
@@ -41,16 +41,16 @@ impl Evaluated {
         }
     }
 
-    /// The same for any plan node, without the way to the wire.
+    /// Prepares the expressions of any plan node, without writers.
     ///
     /// # Safety
-    /// As [`Evaluated::new`].
+    /// `parent` is being initialised by the executor; `context` is its query's.
     pub unsafe fn unwritten(
         parent: *mut pg_sys::PlanState,
         expressions: *mut pg_sys::List,
         context: pg_sys::MemoryContext,
     ) -> Evaluated {
-        // SAFETY: guarded; arrays of the list's length in the query's context.
+        // SAFETY: arrays of the list's length in the query's context.
         unsafe {
             let states: Vec<*mut pg_sys::ExprState> =
                 cells(pg_sys::ExecInitExprList(expressions, parent)).collect();
@@ -71,12 +71,12 @@ impl Evaluated {
         }
     }
 
-    /// What a plain-old frame needs to evaluate the first `count` expressions.
+    /// What a frame without destructors needs to evaluate the first `count` expressions.
     pub fn evaluation(&self, count: usize) -> Evaluation {
         Evaluation { expressions: self.expressions, values: self.values, nulls: self.nulls, count }
     }
 
-    /// What turns the values into wire form.
+    /// Creates the writers that convert the values to wire format.
     ///
     /// # Safety
     /// `expressions` are those that this was made of; `context` outlives it.
@@ -85,7 +85,7 @@ impl Evaluated {
         expressions: *mut pg_sys::List,
         context: pg_sys::MemoryContext,
     ) {
-        // SAFETY: per the contract; guarded.
+        // SAFETY: `expressions` is a list of expressions, and `context` outlives the writers.
         self.writers = unsafe {
             cells::<pg_sys::Node>(expressions)
                 .map(|e| ParameterWriter::new(pg_sys::exprType(e), context))
@@ -93,7 +93,7 @@ impl Evaluated {
         };
     }
 
-    /// Writes the values in wire form.
+    /// Writes the values in wire format.
     ///
     /// # Safety
     /// The values have been evaluated and still live.
@@ -110,7 +110,7 @@ impl Evaluated {
         {
             let _encoding = EncodingGuard::enter();
             for (i, writer) in self.writers.iter_mut().enumerate() {
-                // SAFETY: per the contract; arrays have an entry per writer.
+                // SAFETY: the values are still valid, and the arrays have an entry per writer.
                 unsafe {
                     writer.write(*self.values.add(i), *self.nulls.add(i), &mut self.wire);
                 }

@@ -9,12 +9,12 @@ use super::{Effort, Notes, ScanPrivate, ScanState};
 use crate::explain::{integer, node, text};
 use crate::placement::Placement;
 
-/// A plain-old frame.
+/// ExplainForeignScan and ExplainDirectModify. A frame without destructors.
 pub unsafe extern "C-unwind" fn explain_scan(
     state: *mut pg_sys::ForeignScanState,
     es: *mut pg_sys::ExplainState,
 ) {
-    // SAFETY: called by EXPLAIN with the executor's pointers; no destructor here.
+    // SAFETY: called by EXPLAIN with the executor's pointers; this frame has no destructors.
     unsafe {
         callback(|| {
             if (*es).verbose {
@@ -26,7 +26,7 @@ pub unsafe extern "C-unwind" fn explain_scan(
                     text(es, c"Not Shipped", &note);
                 }
                 if (*es).analyze && !(*state).fdw_state.is_null() {
-                    ran(es, ScanState::of(state).effort());
+                    explain_effort(es, ScanState::of(state).effort());
                 }
             }
             Ok(())
@@ -34,9 +34,9 @@ pub unsafe extern "C-unwind" fn explain_scan(
     }
 }
 
-/// Chunks, rows in them, and the time that was waited for them.
-unsafe fn ran(es: *mut pg_sys::ExplainState, effort: &Effort) {
-    // SAFETY: `es` is EXPLAIN's; guarded.
+/// Shows the number of chunks and rows, and the time spent waiting for them.
+unsafe fn explain_effort(es: *mut pg_sys::ExplainState, effort: &Effort) {
+    // SAFETY: `es` is the state of the running EXPLAIN.
     unsafe {
         integer(es, c"Remote Requests", effort.requests() as i64);
         integer(es, c"Remote Rows", effort.rows() as i64);

@@ -1,9 +1,8 @@
 //! How large a foreign table is and by which columns its rows are found, for the
 //! costs of joins.
 //!
-//! The partitions of a sharded table are alike, so one that is on this node tells
-//! what those elsewhere are like, without asking. Where there is none, the other
-//! side is asked, at most once a minute for a table.
+//! The partitions of a sharded table are alike, so one that is on this node tells what those elsewhere are like,
+//! without asking. Where there is none, the remote server is asked, at most once a minute for a table.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -20,22 +19,22 @@ use crate::analyze::{SIZE_WITH_RANGES, ask};
 use crate::cluster_map::{self, Family};
 use crate::placement::{Placement, RemoteRelation};
 
-/// What was found out.
+/// The size and the indexes of a foreign table.
 #[derive(Debug)]
 pub struct Facts {
     /// Size in blocks.
     pub pages: f64,
     /// Rows; `None` if nobody has counted.
     pub tuples: Option<f64>,
-    /// Names over there of the columns that indexes begin with.
+    /// The remote names of the leading columns of indexes.
     pub indexed: Vec<Vec<u8>>,
 }
 
-/// How long an answer holds.
-const LOCAL: Duration = Duration::from_secs(1);
-const REMOTE: Duration = Duration::from_secs(60);
+/// How long facts are cached.
+const LOCAL_TTL: Duration = Duration::from_secs(1);
+const REMOTE_TTL: Duration = Duration::from_secs(60);
 
-/// Whose facts they are.
+/// What a cache entry describes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Key {
     Table(pg_sys::Oid),
@@ -48,8 +47,8 @@ thread_local! {
     static KNOWN: RefCell<Known> = RefCell::default();
 }
 
-/// What is known of a foreign table, asked for if need be; `None` if nothing can
-/// be found out. That the other side cannot be reached is left to the scan to say.
+/// The facts of a foreign table, from the cache if possible; `None` if they cannot be found out. If the remote server
+/// is unreachable, the scan reports that later.
 pub fn facts(relid: pg_sys::Oid, placement: Placement) -> Option<Rc<Facts>> {
     let family = match (placement, cluster_map::map()) {
         (Placement::Node(_), Some(map)) => map.family_of_leaf(relid),
@@ -62,12 +61,12 @@ pub fn facts(relid: pg_sys::Oid, placement: Placement) -> Option<Rc<Facts>> {
     {
         return facts;
     }
-    let (found, holds) = match family {
-        Some(Family { here: Some(leaf), .. }) => (Some(of_local_leaf(leaf)), LOCAL),
-        _ => (of_remote(relid, placement).ok().flatten(), REMOTE),
+    let (found, ttl) = match family {
+        Some(Family { here: Some(leaf), .. }) => (Some(of_local_leaf(leaf)), LOCAL_TTL),
+        _ => (of_remote(relid, placement).ok().flatten(), REMOTE_TTL),
     };
     let found = found.map(Rc::new);
-    KNOWN.with(|known| known.borrow_mut().insert(key, (Instant::now() + holds, found.clone())));
+    KNOWN.with(|known| known.borrow_mut().insert(key, (Instant::now() + ttl, found.clone())));
     found
 }
 

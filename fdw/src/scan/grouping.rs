@@ -17,7 +17,7 @@ use pg::compat::{Clause, Clauses};
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Node, NodeTag};
 
-use super::source::Source;
+use super::source::{Source, not_shippable};
 use crate::deparse::state_function;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, StateForm, is_comparable, is_shippable_grouped, state_form};
@@ -57,15 +57,11 @@ pub struct Grouping {
     pub is_whole: bool,
 }
 
-fn no<T>(reason: &'static str) -> Result<T, NotShippable> {
-    Err(NotShippable { reason })
-}
-
 /// What would be sent, or why nothing is. `having` is the relation's, with its
 /// own Vars; null for a partial relation, whose groups are not complete.
 ///
 /// # Safety
-/// The planner's pointers; `source` is what the groups are made of.
+/// `root` is being planned, and `target` is over the relations of `source`.
 pub unsafe fn grouping(
     root: *mut pg_sys::PlannerInfo,
     source: &Source,
@@ -73,7 +69,7 @@ pub unsafe fn grouping(
     having: *mut pg_sys::List,
     is_whole: bool,
 ) -> Result<Grouping, NotShippable> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `root`, its query and `target` belong to the planner and outlive this call.
     unsafe {
         let query = &*(*root).parse;
         let mut made = by_clauses(root, source, target, query.groupClause, having)?;
@@ -85,13 +81,13 @@ pub unsafe fn grouping(
 /// What would be sent for SELECT DISTINCT, or why nothing is.
 ///
 /// # Safety
-/// As [`grouping`].
+/// `root` is being planned, and `target` is over the relations of `source`.
 pub unsafe fn distinct(
     root: *mut pg_sys::PlannerInfo,
     source: &Source,
     target: *const pg_sys::PathTarget,
 ) -> Result<Grouping, NotShippable> {
-    // SAFETY: per the contract.
+    // SAFETY: `root`, its query and `target` belong to the planner and outlive this call.
     unsafe { by_clauses(root, source, target, (*(*root).parse).distinctClause, null_mut()) }
 }
 
@@ -102,17 +98,19 @@ unsafe fn by_clauses(
     clauses: *mut pg_sys::List,
     having: *mut pg_sys::List,
 ) -> Result<Grouping, NotShippable> {
-    // SAFETY: as in `grouping`; guarded.
+    // SAFETY: `root`, its query and `target` belong to the planner and outlive this call.
     unsafe {
         let query = &*(*root).parse;
         if !query.groupingSets.is_null() {
-            return no("it has grouping sets");
+            return not_shippable("it has grouping sets");
         }
         if !(*root).rowMarks.is_null() {
-            return no("rows are locked");
+            return not_shippable("rows are locked");
         }
         if !Clauses::of_query(query).are_among(HANDLED) {
-            return no("it has a clause that is not known to go with groups of other nodes");
+            return not_shippable(
+                "it has a clause that is not known to go with groups of other nodes",
+            );
         }
         let relids = source.relids();
         let mut made = Grouping {
@@ -137,20 +135,20 @@ unsafe fn by_clauses(
             // A bare parameter would be taken for the column when the plan's
             // references are resolved.
             if matches!((*expression).type_, NodeTag::T_Param | NodeTag::T_Const) {
-                return no("it groups by a value that is no column");
+                return not_shippable("it groups by a value that is no column");
             }
             if !is_builtin((*clause).eqop) {
-                return no("it groups by an operator that is not built in");
+                return not_shippable("it groups by an operator that is not built in");
             }
-            // A comparison takes its collation from the expression over there.
+            // A comparison takes its collation from the expression on the remote server.
             is_comparable(expression, relids, source.placement, false)?;
-            let number = list_length(made.target_list) as i16 + 1;
+            let number = pg_sys::list_length(made.target_list) as i16 + 1;
             let entry = pg_sys::makeTargetEntry(expression.cast(), number, null_mut(), false);
             (*entry).ressortgroupref = reference;
             made.target_list = pg_sys::lappend(made.target_list, entry.cast());
         }
         for expression in rest {
-            made.take_in(expression, source)?;
+            made.add_aggregates(expression, source)?;
         }
         for condition in cells::<Node>(having) {
             let is_sent = is_shippable_grouped(condition, relids, source.placement).is_ok()
@@ -158,61 +156,54 @@ unsafe fn by_clauses(
             if is_sent {
                 made.having = pg_sys::lappend(made.having, condition.cast());
             } else {
-                made.take_in(condition, source)?;
+                made.add_aggregates(condition, source)?;
                 made.local_having = pg_sys::lappend(made.local_having, condition.cast());
             }
         }
         if made.target_list.is_null() {
-            return no("nothing of it comes from the rows");
+            return not_shippable("nothing of it comes from the rows");
         }
         Ok(made)
     }
 }
 
-/// Of a list that may be NIL.
-unsafe fn list_length(list: *const pg_sys::List) -> i32 {
-    // SAFETY: null or a valid list.
-    if list.is_null() { 0 } else { unsafe { (*list).length } }
-}
-
 impl Grouping {
-    /// Whether an expression can be computed over there from a group: it has no
-    /// columns but those grouped by and those in aggregates.
+    /// Whether an expression can be computed on the remote server from a group: it has no columns but those grouped by
+    /// and those in aggregates.
     ///
     /// # Safety
     /// `expression` is a valid expression of the planner.
     pub unsafe fn computes(&self, expression: *mut Node) -> bool {
-        // SAFETY: per the contract.
+        // SAFETY: `expression` is valid, and `target_list` holds TargetEntries.
         unsafe { !has_foreign_vars(expression, self.target_list) }
     }
 
     /// Adds the aggregate calls of an expression to the target list.
-    unsafe fn take_in(
+    unsafe fn add_aggregates(
         &mut self,
         expression: *mut Node,
         source: &Source,
     ) -> Result<(), NotShippable> {
-        // SAFETY: a valid expression; guarded.
+        // SAFETY: `expression` is valid, and the walker collects only Aggrefs in `found.calls`.
         unsafe {
             let mut found = Parts::of(self.target_list);
             parts(expression, (&raw mut found).cast());
             if found.has_grouping {
-                return no("GROUPING() is computed where the groups are made here");
+                return not_shippable("GROUPING() is computed where the groups are made here");
             }
             if found.has_var {
-                // Right only by functional dependence, which the other side
-                // might not be able to prove.
-                return no("it returns a column that it does not group by");
+                // Right only by functional dependence, which the remote server might not be able to prove.
+                return not_shippable("it returns a column that it does not group by");
             }
             for call in cells::<pg_sys::Aggref>(found.calls) {
                 is_shippable_grouped(call.cast(), source.relids(), source.placement)?;
                 let is_partial = (*call).aggsplit != pg_sys::AggSplit::AGGSPLIT_SIMPLE;
                 if is_partial && state_form(call)? == StateForm::Marked {
                     if matches!(source.placement, Placement::Server(_)) {
-                        return no("only a node returns the state of an aggregate");
+                        return not_shippable("only a node returns the state of an aggregate");
                     }
                     if state_function().is_none() {
-                        return no("the extension here is too old to ask for the state");
+                        return not_shippable("the extension here is too old to ask for the state");
                     }
                 }
                 let calls = pg_sys::lappend(null_mut(), call.cast());
@@ -236,7 +227,7 @@ struct Parts {
     grouped: *mut pg_sys::List,
     /// Aggrefs.
     calls: *mut pg_sys::List,
-    /// A column that is in none of them.
+    /// Whether there is a column outside the grouped expressions and the aggregates.
     has_var: bool,
     /// A call of GROUPING(), which only a node that groups can compute.
     has_grouping: bool,

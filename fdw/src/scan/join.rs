@@ -1,9 +1,8 @@
 //! GetForeignJoinPaths: joins of foreign tables in one place.
 //!
-//! Core offers every join of two relations of one server that are read with the
-//! same rights; whether leaves are on one node is for us to see. Inner and outer
-//! joins become what they are called; a semi join becomes EXISTS, an anti join
-//! NOT EXISTS.
+//! Core offers every join of two relations of one server that are read with the same privileges; whether leaves are on
+//! one node is for us to see. Inner and outer joins become what they are called; a semi join becomes EXISTS, an anti
+//! join NOT EXISTS.
 //!
 //! A condition of an outer join's ON must not end in WHERE nor the other way
 //! round: those of the side that keeps its rows go to WHERE, those of the side
@@ -27,16 +26,12 @@ use super::ScanPrivate;
 use super::notes::{Notes, Reasons};
 use super::path::{add_sorted_join_path, join_order};
 use super::plan::path_limit;
-use super::rescans::waits_in_vain;
-use super::source::Source;
+use super::rescans::needs_late_value;
+use super::source::{Source, not_shippable};
 use crate::deparse::{Condition, From, JoinKind, Parameters, RemoteQuery, query_statement};
 use crate::shippable::{NotShippable, is_shippable_grouped};
 
-fn no<T>(reason: &'static str) -> Result<T, NotShippable> {
-    Err(NotShippable { reason })
-}
-
-/// A plain-old frame.
+/// GetForeignJoinPaths. A frame without destructors.
 pub unsafe extern "C-unwind" fn get_join_paths(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
@@ -45,7 +40,7 @@ pub unsafe extern "C-unwind" fn get_join_paths(
     join: JoinType::Type,
     extra: *mut pg_sys::JoinPathExtraData,
 ) {
-    // SAFETY: called by the planner with valid pointers; no destructor here.
+    // SAFETY: the planner passes valid pointers; this frame has no destructors.
     unsafe {
         callback(|| {
             // Asked once for each way to split the relation: one answer will do.
@@ -80,14 +75,14 @@ struct Sides {
 /// A join's conditions by where they belong.
 #[derive(Default)]
 struct Clauses {
-    /// Decide which rows match.
+    /// Conditions that decide which rows match.
     on: Vec<Condition>,
-    /// Are applied to what comes out.
+    /// Conditions that filter the result.
     after: Vec<Condition>,
 }
 
 impl Sides {
-    /// What is read, and a way to join here if rows may be checked again.
+    /// Describes the remote join, and finds a local join path if rows may have to be rechecked.
     unsafe fn joined(
         &self,
         join: JoinType::Type,
@@ -99,20 +94,20 @@ impl Sides {
             JoinType::JOIN_RIGHT => Some(JoinKind::Right),
             JoinType::JOIN_FULL => Some(JoinKind::Full),
             JoinType::JOIN_SEMI | JoinType::JOIN_ANTI => None,
-            _ => return no("it is a join of a kind that only exists in plans"),
+            _ => return not_shippable("it is a join of a kind that only exists in plans"),
         };
-        // SAFETY: the planner's pointers; guarded.
+        // SAFETY: `root` and the three relations belong to the planner and outlive `self`.
         unsafe {
             self.check()?;
             let (outer, inner) = (Source::of(self.outer)?, Source::of(self.inner)?);
             if outer.placement != inner.placement {
-                return no("the tables are on different nodes");
+                return not_shippable("the tables are on different nodes");
             }
             let local_join = self.local_join()?;
             let mut local_conditions = null_mut();
             let mut sorted = self.sort(&outer, join, clauses, &mut local_conditions)?;
             if kind.is_none() && self.shows_inner() {
-                return no("it returns a column of the side that is only looked into");
+                return not_shippable("it returns a column of the side that is only looked into");
             }
             let rows = if local_conditions.is_null() {
                 (*self.rel).rows
@@ -126,7 +121,7 @@ impl Sides {
                 );
                 pg_sys::clamp_row_est((*self.rel).rows / selectivity.max(1e-6))
             };
-            // As a hash join over there, without the details.
+            // A rough estimate of a remote hash join.
             let pairs = pg_sys::cpu_operator_cost * (outer.rows + 2.0 * inner.rows)
                 + pg_sys::cpu_tuple_cost * rows;
             let mut indexes = [outer.indexes.as_slice(), inner.indexes.as_slice()].concat();
@@ -186,16 +181,16 @@ impl Sides {
         }
     }
 
-    /// What makes any join stay here.
+    /// Checks what prevents sending a join of any kind.
     unsafe fn check(&self) -> Result<(), NotShippable> {
-        // SAFETY: the planner's pointers; guarded.
+        // SAFETY: `root` and the three relations belong to the planner and outlive `self`.
         unsafe {
             if (*self.root).qual_security_level > 0 {
-                return no("a security condition must come first");
+                return not_shippable("a security condition must come first");
             }
             for rel in [self.rel, self.outer, self.inner] {
                 if !(*rel).lateral_relids.is_null() {
-                    return no("it depends on another relation of the query");
+                    return not_shippable("it depends on another relation of the query");
                 }
             }
             let own = if (*self.rel).top_parent_relids.is_null() {
@@ -203,11 +198,11 @@ impl Sides {
             } else {
                 (*self.rel).top_parent_relids
             };
-            // One that belongs on top of this join is computed here.
+            // A placeholder that belongs on top of this join is computed here.
             for info in cells::<pg_sys::PlaceHolderInfo>((*self.root).placeholder_list) {
                 let at = (*info).ph_eval_at;
                 if pg_sys::bms_is_subset(at, own) && pg_sys::bms_nonempty_difference(own, at) {
-                    return no("an expression has to be computed below the join");
+                    return not_shippable("an expression has to be computed below the join");
                 }
             }
             Ok(())
@@ -216,7 +211,7 @@ impl Sides {
 
     /// A path that joins here, for rows that are checked again; null if none are.
     unsafe fn local_join(&self) -> Result<*mut pg_sys::Path, NotShippable> {
-        // SAFETY: the planner's pointers; guarded.
+        // SAFETY: `root` and the three relations belong to the planner and outlive `self`.
         unsafe {
             let is_select = (*(*self.root).parse).commandType == pg_sys::CmdType::CMD_SELECT;
             if is_select && (*self.root).rowMarks.is_null() {
@@ -224,7 +219,9 @@ impl Sides {
             }
             let path = pg_sys::GetExistingLocalJoinPath(self.rel);
             if path.is_null() {
-                return no("its rows may have to be checked again, and no plan here could do that");
+                return not_shippable(
+                    "its rows may have to be checked again, and no plan here could do that",
+                );
             }
             Ok(path)
         }
@@ -242,12 +239,12 @@ impl Sides {
             JoinType::JOIN_LEFT | JoinType::JOIN_RIGHT | JoinType::JOIN_FULL | JoinType::JOIN_ANTI
         );
         let mut sorted = Clauses::default();
-        // SAFETY: the planner's pointers; guarded.
+        // SAFETY: `clauses` is a list of RestrictInfos, and the relations outlive `self`.
         unsafe {
             for info in cells::<pg_sys::RestrictInfo>(clauses) {
                 let clause: *mut pg_sys::Node = (*info).clause.cast();
                 if (*info).pseudoconstant {
-                    return no("a condition does not depend on the rows");
+                    return not_shippable("a condition does not depend on the rows");
                 }
                 let comes_after = is_outer
                     && ((*info).is_pushed_down
@@ -259,18 +256,20 @@ impl Sides {
                         (*self.inner).relids,
                     )
                 {
-                    return no("a condition looks at the side that an anti join leaves out");
+                    return not_shippable(
+                        "a condition looks at the side that an anti join leaves out",
+                    );
                 }
-                let waits = waits_in_vain(self.root, outer.placement, clause);
+                let waits = needs_late_value(self.root, outer.placement, clause);
                 let ships = if waits {
-                    no("the statement writes, and the condition waits for a value")
+                    not_shippable("the statement writes, and the condition waits for a value")
                 } else {
                     is_shippable_grouped(clause, (*self.rel).relids, outer.placement)
                 };
                 match ships {
                     Ok(()) if comes_after => sorted.after.push(Condition::Expression(clause)),
                     Ok(()) => sorted.on.push(Condition::Expression(clause)),
-                    // Applied to the rows that come, which must have what it looks at.
+                    // The condition filters the received rows, which must have its columns.
                     Err(_) if comes_after && join != JoinType::JOIN_ANTI => {
                         *local = pg_sys::lappend(*local, clause.cast());
                     }
@@ -286,7 +285,7 @@ impl Sides {
 
     /// Whether something above looks at the inner side.
     unsafe fn shows_inner(&self) -> bool {
-        // SAFETY: the planner's pointers; guarded.
+        // SAFETY: `root` and the three relations belong to the planner and outlive `self`.
         unsafe {
             let above = pg_sys::pull_varnos(self.root, (*(*self.rel).reltarget).exprs.cast());
             pg_sys::bms_overlap(above, (*self.inner).relids)
@@ -301,7 +300,7 @@ unsafe fn add_path(
     local_join: *mut pg_sys::Path,
     conditions: *mut pg_sys::List,
 ) {
-    // SAFETY: the planner's pointers; guarded.
+    // SAFETY: `root` and `rel` belong to the planner, whose memory context takes over `source`.
     unsafe {
         let startup = source.startup;
         let checks = source.rows
@@ -322,18 +321,17 @@ unsafe fn add_path(
             pg_sys::add_path(rel, path);
         };
         add((*rel).rows, startup, total, null_mut());
-        // What checks rows again would have to have the order too.
+        // The local join for rechecks would have to be sorted, too.
         if local_join.is_null() {
             add_sorted_join_path(root, rel, total, row_cost, add);
         }
     }
 }
 
-/// The plan of a path made here. `local_join` is that of the path that checks
-/// rows again, or null.
+/// Builds the plan of a remote join. `local_join` is the plan that rechecks rows, or null.
 ///
 /// # Safety
-/// The planner's pointers; `rel` got its path from [`get_join_paths`].
+/// The pointers belong to the running planner; `rel` got its path from [`get_join_paths`].
 pub unsafe fn plan_join(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
@@ -341,7 +339,7 @@ pub unsafe fn plan_join(
     target_list: *mut pg_sys::List,
     local_join: *mut pg_sys::Plan,
 ) -> Result<*mut pg_sys::ForeignScan, Error> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the `fdw_private` of a join with one of our paths is a `Source`.
     unsafe {
         if (*rel).fdw_private.is_null() {
             return Err(Report::internal("a joined relation has no plan of its own").into());

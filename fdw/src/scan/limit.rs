@@ -10,15 +10,15 @@ use pgrx::pg_sys::{self, NodeTag};
 use super::rescans::plan_writes;
 use crate::deparse::Bound;
 
-/// More rows than there are; two of it still are a bigint.
+/// More rows than any table has, yet small enough that twice the value fits a bigint.
 const ALL_ROWS: i64 = i64::MAX / 2;
 
-/// So many rows of a relation the query can use at most.
+/// The most rows of a relation that the query can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usable {
     /// `count + offset`.
     pub rows: Bound,
-    /// They are the first in the order of the query's ORDER BY; else any will do.
+    /// Whether they must be the first rows by the query's ORDER BY; otherwise any rows will do.
     pub is_ordered: bool,
 }
 
@@ -37,12 +37,12 @@ pub struct Usable {
 /// wait for values, only constants count.
 ///
 /// # Safety
-/// The planner's pointers; `root` knows its base relations.
+/// `rel` is a relation of `root`, whose base relations are set up.
 pub unsafe fn usable_rows(
     root: *const pg_sys::PlannerInfo,
     rel: *const pg_sys::RelOptInfo,
 ) -> Option<Usable> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `root` and `rel` belong to the planner and outlive this call.
     unsafe {
         let query = &*(*root).parse;
         let family = if (*rel).top_parent_relids.is_null() {
@@ -58,19 +58,19 @@ pub unsafe fn usable_rows(
     }
 }
 
-/// The same of groups that are groups of the query.
+/// How many complete groups the query can use at most, if that is known.
 ///
 /// # Safety
-/// As [`usable_rows`].
+/// `root` is being planned.
 pub unsafe fn usable_groups(root: *const pg_sys::PlannerInfo) -> Option<Usable> {
-    // SAFETY: per the contract.
+    // SAFETY: `root` and its query belong to the planner and outlive this call.
     unsafe { bound(root) }
 }
 
 /// What LIMIT says of the rows that reach it, if what comes before passes on each
 /// row of a relation or group.
 unsafe fn bound(root: *const pg_sys::PlannerInfo) -> Option<Usable> {
-    // SAFETY: the caller's.
+    // SAFETY: `root` and its query belong to the planner and outlive this call.
     unsafe {
         let query = &*(*root).parse;
         let handled = [
@@ -118,10 +118,10 @@ unsafe fn bound(root: *const pg_sys::PlannerInfo) -> Option<Usable> {
     }
 }
 
-/// A bigint over nothing but the client's parameters, and no more than [`ALL_ROWS`],
-/// which NULL comes to as well: no LIMIT, and an OFFSET that is not asked for.
+/// Wraps a bigint that depends only on the client's parameters in `LEAST(…, ALL_ROWS)`. That also turns NULL, which
+/// means no LIMIT or no OFFSET, into [`ALL_ROWS`].
 unsafe fn capped(node: *mut pg_sys::Node) -> Option<*mut pg_sys::Node> {
-    // SAFETY: a valid expression; nodes made here; guarded.
+    // SAFETY: `node` is a valid expression, and `least` is a zeroed node of the right size.
     unsafe {
         if pg_sys::exprType(node) != pg_sys::INT8OID
             || depends_on_rows(node)
@@ -152,7 +152,7 @@ unsafe fn capped(node: *mut pg_sys::Node) -> Option<*mut pg_sys::Node> {
 }
 
 unsafe fn sum(a: *mut pg_sys::Node, b: *mut pg_sys::Node) -> *mut pg_sys::Node {
-    // SAFETY: bigint expressions; guarded.
+    // SAFETY: `a` and `b` are valid bigint expressions.
     unsafe {
         let arguments = pg_sys::lappend(pg_sys::lappend(null_mut(), a.cast()), b.cast());
         pg_sys::makeFuncExpr(

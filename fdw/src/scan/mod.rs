@@ -1,6 +1,5 @@
-//! Foreign scans: size, path and plan of one relation; its execution by a
-//! portal in chunks, several at the same time under Append; of joined and grouped
-//! relations the same.
+//! Foreign scans of base, joined and grouped relations: sizes, paths and plans, and their execution through a portal in
+//! chunks, concurrently under Append.
 
 mod asynchronous;
 mod borrowed;
@@ -31,7 +30,7 @@ mod upper;
 mod waits;
 
 pub use asynchronous::{configure_wait, is_async_capable, notify, request};
-pub use borrowed::init as borrow_statistics;
+pub use borrowed::borrow_statistics;
 pub use callbacks::{begin, end, iterate, recheck, rescan};
 pub use effort::Effort;
 pub use evaluated::Evaluated;

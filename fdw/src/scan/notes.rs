@@ -16,9 +16,9 @@ const MARK: &[u8] = b"not shipped";
 /// made, shown by the plan of the relation. The first reason of each kind counts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reasons {
-    /// Of a join.
+    /// Why a join is not sent.
     pub join: Option<&'static str>,
-    /// Of aggregates and groups.
+    /// Why grouping and aggregates are not sent.
     pub grouping: Option<&'static str>,
 }
 
@@ -35,7 +35,7 @@ impl Notes {
         }
     }
 
-    /// What would have been built on the relation.
+    /// Adds the reasons why a join or grouping over the relation is not sent.
     pub fn add_reasons(&mut self, reasons: &Reasons) {
         for (what, reason) in [("join", reasons.join), ("aggregate", reasons.grouping)] {
             if let Some(reason) = reason {
@@ -53,7 +53,7 @@ impl Notes {
             return private;
         }
         let notes = std::iter::once(MARK).chain(self.0.iter().map(|n| n.as_bytes()));
-        // SAFETY: guarded; allocates in the planner's context.
+        // SAFETY: each call extends null or the result of the previous call, in the planner's memory context.
         unsafe {
             let list = notes
                 .fold(null_mut(), |list, note| pg_sys::lappend(list, string_node(note).cast()));
@@ -66,7 +66,7 @@ impl Notes {
     /// # Safety
     /// `private` is a plan's private list.
     pub unsafe fn of(private: *const pg_sys::List) -> Vec<Vec<u8>> {
-        // SAFETY: per the contract; casts follow the tags.
+        // SAFETY: `private` is a list of nodes, and each cast follows the node's tag.
         unsafe {
             for part in cells::<pg_sys::Node>(private) {
                 if part.is_null() || (*part).type_ != NodeTag::T_List {

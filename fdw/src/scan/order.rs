@@ -1,4 +1,4 @@
-//! Which orders of a relation's rows the other side can make: ORDER BY.
+//! Which orders of a relation's rows the remote server can make: ORDER BY.
 #![allow(unsafe_code)]
 
 use pg::compat;
@@ -8,18 +8,17 @@ use pgrx::pg_sys::{self, Node, NodeTag};
 use crate::deparse::SortKey;
 use crate::types::is_builtin;
 
-/// The order `pathkeys` of a relation's rows as it is sent, or `None` if it can
-/// only be made here. `ships` says whether the other side may sort by an
-/// expression.
+/// The order `pathkeys` of a relation's rows as it is sent, or `None` if it can only be made here. `ships` says whether
+/// the remote server may sort by an expression.
 ///
 /// # Safety
-/// The planner's pointers; `pathkeys` is a list of PathKeys.
+/// `rel` is being planned, and `pathkeys` is a list of PathKeys.
 pub unsafe fn sort_keys(
     rel: *const pg_sys::RelOptInfo,
     pathkeys: *mut pg_sys::List,
     ships: impl Fn(*mut Node) -> bool,
 ) -> Option<Vec<SortKey>> {
-    // SAFETY: per the contract; guarded look-ups.
+    // SAFETY: `pathkeys` is a list of PathKeys, each of which has an equivalence class.
     unsafe {
         let mut keys = Vec::new();
         for pathkey in cells::<pg_sys::PathKey>(pathkeys) {
@@ -31,7 +30,7 @@ pub unsafe fn sort_keys(
                 let is_of_rel = pg_sys::bms_is_subset((*m).em_relids, (*rel).relids)
                     && !(*m).em_relids.is_null();
                 let expression: *mut Node = (*m).em_expr.cast();
-                // A set would be expanded over there, and once more here.
+                // A set would be expanded on the remote server, and once more here.
                 if !is_of_rel || pg_sys::expression_returns_set(expression) || !ships(expression) {
                     return None;
                 }
@@ -59,17 +58,17 @@ pub unsafe fn sort_keys(
     }
 }
 
-/// The ORDER BY of the query over grouped rows, whose expressions are looked up
-/// in `target`. As [`sort_keys`].
+/// The query's ORDER BY over grouped rows as it is sent, or `None`. Its expressions are looked up in `target`; `ships`
+/// says whether the remote server may sort by one.
 ///
 /// # Safety
-/// The planner's pointers; `target` is that of a grouped relation of `root`.
+/// The pointers belong to the running planner; `target` is that of a grouped relation of `root`.
 pub unsafe fn sort_keys_of_groups(
     root: *const pg_sys::PlannerInfo,
     target: *const pg_sys::PathTarget,
     ships: impl Fn(*mut Node) -> bool,
 ) -> Option<Vec<SortKey>> {
-    // SAFETY: per the contract; the array of references is as long as the list.
+    // SAFETY: the array of references is as long as the list.
     unsafe {
         if (*target).sortgrouprefs.is_null() {
             return None;
@@ -100,7 +99,7 @@ pub unsafe fn sort_keys_of_groups(
 /// # Safety
 /// `expression` is valid.
 pub unsafe fn is_column(mut expression: *mut Node) -> bool {
-    // SAFETY: per the contract; casts follow the tag.
+    // SAFETY: `expression` is null or valid, and the cast follows its tag.
     unsafe {
         while !expression.is_null() && (*expression).type_ == NodeTag::T_RelabelType {
             expression = (*expression.cast::<pg_sys::RelabelType>()).arg.cast();

@@ -21,18 +21,17 @@ const REPEATED: f64 = 0.15;
 /// Blocks read for a row that an index finds: several rows share one.
 const FOUND_ROW: f64 = 0.25;
 
-/// Whether a join clause may be evaluated over there, columns of other relations
-/// being parameters. A statement that writes must not wait for values: what it
-/// reads then would have been written since.
+/// Whether a join clause may be evaluated on the remote server, columns of other relations being parameters. A
+/// statement that writes must not wait for values: what it reads then would have been written since.
 ///
 /// # Safety
-/// The planner's pointers; `rel` has a [`RelationPlan`].
+/// The pointers belong to the running planner; `rel` has a [`RelationPlan`].
 pub unsafe fn ships_with_parameters(
     root: *const pg_sys::PlannerInfo,
     rel: *const pg_sys::RelOptInfo,
     clause: *const pg_sys::RestrictInfo,
 ) -> bool {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `rel` is a base relation, whose `fdw_private` `get_rel_size` has set to a `RelationPlan`.
     unsafe {
         let plan = &*(*rel).fdw_private.cast::<RelationPlan>();
         let there = plan.placement;
@@ -48,12 +47,12 @@ pub unsafe fn ships_with_parameters(
 /// Adds a path for each set of outer relations that could supply parameters.
 ///
 /// # Safety
-/// The planner's pointers; `rel` has a [`RelationPlan`] and is sized.
+/// The pointers belong to the running planner; `rel` has a [`RelationPlan`] and is sized.
 pub unsafe fn add_parameterised_paths(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
 ) {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `rel` is a base relation, whose `fdw_private` `get_rel_size` has set to a `RelationPlan`.
     unsafe {
         let placement = (*(*rel).fdw_private.cast::<RelationPlan>()).placement;
         if must_not_wait(root, placement) || ((*rel).joininfo.is_null() && !(*rel).has_eclass_joins)
@@ -106,7 +105,7 @@ unsafe fn add_path(
     rel: *mut pg_sys::RelOptInfo,
     parameters: *const pg_sys::ParamPathInfo,
 ) {
-    // SAFETY: the planner's pointers; guarded.
+    // SAFETY: `rel` is a base relation, whose `fdw_private` `get_rel_size` has set to a `RelationPlan`.
     unsafe {
         let plan = &*(*rel).fdw_private.cast::<RelationPlan>();
         let rows = (*parameters).ppi_rows;
@@ -124,7 +123,7 @@ unsafe fn add_path(
         };
         let startup = startup_cost(plan) * REPEATED;
         let run = work + rows * (row_cost(plan) + (*rel).baserestrictcost.per_tuple);
-        // Of all partitions only one is asked each time.
+        // Each execution scans only one of the partitions.
         let share = share_of_executions(root, rel, &equal_to);
         let (startup, total) = (startup * share, (startup + run) * share);
         let path = ForeignPath { rows, startup, total, pathkeys: null_mut() };
@@ -138,7 +137,7 @@ unsafe fn compared_column(
     rel: *const pg_sys::RelOptInfo,
     clause: *const pg_sys::RestrictInfo,
 ) -> Option<i16> {
-    // SAFETY: the planner's pointers; casts follow the tags.
+    // SAFETY: `rel` and `clause` belong to the planner, and each cast follows the node's tag.
     unsafe {
         let expression = (*clause).clause.cast::<Node>();
         if (*clause).mergeopfamilies.is_null() || (*expression).type_ != NodeTag::T_OpExpr {

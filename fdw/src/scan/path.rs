@@ -1,4 +1,4 @@
-//! GetForeignPaths: as it comes, and in the order that the query wants.
+//! GetForeignPaths: an unsorted path, and one in the order that the query wants.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -11,7 +11,7 @@ use super::limit::{Usable, usable_rows};
 use super::order::{is_column, sort_keys};
 use super::parameterised::add_parameterised_paths;
 use super::relation::RelationPlan;
-use super::rescans::waits_in_vain;
+use super::rescans::needs_late_value;
 use super::source::Source;
 use crate::deparse::SortKey;
 use crate::shippable::is_comparable;
@@ -19,40 +19,39 @@ use crate::shippable::is_comparable;
 const STARTUP_COST: f64 = 100.0;
 const TUPLE_COST: f64 = 0.01;
 
-/// What beginning costs.
+/// The cost of starting a remote scan.
 pub fn startup_cost(plan: &RelationPlan) -> f64 {
     plan.options.get_number("fdw_startup_cost").unwrap_or(STARTUP_COST)
 }
 
-/// What a row costs that travels.
+/// The cost of transferring one row.
 pub fn row_cost(plan: &RelationPlan) -> f64 {
-    // SAFETY: reads a setting.
+    // SAFETY: only this process's main thread writes the setting.
     let here = unsafe { pg_sys::cpu_tuple_cost };
     plan.options.get_number("fdw_tuple_cost").unwrap_or(TUPLE_COST) + here
 }
 
-/// What reading the whole relation costs over there.
+/// What reading the whole relation costs on the remote server.
 ///
 /// # Safety
 /// `rel` is the planner's, sized.
 pub unsafe fn scan_cost(rel: *const pg_sys::RelOptInfo) -> f64 {
-    // SAFETY: per the contract; reads settings.
+    // SAFETY: `rel` belongs to the planner, and only this process's main thread writes the settings.
     unsafe {
         f64::from((*rel).pages) * pg_sys::seq_page_cost + (*rel).tuples * pg_sys::cpu_tuple_cost
     }
 }
 
-/// What the other side's sorting makes a scan dearer by, when it is not known
-/// whether an index has the order.
+/// The cost factor for remote sorting, when it is not known whether an index provides the order.
 const SORT_FACTOR: f64 = 1.2;
 
-/// A plain-old frame.
+/// GetForeignPaths. A frame without destructors.
 pub unsafe extern "C-unwind" fn get_paths(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
     _relid: pg_sys::Oid,
 ) {
-    // SAFETY: called by the planner after get_rel_size; no destructor here.
+    // SAFETY: called by the planner after get_rel_size; this frame has no destructors.
     unsafe {
         callback(|| {
             add_paths(root, rel);
@@ -63,7 +62,7 @@ pub unsafe extern "C-unwind" fn get_paths(
 }
 
 unsafe fn add_paths(root: *mut pg_sys::PlannerInfo, rel: *mut pg_sys::RelOptInfo) {
-    // SAFETY: the planner's pointers; guarded.
+    // SAFETY: `rel` is a base relation, whose `fdw_private` `get_rel_size` has set to a `RelationPlan`.
     unsafe {
         let plan = &*(*rel).fdw_private.cast::<RelationPlan>();
         let (startup, per_row, scan) = (startup_cost(plan), row_cost(plan), scan_cost(rel));
@@ -103,13 +102,13 @@ unsafe fn add_paths(root: *mut pg_sys::PlannerInfo, rel: *mut pg_sys::RelOptInfo
 /// expression might fail for a row that the conditions would have dropped.
 ///
 /// # Safety
-/// The planner's pointers; `rel` has a [`RelationPlan`].
+/// The pointers belong to the running planner; `rel` has a [`RelationPlan`].
 pub unsafe fn relation_order(
     root: *const pg_sys::PlannerInfo,
     rel: *const pg_sys::RelOptInfo,
     pathkeys: *mut pg_sys::List,
 ) -> Option<Vec<SortKey>> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `rel` is a base relation, whose `fdw_private` `get_rel_size` has set to a `RelationPlan`.
     unsafe {
         let plan = &*(*rel).fdw_private.cast::<RelationPlan>();
         // What was sorted before it was locked may have changed in between: that
@@ -122,7 +121,7 @@ pub unsafe fn relation_order(
         let only_columns = !plan.has_no_local_conditions(rel);
         sort_keys(rel, pathkeys, |expression| {
             (!only_columns || is_column(expression))
-                && !waits_in_vain(root, there, expression)
+                && !needs_late_value(root, there, expression)
                 && is_comparable(expression, (*rel).relids, there, false).is_ok()
         })
     }
@@ -131,20 +130,20 @@ pub unsafe fn relation_order(
 /// The order `pathkeys` of joined leaves as it is sent; `None` if it is not sent.
 ///
 /// # Safety
-/// The planner's pointers; `rel` is a join with a [`Source`].
+/// The pointers belong to the running planner; `rel` is a join with a [`Source`].
 pub unsafe fn join_order(
     root: *const pg_sys::PlannerInfo,
     rel: *const pg_sys::RelOptInfo,
     pathkeys: *mut pg_sys::List,
 ) -> Option<Vec<SortKey>> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the `fdw_private` of a join with one of our paths is a `Source`.
     unsafe {
         let source = &*(*rel).fdw_private.cast::<Source>();
-        // Not those that are only looked into.
+        // Leave out relations that appear only in EXISTS.
         let visible = source.from.relids();
         sort_keys(rel, pathkeys, |expression| {
             (source.local_conditions.is_null() || is_column(expression))
-                && !waits_in_vain(root, source.placement, expression)
+                && !needs_late_value(root, source.placement, expression)
                 && is_comparable(expression, visible, source.placement, false).is_ok()
         })
     }
@@ -154,7 +153,7 @@ pub unsafe fn join_order(
 /// in the order that the query wants. `total` is the cost without order.
 ///
 /// # Safety
-/// As [`join_order`].
+/// `rel` is a join of `root` with a [`Source`].
 pub unsafe fn add_sorted_join_path(
     root: *const pg_sys::PlannerInfo,
     rel: *const pg_sys::RelOptInfo,
@@ -162,7 +161,7 @@ pub unsafe fn add_sorted_join_path(
     row_cost: f64,
     add: impl Fn(f64, f64, f64, *mut pg_sys::List),
 ) {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the `fdw_private` of a join with one of our paths is a `Source`.
     unsafe {
         let pathkeys = (*root).query_pathkeys;
         if pathkeys.is_null() || join_order(root, rel, pathkeys).is_none() {

@@ -16,14 +16,14 @@ use super::notes::Notes;
 use super::parameterised::ships_with_parameters;
 use super::path::relation_order;
 use super::relation::RelationPlan;
-use super::rescans::waits_in_vain;
+use super::rescans::needs_late_value;
 use super::upper::plan_upper;
 use crate::deparse::{Bound, Parameters, RowLock, Select, limit_clause, select_statement};
 use crate::placement::Placement;
 use crate::row_triggers::want_rows_of_leaf;
 use crate::shippable::{NotShippable, is_shippable, may_run_sub_select};
 
-/// A plain-old frame.
+/// GetForeignPlan. A frame without destructors.
 pub unsafe extern "C-unwind" fn get_plan(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
@@ -33,7 +33,7 @@ pub unsafe extern "C-unwind" fn get_plan(
     clauses: *mut pg_sys::List,
     outer_plan: *mut pg_sys::Plan,
 ) -> *mut pg_sys::ForeignScan {
-    // SAFETY: called by the planner after get_paths; no destructor here.
+    // SAFETY: called by the planner after get_paths; this frame has no destructors.
     unsafe {
         callback(|| {
             use pg_sys::RelOptKind::{RELOPT_JOINREL, RELOPT_OTHER_JOINREL};
@@ -57,7 +57,7 @@ unsafe fn plan(
     clauses: *mut pg_sys::List,
     outer_plan: *mut pg_sys::Plan,
 ) -> Result<*mut pg_sys::ForeignScan, Error> {
-    // SAFETY: the planner's pointers; guarded calls.
+    // SAFETY: `rel` has a `RelationPlan`, `clauses` is a list of RestrictInfos, and the planner has locked `relid`.
     unsafe {
         let info = &*(*rel).fdw_private.cast::<RelationPlan>();
         let is_parameterised = !(*best_path).path.param_info.is_null();
@@ -135,13 +135,13 @@ unsafe fn plan(
 /// The LIMIT for rows that come in the order `pathkeys`.
 ///
 /// # Safety
-/// As [`usable_rows`].
+/// `rel` is a relation of `root`, which is being planned.
 pub unsafe fn path_limit(
     root: *const pg_sys::PlannerInfo,
     rel: *const pg_sys::RelOptInfo,
     pathkeys: *mut pg_sys::List,
 ) -> Option<Bound> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `root` and `rel` belong to the planner and outlive this call.
     unsafe {
         let usable = usable_rows(root, rel)?;
         let has_order = || {
@@ -159,14 +159,14 @@ unsafe fn reason_to_stay(
     condition: *mut pg_sys::Node,
 ) -> &'static str {
     let there = info.placement;
-    // SAFETY: the planner's pointers; guarded.
+    // SAFETY: `root` and `rel` belong to the planner and outlive this call.
     unsafe {
         match is_shippable(condition, (*rel).relid, there) {
             Err(NotShippable { reason }) => reason,
             Ok(()) if may_run_sub_select(root, condition) => {
                 "a sub-select calls a volatile function"
             }
-            Ok(()) if waits_in_vain(root, there, condition) => {
+            Ok(()) if needs_late_value(root, there, condition) => {
                 "the statement writes, and the condition waits for a value"
             }
             Ok(()) => "a security condition must come first",
@@ -192,7 +192,7 @@ unsafe fn wanted_columns(
     placement: Placement,
 ) -> Wanted {
     let mut used: *mut pg_sys::Bitmapset = null_mut();
-    // SAFETY: guarded; the members are attribute numbers plus 7.
+    // SAFETY: `used` is null or a set of attribute numbers plus 7 that `pull_varattnos` has built.
     let is_used = unsafe {
         pg_sys::pull_varattnos((*(*rel).reltarget).exprs.cast(), (*rel).relid, &raw mut used);
         pg_sys::pull_varattnos(local.cast(), (*rel).relid, &raw mut used);
@@ -213,13 +213,13 @@ unsafe fn wanted_columns(
 
 /// Whether triggers want to see the rows of a leaf as they were when they are changed.
 ///
-/// SAFETY: the planner's pointers, for a leaf.
+/// SAFETY: `index` is the range table index of a leaf in `root`.
 unsafe fn triggers_want_rows(
     root: *mut pg_sys::PlannerInfo,
     index: u32,
     command: pg_sys::CmdType::Type,
 ) -> bool {
-    // SAFETY: the caller's; guarded. The relation is locked.
+    // SAFETY: the array has an entry for the relation, which the planner has locked.
     unsafe {
         let entry = *(*root).simple_rte_array.add(index as usize);
         let relation = pg_sys::table_open((*entry).relid, pg_sys::NoLock as i32);
@@ -229,12 +229,12 @@ unsafe fn triggers_want_rows(
     }
 }
 
-/// Whether a statement takes keys away that others may refer to, as PostgreSQL judges it. Those of
-/// tables on a user's own server are not known.
+/// Whether a statement deletes or changes keys that may be referenced, by PostgreSQL's rule. The keys of tables on a
+/// foreign server are not known.
 ///
-/// SAFETY: the planner's pointers, for an UPDATE or DELETE.
+/// SAFETY: `root` plans an UPDATE or DELETE.
 unsafe fn changes_key(root: *mut pg_sys::PlannerInfo) -> bool {
-    // SAFETY: the caller's; guarded. The table is locked.
+    // SAFETY: the array has an entry for the relation, which the planner has locked.
     unsafe {
         let query = (*root).parse;
         if (*query).commandType == pg_sys::CmdType::CMD_DELETE {
@@ -251,24 +251,24 @@ unsafe fn changes_key(root: *mut pg_sys::PlannerInfo) -> bool {
     }
 }
 
-/// The lock that rows get there while they are read. Others are locked when they count: see
-/// `row_marks` and `modify::looking_again`. Not so on a user's own server, which has no
-/// snapshot of the statement, and where an UPDATE moves rows.
+/// The remote lock that rows get while they are read. Without one, rows are locked when they are returned or changed:
+/// see `row_marks` and `modify::looking_again`. That is not possible on a foreign server, which keeps no snapshot of
+/// the statement, nor where an UPDATE moves rows.
 pub unsafe fn row_lock(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
     placement: Placement,
 ) -> Option<RowLock> {
     use pg_sys::{CmdType, LockClauseStrength, LockWaitPolicy};
-    // SAFETY: the planner's pointers; guarded calls.
+    // SAFETY: `root` and `rel` belong to the planner and outlive this call.
     unsafe {
         let command = (*(*root).parse).commandType;
         let is_target = pg_sys::bms_is_member((*rel).relid as i32, (*root).all_result_relids);
         if matches!(command, CmdType::CMD_UPDATE | CmdType::CMD_DELETE) && is_target {
-            let is_looked_at_again = matches!(placement, Placement::Node(_))
+            let is_rechecked = matches!(placement, Placement::Node(_))
                 && !(*root).partColsUpdated
                 && !triggers_want_rows(root, (*rel).relid, command);
-            return (!is_looked_at_again).then(|| RowLock {
+            return (!is_rechecked).then(|| RowLock {
                 strength: match !matches!(placement, Placement::Node(_)) || changes_key(root) {
                     true => LockClauseStrength::LCS_FORUPDATE,
                     false => LockClauseStrength::LCS_FORNOKEYUPDATE,

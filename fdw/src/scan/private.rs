@@ -7,29 +7,28 @@ use pg::lists::{cells, int_list, ints, oids};
 use pg::strings::{c_string_node, string_node};
 use pgrx::pg_sys;
 
-/// The parts, in the list's order.
+/// The contents of a scan's `fdw_private`, in the order of the list.
 pub struct ScanPrivate {
     /// Remote SQL.
     pub sql: Vec<u8>,
     /// Attribute number, in the scan's tuple, of each result column; negative for a system column.
     pub columns: Vec<i32>,
-    /// Rows fetched at once, at most; 0 for no bound.
+    /// The most rows that are fetched at once; 0 for no limit.
     pub fetch_size: i32,
     /// System columns besides ctid and tableoid are wanted: rows must be stored
     /// as heap tuples.
     pub needs_heap_tuples: bool,
-    /// The foreign tables that the rows come from, all in one place when the
-    /// plan was made: whoever runs it looks again.
+    /// The foreign tables that the rows come from. They were colocated at planning, which execution checks again.
     pub relations: Vec<pg_sys::Oid>,
-    /// Whose rights and user mapping are used; invalid for the current user.
+    /// Whose privileges and user mapping are used; invalid for the current user.
     pub user: pg_sys::Oid,
 }
 
 impl ScanPrivate {
-    /// As a list that PostgreSQL can copy.
+    /// Converts the fields to a list that PostgreSQL can copy.
     pub fn to_list(&self) -> *mut pg_sys::List {
         let numbers = [self.fetch_size, i32::from(self.needs_heap_tuples)];
-        // SAFETY: guarded; allocates in the planner's context.
+        // SAFETY: each call extends null or the result of the previous call, in the planner's memory context.
         let oids = std::iter::once(&self.user)
             .chain(&self.relations)
             .fold(null_mut(), |list, oid| unsafe { pg_sys::lappend_oid(list, *oid) });
@@ -39,14 +38,14 @@ impl ScanPrivate {
             int_list(&numbers).cast(),
             oids.cast(),
         ];
-        // SAFETY: guarded; allocates in the planner's context.
+        // SAFETY: each call extends null or the result of the previous call, in the planner's memory context.
         parts.iter().fold(null_mut(), |list, part| unsafe { pg_sys::lappend(list, *part) })
     }
 
     /// # Safety
     /// `list` was made by [`ScanPrivate::to_list`].
     pub unsafe fn from_list(list: *const pg_sys::List) -> ScanPrivate {
-        // SAFETY: per the contract: a String, two integer lists, a list of OIDs.
+        // SAFETY: `to_list` has built `list` from a String, two integer lists and a list of OIDs.
         unsafe {
             let mut parts = cells::<pg_sys::Node>(list);
             let sql = parts.next().map(|n| c_string_node(n)).unwrap_or_default();

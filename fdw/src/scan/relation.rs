@@ -1,4 +1,4 @@
-//! GetForeignRelSize: which conditions go there, and how many rows come.
+//! GetForeignRelSize: decides which conditions are sent, and estimates the number of rows.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
@@ -13,15 +13,15 @@ use super::facts::{Facts, facts};
 use super::notes::Reasons;
 use super::plan::row_lock;
 use super::remote_estimate::{RemoteEstimate, remote_estimate};
-use super::rescans::{is_written_elsewhere, waits_in_vain};
-use super::row_marks::wants_its_order;
+use super::rescans::{is_written_elsewhere, needs_late_value};
+use super::row_marks::locks_in_scan_order;
 use crate::options::{self, OptionList, column_name};
 use crate::placement::Placement;
 use crate::shippable::{is_shippable, may_run_sub_select};
 
 /// What planning has found out about a foreign relation; `rel->fdw_private`.
 pub struct RelationPlan {
-    /// Where it is now; a cached plan looks again when it runs.
+    /// The placement at planning; a cached plan checks it again when it runs.
     pub placement: Placement,
     /// RestrictInfos to be sent.
     pub remote: *mut pg_sys::List,
@@ -33,21 +33,21 @@ pub struct RelationPlan {
     pub is_async: bool,
     /// Rows are locked there as they are read.
     pub locks_rows: bool,
-    /// What the other side expects the scan to cost, if it was asked.
+    /// What the remote server expects the scan to cost, if it was asked.
     pub asked: Option<RemoteEstimate>,
-    /// Columns that an index over there begins with, as far as it is of interest.
+    /// The leading columns of remote indexes; looked up only if the relation is joined.
     pub indexed: Vec<i16>,
     /// Why a join or grouping built on it stays here.
     pub above: Reasons,
 }
 
 impl RelationPlan {
-    /// Whether the other side evaluates all conditions on the rows of `rel`.
+    /// Whether the remote server evaluates all conditions on the rows of `rel`.
     ///
     /// # Safety
     /// `rel` is the planner's, with this plan.
     pub unsafe fn has_no_local_conditions(&self, rel: *const pg_sys::RelOptInfo) -> bool {
-        // SAFETY: per the contract; lists of RestrictInfos.
+        // SAFETY: `baserestrictinfo` and `remote` are lists of RestrictInfos.
         unsafe {
             cells::<pg_sys::RestrictInfo>((*rel).baserestrictinfo).all(|clause| {
                 (*clause).pseudoconstant || pg_sys::list_member_ptr(self.remote, clause.cast())
@@ -56,13 +56,13 @@ impl RelationPlan {
     }
 }
 
-/// A plain-old frame.
+/// GetForeignRelSize. A frame without destructors.
 pub unsafe extern "C-unwind" fn get_rel_size(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
     relid: pg_sys::Oid,
 ) {
-    // SAFETY: called by the planner with valid pointers; no destructor here.
+    // SAFETY: the planner passes valid pointers; this frame has no destructors.
     unsafe { callback(|| estimate(root, rel, relid)) }
 }
 
@@ -80,7 +80,7 @@ unsafe fn estimate(
         Placement::Node(_) => own,
     };
     let there = placement;
-    // SAFETY: the planner's pointers; guarded calls.
+    // SAFETY: `rel` is a base relation of `root`, whose memory context takes over the `RelationPlan`.
     unsafe {
         let (mut remote, mut local) = (null_mut(), null_mut());
         // The target of UPDATE and DELETE is read once, mostly before anything is written to
@@ -89,13 +89,13 @@ unsafe fn estimate(
             && !(*root).partColsUpdated
             && !is_written_elsewhere(root);
         for info in cells::<pg_sys::RestrictInfo>((*rel).baserestrictinfo) {
-            // Over there conditions run in any order: one that could tell what a
-            // security condition hides waits for it here.
+            // Remote conditions run in any order, so one that could leak what a security condition hides is evaluated
+            // here.
             let keeps_secrets =
                 (*info).security_level <= (*rel).baserestrict_min_security || (*info).leakproof;
             let stays_here = || match is_target {
                 true => may_run_sub_select(root, (*info).clause.cast()),
-                false => waits_in_vain(root, there, (*info).clause.cast()),
+                false => needs_late_value(root, there, (*info).clause.cast()),
             };
             let ships = keeps_secrets
                 && !stays_here()
@@ -148,7 +148,7 @@ unsafe fn estimate(
             (*rel).rows = pg_sys::clamp_row_est(retrieved_rows * here);
         }
         let locks_rows = row_lock(root, rel, placement).is_some();
-        let keeps_order = wants_its_order(root, rel, placement) || must_repeat_its_rows(root);
+        let keeps_order = locks_in_scan_order(root, rel, placement) || must_repeat_its_rows(root);
         let is_async = may_run_asynchronously(placement, &options, keeps_order);
         let plan = RelationPlan {
             placement,
@@ -167,9 +167,9 @@ unsafe fn estimate(
     Ok(())
 }
 
-/// The columns here whose names over there indexes begin with.
+/// The local numbers of the leading columns of remote indexes.
 fn indexed_columns(relid: pg_sys::Oid, placement: Placement, known: &Facts) -> Vec<i16> {
-    // SAFETY: guarded; the planner holds a lock on the relation.
+    // SAFETY: the planner holds a lock on the relation.
     let attributes = unsafe {
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
         let attributes = attributes((*relation).rd_att);
@@ -184,7 +184,7 @@ fn indexed_columns(relid: pg_sys::Oid, placement: Placement, known: &Facts) -> V
     attributes.iter().filter(is_indexed).map(|attribute| attribute.number).collect()
 }
 
-/// PostgreSQL would take all rows of a foreign leaf for the sample.
+/// Refuses TABLESAMPLE, for which PostgreSQL would return all rows of a remote partition.
 unsafe fn refuse_sample(rte: *const pg_sys::RangeTblEntry) -> Result<(), Error> {
     // SAFETY: the planner's range table entry of the relation at hand.
     if unsafe { (*rte).tablesample.is_null() } {

@@ -1,14 +1,12 @@
-//! The option use_remote_estimate: rows and cost of a scan as the planner over
-//! there has them.
+//! The option use_remote_estimate: rows and cost of a scan as the planner on the remote server has them.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::ptr::null_mut;
 
 use pg::attributes::attributes;
 use pg::lists::cells;
 use pg::{Error, Report};
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::analyze::ask;
 use crate::deparse::{Parameters, Select, select_statement};
@@ -17,9 +15,9 @@ use crate::placement::Placement;
 /// What EXPLAIN says of the whole statement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RemoteEstimate {
-    /// Rows that it returns.
+    /// The estimated number of rows.
     pub rows: f64,
-    /// The cost of all of them.
+    /// The total cost.
     pub total: f64,
 }
 
@@ -35,7 +33,7 @@ pub unsafe fn remote_estimate(
     placement: Placement,
     remote: *mut pg_sys::List,
 ) -> Result<Option<RemoteEstimate>, Error> {
-    // SAFETY: per the contract; guarded; the planner holds a lock on the relation.
+    // SAFETY: the planner holds a lock on the relation.
     unsafe {
         let relid = (*rte).relid;
         let relation = pg_sys::table_open(relid, pg_sys::NoLock as i32);
@@ -74,7 +72,7 @@ pub unsafe fn remote_estimate(
     }
 }
 
-/// `Seq Scan on t  (cost=0.00..35.50 rows=2550 width=4)`
+/// Parses a line such as `Seq Scan on t  (cost=0.00..35.50 rows=2550 width=4)`.
 fn read(line: &str) -> Option<RemoteEstimate> {
     let (_, estimate) = line.rsplit_once("(cost=")?;
     let (cost, estimate) = estimate.split_once(" rows=")?;

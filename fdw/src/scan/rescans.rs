@@ -12,13 +12,13 @@ use pgrx::pg_sys::{self, NodeTag};
 use crate::placement::Placement;
 use crate::shippable::may_run_sub_select;
 
-/// Whether the plan node with this id is below something that runs it anew: the
-/// inner side of a nested loop, a recursive union, a sub-select.
+/// Whether the plan node with this id is below something that rescans it: the inner side of a nested loop, a recursive
+/// union, a sub-select.
 ///
 /// # Safety
 /// `statement` is the plan of a running statement.
 pub unsafe fn may_be_rescanned(statement: *const pg_sys::PlannedStmt, id: i32) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is running, and its `subplans` are plans or null.
     unsafe {
         if let Some(is_repeated) = find((*statement).planTree, id, false) {
             return is_repeated;
@@ -66,24 +66,23 @@ unsafe fn is_a(plan: *mut pg_sys::Plan, tag: NodeTag) -> bool {
     unsafe { (*plan.cast::<pg_sys::Node>()).type_ == tag }
 }
 
-/// Whether what a statement reads there must not depend on values that come up while it
-/// runs: on a user's own server a scan that waits for them sees what the statement has
-/// written until then. A node keeps the statement's snapshot.
+/// Whether what a statement reads there must not depend on values that come up while it runs: on a foreign server a
+/// scan that waits for them sees what the statement has written until then. A node keeps the statement's snapshot.
 ///
 /// # Safety
-/// `root` is the planner's.
+/// `root` is being planned.
 pub unsafe fn must_not_wait(root: *const pg_sys::PlannerInfo, there: Placement) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `root` and its query belong to the planner and outlive this call.
     matches!(there, Placement::Server(_)) && unsafe { plan_writes(root) }
 }
 
 /// Whether the statement that is being planned writes, at whatever level.
 ///
 /// # Safety
-/// `root` is the planner's.
+/// `root` is being planned.
 pub unsafe fn plan_writes(root: *const pg_sys::PlannerInfo) -> bool {
     let mut level = root;
-    // SAFETY: the caller's; each level points to the one around it.
+    // SAFETY: `root` is being planned, and each level points to the enclosing one or to null.
     unsafe {
         while !level.is_null() {
             let query = &*(*level).parse;
@@ -96,14 +95,14 @@ pub unsafe fn plan_writes(root: *const pg_sys::PlannerInfo) -> bool {
     false
 }
 
-/// Whether another part of the statement (a WITH query, or the outermost one) writes to
-/// the table that this one changes. What that has done over there would be seen by
-/// whatever is sent later: neither the change as a whole nor what finds its rows may be.
+/// Whether another part of the statement (a WITH query, or the outermost query) writes to the table that this part
+/// changes. A request that is sent later would see those writes, so neither the whole change nor the scan for its rows
+/// may be sent late.
 ///
 /// # Safety
-/// `root` is the planner's.
+/// `root` is being planned.
 pub unsafe fn is_written_elsewhere(root: *const pg_sys::PlannerInfo) -> bool {
-    // SAFETY: the caller's; WITH queries that write are part of the outermost.
+    // SAFETY: `root` and its parents are being planned. Data-modifying WITH queries belong to the outermost query.
     unsafe {
         let mut top = root;
         while !(*top).parent_root.is_null() {
@@ -140,20 +139,20 @@ unsafe fn target_of(query: *const pg_sys::Query) -> Option<pg_sys::Oid> {
 /// # Safety
 /// `expression` is valid or null.
 pub unsafe fn waits_for_values(expression: *mut pg_sys::Node) -> bool {
-    // SAFETY: guarded; walks the expression.
+    // SAFETY: `expression` is valid or null.
     unsafe { !pg_sys::pull_paramids(expression.cast()).is_null() }
 }
 
 /// Whether an expression that would be sent waits for a value, and must not.
 ///
 /// # Safety
-/// As [`must_not_wait`] and [`waits_for_values`].
-pub unsafe fn waits_in_vain(
+/// `root` is being planned, and `expression` is valid or null.
+pub unsafe fn needs_late_value(
     root: *const pg_sys::PlannerInfo,
     there: Placement,
     expression: *mut pg_sys::Node,
 ) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `root` is being planned, and `expression` is valid or null.
     unsafe {
         must_not_wait(root, there) && waits_for_values(expression)
             || may_run_sub_select(root, expression)

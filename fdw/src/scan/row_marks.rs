@@ -20,20 +20,20 @@ use crate::placement::Placement;
 use crate::types::is_builtin;
 
 thread_local! {
-    /// Of the statement that is being planned.
+    /// Whether the statement that is being planned locks rows when they are returned, and not when they are read.
     static LOCKS_LATE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Decides for a statement that is about to be planned. The former decision comes back:
-/// statements are planned inside each other.
+/// Decides when a statement that is about to be planned locks its rows. Returns the previous decision, because planning
+/// can be nested.
 ///
 /// # Safety
 /// `query` is valid.
 pub unsafe fn choose_row_locks(query: *mut pg_sys::Query, cursor_options: i32) -> bool {
     let mut found = Found { locks: false, leaves_rows_out: is_for_cursor(cursor_options) };
-    // SAFETY: per the contract; the walker gets its own context back.
-    unsafe { look(query.cast(), (&raw mut found).cast()) };
-    // SAFETY: per the contract. A function on any level of the statement may change rows that are still to come.
+    // SAFETY: `query` is valid, and the walker's context is a `Found`.
+    unsafe { find_row_locks(query.cast(), (&raw mut found).cast()) };
+    // SAFETY: `query` is valid. A function on any level of the statement may change rows that are still to come.
     let calls_volatile = || unsafe { pg_sys::contain_volatile_functions(query.cast()) };
     LOCKS_LATE.replace(found.locks && (found.leaves_rows_out || calls_volatile()))
 }
@@ -46,7 +46,7 @@ pub fn is_for_cursor(cursor_options: i32) -> bool {
         || has(pg_sys::CURSOR_OPT_NO_SCROLL) && !has(pg_sys::CURSOR_OPT_PARALLEL_OK)
 }
 
-/// Brings the decision for the statement around back.
+/// Restores the decision of [`choose_row_locks`] for the enclosing statement.
 pub fn restore_row_locks(locks_late: bool) {
     LOCKS_LATE.set(locks_late);
 }
@@ -57,7 +57,7 @@ struct Found {
 }
 
 #[pgrx::pg_guard]
-unsafe extern "C-unwind" fn look(node: *mut Node, context: *mut c_void) -> bool {
+unsafe extern "C-unwind" fn find_row_locks(node: *mut Node, context: *mut c_void) -> bool {
     if node.is_null() {
         return false;
     }
@@ -72,7 +72,7 @@ unsafe extern "C-unwind" fn look(node: *mut Node, context: *mut c_void) -> bool 
             *context.cast() = Found { locks: true, leaves_rows_out: true };
         }
         if (*node).type_ != NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(look), context);
+            return pg_sys::expression_tree_walker(node, Some(find_row_locks), context);
         }
         let (query, found) = (&*node.cast::<pg_sys::Query>(), &mut *context.cast::<Found>());
         found.locks |= !query.rowMarks.is_null();
@@ -84,11 +84,11 @@ unsafe extern "C-unwind" fn look(node: *mut Node, context: *mut c_void) -> bool 
         found.leaves_rows_out |= !query.limitCount.is_null()
             || !query.limitOffset.is_null()
             || (!query.rowMarks.is_null() && (query.hasSubLinks || !is_one_relation));
-        pg_sys::query_tree_walker(node.cast(), Some(look), context, 0)
+        pg_sys::query_tree_walker(node.cast(), Some(find_row_locks), context, 0)
     }
 }
 
-/// GetForeignRowMarkType. A plain-old frame.
+/// GetForeignRowMarkType. A frame without destructors.
 pub unsafe extern "C-unwind" fn row_mark_type(
     rte: *mut pg_sys::RangeTblEntry,
     strength: LockClauseStrength::Type,
@@ -96,7 +96,7 @@ pub unsafe extern "C-unwind" fn row_mark_type(
     if strength == LockClauseStrength::LCS_NONE || !LOCKS_LATE.get() {
         return RowMarkType::ROW_MARK_COPY;
     }
-    // SAFETY: called by the planner with a foreign table's entry; no destructor here.
+    // SAFETY: called by the planner with a foreign table's entry; this frame has no destructors.
     let is_on_node =
         unsafe { callback(|| Ok(matches!(Placement::of((*rte).relid)?, Placement::Node(_)))) };
     match strength {
@@ -113,13 +113,13 @@ pub unsafe extern "C-unwind" fn row_mark_type(
 /// in the same order, or they may wait for each other.
 ///
 /// # Safety
-/// The planner's pointers.
-pub unsafe fn wants_its_order(
+/// `rel` is a relation of `root`, which is being planned.
+pub unsafe fn locks_in_scan_order(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
     placement: Placement,
 ) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `root` and `rel` belong to the planner and outlive this call.
     unsafe {
         row_lock(root, rel, placement).is_some()
             || pg_sys::bms_is_member((*rel).relid as i32, (*root).all_result_relids)

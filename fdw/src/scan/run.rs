@@ -1,18 +1,17 @@
-//! A portal that a scan reads: chunks of rows that grow, the next one asked for
-//! while the present one is consumed.
+//! A portal that a scan reads: chunks of rows that grow, the next one asked for while the current one is consumed.
 
-use pgrx::PgSqlErrorCode;
 use std::rc::Rc;
 
 use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 
 use super::effort::Effort;
-use crate::session::{self, Look, Slot, Statement, Waiting};
+use crate::session::{self, OutputStyle, Slot, Statement, Waiting};
 use crate::transport::{RowBuffer, Ticket};
 
 /// Rows of the first chunk: a point query needs no more, a LIMIT wastes little.
 pub const FIRST_ROWS: i32 = 100;
-/// Bounds of the rows in a chunk.
+/// The most rows in a chunk.
 const MAX_ROWS: usize = 100_000;
 
 /// A portal that was opened.
@@ -21,8 +20,8 @@ pub struct Run {
     /// Session and transaction that the portal belongs to.
     pub owner: (u64, u64),
     pub portal: String,
-    /// Of its rows.
-    pub look: Look,
+    /// The output styles of the portal's rows.
+    pub style: OutputStyle,
     /// The answer to a Bind that was sent ahead.
     pub bound: Option<Ticket>,
     pub pending: Option<Ticket>,
@@ -31,10 +30,9 @@ pub struct Run {
     pub chunk: RowBuffer,
     pub position: usize,
     pub chunks: u32,
-    /// It is a transaction of its own over there: rows that the first chunk has no room for are
-    /// not to be had.
+    /// Whether the statement runs in remote autocommit, so that no rows can be fetched after the first chunk.
     pub is_single: bool,
-    /// The portal has no more than the present chunk.
+    /// The portal has no more than the current chunk.
     pub is_exhausted: bool,
     /// Rows that a modification without RETURNING has changed.
     pub affected: u64,
@@ -42,7 +40,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Makes the next chunk the present one.
+    /// Makes the next chunk the current one.
     pub fn fetch(
         &mut self,
         statement: &Statement,
@@ -96,7 +94,7 @@ impl Run {
     pub fn ask(&self, rows: i32) -> Result<Ticket, Error> {
         self.check_owner()?;
         // Entering mirrors a savepoint set since: an error must not reach past it.
-        self.slot.enter_for(self.look)?.continue_portal(&self.portal, rows)
+        self.slot.enter_for(self.style)?.continue_portal(&self.portal, rows)
     }
 
     pub fn check_owner(&self) -> Result<(), Error> {
@@ -120,7 +118,7 @@ impl Run {
     }
 }
 
-/// The refusal to go on with a scan that has none.
+/// The error for a scan that has no portal.
 pub fn not_running() -> Error {
     Report::internal("a foreign scan has no portal").into()
 }

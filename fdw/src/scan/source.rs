@@ -19,7 +19,7 @@ use crate::shippable::NotShippable;
 /// What a join or a grouping is built on; `fdw_private` of a joined relation.
 #[derive(Clone)]
 pub struct Source {
-    /// Where all of them were when the plan was made.
+    /// Where all the relations were when the plan was made.
     pub placement: Placement,
     /// Range table indexes, ascending.
     pub indexes: Vec<u32>,
@@ -34,19 +34,20 @@ pub struct Source {
     pub rows: f64,
     /// Cost of beginning.
     pub startup: f64,
-    /// Cost of finding the rows over there.
+    /// Cost of finding the rows on the remote server.
     pub work: f64,
     /// Cost of a row that travels.
     pub row_cost: f64,
-    /// Option `fetch_size`; 0 for no bound.
+    /// Option `fetch_size`; 0 for no limit.
     pub fetch_size: i32,
     /// May be read at the same time as others under an Append.
     pub is_async: bool,
-    /// Why what would be built on it stays here.
+    /// Why a join or grouping over this source is not sent.
     pub above: Reasons,
 }
 
-fn no<T>(reason: &'static str) -> Result<T, NotShippable> {
+/// Declines to send a part of a query, for `reason`.
+pub(super) fn not_shippable<T>(reason: &'static str) -> Result<T, NotShippable> {
     Err(NotShippable { reason })
 }
 
@@ -58,11 +59,11 @@ impl Source {
     pub unsafe fn of(rel: *mut pg_sys::RelOptInfo) -> Result<Source, NotShippable> {
         use pg_sys::RelOptKind::RELOPT_OTHER_JOINREL;
         use pg_sys::RelOptKind::{RELOPT_BASEREL, RELOPT_JOINREL, RELOPT_OTHER_MEMBER_REL};
-        // SAFETY: per the contract; what `fdw_private` is follows from the kind.
+        // SAFETY: `fdw_private` is null, a `RelationPlan` in a base relation, or a `Source` in a join.
         unsafe {
             match (*rel).reloptkind {
                 _ if (*rel).fdw_private.is_null() => {
-                    no("it is not planned as one remote statement")
+                    not_shippable("it is not planned as one remote statement")
                 }
                 RELOPT_BASEREL | RELOPT_OTHER_MEMBER_REL => Source::of_leaf(rel),
                 RELOPT_JOINREL | RELOPT_OTHER_JOINREL => {
@@ -70,23 +71,23 @@ impl Source {
                     if source.local_conditions.is_null() {
                         Ok(source.clone())
                     } else {
-                        no("a condition stays here")
+                        not_shippable("a condition stays here")
                     }
                 }
-                _ => no("it is not a relation of a kind that is built on"),
+                _ => not_shippable("it is not a relation of a kind that is built on"),
             }
         }
     }
 
-    /// Notes why something built on a base or joined relation stays here.
+    /// Records why something built on a base or joined relation stays here.
     ///
     /// # Safety
-    /// As [`Source::of`].
+    /// `rel` is a sized base or join relation of this wrapper.
     pub unsafe fn note(rel: *mut pg_sys::RelOptInfo, note: impl FnOnce(&mut Reasons)) {
         use pg_sys::RelOptKind::{
             RELOPT_BASEREL, RELOPT_JOINREL, RELOPT_OTHER_JOINREL, RELOPT_OTHER_MEMBER_REL,
         };
-        // SAFETY: as in `of`; of another wrapper or none, `fdw_private` is null.
+        // SAFETY: `fdw_private` is null, a `RelationPlan` in a base relation, or a `Source` in a join.
         unsafe {
             if (*rel).fdw_private.is_null() {
                 return;
@@ -104,15 +105,15 @@ impl Source {
     }
 
     unsafe fn of_leaf(rel: *mut pg_sys::RelOptInfo) -> Result<Source, NotShippable> {
-        // SAFETY: as in `of`; guarded.
+        // SAFETY: `rel` is a base relation, whose `fdw_private` `get_rel_size` has set to a `RelationPlan`.
         unsafe {
             let base = &*(*rel).fdw_private.cast::<RelationPlan>();
             for clause in cells::<pg_sys::RestrictInfo>((*rel).baserestrictinfo) {
                 if (*clause).pseudoconstant {
-                    return no("a condition does not depend on the rows");
+                    return not_shippable("a condition does not depend on the rows");
                 }
                 if !pg_sys::list_member_ptr(base.remote, clause.cast()) {
-                    return no("a condition stays here");
+                    return not_shippable("a condition stays here");
                 }
             }
             Ok(Source {
@@ -137,7 +138,7 @@ impl Source {
     /// Range table entries, by index.
     ///
     /// # Safety
-    /// `root` is the planner's, of this source.
+    /// `root` is the query for which this source was made.
     pub unsafe fn entries(
         &self,
         root: *mut pg_sys::PlannerInfo,
@@ -147,16 +148,16 @@ impl Source {
         self.indexes.iter().map(|i| (*i, entry(*i))).collect()
     }
 
-    /// The tables, and whose rights they are read with: the same for all, or
-    /// core would not have offered to read them together.
+    /// The tables, and whose privileges they are read with: the same for all, or core would not have offered to read
+    /// them together.
     ///
     /// # Safety
-    /// As [`Source::entries`].
+    /// `root` is the query for which this source was made.
     pub unsafe fn relations(
         &self,
         root: *mut pg_sys::PlannerInfo,
     ) -> (Vec<pg_sys::Oid>, pg_sys::Oid) {
-        // SAFETY: per the contract.
+        // SAFETY: the arrays of `root` have an entry for each of `indexes`.
         unsafe {
             let entries = self.entries(root);
             let user = self.indexes.first().map_or(pg_sys::InvalidOid, |index| {
@@ -169,9 +170,9 @@ impl Source {
     /// Row locks that the statement wants, by range table index.
     ///
     /// # Safety
-    /// As [`Source::entries`].
+    /// `root` is the query for which this source was made.
     pub unsafe fn locks(&self, root: *mut pg_sys::PlannerInfo) -> Vec<(u32, RowLock)> {
-        // SAFETY: per the contract.
+        // SAFETY: the arrays of `root` have an entry for each of `indexes`.
         let lock = |i: u32| unsafe {
             row_lock(root, *(*root).simple_rel_array.add(i as usize), self.placement)
         };
@@ -180,7 +181,7 @@ impl Source {
 
     /// The indexes as a set.
     pub fn relids(&self) -> *mut pg_sys::Bitmapset {
-        // SAFETY: guarded; allocates in the planner's context.
+        // SAFETY: each call extends null or the result of the previous call, in the planner's memory context.
         self.indexes
             .iter()
             .fold(null_mut(), |set, i| unsafe { pg_sys::bms_add_member(set, *i as i32) })

@@ -9,7 +9,7 @@ use pgrx::pg_sys::{self, CmdType, PlannedStmt};
 
 use crate::session::calls_functions;
 
-/// The latest moment that will do.
+/// The latest moment at which the snapshot may be taken.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Timing {
     /// With the scan's own request.

@@ -22,18 +22,18 @@ pub struct Together {
 }
 
 thread_local! {
-    /// Of statements that run. Each lives as long as its scans' states.
+    /// The groups of all running statements. Each lives as long as the states of its scans.
     static ALL: RefCell<Vec<Weak<Together>>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Together {
-    /// Enters a scan that is being initialised; `None` if it is for itself.
+    /// Adds a scan that is being initialised to the group of its MergeAppend; `None` if it runs on its own.
     ///
     /// # Safety
     /// `node` is the executor's, and its state will hold the result: all of one
     /// statement live in the same memory context, and end with it.
     pub unsafe fn join(node: *mut pg_sys::ForeignScanState) -> Option<Rc<Together>> {
-        // SAFETY: per the contract.
+        // SAFETY: `node` is being initialised, so it has its plan and executor state.
         unsafe {
             let estate = (*node).ss.ps.state;
             let statement = (*estate).es_plannedstmt;
@@ -76,7 +76,7 @@ impl Together {
 /// # Safety
 /// `statement` is the plan of a running statement.
 unsafe fn merge_above(statement: *const pg_sys::PlannedStmt, id: i32) -> Option<i32> {
-    // SAFETY: the caller's; lists of Plans.
+    // SAFETY: `statement` is running, and its `subplans` are plans or null.
     unsafe {
         let plans = cells::<pg_sys::Plan>((*statement).subplans);
         std::iter::once((*statement).planTree)

@@ -14,7 +14,7 @@ use super::grouping::{Grouping, distinct, grouping};
 use super::limit::usable_groups;
 use super::order::sort_keys_of_groups;
 use super::relation::RelationPlan;
-use super::rescans::waits_in_vain;
+use super::rescans::needs_late_value;
 use super::source::Source;
 use crate::deparse::{Bound, Parameters, RemoteQuery, SortKey, query_statement};
 use crate::shippable::{NotShippable, is_comparable};
@@ -26,7 +26,7 @@ struct UpperPlan {
     grouping: Grouping,
 }
 
-/// A plain-old frame.
+/// GetForeignUpperPaths. A frame without destructors.
 pub unsafe extern "C-unwind" fn get_upper_paths(
     root: *mut pg_sys::PlannerInfo,
     stage: pg_sys::UpperRelationKind::Type,
@@ -63,7 +63,7 @@ unsafe fn add_grouping_path(
     having: *mut pg_sys::List,
     is_whole: bool,
 ) {
-    // SAFETY: the planner's pointers; guarded.
+    // SAFETY: `root` and the relations belong to the planner and outlive this call.
     unsafe {
         let query = &*(*root).parse;
         if query.groupClause.is_null() && !query.hasAggs && !(*root).hasHavingQual {
@@ -71,8 +71,8 @@ unsafe fn add_grouping_path(
         }
         let whole = Source::of(input).and_then(|source| {
             let there = source.placement;
-            if waits_in_vain(root, there, (*(*output).reltarget).exprs.cast())
-                || waits_in_vain(root, there, having.cast())
+            if needs_late_value(root, there, (*(*output).reltarget).exprs.cast())
+                || needs_late_value(root, there, having.cast())
             {
                 let reason = "the statement writes, and it waits for a value";
                 return Err(NotShippable { reason });
@@ -100,7 +100,7 @@ unsafe fn add_distinct_path(
     input: *mut pg_sys::RelOptInfo,
     output: *mut pg_sys::RelOptInfo,
 ) {
-    // SAFETY: the planner's pointers; guarded.
+    // SAFETY: `root` and the relations belong to the planner and outlive this call.
     unsafe {
         let query = &*(*root).parse;
         let handled = [
@@ -121,7 +121,7 @@ unsafe fn add_distinct_path(
             return;
         }
         let Ok(source) = Source::of(input) else { return };
-        if waits_in_vain(root, source.placement, (*target).exprs.cast()) {
+        if needs_late_value(root, source.placement, (*target).exprs.cast()) {
             return;
         }
         let Ok(distinct) = distinct(root, &source, target) else { return };
@@ -136,7 +136,7 @@ unsafe fn add_path(
     source: Source,
     grouping: Grouping,
 ) {
-    // SAFETY: the planner's pointers; guarded.
+    // SAFETY: `root` and the relations belong to the planner and outlive this call.
     unsafe {
         let mut keys = null_mut();
         let mut calls = 0.0;
@@ -163,8 +163,8 @@ unsafe fn add_path(
         };
         let returned = pg_sys::clamp_row_est(groups * selectivity(grouping.having));
         let rows = pg_sys::clamp_row_est(returned * selectivity(grouping.local_having));
-        // One operator for each aggregate and key of each row over there, as the
-        // executor's own hash aggregate is costed; then the groups travel.
+        // One operator for each aggregate and key of each row on the remote server, as the executor's own hash
+        // aggregate is costed; then the groups travel.
         let n_keys = if keys.is_null() { 0.0 } else { f64::from((*keys).length) };
         let work = source.rows * pg_sys::cpu_operator_cost * (calls + n_keys);
         let startup = source.startup + source.work + work;
@@ -179,12 +179,12 @@ unsafe fn add_path(
     }
 }
 
-/// Makes the paths that group a leaf's rows here, leaf by leaf, look dear.
+/// Doubles the cost of the paths that group the rows of a single leaf locally.
 ///
 /// Append runs foreign scans at the same time only if they are its children.
 /// With an Agg node in between, one node would be read after the other.
 unsafe fn discourage(input: *mut pg_sys::RelOptInfo, output: *mut pg_sys::RelOptInfo) {
-    // SAFETY: the planner's pointers; base relations carry a RelationPlan.
+    // SAFETY: the relations belong to the planner; base relations carry a RelationPlan.
     unsafe {
         let is_leaf = (*input).reloptkind == pg_sys::RelOptKind::RELOPT_OTHER_MEMBER_REL;
         if is_leaf && (*(*input).fdw_private.cast::<RelationPlan>()).is_async {
@@ -196,25 +196,25 @@ unsafe fn discourage(input: *mut pg_sys::RelOptInfo, output: *mut pg_sys::RelOpt
     }
 }
 
-/// Whether what was made here may run at the same time as others.
+/// Whether the scan of a grouped relation may run asynchronously.
 ///
 /// # Safety
 /// `rel` got its path from [`get_upper_paths`].
 pub unsafe fn upper_is_async(rel: *const pg_sys::RelOptInfo) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: `add_path` has stored an `UpperPlan` in the `fdw_private` of `rel`.
     unsafe { (*(*rel).fdw_private.cast::<UpperPlan>()).source.is_async }
 }
 
-/// The plan of a path made here.
+/// Builds the plan of a grouped relation.
 ///
 /// # Safety
-/// The planner's pointers; `rel` got its path from [`get_upper_paths`].
+/// The pointers belong to the running planner; `rel` got its path from [`get_upper_paths`].
 pub unsafe fn plan_upper(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
     target_list: *mut pg_sys::List,
 ) -> Result<*mut pg_sys::ForeignScan, Error> {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `add_path` has stored an `UpperPlan` in the `fdw_private` of `rel`.
     unsafe {
         let upper = &*(*rel).fdw_private.cast::<UpperPlan>();
         let source = &upper.source;
@@ -261,14 +261,14 @@ pub unsafe fn plan_upper(
     }
 }
 
-/// The order and number of the groups that are enough: groups that are complete,
-/// all of whose conditions are sent, and that the query wants the first of.
+/// The ORDER BY and LIMIT that can be sent, if the groups are complete, all their conditions are sent, and the query
+/// wants only the first ones.
 unsafe fn first_groups(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
     grouping: &Grouping,
 ) -> Option<(Vec<SortKey>, Bound)> {
-    // SAFETY: the planner's pointers; the relation is one of groups.
+    // SAFETY: `add_path` has stored an `UpperPlan` in the `fdw_private` of `rel`.
     unsafe {
         if !grouping.is_whole || !grouping.local_having.is_null() {
             return None;
@@ -280,7 +280,7 @@ unsafe fn first_groups(
         let source = &(*(*rel).fdw_private.cast::<UpperPlan>()).source;
         let relids = source.from.relids();
         let order = sort_keys_of_groups(root, (*rel).reltarget, |expression| {
-            !waits_in_vain(root, source.placement, expression)
+            !needs_late_value(root, source.placement, expression)
                 && is_comparable(expression, relids, source.placement, true).is_ok()
                 && grouping.computes(expression)
         })?;

@@ -12,23 +12,26 @@ use crate::session::{self, Slot, Waiting};
 #[allow(unsafe_code)]
 impl ScanState {
     /// Forgets who waits for the pending chunk.
-    pub fn wait_no_more(&mut self) {
+    pub fn clear_waiting(&mut self) {
         if let Some(run) = &mut self.run {
             run.waiting = None;
         }
     }
 
-    /// Notes who waits for the pending chunk. False at the end of the scan.
+    /// Records who waits for the pending chunk. False at the end of the scan.
     ///
     /// # Safety
     /// `request` lives as long as this state.
-    pub unsafe fn wait_as(&mut self, request: *mut pg_sys::AsyncRequest) -> Result<bool, Error> {
+    pub unsafe fn register_waiting(
+        &mut self,
+        request: *mut pg_sys::AsyncRequest,
+    ) -> Result<bool, Error> {
         let run = self.run.as_mut().ok_or_else(not_running)?;
         if run.is_exhausted {
             return Ok(false);
         }
         let ticket = run.pending.ok_or_else(not_running)?;
-        // SAFETY: per the contract.
+        // SAFETY: `request` lives as long as this state, which owns the `Waiting`.
         let waiting = unsafe { Waiting::new(ticket, request) };
         run.slot.lease()?.add_waiting(&waiting);
         run.effort.begin_to_wait();
@@ -56,7 +59,7 @@ impl ScanState {
         watch().unwrap_or((-1, 0))
     }
 
-    /// Takes what the socket has.
+    /// Sends pending output and reads what has arrived, without blocking.
     pub fn receive(&mut self) -> Result<(), Error> {
         let run = self.run.as_ref().ok_or_else(not_running)?;
         let mut session = run.slot.lease()?;
@@ -68,7 +71,7 @@ impl ScanState {
 
 /// A request that waits in `append` and whose chunk has arrived, or never will, in
 /// whatever session; null if there is none but `but`.
-pub fn request_with_news(
+pub fn ready_request(
     append: *mut pg_sys::PlanState,
     but: *mut pg_sys::AsyncRequest,
 ) -> *mut pg_sys::AsyncRequest {

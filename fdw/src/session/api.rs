@@ -18,13 +18,13 @@ pub struct Remote {
 
 /// An open session of this backend.
 pub struct OpenSession {
-    /// Of the node or server.
+    /// The name of the node or foreign server.
     pub name: String,
-    /// The node, unless it is a user's own server.
+    /// The node, unless it is a foreign server.
     pub node: Option<NodeId>,
-    /// False if it will be opened anew: lost, or its server or mapping has changed.
+    /// False if the session will be reopened, because it was lost or its server or user mapping has changed.
     pub is_valid: bool,
-    /// Part of the present transaction.
+    /// Whether the session takes part in the current transaction.
     pub in_transaction: bool,
 }
 
@@ -54,12 +54,12 @@ pub fn open_sessions() -> Result<Vec<OpenSession>, Error> {
 #[allow(unsafe_code)]
 fn server_exists(server: pgrx::pg_sys::Oid) -> bool {
     const MISSING_OK: u32 = 1;
-    // SAFETY: guarded catalogue look-up.
+    // SAFETY: the lookup takes any OID, and its result is only compared with null.
     unsafe { !pgrx::pg_sys::GetForeignServerExtended(server, MISSING_OK as u16).is_null() }
 }
 
-/// Closes the sessions with one node or server, or with all. Those that are part
-/// of the present transaction or hold advisory locks stay, with a warning. Returns whether one was closed.
+/// Closes the sessions with one node or server, or with all. Those that are part of the current transaction or hold
+/// advisory locks stay, with a warning. Returns whether one was closed.
 pub fn disconnect(name: Option<&str>) -> Result<bool, Error> {
     idle::begin_use();
     let mut closed = false;
@@ -103,12 +103,12 @@ pub fn is_open(node: NodeId, id: u64) -> bool {
 /// Whether the session with this [`Remote::id`] answers in time; it is given up if not. The node does
 /// not become a participant of the transaction.
 pub fn answers(node: NodeId, id: u64) -> Result<bool, Error> {
-    const QUESTION: &str = "SHOW server_version_num";
-    const TIMEOUT: Duration = Duration::from_secs(5);
+    const PING: &str = "SHOW server_version_num";
+    const PING_TIMEOUT: Duration = Duration::from_secs(5);
     idle::begin_use();
     let Some(slot) = slot_of(node).filter(|_| is_open(node, id)) else { return Ok(false) };
-    let ticket = slot.lease()?.simple(QUESTION)?;
-    match collect_until(&slot, ticket, QUESTION, Instant::now() + TIMEOUT) {
+    let ticket = slot.lease()?.simple(PING)?;
+    match collect_until(&slot, ticket, PING, Instant::now() + PING_TIMEOUT) {
         Ok(_) => Ok(true),
         Err(Error::ConnectionLost { .. }) => Ok(false),
         Err(error) => Err(error),
@@ -133,9 +133,8 @@ pub fn node_writers() -> Vec<NodeId> {
     registry::participants().into_iter().filter_map(writer).collect()
 }
 
-/// Those of some nodes with which no session can be opened now. Sessions are
-/// opened with the others, all at the same time. An error if a transaction was
-/// going on there and its session is lost.
+/// Returns those of `nodes` that are unreachable, and opens sessions with the others in parallel. It is an error if a
+/// session with an open transaction is lost.
 pub fn unreachable(nodes: &[NodeId]) -> Result<Vec<NodeId>, Error> {
     let targets: Vec<Target> = nodes.iter().map(|n| Target::Node(*n)).collect();
     registry::open_all(&targets)?;
@@ -157,8 +156,7 @@ pub fn execute_on_all(nodes: &[NodeId], sql: &str) -> Result<(), Error> {
     execute_on_all_beside(nodes, sql, || Ok(()))
 }
 
-/// The same, doing something here while the nodes are at it. An error of that comes
-/// first.
+/// Like [`execute_on_all`], but runs `meanwhile` locally while the nodes work. Its error takes precedence.
 pub fn execute_on_all_beside<E: From<Error>>(
     nodes: &[NodeId],
     sql: &str,
@@ -197,7 +195,7 @@ impl Remote {
             sql: sql.as_bytes().into(),
             types: vec![0; parameters.len()].into(),
             parameter_formats: vec![0; parameters.len()].into(),
-            // Of all columns.
+            // A single format code applies to all columns.
             result_formats: Rc::new([0]),
             is_kept: true,
         };
@@ -211,18 +209,18 @@ impl Remote {
                 }
             }
         }
-        let request = Request { statement: &statement, parameters: &wire, portal: "", max_rows: 0 };
-        self.slot.enter_for(statement.look())?.holds = true;
+        let request = Request::new(&statement, &wire);
+        self.slot.enter_for(statement.style())?.holds = true;
         let ticket = self.slot.send(&request)?;
         Ok(collect(&self.slot, ticket, sql)?.rows.to_text())
     }
 
-    /// Tells this session from all others that the backend has had.
+    /// An id that is unique among all sessions that this backend has had.
     pub fn id(&self) -> Result<u64, Error> {
         Ok(self.slot.lease()?.id)
     }
 
-    /// Has the session stay open, or no longer: something there lasts as long as it does.
+    /// Sets whether the session must stay open, because it holds session-level state on the node.
     pub fn keep(&self, has_to_stay: bool) -> Result<(), Error> {
         self.slot.lease()?.has_to_stay = has_to_stay;
         Ok(())

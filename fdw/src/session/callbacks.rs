@@ -2,11 +2,11 @@
 //! with an xid an error there is a PANIC: their bodies run `quietly`.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::ffi::c_void;
 
 use pg::error::{self, ErrorFields};
 use pg::{Error, Report, callback, emit, quietly};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use super::{commit, definitions, flight, handing_on, idle, properties, registry, subtransaction};
@@ -26,14 +26,13 @@ pub fn init() {
     row_triggers::init();
 }
 
-/// Says good-bye to all servers when this process ends; once, with the first
-/// session.
-pub fn say_goodbye_at_exit() {
-    // SAFETY: guarded call; the function lives as long as the process.
+/// Has all sessions terminated cleanly when this process exits. Called once, with the first session.
+pub fn terminate_at_exit() {
+    // SAFETY: the function lives as long as the process.
     unsafe { pg_sys::on_proc_exit(Some(at_exit), pg_sys::Datum::from(0usize)) }
 }
 
-/// A plain-old frame.
+/// Sends Terminate on all sessions. A frame without destructors.
 unsafe extern "C-unwind" fn at_exit(_code: i32, _arg: pg_sys::Datum) {
     let _ = quietly(|| {
         idle::begin_use();
@@ -46,7 +45,7 @@ unsafe extern "C-unwind" fn at_exit(_code: i32, _arg: pg_sys::Datum) {
     });
 }
 
-/// For when a transaction ends. A plain-old frame.
+/// The transaction callback. A frame without destructors.
 ///
 /// # Safety
 /// PostgreSQL is calling its transaction callbacks.
@@ -56,13 +55,13 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
     }
     if matches!(event, XactEvent::XACT_EVENT_COMMIT | XactEvent::XACT_EVENT_ABORT) {
         registry::forget_announced();
-        flight::heed_cancel_again(event == XactEvent::XACT_EVENT_COMMIT);
+        flight::resume_cancel(event == XactEvent::XACT_EVENT_COMMIT);
         row_triggers::forget();
     }
     match event {
         // SAFETY: PRE_ events may raise; nothing here has a destructor.
         XactEvent::XACT_EVENT_PRE_COMMIT => unsafe { callback(before_commit) },
-        // SAFETY: as above.
+        // SAFETY: PRE_ events may raise; nothing here has a destructor.
         XactEvent::XACT_EVENT_PRE_PREPARE => unsafe { callback(refuse_prepare) },
         XactEvent::XACT_EVENT_COMMIT => {
             if let Err(report) = quietly(commit::after_commit) {
@@ -84,10 +83,10 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
     }
 }
 
-/// For when a part of one does. A plain-old frame.
+/// The subtransaction callback. A frame without destructors.
 ///
 /// # Safety
-/// As above.
+/// PostgreSQL is calling its subtransaction callbacks.
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: SubXactEvent::Type,
     _mine: pg_sys::SubTransactionId,

@@ -1,13 +1,11 @@
 //! The end of a distributed transaction.
 //!
-//! PRE_COMMIT: readers commit, and those that only returned rows are not waited
-//! for: no outcome of their COMMIT changes anything here, and the next request
-//! to that session queues up behind it. A single writer without local writes
-//! commits in one phase; otherwise all writers PREPARE in parallel. The local
-//! commit record decides. COMMIT: the second phase, bounded, failures only warned of;
-//! with it the COMMITs of nodes where rows were locked and nothing written, so that
-//! the locks outlast what they protect.
-//! ABORT: cancel, roll back, discard what does not answer.
+//! PRE_COMMIT: readers commit. Those that only returned rows are not waited for: the outcome of their COMMIT changes
+//! nothing here, and the next request to that session queues up behind it. A single writer without local writes commits
+//! in one phase; otherwise all writers PREPARE in parallel. The local commit record decides. COMMIT: the second phase
+//! runs with a timeout, and failures are only warnings. Nodes where rows were locked and nothing was written commit
+//! now, so that the locks outlast what they protect. ABORT: requests are cancelled, transactions rolled back, and
+//! sessions that do not answer discarded.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
@@ -16,25 +14,25 @@ use std::time::{Duration, Instant};
 use cluster::txn::SECOND_PHASE_TIMEOUT;
 use pg::error::ErrorFields;
 use pg::strings::quote_literal;
-use pg::{Error, SqlState, emit, transaction};
+use pg::{Error, Report, SqlState, emit, transaction};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::exchange::{collect, collect_until};
-use super::properties::{Look, still_name};
+use super::properties::{OutputStyle, user_still_exists};
 use super::registry::participants;
 use super::session::Ending;
 use super::slot::Slot;
 use super::subtransaction::quiesce;
 use crate::cluster_map::{self, Ended, PreparedParticipant};
 
-/// The one participant's COMMIT: past this its outcome is unknown.
+/// The timeout of a one-phase COMMIT, after which its outcome is unknown.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// ROLLBACK: past this the connection is discarded.
+/// The timeout of a ROLLBACK, after which the connection is discarded.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A row chunk that is on its way gets this long before it is cancelled.
 const ABORT_GRACE: Duration = Duration::from_millis(50);
 
-/// PRE_COMMIT. May raise.
+/// Commits or prepares the remote transactions at PRE_COMMIT. May raise.
 pub fn before_commit() -> Result<(), Error> {
     let isolation = transaction::isolation();
     let (mut writers, mut lockers, mut readers) = (Vec::new(), Vec::new(), Vec::new());
@@ -53,7 +51,7 @@ pub fn before_commit() -> Result<(), Error> {
             session.connection.receive();
         }
         if session.is_single && session.connection.is_busy() {
-            // Rows that nobody wanted any more.
+            // The pending rows are no longer wanted.
             drop(session);
             quiesce(&slot, Instant::now() + ABORT_GRACE, None)?;
             slot.lease()?.forget_failed_transaction();
@@ -69,8 +67,7 @@ pub fn before_commit() -> Result<(), Error> {
             readers.push(slot);
         }
     }
-    // SAFETY: guarded; reads the backend's transaction state.
-    let wrote_here = unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId;
+    let wrote_here = transaction::xid_if_any() != pg_sys::InvalidTransactionId;
     if writers.is_empty() && !wrote_here {
         readers.append(&mut lockers);
     }
@@ -82,13 +79,13 @@ pub fn before_commit() -> Result<(), Error> {
     if isolation == pg_sys::XACT_SERIALIZABLE {
         // A reader's COMMIT may still fail there, and nothing is decided yet.
         finish_readers(reader_commits)?;
-        end_of_writers(&writers, wrote_here)
+        commit_or_prepare(&writers, wrote_here)
     } else if let ([only], false) = (&writers[..], wrote_here) {
         commit_in_one_phase(only)?;
         // It is committed: from here on nothing may fail, nor be cancelled.
-        let_readers_end(reader_commits)
+        await_readers_after_commit(reader_commits)
     } else {
-        let ended = end_of_writers(&writers, wrote_here);
+        let ended = commit_or_prepare(&writers, wrote_here);
         ended.and(finish_readers(reader_commits))
     }
 }
@@ -108,41 +105,40 @@ fn check_still_locks(slot: &Rc<Slot>) -> Result<(), Error> {
 }
 
 /// Deferred triggers on a node must not run as the user of its last request, which may have come from any SECURITY
-/// DEFINER function. They get the committing user with its present settings. If the node has not worked for that user,
+/// DEFINER function. They get the committing user with its current settings. If the node has not worked for that user,
 /// and so may not know it, or if it is a superuser, they get an ordinary role that it has worked for.
 fn update_user(slot: &Rc<Slot>) -> Result<(), Error> {
-    // SAFETY: guarded; reads the current user.
-    let current = unsafe { pg_sys::GetUserId() };
-    // SAFETY: a guarded catalogue look-up.
+    let current = pg::session::user_id();
+    // SAFETY: the lookup takes any OID.
     let is_ordinary = |user| !unsafe { pg_sys::superuser_arg(user) };
     let users = std::mem::take(&mut slot.lease()?.users);
     let chosen = users
         .into_iter()
-        .filter(|(user, _, properties)| *user == current || still_name(properties, *user))
+        .filter(|(user, _, properties)| *user == current || user_still_exists(properties, *user))
         .max_by_key(|(user, ..)| (is_ordinary(*user), *user == current));
     let Some((user, _, mut properties)) = chosen else { return Ok(()) };
     if user == current {
-        // Triggers get the session's styles under either look.
-        properties = slot.properties(Look::Exact)?;
-        if slot.lease()?.told.as_ref() != Some(&properties) {
-            properties = slot.properties(Look::TheSessions)?;
+        // Triggers get the session's output styles with either `OutputStyle`.
+        properties = slot.properties(OutputStyle::Exact)?;
+        if slot.lease()?.forwarded.as_ref() != Some(&properties) {
+            properties = slot.properties(OutputStyle::Session)?;
         }
     }
-    slot.lease()?.tell(&properties)
+    slot.lease()?.forward_properties(&properties)
 }
 
 /// PostgreSQL goes by the `synchronous_commit` that is in force at the commit, which may have changed since a node's
 /// last request. Its settings are sent again only if this one is, or was, among them.
 fn update_durability(slot: &Rc<Slot>) -> Result<(), Error> {
     let names_it = |properties: &Rc<str>| properties.contains("'synchronous_commit'");
-    let was_set = slot.lease()?.told.as_ref().is_none_or(names_it);
-    if was_set || names_it(&slot.properties(Look::TheSessions)?) {
+    let was_set = slot.lease()?.forwarded.as_ref().is_none_or(names_it);
+    if was_set || names_it(&slot.properties(OutputStyle::Session)?) {
         slot.enter()?;
     }
     Ok(())
 }
 
-fn end_of_writers(writers: &[Rc<Slot>], wrote_here: bool) -> Result<(), Error> {
+fn commit_or_prepare(writers: &[Rc<Slot>], wrote_here: bool) -> Result<(), Error> {
     match writers {
         [] => Ok(()),
         [only] if !wrote_here => commit_in_one_phase(only),
@@ -174,9 +170,8 @@ fn finish_readers(sent: Sent) -> Result<(), Error> {
     Ok(())
 }
 
-/// Waits for the COMMIT of readers, deaf to interrupts. A failure is shown as a
-/// warning and costs the session.
-fn let_readers_end(sent: Sent) -> Result<(), Error> {
+/// Waits for the COMMIT of readers, ignoring interrupts. A failure is a warning, and the session is discarded.
+fn await_readers_after_commit(sent: Sent) -> Result<(), Error> {
     let deadline = Instant::now() + SECOND_PHASE_TIMEOUT;
     for (slot, ticket, sql) in sent {
         let outcome = collect_until(&slot, ticket, &sql, deadline);
@@ -208,7 +203,7 @@ fn commit_in_one_phase(slot: &Rc<Slot>) -> Result<(), Error> {
 }
 
 fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
-    // SAFETY: guarded; assigns an xid if there is none, which PRE_COMMIT allows.
+    // SAFETY: assigns an xid if there is none, which PRE_COMMIT allows.
     let xid = unsafe { pg_sys::GetTopFullTransactionId() }.value;
     let mut nodes = Vec::with_capacity(writers.len());
     for slot in writers {
@@ -227,8 +222,8 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
     if let Some(map) = cluster_map::map() {
         map.record_decision(&prepared)?;
     }
-    // SAFETY: guarded; sets a flag. The decision must be durable before the
-    // participants commit, also with synchronous_commit = off.
+    // SAFETY: sets a flag. The decision must be durable before the participants commit, also with synchronous_commit =
+    // off.
     unsafe { pg_sys::ForceSyncCommit() };
     let command = |n: usize| format!("PREPARE TRANSACTION {}", quote_literal(&prepared[n].gid));
     let mut sent = Vec::with_capacity(writers.len());
@@ -246,7 +241,7 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
             Ok(reply) if reply.tag.as_deref() == Some("PREPARE TRANSACTION") => {
                 session.ending = Ending::Prepared(participant.gid.clone());
             }
-            // The transaction over there has been rolled back.
+            // The transaction on the remote server has been rolled back.
             Ok(_) => {
                 session.ending = Ending::None;
                 return Err(not_ended(&session.name, &sql));
@@ -263,14 +258,14 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
 
 fn not_ended(node: &str, sql: &str) -> Error {
     let command = sql.split_whitespace().next().unwrap_or(sql);
-    pg::Report::new(
+    Report::new(
         PgSqlErrorCode::ERRCODE_TRANSACTION_ROLLBACK,
         format!("the transaction on node \"{node}\" was rolled back at {command}"),
     )
     .into()
 }
 
-/// Has recovery finish what is prepared on other nodes: they are told nothing at COMMIT.
+/// Leaves the prepared transactions on other nodes to recovery: nothing is sent to them at COMMIT.
 pub fn leave_prepared() {
     for slot in participants() {
         if let Ok(Some(mut session)) = slot.try_lease() {
@@ -279,7 +274,7 @@ pub fn leave_prepared() {
     }
 }
 
-/// COMMIT. Must not raise; the local commit has been decided.
+/// Runs the second phase after the local commit. Must not raise.
 pub fn after_commit() -> Result<(), Error> {
     let deadline = Instant::now() + SECOND_PHASE_TIMEOUT;
     let mut sent = Vec::new();
@@ -337,8 +332,7 @@ pub fn after_commit() -> Result<(), Error> {
             session.discard();
         }
     }
-    // The client is answered when its writes are seen everywhere, or when who
-    // looks for them knows that they are in doubt.
+    // The client is answered once its writes are visible everywhere, or once readers know that they are in doubt.
     let is_recovered = left.iter().any(|(_, node, ..)| node.is_some())
         && cluster_map::map().is_some_and(|map| map.leave_to_recovery(deadline));
     for (name, node, gid, e) in left {
@@ -349,7 +343,7 @@ pub fn after_commit() -> Result<(), Error> {
     Ok(())
 }
 
-/// Recovery, or a node's own queue, was faster or is at it.
+/// Whether an error means that recovery or the node's own queue has finished the transaction, or is doing so.
 fn is_finished_by_others(answer: Option<SqlState>) -> bool {
     ["42704", "55000"].into_iter().any(|code| answer == SqlState::parse(code))
 }
@@ -367,18 +361,18 @@ fn left_in_doubt(node: &str, gid: &str, error: Error) {
     emit(&report);
 }
 
-/// ABORT. Must not raise.
+/// Rolls the remote transactions back at ABORT. Must not raise.
 pub fn after_abort() -> Result<(), Error> {
     let mut sent = Vec::new();
-    // All sessions together: the first one's grace is the others' too.
-    let timeout = Instant::now() + ABORT_GRACE;
+    // All sessions share one grace period.
+    let cancel_at = Instant::now() + ABORT_GRACE;
     let participants = participants();
     if !participants.is_empty() {
         cluster_map::note_end(Ended::Aborted);
     }
     let may_roll_back = cluster_map::map().is_none_or(|map| map.may_roll_back_prepared());
     for slot in participants {
-        quiesce(&slot, timeout, None)?;
+        quiesce(&slot, cancel_at, None)?;
         let mut session = slot.lease()?;
         session.connection.take_detached_failure();
         if session.is_single {

@@ -1,5 +1,4 @@
-//! A connection of its own to any server, outside of every transaction: for
-//! talking to a server that is not a member yet.
+//! Autonomous connections: to any server, outside the local transaction, such as one that is not a member yet.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -18,16 +17,15 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// An open connection; closed when dropped, and what it runs cancelled.
 pub struct AutonomousConnection {
     slot: Rc<Slot>,
-    bound: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 impl AutonomousConnection {
-    /// Logs in. Answers to cancel. Logging in takes no longer than the connect
-    /// timeout; `bound` shortens it and holds for each query too, after which
-    /// the connection is of no more use.
-    pub fn open(login: Login, bound: Option<Duration>) -> Result<AutonomousConnection, Error> {
+    /// Logs in; the wait can be cancelled. `timeout` shortens the connect timeout and also applies to each query. After
+    /// a timeout the connection is unusable.
+    pub fn open(login: Login, timeout: Option<Duration>) -> Result<AutonomousConnection, Error> {
         let is_node_role = login.has_credential;
-        let mut attempt = opening::to_login(login, bound).start()?;
+        let mut attempt = opening::to_login(login, timeout).start()?;
         let session = loop {
             match attempt.advance(0)? {
                 Some(session) => break session,
@@ -37,7 +35,7 @@ impl AutonomousConnection {
         // Never looked up by its target: the slot is not in the registry.
         let slot = Slot::new(Target::Node(cluster::NodeId(0)));
         slot.put(session);
-        let connection = AutonomousConnection { slot, bound };
+        let connection = AutonomousConnection { slot, timeout };
         // A session of the node role does this by itself.
         if !is_node_role {
             connection.query(&cluster::environment::completing_query())?;
@@ -48,7 +46,7 @@ impl AutonomousConnection {
     /// Runs one or more statements; the rows of all of them as text.
     pub fn query(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Error> {
         let ticket = self.send(sql)?;
-        self.receive(ticket, sql, self.bound.map(|bound| Instant::now() + bound))
+        self.receive(ticket, sql, self.timeout.map(|timeout| Instant::now() + timeout))
     }
 
     /// Sends one or more statements without waiting for the answer.
@@ -56,8 +54,8 @@ impl AutonomousConnection {
         self.slot.lease()?.simple(sql)
     }
 
-    /// The answer to what was sent, as [`Dialog::query`] returns it. Answers to
-    /// cancel; past the deadline the connection is of no more use.
+    /// Waits for the reply to [`Self::send`] and returns its rows as text. The wait can be cancelled. After the
+    /// deadline the connection is unusable.
     pub fn receive(
         &self,
         ticket: u64,
@@ -71,8 +69,7 @@ impl AutonomousConnection {
 impl Drop for AutonomousConnection {
     fn drop(&mut self) {
         if let Ok(Some(session)) = self.slot.try_lease() {
-            // Nobody waits for what still runs over there, which does not see its
-            // client go.
+            // Cancel what is still running: the server would not notice that its client has gone.
             if session.connection.is_busy() && session.connection.lost().is_none() {
                 request_cancel(&session.connection.cancel_key(), Instant::now() + CANCEL_TIMEOUT);
             }

@@ -1,5 +1,4 @@
-//! COPY TO STDOUT, piece by piece: no more is held than what has come and was not
-//! asked for.
+//! COPY TO STDOUT as a stream. Only data that has arrived and has not been consumed is held in memory.
 
 use std::rc::Rc;
 
@@ -7,10 +6,10 @@ use pg::Error;
 use pg::interrupts::check_for_interrupts;
 
 use super::exchange::finish;
-use super::{Look, Remote, Slot};
+use super::{OutputStyle, Remote, Slot};
 use crate::transport::{Interrupts, Stop, Ticket};
 
-/// A COPY under way. Dropped, what is left of it is thrown away.
+/// A running COPY TO STDOUT. Dropping it discards the remaining data.
 pub struct CopyOut {
     slot: Rc<Slot>,
     ticket: Ticket,
@@ -22,7 +21,7 @@ impl Remote {
     /// Begins `COPY … TO STDOUT` in the remote transaction, as the current user. The
     /// node does not become a writer.
     pub fn copy_out(&self, command: &str) -> Result<CopyOut, Error> {
-        let mut session = self.slot.enter_for(Look::Exact)?;
+        let mut session = self.slot.enter_for(OutputStyle::Exact)?;
         session.holds = true;
         let ticket = session.simple(command)?;
         Ok(CopyOut::new(self.slot.clone(), ticket, command))
@@ -30,12 +29,12 @@ impl Remote {
 }
 
 impl CopyOut {
-    /// One that has been asked for.
+    /// Wraps a COPY whose command has been sent.
     pub(super) fn new(slot: Rc<Slot>, ticket: Ticket, command: &str) -> CopyOut {
         CopyOut { slot, ticket, command: command.to_owned(), is_over: false }
     }
 
-    /// Waits for more and appends it; false at the end. Answers to cancel.
+    /// Waits for more data and appends it; false at the end. The wait can be cancelled.
     pub fn append_to(&mut self, into: &mut Vec<u8>) -> Result<bool, Error> {
         if self.is_over {
             return Ok(false);
@@ -44,7 +43,7 @@ impl CopyOut {
         loop {
             let outcome = {
                 let mut session = self.slot.lease()?;
-                let outcome = session.connection.wait_for_data(self.ticket, Interrupts::Heed);
+                let outcome = session.connection.wait_for_data(self.ticket, Interrupts::Process);
                 session.interrupted = matches!(outcome, Err(Stop::Interrupted));
                 session.connection.take_data(self.ticket).append_to(into);
                 outcome

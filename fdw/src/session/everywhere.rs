@@ -12,7 +12,7 @@ use super::exchange::collect_until;
 use super::{Request, Slot, Statement, StatementSnapshot, Target, acquire, collect, registry};
 use crate::transport::Ticket;
 
-/// The bound of a ROLLBACK of remote transactions that did nothing.
+/// The timeout for rolling back remote transactions that did nothing.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sessions with some nodes, in the remote transactions that scans and
@@ -31,13 +31,7 @@ impl Call {
     /// `sql` with `$1`, `$2`, …; the server infers their types. It is kept
     /// prepared.
     pub fn new(sql: &str) -> Call {
-        let statement = Statement {
-            sql: sql.as_bytes().into(),
-            types: Rc::new([]),
-            parameter_formats: Rc::new([]),
-            result_formats: Rc::new([]),
-            is_kept: true,
-        };
+        let statement = Statement::prepared(sql.as_bytes().into());
         Call { statement, parameters: Vec::new() }
     }
 
@@ -62,8 +56,7 @@ impl Call {
     }
 }
 
-/// A call that was sent to all of them. What is not collected is waited for
-/// where the sessions are used next.
+/// A call that was sent to several nodes. A reply that is not collected is awaited when its session is next used.
 #[must_use]
 pub struct Calling {
     slots: Vec<Rc<Slot>>,
@@ -72,7 +65,7 @@ pub struct Calling {
 }
 
 impl Calling {
-    /// As [`Sent::collect`].
+    /// Waits for all replies, processing interrupts. Returns the first error once all nodes have answered.
     pub fn collect(self) -> Result<(), Error> {
         let mut first = Ok(());
         for (slot, ticket) in self.slots.iter().zip(self.tickets) {
@@ -82,7 +75,7 @@ impl Calling {
         first
     }
 
-    /// The same; returns the first value of each row.
+    /// Waits like [`Calling::collect`], and returns the first value of each row unless it is NULL.
     pub fn answers(self) -> Result<Vec<String>, Error> {
         let mut answers = Vec::new();
         let mut first = Ok(());
@@ -99,7 +92,7 @@ impl Calling {
     }
 }
 
-/// A command that was sent to all of them.
+/// A command that was sent to several nodes.
 #[must_use]
 pub struct Sent<'a> {
     slots: &'a [Rc<Slot>],
@@ -133,8 +126,7 @@ impl Everywhere {
         let Call { statement, parameters } = call;
         let mut tickets = Vec::with_capacity(self.slots.len());
         for slot in &self.slots {
-            let request =
-                Request { statement: &statement, parameters: &parameters, portal: "", max_rows: 0 };
+            let request = Request::new(&statement, &parameters);
             tickets.push(if writes {
                 slot.send_write(&request)?
             } else {
@@ -145,7 +137,7 @@ impl Everywhere {
         Ok(Calling { slots: self.slots.clone(), statement, tickets })
     }
 
-    /// Has each node take what the statement with this snapshot sees of it.
+    /// Has each node take its part of a statement's snapshot now.
     pub fn take(&self, snapshot: &StatementSnapshot) -> Result<(), Error> {
         // A portal has its snapshot when it is bound, and what follows reads with it.
         let Call { statement, parameters } = Call::new("SELECT");
@@ -196,8 +188,7 @@ impl Everywhere {
 }
 
 impl Sent<'_> {
-    /// Waits for all answers, heeding interrupts. The first error, if there is
-    /// one, once all have answered.
+    /// Waits for all answers, processing interrupts. The first error, if there is one, once all have answered.
     pub fn collect(self) -> Result<(), Error> {
         let mut first = Ok(());
         for (slot, ticket) in self.slots.iter().zip(self.tickets) {

@@ -1,7 +1,6 @@
 //! Sending and waiting on behalf of callbacks: the only place where a session
 //! waits while the user can cancel. A lease is never held across anything that
 //! may raise.
-#![allow(unsafe_code)]
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -9,43 +8,39 @@ use std::time::Instant;
 use pg::error::ErrorFields;
 use pg::interrupts::check_for_interrupts;
 use pg::privileges::are_rows_hidden;
-use pg::{Error, RemoteError, SqlState, emit};
-use pgrx::pg_sys;
+use pg::{Error, RemoteError, Report, SqlState, emit, transaction};
 
 use super::properties::{TriggerOrders, opening_statement};
 use super::slot::Lease;
-use super::{Look, Request, Session, Slot, Target, registry};
+use super::{OutputStyle, Request, Session, Slot, Target, registry};
 use crate::transport::{Interrupts, Reply, Stop, Ticket};
 use crate::{cluster_map, row_triggers};
 
 impl Slot {
-    /// A lease with the remote transaction entered; what was appended for that
-    /// leaves with the next request.
+    /// Leases the session and enters the remote transaction. The commands for that are sent with the next request.
     pub(crate) fn enter(self: &Rc<Slot>) -> Result<Lease, Error> {
-        self.enter_for(Look::TheSessions)
+        self.enter_for(OutputStyle::Session)
     }
 
-    /// The same for a request whose answer has a look.
-    pub(crate) fn enter_for(self: &Rc<Slot>, look: Look) -> Result<Lease, Error> {
+    /// Like [`Slot::enter`], for a request whose reply needs the output styles `style`.
+    pub(crate) fn enter_for(self: &Rc<Slot>, style: OutputStyle) -> Result<Lease, Error> {
         if let (Target::Node(node), Some(map)) = (self.target, cluster_map::map())
             && self.lease()?.depth == 0
         {
             map.check_isolation(node, &registry::node_participants)?;
         }
-        let properties = self.properties(look)?;
+        let properties = self.properties(style)?;
         let mut session = self.lease()?;
         session.enter_transaction(&properties)?;
-        // SAFETY: guarded reads of the backend's state.
-        let (user, subtransaction) =
-            unsafe { (pg_sys::GetUserId(), pg_sys::GetCurrentSubTransactionId()) };
+        let (user, subtransaction) = (pg::session::user_id(), transaction::subtransaction_id());
         if session.users.iter().all(|(other, ..)| *other != user) {
             session.users.push((user, subtransaction, properties));
         }
         Ok(session)
     }
 
-    /// What the session is to be told now; empty for nothing.
-    pub(super) fn properties(&self, look: Look) -> Result<Rc<str>, Error> {
+    /// The statement that puts the current user and settings in force on the node; empty if none is needed.
+    pub(super) fn properties(&self, style: OutputStyle) -> Result<Rc<str>, Error> {
         match (self.target, cluster_map::map()) {
             (Target::Node(node), Some(map)) => {
                 map.note_use(node);
@@ -53,7 +48,7 @@ impl Slot {
                     are_fired_here: map.coordinator_fires_all_triggers(),
                     postponed_for: map.postponing_statement(node),
                 };
-                Ok(opening_statement(look, triggers)?)
+                Ok(opening_statement(style, triggers)?)
             }
             _ => Ok("".into()),
         }
@@ -61,23 +56,21 @@ impl Slot {
 
     /// Enters the remote transaction and sends a request.
     pub(crate) fn send(self: &Rc<Slot>, request: &Request<'_>) -> Result<Ticket, Error> {
-        // SAFETY: guarded; reads the current user.
-        let user = unsafe { pg_sys::GetUserId() };
-        self.enter_for(request.statement.look())?.request(request, user.to_u32())
+        let user = pg::session::user_id();
+        self.enter_for(request.statement.style())?.request(request, user.to_u32())
     }
 
-    /// The same for a statement that writes.
+    /// Enters the remote transaction, marks the session as a writer, and sends a request.
     pub(crate) fn send_write(self: &Rc<Slot>, request: &Request<'_>) -> Result<Ticket, Error> {
-        // SAFETY: guarded; reads the current user.
-        let user = unsafe { pg_sys::GetUserId() };
-        let mut session = self.enter_for(request.statement.look())?;
+        let user = pg::session::user_id();
+        let mut session = self.enter_for(request.statement.style())?;
         session.wrote = true;
         session.take_snapshots()?;
         session.request(request, user.to_u32())
     }
 }
 
-/// What a reply is the reply to; as text for messages only.
+/// A command whose text can be shown in error messages.
 pub trait ToText {
     /// SQL, shortened if it is long.
     fn text(&self) -> String;
@@ -89,8 +82,8 @@ impl ToText for str {
     }
 }
 
-/// Waits for a reply, heeding interrupts. An error in it, or in a command that
-/// rode ahead of it, becomes [`Error::Remote`].
+/// Waits for a reply, processing interrupts. An error in it, or in a detached command before it, becomes
+/// [`Error::Remote`].
 pub fn collect(
     slot: &Rc<Slot>,
     ticket: Ticket,
@@ -99,7 +92,7 @@ pub fn collect(
     collect_within(slot, ticket, command, None)
 }
 
-/// The same up to a deadline, past which the connection is given up.
+/// Like [`collect`], but gives the connection up at the deadline.
 pub fn collect_within(
     slot: &Rc<Slot>,
     ticket: Ticket,
@@ -109,7 +102,7 @@ pub fn collect_within(
     loop {
         let (outcome, notices, name) = {
             let mut session = slot.lease()?;
-            let outcome = session.connection.wait_for(ticket, deadline, Interrupts::Heed);
+            let outcome = session.connection.wait_for(ticket, deadline, Interrupts::Process);
             session.interrupted = matches!(outcome, Err(Stop::Interrupted));
             if matches!(outcome, Err(Stop::TimedOut)) {
                 session.connection.give_up("the server did not answer in time");
@@ -126,8 +119,8 @@ pub fn collect_within(
     }
 }
 
-/// Waits for a reply up to a deadline, deaf to interrupts: for COMMIT and
-/// ABORT. Past the deadline the connection is given up.
+/// Waits for a reply up to a deadline, ignoring interrupts, for COMMIT and ABORT. At the deadline the connection is
+/// given up.
 pub fn collect_until(
     slot: &Rc<Slot>,
     ticket: Ticket,
@@ -144,7 +137,7 @@ pub fn collect_until(
         let name = session.name.clone();
         (notices, name, finish(&mut session, ticket, command, outcome))
     };
-    // Warnings of our own ROLLBACKs are no news.
+    // Warnings from our own ROLLBACKs are of no interest to the user.
     if result.is_ok() && !command.starts_with("ROLLBACK") {
         for notice in notices {
             emit(&ErrorFields::notice(&name, notice));
@@ -180,15 +173,15 @@ pub(super) fn finish(
     if let Some((command, error)) = session.connection.take_detached_failure() {
         let error = failed(command, error);
         session.take(ticket);
-        session.told = None;
+        session.forwarded = None;
         return Err(error);
     }
     check_handshake(session)?;
     let Some(mut reply) = session.take(ticket) else {
-        return Err(pg::Report::internal("a reply was collected twice").into());
+        return Err(Report::internal("a reply was collected twice").into());
     };
     if let Some(mut error) = reply.error.take() {
-        session.told = None;
+        session.forwarded = None;
         if error.sqlstate == Some(SqlState::IN_FAILED_TRANSACTION)
             && let Some(reason) = session.connection.abort_reason()
         {

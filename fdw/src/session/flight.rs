@@ -1,6 +1,5 @@
-//! A statement that is the whole transaction: it runs over there as it would
-//! for a client of that server, without BEGIN and COMMIT. What it must be told
-//! and the statement share one Sync, which commits them, and one answer.
+//! Autocommit: a single-statement transaction runs on the remote server without BEGIN and COMMIT. The settings and the
+//! statement share one Sync, which commits them, and one reply.
 //!
 //! For a statement that writes this is sound only if nothing after the remote
 //! commit can make the local transaction fail, and if no other statement belongs
@@ -13,8 +12,8 @@
 //!   that has already come;
 //! * nothing written here, no other participant.
 //!
-//! From then on a cancel comes too late and is held off until the local
-//! transaction has ended, too: its error would deny what was committed.
+//! After the remote commit a cancel comes too late, and is held off until the local transaction has ended: its error
+//! would deny what was committed.
 //!
 //! For a SELECT less is at stake: a snapshot for each statement is what READ
 //! COMMITTED says, and locks that end with the statement are missed by nobody
@@ -28,29 +27,29 @@ use std::time::{Duration, Instant};
 use pg::error::ErrorFields;
 use pg::interrupts::check_for_interrupts;
 use pg::lists::cells;
-use pg::{Error, SqlState, compat, emit};
+use pg::{Error, SqlState, compat, emit, transaction};
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::exchange::finish;
 use super::registry::{participants, slots};
-use super::session::portal_of_time;
+use super::session::start_time_portal;
 use super::{Request, Slot};
 use crate::cluster_map::{self, Ended};
 use crate::transport::{Interrupts, Reply, Stop, Ticket, cancel_until};
 
-/// A cancelled statement's answer; past this the outcome is unknown.
+/// The timeout for the reply to a cancelled statement, after which the outcome is unknown.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 thread_local! {
     static LOOKS_AHEAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// While alive, what is read belongs to the client's statement, which is about to begin: as long as that
-/// is its transaction's only one, a look at another node before it may be a transaction of its own, too.
+/// While this guard lives, reads count as part of the client's statement that is about to begin. If that is the only
+/// statement of its transaction, they may run in remote autocommit, too.
 pub struct LookingAhead(bool);
 
 impl LookingAhead {
-    /// Held in guarded code, so that an error drops it.
+    /// Creates the guard. Hold it only in guarded code, so that an error drops it.
     pub fn begin() -> LookingAhead {
         LookingAhead(LOOKS_AHEAD.replace(true))
     }
@@ -67,9 +66,9 @@ impl Drop for LookingAhead {
 /// that this relation and its parents have no triggers.
 ///
 /// # Safety
-/// `estate` is the executor's, running.
+/// `estate` belongs to a running statement.
 pub unsafe fn is_whole_transaction(estate: *mut pg_sys::EState) -> bool {
-    // SAFETY: the backend's own variables and PostgreSQL's valid structs.
+    // SAFETY: `estate` belongs to a running statement, so it has a plan.
     unsafe {
         let plan = (*estate).es_plannedstmt;
         let tree = (*plan).planTree;
@@ -82,8 +81,8 @@ pub unsafe fn is_whole_transaction(estate: *mut pg_sys::EState) -> bool {
             && (*plan).subplans.is_null()
             && (*plan).rowMarks.is_null()
             && pg_sys::GetTopTransactionIdIfAny() == pg_sys::InvalidTransactionId
-            && is_the_clients(plan)
-            && has_no_company()
+            && is_sole_client_statement(plan)
+            && is_fresh_read_committed()
             && !holds_session_locks()
     }
 }
@@ -92,16 +91,16 @@ pub unsafe fn is_whole_transaction(estate: *mut pg_sys::EState) -> bool {
 /// transaction's only one.
 ///
 /// # Safety
-/// `estate` is the executor's, running.
+/// `estate` belongs to a running statement.
 pub unsafe fn reads_alone(estate: *mut pg_sys::EState) -> bool {
-    // SAFETY: as above.
+    // SAFETY: `estate` belongs to a running statement, so it has a plan.
     unsafe {
         let plan = (*estate).es_plannedstmt;
         (*plan).commandType == pg_sys::CmdType::CMD_SELECT
             && !(*plan).hasModifyingCTE
             && (*plan).rowMarks.is_null()
-            && (LOOKS_AHEAD.get() || is_the_clients(plan))
-            && has_no_company()
+            && (LOOKS_AHEAD.get() || is_sole_client_statement(plan))
+            && is_fresh_read_committed()
     }
 }
 
@@ -109,11 +108,11 @@ pub unsafe fn reads_alone(estate: *mut pg_sys::EState) -> bool {
 /// rows, is not a cursor's, and its transaction has written on no other node.
 ///
 /// # Safety
-/// `estate` is the executor's, running.
+/// `estate` belongs to a running statement.
 pub unsafe fn reads_committed(estate: *mut pg_sys::EState) -> bool {
     let has_written =
         |slot: &Rc<Slot>| !matches!(slot.try_lease(), Ok(Some(session)) if !session.wrote);
-    // SAFETY: as above; the backend's own variables.
+    // SAFETY: `estate` belongs to a running statement, so it has a plan.
     unsafe {
         let plan = (*estate).es_plannedstmt;
         (*plan).commandType == pg_sys::CmdType::CMD_SELECT
@@ -130,23 +129,21 @@ fn holds_session_locks() -> bool {
     slots().iter().any(|slot| matches!(slot.try_lease(), Ok(Some(session)) if session.has_to_stay))
 }
 
-fn has_no_company() -> bool {
-    // SAFETY: the backend's own variables.
-    unsafe {
-        !pg_sys::IsTransactionBlock()
-            && pg_sys::GetCurrentTransactionNestLevel() == 1
-            && pg_sys::XactIsoLevel as u32 == pg_sys::XACT_READ_COMMITTED
-            && participants().is_empty()
-    }
+/// Whether the transaction is READ COMMITTED, outside any block or subtransaction, and without participants.
+fn is_fresh_read_committed() -> bool {
+    !transaction::is_in_block()
+        && transaction::nest_level() == 1
+        && transaction::isolation() == pg_sys::XACT_READ_COMMITTED
+        && participants().is_empty()
 }
 
 /// Whether the statement being started is a cursor's: its portal stays open while
 /// other statements run, whose changes it is not to see.
 ///
 /// # Safety
-/// `estate` is the executor's.
+/// `estate` belongs to a running statement.
 pub unsafe fn is_a_cursors(estate: *mut pg_sys::EState) -> bool {
-    // SAFETY: the backend's own variables; the active portal is valid.
+    // SAFETY: `ActivePortal` is null or a valid portal, whose `stmts` are PlannedStmts.
     unsafe {
         let Some(portal) = pg_sys::ActivePortal.as_ref() else { return false };
         let plan = (*estate).es_plannedstmt;
@@ -155,8 +152,8 @@ pub unsafe fn is_a_cursors(estate: *mut pg_sys::EState) -> bool {
 }
 
 /// Whether `plan` is what the client sent, alone up to the next Sync.
-unsafe fn is_the_clients(plan: *mut pg_sys::PlannedStmt) -> bool {
-    // SAFETY: the backend's own variables; the active portal is valid.
+unsafe fn is_sole_client_statement(plan: *mut pg_sys::PlannedStmt) -> bool {
+    // SAFETY: `ActivePortal` is null or a valid portal, whose `stmts` are PlannedStmts.
     unsafe {
         let Some(portal) = pg_sys::ActivePortal.as_ref() else { return false };
         let mut statements = cells::<pg_sys::PlannedStmt>(portal.stmts);
@@ -177,21 +174,19 @@ unsafe fn is_the_clients(plan: *mut pg_sys::PlannedStmt) -> bool {
 /// Names a remote transaction: the session's id, and its number there.
 type Transaction = (u64, u64);
 
-/// What a flight does.
+/// What a statement in remote autocommit does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Errand {
-    /// It returns rows. All of them, or it is asked again in another way.
+    /// The statement returns rows. If they do not all fit one reply, it is repeated in a transaction.
     Read,
-    /// It writes: it has happened once its answer says so.
+    /// The statement writes, and is committed once its reply reports success.
     Write,
 }
 
 impl Slot {
-    /// Runs a request as a whole transaction of that node. `None` if it is to
-    /// run in another way: this session has not been found to be the right node
-    /// yet, or there are, or were once, more rows to read than are asked for, or
-    /// triggers have to fire here for what it writes.
-    pub(crate) fn run_alone(
+    /// Runs a request in remote autocommit. Returns `None` if it needs a transaction: the handshake is still pending,
+    /// the statement has or once had more rows than requested, or triggers have to fire here for its writes.
+    pub(crate) fn run_autocommit(
         self: &Rc<Slot>,
         request: &Request<'_>,
         errand: Errand,
@@ -202,16 +197,15 @@ impl Slot {
                 return Ok(None);
             }
         }
-        let properties = self.properties(request.statement.look())?;
-        // SAFETY: guarded; reads the current user.
-        let user = unsafe { pg_sys::GetUserId() };
+        let properties = self.properties(request.statement.style())?;
+        let user = pg::session::user_id();
         let unanswered = Unanswered(self);
         let ticket = {
             let mut session = self.lease()?;
-            session.enter_alone(&properties)?;
+            session.enter_autocommit(&properties)?;
             // Triggers may look at the time.
-            let tells_time = errand == Errand::Write && session.node.is_some();
-            let portal = if tells_time { portal_of_time() } else { String::new() };
+            let sends_start_time = errand == Errand::Write && session.node.is_some();
+            let portal = if sends_start_time { start_time_portal() } else { String::new() };
             session.request(&Request { portal: &portal, ..*request }, user.to_u32())?
         };
         let arrived = self.await_end(ticket);
@@ -242,28 +236,27 @@ impl Slot {
             (Err(Error::Remote { error, .. }), Errand::Write)
                 if error.sqlstate == Some(SqlState::NO_ACTIVE_TRANSACTION) =>
             {
-                self.note_want_of_transaction(request.statement);
+                self.require_transaction(request.statement);
                 return Ok(None);
             }
             (Ok(_), Errand::Write) => {
                 cluster_map::note_end(Ended::OnePhase);
                 hold_off_cancel();
             }
-            // The user's cancel speaks before what it did over there.
+            // The user's cancel takes precedence over the error that it caused remotely.
             _ => check_for_interrupts(),
         }
         let reply = outcome?;
         if errand == Errand::Read && reply.suspended {
-            self.note_want_of_transaction(request.statement);
+            self.require_transaction(request.statement);
             return Ok(None);
         }
         Ok(Some(reply))
     }
 
-    /// Sends a SELECT as a transaction of its own, and does not wait for the answer: its rows, and
-    /// the session and transaction that it belongs to. `None` if it is to be asked for in another
-    /// way, as for [`Slot::run_alone`].
-    pub(crate) fn ask_alone(
+    /// Sends a SELECT in remote autocommit without waiting. Returns the ticket for its rows, and the session and
+    /// transaction that it belongs to; `None` if it needs a transaction, as in [`Slot::run_autocommit`].
+    pub(crate) fn send_autocommit(
         self: &Rc<Slot>,
         request: &Request<'_>,
     ) -> Result<Option<(Ticket, Transaction)>, Error> {
@@ -276,9 +269,8 @@ impl Slot {
                 return Ok(None);
             }
         }
-        let properties = self.properties(request.statement.look())?;
-        // SAFETY: guarded; reads the current user.
-        let user = unsafe { pg_sys::GetUserId() };
+        let properties = self.properties(request.statement.style())?;
+        let user = pg::session::user_id();
         let mut session = self.lease()?;
         session.enter_single(&properties)?;
         let ticket = session.request(request, user.to_u32())?;
@@ -299,7 +291,7 @@ impl Slot {
                     let wait = |until| connection.wait_for(ticket, Some(until), Interrupts::Ignore);
                     cancel_until(&key, Instant::now() + CANCEL_TIMEOUT, wait)
                 } else {
-                    connection.wait_for(ticket, None, Interrupts::Heed)
+                    connection.wait_for(ticket, None, Interrupts::Process)
                 };
                 match outcome {
                     Ok(()) => return Ok(()),
@@ -313,7 +305,7 @@ impl Slot {
                     self.lease().map_err(gone)?.connection.give_up(reason);
                     return Err(reason.to_string());
                 }
-                // SAFETY: reads of the backend's own variables.
+                // SAFETY: both flags are `sig_atomic_t` variables of this process.
                 Stop::Interrupted
                     if unsafe { pg_sys::QueryCancelPending | pg_sys::ProcDiePending } != 0 =>
                 {
@@ -325,9 +317,8 @@ impl Slot {
     }
 }
 
-/// A request that nobody would ever hear of: the session belongs to no
-/// transaction that could roll it back. Dropped by an error that comes in
-/// between, it gives the connection up; it does no I/O.
+/// Guards a pending autocommit request, which no abort would clean up, since the session is in no transaction. If an
+/// error drops the guard, it gives the connection up, without I/O.
 struct Unanswered<'a>(&'a Rc<Slot>);
 
 impl Drop for Unanswered<'_> {
@@ -343,17 +334,16 @@ thread_local! {
     static HOLDS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What was asked for is done: a cancel that has come or will come meets a
-/// statement that is over, as one does that comes after a local commit.
+/// Holds off cancels after the remote commit. The statement is over, as it would be after a local commit.
 fn hold_off_cancel() {
-    // SAFETY: what HOLD_CANCEL_INTERRUPTS does, balanced by `heed_cancel_again`,
+    // SAFETY: what HOLD_CANCEL_INTERRUPTS does, balanced by `resume_cancel`,
     // or by an error, which sets the counter to zero.
     unsafe { pg_sys::QueryCancelHoldoffCount += 1 };
     HOLDS.set(true);
 }
 
-/// At the transaction's end, however it ended. Raises nothing.
-pub fn heed_cancel_again(is_commit: bool) {
+/// Undoes [`hold_off_cancel`] when the transaction commits or aborts. Raises nothing.
+pub fn resume_cancel(is_commit: bool) {
     if HOLDS.replace(false) && is_commit {
         // SAFETY: the backend's own variables. Statements do not hold cancels
         // off otherwise, so what is above zero is ours; no statement is running

@@ -18,18 +18,18 @@ use super::opening::Destination;
 use super::statements::StatementCache;
 use crate::cluster_map;
 use crate::transport::{
-    Connection, Interrupts, LONGEST_NOTE, Timeout, close_idle, init_pool, take_from_pool,
+    Connection, Interrupts, LONGEST_NOTE, PoolWait, close_idle, init_pool, take_from_pool,
 };
 
-/// One that nobody has wanted for so long is closed.
+/// A pooled session that has been idle for this long is closed.
 const LONGEST_IDLE: Duration = Duration::from_secs(5);
-/// What a COMMIT that nothing depends on may take.
+/// The timeout for a pending COMMIT, on which nothing depends, before a session is pooled.
 const LONGEST_COMMIT: Duration = Duration::from_secs(1);
 
 /// What all processes of this server have in common, made by the postmaster.
 struct Common {
     start: Instant,
-    /// Secret, so that nobody finds two texts of one digest.
+    /// The hash keys. They are secret, so that nobody can construct a collision.
     keys: [RandomState; 2],
 }
 
@@ -42,7 +42,7 @@ fn common() -> &'static Common {
     })
 }
 
-/// Prepares for it; once, in the postmaster.
+/// Sets up the clock, the hash keys and the pool. Called once, in the postmaster.
 pub fn init() -> std::io::Result<()> {
     common();
     init_pool()
@@ -53,15 +53,14 @@ pub fn now() -> u64 {
     u64::try_from(common().start.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The same for all processes of this server, and for nothing else.
+/// A keyed hash that is equal in all processes of this server, and only in those.
 pub fn digest(value: impl std::hash::Hash) -> u128 {
     use std::hash::BuildHasher;
     let [high, low] = common().keys.each_ref().map(|key| u128::from(key.hash_one(&value)));
     high << 64 | low
 }
 
-/// Closes sessions that have been waiting for somebody in vain. Called now and then by a
-/// worker of this server.
+/// Closes pooled sessions that have been idle for too long. A worker of this server calls this periodically.
 pub fn close_unwanted_sessions() {
     let longest = u64::try_from(LONGEST_IDLE.as_nanos()).unwrap_or(u64::MAX);
     let now = now();
@@ -71,11 +70,10 @@ pub fn close_unwanted_sessions() {
 }
 
 impl Session {
-    /// Leaves the session, which is in no transaction, to the backend that needs one next. If it cannot
-    /// be, it is still there. Raises nothing.
-    pub(super) fn hand_on(&mut self) -> bool {
+    /// Puts the session, which is in no transaction, into the pool. Returns false if that fails. Raises nothing.
+    pub(super) fn release_to_pool(&mut self) -> bool {
         let Some(node) = self.node else { return false };
-        let is_known = self.handshake.is_none() && self.clear_out();
+        let is_known = self.handshake.is_none() && self.prepare_for_pool();
         let deadline = Instant::now() + LONGEST_COMMIT;
         if !is_known
             || self.connection.wait_idle(Some(deadline), Interrupts::Ignore).is_err()
@@ -91,42 +89,38 @@ impl Session {
         note.put_i32(key.process_id);
         note.put_i32(key.secret_key);
         self.statements().write(&mut note);
-        // With more than fits the next one says it anew.
-        if let Some(told) = &self.told
-            && note.len() + told.len() <= LONGEST_NOTE
+        // If the properties do not fit, the next backend sends them again.
+        if let Some(forwarded) = &self.forwarded
+            && note.len() + forwarded.len() <= LONGEST_NOTE
         {
-            note.put_slice(told.as_bytes());
+            note.put_slice(forwarded.as_bytes());
         }
-        self.connection.hand_on(node.0 as usize, &note)
+        self.connection.release_to_pool(node.0 as usize, &note)
     }
 }
 
-/// A session with the destination that somebody has handed on, if there is one.
-pub fn take(
-    destination: &Destination,
-    id: u64,
-    timeout: Timeout,
-) -> Result<Option<Session>, Error> {
+/// Takes a session with the destination from the pool, if there is one.
+pub fn take(destination: &Destination, id: u64, wait: PoolWait) -> Result<Option<Session>, Error> {
     let (Some(node), Some(map)) = (destination.node, cluster_map::map()) else {
         return Ok(None);
     };
-    let mut timeout = timeout;
-    while let Some((handed_on, note)) = take_from_pool(node.0 as usize, timeout) {
-        timeout = Timeout::None;
+    let mut wait = wait;
+    while let Some((pooled, note)) = take_from_pool(node.0 as usize, wait) {
+        wait = PoolWait::Never;
         let Some(note) = read(&note) else {
             return Err(Report::internal("the note of a session could not be read").into());
         };
         if (note.node, note.generation) != (node, destination.generation) {
             continue;
         }
-        let connection = Connection::taken_over(handed_on, note.key, destination.silence());
+        let connection = Connection::from_pool(pooled, note.key, destination.silence());
         let Ok(mut connection) = connection else { continue };
         if !connection.check_alive() {
             continue;
         }
         let name = destination.name.clone();
         let mut session = Session::new(id, name, Some(node), destination.generation, connection);
-        session.told = note.told;
+        session.forwarded = note.forwarded;
         *session.statements() = note.statements;
         if let Some(command) = map.greeting(node) {
             session.simple_detached(&command)?;
@@ -141,7 +135,7 @@ struct Note {
     generation: u64,
     key: (i32, i32),
     statements: StatementCache,
-    told: Option<Rc<str>>,
+    forwarded: Option<Rc<str>>,
 }
 
 fn read(mut note: &[u8]) -> Option<Note> {
@@ -151,6 +145,8 @@ fn read(mut note: &[u8]) -> Option<Note> {
         generation: note.try_get_u64().ok()?,
         key: (note.try_get_i32().ok()?, note.try_get_i32().ok()?),
         statements: StatementCache::read(&mut note)?,
-        told: (!note.is_empty()).then(|| std::str::from_utf8(note).ok().map(Rc::from)).flatten(),
+        forwarded: (!note.is_empty())
+            .then(|| std::str::from_utf8(note).ok().map(Rc::from))
+            .flatten(),
     })
 }

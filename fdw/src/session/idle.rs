@@ -1,10 +1,9 @@
 //! Sessions that nobody has used for long are closed. Those with a server that has few
 //! connections left go on to other backends at once: see `handing_on`.
 //!
-//! One that is idle while others are used is closed when a transaction ends. If
-//! the whole backend is idle only a timer can tell: PostgreSQL's, whose handler
-//! runs in a signal. It says good-bye and shuts the sockets down, which is all
-//! that is allowed there; the next use throws the session away and opens another.
+//! A session that is idle while others are used is closed when a transaction ends. If the whole backend is idle, a
+//! PostgreSQL timeout fires. Its signal handler sends Terminate and shuts the sockets down, which is all that is
+//! allowed there; the next use discards the session and opens another.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -21,25 +20,26 @@ use crate::transport::{ConnectionsLeft, end_watch};
 /// `shardman.idle_connection_timeout`, in milliseconds; 0 for never.
 pub static IDLE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(60_000);
 
-/// More sessions than that and the rest stays open.
-const MOST: usize = 256;
+/// The most sessions that the timer closes; any others stay open.
+const MAX_SOCKETS: usize = 256;
 const NONE: i32 = -1;
 
 /// Sockets of sessions outside of transactions; only while no transaction uses
 /// any session, so that the handler never closes one in use.
-static SOCKETS: [AtomicI32; MOST] = [const { AtomicI32::new(NONE) }; MOST];
-/// What is said to each of them then.
-static GOODBYES: [[AtomicU64; 4]; MOST] = [const { [const { AtomicU64::new(0) }; 4] }; MOST];
+static SOCKETS: [AtomicI32; MAX_SOCKETS] = [const { AtomicI32::new(NONE) }; MAX_SOCKETS];
+/// The Terminate message for each of `SOCKETS`.
+static GOODBYES: [[AtomicU64; 4]; MAX_SOCKETS] =
+    [const { [const { AtomicU64::new(0) }; 4] }; MAX_SOCKETS];
 
 /// The handler has closed what was in the list.
 static HAVE_CLOSED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    static TIMEOUT: Cell<Option<u32>> = const { Cell::new(None) };
+    static TIMER_ID: Cell<Option<u32>> = const { Cell::new(None) };
     static WAS_USED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A session is about to be used, opened or closed.
+/// Takes the sockets back from the timer. Call this before a session is used, opened or closed.
 pub fn begin_use() {
     if !WAS_USED.replace(true) {
         for socket in &SOCKETS {
@@ -48,7 +48,7 @@ pub fn begin_use() {
             }
         }
         if HAVE_CLOSED.swap(false, Ordering::Relaxed) {
-            // What they still had to say may hide the end of the connection.
+            // Unread input may hide that a connection has ended.
             for slot in slots() {
                 if let Ok(Some(session)) = slot.try_lease()
                     && session.depth == 0
@@ -61,7 +61,7 @@ pub fn begin_use() {
     }
 }
 
-/// The local transaction is over, and so are the remote ones.
+/// Closes or pools sessions and arms the idle timer, after the local and remote transactions have ended.
 pub fn transaction_ended() -> Result<(), Error> {
     if slots().is_empty() {
         return Ok(());
@@ -80,17 +80,17 @@ pub fn transaction_ended() -> Result<(), Error> {
         }
         let is_stale = !timeout.is_zero() && now.duration_since(session.last_used) >= timeout;
         let is_kept = session.is_kept && !session.connection.is_worn();
-        let left = session.connection.left_there();
-        slot.left_there.set(left);
+        let left = session.connection.connections_left();
+        slot.connections_left.set(left);
         if is_stale || !is_kept || left != ConnectionsLeft::Many {
             begin_use();
             match left {
-                ConnectionsLeft::Few => session.hand_on(),
+                ConnectionsLeft::Few => session.release_to_pool(),
                 _ => session.discard(),
             }
             continue;
         }
-        // With something still to be sent, it would come in between.
+        // Terminate must not be sent in the middle of pending output.
         if let Some(goodbye) = session.connection.goodbye() {
             sockets.push((session.connection.socket_to_watch().0, goodbye));
         }
@@ -112,16 +112,16 @@ fn watch(sockets: &[(i32, Goodbye)], timeout: Duration) {
         }
         place.store(*socket, Ordering::Release);
     }
-    let id = TIMEOUT.get().unwrap_or_else(|| {
+    let id = TIMER_ID.get().unwrap_or_else(|| {
         let id = compat::register_timeout(close_idle);
-        TIMEOUT.set(Some(id));
+        TIMER_ID.set(Some(id));
         id
     });
     let milliseconds = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
     compat::enable_timeout_after(id, milliseconds);
 }
 
-/// In a signal handler: atomics and two system calls.
+/// Shuts the idle sockets down. It runs in a signal handler, so it uses only atomics and two system calls.
 unsafe extern "C-unwind" fn close_idle() {
     for (socket, words) in SOCKETS.iter().zip(&GOODBYES) {
         let fd = socket.swap(NONE, Ordering::Acquire);

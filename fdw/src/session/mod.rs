@@ -35,7 +35,7 @@ pub use callbacks::{at_subtransaction, at_transaction, init};
 pub use commit::leave_prepared;
 pub use connection::AutonomousConnection;
 pub use copy_out::CopyOut;
-pub(crate) use definitions::note as note_relations;
+pub(crate) use definitions::note_relations;
 pub use everywhere::{Call, Calling, Everywhere};
 pub(crate) use exchange::{collect, forget_portal};
 pub use flight::LookingAhead;
@@ -43,7 +43,7 @@ pub(crate) use flight::{Errand, is_a_cursors, is_whole_transaction, reads_alone,
 pub use handing_on::close_unwanted_sessions;
 pub use idle::IDLE_TIMEOUT;
 pub use opening::Login;
-pub(crate) use properties::Look;
+pub(crate) use properties::OutputStyle;
 pub use properties::{
     COORDINATOR_FIRES_TRIGGERS, OWN_STYLES, POSTPONING_STATEMENT, UNCHECKED_SETTINGS,
 };
@@ -54,9 +54,8 @@ pub(crate) use session::{Request, Session};
 pub(crate) use slot::Slot;
 pub(crate) use statement_snapshot::has_nested_writes;
 pub use statement_snapshot::{
-    StatementSnapshot, are_any_wanted_first as are_snapshots_wanted_first, calls_functions,
-    share_active_snapshot, share_with_functions as share_snapshot_with_functions,
-    take_first as take_snapshots_first,
+    StatementSnapshot, are_snapshots_wanted_first, calls_functions, share_active_snapshot,
+    share_snapshot_with_functions, take_snapshots_first,
 };
 pub(crate) use statements::Statement;
 pub use supply::{copy_from, end_level, hang_up};

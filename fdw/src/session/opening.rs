@@ -1,7 +1,6 @@
-//! From a target to an open session.
+//! Looks up how a target is reached, and opens a session with it.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -10,7 +9,7 @@ use cluster::NodeId;
 use cluster::environment::{self, OLDEST_MAJOR, Setting};
 use pg::strings::text_of;
 use pg::{Error, Report, SqlState};
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::{Session, Target};
 use crate::cluster_map::{self, ClusterMap, Endpoint};
@@ -19,22 +18,22 @@ use crate::transport::{
     Connection, Interrupts, Keepalive, Opening, OpeningError, Parameters, Readiness,
 };
 
-/// Each address's bound.
+/// The timeout for connecting to each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a machine may be silent if the cluster does not say.
+/// How long a host may be silent, unless the cluster sets another timeout.
 const SILENCE: Duration = Duration::from_secs(120);
 
 /// What it takes to open a session.
 pub struct Destination {
-    /// Of the node or server.
+    /// The name of the node or foreign server.
     pub name: Rc<str>,
-    /// `None` for a user's own server.
+    /// `None` for a foreign server.
     pub node: Option<NodeId>,
     /// A session with another generation is not used any more.
     pub generation: u64,
     parameters: Parameters,
     handshake: Option<String>,
-    /// It logs in with the nodes' credential, which may change at any time.
+    /// Whether the login uses the nodes' credential, which may change at any time.
     has_credential: bool,
     /// The session stays open for the next transaction.
     is_kept: bool,
@@ -42,7 +41,7 @@ pub struct Destination {
 
 /// How a server that is in no catalogue is reached.
 pub struct Login {
-    /// For messages.
+    /// The server's name in messages.
     pub name: String,
     /// Host name, address, or directory of a Unix socket.
     pub host: String,
@@ -54,15 +53,14 @@ pub struct Login {
     pub dbname: String,
     /// Role that logs in.
     pub user: String,
-    /// Its secret, if it needs one; the next is tried where one is refused.
+    /// The role's passwords, if it needs any. They are tried in order.
     pub passwords: Vec<String>,
-    /// They are all that nodes log in to each other with.
+    /// Whether `passwords` are the credentials with which nodes log in to each other.
     pub has_credential: bool,
 }
 
-/// The destination of a login, without handshake, with a bound that may be
-/// shorter than the usual one.
-pub fn to_login(login: Login, bound: Option<Duration>) -> Destination {
+/// The destination of a login, without handshake. `timeout` may shorten the connect timeout.
+pub fn to_login(login: Login, timeout: Option<Duration>) -> Destination {
     Destination {
         name: login.name.as_str().into(),
         node: None,
@@ -79,7 +77,7 @@ pub fn to_login(login: Login, bound: Option<Duration>) -> Destination {
             user: login.user,
             passwords: login.passwords,
             password_must_be_used: false,
-            timeout: bound.map_or(CONNECT_TIMEOUT, |bound| bound.min(CONNECT_TIMEOUT)),
+            timeout: timeout.map_or(CONNECT_TIMEOUT, |timeout| timeout.min(CONNECT_TIMEOUT)),
             silence: node_silence(),
         },
         handshake: None,
@@ -113,7 +111,7 @@ pub fn destination(target: Target) -> Result<Destination, Error> {
             let found = options::connection(server, user)?;
             let application = found.application_name.as_deref().unwrap_or("shardman");
             let path = ("search_path", "pg_catalog");
-            // Of a statement that is sent without BEGIN.
+            // This applies to statements that are sent without BEGIN.
             let isolation = ("default_transaction_isolation", "read committed");
             let mut startup = startup(&found.dbname, application, [path, isolation]);
             if let Some(options) = found.options {
@@ -143,7 +141,7 @@ pub fn destination(target: Target) -> Result<Destination, Error> {
     }
 }
 
-/// A node that keeps rows for this one.
+/// The destination of a node that keeps rows for this one.
 pub fn to_supplier(node: NodeId) -> Result<Destination, Error> {
     let map = known_map()?;
     Ok(to_node(map, map.supplier(node)?))
@@ -196,15 +194,15 @@ fn node_startup(dbname: &str, fixed: impl IntoIterator<Item = Setting>) -> Vec<(
     let mut settings = startup(dbname, &own_name(), fixed);
     // What a client has locked there is not to outlive this server for long.
     let silence = node_silence();
-    let signs = Keepalive::within(silence);
-    let timeout = [
-        // Looks whether the connection is still open: `transport::watch` closes it.
+    let keepalive = Keepalive::within(silence);
+    let timeouts = [
+        // The node checks whether the connection is still open; `transport::watch` closes it.
         ("client_connection_check_interval", silence.as_millis().try_into().unwrap_or(0)),
-        ("tcp_keepalives_idle", signs.idle),
-        ("tcp_keepalives_interval", signs.interval),
-        ("tcp_keepalives_count", signs.count),
+        ("tcp_keepalives_idle", keepalive.idle),
+        ("tcp_keepalives_interval", keepalive.interval),
+        ("tcp_keepalives_count", keepalive.count),
     ];
-    settings.extend(timeout.map(|(name, value)| (name.to_owned(), value.to_string())));
+    settings.extend(timeouts.map(|(name, value)| (name.to_owned(), value.to_string())));
     settings
 }
 
@@ -247,17 +245,17 @@ fn startup(
 }
 
 impl Destination {
-    /// Whether backends hand sessions with it on to each other.
+    /// Whether sessions with this destination can be pooled.
     pub fn can_be_shared(&self) -> bool {
         self.node.is_some()
     }
 
-    /// How long its machine may be silent.
+    /// How long the destination's host may be silent.
     pub fn silence(&self) -> Duration {
         self.parameters.silence
     }
 
-    /// Resolves the address and begins.
+    /// Resolves the address and starts to connect.
     pub fn start(self) -> Result<Attempt, Error> {
         Ok(Attempt { opening: self.open()?, destination: self })
     }
@@ -272,27 +270,27 @@ impl Destination {
 }
 
 impl Attempt {
-    /// Where it leads.
+    /// The destination that is being connected to.
     pub fn destination(&self) -> &Destination {
         &self.destination
     }
 
-    /// Begins anew.
+    /// Starts a new attempt to the same destination.
     pub fn again(self) -> Result<Attempt, Error> {
         self.destination.start()
     }
 
-    /// The session, or `None` if an interrupt is pending.
+    /// Waits until the session is open; `None` if an interrupt is pending.
     pub fn advance(&mut self, id: u64) -> Result<Option<Session>, Error> {
         loop {
-            let outcome = self.opening.advance(Interrupts::Heed).map(Some);
+            let outcome = self.opening.advance(Interrupts::Process).map(Some);
             if !self.restarts(&outcome)? {
                 return self.finish(id, outcome);
             }
         }
     }
 
-    /// The session, or `None` if it has to wait.
+    /// Continues without waiting; `None` if the session is not open yet.
     pub fn poll(&mut self, id: u64) -> Result<Option<Session>, Error> {
         loop {
             let outcome = self.opening.poll();
@@ -302,7 +300,7 @@ impl Attempt {
         }
     }
 
-    /// Whether it does, with a credential that the nodes have changed to since this began.
+    /// Restarts the attempt if its password was refused and the credential has changed since. Returns whether it did.
     fn restarts<T>(&mut self, outcome: &Result<T, OpeningError>) -> Result<bool, Error> {
         let Err(OpeningError::Failed { error: Some(error), .. }) = outcome else {
             return Ok(false);
@@ -320,7 +318,7 @@ impl Attempt {
         Ok(true)
     }
 
-    /// What it waits for.
+    /// The socket and the event that the attempt waits for, and its deadline.
     pub fn waits_for(&self) -> Option<(RawFd, Readiness, Instant)> {
         self.opening.waits_for()
     }

@@ -1,5 +1,4 @@
-//! What a remote session of a node must be told: user, search path, and what else
-//! this session has set.
+//! The properties that are forwarded to a node session: the user, the search path and this session's other settings.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -18,7 +17,7 @@ pub const COORDINATOR_FIRES_TRIGGERS: &CStr = c"shardman.coordinator_fires_trigg
 /// The setting that names the statement until whose end a node session postpones the triggers of foreign keys.
 pub const POSTPONING_STATEMENT: &CStr = c"shardman.postponing_statement";
 
-/// The values of these two settings.
+/// The values of [`COORDINATOR_FIRES_TRIGGERS`] and [`POSTPONING_STATEMENT`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TriggerOrders {
     pub are_fired_here: bool,
@@ -38,22 +37,21 @@ impl TriggerOrders {
 /// takes it for a user's setting, whereas it would refuse an unknown one of `shardman`.
 pub const UNCHECKED_SETTINGS: &CStr = c"shardman_client.unchecked";
 
-/// Sent likewise: the session's own values of the settings that [`Look::Exact`] replaces, as `name=value;…`.
+/// Sent among the settings: the session's own values of those that [`OutputStyle::Exact`] replaces, as `name=value;…`.
 pub const OWN_STYLES: &CStr = c"shardman_client.styles";
 
-/// How values of types that travel as text look in what is returned.
+/// The output styles for returned values of types that travel as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Look {
-    /// As the session has it: nothing of the kind is returned.
-    TheSessions,
-    /// As it can be read again without loss.
+pub enum OutputStyle {
+    /// The session's own styles, for a statement that returns no such values.
+    Session,
+    /// Styles that can be read back without loss.
     Exact,
 }
 
-/// Settings that stay here, or that are told otherwise: the user and the search path;
-/// what a transaction is, which BEGIN says; how the text of statements is read, since
-/// nodes write it in one way; the client's connection and its time-outs, which end what
-/// runs elsewhere from here; places that other nodes need not have.
+/// Settings that stay here or are sent in another way: the user and the search path; the transaction's characteristics,
+/// which BEGIN carries; how statement text is parsed, since nodes write it in one way; the client's connection and its
+/// timeouts, which end remote work from here; and locations that other nodes need not have.
 const NEVER_FORWARDED: [&CStr; 34] = [
     c"search_path",
     c"role",
@@ -91,7 +89,7 @@ const NEVER_FORWARDED: [&CStr; 34] = [
     c"enable_partitionwise_join",
 ];
 
-/// Settings that are told whatever has set them: servers may be configured differently.
+/// Settings that are forwarded whatever their source, because servers may be configured differently.
 const ALWAYS_FORWARDED: [&CStr; 9] = [
     c"DateStyle",
     c"IntervalStyle",
@@ -104,33 +102,33 @@ const ALWAYS_FORWARDED: [&CStr; 9] = [
     c"lock_timeout",
 ];
 
-/// The last answer, and what it was made of.
+/// The last result of [`opening_statement`], and the inputs that it was built from.
 struct Forwarded {
     user: pg_sys::Oid,
     path: Box<CStr>,
     settings: Vec<(Variable, Value)>,
     triggers: TriggerOrders,
     command: Rc<str>,
-    /// The same for [`Look::Exact`].
+    /// The variant of `command` for [`OutputStyle::Exact`].
     exact: Rc<str>,
 }
 
-/// The variables of [`NOT_TOLD`] and [`ALWAYS_TOLD`].
+/// The variables of [`NEVER_FORWARDED`] and [`ALWAYS_FORWARDED`].
 struct Exceptions {
-    not_told: Vec<Variable>,
-    always_told: Vec<Variable>,
+    never_forwarded: Vec<Variable>,
+    always_forwarded: Vec<Variable>,
 }
 
 thread_local! {
     static LAST: RefCell<Option<Forwarded>> = const { RefCell::new(None) };
     static EXCEPTIONS: OnceCell<Exceptions> = const { OnceCell::new() };
-    /// Some role has changed since: its name, perhaps.
+    /// Whether a role has changed, and may have been renamed, since `LAST` was built.
     static IS_STALE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Has changes of roles noticed; once, at load.
+/// Registers the invalidation callback for roles when the library is loaded.
 pub fn init() {
-    // SAFETY: guarded; a plain function that only sets a flag.
+    // SAFETY: a plain function that only sets a flag.
     unsafe {
         pg_sys::CacheRegisterSyscacheCallback(
             pg_sys::SysCacheIdentifier::AUTHOID as i32,
@@ -148,9 +146,8 @@ unsafe extern "C-unwind" fn at_change_of_roles(_arg: pg_sys::Datum, _cache: i32,
 /// path, so that functions find there what they find here; then the names and values
 /// of all that this session has set. Values are texts, to be set as they are. All of it
 /// stays in force there for transactions to come, until one fails.
-pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>, Report> {
-    // SAFETY: guarded; the setting's variable is a valid C string, which lives on
-    // while it is compared and copied here.
+pub fn opening_statement(style: OutputStyle, triggers: TriggerOrders) -> Result<Rc<str>, Report> {
+    // SAFETY: the setting's variable is a valid C string, which lives on while it is compared and copied here.
     let (user, path) =
         unsafe { (pg_sys::GetUserId(), CStr::from_ptr(pg_sys::namespace_search_path)) };
     if IS_STALE.replace(false) {
@@ -162,18 +159,18 @@ pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>,
             && last.triggers == triggers
             && *last.path == *path
             && are_in_force(&last.settings);
-        is_same.then(|| last.told(look))
+        is_same.then(|| last.command_for(style))
     });
     if let Some(command) = known {
         return Ok(command);
     }
-    // SAFETY: guarded; a palloc'd name.
+    // SAFETY: the lookup returns a palloc'd C string or raises an error.
     let name = unsafe { bytes_of(pg_sys::GetUserNameFromId(user, false)) };
     let settings = in_force();
-    let compose = |look| {
+    let compose = |style| {
         let mut command = format!("{}{}, 'stays'", naming(&name), quote(path.to_bytes()));
-        let own = settings.iter().map(|(it, value)| (it.name(), print(*it, value, look)));
-        for (name, value) in own.chain(triggers.settings()).chain(remarks(&settings, look)) {
+        let own = settings.iter().map(|(it, value)| (it.name(), print(*it, value, style)));
+        for (name, value) in own.chain(triggers.settings()).chain(remarks(&settings, style)) {
             for text in [name.to_bytes(), &value] {
                 command.push_str(", ");
                 command.push_str(&quote(text));
@@ -181,11 +178,11 @@ pub fn opening_statement(look: Look, triggers: TriggerOrders) -> Result<Rc<str>,
         }
         Rc::<str>::from(command)
     };
-    let (command, exact) = (compose(Look::TheSessions), compose(Look::Exact));
+    let (command, exact) = (compose(OutputStyle::Session), compose(OutputStyle::Exact));
     let exact = if exact == command { command.clone() } else { exact };
-    let told = Forwarded { user, path: path.into(), settings, triggers, command, exact };
-    let command = told.told(look);
-    LAST.set(Some(told));
+    let forwarded = Forwarded { user, path: path.into(), settings, triggers, command, exact };
+    let command = forwarded.command_for(style);
+    LAST.set(Some(forwarded));
     Ok(command)
 }
 
@@ -195,8 +192,8 @@ fn naming(user: &[u8]) -> String {
 }
 
 /// Whether the user of earlier properties has been neither renamed nor dropped.
-pub fn still_name(properties: &str, user: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded look-up, which gives a palloc'd name or null.
+pub fn user_still_exists(properties: &str, user: pg_sys::Oid) -> bool {
+    // SAFETY: a guarded lookup, which gives a palloc'd name or null.
     unsafe {
         let name = pg_sys::GetUserNameFromId(user, true);
         !name.is_null() && properties.starts_with(&naming(&bytes_of(name)))
@@ -206,7 +203,7 @@ pub fn still_name(properties: &str, user: pg_sys::Oid) -> bool {
 /// [`UNCHECKED_SETTINGS`] and [`OWN_STYLES`], unless they are empty.
 fn remarks(
     settings: &[(Variable, Value)],
-    look: Look,
+    style: OutputStyle,
 ) -> impl Iterator<Item = (&'static CStr, Vec<u8>)> {
     let (mut unchecked, mut styles) = (Vec::new(), Vec::new());
     for (variable, value) in settings {
@@ -215,7 +212,7 @@ fn remarks(
             unchecked.push(name);
         }
         // All positive values of extra_float_digits print alike.
-        if own != print(*variable, value, look) && !matches!(value, Value::Int(1..)) {
+        if own != print(*variable, value, style) && !matches!(value, Value::Int(1..)) {
             styles.push([name, b"=", &own].concat());
         }
     }
@@ -225,10 +222,10 @@ fn remarks(
 }
 
 impl Forwarded {
-    fn told(&self, look: Look) -> Rc<str> {
-        match look {
-            Look::TheSessions => self.command.clone(),
-            Look::Exact => self.exact.clone(),
+    fn command_for(&self, style: OutputStyle) -> Rc<str> {
+        match style {
+            OutputStyle::Session => self.command.clone(),
+            OutputStyle::Exact => self.exact.clone(),
         }
     }
 }
@@ -236,40 +233,40 @@ impl Forwarded {
 /// What the session has set, in the order of the server's list.
 fn in_force() -> Vec<(Variable, Value)> {
     let mut settings = Vec::new();
-    to_tell(|variable| {
+    all_forwarded(|variable| {
         settings.push((variable, variable.value()));
         true
     });
     settings
 }
 
-/// Whether that is still what was found before. Each statement asks this.
+/// Whether the settings to forward still equal `settings`. This runs for each statement.
 fn are_in_force(settings: &[(Variable, Value)]) -> bool {
     let mut rest = settings.iter();
     let is_next = |variable: Variable| {
         rest.next().is_some_and(|(known, value)| *known == variable && variable.is(value))
     };
-    to_tell(is_next) && rest.next().is_none()
+    all_forwarded(is_next) && rest.next().is_none()
 }
 
-/// The variables that other nodes are told, until `see` returns false.
-fn to_tell(mut see: impl FnMut(Variable) -> bool) -> bool {
+/// Calls `see` for each variable that is forwarded to other nodes, until it returns false.
+fn all_forwarded(mut see: impl FnMut(Variable) -> bool) -> bool {
     EXCEPTIONS.with(|known| {
         let known = known.get_or_init(find_exceptions);
         variables::all(|variable| {
-            let is_told = if variable.is_the_sessions() {
-                !known.not_told.contains(&variable) && !is_ours(variable)
+            let is_forwarded = if variable.is_set_by_session() {
+                !known.never_forwarded.contains(&variable) && !is_ours(variable)
             } else {
                 // RESET leaves it empty, where it would be unknown otherwise.
-                known.always_told.contains(&variable)
-                    || variable.is_made_by_set() && !is_ours(variable)
+                known.always_forwarded.contains(&variable)
+                    || variable.is_placeholder() && !is_ours(variable)
             };
-            !is_told || see(variable)
+            !is_forwarded || see(variable)
         })
     })
 }
 
-/// Each node has its own: they say how it does its part.
+/// Whether a variable belongs to this extension. Those are not forwarded: each node has its own values.
 fn is_ours(variable: Variable) -> bool {
     let name = variable.name().to_bytes();
     name.starts_with(b"shardman.")
@@ -279,28 +276,28 @@ fn is_ours(variable: Variable) -> bool {
 }
 
 fn find_exceptions() -> Exceptions {
-    let mut exceptions = Exceptions { not_told: Vec::new(), always_told: Vec::new() };
+    let mut exceptions = Exceptions { never_forwarded: Vec::new(), always_forwarded: Vec::new() };
     variables::all(|variable| {
         if NEVER_FORWARDED.contains(&variable.name()) {
-            exceptions.not_told.push(variable);
+            exceptions.never_forwarded.push(variable);
         } else if ALWAYS_FORWARDED.contains(&variable.name()) {
-            exceptions.always_told.push(variable);
+            exceptions.always_forwarded.push(variable);
         }
         true
     });
     exceptions
 }
 
-fn print(variable: Variable, value: &Value, look: Look) -> Vec<u8> {
+fn print(variable: Variable, value: &Value, style: OutputStyle) -> Vec<u8> {
     let text = variable.print(value);
     match variable.name().to_bytes() {
-        // The order of day and month is about what is read.
-        b"DateStyle" if look == Look::Exact => {
+        // Keep the order of day and month, which affects input.
+        b"DateStyle" if style == OutputStyle::Exact => {
             let order = text.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
             [b"ISO, ", order].concat()
         }
-        b"IntervalStyle" if look == Look::Exact => b"postgres".to_vec(),
-        b"extra_float_digits" if look == Look::Exact => b"3".to_vec(),
+        b"IntervalStyle" if style == OutputStyle::Exact => b"postgres".to_vec(),
+        b"extra_float_digits" if style == OutputStyle::Exact => b"3".to_vec(),
         _ => text,
     }
 }
@@ -326,7 +323,7 @@ mod tests {
     fn text_of_any_encoding_is_quoted() {
         assert_eq!(quote(b"it's"), "'it''s'");
         assert_eq!(quote("Müller".as_bytes()), "'Müller'");
-        // The same in LATIN1.
+        // Text in LATIN1.
         assert_eq!(quote(b"M\xfcller's"), "E'M\\xfcller\\x27s'");
     }
 }

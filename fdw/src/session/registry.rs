@@ -1,19 +1,18 @@
 //! All sessions of this backend.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pg::Error;
 use pg::interrupts::check_for_interrupts;
+use pg::{Error, transaction};
 use pgrx::pg_sys;
 
 use super::opening::{self, Destination};
 use super::slot::Slot;
 use super::{Session, Target, callbacks, handing_on, idle};
-use crate::transport::{ConnectionsLeft, Interrupts, Stop, Timeout, pause_for, wait_for_any};
+use crate::transport::{ConnectionsLeft, Interrupts, PoolWait, Stop, pause_for, wait_for_any};
 
 thread_local! {
     // Never dropped: at process exit PostgreSQL's memory is no longer to be touched.
@@ -80,7 +79,7 @@ fn needs_opening(slot: &Rc<Slot>) -> Result<Option<Destination>, Error> {
     opening::destination(slot.target).map(Some)
 }
 
-/// Notes that the running statement will need a session that is not there yet.
+/// Records that the running statement will need a session that is not there yet.
 pub fn announce(target: Target) {
     if matches!(find_or_add(target).try_lease(), Ok(Some(_))) {
         return;
@@ -112,9 +111,9 @@ pub fn open_all(targets: &[Target]) -> Result<(), Error> {
         let slot = find_or_add(*target);
         let Ok(Some(destination)) = needs_opening(&slot) else { continue };
         let id = next_id();
-        if let Ok(Some(session)) = handing_on::take(&destination, id, Timeout::None) {
+        if let Ok(Some(session)) = handing_on::take(&destination, id, PoolWait::Never) {
             slot.put(session);
-        } else if slot.left_there.get() != ConnectionsLeft::Many {
+        } else if slot.connections_left.get() != ConnectionsLeft::Many {
             // Its turn will come: see `open`.
         } else if let Ok(attempt) = destination.start() {
             attempts.push((slot, id, attempt));
@@ -128,8 +127,7 @@ pub fn open_all(targets: &[Target]) -> Result<(), Error> {
             }
             Ok(None) => true,
             Err(error) => {
-                // A scan that needs it is not to wait as long again. With an answer, it may be another
-                // next time.
+                // Spare the scan that needs the session a second wait. An error from the server may be transient.
                 if matches!(error, Error::CouldNotConnect { error: None, .. }) {
                     slot.note_failure(error);
                 }
@@ -141,7 +139,7 @@ pub fn open_all(targets: &[Target]) -> Result<(), Error> {
             return Ok(());
         };
         let sockets: Vec<_> = waits.iter().map(|(fd, readiness, _)| (*fd, *readiness)).collect();
-        if let Err(Stop::Interrupted) = wait_for_any(&sockets, deadline, Interrupts::Heed) {
+        if let Err(Stop::Interrupted) = wait_for_any(&sockets, deadline, Interrupts::Process) {
             check_for_interrupts();
         }
     }
@@ -162,24 +160,23 @@ fn find_or_add(target: Target) -> Rc<Slot> {
 fn next_id() -> u64 {
     let id = NEXT_ID.with(|next| next.replace(next.get() + 1));
     if id == 1 {
-        callbacks::say_goodbye_at_exit();
+        callbacks::terminate_at_exit();
     }
     id
 }
 
-/// Takes a session over from another backend, or opens one. Where sessions are shared it waits for
-/// its turn. That may never come: those that have the sessions may wait for what this transaction
-/// has locked, or for sessions that it has. So it opens one after a while, and soon if it may be in
-/// the way. A server that has no connection left is asked again, up to a limit.
+/// Takes a session from the pool, or opens one. Where sessions are shared, this waits for a free one first. None may
+/// come, because their users may be waiting for this transaction's locks or sessions. So the wait is limited, and short
+/// if this transaction may block others. A server without a free connection is retried until a timeout.
 fn open(slot: &Slot, destination: Destination) -> Result<Session, Error> {
-    const TIMEOUT: Duration = Duration::from_secs(10);
+    const CONNECTION_LIMIT_TIMEOUT: Duration = Duration::from_secs(10);
     // Each refusal costs that server a process.
     const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
     let id = next_id();
     let since = Instant::now();
-    let turn = match slot.left_there.get() {
+    let turn = match slot.connections_left.get() {
         ConnectionsLeft::Many => Duration::ZERO,
-        _ if may_be_in_the_way() => Duration::from_millis(100),
+        _ if may_block_others() => Duration::from_millis(100),
         ConnectionsLeft::Few => Duration::from_secs(1),
         ConnectionsLeft::HardlyAny => Duration::from_secs(5),
     };
@@ -192,7 +189,10 @@ fn open(slot: &Slot, destination: Destination) -> Result<Session, Error> {
         match attempt.advance(id) {
             Ok(Some(session)) => return Ok(session),
             Ok(None) => check_for_interrupts(),
-            Err(error) if error.is_too_many_connections() && since.elapsed() < TIMEOUT => {
+            Err(error)
+                if error.is_too_many_connections()
+                    && since.elapsed() < CONNECTION_LIMIT_TIMEOUT =>
+            {
                 if let Some(session) = wait_for_turn(attempt.destination(), id, pause)? {
                     return Ok(session);
                 }
@@ -205,23 +205,21 @@ fn open(slot: &Slot, destination: Destination) -> Result<Session, Error> {
 }
 
 /// Whether the running transaction has sessions, or has written something and so locked it.
-fn may_be_in_the_way() -> bool {
-    // SAFETY: guarded; reads the backend's transaction state.
-    let has_written = unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId;
+fn may_block_others() -> bool {
+    let has_written = transaction::xid_if_any() != pg_sys::InvalidTransactionId;
     has_written || !participants().is_empty()
 }
 
-/// A session that another backend hands on within some time, which is passed in any case if there
-/// is none.
+/// Waits up to `longest` for a pooled session. Returns `None` only after the whole time has passed.
 fn wait_for_turn(
     destination: &Destination,
     id: u64,
     longest: Duration,
 ) -> Result<Option<Session>, Error> {
     let until = Instant::now() + longest;
-    let mut timeout = Timeout::None;
+    let mut wait = PoolWait::Never;
     loop {
-        if let Some(session) = handing_on::take(destination, id, timeout)? {
+        if let Some(session) = handing_on::take(destination, id, wait)? {
             return Ok(Some(session));
         }
         check_for_interrupts();
@@ -232,6 +230,6 @@ fn wait_for_turn(
         if !destination.can_be_shared() {
             pause_for(left);
         }
-        timeout = Timeout::Some;
+        wait = PoolWait::Briefly;
     }
 }

@@ -1,49 +1,52 @@
 //! One connection with its remote transaction.
-#![allow(unsafe_code)]
 
-use pg::transaction;
-use pgrx::PgSqlErrorCode;
 use std::io;
 use std::rc::{Rc, Weak};
 use std::time::Instant;
 
 use bytes::BufMut;
 use cluster::NodeId;
-use pg::{Error, Report};
-use pgrx::pg_sys;
+use pg::{Error, Report, transaction};
+use pgrx::{PgSqlErrorCode, pg_sys};
 use postgres_protocol::message::frontend;
 
-use super::statement_snapshot::SnapshotsThere;
+use super::statement_snapshot::RemoteSnapshots;
 use super::statements::{Lookup, Statement, StatementCache};
 use super::waiting::Waiting;
 use crate::transport::{Connection, Reply, Ticket};
 
-/// What the chunks of all portals of a session aim at.
+/// The target size in bytes of the chunks of all portals of a session together.
 const ALL_CHUNKS: usize = 4 * 1024 * 1024;
-/// What the chunk of a single portal aims at.
+/// The largest target size in bytes of one portal's chunk.
 const LARGEST_CHUNK: usize = 1024 * 1024;
 /// Below this, round trips cost more than the memory is worth.
 const SMALLEST_CHUNK: usize = 32 * 1024;
 
-/// What the names of statements that a node prepares begin with. In a node
-/// session nobody else may give such a name: who a statement acts as is told by
-/// one of them.
+/// The name prefix of the statements that a node prepares. In a node session nobody else may use it, because one of
+/// these statements sets the effective user.
 pub const RESERVED: &str = "shardman_";
 
-/// What the name of a portal begins with that tells a node when the client's transaction began, in
-/// microseconds as PostgreSQL counts them: `now()` is the same on every node, and costs no message.
+/// The prefix of a portal name that carries the start time of the client's transaction, in microseconds since 2000.
+/// This makes `now()` the same on every node without an extra message.
 pub const BEGAN: &str = "began_";
 
 /// What is asked of a session.
 pub struct Request<'a> {
     /// The statement.
     pub statement: &'a Statement,
-    /// Parameters in wire form: length and bytes, one after another.
+    /// Parameters in wire format: length and bytes, one after another.
     pub parameters: &'a [u8],
     /// Name of the portal; a named one can be continued.
     pub portal: &'a str,
     /// 0 for all rows.
     pub max_rows: i32,
+}
+
+impl<'a> Request<'a> {
+    /// A request for all rows of `statement`, through the unnamed portal.
+    pub fn new(statement: &'a Statement, parameters: &'a [u8]) -> Self {
+        Request { statement, parameters, portal: "", max_rows: 0 }
+    }
 }
 
 /// What follows Bind.
@@ -66,18 +69,17 @@ pub enum Ending {
     Late,
 }
 
-/// A remote session. All methods only append to the output or look at what has
-/// arrived; waiting is `exchange`'s.
+/// A remote session. Its methods only append to the output or read what has arrived; `exchange` does the waiting.
 pub struct Session {
     /// Unique in this backend; a scan compares it before it continues a portal.
     pub id: u64,
     /// Node or server name.
     pub name: Rc<str>,
-    /// `None` for a user's own server.
+    /// `None` for a foreign server.
     pub node: Option<NodeId>,
-    /// Of the endpoint it was opened to.
+    /// The generation of the endpoint when the session was opened.
     pub generation: u64,
-    /// The wire.
+    /// The underlying connection.
     pub connection: Connection,
     /// 0 outside of a remote transaction, 1 in it, more within savepoints:
     /// the local nesting level that it has followed to.
@@ -94,21 +96,21 @@ pub struct Session {
     /// Something ran in the remote transaction whose end matters although it
     /// did not write: row locks, or SQL that is not of the scans' making.
     pub holds: bool,
-    /// Of the remote transaction.
+    /// How far the commit of the remote transaction has come.
     pub ending: Ending,
-    /// What the remote session was last told (see `opening_statement`)
-    /// and still knows: it forgets when a transaction fails.
-    pub told: Option<Rc<str>>,
+    /// The properties (see `opening_statement`) that are in force in the remote session. A failed transaction resets
+    /// them.
+    pub forwarded: Option<Rc<str>>,
     /// The handshake query, until its answer was checked.
     pub handshake: Option<Ticket>,
-    /// A wait for it was interrupted and not resumed.
+    /// A wait for a reply was interrupted and not resumed.
     pub interrupted: bool,
-    /// What the other side has taken in the remote transaction.
-    pub(super) snapshots: SnapshotsThere,
-    /// Of each savepoint: its level, and the request that set it.
+    /// The statement snapshots that the remote transaction has taken.
+    pub(super) snapshots: RemoteSnapshots,
+    /// The level of each savepoint, and the request that set it.
     savepoints: Vec<(i32, Ticket)>,
     /// Commands have been appended that the next request's Sync will end.
-    has_riders: bool,
+    has_queued: bool,
     statements: StatementCache,
     in_flight: Vec<(Ticket, u64)>,
     closed_portals: Vec<String>,
@@ -117,14 +119,14 @@ pub struct Session {
     waiting: Vec<Weak<Waiting>>,
     /// End of the last remote transaction.
     pub last_used: Instant,
-    /// Stays open for the next transaction.
+    /// Whether the session stays open for the next transaction.
     pub is_kept: bool,
-    /// Stays open even if it is idle: something there ends with it.
+    /// Whether the session must stay open even when idle, because it holds session-level state on the node.
     pub has_to_stay: bool,
 }
 
 impl Session {
-    /// Around a fresh connection.
+    /// Creates a session on an established connection.
     pub fn new(
         id: u64,
         name: Rc<str>,
@@ -146,12 +148,12 @@ impl Session {
             users: Vec::new(),
             holds: false,
             ending: Ending::None,
-            told: None,
+            forwarded: None,
             handshake: None,
             interrupted: false,
-            snapshots: SnapshotsThere::default(),
+            snapshots: RemoteSnapshots::default(),
             savepoints: Vec::new(),
-            has_riders: false,
+            has_queued: false,
             statements: StatementCache::default(),
             in_flight: Vec::new(),
             closed_portals: Vec::new(),
@@ -175,7 +177,7 @@ impl Session {
         }
     }
 
-    /// Enters a request of Async Append that waits for a chunk of this session.
+    /// Registers a request of Async Append that waits for a chunk of this session.
     pub fn add_waiting(&mut self, waiting: &Rc<Waiting>) {
         self.waiting.push(Rc::downgrade(waiting));
     }
@@ -205,9 +207,8 @@ impl Session {
         self.closed_portals.push(portal);
     }
 
-    /// Brings the remote transaction to the local one's level and tells the
-    /// remote session `properties` if it does not know them. Only appends: the
-    /// commands ride in front of what follows.
+    /// Brings the remote transaction to the local nesting level, and forwards `properties` unless they are in force.
+    /// The commands are only queued, to be sent with the next request.
     pub fn enter_transaction(&mut self, properties: &Rc<str>) -> Result<(), Error> {
         self.check_usable()?;
         if self.ending != Ending::None {
@@ -217,9 +218,8 @@ impl Session {
             )
             .into());
         }
-        // SAFETY: guarded; reads the backend's transaction state.
-        let level = unsafe { pg_sys::GetCurrentTransactionNestLevel() };
-        // More is wanted than one request: what follows it is a transaction.
+        let level = transaction::nest_level();
+        // A second request follows one in autocommit, so a transaction is needed from here on.
         if std::mem::take(&mut self.is_single) {
             self.begin()?;
         }
@@ -230,9 +230,9 @@ impl Session {
             self.transaction += 1;
             self.wrote = false;
         }
-        self.tell(properties)?;
+        self.forward_properties(properties)?;
         while self.depth < level {
-            self.ride(&format!("SAVEPOINT s{}", self.depth + 1))?;
+            self.queue_command(&format!("SAVEPOINT s{}", self.depth + 1))?;
             self.depth += 1;
             let (depth, ticket) = (self.depth, self.connection.next_ticket());
             self.savepoints.retain(|(level, _)| *level < depth);
@@ -242,33 +242,31 @@ impl Session {
     }
 
     fn begin(&mut self) -> Result<(), Error> {
-        let portal = if self.node.is_some() { portal_of_time() } else { String::new() };
-        self.append_rider(begin(self.told.is_some()), &portal, Then::Execute)
+        let portal = if self.node.is_some() { start_time_portal() } else { String::new() };
+        self.append_queued(begin(self.forwarded.is_some()), &portal, Then::Execute)
     }
 
-    /// The request that the savepoint of a level rode with: what was sent before
-    /// it is not undone with it.
+    /// The request that set the savepoint of a level. A rollback to it does not undo earlier requests.
     pub fn savepoint(&self, level: i32) -> Option<Ticket> {
         self.savepoints.iter().find(|(depth, _)| *depth == level).map(|(_, ticket)| *ticket)
     }
 
-    /// Tells the remote session `properties` for the one transaction that the
-    /// next request is to be: no BEGIN, so that its Sync commits.
-    pub fn enter_alone(&mut self, properties: &Rc<str>) -> Result<(), Error> {
+    /// Forwards `properties` for a request that runs in autocommit: there is no BEGIN, so its Sync commits.
+    pub fn enter_autocommit(&mut self, properties: &Rc<str>) -> Result<(), Error> {
         self.check_usable()?;
         if self.depth != 0 {
             return Err(Report::internal("a remote transaction is already open").into());
         }
         self.connection.begin_use();
-        // What an error kept from being sent.
-        self.let_riders_off();
-        self.tell(properties)
+        // An error may have left queued commands unsent.
+        self.sync_queued();
+        self.forward_properties(properties)
     }
 
-    /// The same for a request that only reads, while others are under way: the session takes part
-    /// in the local transaction, at whose end nothing has to be sent.
+    /// Like [`Session::enter_autocommit`], for a read that runs beside other requests. The session takes part in the local
+    /// transaction, but nothing has to be sent when that ends.
     pub fn enter_single(&mut self, properties: &Rc<str>) -> Result<(), Error> {
-        self.enter_alone(properties)?;
+        self.enter_autocommit(properties)?;
         self.depth = 1;
         self.is_single = true;
         self.transaction += 1;
@@ -276,31 +274,31 @@ impl Session {
         Ok(())
     }
 
-    /// Has `properties` said in front of the next request, unless they have been.
-    pub(super) fn tell(&mut self, properties: &Rc<str>) -> Result<(), Error> {
-        if !properties.is_empty() && self.told.as_ref() != Some(properties) {
-            self.ride(properties)?;
-            self.told = Some(properties.clone());
+    /// Queues `properties` before the next request, unless they are already in force.
+    pub(super) fn forward_properties(&mut self, properties: &Rc<str>) -> Result<(), Error> {
+        if !properties.is_empty() && self.forwarded.as_ref() != Some(properties) {
+            self.queue_command(properties)?;
+            self.forwarded = Some(properties.clone());
         }
         Ok(())
     }
 
     /// Appends a command that runs in front of the next request, whose Sync
     /// ends both: one answer, one wake-up. It is prepared like any statement.
-    pub fn ride(&mut self, command: &str) -> Result<(), Error> {
-        self.append_rider(command, "", Then::Execute)
+    pub fn queue_command(&mut self, command: &str) -> Result<(), Error> {
+        self.append_queued(command, "", Then::Execute)
     }
 
-    /// The same for a statement that nobody reads: its portal is bound and no more.
-    pub(super) fn ride_unread(&mut self, statement: &str, portal: &str) -> Result<(), Error> {
-        self.append_rider(statement, portal, Then::Nothing)
+    /// Queues a statement like [`Session::queue_command`], but only binds its portal.
+    pub(super) fn queue_bind(&mut self, statement: &str, portal: &str) -> Result<(), Error> {
+        self.append_queued(statement, portal, Then::Nothing)
     }
 
-    fn append_rider(&mut self, command: &str, portal: &str, then: Then) -> Result<(), Error> {
+    fn append_queued(&mut self, command: &str, portal: &str, then: Then) -> Result<(), Error> {
         const NO_ONE: u32 = 0;
         let ticket = self.connection.next_ticket();
         let (name, is_new) = self.look_up(&command.as_bytes().into(), &[], NO_ONE, ticket);
-        self.has_riders = true;
+        self.has_queued = true;
         let output = self.connection.output();
         let result = (|| {
             if is_new {
@@ -312,19 +310,19 @@ impl Session {
         result.map_err(|e| self.broken_off(&e))
     }
 
-    /// Ends what rides with a Sync of its own: a simple query follows, which
-    /// would be skipped after an error, and with it its answer.
-    pub(super) fn let_riders_off(&mut self) {
-        if std::mem::take(&mut self.has_riders) {
+    /// Ends the queued commands with their own Sync. Otherwise an error in them would skip the simple query that
+    /// follows, and its reply.
+    pub(super) fn sync_queued(&mut self) {
+        if std::mem::take(&mut self.has_queued) {
             frontend::sync(self.connection.output());
-            let command = self.told.clone();
+            let command = self.forwarded.clone();
             self.connection.expect_detached(command.as_deref().unwrap_or("BEGIN"));
         }
     }
 
     /// Appends a simple query nobody will collect.
     pub fn simple_detached(&mut self, sql: &str) -> Result<(), Error> {
-        self.let_riders_off();
+        self.sync_queued();
         frontend::query(sql, self.connection.output()).map_err(|e| self.not_sendable(&e))?;
         self.connection.expect_detached(sql);
         Ok(())
@@ -333,20 +331,18 @@ impl Session {
     /// Appends a simple query and sends it. Portals are closed first: DDL is
     /// refused on tables that one still reads.
     pub fn simple(&mut self, sql: &str) -> Result<Ticket, Error> {
-        self.close_what_is_to_be_closed()?;
-        self.let_riders_off();
+        self.append_closes()?;
+        self.sync_queued();
         frontend::query(sql, self.connection.output()).map_err(|e| self.not_sendable(&e))?;
         let ticket = self.connection.expect();
         self.connection.flush();
         Ok(ticket)
     }
 
-    /// Whether nothing depends on the answer to COMMIT: the remote transaction
-    /// did nothing but return rows of a node's leaves, and all of them have
-    /// come. A foreign table of a user's own server may be a view over
-    /// functions that write. With rows still on their way the other side could
-    /// be stuck sending them, its transaction and locks open, until this
-    /// session is used again.
+    /// Whether nothing depends on the answer to COMMIT: the remote transaction did nothing but return rows of a node's
+    /// leaves, and all of them have come. A foreign table of a foreign server may be a view over functions that write.
+    /// With rows still on their way the remote server could be stuck sending them, its transaction and locks open,
+    /// until this session is used again.
     pub fn may_commit_without_waiting(&self) -> bool {
         self.node.is_some() && !self.wrote && !self.holds && !self.connection.is_busy()
     }
@@ -363,9 +359,9 @@ impl Session {
             self.forget_transaction();
             return Ok(());
         }
-        self.let_riders_off();
+        self.sync_queued();
         frontend::query("COMMIT", self.connection.output()).map_err(|e| self.not_sendable(&e))?;
-        self.connection.expect_farewell("COMMIT");
+        self.connection.expect_final("COMMIT");
         self.connection.flush();
         // Whether it succeeds is not known when the session is used next.
         self.forget_failed_transaction();
@@ -379,7 +375,7 @@ impl Session {
         Ok(ticket)
     }
 
-    /// The same without Execute: the portal gets its snapshot and waits for
+    /// Like [`Session::request`] without Execute: the portal takes its snapshot and waits for
     /// [`Session::continue_portal`].
     pub fn bind(&mut self, request: &Request<'_>, user: u32) -> Result<Ticket, Error> {
         let ticket = self.compose(request, user, Then::Nothing)?;
@@ -388,9 +384,9 @@ impl Session {
     }
 
     fn compose(&mut self, request: &Request<'_>, user: u32, then: Then) -> Result<Ticket, Error> {
-        self.close_what_is_to_be_closed()?;
+        self.append_closes()?;
         let ticket = self.connection.expect();
-        self.has_riders = false;
+        self.has_queued = false;
         let statement = request.statement;
         let (name, parse) = if statement.is_kept {
             self.look_up(&statement.sql, &statement.types, user, ticket)
@@ -435,9 +431,9 @@ impl Session {
 
     /// Asks for more rows of a portal.
     pub fn continue_portal(&mut self, portal: &str, max_rows: i32) -> Result<Ticket, Error> {
-        self.close_what_is_to_be_closed()?;
+        self.append_closes()?;
         let ticket = self.connection.expect();
-        self.has_riders = false;
+        self.has_queued = false;
         frontend::execute(portal, max_rows, self.connection.output())
             .map_err(|e| self.not_sendable(&e))?;
         frontend::sync(self.connection.output());
@@ -445,7 +441,7 @@ impl Session {
         Ok(ticket)
     }
 
-    /// The reply, with what it tells about prepared statements taken note of.
+    /// Takes a complete reply, and records its outcome in the cache of prepared statements.
     pub fn take(&mut self, ticket: Ticket) -> Option<Reply> {
         let reply = self.connection.take(ticket)?;
         let succeeded = reply.error.is_none();
@@ -459,8 +455,7 @@ impl Session {
         Some(reply)
     }
 
-    /// What holds only within one remote transaction, which was committed, or
-    /// failed with an answer that has been read.
+    /// Resets the state of a remote transaction that has committed, or has failed with a reply that was read.
     pub fn forget_transaction(&mut self) {
         self.last_used = Instant::now();
         self.depth = 0;
@@ -478,10 +473,10 @@ impl Session {
         self.connection.forget_all();
     }
 
-    /// The same of one that was rolled back, or may have been.
+    /// Resets the state of a remote transaction that was, or may have been, rolled back.
     pub fn forget_failed_transaction(&mut self) {
         self.forget_transaction();
-        self.told = None;
+        self.forwarded = None;
     }
 
     /// What this session has prepared.
@@ -489,14 +484,14 @@ impl Session {
         &mut self.statements
     }
 
-    /// Has what nobody else could use closed. Whether the session can go to somebody else: not
-    /// with commands that an error kept from being sent.
-    pub(super) fn clear_out(&mut self) -> bool {
-        if self.has_riders || !self.connection.output().is_empty() {
+    /// Closes the statements and portals that another backend could not use. Returns whether the session can be pooled,
+    /// which it cannot be if an error has left commands unsent.
+    pub(super) fn prepare_for_pool(&mut self) -> bool {
+        if self.has_queued || !self.connection.output().is_empty() {
             return false;
         }
-        self.statements.clear_out();
-        let is_done = self.close_what_is_to_be_closed().is_ok();
+        self.statements.prepare_for_pool();
+        let is_done = self.append_closes().is_ok();
         if !self.connection.output().is_empty() {
             frontend::sync(self.connection.output());
             self.connection.expect_detached("");
@@ -504,7 +499,7 @@ impl Session {
         is_done
     }
 
-    fn close_what_is_to_be_closed(&mut self) -> Result<(), Error> {
+    fn append_closes(&mut self) -> Result<(), Error> {
         let portals = std::mem::take(&mut self.closed_portals);
         let statements = self.statements.take_stale();
         let output = self.connection.output();
@@ -516,7 +511,7 @@ impl Session {
         result.map_err(|e| self.not_sendable(&e))
     }
 
-    /// Half a message may be in the output: this connection is of no more use.
+    /// Gives the connection up, because half a message may be in its output.
     fn broken_off(&mut self, error: &io::Error) -> Error {
         self.connection.give_up("a message could not be composed");
         self.not_sendable(error)
@@ -532,8 +527,8 @@ impl Session {
     }
 }
 
-/// Naming the level costs the other side more than the rest of BEGIN. A session
-/// that was told whom it works for has READ COMMITTED for its default.
+/// The BEGIN command for the local isolation level. Naming the level costs more than the rest of BEGIN, and a session
+/// whose user has been set defaults to READ COMMITTED.
 fn begin(has_default: bool) -> &'static str {
     match transaction::isolation() {
         pg_sys::XACT_SERIALIZABLE => "BEGIN ISOLATION LEVEL SERIALIZABLE",
@@ -543,10 +538,9 @@ fn begin(has_default: bool) -> &'static str {
     }
 }
 
-/// See [`BEGAN`].
-pub(super) fn portal_of_time() -> String {
-    // SAFETY: guarded; reads a variable of the backend.
-    let began = unsafe { pg_sys::GetCurrentTransactionStartTimestamp() };
+/// The portal name that carries the transaction's start time; see [`BEGAN`].
+pub(super) fn start_time_portal() -> String {
+    let began = pg::session::transaction_start();
     format!("{BEGAN}{began}")
 }
 
@@ -574,7 +568,7 @@ fn write_parse(
     Ok(())
 }
 
-/// Bind, with parameters that are in wire form already.
+/// Bind, with parameters that are in wire format already.
 fn write_bind(
     output: &mut bytes::BytesMut,
     name: &str,

@@ -20,58 +20,57 @@ enum Content {
 /// Holds the session of one target. The `RefCell` is borrowed only to take the
 /// session out and to put it back.
 pub struct Slot {
-    /// What it is with.
+    /// The node or foreign server of the session.
     pub target: Target,
     content: RefCell<Content>,
-    /// Why it could not be reached just now.
+    /// When and why the last attempt to connect failed.
     failure: Cell<Option<(Instant, Error)>>,
-    /// What the server has last said of that. If there are few, backends take turns with the
-    /// sessions there.
-    pub left_there: Cell<ConnectionsLeft>,
-    /// Statements that had to be sent again when they were sent alone: a SELECT had more rows than were
-    /// asked for, or triggers fire here for what was changed.
-    not_alone: RefCell<VecDeque<Rc<[u8]>>>,
+    /// What the server last reported of its free connections. If there are few, backends share their sessions with it.
+    pub connections_left: Cell<ConnectionsLeft>,
+    /// Statements that had to be repeated after an attempt in autocommit: a SELECT had more rows than were requested,
+    /// or triggers fire here for what was changed.
+    transactional: RefCell<VecDeque<Rc<[u8]>>>,
 }
 
-/// A session taken out of its slot; back when dropped, also while unwinding.
+/// A session taken out of its slot. It is put back when the lease is dropped, also while unwinding.
 pub struct Lease {
     slot: Rc<Slot>,
     session: Option<Box<Session>>,
 }
 
 impl Slot {
-    /// An empty one.
+    /// Creates an empty slot.
     pub fn new(target: Target) -> Rc<Slot> {
         Rc::new(Slot {
             target,
             content: RefCell::new(Content::Empty),
             failure: Cell::new(None),
-            left_there: Cell::new(ConnectionsLeft::Many),
-            not_alone: RefCell::default(),
+            connections_left: Cell::new(ConnectionsLeft::Many),
+            transactional: RefCell::default(),
         })
     }
 
-    /// Notes why an attempt to reach it has failed.
+    /// Records why an attempt to connect has failed.
     pub fn note_failure(&self, error: Error) {
         self.failure.set(Some((Instant::now(), error)));
     }
 
-    /// Why the last attempt has failed, once, if that was just now.
+    /// Takes the error of the last attempt to connect, if it is recent.
     pub fn take_failure(&self) -> Option<Error> {
         const JUST_NOW: Duration = Duration::from_secs(1);
         let (since, error) = self.failure.take()?;
         (since.elapsed() < JUST_NOW).then_some(error)
     }
 
-    /// Whether it is known not to pay to send a statement alone.
+    /// Whether a statement is known to need a transaction, so that autocommit would be wasted on it.
     pub fn wants_transaction(&self, statement: &Statement) -> bool {
-        self.not_alone.borrow().contains(&statement.sql)
+        self.transactional.borrow().contains(&statement.sql)
     }
 
-    /// Notes that it did not pay.
-    pub fn note_want_of_transaction(&self, statement: &Statement) {
+    /// Records that a statement could not be completed in autocommit.
+    pub fn require_transaction(&self, statement: &Statement) {
         const NOTED: usize = 32;
-        let mut noted = self.not_alone.borrow_mut();
+        let mut noted = self.transactional.borrow_mut();
         noted.truncate(NOTED - 1);
         noted.push_front(statement.sql.clone());
     }
@@ -104,9 +103,9 @@ impl Slot {
 }
 
 impl Lease {
-    /// Leaves the session to other backends, or closes it if that cannot be.
-    pub fn hand_on(mut self) {
-        if self.session.take_if(|session| session.hand_on()).is_none() {
+    /// Puts the session into the pool, or closes it if that fails.
+    pub fn release_to_pool(mut self) {
+        if self.session.take_if(|session| session.release_to_pool()).is_none() {
             self.discard();
         } else {
             self.slot.content.replace(Content::Empty);

@@ -1,12 +1,12 @@
 //! What a statement sees on other nodes: one snapshot on each.
 //!
-//! A statement may ask a node often: for each of its partitions, for the same ones in
-//! another part of the statement, and for what its STABLE functions read. The session over
-//! there keeps the snapshot of the first portal and reads with it for all that follow, so
-//! that they see the node at one moment, and nothing that the statement has done since.
+//! A statement may ask a node often: for each of its partitions, for the same ones in another part of the statement,
+//! and for what its STABLE functions read. The session on the remote server keeps the snapshot of the first portal and
+//! reads with it for all that follow, so that they see the node at one moment, and nothing that the statement has done
+//! since.
 //!
-//! What belongs together PostgreSQL says here: a statement and the STABLE functions in it
-//! run with the same snapshot (`es_snapshot`), VOLATILE functions with new ones.
+//! The local snapshot (`es_snapshot`) decides what belongs together: a statement and its STABLE functions run with the
+//! same one, VOLATILE functions with new ones.
 //!
 //! PostgreSQL locks a statement's tables before it takes the snapshot, or the statement would miss the rows
 //! of a transaction that has locked, rewritten or refilled them. So a node waits for these locks first.
@@ -25,38 +25,38 @@ use pgrx::{PgMemoryContexts, pg_sys};
 use super::{Everywhere, Session};
 use crate::cluster_map;
 
-/// Shared by all scans that read with it. Each belongs to a running statement, which holds
-/// PostgreSQL's snapshot too: its address is nobody else's meanwhile.
+/// The remote snapshots that correspond to one local snapshot, shared by all scans that read with it. A running
+/// statement holds the local snapshot, so its address is not reused meanwhile.
 pub struct StatementSnapshot {
-    /// Null until there is one: other nodes may have theirs first.
+    /// The local snapshot. Null until it is taken, since other nodes may take theirs first.
     here: Cell<pg_sys::Snapshot>,
     name: SnapshotName,
     /// The tables of the statement that it was taken for, with their lock modes.
     tables: Vec<(pg_sys::Oid, pg_sys::LOCKMODE)>,
     scans: Cell<u32>,
-    /// It may be read with after the statement, or another one, has written.
+    /// Whether the snapshot may be used after this or another statement has written.
     is_used_later: Cell<bool>,
     /// The nodes that are to take theirs before the statement runs.
     wanted_first: RefCell<BTreeSet<NodeId>>,
 }
 
 thread_local! {
-    /// By place.
+    /// All statement snapshots of this backend, indexed by the `place` in their names.
     static ALL: RefCell<Vec<Weak<StatementSnapshot>>> = const { RefCell::new(Vec::new()) };
     static NEXT_NUMBER: Cell<u64> = const { Cell::new(1) };
 }
 
 impl StatementSnapshot {
-    /// That of a running statement.
+    /// The snapshot of a running statement.
     ///
     /// # Safety
     /// `estate` is the executor's, and the result goes with its memory context.
     pub unsafe fn of(estate: *const pg_sys::EState) -> Rc<StatementSnapshot> {
-        // SAFETY: per the contract.
+        // SAFETY: `estate` belongs to a running statement, so its plan is valid or null.
         unsafe { Self::beside((*estate).es_snapshot, (*estate).es_plannedstmt) }
     }
 
-    /// The one that goes with a snapshot of this node.
+    /// Finds or creates the statement snapshot for a local snapshot.
     ///
     /// SAFETY: `plan` is valid or null.
     unsafe fn beside(
@@ -71,7 +71,7 @@ impl StatementSnapshot {
         .unwrap_or_else(|| unsafe { Self::new(here, plan) })
     }
 
-    /// One that other nodes take before this one does: see [`Everywhere::take`](super::Everywhere::take).
+    /// Creates a snapshot that other nodes take before this node does; see [`Everywhere::take`].
     ///
     /// # Safety
     /// `plan` is the statement's.
@@ -80,7 +80,7 @@ impl StatementSnapshot {
         unsafe { Self::new(std::ptr::null_mut(), plan) }
     }
 
-    /// It is the one that a statement is to be started with.
+    /// Ties this to the local snapshot with which the statement is about to start.
     pub fn belongs_to(&self, here: pg_sys::Snapshot) {
         self.here.set(here);
     }
@@ -118,18 +118,18 @@ impl StatementSnapshot {
         })
     }
 
-    /// Counts a scan that reads with it.
+    /// Counts a scan that reads with this snapshot.
     pub fn add_scan(&self) {
         self.scans.set(self.scans.get() + 1);
     }
 
-    /// It may be read with after something has been written.
+    /// Records that the snapshot may be used after something has been written.
     pub fn use_later(&self) {
         self.is_used_later.set(true);
     }
 
-    /// The statement may wait for a lock before it asks this node. If the node took its snapshot only then, a row
-    /// that had been moved away from it meanwhile would be missed on both nodes.
+    /// Has `node` take its snapshot before the statement runs. Otherwise, if the statement waits for a lock first, a
+    /// row that moves away from the node meanwhile would be missed on both nodes.
     pub fn want_first(&self, node: NodeId) {
         self.use_later();
         self.wanted_first.borrow_mut().insert(node);
@@ -159,7 +159,7 @@ impl StatementSnapshot {
 /// `statement` is a valid plan.
 pub unsafe fn calls_functions(statement: *const pg_sys::PlannedStmt) -> bool {
     let functions = pg_sys::SysCacheIdentifier::PROCOID as i32;
-    // SAFETY: per the contract: a list of PlanInvalItems.
+    // SAFETY: the `invalItems` of a valid plan are PlanInvalItems.
     unsafe {
         cells::<pg_sys::PlanInvalItem>((*statement).invalItems)
             .any(|item| (*item).cacheId == functions)
@@ -169,9 +169,9 @@ pub unsafe fn calls_functions(statement: *const pg_sys::PlannedStmt) -> bool {
 /// Whether a trigger or function of a running statement that writes has written something itself.
 ///
 /// # Safety
-/// `estate` is the executor's, of such a statement.
+/// `estate` belongs to a running statement that writes.
 pub unsafe fn has_nested_writes(estate: *const pg_sys::EState) -> bool {
-    // SAFETY: guarded; a volatile function may advance the counter at any point of a statement, too.
+    // SAFETY: a volatile function may advance the counter at any point of a statement, too.
     unsafe {
         pg_sys::CommandCounterIncrement();
         // Each statement that writes uses up one command id.
@@ -183,9 +183,9 @@ pub unsafe fn has_nested_writes(estate: *const pg_sys::EState) -> bool {
 /// where it reads nothing itself.
 ///
 /// # Safety
-/// `estate` is the executor's.
-pub unsafe fn share_with_functions(estate: *mut pg_sys::EState) {
-    // SAFETY: per the contract. Dropping it raises nothing.
+/// `estate` belongs to a statement that has been started.
+pub unsafe fn share_snapshot_with_functions(estate: *mut pg_sys::EState) {
+    // SAFETY: the query context of `estate` owns the snapshot, and dropping it raises nothing.
     unsafe {
         let snapshot = StatementSnapshot::of(estate);
         snapshot.use_later();
@@ -198,15 +198,15 @@ pub unsafe fn share_with_functions(estate: *mut pg_sys::EState) {
 /// # Safety
 /// There is an active snapshot, which lives as long as the memory context `owner`.
 pub unsafe fn share_active_snapshot(owner: pg_sys::MemoryContext) {
-    // SAFETY: per the contract. Dropping it raises nothing.
+    // SAFETY: there is an active snapshot, and the plan may be null. Dropping the result raises nothing.
     let snapshot =
         unsafe { StatementSnapshot::beside(pg_sys::GetActiveSnapshot(), std::ptr::null()) };
     snapshot.use_later();
     PgMemoryContexts::For(owner).leak_and_drop_on_delete(snapshot);
 }
 
-/// Whether a statement that has just been started is waiting for [`take_first`]. Raises nothing.
-pub fn are_any_wanted_first() -> bool {
+/// Whether a statement that has just been started is waiting for [`take_snapshots_first`]. Raises nothing.
+pub fn are_snapshots_wanted_first() -> bool {
     let is_wanted = |it: Rc<StatementSnapshot>| !it.wanted_first.borrow().is_empty();
     ALL.with_borrow(|all| all.iter().filter_map(Weak::upgrade).any(is_wanted))
 }
@@ -214,18 +214,18 @@ pub fn are_any_wanted_first() -> bool {
 /// Calls [`StatementSnapshot::take_first`] for a statement that has just been started.
 ///
 /// # Safety
-/// `estate` is the executor's.
-pub unsafe fn take_first(estate: *mut pg_sys::EState) -> Result<(), Error> {
+/// `estate` belongs to a statement that has been started.
+pub unsafe fn take_snapshots_first(estate: *mut pg_sys::EState) -> Result<(), Error> {
     // SAFETY: the result is dropped here.
     unsafe { StatementSnapshot::of(estate) }.take_first()
 }
 
 /// The snapshots that the other side of a session has.
 #[derive(Default)]
-pub struct SnapshotsThere(Vec<u64>);
+pub struct RemoteSnapshots(Vec<u64>);
 
-impl SnapshotsThere {
-    /// A portal is opened that reads with it; false if it was known.
+impl RemoteSnapshots {
+    /// Records that a portal uses the snapshot `name`. Returns false if the node already has it.
     fn note(&mut self, name: SnapshotName) -> bool {
         if self.0.len() <= name.place {
             self.0.resize(name.place + 1, 0);
@@ -233,7 +233,7 @@ impl SnapshotsThere {
         std::mem::replace(&mut self.0[name.place], name.number) != name.number
     }
 
-    /// What the other side has is not known any more.
+    /// Forgets which snapshots the node has.
     pub fn forget(&mut self) {
         self.0.clear();
     }
@@ -261,8 +261,8 @@ impl Session {
         Ok(name(snapshot.name, &portal))
     }
 
-    /// Before something is written over there: has the snapshots taken that may be read
-    /// with later, and are not to show it. That rides in front of the next request.
+    /// Before a remote write, has the node take the snapshots that may be used later and must not see the write. The
+    /// commands are sent with the next request.
     pub fn take_snapshots(&mut self) -> Result<(), Error> {
         match self.node {
             Some(_) => self.take_snapshots_before(u64::MAX),
@@ -270,10 +270,11 @@ impl Session {
         }
     }
 
-    /// Rides in front of the portal that takes the snapshot.
+    /// Queues the wait for the statement's table locks, before the portal that takes the snapshot.
     fn wait_for_tables(&mut self, snapshot: &StatementSnapshot) -> Result<(), Error> {
         let (Some(map), Some(node)) = (cluster_map::map(), self.node) else { return Ok(()) };
-        map.wait_for_tables(node, &snapshot.tables)?.map_or(Ok(()), |command| self.ride(&command))
+        map.wait_for_tables(node, &snapshot.tables)?
+            .map_or(Ok(()), |command| self.queue_command(&command))
     }
 
     fn take_snapshots_before(&mut self, number: u64) -> Result<(), Error> {
@@ -286,7 +287,7 @@ impl Session {
                 self.wait_for_tables(&snapshot)?;
                 let portal = snapshot.name.portal(&self.new_portal());
                 // A portal has its snapshot when it is bound, whatever it returns.
-                self.ride_unread("SELECT", &portal)?;
+                self.queue_bind("SELECT", &portal)?;
                 self.close_portal(portal);
             }
         }

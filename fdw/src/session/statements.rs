@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::{Buf, BufMut};
 
 use super::exchange::ToText;
-use super::{Look, definitions, handing_on};
+use super::{OutputStyle, definitions, handing_on};
 use crate::transport::Ticket;
 
 /// A statement as the extended protocol sends it.
@@ -19,15 +19,31 @@ pub struct Statement {
     pub parameter_formats: Rc<[i16]>,
     /// 1 binary, 0 text, one per column.
     pub result_formats: Rc<[i16]>,
-    /// False for a text that will hardly come again.
+    /// Whether the statement stays prepared; false if it is unlikely to be used again.
     pub is_kept: bool,
 }
 
 impl Statement {
-    /// What the text in its answer is to look like.
-    pub fn look(&self) -> Look {
+    /// A statement without parameters or result formats that is not kept prepared.
+    pub fn one_off(sql: Rc<[u8]>) -> Statement {
+        Statement {
+            sql,
+            types: Rc::new([]),
+            parameter_formats: Rc::new([]),
+            result_formats: Rc::new([]),
+            is_kept: false,
+        }
+    }
+
+    /// A statement without parameters or result formats that is kept prepared.
+    pub fn prepared(sql: Rc<[u8]>) -> Statement {
+        Statement { is_kept: true, ..Statement::one_off(sql) }
+    }
+
+    /// The output styles that the statement's results need.
+    pub fn style(&self) -> OutputStyle {
         const TEXT: i16 = 0;
-        if self.result_formats.contains(&TEXT) { Look::Exact } else { Look::TheSessions }
+        if self.result_formats.contains(&TEXT) { OutputStyle::Exact } else { OutputStyle::Session }
     }
 }
 
@@ -42,10 +58,10 @@ impl ToText for Statement {
     }
 }
 
-/// At most this many per session; the least recently used goes.
+/// The most prepared statements per session. The least recently used one is evicted.
 const CAPACITY: usize = 256;
-/// So many go to another backend with the session.
-pub const MOST_HANDED_ON: usize = 200;
+/// The most prepared statements that a session keeps when it is pooled.
+pub const MAX_POOLED_STATEMENTS: usize = 200;
 
 struct Entry {
     sql: Rc<[u8]>,
@@ -55,17 +71,17 @@ struct Entry {
     /// The request that carried Parse, until its answer has been seen.
     parsing: Option<Ticket>,
     used: u64,
-    /// Of the definitions that the text was made from.
+    /// The generation of the definitions from which the text was built.
     generation: u64,
 }
 
-/// One that another backend has prepared, which had the session before.
+/// A statement that another backend prepared while it had the session.
 #[derive(Clone, Copy)]
 struct Inherited {
-    /// Of text, types and user.
+    /// The digest of text, types and user.
     digest: u128,
     name: u64,
-    /// Its text was the present one then, by [`handing_on::now`].
+    /// A time at which the text matched the definitions, by [`handing_on::now`].
     since: u64,
 }
 
@@ -87,7 +103,7 @@ impl Default for StatementCache {
     }
 }
 
-/// Where a statement stands.
+/// The result of looking a statement up in the cache.
 pub enum Lookup {
     /// Prepared, or being prepared ahead on this connection.
     Known(u64),
@@ -126,8 +142,7 @@ impl StatementCache {
                 }
                 return Lookup::Known(entry.name);
             }
-            // Older than a change of a table; or its Parse was answered and nobody
-            // looked: unknown whether it holds.
+            // The entry predates a table change, or the reply to its Parse was never checked.
             let entry = self.entries.swap_remove(at);
             self.stale.push(entry.name);
         }
@@ -165,13 +180,13 @@ impl StatementCache {
         None
     }
 
-    /// Before the session goes to another backend: forgets what that could not use.
-    pub fn clear_out(&mut self) {
+    /// Drops the statements that another backend could not use, before the session is pooled.
+    pub fn prepare_for_pool(&mut self) {
         let is_of_use = |entry: &Entry| {
             entry.parsing.is_none() && entry.generation == definitions::generation()
         };
         self.entries.sort_unstable_by_key(|entry| u64::MAX - entry.used);
-        let mut room = MOST_HANDED_ON;
+        let mut room = MAX_POOLED_STATEMENTS;
         let stale = &mut self.stale;
         self.entries.retain(|entry| {
             let stays = room > 0 && is_of_use(entry);
@@ -186,7 +201,7 @@ impl StatementCache {
         stale.extend(self.inherited.drain(..too_many).map(|it| it.name));
     }
 
-    /// For the next backend.
+    /// Serializes the cache for the next backend.
     pub fn write(&self, note: &mut Vec<u8>) {
         let own = self.entries.iter().map(|entry| Inherited {
             digest: digest(&entry.sql, &entry.types, entry.user),
@@ -202,7 +217,7 @@ impl StatementCache {
         }
     }
 
-    /// What [`StatementCache::write`] wrote.
+    /// Deserializes what [`StatementCache::write`] wrote.
     pub fn read(note: &mut &[u8]) -> Option<StatementCache> {
         let clock = note.try_get_u64().ok()?;
         let count = note.try_get_u16().ok()?;
@@ -217,8 +232,8 @@ impl StatementCache {
         Some(StatementCache { clock, inherited, ..StatementCache::default() })
     }
 
-    /// Takes note of a request's answer. A statement that failed is forgotten:
-    /// it may not exist, or its plan may no longer fit its result.
+    /// Records the outcome of a request. A statement that failed is forgotten: it may not exist, or its plan may no
+    /// longer fit its result.
     pub fn answered(&mut self, ticket: Ticket, name: u64, succeeded: bool) {
         let Some(at) = self.entries.iter().position(|e| e.name == name) else { return };
         if succeeded {
@@ -231,7 +246,7 @@ impl StatementCache {
         }
     }
 
-    /// Names to close, once.
+    /// Takes the names of the statements that are to be closed.
     pub fn take_stale(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.stale)
     }

@@ -1,12 +1,9 @@
-//! Savepoints, mirrored.
-#![allow(unsafe_code)]
+//! Mirrors local subtransactions as savepoints in the remote transactions.
 
-use pg::transaction;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use pg::Error;
-use pgrx::pg_sys;
+use pg::{Error, transaction};
 
 use super::exchange::collect_until;
 use super::registry::participants;
@@ -21,13 +18,12 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Before a local subtransaction is merged into its parent: RELEASE goes with
 /// the next request, or with COMMIT, and fails there if it fails.
 pub fn before_release() -> Result<(), Error> {
-    // SAFETY: guarded; reads the backend's transaction state.
-    let level = unsafe { pg_sys::GetCurrentTransactionNestLevel() };
+    let level = transaction::nest_level();
     for slot in participants() {
         let mut session = slot.lease()?;
         if session.depth >= level {
             session.check_usable()?;
-            session.ride(&format!("RELEASE SAVEPOINT s{level}"))?;
+            session.queue_command(&format!("RELEASE SAVEPOINT s{level}"))?;
             session.depth = level - 1;
         }
     }
@@ -37,10 +33,9 @@ pub fn before_release() -> Result<(), Error> {
 /// After a local subtransaction was rolled back. A session that cannot follow
 /// is given up, which fails the whole transaction at its next use or commit.
 pub fn after_abort() -> Result<(), Error> {
-    // SAFETY: guarded; reads the backend's transaction state.
-    let level = unsafe { pg_sys::GetCurrentTransactionNestLevel() };
+    let level = transaction::nest_level();
     let mut sent = Vec::new();
-    let timeout = Instant::now() + GRACE;
+    let cancel_at = Instant::now() + GRACE;
     for slot in participants() {
         let savepoint = {
             let session = slot.lease()?;
@@ -49,10 +44,10 @@ pub fn after_abort() -> Result<(), Error> {
             }
             session.savepoint(level)
         };
-        quiesce(&slot, timeout, savepoint)?;
+        quiesce(&slot, cancel_at, savepoint)?;
         let mut session = slot.lease()?;
         session.depth = level - 1;
-        session.told = None;
+        session.forwarded = None;
         let aborted = transaction::subtransaction_id();
         session.users.retain(|(_, since, _)| *since < aborted);
         session.snapshots.forget();
@@ -83,29 +78,26 @@ pub fn after_abort() -> Result<(), Error> {
     Ok(())
 }
 
-/// Waits, bounded and deaf to interrupts, until a session owes no reply;
-/// cancels what it runs if a wait for it was interrupted or patience is over.
-/// A session that still does not answer is given up. Requests before `outer`
-/// are not to be cancelled: they have as long as a rollback has, and patience
-/// starts anew after them.
-pub fn quiesce(slot: &Rc<Slot>, timeout: Instant, outer: Option<Ticket>) -> Result<(), Error> {
+/// Waits, ignoring interrupts, until a session has no pending reply. Its request is cancelled at `cancel_at`, or at
+/// once if a wait for it was interrupted. A session that still does not answer is given up. Requests before `outer`
+/// should not be cancelled: they get [`ROLLBACK_TIMEOUT`], and the grace period restarts after them.
+pub fn quiesce(slot: &Rc<Slot>, cancel_at: Instant, outer: Option<Ticket>) -> Result<(), Error> {
     let mut session = slot.lease()?;
     if !session.connection.is_busy() || session.connection.lost().is_some() {
         return Ok(());
     }
     let interrupted = std::mem::take(&mut session.interrupted);
-    let timeout = if interrupted { Instant::now() } else { timeout };
+    let mut cancel_at = if interrupted { Instant::now() } else { cancel_at };
     let connection = &mut session.connection;
-    let mut timeout = timeout;
     if let Some(outer) = outer
         && !interrupted
     {
         let deadline = Instant::now() + ROLLBACK_TIMEOUT;
         // Its failure shows in the next wait.
         let _ = connection.wait_for_all_before(outer, Some(deadline), Interrupts::Ignore);
-        timeout = timeout.max(Instant::now() + GRACE);
+        cancel_at = cancel_at.max(Instant::now() + GRACE);
     }
-    if connection.wait_idle(Some(timeout), Interrupts::Ignore).is_ok() {
+    if connection.wait_idle(Some(cancel_at), Interrupts::Ignore).is_ok() {
         return Ok(());
     }
     let key = connection.cancel_key();

@@ -16,12 +16,12 @@ use crate::transport::pause_for;
 
 struct Supplier {
     slot: Rc<Slot>,
-    /// The nesting level of the transaction that it was last asked in.
+    /// The transaction nesting level of the last request.
     level: i32,
 }
 
 thread_local! {
-    // Never dropped: as the registry of sessions.
+    // Never dropped: PostgreSQL's memory must not be touched at process exit.
     static SUPPLIERS: ManuallyDrop<RefCell<Vec<Supplier>>> =
         const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
@@ -42,10 +42,10 @@ pub fn copy_from(node: NodeId, command: &str, level: i32) -> Result<CopyOut, Err
     Ok(CopyOut::new(slot, ticket, command))
 }
 
-/// Logs in: none that another client has used, which may stand for a user. A server that has no connection left is
-/// asked again for a while.
+/// Opens a new session; a pooled one may still act for another client's user. A server without a free connection is
+/// retried until a timeout.
 fn open(node: NodeId) -> Result<Session, Error> {
-    const TIMEOUT: Duration = Duration::from_secs(10);
+    const CONNECTION_LIMIT_TIMEOUT: Duration = Duration::from_secs(10);
     const LONGEST_PAUSE: Duration = Duration::from_secs(1);
     let since = Instant::now();
     let mut pause = Duration::from_millis(20);
@@ -54,7 +54,10 @@ fn open(node: NodeId) -> Result<Session, Error> {
         match attempt.advance(0) {
             Ok(Some(session)) => return Ok(session),
             Ok(None) => check_for_interrupts(),
-            Err(error) if error.is_too_many_connections() && since.elapsed() < TIMEOUT => {
+            Err(error)
+                if error.is_too_many_connections()
+                    && since.elapsed() < CONNECTION_LIMIT_TIMEOUT =>
+            {
                 pause_for(pause);
                 pause = (pause * 2).min(LONGEST_PAUSE);
                 attempt = attempt.again()?;
@@ -64,7 +67,7 @@ fn open(node: NodeId) -> Result<Session, Error> {
     }
 }
 
-/// A connection that has nothing to do.
+/// Takes an idle connection to `node`, if there is one.
 fn take_idle(node: NodeId) -> Result<Option<Rc<Slot>>, Error> {
     let mut idle = None;
     let all = SUPPLIERS.with(|all| std::mem::take(&mut *all.borrow_mut()));
@@ -88,8 +91,8 @@ fn take_idle(node: NodeId) -> Result<Option<Rc<Slot>>, Error> {
     Ok(idle)
 }
 
-/// Closes the connections over which something comes that nobody wants any more, and those that were asked at
-/// a nesting level or within. Raises nothing.
+/// Closes the connections whose pending data is no longer wanted, and those last used at nesting level `level` or
+/// deeper. Raises nothing.
 pub fn hang_up(level: i32) {
     let all = SUPPLIERS.with(|all| all.try_borrow_mut().map(|mut all| std::mem::take(&mut *all)));
     let mut kept = all.unwrap_or_default();
@@ -104,7 +107,7 @@ pub fn hang_up(level: i32) {
     let _ = SUPPLIERS.with(|all| all.try_borrow_mut().map(|mut all| all.append(&mut kept)));
 }
 
-/// What was asked at a nesting level belongs to the one around it.
+/// Reassigns the connections of nesting level `level` to the enclosing level.
 pub fn end_level(level: i32) {
     SUPPLIERS.with(|all| {
         if let Ok(mut all) = all.try_borrow_mut() {

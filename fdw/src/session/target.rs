@@ -1,4 +1,4 @@
-//! What a session is with: a node of the cluster, or a user's own server.
+//! The other end of a session: a node of the cluster, or a foreign server.
 
 use cluster::NodeId;
 use pgrx::pg_sys;
@@ -14,13 +14,13 @@ pub enum Target {
     Server {
         /// Foreign server.
         server: pg_sys::Oid,
-        /// Whose mapping.
+        /// The local user whose mapping applies.
         user: pg_sys::Oid,
     },
 }
 
 impl Placement {
-    /// The session to use. `user` decides the mapping of a user's own server.
+    /// The session to use. `user` decides the mapping of a foreign server.
     pub fn target(self, user: pg_sys::Oid) -> Target {
         match self {
             Placement::Node(node) => Target::Node(node),

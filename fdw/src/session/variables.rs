@@ -1,9 +1,8 @@
-//! The variables behind settings, looked at where they are.
+//! Direct access to the variables behind configuration parameters.
 //!
-//! What a session has set is asked for with each statement that goes to another
-//! node. Nothing tells of changes: SET is one way of many. So the variables are
-//! compared, without a look-up by name. 16 and later copy and sort the list that
-//! is read here: there the pointers are to be kept.
+//! Each statement that goes to another node needs the session's settings. No hook reports changes, and SET is only one
+//! way to make them. So the variables are compared, without a lookup by name. PostgreSQL 16 and later copy and sort the
+//! list that is read here, so there the pointers have to be cached.
 #![allow(unsafe_code)]
 
 use std::cell::OnceCell;
@@ -19,9 +18,9 @@ use pgrx::pg_sys::{self, GucContext, GucSource, config_generic, config_type};
 pub enum Value {
     /// On or off.
     Bool(bool),
-    /// In the variable's unit.
+    /// An integer, in the variable's unit.
     Int(i32),
-    /// In the variable's unit.
+    /// A floating-point number, in the variable's unit.
     Real(f64),
     /// A word of the enumeration, by number.
     Word(i32),
@@ -34,43 +33,42 @@ pub enum Value {
 pub struct Variable(*const config_generic);
 
 impl Variable {
-    /// Of the setting.
+    /// The name of the setting.
     pub fn name(self) -> &'static CStr {
         // SAFETY: names outlive the variables, which only end with the backend or when
         // a library takes their place.
         unsafe { CStr::from_ptr((*self.0).name) }
     }
 
-    /// Whether the session itself has its value: from the client, the user, the
-    /// database or SET, not from the server's configuration.
-    pub fn is_the_sessions(self) -> bool {
-        // SAFETY: a variable of the server's list.
+    /// Whether the value comes from the client, the role, the database or SET, and not from the server's configuration.
+    pub fn is_set_by_session(self) -> bool {
+        // SAFETY: the pointer comes from the server's list of variables.
         unsafe { (*self.0).source > GucSource::PGC_S_ARGV }
     }
 
-    /// Whether nothing but SET has made it.
-    pub fn is_made_by_set(self) -> bool {
-        // SAFETY: as above.
+    /// Whether the variable is a placeholder, which no loaded library has defined.
+    pub fn is_placeholder(self) -> bool {
+        // SAFETY: the pointer comes from the server's list of variables.
         unsafe { (*self.0).flags as u32 & pg_sys::GUC_CUSTOM_PLACEHOLDER != 0 }
     }
 
-    /// Whether it stands in for a library's setting that the session may have no right to set. PostgreSQL checks that
+    /// Whether the variable is a placeholder that the session may lack the privilege to set. PostgreSQL checks that
     /// when the library is loaded.
     pub fn is_unchecked(self) -> bool {
         use GucContext::{PGC_POSTMASTER, PGC_SIGHUP, PGC_SU_BACKEND, PGC_SUSET};
-        // SAFETY: a variable of the server's list.
+        // SAFETY: the pointer comes from the server's list of variables.
         let set_by = unsafe { (*self.0).scontext };
-        self.is_made_by_set()
+        self.is_placeholder()
             && !matches!(set_by, PGC_POSTMASTER | PGC_SIGHUP | PGC_SU_BACKEND | PGC_SUSET)
     }
 
-    /// Whether the running transaction has changed it and not put it back.
+    /// Whether the running transaction has changed the variable and not restored it.
     pub fn is_touched(self) -> bool {
-        // SAFETY: as above.
+        // SAFETY: the pointer comes from the server's list of variables.
         unsafe { !(*self.0).stack.is_null() }
     }
 
-    /// Whether it has its value only until a function returns.
+    /// Whether the variable has its value only until a function returns.
     pub fn is_saved(self) -> bool {
         // SAFETY: a variable of the server's list, whose stack is null or valid.
         unsafe {
@@ -78,11 +76,11 @@ impl Variable {
         }
     }
 
-    /// Whether it has a value.
+    /// Whether the variable's current value equals `value`.
     pub fn is(self, value: &Value) -> bool {
         // SAFETY: text is not copied; the variable is of the server's list.
         match (value, unsafe { (*self.0).vartype }) {
-            // SAFETY: its type says that it is one.
+            // SAFETY: `vartype` says that this is a string variable.
             (Value::Text(known), config_type::PGC_STRING) => unsafe {
                 self.text() == known.as_c_str()
             },
@@ -91,9 +89,9 @@ impl Variable {
         }
     }
 
-    /// Its value.
+    /// The variable's current value.
     pub fn value(self) -> Value {
-        // SAFETY: as above.
+        // SAFETY: the pointer comes from the server's list of variables, and each cast follows `vartype`.
         unsafe {
             match (*self.0).vartype {
                 config_type::PGC_BOOL => {
@@ -121,7 +119,7 @@ impl Variable {
             Value::Int(number) => number.to_string().into_bytes(),
             Value::Real(number) => number.to_string().into_bytes(),
             Value::Text(text) => text.to_bytes().to_vec(),
-            // SAFETY: guarded; a value that the variable has had, so it has a word.
+            // SAFETY: a value that the variable has had, so it has a word.
             Value::Word(number) => unsafe {
                 let variable = self.0.cast::<pg_sys::config_enum>().cast_mut();
                 bytes_of(pg_sys::config_enum_lookup_by_value(variable, *number))
@@ -129,12 +127,12 @@ impl Variable {
         }
     }
 
-    /// What a string variable holds; nothing at all counts as empty.
+    /// The value of a string variable; null counts as empty.
     ///
     /// # Safety
-    /// It is one.
+    /// The variable is a string variable.
     unsafe fn text<'a>(self) -> &'a CStr {
-        // SAFETY: per the contract; read before anything can set it anew.
+        // SAFETY: this is a string variable, and its value is read before anything can set it again.
         unsafe {
             let text = *(*self.0.cast::<pg_sys::config_string>()).variable;
             if text.is_null() { c"" } else { CStr::from_ptr(text) }
@@ -142,7 +140,7 @@ impl Variable {
     }
 }
 
-/// The server's own variables that a session may change, and where all of those are.
+/// The built-in variables that a session may change, and the address range of all built-in ones.
 struct BuiltIn {
     changeable: Vec<Variable>,
     place: Range<usize>,
@@ -152,8 +150,8 @@ thread_local! {
     static BUILT_IN: OnceCell<BuiltIn> = const { OnceCell::new() };
 }
 
-/// The variables that a session may change, until `see` returns false. Returns whether
-/// it never has. `see` must not set any.
+/// Calls `see` for each variable that a session may change. Stops and returns false as soon as `see` does. `see` must
+/// not set any variable.
 pub fn all(mut see: impl FnMut(Variable) -> bool) -> bool {
     BUILT_IN.with(|known| {
         let known = known.get_or_init(find_built_in);
@@ -165,10 +163,10 @@ pub fn all(mut see: impl FnMut(Variable) -> bool) -> bool {
     })
 }
 
-/// Those of the server stand in static tables of its own; libraries' and those that SET
-/// has made, with a dot in their names, are allocated.
+/// Finds the built-in variables, which are in static tables. Those of libraries and placeholders have a dot in their
+/// names and are allocated.
 fn find_built_in() -> BuiltIn {
-    // SAFETY: variables of the list, with names.
+    // SAFETY: each variable in the server's list has a name, which is a C string.
     let is_built_in =
         |variable: &&*const config_generic| unsafe { !name_of(**variable).contains(&b'.') };
     let mut built_in =
@@ -186,7 +184,7 @@ fn find_built_in() -> BuiltIn {
 /// # Safety
 /// A variable of the server's list.
 unsafe fn name_of<'a>(variable: *const config_generic) -> &'a [u8] {
-    // SAFETY: per the contract.
+    // SAFETY: each variable in the server's list has a name, which is a C string.
     unsafe { CStr::from_ptr((*variable).name).to_bytes() }
 }
 

@@ -10,19 +10,19 @@ use crate::transport::Ticket;
 /// A request that waits for a chunk. Its scan owns it, so that it goes with the
 /// scan's memory; the session only knows of it.
 pub struct Waiting {
-    /// The chunk's.
+    /// The ticket of the awaited chunk.
     pub ticket: Ticket,
     request: *mut pg_sys::AsyncRequest,
     requestor: *mut pg_sys::PlanState,
 }
 
 impl Waiting {
-    /// For a request whose chunk has this ticket.
+    /// Creates the entry for a request whose chunk has this ticket.
     ///
     /// # Safety
     /// `request` outlives the result.
     pub unsafe fn new(ticket: Ticket, request: *mut pg_sys::AsyncRequest) -> Rc<Waiting> {
-        // SAFETY: per the contract.
+        // SAFETY: `request` is valid and outlives the result.
         Rc::new(Waiting { ticket, request, requestor: unsafe { (*request).requestor } })
     }
 
@@ -42,7 +42,7 @@ impl Waiting {
         self.is_in(other.requestor)
     }
 
-    /// True if it waits in this Append.
+    /// Whether the request waits in `append`.
     pub fn is_in(&self, append: *mut pg_sys::PlanState) -> bool {
         self.requestor == append
     }

@@ -1,4 +1,4 @@
-//! The cancel request: a connection of its own that says one thing.
+//! Cancel requests, each of which is sent over a separate connection.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use tls::{Mode, Options, Way};
 
-use super::encryption::Agreement;
+use super::encryption::Negotiation;
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Interrupts, Stop};
@@ -17,21 +17,20 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a session has to act on a cancel request before it gets another one.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 
-/// What a server wants to know before it cancels what a session runs.
+/// What a cancel request needs to identify a session.
 pub struct CancelKey {
     /// Where the session is.
     pub address: Address,
-    /// Whether it is encrypted; then the request is, too.
+    /// Whether the session is encrypted; then the request is, too.
     pub is_encrypted: bool,
     /// The session's process.
     pub process_id: i32,
-    /// What only the session's client knows.
+    /// The secret key from BackendKeyData.
     pub secret_key: i32,
 }
 
-/// Asks the server to cancel what a session runs. Returns when the server has
-/// taken the request (it closes), or at the deadline; failure is not told,
-/// since the caller has to look at the session itself anyway.
+/// Asks the server to cancel what a session runs. Returns when the server has accepted the request and closed the
+/// connection, or at the deadline. Failure is not reported, since the caller has to check the session anyway.
 pub fn request_cancel(key: &CancelKey, deadline: Instant) {
     let _ = try_cancel(key, deadline);
 }
@@ -70,14 +69,14 @@ fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {
         // The server is the one that the session was made with, or the key is of no use there.
         let options = Options { mode: Some(Mode::Require), ..Options::default() };
         let client = options.client().map_err(|problem| Stop::Lost(problem.to_string()))?;
-        let mut agreement = Agreement::new(Way::Encrypted, client, "localhost".into());
-        while agreement.step(&mut stream).map_err(lost)?.is_none() {
-            wait.wait(agreement.readiness(), Some(deadline), Interrupts::Ignore)?;
+        let mut negotiation = Negotiation::new(Way::Encrypted, client, "localhost".into());
+        while negotiation.step(&mut stream).map_err(lost)?.is_none() {
+            wait.wait(negotiation.readiness(), Some(deadline), Interrupts::Ignore)?;
         }
     }
     let mut output = BytesMut::new();
     frontend::cancel_request(key.process_id, key.secret_key, &mut output);
-    // Few enough to go at once.
+    // The message is short enough for a single write.
     stream.write(&output).map_err(lost)?;
     let mut byte = [0u8; 1];
     wait.wait(Readiness::Read, Some(deadline), Interrupts::Ignore)?;

@@ -12,14 +12,14 @@ const MOST_BYTES: usize = 4 * 1024 * 1024;
 /// Where PostgreSQL has its temporary files, and removes what a crash has left.
 const FOLDER: &str = "base/pgsql_tmp";
 
-/// Written first, then read.
+/// A spool of row reports. All are written before the first is read.
 #[derive(Default)]
 pub struct Changes {
     rows: RowBuffer,
     /// What came before `rows`, in pieces with their lengths in front.
     file: Option<File>,
     is_read: bool,
-    /// Of the present row, and of the one after it.
+    /// The positions in `rows` of the current report and of the next one.
     position: (usize, usize),
 }
 
@@ -44,7 +44,7 @@ impl Changes {
         self.rows.len() == 0 && self.file.is_none()
     }
 
-    /// Goes on to the next report, the first at first; false at the end.
+    /// Advances to the next report, beginning with the first. Returns false at the end.
     pub fn advance(&mut self) -> io::Result<bool> {
         if !self.is_read {
             self.is_read = true;
@@ -74,13 +74,13 @@ impl Changes {
         }
     }
 
-    /// The present report.
+    /// The current report.
     pub fn present(&self) -> &[u8] {
         self.rows.next_row(&mut self.position.0.clone()).unwrap_or_default()
     }
 }
 
-/// One without a name: it goes with the process, if not before.
+/// Creates an unlinked file, which disappears when it is closed or the process ends.
 fn temporary_file(folder: &Path) -> io::Result<File> {
     fs::create_dir_all(folder)?;
     let path = folder.join(format!("pgsql_tmp{}.changes", std::process::id()));

@@ -11,33 +11,33 @@ use postgres_protocol::message::backend::Message;
 use tls::Goodbye;
 
 use super::outage::{Outage, Peer};
-use super::pool::HandedOn;
+use super::pool::Pooled;
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet, while_waiting};
 use super::{Address, CancelKey, Interrupts, Reply, RowBuffer, Stop, pool};
 
-/// What a node reports, as servers report settings, when it has few connections left: with
-/// the value [`ConnectionsLeft::FEW`] the session is to be shared, with any other closed.
+/// The ParameterStatus that a node reports near its connection limit. With the value [`ConnectionsLeft::FEW`] the
+/// session is to be shared, with any other it is to be closed.
 pub const CONNECTION_SHORTAGE: &str = "shardman.is_crowded";
 
-/// How many connections a server has for newcomers.
+/// How many free connections a server has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionsLeft {
-    /// Enough for everybody to keep one.
+    /// Every backend can keep its session.
     Many,
-    /// Idle ones go on to other backends that want one.
+    /// Idle sessions are pooled for other backends.
     Few,
-    /// Idle ones are closed.
+    /// Idle sessions are closed.
     HardlyAny,
 }
 
 impl ConnectionsLeft {
-    /// How a node says that there are few.
+    /// The value of [`CONNECTION_SHORTAGE`] that stands for [`ConnectionsLeft::Few`].
     pub const FEW: &str = "few";
 }
 
-/// A message of a node: a row that it has changed, whose triggers fire at its client. Clients
-/// know it as the answer to a function call, which nobody makes.
+/// The type of the message in which a node reports a changed row whose triggers fire on the coordinator. In the
+/// protocol it is FunctionCallResponse, which is otherwise unused here.
 pub const CHANGED_ROW: u8 = b'V';
 
 /// Names one request of a connection; later requests have greater numbers.
@@ -50,10 +50,10 @@ const READ_SIZE: usize = 16 * 1024;
 struct Owed {
     ticket: Ticket,
     reply: Reply,
-    /// Nobody will collect it; its error is kept as the connection's.
+    /// The command, if nobody will collect the reply; the connection keeps its error.
     detached: Option<String>,
-    /// It belongs to a transaction that is over here: its error is a warning.
-    is_farewell: bool,
+    /// Whether the local transaction has already ended, so that an error is only a warning.
+    only_warns: bool,
 }
 
 /// A connection that has passed authentication.
@@ -78,9 +78,9 @@ pub struct Connection {
     /// The last request in which a SAVEPOINT has succeeded.
     last_savepoint: Ticket,
     lost: Option<String>,
-    /// Whether the socket can be read from patiently.
-    is_patient: bool,
-    left_there: ConnectionsLeft,
+    /// Whether the socket is set up for short blocking reads.
+    may_block: bool,
+    connections_left: ConnectionsLeft,
 }
 
 impl Connection {
@@ -92,7 +92,7 @@ impl Connection {
         input: BytesMut,
     ) -> Connection {
         let mut connection = Connection {
-            is_patient: stream.be_patient().is_ok(),
+            may_block: stream.enable_blocking_reads().is_ok(),
             wait,
             stream,
             address,
@@ -109,7 +109,7 @@ impl Connection {
             abort_reason: None,
             last_savepoint: 0,
             lost: None,
-            left_there: ConnectionsLeft::Many,
+            connections_left: ConnectionsLeft::Many,
         };
         if connection.stream.holds_more() {
             connection.receive();
@@ -117,21 +117,20 @@ impl Connection {
         connection
     }
 
-    /// One that another process of this server has handed on, with its cancel key.
-    pub fn taken_over(
-        handed_on: HandedOn,
+    /// Wraps a connection from the pool, with its cancel key.
+    pub fn from_pool(
+        pooled: Pooled,
         key: (i32, i32),
         silence: Duration,
     ) -> std::io::Result<Connection> {
-        let stream = Stream::taken_over(handed_on.socket, handed_on.keys, silence)?;
+        let stream = Stream::from_pool(pooled.socket, pooled.keys, silence)?;
         let address = stream.address()?;
         let wait = WaitSet::new(stream.raw_fd(), Readiness::Read);
         Ok(Connection::established(wait, stream, address, key, BytesMut::new()))
     }
 
-    /// Leaves it to another process of this server, if nothing is under way on it. Here it is
-    /// only to be dropped then.
-    pub fn hand_on(&mut self, server: usize, note: &[u8]) -> bool {
+    /// Puts the connection into the pool if it is idle. After success the caller may only drop it.
+    pub fn release_to_pool(&mut self, server: usize, note: &[u8]) -> bool {
         self.flush();
         let is_at_rest = self.lost.is_none()
             && self.owed.is_empty()
@@ -146,21 +145,21 @@ impl Connection {
     pub fn set_node(&mut self, node: Option<cluster::NodeId>) {
         // The login has been watched without the node.
         super::silence::forget(self.stream.raw_fd());
-        // One that was handed on may be older than the node's outage.
+        // A connection from the pool may be older than the node's outage.
         let survived = |node| if self.stream.is_own { Outage::of(node).number } else { 0 };
         self.stream.peer = node.map(|node| Peer { node, survived: survived(node) });
     }
 
-    /// A remote transaction begins.
+    /// Records that a remote transaction begins, which past outages of the node do not affect.
     pub fn begin_use(&mut self) {
         if let Some(peer) = &mut self.stream.peer {
             peer.begin_use(Outage::of(peer.node));
         }
     }
 
-    /// What the server has last said of that.
-    pub fn left_there(&self) -> ConnectionsLeft {
-        self.left_there
+    /// What the server last reported of its free connections.
+    pub fn connections_left(&self) -> ConnectionsLeft {
+        self.connections_left
     }
 
     /// Where requests are appended, in protocol messages.
@@ -179,25 +178,25 @@ impl Connection {
         self.next_ticket
     }
 
-    /// The same for a request that nobody collects. If it fails, that failure
-    /// is found by [`Connection::take_detached_failure`].
+    /// Like [`Connection::expect`], for a request that nobody collects. Its failure is returned by
+    /// [`Connection::take_detached_failure`].
     pub fn expect_detached(&mut self, command: &str) -> Ticket {
         self.owe(Some(command.to_string()))
     }
 
-    /// The same for the last request of a transaction whose end here does not
-    /// depend on it. If it fails, that comes as a WARNING among the notices.
-    pub fn expect_farewell(&mut self, command: &str) {
+    /// Like [`Connection::expect_detached`], for the last request of a transaction whose local outcome does not depend
+    /// on it. Its failure becomes a WARNING among the notices.
+    pub fn expect_final(&mut self, command: &str) {
         self.owe(Some(command.to_string()));
         if let Some(owed) = self.owed.back_mut() {
-            owed.is_farewell = true;
+            owed.only_warns = true;
         }
     }
 
     fn owe(&mut self, detached: Option<String>) -> Ticket {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
-        self.owed.push_back(Owed { ticket, reply: Reply::default(), detached, is_farewell: false });
+        self.owed.push_back(Owed { ticket, reply: Reply::default(), detached, only_warns: false });
         ticket
     }
 
@@ -225,7 +224,7 @@ impl Connection {
         self.lost.as_deref()
     }
 
-    /// Declares it gone.
+    /// Marks the connection as lost. The first reason is kept.
     pub fn give_up(&mut self, reason: &str) {
         self.lost.get_or_insert_with(|| reason.to_string());
     }
@@ -252,7 +251,7 @@ impl Connection {
         self.last_savepoint >= ticket
     }
 
-    /// For [`super::request_cancel`].
+    /// The key for [`super::request_cancel`].
     pub fn cancel_key(&self) -> CancelKey {
         CancelKey {
             address: self.address.clone(),
@@ -278,12 +277,12 @@ impl Connection {
         self.done.iter().any(|(t, reply)| *t == ticket && reply.error.is_none())
     }
 
-    /// True if its reply is still to come.
+    /// Whether the reply is still to come.
     pub fn is_owed(&self, ticket: Ticket) -> bool {
         self.owed.iter().any(|o| o.ticket == ticket)
     }
 
-    /// Drops replies that nobody came for.
+    /// Discards all uncollected replies, including those that are still to come.
     pub fn forget_all(&mut self) {
         self.abort_reason = None;
         self.done.clear();
@@ -292,7 +291,7 @@ impl Connection {
         }
     }
 
-    /// Sends what the kernel takes. A failure is remembered as loss.
+    /// Sends as much output as possible without blocking. A failure marks the connection as lost.
     pub fn flush(&mut self) {
         while !self.output.is_empty() && self.lost.is_none() {
             match self.stream.write(&self.output) {
@@ -301,7 +300,7 @@ impl Connection {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => {
-                    // What the server said before it closed tells more.
+                    // The server's last message may give a better reason.
                     self.receive();
                     self.give_up(&e.to_string());
                 }
@@ -309,12 +308,12 @@ impl Connection {
         }
     }
 
-    /// Takes what the kernel has. One read unless it filled the buffer.
+    /// Reads what has arrived, without blocking. One read suffices unless it fills the buffer.
     pub fn receive(&mut self) {
         while self.receive_once() {}
     }
 
-    /// One read. Whether it filled the buffer: then there is more.
+    /// Reads once, and returns whether there may be more.
     fn receive_once(&mut self) -> bool {
         let outcome = self.stream.read(&mut self.landing);
         self.received(outcome)
@@ -341,25 +340,24 @@ impl Connection {
         }
     }
 
-    /// The socket, and the events to watch for by whoever waits elsewhere than
-    /// here. Sends first what the kernel takes.
+    /// Flushes the output, and returns the socket and the events for a caller's own wait set.
     pub fn socket_to_watch(&mut self) -> (i32, u32) {
         self.flush();
         (self.stream.raw_fd(), self.readiness().mask())
     }
 
-    /// Whether another one had better take its place.
+    /// Whether the TLS keys have been used so much that the connection should be replaced.
     pub fn is_worn(&self) -> bool {
         self.stream.is_worn()
     }
 
-    /// What ends it, for whoever has nothing but the socket. `None` with something under way.
+    /// The Terminate message, ready to be written to the bare socket; `None` while output is pending.
     pub fn goodbye(&mut self) -> Option<Goodbye> {
         self.flush();
         if self.output.is_empty() { self.stream.goodbye().ok() } else { None }
     }
 
-    /// Somebody is about to wait elsewhere than here for what it owes.
+    /// Starts watching for a silent peer, before the caller waits on its own wait set.
     pub fn watch(&self) {
         self.stream.watch();
     }
@@ -374,8 +372,8 @@ impl Connection {
         self.wait_until(deadline, interrupts, |c| c.is_done(ticket))
     }
 
-    /// Waits until COPY data of this request have come, or its reply is complete.
-    /// Reads as little as it can: the server waits for whoever is slow.
+    /// Waits until COPY data of this request has arrived, or its reply is complete. Reads as little as possible, so
+    /// that a slow consumer throttles the server.
     pub fn wait_for_data(&mut self, ticket: Ticket, interrupts: Interrupts) -> Result<(), Stop> {
         loop {
             let has_data =
@@ -389,7 +387,7 @@ impl Connection {
             }
             self.stream.watch();
             self.wait.wait(self.readiness(), None, interrupts)?;
-            // What the kernel does not know of would not end the next wait.
+            // Data that is buffered by TLS would not end the next wait.
             while self.receive_once() && self.stream.holds_more() {}
         }
     }
@@ -427,7 +425,7 @@ impl Connection {
         interrupts: Interrupts,
         finished: impl Fn(&Connection) -> bool,
     ) -> Result<(), Stop> {
-        let mut is_patient = self.is_patient;
+        let mut may_block = self.may_block;
         loop {
             if finished(self) {
                 return Ok(());
@@ -436,12 +434,15 @@ impl Connection {
             if let Some(reason) = &self.lost {
                 return Err(Stop::Lost(reason.clone()));
             }
-            let heeds = interrupts == Interrupts::Heed;
-            if is_patient && self.output.is_empty() && !(heeds && interrupts_would_be_processed()) {
+            let is_interruptible = interrupts == Interrupts::Process;
+            if may_block
+                && self.output.is_empty()
+                && !(is_interruptible && interrupts_would_be_processed())
+            {
                 // Most answers come while this waits. For the others, and to act on
                 // signals, there is the wait set.
-                let outcome = while_waiting(|| self.stream.read_patiently(&mut self.landing));
-                is_patient = outcome.is_ok();
+                let outcome = while_waiting(|| self.stream.read_blocking(&mut self.landing));
+                may_block = outcome.is_ok();
                 if self.received(outcome) {
                     self.receive();
                 }
@@ -457,13 +458,13 @@ impl Connection {
         if self.output.is_empty() { Readiness::Read } else { Readiness::ReadOrWrite }
     }
 
-    /// Looks, without waiting, whether an idle connection has died meanwhile.
+    /// Checks, without waiting, whether an idle connection is still alive.
     pub fn check_alive(&mut self) -> bool {
         self.receive();
         self.lost.is_none()
     }
 
-    /// Says good-bye as far as the kernel takes it.
+    /// Sends Terminate if that is possible without blocking.
     pub fn terminate(&mut self) {
         if self.lost.is_none() {
             postgres_protocol::message::frontend::terminate(&mut self.output);
@@ -523,7 +524,7 @@ impl Connection {
             }
             Message::ParameterStatus(body) => {
                 if body.name()? == CONNECTION_SHORTAGE {
-                    self.left_there = match body.value()? {
+                    self.connections_left = match body.value()? {
                         ConnectionsLeft::FEW => ConnectionsLeft::Few,
                         _ => ConnectionsLeft::HardlyAny,
                     };
@@ -585,7 +586,7 @@ impl Connection {
         match owed.detached {
             None => self.done.push_back((owed.ticket, owed.reply)),
             Some(command) => match owed.reply.error {
-                Some(mut error) if owed.is_farewell => {
+                Some(mut error) if owed.only_warns => {
                     error.severity = "WARNING".to_string();
                     self.notices.push(error);
                 }

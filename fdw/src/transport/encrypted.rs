@@ -1,12 +1,12 @@
-//! The bytes between a socket and whoever reads and writes it, if they are encrypted.
+//! Buffers, encrypts and decrypts the data of a TLS connection.
 
 use std::io;
 use std::ops::Range;
 
 use tls::{Content, Goodbye, Keys, Records};
 
-/// Bytes that are encrypted at once, if there are so many.
-const MOST: usize = 64 * 1024;
+/// The most bytes that are encrypted at once.
+const MAX_WRITE_BYTES: usize = 64 * 1024;
 /// Room for two of the longest records.
 const ROOM: usize = 2 * (16 * 1024 + 512);
 
@@ -14,12 +14,11 @@ const ROOM: usize = 2 * (16 * 1024 + 512);
 pub struct Encrypted {
     records: Records,
     incoming: Box<[u8]>,
-    /// What came, as it came.
+    /// The part of `incoming` that is still encrypted.
     received: Range<usize>,
-    /// What was in the last record and is not read yet; before `received`.
+    /// The decrypted part of `incoming` that has not been read yet. It lies before `received`.
     content: Range<usize>,
-    /// Records that the kernel has not taken whole, from `sent` on, and how many of the writer's
-    /// bytes are in them.
+    /// Encrypted records, which are unsent from `sent` on. They hold `in_outgoing` bytes of plaintext.
     outgoing: Vec<u8>,
     sent: usize,
     in_outgoing: usize,
@@ -38,7 +37,7 @@ impl Encrypted {
         }
     }
 
-    /// For another process that goes on from here: not in the middle of something.
+    /// The keys with which another process can continue; an error while data is buffered.
     pub fn keys(&self) -> io::Result<&Keys> {
         if self.in_outgoing > 0 || !self.received.is_empty() || !self.content.is_empty() {
             return Err(io::Error::other("something is under way"));
@@ -46,12 +45,12 @@ impl Encrypted {
         Ok(self.records.keys())
     }
 
-    /// Whether the connection had better be replaced.
+    /// Whether the TLS keys have been used so much that the connection should be replaced.
     pub fn is_worn(&self) -> bool {
         self.records.are_worn()
     }
 
-    /// What ends the connection.
+    /// The encrypted Terminate message.
     pub fn goodbye(&mut self) -> io::Result<Goodbye> {
         Goodbye::new(Some(&mut self.records))
     }
@@ -61,7 +60,7 @@ impl Encrypted {
         !self.content.is_empty() || Records::length(&self.incoming[self.received.clone()]).is_some()
     }
 
-    /// As `Read::read`, with what reads the socket.
+    /// Reads plaintext like `Read::read`; `receive` reads from the socket.
     pub fn read(
         &mut self,
         buffer: &mut [u8],
@@ -89,7 +88,7 @@ impl Encrypted {
                 }
                 continue;
             }
-            // The beginning of a record, if anything.
+            // Keep the beginning of an incomplete record.
             let rest = self.received.len();
             self.incoming.copy_within(self.received.clone(), 0);
             self.received = 0..rest;
@@ -101,8 +100,8 @@ impl Encrypted {
         }
     }
 
-    /// As `Write::write`, with what writes to the socket. After `WouldBlock` the same bytes have
-    /// to come again.
+    /// Writes plaintext like `Write::write`; `send` writes to the socket. After `WouldBlock` the same bytes must be
+    /// passed again.
     pub fn write(
         &mut self,
         bytes: &[u8],
@@ -111,7 +110,7 @@ impl Encrypted {
         if self.in_outgoing == 0 {
             self.outgoing.clear();
             self.sent = 0;
-            let length = bytes.len().min(MOST);
+            let length = bytes.len().min(MAX_WRITE_BYTES);
             self.records.encrypt(&bytes[..length], &mut self.outgoing)?;
             self.in_outgoing = length;
         }

@@ -1,4 +1,4 @@
-//! What comes before the start-up message: agreeing with the server on encryption.
+//! The TLS negotiation that precedes the start-up message.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -10,53 +10,53 @@ use tls::{Handshake, Records, Way};
 use super::stream::Stream;
 use super::wait::Readiness;
 
-/// The agreement being made; [`Agreement::step`] goes on with it.
-pub struct Agreement {
+/// A TLS negotiation in progress; [`Negotiation::step`] continues it.
+pub struct Negotiation {
     way: Way,
     client: Arc<tls::ClientConfig>,
     host: String,
     stage: Stage,
-    /// Not yet taken by the kernel.
+    /// Bytes that have not been sent yet.
     output: Vec<u8>,
 }
 
 enum Stage {
-    /// Waits for one byte.
+    /// Waiting for the one-byte answer to SSLRequest.
     Asking,
-    Shaking(Box<Handshake>),
+    Handshaking(Box<Handshake>),
 }
 
-/// How it ended.
-pub enum Agreed {
-    /// On doing without.
+/// The result of the negotiation.
+pub enum Negotiated {
+    /// The connection is not encrypted.
     Plain,
-    /// On keys, with what a password is bound to.
+    /// The connection is encrypted.
     Encrypted {
-        /// Of the server's certificate.
+        /// The hash of the server's certificate, for channel binding.
         end_point: Option<Vec<u8>>,
     },
 }
 
-impl Agreement {
-    /// Asks the server for encryption with its certificate for a host.
-    pub fn new(way: Way, client: Arc<tls::ClientConfig>, host: String) -> Agreement {
+impl Negotiation {
+    /// Starts a negotiation with a server whose certificate has to name `host`.
+    pub fn new(way: Way, client: Arc<tls::ClientConfig>, host: String) -> Negotiation {
         let mut output = BytesMut::new();
         frontend::ssl_request(&mut output);
-        Agreement { way, client, host, stage: Stage::Asking, output: output.to_vec() }
+        Negotiation { way, client, host, stage: Stage::Asking, output: output.to_vec() }
     }
 
-    /// Goes on without waiting; `None` if it has to.
-    pub fn step(&mut self, stream: &mut Stream) -> io::Result<Option<Agreed>> {
+    /// Continues without blocking; `None` if the negotiation has to wait for the socket.
+    pub fn step(&mut self, stream: &mut Stream) -> io::Result<Option<Negotiated>> {
         loop {
             if !self.flush(stream)? {
                 return Ok(None);
             }
             let wanted = match &self.stage {
                 Stage::Asking => 1,
-                Stage::Shaking(handshake) if handshake.is_over() => {
+                Stage::Handshaking(handshake) if handshake.is_over() => {
                     return self.finish(stream).map(Some);
                 }
-                Stage::Shaking(handshake) => handshake.wants(),
+                Stage::Handshaking(handshake) => handshake.wants(),
             };
             let mut buffer = [0; 4096];
             let length = match stream.read(&mut buffer[..wanted.min(4096)]) {
@@ -67,9 +67,9 @@ impl Agreement {
                 Err(e) => return Err(e),
             };
             match &mut self.stage {
-                Stage::Shaking(handshake) => {
+                Stage::Handshaking(handshake) => {
                     let taken = handshake.take(&buffer[..length]);
-                    // It may have to say what it has against the server.
+                    // A failed handshake may have an alert to send.
                     handshake.write(&mut self.output)?;
                     if let Err(error) = taken {
                         self.flush(stream).ok();
@@ -80,13 +80,13 @@ impl Agreement {
                     let mut handshake = Handshake::new(self.client.clone(), &self.host)
                         .map_err(io::Error::other)?;
                     handshake.write(&mut self.output)?;
-                    self.stage = Stage::Shaking(Box::new(handshake));
+                    self.stage = Stage::Handshaking(Box::new(handshake));
                 }
                 Stage::Asking if buffer[0] != b'N' => {
                     return Err(io::Error::other("the server did not accept the connection"));
                 }
                 Stage::Asking if self.way == Way::EncryptedIfOffered => {
-                    return Ok(Some(Agreed::Plain));
+                    return Ok(Some(Negotiated::Plain));
                 }
                 Stage::Asking => {
                     return Err(io::Error::other("the server does not encrypt connections"));
@@ -113,12 +113,13 @@ impl Agreement {
         Ok(true)
     }
 
-    fn finish(&mut self, stream: &mut Stream) -> io::Result<Agreed> {
-        let Stage::Shaking(handshake) = std::mem::replace(&mut self.stage, Stage::Asking) else {
-            return Ok(Agreed::Plain);
+    fn finish(&mut self, stream: &mut Stream) -> io::Result<Negotiated> {
+        let Stage::Handshaking(handshake) = std::mem::replace(&mut self.stage, Stage::Asking)
+        else {
+            return Ok(Negotiated::Plain);
         };
         let (keys, end_point) = handshake.finish()?;
         stream.encrypt(Records::new(keys)?);
-        Ok(Agreed::Encrypted { end_point })
+        Ok(Negotiated::Encrypted { end_point })
     }
 }

@@ -26,7 +26,7 @@ pub use changes::Changes;
 pub use connection::{CHANGED_ROW, CONNECTION_SHORTAGE, Connection, ConnectionsLeft, Ticket};
 pub use opening::{Opening, OpeningError, Parameters};
 pub use outage::{Outage, Phase, learn_outages_from};
-pub use pool::{LONGEST_NOTE, Timeout, close_idle, init as init_pool, take as take_from_pool};
+pub use pool::{LONGEST_NOTE, PoolWait, close_idle, init_pool, take_from_pool};
 pub use reply::Reply;
 pub use rows::{RowBuffer, fields};
 pub use silence::{end_watch, watch};

@@ -16,12 +16,12 @@ use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 use tls::{Binding, ClientConfig, Way};
 
-use super::encryption::{Agreed, Agreement};
+use super::encryption::{Negotiated, Negotiation};
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Connection, Interrupts, Stop};
 
-/// Who logs in where.
+/// The parameters of a connection.
 #[derive(Clone)]
 pub struct Parameters {
     /// Host name, address or socket directory.
@@ -34,13 +34,13 @@ pub struct Parameters {
     pub certified_host: String,
     /// Role.
     pub user: String,
-    /// Secret, if any; the next is tried where one is refused.
+    /// The role's passwords, if it needs any. They are tried in order.
     pub passwords: Vec<String>,
     /// Refuse servers that let us in without asking for the password.
     pub password_must_be_used: bool,
     /// `database`, `client_encoding` and settings of the session.
     pub startup: Vec<(String, String)>,
-    /// Bound of each address's attempt.
+    /// The timeout for connecting to each address.
     pub timeout: Duration,
     /// How long the server's machine may be silent before it counts as gone.
     pub silence: Duration,
@@ -50,7 +50,7 @@ pub struct Parameters {
 pub enum OpeningError {
     /// An interrupt is pending; call [`Opening::advance`] again afterwards.
     Interrupted,
-    /// It failed.
+    /// Connecting or logging in has failed.
     Failed {
         /// Reason, without secrets.
         reason: String,
@@ -79,7 +79,7 @@ struct Attempt {
     way: Way,
     deadline: Instant,
     stage: Stage,
-    /// Of the server's certificate, if the connection is encrypted: what a password is bound to.
+    /// The hash of the server's certificate for channel binding, if the connection is encrypted.
     end_point: Option<Vec<u8>>,
     is_bound: bool,
     output: BytesMut,
@@ -93,7 +93,7 @@ struct Attempt {
 
 enum Stage {
     Connecting,
-    Agreeing(Box<Agreement>),
+    Negotiating(Box<Negotiation>),
     LoggingIn,
 }
 
@@ -105,7 +105,7 @@ impl Opening {
         let mut left = Vec::new();
         for address in addresses.into_iter().rev() {
             match address {
-                // As libpq: what does not leave the machine is not encrypted.
+                // As in libpq, Unix sockets are not encrypted.
                 Address::Unix(_) => left.push((address, Way::Plain)),
                 Address::Tcp(_) => {
                     left.extend(ways.iter().rev().map(|way| (address.clone(), *way)));
@@ -264,16 +264,16 @@ impl Attempt {
                 None => self.begin(parameters)?,
                 Some(client) => {
                     let host = parameters.certified_host.clone();
-                    let agreement = Agreement::new(self.way, client.clone(), host);
-                    self.stage = Stage::Agreeing(Box::new(agreement));
+                    let negotiation = Negotiation::new(self.way, client.clone(), host);
+                    self.stage = Stage::Negotiating(Box::new(negotiation));
                 }
             }
         }
-        if let Stage::Agreeing(agreement) = &mut self.stage {
-            match agreement.step(&mut self.stream)? {
+        if let Stage::Negotiating(negotiation) = &mut self.stage {
+            match negotiation.step(&mut self.stream)? {
                 None => return Ok(false),
-                Some(Agreed::Plain) => {}
-                Some(Agreed::Encrypted { end_point }) => self.end_point = end_point,
+                Some(Negotiated::Plain) => {}
+                Some(Negotiated::Encrypted { end_point }) => self.end_point = end_point,
             }
             self.begin(parameters)?;
         }
@@ -301,7 +301,7 @@ impl Attempt {
     fn readiness(&self) -> Readiness {
         match &self.stage {
             Stage::Connecting => Readiness::Write,
-            Stage::Agreeing(agreement) => agreement.readiness(),
+            Stage::Negotiating(negotiation) => negotiation.readiness(),
             Stage::LoggingIn if self.output.is_empty() => Readiness::Read,
             Stage::LoggingIn => Readiness::ReadOrWrite,
         }
@@ -334,7 +334,7 @@ impl Attempt {
         }
     }
 
-    /// What to log in with. A server that has to bind it to its certificate gets it no other way.
+    /// The password to log in with; an error if channel binding is required and not in use.
     fn password<'a>(&self, parameters: &'a Parameters) -> Result<&'a str, Failure> {
         if parameters.tls.binding() == Binding::Require && !self.is_bound {
             return Err(not_bound());
@@ -343,7 +343,7 @@ impl Attempt {
         first.ok_or_else(|| Failure::Other("the server asks for a password, none is set".into()))
     }
 
-    /// How to prove the password. With encryption it proves, too, that nobody is in between.
+    /// Chooses the SASL mechanism. With encryption, channel binding also rules out a man in the middle.
     fn mechanism(
         &mut self,
         offered: &[&str],
@@ -357,7 +357,7 @@ impl Attempt {
             }
             _ if binding == Binding::Require => Err(not_bound()),
             end_point if offered.contains(&SCRAM_SHA_256) => {
-                // A server that can, and is told that we could, knows that somebody has changed its offer.
+                // Declaring that we support binding lets a server that does, too, detect a downgrade.
                 let binding = match end_point {
                     Some(_) => ChannelBinding::unrequested(),
                     None => ChannelBinding::unsupported(),

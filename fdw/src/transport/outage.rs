@@ -9,7 +9,7 @@ use cluster::NodeId;
 pub struct Outage {
     /// Grows whenever the node is marked as down, and when its failover begins or ends.
     pub number: u32,
-    /// How far it has come.
+    /// How far the outage has come.
     pub phase: Phase,
 }
 
@@ -18,25 +18,25 @@ pub struct Outage {
 pub enum Phase {
     /// The node is active again.
     Over,
-    /// It is down, or catching up.
+    /// The node is down, or catching up.
     Down,
-    /// Its replicas are being promoted.
+    /// The node's replicas are being promoted.
     FailingOver,
 }
 
 static LATEST: OnceLock<fn(NodeId) -> Outage> = OnceLock::new();
 
-/// Names the function that tells a node's latest outage. It is called in a signal handler. Only the first call
-/// has an effect.
+/// Registers the function that returns a node's latest outage, which is called in a signal handler. Only the first
+/// registration has an effect.
 pub fn learn_outages_from(latest: fn(NodeId) -> Outage) {
     LATEST.get_or_init(|| latest);
 }
 
 impl Outage {
-    /// That of a node that has never been down.
+    /// The value for a node that has never been down.
     pub const NONE: Outage = Outage { number: 0, phase: Phase::Over };
 
-    /// The latest one of a node.
+    /// The latest outage of a node.
     pub fn of(node: NodeId) -> Outage {
         LATEST.get().map_or(Outage::NONE, |latest| latest(node))
     }
@@ -45,7 +45,7 @@ impl Outage {
 /// The node at the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
     /// The number of its last outage that the connection is known to have survived.
     pub survived: u32,
@@ -59,7 +59,7 @@ impl Peer {
         }
     }
 
-    /// Whether a wait for it is to end. A failover may need the locks of the waiting transaction.
+    /// Whether a wait for the node has to end. A failover may need the locks of the waiting transaction.
     pub fn is_lost(self, latest: Outage) -> bool {
         latest.phase == Phase::FailingOver || latest.number > self.survived
     }

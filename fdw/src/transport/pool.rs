@@ -20,9 +20,9 @@ use super::wait::while_waiting;
 
 /// Servers that share a queue have their connections closed instead of handed on.
 const QUEUES: usize = 32;
-/// What goes with a connection is cut to fit.
+/// The most bytes of session state that can accompany a connection.
 pub const LONGEST_NOTE: usize = 4096;
-/// A signal that comes just before a wait begins is heeded so much later.
+/// The longest single wait, and so the longest delay for a signal that arrives just before it.
 const LONGEST_WAIT: Duration = Duration::from_millis(100);
 const NONE: i32 = -1;
 
@@ -31,7 +31,7 @@ static ENDS: [[AtomicI32; 2]; QUEUES] =
     [const { [const { AtomicI32::new(NONE) }, const { AtomicI32::new(NONE) }] }; QUEUES];
 
 /// Makes the queues; once, in the postmaster. Without them nothing is handed on.
-pub fn init() -> io::Result<()> {
+pub fn init_pool() -> io::Result<()> {
     let room: libc::c_int = 4 * 1024 * 1024;
     for ends in &ENDS {
         let mut pair = [NONE; 2];
@@ -41,7 +41,7 @@ pub fn init() -> io::Result<()> {
             return Err(io::Error::last_os_error());
         }
         let size = mem::size_of::<libc::c_int>() as libc::socklen_t;
-        // SAFETY: an int and its size. The system may grant less.
+        // SAFETY: `room` is an int, and `size` is its size. The system may grant less.
         unsafe {
             let (level, name) = (libc::SOL_SOCKET, libc::SO_SNDBUF);
             libc::setsockopt(pair[0], level, name, (&raw const room).cast(), size);
@@ -54,20 +54,20 @@ pub fn init() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether to stand in line.
+/// Whether to wait for a pooled connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Timeout {
-    /// For what is there.
-    None,
-    /// For a while, or until a signal comes.
-    Some,
+pub enum PoolWait {
+    /// Take only what is already in the queue.
+    Never,
+    /// Wait briefly, or until a signal arrives.
+    Briefly,
 }
 
 /// Room for one descriptor, aligned as its header has to be.
 #[repr(C, align(8))]
 struct Control([u8; 64]);
 
-/// The message, whose parts live as long as it does.
+/// Builds a message header. `part` and `control` must outlive it.
 fn message(part: &mut libc::iovec, control: &mut Control, length: usize) -> libc::msghdr {
     // SAFETY: all-zero is a valid msghdr.
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
@@ -79,15 +79,14 @@ fn message(part: &mut libc::iovec, control: &mut Control, length: usize) -> libc
 }
 
 /// A connection that has come from another process.
-pub struct HandedOn {
-    /// Its socket.
+pub struct Pooled {
+    /// The connection's socket.
     pub socket: OwnedFd,
-    /// With which it is encrypted.
+    /// The TLS keys, if the connection is encrypted.
     pub keys: Option<Keys>,
 }
 
-/// Puts a connection with that many-th server at the end of its queue. Whether there was room.
-/// Raises nothing.
+/// Appends a connection to the queue of the server with this number. Returns whether there was room. Raises nothing.
 pub fn put(server: usize, socket: RawFd, keys: Option<&Keys>, note: &[u8]) -> bool {
     const SIZE: u32 = mem::size_of::<RawFd>() as u32;
     let end = ENDS[server % QUEUES][0].load(Ordering::Relaxed);
@@ -100,7 +99,7 @@ pub fn put(server: usize, socket: RawFd, keys: Option<&Keys>, note: &[u8]) -> bo
     let note = bytes;
     let mut part = libc::iovec { iov_base: note.as_ptr().cast_mut().cast(), iov_len: note.len() };
     let mut control = Control([0; 64]);
-    // SAFETY: plain arithmetic.
+    // SAFETY: `CMSG_SPACE` only computes a size.
     let length = unsafe { libc::CMSG_SPACE(SIZE) } as usize;
     let message = message(&mut part, &mut control, length);
     // SAFETY: the control part has room for a header and one descriptor; what the message
@@ -115,8 +114,8 @@ pub fn put(server: usize, socket: RawFd, keys: Option<&Keys>, note: &[u8]) -> bo
     }
 }
 
-/// Takes the first connection of that server's queue, and what was noted of it.
-pub fn take(server: usize, timeout: Timeout) -> Option<(HandedOn, Vec<u8>)> {
+/// Takes the first connection from a server's queue, with the session state that accompanies it.
+pub fn take_from_pool(server: usize, wait: PoolWait) -> Option<(Pooled, Vec<u8>)> {
     let end = ENDS[server % QUEUES][1].load(Ordering::Relaxed);
     if end == NONE {
         return None;
@@ -131,9 +130,9 @@ pub fn take(server: usize, timeout: Timeout) -> Option<(HandedOn, Vec<u8>)> {
         // SAFETY: the message points to as much room as it says.
         unsafe { libc::recvmsg(end, &raw mut message, flags) }
     };
-    let read = match timeout {
-        Timeout::None => receive(flags | libc::MSG_DONTWAIT),
-        Timeout::Some => while_waiting(|| receive(flags)),
+    let read = match wait {
+        PoolWait::Never => receive(flags | libc::MSG_DONTWAIT),
+        PoolWait::Briefly => while_waiting(|| receive(flags)),
     };
     note.truncate(usize::try_from(read).ok()?);
     // SAFETY: the kernel has filled the control part in; a descriptor that came is ours.
@@ -149,28 +148,29 @@ pub fn take(server: usize, timeout: Timeout) -> Option<(HandedOn, Vec<u8>)> {
         _ => Some(Keys::from_bytes(note.get(1..)?.first_chunk()?)?),
     };
     note.drain(..1 + keys.as_ref().map_or(0, |_| Keys::LENGTH));
-    Some((HandedOn { socket, keys }, note))
+    Some((Pooled { socket, keys }, note))
 }
 
 /// Closes connections that nobody has wanted for a while: `is_idle` is asked with their notes.
 pub fn close_idle(is_idle: impl Fn(&[u8]) -> bool) {
     for server in 0..QUEUES {
-        let waiting: Vec<_> = std::iter::from_fn(|| take(server, Timeout::None)).collect();
+        let waiting: Vec<_> =
+            std::iter::from_fn(|| take_from_pool(server, PoolWait::Never)).collect();
         for (connection, note) in waiting {
             let (socket, keys) = (connection.socket.as_raw_fd(), connection.keys.as_ref());
             if is_idle(&note) || !put(server, socket, keys, &note) {
-                connection.say_goodbye();
+                connection.terminate();
             }
         }
     }
 }
 
-impl HandedOn {
-    /// So that the server does not wonder why it is closed.
-    fn say_goodbye(self) {
+impl Pooled {
+    /// Sends Terminate, so that the server does not see an unexpected end of the connection.
+    fn terminate(self) {
         let Ok(goodbye) = Goodbye::with_keys(self.keys) else { return };
         let (bytes, flags) = (goodbye.bytes(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL);
-        // SAFETY: an open socket, and bytes that are there.
+        // SAFETY: the socket is open, and the pointer and the length are those of `bytes`.
         unsafe { libc::send(self.socket.as_raw_fd(), bytes.as_ptr().cast(), bytes.len(), flags) };
     }
 }

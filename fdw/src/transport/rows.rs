@@ -36,7 +36,7 @@ impl RowBuffer {
         }
     }
 
-    /// What it holds, for [`RowBuffer::of_bytes`].
+    /// The buffer's contents, for [`RowBuffer::of_bytes`].
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }

@@ -1,11 +1,10 @@
-//! Machines that vanish without a word: power, a cable.
+//! Detects hosts that vanish without closing their connections, as after a power or network failure.
 //!
-//! The kernel ends a connection in time if nothing is under way on it (`expect_signs_of_life`).
-//! With something that is not acknowledged it goes on sending for a quarter of an hour. Its own
-//! limit for that, TCP_USER_TIMEOUT, also ends connections whose other end is there and does not
-//! read, as a COPY does while it waits for a lock. So while somebody waits a timer of PostgreSQL's
-//! looks when the other end has last acknowledged anything, and shuts down what has been silent
-//! for too long: that ends the wait, wherever it is.
+//! TCP keepalives end an idle connection in time (`Stream::set_keepalive`). With unacknowledged data, the kernel
+//! retransmits for a quarter of an hour. Its own limit for that, TCP_USER_TIMEOUT, also ends connections whose peer is
+//! alive but does not read, as a COPY does while it waits for a lock. So during a wait, a PostgreSQL timeout checks
+//! when the peer last acknowledged anything, and shuts down sockets that have been silent for too long. That ends the
+//! wait, wherever it is.
 //!
 //! A frozen server's machine goes on acknowledging. So the same timer also shuts down connections to
 //! a node that has been marked as down (`outage`).
@@ -22,25 +21,24 @@ use pg::compat;
 
 use super::outage::{Outage, Peer};
 
-/// More connections than that and the rest is left to the kernel.
-const MOST: usize = 64;
+/// The most sockets that are watched; any others are left to the kernel.
+const MAX_SOCKETS: usize = 64;
 const NONE: i32 = -1;
 
 /// The sockets that are waited for, and, as their complement, those that were shut down.
-static SOCKETS: [AtomicI32; MOST] = [const { AtomicI32::new(NONE) }; MOST];
+static SOCKETS: [AtomicI32; MAX_SOCKETS] = [const { AtomicI32::new(NONE) }; MAX_SOCKETS];
 /// The id of the node at the other end of each of [`SOCKETS`]; 0 if it is not known.
-static NODES: [AtomicU32; MOST] = [const { AtomicU32::new(0) }; MOST];
-/// Their [`Peer::survived`].
-static SURVIVED: [AtomicU32; MOST] = [const { AtomicU32::new(0) }; MOST];
-/// For how long each may be silent, in milliseconds.
+static NODES: [AtomicU32; MAX_SOCKETS] = [const { AtomicU32::new(0) }; MAX_SOCKETS];
+/// The [`Peer::survived`] of each of [`SOCKETS`].
+static SURVIVED: [AtomicU32; MAX_SOCKETS] = [const { AtomicU32::new(0) }; MAX_SOCKETS];
+/// How long a peer may be silent, in milliseconds.
 static LONGEST: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
-    static TIMEOUT: Cell<Option<u32>> = const { Cell::new(None) };
+    static TIMER_ID: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
-/// Somebody is about to wait for the other end of a socket. That goes on until
-/// [`end_watch`], or until the socket is closed, of which [`forget`] has to hear first.
+/// Watches a socket for a silent peer, until [`end_watch`]. [`forget`] must be called before the socket is closed.
 pub fn watch(socket: RawFd, longest: Duration) {
     watch_node(socket, longest, None);
 }
@@ -56,9 +54,9 @@ pub fn watch_node(socket: RawFd, longest: Duration, peer: Option<Peer>) {
     }
     let longest = u32::try_from(longest.as_millis()).unwrap_or(u32::MAX);
     LONGEST.store(longest, Ordering::Relaxed);
-    let id = TIMEOUT.get().unwrap_or_else(|| {
-        let id = compat::register_timeout(look);
-        TIMEOUT.set(Some(id));
+    let id = TIMER_ID.get().unwrap_or_else(|| {
+        let id = compat::register_timeout(shut_down_lost_sockets);
+        TIMER_ID.set(Some(id));
         id
     });
     // An error that ends a transaction switches all timeouts off.
@@ -67,25 +65,25 @@ pub fn watch_node(socket: RawFd, longest: Duration, peer: Option<Peer>) {
     }
 }
 
-/// Nobody waits any more: the transaction is over.
+/// Stops watching all sockets, at the end of a transaction.
 pub fn end_watch() {
     for place in &SOCKETS {
         if place.load(Ordering::Relaxed) >= 0 {
             place.store(NONE, Ordering::Relaxed);
         }
     }
-    stop_looking();
+    stop_timer();
 }
 
-fn stop_looking() {
-    if let Some(id) = TIMEOUT.get()
+fn stop_timer() {
+    if let Some(id) = TIMER_ID.get()
         && compat::is_timeout_enabled(id)
     {
         compat::disable_timeout(id);
     }
 }
 
-/// The socket is about to be closed, and its number given to another.
+/// Stops watching a socket that is about to be closed, since its descriptor may be reused.
 pub fn forget(socket: RawFd) {
     for place in &SOCKETS {
         if [socket, shut_down(socket)].contains(&place.load(Ordering::Relaxed)) {
@@ -93,7 +91,7 @@ pub fn forget(socket: RawFd) {
         }
     }
     if SOCKETS.iter().all(|place| place.load(Ordering::Relaxed) == NONE) {
-        stop_looking();
+        stop_timer();
     }
 }
 
@@ -102,13 +100,13 @@ pub fn is_given_up(socket: RawFd) -> bool {
     SOCKETS.iter().any(|place| place.load(Ordering::Relaxed) == shut_down(socket))
 }
 
-/// Smaller than [`NONE`].
+/// The entry in [`SOCKETS`] for a socket that was shut down. It is smaller than [`NONE`].
 fn shut_down(socket: RawFd) -> i32 {
     -2 - socket
 }
 
-/// In a signal handler: atomics and two system calls.
-unsafe extern "C-unwind" fn look() {
+/// Shuts down the sockets of lost peers. It runs in a signal handler, so it uses only atomics and two system calls.
+unsafe extern "C-unwind" fn shut_down_lost_sockets() {
     let longest = LONGEST.load(Ordering::Relaxed);
     let is_lost = |at: usize| {
         let node = NodeId(NODES[at].load(Ordering::Relaxed));
@@ -126,8 +124,8 @@ unsafe extern "C-unwind" fn look() {
     }
 }
 
-/// Whether the other end of a socket owes an acknowledgement and has given none for most of
-/// this time. One that is there has given one lately: it is asked when nothing is under way.
+/// Whether the peer owes an acknowledgement and has sent none for most of `longest` milliseconds. A live peer has sent
+/// one lately, because keepalives probe an idle connection.
 fn is_silent(socket: RawFd, longest: u32) -> bool {
     // SAFETY: all-zero is a valid tcp_info; its size is given. Fails for other sockets.
     let info = unsafe {
@@ -139,7 +137,7 @@ fn is_silent(socket: RawFd, longest: u32) -> bool {
         }
         info
     };
-    // It is asked now and then whether it has room again, too.
+    // Zero-window probes need an acknowledgement, too.
     let owes = info.tcpi_unacked > 0 || info.tcpi_probes > 1;
     owes && info.tcpi_last_ack_recv > longest / 4 * 3
 }

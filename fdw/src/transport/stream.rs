@@ -17,15 +17,14 @@ use super::encrypted::Encrypted;
 use super::outage::Peer;
 use super::{Address, silence};
 
-/// Connected or connecting. Counted against the server's file descriptors
-/// while it lives.
+/// A socket that is connected or connecting. It counts against the server's limit on file descriptors.
 pub struct Stream {
     socket: Socket,
     /// How long the other end's machine may be silent.
     longest_silence: Option<Duration>,
     /// The node at the other end, if this is a node session.
     pub peer: Option<Peer>,
-    /// This process has connected it.
+    /// Whether this process opened the connection, and did not take it from the pool.
     pub is_own: bool,
     encrypted: Option<Box<Encrypted>>,
     _counted: ExternalFd,
@@ -41,7 +40,7 @@ struct ExternalFd;
 
 impl ExternalFd {
     fn acquire() -> io::Result<ExternalFd> {
-        // SAFETY: guarded call; returns false instead of raising.
+        // SAFETY: returns false instead of raising.
         if unsafe { pg_sys::AcquireExternalFD() } {
             Ok(ExternalFd)
         } else {
@@ -76,15 +75,11 @@ impl Stream {
         })
     }
 
-    /// One that another process of this server has connected, with the keys it had there.
-    pub fn taken_over(
-        socket: OwnedFd,
-        keys: Option<Keys>,
-        silence: Duration,
-    ) -> io::Result<Stream> {
+    /// Wraps a socket from the pool, with its TLS keys.
+    pub fn from_pool(socket: OwnedFd, keys: Option<Keys>, silence: Duration) -> io::Result<Stream> {
         let counted = ExternalFd::acquire()?;
         let stream = TcpStream::from(socket);
-        // What the kernel was told of it holds on.
+        // The socket options are still in force.
         let (socket, longest_silence) = match stream.local_addr() {
             Ok(_) => (Socket::Tcp(stream), Some(silence)),
             Err(_) => (Socket::Unix(UnixStream::from(OwnedFd::from(stream))), None),
@@ -108,23 +103,23 @@ impl Stream {
         self.encrypted = Some(Box::new(Encrypted::new(records)));
     }
 
-    /// Whether it does.
+    /// Whether the connection is encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.encrypted.is_some()
     }
 
-    /// The keys for whoever takes it over; `None` without encryption. An error if that cannot be
-    /// now.
+    /// The TLS keys for the process that takes the socket over; `None` without encryption. An error while data is
+    /// buffered.
     pub fn keys(&self) -> io::Result<Option<&Keys>> {
         self.encrypted.as_ref().map(|encrypted| encrypted.keys()).transpose()
     }
 
-    /// Whether it has passed so much that another one had better take its place.
+    /// Whether the TLS keys have been used so much that the connection should be replaced.
     pub fn is_worn(&self) -> bool {
         self.encrypted.as_ref().is_some_and(|encrypted| encrypted.is_worn())
     }
 
-    /// What ends the connection, if nothing is under way.
+    /// The Terminate message as it has to be written to the socket, if no output is pending.
     pub fn goodbye(&mut self) -> io::Result<Goodbye> {
         match &mut self.encrypted {
             None => Goodbye::new(None),
@@ -132,12 +127,12 @@ impl Stream {
         }
     }
 
-    /// Whether there is something to read that the kernel does not know of.
+    /// Whether TLS has buffered data to read, for which the socket would not become readable.
     pub fn holds_more(&self) -> bool {
         self.encrypted.as_ref().is_some_and(|encrypted| encrypted.holds_more())
     }
 
-    /// Where it leads.
+    /// The address of the peer.
     pub fn address(&self) -> io::Result<Address> {
         let unnamed = || io::Error::other("the socket has no name");
         match &self.socket {
@@ -158,16 +153,15 @@ impl Stream {
         error.map_or(Ok(()), Err)
     }
 
-    /// Looks whether there is room for output or the attempt to connect ended.
+    /// Checks whether there is room for output, or the attempt to connect has ended.
     pub fn is_writable(&self) -> bool {
         let mut entry = libc::pollfd { fd: self.raw_fd(), events: libc::POLLOUT, revents: 0 };
-        // SAFETY: one entry, and no wait.
+        // SAFETY: `entry` is one valid pollfd, and the count is 1.
         unsafe { libc::poll(&raw mut entry, 1, 0) > 0 }
     }
 
-    /// A machine that vanishes without a word is given up when it has been silent for so
-    /// long, whether it owes an answer or an acknowledgement (see `silence`). Failure is
-    /// harmless: then it takes as long as the system's settings say.
+    /// Has the connection given up when its host has been silent for `silence`, whether it owes an answer or an
+    /// acknowledgement (see the module `silence`). Failure is harmless: the system's settings apply then.
     pub fn set_keepalive(&mut self, silence: Duration) {
         if let Socket::Unix(_) = self.socket {
             return;
@@ -180,21 +174,21 @@ impl Stream {
             // SAFETY: `value` is an int and its size is given.
             unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), size) };
         };
-        let signs = Keepalive::within(silence);
+        let keepalive = Keepalive::within(silence);
         set(libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1);
-        set(libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, signs.idle);
-        set(libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, signs.interval);
-        set(libc::IPPROTO_TCP, libc::TCP_KEEPCNT, signs.count);
+        set(libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, keepalive.idle);
+        set(libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, keepalive.interval);
+        set(libc::IPPROTO_TCP, libc::TCP_KEEPCNT, keepalive.count);
     }
 
-    /// Somebody is about to wait for it.
+    /// Starts watching for a silent peer, before a wait.
     pub fn watch(&self) {
         if let Some(longest) = self.longest_silence {
             silence::watch_node(self.raw_fd(), longest, self.peer);
         }
     }
 
-    /// Why the other end has closed it.
+    /// Why a read has found the connection closed.
     pub fn reason_of_end(&self) -> &'static str {
         match silence::is_given_up(self.raw_fd()) {
             true => "the server has given no sign of life for too long",
@@ -202,7 +196,7 @@ impl Stream {
         }
     }
 
-    /// For the wait set.
+    /// The socket's file descriptor.
     pub fn raw_fd(&self) -> RawFd {
         match &self.socket {
             Socket::Tcp(s) => s.as_raw_fd(),
@@ -210,20 +204,19 @@ impl Stream {
         }
     }
 
-    /// As `Read::read`; `WouldBlock` if nothing is there.
+    /// Reads without blocking; `WouldBlock` if nothing has arrived.
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.receive(buffer, libc::MSG_DONTWAIT)
     }
 
-    /// From now on [`Stream::read_patiently`] waits.
-    pub fn be_patient(&self) -> io::Result<()> {
-        wait_in_kernel(self.raw_fd(), TIMEOUT)
+    /// Sets the socket up for [`Stream::read_blocking`].
+    pub fn enable_blocking_reads(&self) -> io::Result<()> {
+        wait_in_kernel(self.raw_fd(), BLOCKING_READ_TIMEOUT)
     }
 
-    /// Waits for something to read; `WouldBlock` if nothing has come for
-    /// [`PATIENCE`], `Interrupted` by any signal. One system call, where a wait for
-    /// readiness and a read are two and wake the process by a longer way.
-    pub fn read_patiently(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    /// Waits for data; `WouldBlock` after [`BLOCKING_READ_TIMEOUT`], `Interrupted` by any signal. This takes one system call, whereas
+    /// waiting for readiness and reading take two and wake the process more slowly.
+    pub fn read_blocking(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.receive(buffer, 0)
     }
 
@@ -235,8 +228,8 @@ impl Stream {
         }
     }
 
-    /// As `Write::write`; `WouldBlock` if the kernel's buffer is full. Then the same bytes are to be
-    /// written next, which may have become more.
+    /// Writes without blocking; `WouldBlock` if the kernel's buffer is full. The next write must then begin with the
+    /// same bytes.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let socket = self.raw_fd();
         match &mut self.encrypted {
@@ -247,14 +240,14 @@ impl Stream {
 }
 
 fn receive(socket: RawFd, buffer: &mut [u8], flags: i32) -> io::Result<usize> {
-    // SAFETY: an open socket, and as many bytes as there is room for.
+    // SAFETY: the socket is open, and the pointer and the length are those of `buffer`.
     let n = unsafe { libc::recv(socket, buffer.as_mut_ptr().cast(), buffer.len(), flags) };
     usize::try_from(n).map_err(|_| io::Error::last_os_error())
 }
 
 fn send(socket: RawFd, bytes: &[u8]) -> io::Result<usize> {
     let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-    // SAFETY: an open socket, and bytes that are there.
+    // SAFETY: the socket is open, and the pointer and the length are those of `bytes`.
     let n = unsafe { libc::send(socket, bytes.as_ptr().cast(), bytes.len(), flags) };
     usize::try_from(n).map_err(|_| io::Error::last_os_error())
 }
@@ -265,9 +258,9 @@ impl Drop for Stream {
     }
 }
 
-/// A signal that comes just before the wait for an answer begins is heeded so much
-/// later; answers that take longer are waited for with PostgreSQL's latch.
-const TIMEOUT: Duration = Duration::from_millis(20);
+/// The timeout of a blocking read, and so the longest delay for a signal that arrives just before it. Slower replies
+/// are awaited with PostgreSQL's latch.
+const BLOCKING_READ_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Has reads of a socket, and writes to it, wait in the kernel, up to a limit and
 /// until a signal comes.
@@ -305,10 +298,10 @@ fn connect_tcp(address: &SocketAddr) -> io::Result<Socket> {
             (libc::AF_INET, storage, mem::size_of::<libc::sockaddr_in>())
         }
         SocketAddr::V6(a) => {
-            // SAFETY: as above, for sockaddr_in6.
+            // SAFETY: all-zero is a valid sockaddr_in6 and sockaddr_storage.
             let mut storage: libc::sockaddr_storage = unsafe { mem::zeroed() };
             let raw = (&raw mut storage).cast::<libc::sockaddr_in6>();
-            // SAFETY: as above.
+            // SAFETY: sockaddr_storage is at least as large and as aligned as sockaddr_in6.
             unsafe {
                 (*raw).sin6_family = libc::AF_INET6 as libc::sa_family_t;
                 (*raw).sin6_port = a.port().to_be();
@@ -365,24 +358,24 @@ fn start_connect(fd: &OwnedFd, address: *const libc::sockaddr, len: usize) -> io
     }
 }
 
-/// When a connection that is silent is asked for signs of life, in seconds and times.
+/// The parameters of TCP keepalives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
-    /// Before the first question.
+    /// Seconds before the first probe.
     pub idle: u64,
-    /// Between two.
+    /// Seconds between two probes.
     pub interval: u64,
-    /// So many without an answer, and it is over.
+    /// The number of unanswered probes after which the connection is lost.
     pub count: u64,
 }
 
 impl Keepalive {
-    /// Half of the time passes before the first question.
+    /// Parameters that detect a lost peer within `silence`, half of which passes before the first probe.
     pub fn within(silence: Duration) -> Keepalive {
-        const QUESTIONS: u64 = 5;
+        const PROBES: u64 = 5;
         let seconds = silence.as_secs().max(2);
         let idle = seconds / 2;
-        let interval = ((seconds - idle) / QUESTIONS).max(1);
+        let interval = ((seconds - idle) / PROBES).max(1);
         Keepalive { idle, interval, count: (seconds - idle) / interval }
     }
 }
@@ -394,12 +387,12 @@ mod tests {
     #[test]
     fn silence_ends_in_time() {
         for seconds in [1, 2, 3, 10, 17, 120, 100_000] {
-            let signs = Keepalive::within(Duration::from_secs(seconds));
-            let longest = signs.idle + signs.interval * signs.count;
-            assert!(longest <= seconds.max(2), "{seconds}: {signs:?}");
+            let keepalive = Keepalive::within(Duration::from_secs(seconds));
+            let longest = keepalive.idle + keepalive.interval * keepalive.count;
+            assert!(longest <= seconds.max(2), "{seconds}: {keepalive:?}");
             assert!(
-                signs.idle > 0 && signs.interval > 0 && signs.count > 0,
-                "{seconds}: {signs:?}"
+                keepalive.idle > 0 && keepalive.interval > 0 && keepalive.count > 0,
+                "{seconds}: {keepalive:?}"
             );
         }
     }

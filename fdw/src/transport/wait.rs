@@ -12,10 +12,9 @@ use pgrx::pg_sys;
 /// Whether a wait ends when the user cancels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interrupts {
-    /// It returns [`Stop::Interrupted`]; the caller checks for interrupts and
-    /// may come back.
-    Heed,
-    /// It goes on to its deadline: in COMMIT and ABORT.
+    /// The wait returns [`Stop::Interrupted`]; the caller checks for interrupts and may wait again.
+    Process,
+    /// The wait continues until its deadline, as COMMIT and ABORT need.
     Ignore,
 }
 
@@ -49,7 +48,7 @@ pub enum Readiness {
 }
 
 impl Readiness {
-    /// As PostgreSQL's WL_ flags.
+    /// The corresponding `WL_SOCKET_*` flags.
     pub fn mask(self) -> u32 {
         match self {
             Readiness::Read => pg_sys::WL_SOCKET_READABLE,
@@ -70,7 +69,7 @@ pub fn while_waiting<R>(wait: impl FnOnce() -> R) -> R {
     outcome
 }
 
-/// Does nothing for a while. Answers to interrupts.
+/// Sleeps for all of `pause`. Interrupts are processed before and during the sleep.
 pub fn pause_for(pause: Duration) {
     let until = Instant::now() + pause;
     loop {
@@ -80,7 +79,7 @@ pub fn pause_for(pause: Duration) {
             return;
         }
         let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
-        // SAFETY: guarded; this process's own latch.
+        // SAFETY: `MyLatch` belongs to this process for as long as it runs.
         unsafe {
             pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, millis(left), compat::WAIT_EVENT);
             pg_sys::ResetLatch(pg_sys::MyLatch);
@@ -97,7 +96,7 @@ pub fn wait_for_any(
     let Some(((first, readiness), others)) = sockets.split_first() else { return Ok(()) };
     let mut set = WaitSet::with_room(*first, *readiness, others.len());
     for (fd, readiness) in others {
-        // SAFETY: guarded; the set has room, and is freed before the sockets are.
+        // SAFETY: the set has room, and is freed before the sockets are.
         unsafe {
             let (no_latch, nobody) = (std::ptr::null_mut(), std::ptr::null_mut());
             pg_sys::AddWaitEventToSet(set.set, readiness.mask(), *fd, no_latch, nobody);
@@ -114,9 +113,8 @@ impl WaitSet {
 
     fn with_room(fd: RawFd, readiness: Readiness, more: usize) -> WaitSet {
         let events = readiness.mask();
-        // SAFETY: guarded calls; MyLatch is this process's latch for good, and
-        // the set is freed before the descriptor is closed (field order in
-        // `Connection`).
+        // SAFETY: MyLatch is this process's latch for good, and the set is freed before the descriptor is closed (field
+        // order in `Connection`).
         unsafe {
             let set = compat::create_wait_event_set(3 + more as i32);
             let nobody = std::ptr::null_mut();
@@ -142,14 +140,14 @@ impl WaitSet {
     ) -> Result<(), Stop> {
         let events = readiness.mask();
         if events != self.events {
-            // SAFETY: guarded; the position came from this set.
+            // SAFETY: the position came from this set.
             unsafe {
                 pg_sys::ModifyWaitEvent(self.set, self.socket, events, std::ptr::null_mut());
             }
             self.events = events;
         }
         loop {
-            if interrupts == Interrupts::Heed && interrupts_would_be_processed() {
+            if interrupts == Interrupts::Process && interrupts_would_be_processed() {
                 return Err(Stop::Interrupted);
             }
             let timeout = match deadline {
@@ -176,7 +174,7 @@ impl WaitSet {
             };
             if occurred > 0 {
                 if event.events & pg_sys::WL_LATCH_SET != 0 {
-                    // SAFETY: our own latch.
+                    // SAFETY: `MyLatch` belongs to this process for as long as it runs.
                     unsafe { pg_sys::ResetLatch(pg_sys::MyLatch) };
                 } else {
                     return Ok(());

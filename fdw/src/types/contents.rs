@@ -35,7 +35,7 @@ pub(super) fn has_domain(type_oid: pg_sys::Oid) -> bool {
 /// The types of the elements, bounds or fields of a type that is no domain; `None` for a scalar one.
 #[allow(unsafe_code)]
 fn parts_of(base: pg_sys::Oid) -> Option<Vec<pg_sys::Oid>> {
-    // SAFETY: guarded catalogue look-ups of a type that exists.
+    // SAFETY: guarded catalogue lookups of a type that exists.
     let inner = unsafe {
         match pg_sys::get_typtype(base) as u8 {
             pg_sys::TYPTYPE_RANGE => pg_sys::get_range_subtype(base),
@@ -52,7 +52,6 @@ fn parts_of(base: pg_sys::Oid) -> Option<Vec<pg_sys::Oid>> {
 }
 
 /// Whether values of a scalar type are made of OIDs, which differ between nodes for the same value.
-#[allow(unsafe_code)]
 pub fn is_stored_as_oid(base: pg_sys::Oid) -> bool {
     has_names(base) || syscache::type_kind(base) == pg_sys::TYPTYPE_ENUM
 }
@@ -87,7 +86,7 @@ pub(super) fn settings_to_print(type_oid: pg_sys::Oid, audience: Audience) -> Ve
     values.chain(has(&names_an_object).then_some(environment::SEARCH_PATH)).collect()
 }
 
-/// The settings to read the text of such values under.
+/// The settings under which the text of a type's values is read.
 pub(super) fn settings_to_read(type_oid: pg_sys::Oid, audience: Audience) -> Vec<Setting> {
     let has = |wanted: pg_sys::Oid| find_within(type_oid, &|it| it == wanted).is_some();
     let matters = |(name, _): &Setting| match *name {

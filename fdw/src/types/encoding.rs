@@ -9,11 +9,10 @@ use pgrx::pg_sys;
 pub struct EncodingGuard(Option<i32>);
 
 impl EncodingGuard {
-    /// Nearly free if client and database agree.
+    /// Sets the client encoding to that of the database. This is nearly free if they are equal.
     #[inline]
     pub fn enter() -> EncodingGuard {
-        // SAFETY: guarded; SetClientEncoding to the database's own encoding
-        // needs no catalogue and cannot fail.
+        // SAFETY: SetClientEncoding to the database's own encoding needs no catalogue and cannot fail.
         unsafe {
             let client = pg_sys::pg_get_client_encoding();
             let database = pg_sys::GetDatabaseEncoding();

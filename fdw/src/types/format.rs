@@ -36,7 +36,7 @@ pub fn base_type(type_oid: pg_sys::Oid, typmod: i32) -> (pg_sys::Oid, i32) {
         return (type_oid, typmod);
     }
     let mut typmod = typmod;
-    // SAFETY: guarded catalogue look-up.
+    // SAFETY: `typmod` is writable, and the lookup raises an error for an unknown type.
     let base = unsafe { pg_sys::getBaseTypeAndTypmod(type_oid, &raw mut typmod) };
     (base, typmod)
 }
@@ -65,8 +65,8 @@ pub(super) fn has_inexact_binary_form(base: pg_sys::Oid) -> bool {
     )
 }
 
-/// Base types of which all is known without a look at the catalogue: they
-/// travel in binary. Asked about each column of each statement.
+/// Whether a type is a common base type that travels in binary. This spares a catalogue lookup for each column of each
+/// statement.
 fn is_common(type_oid: pg_sys::Oid) -> bool {
     matches!(
         type_oid,
@@ -93,14 +93,14 @@ fn is_common(type_oid: pg_sys::Oid) -> bool {
 fn is_binary(base: pg_sys::Oid) -> bool {
     let kind = syscache::type_kind(base);
     if kind == pg_sys::TYPTYPE_ENUM {
-        // Its label, in either form.
+        // An enum value is sent as its label in either format.
         return true;
     }
     // PostgreSQL 15.18 does not take the binary form of an empty tsquery.
     if !is_builtin(base) || names_an_object(base) || base == pg_sys::TSQUERYOID {
         return false;
     }
-    // SAFETY: guarded catalogue look-ups; the form is read before its release.
+    // SAFETY: the form is read before its release.
     unsafe {
         let tuple = pg_sys::SearchSysCache1(
             pg_sys::SysCacheIdentifier::TYPEOID as i32,

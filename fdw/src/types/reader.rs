@@ -1,11 +1,11 @@
 //! From the wire to Datums.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode;
 use std::mem::MaybeUninit;
 
 use cluster::environment::{ARRAY_NULLS, Setting};
 use pg::{Error, Report};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Datum};
 
 use super::contents::{Audience, has_domain, settings_to_read};
@@ -16,16 +16,18 @@ use super::{TransmissionModes, stored};
 pub struct ColumnReader {
     how: How,
     typmod: i32,
-    /// For a type that release 0.2.0 stored in binary and that is text now.
+    /// The binary reader for a type that release 0.2.0 stored in binary and that is text now.
     binary_of_old_images: Option<Box<How>>,
 }
 
 enum How {
     Bool,
     Int2,
+    /// Also date, and the bits of a float4.
     Int4,
+    /// Also timestamps, and the bits of a float8.
     Int8,
-    /// float4, float8: the bits of an int4, an int8.
+    /// The bytes are the payload of a varlena, as it is stored.
     Varlena,
     Uuid,
     Receive {
@@ -45,8 +47,7 @@ enum How {
 }
 
 impl ColumnReader {
-    /// A reader for values of a type. `context` holds function look-ups and
-    /// outlives the reader.
+    /// A reader for values of a type. `context` holds function lookups and outlives the reader.
     ///
     /// # Safety
     /// `context` is a live memory context.
@@ -55,33 +56,33 @@ impl ColumnReader {
         typmod: i32,
         context: pg_sys::MemoryContext,
     ) -> ColumnReader {
-        // SAFETY: the caller's context.
+        // SAFETY: `context` is a live memory context that outlives the reader.
         unsafe { ColumnReader::of(type_oid, typmod, context, Audience::Statement) }
     }
 
     /// A reader of what [`super::ParameterWriter::for_images`] has written.
     ///
     /// # Safety
-    /// As [`ColumnReader::new`].
+    /// `context` is a live memory context that outlives the reader.
     pub unsafe fn for_images(
         type_oid: pg_sys::Oid,
         typmod: i32,
         context: pg_sys::MemoryContext,
     ) -> ColumnReader {
-        // SAFETY: the caller's context.
+        // SAFETY: `context` is a live memory context that outlives the reader.
         unsafe { ColumnReader::of(type_oid, typmod, context, Audience::Anyone) }
     }
 
     /// A reader of values in their text form, whatever type they had where they were printed.
     ///
     /// # Safety
-    /// As [`ColumnReader::new`].
+    /// `context` is a live memory context that outlives the reader.
     pub unsafe fn text(
         type_oid: pg_sys::Oid,
         typmod: i32,
         context: pg_sys::MemoryContext,
     ) -> ColumnReader {
-        // SAFETY: the caller's context.
+        // SAFETY: `context` is a live memory context that outlives the reader.
         let how = unsafe { input(type_oid, context, Audience::Statement) };
         ColumnReader { how, typmod: base_type(type_oid, typmod).1, binary_of_old_images: None }
     }
@@ -93,7 +94,7 @@ impl ColumnReader {
         audience: Audience,
     ) -> ColumnReader {
         let (base, typmod) = base_type(type_oid, typmod);
-        // SAFETY: the caller's context.
+        // SAFETY: `context` is a live memory context that outlives the reader.
         unsafe {
             let how = match wire_format(base) {
                 Format::Binary => fast(base).unwrap_or_else(|| receive(base, context)),
@@ -137,7 +138,7 @@ impl ColumnReader {
             How::Varlena => unsafe { varlena(bytes) },
             How::Uuid => {
                 let value: [u8; 16] = exactly(bytes)?;
-                // SAFETY: 16 fresh bytes.
+                // SAFETY: the allocation and `value` both have 16 bytes.
                 unsafe {
                     let copy = pg_sys::palloc(16).cast::<u8>();
                     std::ptr::copy_nonoverlapping(value.as_ptr(), copy, 16);
@@ -167,7 +168,7 @@ impl ColumnReader {
                     datum
                 }
             }
-            // SAFETY: as above, for a C string.
+            // SAFETY: the copy is NUL-terminated, and `function` is the type's input function.
             How::Input { function, io_parameter, settings } => under(settings, || unsafe {
                 pg_sys::InputFunctionCall(function, terminated(bytes), *io_parameter, self.typmod)
             }),
@@ -180,7 +181,7 @@ impl ColumnReader {
 
 /// Reads text under these settings, and with NULL as a null element of arrays.
 fn under<R>(settings: &[Setting], read: impl FnOnce() -> R) -> R {
-    // SAFETY: reads a variable of the backend.
+    // SAFETY: only this process's main thread writes the settings.
     match unsafe { pg_sys::Array_nulls } {
         true => TransmissionModes::within(settings, read),
         false => TransmissionModes::within(&[settings, &[ARRAY_NULLS]].concat(), read),
@@ -196,7 +197,7 @@ fn fast(base: pg_sys::Oid) -> Option<How> {
             How::Int8
         }
         pg_sys::TEXTOID | pg_sys::VARCHAROID | pg_sys::BPCHAROID | pg_sys::BYTEAOID => How::Varlena,
-        // As it is stored; the receive function would check it against this session's `xmloption`.
+        // XML is taken as it is stored; its receive function would check it against this session's `xmloption`.
         pg_sys::XMLOID => How::Varlena,
         pg_sys::UUIDOID => How::Uuid,
         _ => return None,
@@ -205,26 +206,30 @@ fn fast(base: pg_sys::Oid) -> Option<How> {
 
 unsafe fn receive(base: pg_sys::Oid, context: pg_sys::MemoryContext) -> How {
     let (mut receive, mut io_parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-    // SAFETY: guarded calls; the out parameters are valid, and so is the caller's context.
+    // SAFETY: the out parameters are writable, and `context` is a live memory context.
     unsafe {
         pg_sys::getTypeBinaryInputInfo(base, &raw mut receive, &raw mut io_parameter);
-        How::Receive { function: function(receive, context), io_parameter }
+        How::Receive { function: function_info(receive, context), io_parameter }
     }
 }
 
 unsafe fn input(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext, audience: Audience) -> How {
     let (mut input, mut io_parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
     let settings = settings_to_read(type_oid, audience);
-    // SAFETY: as in `receive`.
+    // SAFETY: the out parameters are writable, and `context` is a live memory context.
     unsafe {
         pg_sys::getTypeInputInfo(type_oid, &raw mut input, &raw mut io_parameter);
-        How::Input { function: function(input, context), io_parameter, settings }
+        How::Input { function: function_info(input, context), io_parameter, settings }
     }
 }
 
-unsafe fn function(oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> pg_sys::FmgrInfo {
+/// Looks up a function for repeated calls. SAFETY: `context` outlives the result.
+pub(super) unsafe fn function_info(
+    oid: pg_sys::Oid,
+    context: pg_sys::MemoryContext,
+) -> pg_sys::FmgrInfo {
     let mut info = MaybeUninit::<pg_sys::FmgrInfo>::zeroed();
-    // SAFETY: guarded; fills the struct whole.
+    // SAFETY: `fmgr_info_cxt` initializes the whole struct.
     unsafe {
         pg_sys::fmgr_info_cxt(oid, info.as_mut_ptr(), context);
         info.assume_init()

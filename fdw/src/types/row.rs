@@ -5,8 +5,7 @@ use pg::attributes::{Attribute, column_type};
 use pg::memory::{ContextGuard, tuple_context};
 use pg::tuples::SystemColumns;
 use pg::{Error, Report};
-use pgrx::PgSqlErrorCode;
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::{ColumnReader, EncodingGuard};
 use crate::placement::Placement;
@@ -27,8 +26,8 @@ pub struct RowReader {
 }
 
 impl RowReader {
-    /// For rows that carry `columns` (attribute numbers, negative for system columns) in order. A foreign server's
-    /// columns may have other types than those declared here, so its values come as text.
+    /// Creates a reader for rows that carry `columns` (attribute numbers, negative for system columns) in order. A
+    /// foreign server's columns may have other types than those declared here, so its values come as text.
     ///
     /// # Safety
     /// `parent` outlives the reader; `natts` is the descriptor's.
@@ -39,7 +38,7 @@ impl RowReader {
         natts: usize,
         parent: pg_sys::MemoryContext,
     ) -> RowReader {
-        // SAFETY: per the contract.
+        // SAFETY: `parent` is a memory context that outlives the reader.
         let reader = |number: i32| unsafe {
             let (type_oid, typmod) = column_type(attributes, number);
             match from {
@@ -48,11 +47,11 @@ impl RowReader {
             }
         };
         let columns = columns.iter().map(|c| (*c, reader(*c))).collect();
-        // SAFETY: per the contract.
+        // SAFETY: `parent` is a memory context that outlives the reader.
         unsafe { RowReader::of(columns, natts, parent) }
     }
 
-    /// With readers that there are already.
+    /// Creates a row reader from existing column readers.
     ///
     /// # Safety
     /// `parent` and what the readers were made in outlive the reader; `natts` is the
@@ -62,11 +61,11 @@ impl RowReader {
         natts: usize,
         parent: pg_sys::MemoryContext,
     ) -> RowReader {
-        // SAFETY: per the contract.
+        // SAFETY: `parent` is a memory context that outlives the reader.
         RowReader { columns, natts, context: unsafe { tuple_context(parent) }, rows: 0 }
     }
 
-    /// The readers, for another time.
+    /// Takes the column readers for reuse.
     pub fn take_columns(&mut self) -> ColumnReaders {
         std::mem::take(&mut self.columns)
     }
@@ -90,7 +89,7 @@ impl RowReader {
         nulls: *mut bool,
     ) -> Result<SystemColumns, Error> {
         if self.rows == ROWS_PER_RESET {
-            // SAFETY: guarded; per the contract nobody looks at older rows.
+            // SAFETY: the values of earlier rows are no longer in use.
             unsafe { pg_sys::MemoryContextReset(self.context) };
             self.rows = 0;
         }
@@ -98,7 +97,7 @@ impl RowReader {
         // SAFETY: the context is this reader's own.
         let _context = unsafe { ContextGuard::enter(self.context) };
         let _encoding = EncodingGuard::enter();
-        // SAFETY: natts entries each, per the contract.
+        // SAFETY: both arrays have `natts` entries.
         let (values, nulls) = unsafe {
             (
                 std::slice::from_raw_parts_mut(values, self.natts),
@@ -111,7 +110,7 @@ impl RowReader {
         for (number, reader) in &mut self.columns {
             let field = wire.next().ok_or_else(short)?;
             let Some(bytes) = field else { continue };
-            // SAFETY: context and encoding as `ColumnReader::read` asks.
+            // SAFETY: the rows' memory context is current, and an `EncodingGuard` is alive.
             let datum = unsafe { reader.read(bytes)? };
             if *number < 0 {
                 // SAFETY: the reader was made for the type of this column.

@@ -1,18 +1,16 @@
 //! Reading the text of a value that another node has stored, without the checks of its domains.
 //!
-//! The input functions of arrays, composites and ranges check every domain within them. That would refuse
-//! values that are older than a NOT VALID constraint, and run the code of a domain's owner with the rights of
-//! each reader. So such values are taken apart here, and their parts are read as base types.
+//! The input functions of arrays, composites and ranges check every domain within them. That would refuse values that
+//! are older than a NOT VALID constraint, and run the code of a domain's owner with the privileges of each reader. So
+//! such values are taken apart here, and their parts are read as base types.
 
-use pg::syscache;
-use pgrx::PgSqlErrorCode;
 use std::ffi::{CStr, CString};
 use std::ptr::null_mut;
 
 use pg::lists::list_of;
-use pg::{Error, Report};
-use pgrx::PgTupleDesc;
+use pg::{Error, Report, syscache};
 use pgrx::pg_sys::{self, Datum, Oid};
+use pgrx::{PgSqlErrorCode, PgTupleDesc};
 
 use super::contents::has_domain;
 use super::format::base_type;
@@ -23,7 +21,6 @@ pub(super) fn read(type_oid: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Err
     if !has_domain(base) {
         return by_input_function(base, typmod, text);
     }
-    #[allow(unsafe_code)]
     match syscache::type_kind(base) {
         pg_sys::TYPTYPE_COMPOSITE => composite(base, text),
         pg_sys::TYPTYPE_RANGE => range(base, text),
@@ -36,7 +33,7 @@ pub(super) fn read(type_oid: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Err
 fn by_input_function(base: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Error> {
     let text = CString::new(text).map_err(|_| mismatch())?;
     let (mut input, mut parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-    // SAFETY: guarded calls; input functions copy from the C string.
+    // SAFETY: input functions copy from the C string.
     unsafe {
         pg_sys::getTypeInputInfo(base, &raw mut input, &raw mut parameter);
         Ok(pg_sys::OidInputFunctionCall(input, text.as_ptr().cast_mut(), parameter, typmod))
@@ -71,7 +68,7 @@ fn range(base: Oid, text: &[u8]) -> Result<Datum, Error> {
         return by_input_function(base, -1, text);
     }
     let [lower, upper] = items(text)[..] else { return Err(mismatch()) };
-    // SAFETY: a guarded catalogue look-up.
+    // SAFETY: the lookup takes any OID.
     let subtype = unsafe { pg_sys::get_range_subtype(base) };
     let brackets = by_input_function(pg_sys::TEXTOID, -1, &[text[0], text[text.len() - 1]])?;
     let arguments = [
@@ -85,7 +82,7 @@ fn range(base: Oid, text: &[u8]) -> Result<Datum, Error> {
 
 #[allow(unsafe_code)]
 fn multirange(base: Oid, text: &[u8]) -> Result<Datum, Error> {
-    // SAFETY: a guarded catalogue look-up.
+    // SAFETY: the lookup takes any OID.
     let kind = unsafe { pg_sys::get_multirange_range(base) };
     let bounds = items(text);
     let ranges = bounds.chunks_exact(2).map(|pair| range(kind, &pair.join(&b',')));
@@ -122,8 +119,8 @@ unsafe fn construct(function: u32, result: Oid, arguments: &[(Oid, Option<Datum>
 #[allow(unsafe_code)]
 fn array(base: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Error> {
     let text = CString::new(text).map_err(|_| mismatch())?;
-    // SAFETY: guarded calls. `array_in` takes an ArrayMetaState for the element type from `fn_extra`, so it gives a
-    // flat array of C strings, whose header is followed by the dimensions and then by the lower bounds.
+    // SAFETY: `array_in` takes an ArrayMetaState for the element type from `fn_extra`, so it gives a flat array of C
+    // strings, whose header is followed by the dimensions and then by the lower bounds.
     unsafe {
         let element = layout_of(pg_sys::get_element_type(base));
         let strings = pg_sys::CSTRINGOID;
@@ -170,7 +167,7 @@ fn array(base: Oid, typmod: i32, text: &[u8]) -> Result<Datum, Error> {
 #[allow(unsafe_code)]
 pub(super) fn layout_of(element_type: Oid) -> pg_sys::ArrayMetaState {
     let mut layout = pg_sys::ArrayMetaState { element_type, ..Default::default() };
-    // SAFETY: a guarded catalogue look-up that writes to these fields.
+    // SAFETY: a guarded catalogue lookup that writes to these fields.
     unsafe {
         pg_sys::get_type_io_data(
             element_type,

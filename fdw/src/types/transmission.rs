@@ -6,22 +6,19 @@ use std::ffi::{CStr, CString};
 use cluster::environment::Setting;
 use pgrx::pg_sys;
 
-/// Settings in force until dropped in the ordinary way; an error undoes them
-/// with the transaction.
+/// Settings that are in force until [`TransmissionModes::leave`]. After an error, the abort undoes them.
 pub struct TransmissionModes {
     nest_level: i32,
 }
 
 impl TransmissionModes {
-    /// ISO dates, `postgres` intervals, exact floats, literals in which a backslash is
-    /// one, names without needless quotes; and `search_path`, if given. These are the settings of
-    /// `cluster::environment::VALUES` without which text cannot be read back, compared without a
-    /// look-up by name because this runs for each row.
+    /// ISO dates, `postgres` intervals, exact floats, literals in which a backslash is one, names without needless
+    /// quotes; and `search_path`, if given. These are the settings of `cluster::environment::VALUES` without which text
+    /// cannot be read back, compared without a lookup by name because this runs for each row.
     pub fn enter(search_path: Option<&str>) -> TransmissionModes {
-        // SAFETY: guarded; pairs with AtEOXact_GUC in `leave`, or with the
-        // (sub)transaction's abort.
+        // SAFETY: `leave`, or the abort of the transaction or subtransaction, ends this nest level.
         let nest_level = unsafe { pg_sys::NewGUCNestLevel() };
-        // SAFETY: reads of the backend's own variables.
+        // SAFETY: only this process's main thread writes the settings.
         unsafe {
             if pg_sys::DateStyle != pg_sys::USE_ISO_DATES as i32 {
                 set(c"datestyle", c"ISO");
@@ -47,14 +44,14 @@ impl TransmissionModes {
         TransmissionModes { nest_level }
     }
 
-    /// Some settings of `cluster::environment`.
+    /// Puts some settings of `cluster::environment` in force.
     pub fn with(settings: &[Setting]) -> TransmissionModes {
-        // SAFETY: as in `enter`.
+        // SAFETY: `leave`, or the abort of the transaction or subtransaction, ends this nest level.
         let nest_level = unsafe { pg_sys::NewGUCNestLevel() };
         for (name, value) in settings {
             let [name, value] =
                 [*name, *value].map(|it| CString::new(it).expect("a constant without NUL"));
-            // SAFETY: guarded; null or a string, which is compared before any setting changes.
+            // SAFETY: null or a string, which is compared before any setting changes.
             let is_in_force = unsafe {
                 let present = pg_sys::GetConfigOption(name.as_ptr(), false, false);
                 !present.is_null() && CStr::from_ptr(present) == value.as_c_str()
@@ -79,13 +76,13 @@ impl TransmissionModes {
 
     /// Puts the settings back.
     pub fn leave(self) {
-        // SAFETY: guarded; the level is this value's own.
+        // SAFETY: the level is this value's own.
         unsafe { pg_sys::AtEOXact_GUC(true, self.nest_level) }
     }
 }
 
 fn set(name: &CStr, value: &CStr) {
-    // SAFETY: guarded; strings are copied.
+    // SAFETY: strings are copied.
     unsafe {
         pg_sys::set_config_option(
             name.as_ptr(),

@@ -2,7 +2,6 @@
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
-use std::mem::MaybeUninit;
 
 use cluster::environment::Setting;
 use pgrx::pg_sys;
@@ -11,6 +10,7 @@ use pgrx::pg_sys::Datum;
 use super::TransmissionModes;
 use super::contents::{Audience, settings_to_print};
 use super::format::{Format, base_type, is_builtin, wire_format};
+use super::reader::function_info;
 
 /// Writes the values of one parameter or column.
 pub struct ParameterWriter {
@@ -24,11 +24,11 @@ enum How {
     Int4,
     Int8,
     Send(pg_sys::FmgrInfo),
-    /// With the settings that the type's text depends on.
+    /// The output function, with the settings that the type's text depends on.
     Output(pg_sys::FmgrInfo, Vec<Setting>),
     /// The stored text: the type's own functions rewrite the declaration.
     Xml,
-    /// The same for each element, by the output function of arrays.
+    /// The stored text of each XML element, printed by the output function of arrays.
     XmlArray(pg_sys::FmgrInfo),
 }
 
@@ -38,19 +38,19 @@ impl ParameterWriter {
     /// # Safety
     /// `context` is a live memory context that outlives the writer.
     pub unsafe fn new(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> ParameterWriter {
-        // SAFETY: the caller's context.
+        // SAFETY: `context` is a live memory context that outlives the writer.
         unsafe { ParameterWriter::of(type_oid, context, Audience::Statement) }
     }
 
     /// A writer of bytes that do not depend on this session's settings.
     ///
     /// # Safety
-    /// As [`ParameterWriter::new`].
+    /// `context` is a live memory context that outlives the writer.
     pub unsafe fn for_images(
         type_oid: pg_sys::Oid,
         context: pg_sys::MemoryContext,
     ) -> ParameterWriter {
-        // SAFETY: the caller's context.
+        // SAFETY: `context` is a live memory context that outlives the writer.
         unsafe { ParameterWriter::of(type_oid, context, Audience::Anyone) }
     }
 
@@ -61,7 +61,7 @@ impl ParameterWriter {
     ) -> ParameterWriter {
         let (base, _) = base_type(type_oid, -1);
         let mut is_varlena = false;
-        // SAFETY: guarded calls; out parameters are valid for the calls.
+        // SAFETY: out parameters are valid for the calls.
         let how = unsafe {
             match wire_format(base) {
                 Format::Binary => match base {
@@ -76,7 +76,7 @@ impl ParameterWriter {
                     _ => {
                         let mut send = pg_sys::InvalidOid;
                         pg_sys::getTypeBinaryOutputInfo(base, &raw mut send, &raw mut is_varlena);
-                        How::Send(function(send, context))
+                        How::Send(function_info(send, context))
                     }
                 },
                 Format::Text => output(type_oid, context, audience),
@@ -89,14 +89,14 @@ impl ParameterWriter {
     /// A writer of values of a type in their text form, whatever the type.
     ///
     /// # Safety
-    /// As [`ParameterWriter::new`].
+    /// `context` is a live memory context that outlives the writer.
     pub unsafe fn text(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> ParameterWriter {
-        // SAFETY: the caller's context.
+        // SAFETY: `context` is a live memory context that outlives the writer.
         let how = unsafe { output(type_oid, context, Audience::Statement) };
         ParameterWriter { how, type_oid: 0 }
     }
 
-    /// The format it writes.
+    /// The format in which values are written.
     pub fn format(&self) -> Format {
         match self.how {
             How::Output(..) | How::Xml | How::XmlArray(_) => Format::Text,
@@ -125,7 +125,7 @@ impl ParameterWriter {
             How::Int8 => put(out, &(value.value() as u64).to_be_bytes()),
             How::Int2 => put(out, &(value.value() as u16).to_be_bytes()),
             How::Bool => put(out, &[u8::from(value.value() as u8 != 0)]),
-            // SAFETY: guarded calls; results are read before anything else allocates.
+            // SAFETY: results are read before anything else allocates.
             How::Send(function) => unsafe {
                 let bytes = pg_sys::SendFunctionCall(function, value);
                 let data = pgrx::varlena::vardata_any(bytes.cast());
@@ -133,7 +133,7 @@ impl ParameterWriter {
                 put(out, std::slice::from_raw_parts(data.cast(), len));
                 pg_sys::pfree(bytes.cast());
             },
-            // SAFETY: as above, for a C string.
+            // SAFETY: `value` has the function's type, and an output function returns a palloc'd C string.
             How::Output(function, settings) => unsafe {
                 let print = || pg_sys::OutputFunctionCall(function, value);
                 put_string(out, TransmissionModes::within(settings, print));
@@ -153,20 +153,20 @@ impl ParameterWriter {
 
 unsafe fn output(type_oid: pg_sys::Oid, context: pg_sys::MemoryContext, audience: Audience) -> How {
     let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-    // SAFETY: guarded calls; the out parameters are valid, and so is the caller's context.
+    // SAFETY: the out parameters are writable, and `context` is a live memory context.
     unsafe {
         pg_sys::getTypeOutputInfo(type_oid, &raw mut output, &raw mut is_varlena);
         match base_type(type_oid, -1).0 {
             pg_sys::XMLOID => How::Xml,
-            pg_sys::XMLARRAYOID => How::XmlArray(function(output, context)),
-            _ => How::Output(function(output, context), settings_to_print(type_oid, audience)),
+            pg_sys::XMLARRAYOID => How::XmlArray(function_info(output, context)),
+            _ => How::Output(function_info(output, context), settings_to_print(type_oid, audience)),
         }
     }
 }
 
 /// Appends a palloc'd C string, and frees it.
 unsafe fn put_string(out: &mut Vec<u8>, text: *mut std::ffi::c_char) {
-    // SAFETY: the caller's string.
+    // SAFETY: `text` is a palloc'd C string that is not used afterwards.
     unsafe {
         put(out, CStr::from_ptr(text).to_bytes());
         pg_sys::pfree(text.cast());
@@ -177,13 +177,4 @@ unsafe fn put_string(out: &mut Vec<u8>, text: *mut std::ffi::c_char) {
 fn put(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&(bytes.len() as i32).to_be_bytes());
     out.extend_from_slice(bytes);
-}
-
-unsafe fn function(oid: pg_sys::Oid, context: pg_sys::MemoryContext) -> pg_sys::FmgrInfo {
-    let mut info = MaybeUninit::<pg_sys::FmgrInfo>::zeroed();
-    // SAFETY: guarded; fills the struct whole.
-    unsafe {
-        pg_sys::fmgr_info_cxt(oid, info.as_mut_ptr(), context);
-        info.assume_init()
-    }
 }

@@ -35,19 +35,19 @@ pub enum Step {
     Evaluate(Evaluation, *mut pg_sys::ExprContext),
 }
 
-/// What a statement does over there besides returning rows.
+/// What a statement does on the remote server besides returning rows.
 #[derive(Clone, Copy)]
 pub struct Effects {
-    /// It may lock rows.
+    /// The statement may lock rows.
     pub may_lock: bool,
-    /// It changes rows.
+    /// The statement changes rows.
     pub writes: bool,
 }
 
 /// State of one scan node.
 pub struct ScanState {
     relations: Vec<pg_sys::Oid>,
-    /// Where it runs, if that does not follow from the relations.
+    /// The node that runs the statement, if that does not follow from the relations.
     node: Option<NodeId>,
     user: pg_sys::Oid,
     statement: Statement,
@@ -55,17 +55,17 @@ pub struct ScanState {
     needs_heap_tuples: bool,
     /// The statement may lock rows there.
     may_lock: bool,
-    /// It is no SELECT but a direct modification.
+    /// The statement is a direct modification, and not a SELECT.
     writes: bool,
     fetch_size: i32,
     parameters: Evaluated,
     /// All rows of a pass are kept for the next one.
     keeps_rows: bool,
-    /// Under an Append that does not want to wait for us.
+    /// The scan runs under an asynchronous Append.
     is_async: bool,
-    /// What it reads with over there, together with the rest of the statement.
+    /// The remote snapshot, which the scan shares with the rest of the local statement.
     snapshot: Option<Rc<StatementSnapshot>>,
-    /// It writes, and finds its rows with that snapshot, too.
+    /// The statement writes, and finds its rows with `snapshot`, too.
     changes_as_of_start: bool,
     /// The scans that are to be asked together with this one.
     together: Option<Rc<Together>>,
@@ -79,15 +79,15 @@ impl ScanState {
     /// # Safety
     /// `node` is being initialised by the executor.
     pub unsafe fn begin(node: *mut pg_sys::ForeignScanState) -> Result<(), Error> {
-        // SAFETY: the executor's pointers; guarded calls. The state is dropped
-        // with the query's context, and dropping it does no I/O.
+        // SAFETY: `node` is being initialised for a plan of this wrapper. The state is dropped with the query's
+        // context, and dropping it does no I/O.
         unsafe {
             let plan: *mut pg_sys::ForeignScan = (*node).ss.ps.plan.cast();
             let estate = (*node).ss.ps.state;
             let context = (*estate).es_query_cxt;
             let private = ScanPrivate::from_list((*plan).fdw_private);
             session::note_relations(estate, &private.relations);
-            // Of a grouped relation there is no tuple but the scan's own.
+            // A grouped relation has no descriptor other than that of the scan slot.
             let descriptor = (*(*node).ss.ss_ScanTupleSlot).tts_tupleDescriptor;
             let mut attributes = attributes(descriptor);
             name_row_types(estate, plan, &mut attributes);
@@ -170,7 +170,8 @@ impl ScanState {
         self.changes_as_of_start = true;
     }
 
-    /// Does the same for one that is about to be sent, if triggers or functions of its statement have written.
+    /// Has a modification that is about to be sent find its rows with the statement's snapshot, if the statement's
+    /// triggers or functions have written.
     ///
     /// # Safety
     /// `estate` runs that statement.
@@ -217,18 +218,18 @@ impl ScanState {
     /// # Safety
     /// `estate` is the executor's and outlives this.
     pub unsafe fn read_as(&mut self, estate: *const pg_sys::EState) {
-        // SAFETY: per the contract.
+        // SAFETY: `estate` belongs to a running statement and outlives this scan.
         let snapshot = unsafe { StatementSnapshot::of(estate) };
         snapshot.add_scan();
         self.read_with(snapshot);
     }
 
-    /// The same with one that has counted this scan already.
+    /// Reads with a snapshot that has already counted this scan.
     pub fn read_with(&mut self, snapshot: Rc<StatementSnapshot>) {
         self.snapshot = Some(snapshot);
     }
 
-    /// The same of a statement that a node runs over its own partitions.
+    /// Creates the state of a statement that a node runs over its own partitions.
     pub fn on_node(
         node: NodeId,
         statement: Statement,
@@ -260,7 +261,7 @@ impl ScanState {
     /// # Safety
     /// `node` went through [`ScanState::begin`].
     pub unsafe fn of<'a>(node: *mut pg_sys::ForeignScanState) -> &'a mut ScanState {
-        // SAFETY: per the contract; the executor runs a node once at a time.
+        // SAFETY: `begin` has stored a `ScanState` there, and the executor does not re-enter a node.
         unsafe { &mut *(*node).fdw_state.cast::<ScanState>() }
     }
 
@@ -268,24 +269,23 @@ impl ScanState {
     /// are to be evaluated.
     ///
     /// # Safety
-    /// `node` is this state's.
+    /// `node` is the running scan that owns this state.
     pub unsafe fn step(&mut self, node: *mut pg_sys::ForeignScanState) -> Result<Step, Error> {
         if self.waits_to_ask() {
-            // SAFETY: the executor's pointers.
+            // SAFETY: `node` is the running scan that owns this state.
             if let Some(evaluate) = unsafe { self.ask_together(node)? } {
                 return Ok(evaluate);
             }
         }
         if self.run.is_none() {
-            // SAFETY: the executor's pointers.
+            // SAFETY: `node` is the running scan that owns this state.
             if let Some(evaluate) = unsafe { self.needs_values(node) } {
                 return Ok(evaluate);
             }
-            // SAFETY: the executor's pointers; the caller's frame has evaluated
-            // what was asked for.
+            // SAFETY: `node` is running, and the calling frame has evaluated the parameters.
             unsafe {
                 self.overlook_nested_writes((*node).ss.ps.state);
-                let errand = self.errand_of_its_own(node);
+                let errand = self.autocommit_kind(node);
                 self.start(errand)?;
             }
         }
@@ -294,14 +294,14 @@ impl ScanState {
         Ok(Step::Slot)
     }
 
-    /// Sends the statement, as a transaction of its own if it has an errand.
+    /// Sends the statement, in remote autocommit if `errand` is given and that is possible.
     ///
     /// # Safety
     /// The parameters have been evaluated and still live.
     pub unsafe fn start(&mut self, errand: Option<Errand>) -> Result<(), Error> {
-        // SAFETY: per the contract.
+        // SAFETY: the parameters have been evaluated, and their values are still valid.
         unsafe { self.parameters.encode() };
-        let run = errand.map_or(Ok(None), |errand| self.run_alone(errand))?;
+        let run = errand.map_or(Ok(None), |errand| self.run_autocommit(errand))?;
         self.run = Some(match run {
             Some(run) => run,
             None => self.open()?,
@@ -309,24 +309,23 @@ impl ScanState {
         Ok(())
     }
 
-    /// Sends the statement as the only one of the transaction on its node, if that can be.
+    /// Sends the statement in remote autocommit if possible, without waiting for the reply.
     ///
     /// # Safety
-    /// As [`start`](Self::start); the statement only reads, and nothing else does in this
-    /// transaction.
+    /// The parameter values are valid. The statement only reads, and nothing else reads in this transaction.
     pub unsafe fn start_alone(&mut self) -> Result<(), Error> {
-        // SAFETY: per the contract.
+        // SAFETY: the parameters have been evaluated, and their values are still valid.
         unsafe { self.parameters.encode() };
         session::open_announced()?;
         let slot = session::acquire(self.target()?)?;
-        let asked = slot.ask_alone(&self.request("", self.first_rows()))?;
+        let asked = slot.send_autocommit(&self.request("", self.first_rows()))?;
         self.run = Some(match asked {
             None => self.open()?,
             Some((ticket, owner)) => Run {
                 slot,
                 owner,
                 portal: String::new(),
-                look: self.statement.look(),
+                style: self.statement.style(),
                 bound: None,
                 pending: Some(ticket),
                 waiting: None,
@@ -346,9 +345,9 @@ impl ScanState {
     /// parameters have been evaluated.
     ///
     /// # Safety
-    /// As [`start`](Self::start).
+    /// The parameters have been evaluated and still live.
     pub unsafe fn bind(&mut self) -> Result<(), Error> {
-        // SAFETY: per the contract.
+        // SAFETY: the parameters have been evaluated, and their values are still valid.
         unsafe { self.parameters.encode() };
         self.run = Some(self.bound_run()?);
         Ok(())
@@ -372,17 +371,17 @@ impl ScanState {
                 }
                 return Ok(());
             }
-            // In async mode an empty slot also says: not yet.
+            // In async mode an empty slot can also mean that the row has not arrived yet.
             if run.is_exhausted || (self.is_async && !run.is_ready(self.fetch_size)?) {
-                // SAFETY: guarded.
+                // SAFETY: `slot` is an initialized slot.
                 unsafe { pg_sys::ExecClearTuple(slot) };
                 return Ok(());
             }
             run.fetch(&self.statement, self.fetch_size, self.keeps_rows)?;
             if std::mem::take(&mut run.is_single) && !run.is_exhausted {
-                run.slot.note_want_of_transaction(&self.statement);
+                run.slot.require_transaction(&self.statement);
                 self.run = Some(self.open()?);
-                // SAFETY: per the contract.
+                // SAFETY: the scan was just started again, and `slot` has its columns.
                 return unsafe { self.fill(slot) };
             }
         }
@@ -391,19 +390,19 @@ impl ScanState {
     /// Parameters that have not been evaluated for the coming run.
     ///
     /// # Safety
-    /// `node` is this state's.
+    /// `node` is the running scan that owns this state.
     unsafe fn needs_values(&mut self, node: *mut pg_sys::ForeignScanState) -> Option<Step> {
         let p = &mut self.parameters;
         if p.writers.is_empty() || p.is_fresh {
             return None;
         }
         p.is_fresh = true;
-        // SAFETY: per the contract.
+        // SAFETY: `node` is the running scan that owns this state.
         let context = unsafe { (*node).ss.ps.ps_ExprContext };
         Some(Step::Evaluate(p.evaluation(p.writers.len()), context))
     }
 
-    /// No rows have been asked for.
+    /// Whether no rows have been requested yet.
     fn waits_to_ask(&self) -> bool {
         self.run
             .as_ref()
@@ -414,7 +413,7 @@ impl ScanState {
     /// have parameters evaluated; then it is to be called again.
     ///
     /// # Safety
-    /// `node` is this state's.
+    /// `node` is the running scan that owns this state.
     unsafe fn ask_together(
         &self,
         node: *mut pg_sys::ForeignScanState,
@@ -452,11 +451,11 @@ impl ScanState {
         Ok(None)
     }
 
-    /// Back to the first row. A scan whose rows are all in the first chunk, or
-    /// that has not gone past it, needs nothing from the other side.
+    /// Back to the first row. A scan whose rows are all in the first chunk, or that has not gone past it, needs nothing
+    /// from the remote server.
     pub fn rescan(&mut self, parameters_changed: bool) {
         let goes_back = self.run.as_ref().is_some_and(|r| r.chunks <= 1 || self.keeps_rows);
-        // Conditions that stay here do not change what the other side sends.
+        // Conditions that stay here do not change what the remote server sends.
         let asks_again = parameters_changed && !self.parameters.writers.is_empty();
         if goes_back && !asks_again {
             if let Some(run) = &mut self.run {
@@ -469,18 +468,18 @@ impl ScanState {
         self.parameters.is_fresh = false;
     }
 
-    /// Rows that a modification without RETURNING has changed; once.
+    /// Takes the number of rows that a modification without RETURNING has changed.
     pub fn take_affected(&mut self) -> u64 {
         self.run.as_mut().map_or(0, |run| std::mem::take(&mut run.affected))
     }
 
-    /// What it has asked of the other side.
+    /// The counters of the scan's remote requests.
     pub fn effort(&self) -> &Effort {
         &self.effort
     }
 
-    /// What it translated values with, for another one of the same shape. Nothing can
-    /// be read with this one any more.
+    /// Takes the parameter writers and column readers, for reuse by a scan of the same shape. This scan cannot read
+    /// afterwards.
     pub fn take_translators(&mut self) -> (Vec<ParameterWriter>, ColumnReaders) {
         (std::mem::take(&mut self.parameters.writers), self.rows.take_columns())
     }
@@ -504,7 +503,7 @@ unsafe fn name_row_types(
     plan: *const pg_sys::ForeignScan,
     attributes: &mut [Attribute],
 ) {
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: `fdw_scan_tlist` holds TargetEntries, and the fields of a Var are read only after its tag was checked.
     unsafe {
         for (attribute, entry) in
             attributes.iter_mut().zip(cells::<pg_sys::TargetEntry>((*plan).fdw_scan_tlist))
@@ -530,7 +529,7 @@ unsafe fn name_row_types(
 /// # Safety
 /// `estate` is a running statement's.
 pub unsafe fn statement_writes(estate: *mut pg_sys::EState) -> bool {
-    // SAFETY: per the contract. Checking a changed row again reads no relation.
+    // SAFETY: `estate` belongs to a running statement. An EvalPlanQual recheck reads no relation.
     unsafe {
         let statement = (*estate).es_plannedstmt;
         (*estate).es_epq_active.is_null()
@@ -547,8 +546,7 @@ unsafe fn store(
     as_heap_tuple: bool,
     rows: &RowReader,
 ) {
-    // SAFETY: guarded calls; the arrays were filled just now. A formed tuple
-    // lives in the rows' context like the values.
+    // SAFETY: the arrays were filled just now. A formed tuple lives in the rows' context like the values.
     unsafe {
         if as_heap_tuple {
             let _context = memory::ContextGuard::enter(rows.context());

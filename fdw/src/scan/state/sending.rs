@@ -12,22 +12,22 @@ use crate::session::{self, Errand, Request, Target};
 use crate::transport::RowBuffer;
 
 impl ScanState {
-    /// What the statement is if it can be a transaction of its own over there.
-    pub(super) unsafe fn errand_of_its_own(
+    /// Whether the statement can run in remote autocommit, and if so, whether it reads or writes.
+    pub(super) unsafe fn autocommit_kind(
         &self,
         node: *mut pg_sys::ForeignScanState,
     ) -> Option<Errand> {
-        // SAFETY: the executor's pointers; the node is running.
+        // SAFETY: `node` is the running scan that owns this state.
         unsafe {
             if self.writes {
                 return is_all(node).then_some(Errand::Write);
             }
-            // Asked twice costs more than BEGIN and COMMIT.
+            // A result with more rows would be requested twice, which costs more than BEGIN and COMMIT.
             let plan = (*node).ss.ps.plan;
             let is_short = (*plan).plan_rows <= f64::from(FIRST_ROWS);
             let reads = is_short && !self.may_lock && !self.is_async;
             let statement = (*node).ss.ps.state;
-            // What else the statement asks that node for is to see the same.
+            // All requests of the statement to that node must see the same snapshot.
             let is_all = || {
                 self.snapshot.as_ref().is_none_or(|snapshot| !snapshot.is_shared())
                     && !may_be_rescanned((*statement).es_plannedstmt, (*plan).plan_node_id)
@@ -36,11 +36,11 @@ impl ScanState {
         }
     }
 
-    /// Runs it as such, in one round trip; `None` if it is to be opened.
-    pub(super) fn run_alone(&self, errand: Errand) -> Result<Option<Run>, Error> {
+    /// Runs the statement in remote autocommit, in one round trip; `None` if it needs a remote transaction.
+    pub(super) fn run_autocommit(&self, errand: Errand) -> Result<Option<Run>, Error> {
         let target = self.target()?;
-        // A foreign table of a user's own server may be a view over functions
-        // that write, which must not outlive a failure here.
+        // A foreign table of a foreign server may be a view over functions that write, which must not outlive a failure
+        // here.
         if errand == Errand::Read && !matches!(target, Target::Node(_)) {
             return Ok(None);
         }
@@ -50,16 +50,16 @@ impl ScanState {
             Errand::Write => 0,
         };
         self.effort.begin_to_wait();
-        let Some(reply) = slot.run_alone(&self.request("", max_rows), errand)? else {
+        let Some(reply) = slot.run_autocommit(&self.request("", max_rows), errand)? else {
             return Ok(None);
         };
         self.effort.received(reply.rows.len());
         Ok(Some(Run {
             slot,
-            // Of no transaction that could still be there.
+            // This matches no open transaction.
             owner: (0, 0),
             portal: String::new(),
-            look: self.statement.look(),
+            style: self.statement.style(),
             bound: None,
             pending: None,
             waiting: None,
@@ -81,7 +81,7 @@ impl ScanState {
         let (mut run, user) = self.prepare_run()?;
         let first = run.next_size(self.fetch_size);
         let request = self.request(&run.portal, first);
-        run.pending = Some(run.slot.enter_for(run.look)?.request(&request, user)?);
+        run.pending = Some(run.slot.enter_for(run.style)?.request(&request, user)?);
         Ok(run)
     }
 
@@ -102,7 +102,7 @@ impl ScanState {
     pub(super) fn bound_run(&self) -> Result<Run, Error> {
         let (mut run, user) = self.prepare_run()?;
         let request = self.request(&run.portal, 0);
-        run.bound = Some(run.slot.enter_for(run.look)?.bind(&request, user)?);
+        run.bound = Some(run.slot.enter_for(run.style)?.bind(&request, user)?);
         Ok(run)
     }
 
@@ -110,18 +110,17 @@ impl ScanState {
         Request { statement: &self.statement, parameters: &self.parameters.wire, portal, max_rows }
     }
 
-    /// A run of which nothing has been sent yet, and whom the session keeps
-    /// statements for.
+    /// Prepares a run without sending anything. Also returns the user under whom the session caches statements.
     fn prepare_run(&self) -> Result<(Run, u32), Error> {
         let target = self.target()?;
         session::open_announced()?;
         let slot = session::acquire(target)?;
-        let look = self.statement.look();
+        let style = self.statement.style();
         let (owner, portal) = {
-            let mut session = slot.enter_for(look)?;
+            let mut session = slot.enter_for(style)?;
             session.holds |= self.may_lock;
             session.wrote |= self.writes;
-            // One that returns nothing is through with its first answer.
+            // A modification that returns nothing is complete with its first reply.
             let is_brief = self.writes && self.statement.result_formats.is_empty();
             let portal = match &self.snapshot {
                 Some(snapshot) if self.changes_as_of_start => {
@@ -138,13 +137,12 @@ impl ScanState {
             }
             ((session.id, session.transaction), portal)
         };
-        // SAFETY: guarded; reads the current user.
-        let user = unsafe { pg_sys::GetUserId() }.to_u32();
+        let user = pg::session::user_id().to_u32();
         let run = Run {
             slot,
             owner,
             portal,
-            look,
+            style,
             bound: None,
             pending: None,
             waiting: None,
@@ -162,7 +160,7 @@ impl ScanState {
 
 /// Whether this scan, a direct modification, is all that the transaction does.
 unsafe fn is_all(node: *mut pg_sys::ForeignScanState) -> bool {
-    // SAFETY: the executor's pointers; a ModifyTable's plan, once its tag says so.
+    // SAFETY: `node` is a running direct modification, so it has a result relation.
     unsafe {
         let estate = (*node).ss.ps.state;
         let info = (*node).resultRelInfo;
