@@ -10,15 +10,15 @@ use crate::tuples::system_column;
 /// One attribute of a tuple descriptor.
 #[derive(Clone, Debug)]
 pub struct Attribute {
-    /// From 1.
+    /// The attribute number, counted from 1.
     pub number: i16,
-    /// Local name.
+    /// The column's name on this server.
     pub name: Vec<u8>,
-    /// Type.
+    /// The column's type.
     pub type_oid: pg_sys::Oid,
     /// Type modifier, -1 for none.
     pub typmod: i32,
-    /// GENERATED … STORED.
+    /// Whether the column is generated.
     pub is_generated: bool,
 }
 
@@ -27,7 +27,7 @@ pub struct Attribute {
 /// # Safety
 /// `descriptor` is a valid tuple descriptor.
 pub unsafe fn attributes(descriptor: pg_sys::TupleDesc) -> Vec<Attribute> {
-    // SAFETY: natts entries follow the header, per the contract.
+    // SAFETY: `descriptor` is valid, so `natts` entries follow its header.
     unsafe {
         compat::attributes(descriptor)
             .iter()

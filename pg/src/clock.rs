@@ -4,10 +4,13 @@ use pgrx::pg_sys;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+/// Microseconds from the Unix epoch to PostgreSQL's, 2000-01-01.
+pub const EPOCH: i64 = 946_684_800_000_000;
+
 /// Set in the postmaster and inherited, so that all processes count from it.
 static BASE: OnceLock<(Duration, Instant)> = OnceLock::new();
 
-/// Called in the postmaster.
+/// Sets the instant from which [`now`] counts. Called in the postmaster.
 pub fn set_time_base() {
     BASE.get_or_init(|| (since_boot(), Instant::now()));
 }
@@ -25,6 +28,13 @@ pub fn suspended() -> u64 {
     since_boot().saturating_sub(*base).saturating_sub(awake).as_millis() as u64
 }
 
+/// The time of day, in microseconds since 2000. Unlike [`now`] it may go back.
+#[allow(unsafe_code)]
+pub fn timestamp() -> pg_sys::TimestampTz {
+    // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
+    unsafe { pg_sys::GetCurrentTimestamp() }
+}
+
 #[allow(unsafe_code)]
 fn since_boot() -> Duration {
     #[cfg(target_os = "linux")]
@@ -35,14 +45,4 @@ fn since_boot() -> Duration {
     // SAFETY: `time` is valid for the write. The call fails only for a clock that the system lacks.
     unsafe { libc::clock_gettime(CLOCK, &raw mut time) };
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
-
-/// Microseconds from PostgreSQL's epoch, 2000-01-01, to Unix's.
-pub const EPOCH: i64 = 946_684_800_000_000;
-
-/// The time of day, in microseconds since 2000. Unlike [`now`] it may go back.
-#[allow(unsafe_code)]
-pub fn timestamp() -> pg_sys::TimestampTz {
-    // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
-    unsafe { pg_sys::GetCurrentTimestamp() }
 }

@@ -1,7 +1,7 @@
-//! How far a copy of a table's rows is, for `pg_stat_progress_copy`.
+//! Reports the progress of copying a table's rows in `pg_stat_progress_copy`.
 //!
-//! The copy is shown under the table that it reads, as no command. What begins here ends with
-//! `end` or, as that of PostgreSQL's commands, with an error.
+//! The copy is shown under the table that it reads, without a command. As for PostgreSQL's own commands, an error ends
+//! the report.
 #![allow(unsafe_code)]
 
 use pgrx::prelude::*;
@@ -12,7 +12,7 @@ pub struct CopyProgress {
 }
 
 impl CopyProgress {
-    /// Of `blocks` blocks of a table.
+    /// Starts reporting the copy of a table of `blocks` blocks.
     pub fn begin(rel: pg_sys::Oid, blocks: i64) -> CopyProgress {
         // SAFETY: writes to this backend's own entry.
         unsafe {
@@ -25,16 +25,16 @@ impl CopyProgress {
         CopyProgress { rows: 0 }
     }
 
-    /// It has copied `rows` more, and is through with so many blocks.
+    /// Reports `rows` more rows, and that `blocks` blocks are done in total.
     pub fn advance(&mut self, rows: i64, blocks: i64) {
         self.rows += rows;
         set(pg_sys::PROGRESS_COPY_TUPLES_PROCESSED, self.rows);
         set(pg_sys::PROGRESS_COPY_BYTES_PROCESSED, bytes(blocks));
     }
 
-    /// It is over.
+    /// Ends the report.
     pub fn end(self) {
-        // SAFETY: as above.
+        // SAFETY: the call writes only this backend's own entry.
         unsafe { pg_sys::pgstat_progress_end_command() }
     }
 }

@@ -27,12 +27,11 @@ unsafe extern "C-unwind" fn call_observer(_argument: *mut c_void) {
     }
 }
 
-/// Sees to it that this backend's errors pass by us. Everything that catches
-/// errors brings back the stack of error contexts as it was, and an error that
-/// reaches the main loop empties it; so this is called wherever a transaction or
-/// a part of one ends, which is outside of all that, and again when a
-/// transaction turns out to be distributed. An error in a transaction that has failed ends nothing,
-/// so this is also called when such a transaction is left, or its savepoint begins again.
+/// Ensures that the observer sees this backend's errors. Everything that catches errors brings back the stack of error
+/// contexts as it was, and an error that reaches the main loop empties it; so this is called wherever a transaction or
+/// a subtransaction ends, which is outside of all that, and again when a transaction turns out to be distributed. An
+/// error in a transaction that has failed ends nothing, so this is also called when such a transaction is left, or its
+/// savepoint begins again.
 #[allow(unsafe_code)]
 pub fn listen() {
     static mut CONTEXT: pg_sys::ErrorContextCallback = pg_sys::ErrorContextCallback {
@@ -56,11 +55,11 @@ pub fn listen() {
     }
 }
 
-#[allow(unsafe_code)]
 /// The transaction callback that keeps [`listen`] in effect.
 ///
 /// # Safety
 /// Only PostgreSQL calls it, at the event that it names.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,
@@ -100,11 +99,11 @@ fn listen_after_rollback() {
     }
 }
 
-#[allow(unsafe_code)]
 /// The subtransaction callback that keeps [`listen`] in effect.
 ///
 /// # Safety
 /// Only PostgreSQL calls it, at the event that it names.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
     _mine: pg_sys::SubTransactionId,

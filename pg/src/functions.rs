@@ -9,7 +9,7 @@ use crate::lists::{cells, list_of};
 
 /// A function of the schema `shardman`; `None` if the extension in this database is missing or too old.
 pub fn own_function(name: &CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oid> {
-    // SAFETY: guarded look-ups; the list and its strings are made here.
+    // SAFETY: guarded lookups; the list and its strings are made here.
     let oid = unsafe {
         if pg_sys::get_namespace_oid(c"shardman".as_ptr(), true) == pg_sys::InvalidOid {
             return None;

@@ -29,10 +29,10 @@ pub fn effective_search_path() -> String {
     names.map(|name| quote_identifier(&name)).collect::<Vec<_>>().join(", ")
 }
 
-/// `None` if there is no such setting.
+/// The name and value of a setting; `None` if there is no such setting.
 #[allow(unsafe_code)]
 pub fn read_setting(name: &CStr) -> Option<(String, String)> {
-    // SAFETY: guarded; the string is copied at once.
+    // SAFETY: the string is copied at once.
     let value = unsafe {
         let value = pg_sys::GetConfigOption(name.as_ptr(), true, false);
         (!value.is_null()).then(|| text_of(value))
@@ -52,12 +52,12 @@ pub fn with_settings<R>(
         .iter()
         .try_for_each(|(name, value)| set_setting(name, value))
         .and_then(|()| work());
-    // SAFETY: the level of above.
+    // SAFETY: `level` is the nest level that this function has opened.
     unsafe { pg_sys::AtEOXact_GUC(true, level) };
     done
 }
 
-/// Puts one in force, within the current nest level of settings.
+/// Sets a configuration parameter until the current GUC nest level ends.
 #[allow(unsafe_code)]
 pub fn set_setting(name: &str, value: &str) -> Result<(), Report> {
     let (Ok(c_name), Ok(c_value)) = (CString::new(name), CString::new(value)) else {

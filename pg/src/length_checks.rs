@@ -11,7 +11,7 @@ use pgrx::pg_sys::{self, FuncExpr, Node, NodeTag};
 
 use crate::lists::cells;
 
-/// Whether an expression has one, outside of its sub-selects.
+/// Whether an expression contains a length check, outside of its sub-selects.
 ///
 /// # Safety
 /// `expression` is null or valid.
@@ -20,7 +20,8 @@ pub unsafe fn has_length_check(expression: *mut Node) -> bool {
     unsafe { !all_in(expression).is_empty() }
 }
 
-/// Has them printed as calls of their functions. Those for the elements of an array have no such form, and stay.
+/// Makes length checks print as calls of their functions. Those for the elements of an array have no such form, and
+/// stay.
 ///
 /// # Safety
 /// `expression` is null or the caller's own copy.
@@ -44,7 +45,7 @@ unsafe fn all_in(expression: *mut Node) -> Vec<*mut FuncExpr> {
     found
 }
 
-/// Whether the node itself is one.
+/// Whether the node itself is a length check.
 ///
 /// # Safety
 /// `node` is null or valid.

@@ -9,7 +9,7 @@ use pgrx::pg_sys;
 /// `list` is NIL or a valid pointer list whose cells are `T`s, unchanged while
 /// the iterator lives.
 pub unsafe fn cells<T>(list: *const pg_sys::List) -> impl Iterator<Item = *mut T> {
-    // SAFETY: per the contract.
+    // SAFETY: a list that is not NIL is valid, and has `length` cells that hold pointers.
     let len = if list.is_null() { 0 } else { unsafe { (*list).length as usize } };
     (0..len).map(move |i| unsafe { (*(*list).elements.add(i)).ptr_value.cast::<T>() })
 }
@@ -19,7 +19,7 @@ pub unsafe fn cells<T>(list: *const pg_sys::List) -> impl Iterator<Item = *mut T
 /// # Safety
 /// `list` is NIL or a valid integer list.
 pub unsafe fn ints(list: *const pg_sys::List) -> Vec<i32> {
-    // SAFETY: per the contract.
+    // SAFETY: a list that is not NIL is valid, and has `length` cells that hold integers.
     let len = if list.is_null() { 0 } else { unsafe { (*list).length as usize } };
     (0..len).map(|i| unsafe { (*(*list).elements.add(i)).int_value }).collect()
 }
@@ -29,7 +29,7 @@ pub unsafe fn ints(list: *const pg_sys::List) -> Vec<i32> {
 /// # Safety
 /// `list` is NIL or a valid OID list.
 pub unsafe fn oids(list: *const pg_sys::List) -> Vec<pg_sys::Oid> {
-    // SAFETY: per the contract.
+    // SAFETY: a list that is not NIL is valid, and has `length` cells that hold OIDs.
     let len = if list.is_null() { 0 } else { unsafe { (*list).length as usize } };
     (0..len).map(|i| unsafe { (*(*list).elements.add(i)).oid_value }).collect()
 }

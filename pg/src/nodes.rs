@@ -7,12 +7,12 @@ use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::lists::cells;
 
-/// `$number`, of a type.
+/// Makes the external parameter `$number` with a type, modifier and collation.
 pub fn parameter(
     number: i32,
     (kind, modifier, collation): (pg_sys::Oid, i32, pg_sys::Oid),
 ) -> *mut pg_sys::Param {
-    // SAFETY: guarded; a zeroed node of the right size and tag.
+    // SAFETY: a zeroed node of the right size and tag.
     unsafe {
         let parameter: *mut pg_sys::Param = pg_sys::palloc0(size_of::<pg_sys::Param>()).cast();
         (*parameter).xpr.type_ = pg_sys::NodeTag::T_Param;
@@ -32,7 +32,7 @@ pub fn parameter(
 /// `query` is valid and analysed.
 pub unsafe fn mentions_of(query: *mut pg_sys::Query, number: i32) -> usize {
     let mut mentions = Mentions { number, count: 0 };
-    // SAFETY: per the contract; the counter comes back as the context.
+    // SAFETY: the counter comes back as the context.
     unsafe { count_mentions(query.cast(), (&raw mut mentions).cast()) };
     mentions.count
 }
@@ -71,7 +71,7 @@ unsafe extern "C-unwind" fn count_mentions(node: *mut Node, context: *mut c_void
 /// # Safety
 /// `expression` is valid.
 pub unsafe fn type_of(expression: *mut pg_sys::Node) -> (pg_sys::Oid, i32, pg_sys::Oid) {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `expression` is a valid expression node.
     unsafe {
         (
             pg_sys::exprType(expression),
@@ -87,7 +87,7 @@ pub unsafe fn type_of(expression: *mut pg_sys::Node) -> (pg_sys::Oid, i32, pg_sy
 /// `node` is a valid expression.
 pub unsafe fn read_as_base_type(node: *mut Node) -> Option<*mut Node> {
     use pg_sys::CoercionForm::{COERCE_EXPLICIT_CAST, COERCE_IMPLICIT_CAST};
-    // SAFETY: per the contract; casts follow the tags.
+    // SAFETY: casts follow the tags.
     unsafe {
         match (*node).type_ {
             NodeTag::T_RelabelType => Some((*node.cast::<pg_sys::RelabelType>()).arg.cast()),
@@ -109,7 +109,7 @@ pub unsafe fn read_as_base_type(node: *mut Node) -> Option<*mut Node> {
 /// # Safety
 /// `node` is a valid expression of an analysed query.
 pub unsafe fn depends_on_rows(node: *mut Node) -> bool {
-    // SAFETY: per the contract; the walker needs no context.
+    // SAFETY: `node` is valid, and the walker needs no context.
     unsafe { visit(node, std::ptr::null_mut()) }
 }
 
@@ -173,7 +173,7 @@ unsafe extern "C-unwind" fn find_placeholder(node: *mut Node, context: *mut c_vo
 /// An expression, or null.
 #[pgrx::pg_guard]
 pub unsafe extern "C-unwind" fn has_parameter(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: an expression; guarded.
+    // SAFETY: `node` is a valid expression if it is not null.
     !node.is_null()
         && unsafe {
             (*node).type_ == NodeTag::T_Param

@@ -8,10 +8,10 @@ use pgrx::pg_sys::AclResult::ACLCHECK_OK;
 
 const SELECT: pg_sys::AclMode = pg_sys::ACL_SELECT as pg_sys::AclMode;
 
-/// Whether the user may read these columns of any row, by PostgreSQL's rule for the details of violated
-/// constraints. The number 0 stands for an expression, which needs the right on the whole table.
+/// Whether the user may read these columns of any row, by PostgreSQL's rule for the details of violated constraints.
+/// The number 0 stands for an expression, which needs the privilege on the whole table.
 pub fn may_see_values(table: pg_sys::Oid, columns: impl IntoIterator<Item = i16>) -> bool {
-    // SAFETY: guarded look-ups of a table that exists, and of its columns.
+    // SAFETY: guarded lookups of a table that exists, and of its columns.
     unsafe {
         let user = pg_sys::GetUserId();
         let may_read = |column: i16| {
@@ -27,7 +27,7 @@ pub fn may_see_values(table: pg_sys::Oid, columns: impl IntoIterator<Item = i16>
 /// Whether there is a table of this name whose whole rows the user may not see.
 pub fn are_rows_hidden(schema: &[u8], table: &[u8]) -> bool {
     let (Ok(schema), Ok(table)) = (CString::new(schema), CString::new(table)) else { return false };
-    // SAFETY: guarded look-ups by C strings, in a transaction.
+    // SAFETY: guarded lookups by C strings, in a transaction.
     unsafe {
         if !pg_sys::IsTransactionState() {
             return true;

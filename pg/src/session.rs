@@ -7,46 +7,11 @@ use crate::compat::raw;
 use crate::error::report::Report;
 use crate::strings;
 
-/// Whether this server only follows another one.
+/// Whether this server is in recovery.
 #[allow(unsafe_code)]
 pub fn is_standby() -> bool {
-    // SAFETY: reads shared memory.
+    // SAFETY: the function takes no pointer, and only reads shared memory.
     unsafe { pg_sys::RecoveryInProgress() }
-}
-
-/// Whether a background worker makes the change, and not a client.
-#[allow(unsafe_code)]
-pub fn is_background_worker() -> bool {
-    // SAFETY: reads a variable of the process.
-    unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BG_WORKER }
-}
-
-/// `now()`, in microseconds since 2000.
-#[allow(unsafe_code)]
-pub fn transaction_start() -> i64 {
-    // SAFETY: reads the backend's transaction state.
-    unsafe { pg_sys::GetCurrentTransactionStartTimestamp() }
-}
-
-/// The current user's name.
-#[allow(unsafe_code)]
-pub fn current_user() -> String {
-    // SAFETY: a palloc'd name.
-    unsafe { strings::text_of(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false)) }
-}
-
-/// Refuses a function whose effect does not roll back, or that waits for what
-/// the transaction may hold.
-#[allow(unsafe_code)]
-pub fn not_in_a_block(function: &str) -> Result<(), Report> {
-    // SAFETY: reads backend state.
-    if unsafe { pg_sys::IsTransactionBlock() } {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
-            format!("{function} cannot run inside a transaction block"),
-        ));
-    }
-    Ok(())
 }
 
 /// Whether this server is started by `pg_upgrade`.
@@ -56,11 +21,18 @@ pub fn is_major_upgrade() -> bool {
     unsafe { pg_sys::IsBinaryUpgrade }
 }
 
-/// Triggers that run each other's statements.
+/// This process's id.
 #[allow(unsafe_code)]
-pub fn trigger_depth() -> i32 {
-    // SAFETY: reads a variable of the backend.
-    unsafe { raw::pg_trigger_depth(std::ptr::null_mut()).value() as i32 }
+pub fn process_id() -> i32 {
+    // SAFETY: only this process's main thread writes the variable.
+    unsafe { pg_sys::MyProcPid }
+}
+
+/// Whether this process is a background worker.
+#[allow(unsafe_code)]
+pub fn is_background_worker() -> bool {
+    // SAFETY: only this process's main thread writes the state that is read.
+    unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BG_WORKER }
 }
 
 /// The current user.
@@ -70,6 +42,13 @@ pub fn user_id() -> Oid {
     unsafe { pg_sys::GetUserId() }
 }
 
+/// The current user's name.
+#[allow(unsafe_code)]
+pub fn current_user() -> String {
+    // SAFETY: the current user exists, and its name is returned as a C string.
+    unsafe { strings::text_of(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false)) }
+}
+
 /// Whether the current user is a superuser.
 #[allow(unsafe_code)]
 pub fn is_superuser() -> bool {
@@ -77,16 +56,36 @@ pub fn is_superuser() -> bool {
     unsafe { pg_sys::superuser() }
 }
 
-/// This process's id.
-#[allow(unsafe_code)]
-pub fn process_id() -> i32 {
-    // SAFETY: only this process's main thread writes the variable.
-    unsafe { pg_sys::MyProcPid }
-}
-
 /// Whether the script of an extension is running.
 #[allow(unsafe_code)]
 pub fn is_creating_extension() -> bool {
     // SAFETY: only this process's main thread writes the variable.
     unsafe { pg_sys::creating_extension }
+}
+
+/// The current nesting level of triggers, as `pg_trigger_depth()` returns it.
+#[allow(unsafe_code)]
+pub fn trigger_depth() -> i32 {
+    // SAFETY: only this process's main thread writes the state that is read.
+    unsafe { raw::pg_trigger_depth(std::ptr::null_mut()).value() as i32 }
+}
+
+/// `now()`, in microseconds since 2000.
+#[allow(unsafe_code)]
+pub fn transaction_start() -> i64 {
+    // SAFETY: reads the backend's transaction state.
+    unsafe { pg_sys::GetCurrentTransactionStartTimestamp() }
+}
+
+/// Refuses `function` in a transaction block: its effect does not roll back, or it waits for what the block may hold.
+#[allow(unsafe_code)]
+pub fn not_in_a_block(function: &str) -> Result<(), Report> {
+    // SAFETY: only this process's main thread writes the state that is read.
+    if unsafe { pg_sys::IsTransactionBlock() } {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
+            format!("{function} cannot run inside a transaction block"),
+        ));
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Our part of PostgreSQL's shared memory: the one place that asks for it.
+//! Requests and initialises areas of PostgreSQL's shared memory.
 //!
 //! A module that keeps something there declares a [`Shared`] and adds it to the
 //! list that [`init`] gets.
@@ -17,15 +17,15 @@ static REQUESTED: OnceLock<&[&(dyn Area + Sync)]> = OnceLock::new();
 static mut PREVIOUS_REQUEST: pg_sys::shmem_request_hook_type = None;
 static mut PREVIOUS_STARTUP: pg_sys::shmem_startup_hook_type = None;
 
-/// What the postmaster does about a piece of shared memory.
+/// An area of shared memory that the postmaster sets up.
 pub trait Area {
-    /// Asks for it.
+    /// Reserves space for the area.
     ///
     /// # Safety
     /// Called in the postmaster at the one time when memory may be asked for.
     unsafe fn request(&self);
 
-    /// Finds it; fills it if it is new.
+    /// Attaches to the area, and initialises it if it is new.
     ///
     /// # Safety
     /// Called in the postmaster when shared memory is there and nobody else is;
@@ -38,14 +38,14 @@ pub trait Area {
 pub struct Shared<T> {
     name: &'static CStr,
     count: fn() -> usize,
-    /// Makes one in zeroed memory.
+    /// Initialises the value in zeroed memory.
     make: Option<unsafe fn(*mut T)>,
     first: AtomicPtr<T>,
     length: AtomicUsize,
 }
 
 impl<T: Sync> Shared<T> {
-    /// `count()` of them, all zeroes. It is asked for when MaxBackends is known.
+    /// An array of `count()` zeroed values. `count` is called once MaxBackends is known.
     ///
     /// # Safety
     /// All zeroes is a valid `T`.
@@ -59,10 +59,10 @@ impl<T: Sync> Shared<T> {
         }
     }
 
-    /// One that `make` makes.
+    /// A single value that `make` initialises.
     ///
     /// # Safety
-    /// `make` puts a valid `T` where it is told to.
+    /// `make` writes a valid `T` to the address that it is given.
     pub const unsafe fn made(name: &'static CStr, make: unsafe fn(*mut T)) -> Shared<T> {
         Shared {
             name,
@@ -73,20 +73,19 @@ impl<T: Sync> Shared<T> {
         }
     }
 
-    /// All of them; none before the server has started up.
+    /// All values; none before the server has started up.
     pub fn all(&self) -> &'static [T] {
         let first = self.first.load(Ordering::Relaxed);
         if first.is_null() {
             return &[];
         }
-        // SAFETY: `find` put so many there, each valid; the segment outlives the
-        // process.
+        // SAFETY: `find` has initialised `length` values there, and the segment outlives the process.
         unsafe { std::slice::from_raw_parts(first, self.length.load(Ordering::Relaxed)) }
     }
 
-    /// The first of them; `None` before the server has started up.
+    /// The first value; `None` before the server has started up.
     pub fn get(&self) -> Option<&'static T> {
-        // SAFETY: null, or what `find` put there, as above.
+        // SAFETY: the pointer is null, or `find` has initialised the value; the segment outlives the process.
         unsafe { self.first.load(Ordering::Relaxed).as_ref() }
     }
 
@@ -97,15 +96,15 @@ impl<T: Sync> Shared<T> {
 
 impl<T: Sync> Area for Shared<T> {
     unsafe fn request(&self) {
-        // Each begins at a multiple of a cache line.
+        // Each area is aligned to a cache line.
         const ROUNDING: usize = 128;
-        // SAFETY: the caller's.
+        // SAFETY: the postmaster is running `shmem_request_hook`.
         unsafe { pg_sys::RequestAddinShmemSpace(self.size() + ROUNDING) }
     }
 
     unsafe fn find(&self) {
         let mut found = false;
-        // SAFETY: the caller's; the memory is as large as was asked for.
+        // SAFETY: only the postmaster is attached, and `request` has reserved `size()` bytes.
         unsafe {
             let first = pg_sys::ShmemInitStruct(self.name.as_ptr(), self.size(), &mut found);
             if !found {
@@ -120,19 +119,19 @@ impl<T: Sync> Area for Shared<T> {
     }
 }
 
-/// A lightweight lock of ours.
+/// A lightweight lock in a tranche of its own.
 pub struct SharedLock {
     name: &'static CStr,
     lock: AtomicPtr<pg_sys::LWLock>,
 }
 
 impl SharedLock {
-    /// Under this name in `pg_stat_activity`.
+    /// Declares a lock whose waits appear under `name` in `pg_stat_activity`.
     pub const fn new(name: &'static CStr) -> SharedLock {
         SharedLock { name, lock: AtomicPtr::new(std::ptr::null_mut()) }
     }
 
-    /// For PostgreSQL's functions; null before the server has started up.
+    /// The lock for PostgreSQL's functions; null before the server has started up.
     pub fn as_ptr(&self) -> *mut pg_sys::LWLock {
         self.lock.load(Ordering::Relaxed)
     }
@@ -140,18 +139,18 @@ impl SharedLock {
 
 impl Area for SharedLock {
     unsafe fn request(&self) {
-        // SAFETY: the caller's.
+        // SAFETY: the postmaster is running `shmem_request_hook`.
         unsafe { pg_sys::RequestNamedLWLockTranche(self.name.as_ptr(), 1) }
     }
 
     unsafe fn find(&self) {
-        // SAFETY: the caller's; a tranche of one lock was asked for.
+        // SAFETY: a tranche of one lock was asked for.
         let lock = unsafe { &raw mut (*pg_sys::GetNamedLWLockTranche(self.name.as_ptr())).lock };
         self.lock.store(lock, Ordering::Relaxed);
     }
 }
 
-/// Asks for the memory. Called while the library is preloaded.
+/// Installs the hooks that set up `areas`. Called while the library is preloaded.
 pub fn init(areas: &'static [&'static (dyn Area + Sync)]) {
     REQUESTED.get_or_init(|| areas);
     // SAFETY: hooks are set while the postmaster loads libraries, before any
@@ -164,9 +163,9 @@ pub fn init(areas: &'static [&'static (dyn Area + Sync)]) {
     }
 }
 
-/// A plain-old frame.
+/// A frame without destructors.
 unsafe extern "C-unwind" fn request() {
-    // SAFETY: called by the postmaster when it sums up.
+    // SAFETY: the postmaster is running `shmem_request_hook`.
     unsafe {
         if let Some(previous) = PREVIOUS_REQUEST {
             previous();
@@ -175,7 +174,7 @@ unsafe extern "C-unwind" fn request() {
     }
 }
 
-/// A plain-old frame.
+/// A frame without destructors.
 unsafe extern "C-unwind" fn startup() {
     // SAFETY: the postmaster makes the segment before any backend exists, so no
     // lock is needed.

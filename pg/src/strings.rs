@@ -14,7 +14,7 @@ pub unsafe fn bytes_of(s: *const c_char) -> Vec<u8> {
     if s.is_null() {
         return Vec::new();
     }
-    // SAFETY: per the contract.
+    // SAFETY: `s` is not null, so it is a valid C string.
     unsafe { CStr::from_ptr(s) }.to_bytes().to_vec()
 }
 
@@ -23,7 +23,7 @@ pub unsafe fn bytes_of(s: *const c_char) -> Vec<u8> {
 /// # Safety
 /// `s` is null or a valid C string.
 pub unsafe fn text_of(s: *const c_char) -> String {
-    // SAFETY: per the contract.
+    // SAFETY: `s` is null or a valid C string.
     String::from_utf8_lossy(&unsafe { bytes_of(s) }).into_owned()
 }
 
@@ -35,7 +35,7 @@ pub fn name_of(name: &pg_sys::NameData) -> Vec<u8> {
 /// The identifier as SQL wants it, quoted if needed.
 pub fn quote_identifier(name: &[u8]) -> Vec<u8> {
     let name = CString::new(name).unwrap_or_default();
-    // SAFETY: guarded; returns its argument or a palloc'd copy, copied here at once.
+    // SAFETY: returns its argument or a palloc'd copy, copied here at once.
     unsafe { bytes_of(pg_sys::quote_identifier(name.as_ptr())) }
 }
 
@@ -49,8 +49,7 @@ pub fn quote_literal(text: &str) -> String {
     }
 }
 
-/// The same of bytes in the database's encoding, whose multi-byte characters hold
-/// no ASCII bytes.
+/// An SQL literal of bytes in the database's encoding, whose multi-byte characters hold no ASCII bytes.
 pub fn quote_literal_bytes(text: &[u8]) -> Vec<u8> {
     let mut quoted = if text.contains(&b'\\') { b"E'".to_vec() } else { b"'".to_vec() };
     for byte in text {
@@ -75,6 +74,6 @@ pub fn string_node(bytes: &[u8]) -> *mut pg_sys::Node {
 /// # Safety
 /// `node` is a valid String node.
 pub unsafe fn c_string_node(node: *const pg_sys::Node) -> Vec<u8> {
-    // SAFETY: per the contract.
+    // SAFETY: `node` is a valid String node.
     unsafe { bytes_of((*node.cast::<pg_sys::String>()).sval) }
 }

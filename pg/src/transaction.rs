@@ -12,15 +12,14 @@ use crate::error::report::Report;
 /// or raised, rolls it back and is returned.
 pub fn in_transaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     catching_errors(|| {
-        // SAFETY: guarded calls in a worker that is in no transaction; an error
-        // in between ends in `outside`.
+        // SAFETY: the worker is in no transaction; after an error `catching_errors` aborts the one that begins here.
         unsafe {
             pg_sys::SetCurrentStatementStartTimestamp();
             pg_sys::StartTransactionCommand();
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         }
         let value = work()?;
-        // SAFETY: as above.
+        // SAFETY: this function has started the transaction and pushed the snapshot.
         unsafe {
             pg_sys::PopActiveSnapshot();
             pg_sys::CommitTransactionCommand();
@@ -37,26 +36,25 @@ pub fn catching_errors<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R,
         .catch_rust_panic(|error| Err(Report::from(error)))
         .execute();
     if done.is_err() {
-        // SAFETY: guarded; the error was taken off PostgreSQL's stack. Nothing
-        // happens if there is no transaction.
+        // SAFETY: the error was taken off PostgreSQL's stack. Nothing happens if there is no transaction.
         unsafe { pg_sys::AbortCurrentTransaction() };
     }
     done
 }
 
-/// The running transaction's isolation level.
-pub fn isolation() -> u32 {
-    // SAFETY: reads a variable of the backend.
-    unsafe { pg_sys::XactIsoLevel as u32 }
+/// Makes the changes of the current command visible to the following ones.
+#[allow(unsafe_code)]
+pub fn next_command() {
+    // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
+    unsafe { pg_sys::CommandCounterIncrement() }
 }
 
-/// All constraints that can be deferred are, until the transaction ends or
-/// [`check_deferred`].
+/// Defers all deferrable constraints, until the transaction ends or [`check_deferred`] is called.
 pub fn defer_constraints() {
     set_all(true);
 }
 
-/// Checks what has been deferred, as the current user, and what follows at once.
+/// Runs the deferred checks as the current user, and makes all constraints immediate.
 pub fn check_deferred() {
     set_all(false);
 }
@@ -74,6 +72,12 @@ pub fn set_all(is_deferred: bool) {
     }
 }
 
+/// The running transaction's isolation level.
+pub fn isolation() -> u32 {
+    // SAFETY: only this process's main thread writes the state that is read.
+    unsafe { pg_sys::XactIsoLevel as u32 }
+}
+
 /// The id of the current subtransaction within its transaction.
 #[allow(unsafe_code)]
 pub fn subtransaction_id() -> pg_sys::SubTransactionId {
@@ -86,13 +90,6 @@ pub fn subtransaction_id() -> pg_sys::SubTransactionId {
 pub fn nest_level() -> i32 {
     // SAFETY: the function only reads this backend's transaction state.
     unsafe { pg_sys::GetCurrentTransactionNestLevel() }
-}
-
-/// Makes the changes of the current command visible to the following ones.
-#[allow(unsafe_code)]
-pub fn next_command() {
-    // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
-    unsafe { pg_sys::CommandCounterIncrement() }
 }
 
 /// Whether a transaction block is open, explicit or implicit.

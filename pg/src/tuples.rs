@@ -60,8 +60,8 @@ pub unsafe fn form_tuple(
     nulls: *mut bool,
     system: SystemColumns,
 ) -> pg_sys::HeapTuple {
-    // SAFETY: guarded; the header belongs to the fresh tuple. Forming leaves
-    // the fields of a row value where xmin, xmax and cid are looked for.
+    // SAFETY: the header belongs to the fresh tuple. Forming leaves the fields of a row value where xmin, xmax and cid
+    // are looked for.
     unsafe {
         let tuple = pg_sys::heap_form_tuple(descriptor, values, nulls);
         let heap = &raw mut (*(*tuple).t_data).t_choice.t_heap;

@@ -331,7 +331,7 @@ impl Clauses {
         Clauses(kind.into_iter().chain(others).collect())
     }
 
-    /// Whether `clause` is one of them.
+    /// Whether `clause` is present.
     pub fn has(&self, clause: Clause) -> bool {
         self.0.contains(&clause)
     }

@@ -10,8 +10,8 @@ use super::raw;
 use crate::lists::list_of;
 use crate::strings::text_of;
 
-/// What a publication says to have generated columns, too. From 18 on PostgreSQL refuses to change rows
-/// that are told apart by columns which are not published; before, it leaves such columns out.
+/// The option with which a publication includes generated columns. From 18 on PostgreSQL refuses to change rows that
+/// are told apart by columns which are not published; before, it leaves such columns out.
 pub const PUBLISHES_GENERATED: &str =
     if cfg!(feature = "pg18") { " WITH (publish_generated_columns = stored)" } else { "" };
 
@@ -19,7 +19,7 @@ pub const PUBLISHES_GENERATED: &str =
 pub fn was_granted(role: pg_sys::Oid, member: pg_sys::Oid) -> bool {
     let cache = pg_sys::SysCacheIdentifier::AUTHMEMROLEMEM as i32;
     let none = pg_sys::Datum::null();
-    // SAFETY: guarded look-ups; the list is released at once.
+    // SAFETY: guarded lookups; the list is released at once.
     unsafe {
         #[cfg(feature = "pg15")]
         {
@@ -64,12 +64,12 @@ pub fn hash_partition_spec(columns: &[CString]) -> *mut pg_sys::PartitionSpec {
     }
 }
 
-/// `hash`, `range` or `list`.
+/// The name of a partitioning strategy: `hash`, `range` or `list`.
 ///
 /// # Safety
 /// `spec` is a valid PartitionSpec.
 pub unsafe fn strategy_of(spec: *mut pg_sys::PartitionSpec) -> String {
-    // SAFETY: the caller's.
+    // SAFETY: `spec` is a valid PartitionSpec.
     unsafe {
         #[cfg(feature = "pg15")]
         {
@@ -93,7 +93,7 @@ pub fn create_temporary_slot(name: &str, plugin: &str, is_two_phase: bool) {
     let as_name = |text: &str| {
         let (mut name, text) =
             (pg_sys::NameData::default(), CString::new(text).unwrap_or_default());
-        // SAFETY: guarded; copies a C string, cut to fit.
+        // SAFETY: copies a C string, cut to fit.
         unsafe { pg_sys::namestrcpy(&raw mut name, text.as_ptr()) };
         name
     };
@@ -121,8 +121,7 @@ pub fn create_temporary_slot(name: &str, plugin: &str, is_two_phase: bool) {
     }
 }
 
-/// Makes a temporary slot of this session a lasting one. From 18 on a slot that is invalid can be
-/// refused at once.
+/// Makes a temporary slot of this session persistent. From 18 on a slot that is invalid can be refused at once.
 pub fn keep_slot(name: &str) {
     let name = CString::new(name).unwrap_or_default();
     // SAFETY: guarded calls; the slot is acquired for the two that need it, and an error releases it.
@@ -171,8 +170,7 @@ pub fn scram_verifier(password: &CStr, salt: &[u8], iterations: i32) -> String {
     #[cfg(not(feature = "pg15"))]
     const SHA_256: u32 = 3;
     let (length, mut error) = (salt.len() as i32, std::ptr::null());
-    // SAFETY: guarded; all pointers are valid for the call, and it returns a C string:
-    // in a server its failures are raised.
+    // SAFETY: all pointers are valid for the call, and it returns a C string: in a server its failures are raised.
     unsafe {
         let (salt, password) = (salt.as_ptr().cast(), password.as_ptr());
         let verifier = imported::scram_build_secret(
@@ -190,8 +188,8 @@ pub fn scram_verifier(password: &CStr, salt: &[u8], iterations: i32) -> String {
     }
 }
 
-/// Notes in a relation's range table entry (from 16 on, in its permission
-/// info) that a list of columns is inserted into. A plain-old frame.
+/// Records in a relation's range table entry (from 16 on, in its permission info) that a list of columns is inserted
+/// into. A frame without destructors.
 ///
 /// # Safety
 /// `item` is valid; `columns` is a list of attribute numbers.
@@ -199,7 +197,7 @@ pub unsafe fn note_inserted_columns(
     item: *mut pg_sys::ParseNamespaceItem,
     columns: *mut pg_sys::List,
 ) {
-    // SAFETY: the caller's; an integer list's cells hold integers.
+    // SAFETY: `item` is valid, and the cells of `columns` hold integers.
     unsafe {
         #[cfg(feature = "pg15")]
         let entry = (*item).p_rte;
@@ -214,12 +212,11 @@ pub unsafe fn note_inserted_columns(
     }
 }
 
-/// TRUNCATE of open relations that are locked, as the current user, whose rights are
-/// not checked. From 16 on it takes whether to run as the owner (not). A
-/// plain-old frame.
+/// TRUNCATE of open relations that are locked, as the current user, whose privileges are not checked. From 16 on it
+/// takes whether to run as the owner (not). A frame without destructors.
 ///
 /// # Safety
-/// Lists as PostgreSQL's own TRUNCATE makes them.
+/// The three lists are built as by PostgreSQL's own TRUNCATE.
 pub unsafe fn truncate(
     relations: *mut pg_sys::List,
     oids: *mut pg_sys::List,
@@ -227,7 +224,7 @@ pub unsafe fn truncate(
     behavior: pg_sys::DropBehavior::Type,
     restarts_sequences: bool,
 ) {
-    // SAFETY: the caller's.
+    // SAFETY: the lists hold open, locked relations and their OIDs.
     unsafe {
         raw::ExecuteTruncateGuts(
             relations,
@@ -241,17 +238,17 @@ pub unsafe fn truncate(
     }
 }
 
-/// The same for Rust frames, without sequences.
+/// A guarded [`truncate`] for frames with destructors. It restarts no sequences.
 ///
 /// # Safety
-/// As there.
+/// The three lists are built as by PostgreSQL's own TRUNCATE.
 pub unsafe fn truncate_guarded(
     relations: *mut pg_sys::List,
     oids: *mut pg_sys::List,
     logged: *mut pg_sys::List,
     behavior: pg_sys::DropBehavior::Type,
 ) {
-    // SAFETY: the caller's.
+    // SAFETY: the lists hold open, locked relations and their OIDs.
     unsafe {
         pg_sys::ExecuteTruncateGuts(
             relations,
@@ -265,18 +262,18 @@ pub unsafe fn truncate_guarded(
     }
 }
 
-/// Whether the current user owns a relation or has its owner's rights.
+/// Whether the current user owns a relation or has its owner's privileges.
 pub fn owns_relation(rel: pg_sys::Oid) -> bool {
     owns(pg_sys::RelationRelationId, rel)
 }
 
-/// The same for a tablespace.
+/// Whether the current user owns a tablespace or has its owner's privileges.
 pub fn owns_tablespace(tablespace: pg_sys::Oid) -> bool {
     owns(pg_sys::TableSpaceRelationId, tablespace)
 }
 
 fn owns(catalog: pg_sys::Oid, object: pg_sys::Oid) -> bool {
-    // SAFETY: guarded look-ups. From 16 on one function serves all catalogues.
+    // SAFETY: the lookups take no pointers. From 16 on one function serves all catalogues.
     unsafe {
         let user = pg_sys::GetUserId();
         #[cfg(feature = "pg15")]
@@ -294,7 +291,7 @@ fn owns(catalog: pg_sys::Oid, object: pg_sys::Oid) -> bool {
 /// # Safety
 /// `relation` is open.
 pub unsafe fn identity_sequence(relation: pg_sys::Relation, column: i16) -> pg_sys::Oid {
-    // SAFETY: the caller's; guarded. From 17 on the function wants the relation.
+    // SAFETY: `relation` is open. From 17 on the function takes the relation instead of its OID.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let relation = (*relation).rd_id;
@@ -313,16 +310,16 @@ pub unsafe fn is_enforced(constraint: *const pg_sys::Constraint) -> bool {
         true
     }
     #[cfg(feature = "pg18")]
-    // SAFETY: the caller's.
+    // SAFETY: `constraint` is a valid node.
     unsafe {
         (*constraint).is_enforced
     }
 }
 
-/// Has a foreign key say what ENFORCED or NOT ENFORCED says that stands behind it; false if it is neither.
+/// Applies an ENFORCED or NOT ENFORCED clause to the foreign key before it. Returns false for any other clause.
 ///
 /// # Safety
-/// Both are valid, and the foreign key is the caller's.
+/// Both nodes are valid, and `foreign_key` may be changed.
 pub unsafe fn take_enforcement(
     clause: *const pg_sys::Constraint,
     foreign_key: *mut pg_sys::Constraint,
@@ -333,7 +330,7 @@ pub unsafe fn take_enforcement(
         false
     }
     #[cfg(feature = "pg18")]
-    // SAFETY: the caller's.
+    // SAFETY: both nodes are valid, and `foreign_key` may be changed.
     unsafe {
         use pg_sys::ConstrType::{CONSTR_ATTR_ENFORCED, CONSTR_ATTR_NOT_ENFORCED};
         let kind = (*clause).contype;
@@ -345,7 +342,7 @@ pub unsafe fn take_enforcement(
     }
 }
 
-/// The constraint that an ALTER TABLE begins, or ceases, to enforce. 18 can.
+/// The constraint that an ALTER TABLE begins, or ceases, to enforce. Always `None` before PostgreSQL 18.
 ///
 /// # Safety
 /// `command` is valid.
@@ -356,7 +353,7 @@ pub unsafe fn changes_enforcement(command: *const pg_sys::AlterTableCmd) -> Opti
         None
     }
     #[cfg(feature = "pg18")]
-    // SAFETY: the caller's; the definition of such a command is this struct.
+    // SAFETY: the definition of such a command is this struct.
     unsafe {
         if (*command).subtype != pg_sys::AlterTableType::AT_AlterConstraint {
             return None;
@@ -366,9 +363,9 @@ pub unsafe fn changes_enforcement(command: *const pg_sys::AlterTableCmd) -> Opti
     }
 }
 
-/// Has a statement give the identity columns of a partition any value. The node that has sent it has
-/// drawn the value from the table's sequence, or has seen to it that the user may give one. From 17 on
-/// partitions have the identity columns of their table.
+/// Lets a statement give the identity columns of a partition any value. The node that has sent it has drawn the value
+/// from the table's sequence, or has seen to it that the user may give one. From 17 on partitions have the identity
+/// columns of their table.
 ///
 /// # Safety
 /// `query` is valid and analysed; it is rewritten next.
@@ -376,8 +373,8 @@ pub unsafe fn take_identity_as_given(query: *const pg_sys::Query) {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     let _ = query;
     #[cfg(not(any(feature = "pg15", feature = "pg16")))]
-    // SAFETY: the caller's; guarded. The statement has locked the relation, so its descriptor stays
-    // until it is rewritten. It is this session's own, and nothing but the rewriter looks at the mark.
+    // SAFETY: `query` is valid. The statement has locked the relation, so its descriptor stays until it is rewritten.
+    // It is this session's own, and nothing but the rewriter looks at the mark.
     unsafe {
         let target = (*query).resultRelation;
         if target == 0 {
@@ -398,10 +395,10 @@ pub unsafe fn take_identity_as_given(query: *const pg_sys::Query) {
     }
 }
 
-/// EXPLAIN of a query as PostgreSQL does it itself. A plain-old frame.
+/// EXPLAIN of a query as PostgreSQL does it itself. A frame without destructors.
 ///
 /// # Safety
-/// As PostgreSQL calls its hook.
+/// The arguments are those that PostgreSQL has passed to `ExplainOneQuery_hook`.
 pub unsafe fn explain_query(
     query: *mut pg_sys::Query,
     cursor_options: c_int,
@@ -412,7 +409,7 @@ pub unsafe fn explain_query(
     environment: *mut pg_sys::QueryEnvironment,
 ) {
     #[cfg(not(any(feature = "pg15", feature = "pg16")))]
-    // SAFETY: the caller's.
+    // SAFETY: the arguments are those of `ExplainOneQuery_hook`.
     unsafe {
         raw::standard_ExplainOneQuery(
             query,
@@ -425,7 +422,7 @@ pub unsafe fn explain_query(
         );
     }
     #[cfg(any(feature = "pg15", feature = "pg16"))]
-    // SAFETY: the caller's; plain structs.
+    // SAFETY: the arguments are those of `ExplainOneQuery_hook`, and no local has a destructor.
     unsafe {
         let buffers_before = pg_sys::pgBufferUsage;
         let began = std::time::Instant::now();
@@ -468,13 +465,13 @@ fn instr_time(duration: std::time::Duration) -> pg_sys::instr_time {
     }
 }
 
-/// Has the executor take all CHECK constraints of a table as met.
+/// Makes the executor treat all CHECK constraints of a table as satisfied.
 ///
 /// # Safety
 /// `result` is initialised, and no row has been written with it.
 pub unsafe fn skip_check_constraints(result: *mut pg_sys::ResultRelInfo) {
-    // SAFETY: the caller's. The executor prepares the expressions only while the array is null, and
-    // takes a null expression as true.
+    // SAFETY: `result` is initialised. The executor prepares the expressions only while the array is null, and takes a
+    // null expression as true.
     unsafe {
         let count = (*(*(*result).ri_RelationDesc).rd_rel).relchecks as usize;
         #[cfg(not(feature = "pg18"))]
@@ -520,12 +517,12 @@ pub unsafe fn keep_generated_values(
     }
 }
 
-/// What the executor needs to look at a row again that was locked meanwhile.
+/// Creates the EvalPlanQual state, with which the executor rechecks a concurrently updated row.
 ///
 /// # Safety
 /// `estate` is valid, and outlives the result.
 pub unsafe fn begin_looking_again(estate: *mut pg_sys::EState) -> pg_sys::EPQState {
-    // SAFETY: the caller's; a struct of its own, for a scan without other tables; guarded.
+    // SAFETY: `estate` outlives the new state, which is for a scan without other tables.
     unsafe {
         let mut again = std::mem::zeroed();
         pg_sys::EvalPlanQualInit(

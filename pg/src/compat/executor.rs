@@ -8,18 +8,17 @@ use pgrx::pg_sys::{self, EPQState, EState, HeapTupleData, ResultRelInfo, TupleTa
 
 use super::raw;
 
-/// Triggers BEFORE DELETE of a row that is at hand; false if they leave it alone. For plain-old
-/// frames.
+/// Fires the BEFORE DELETE triggers for `row`; false if they skip it. For frames without destructors.
 ///
 /// # Safety
-/// The executor's pointers; the relation has such triggers.
+/// The pointers belong to the running executor, and the relation has such triggers.
 pub unsafe fn fire_before_delete(
     estate: *mut EState,
     again: *mut EPQState,
     info: *mut ResultRelInfo,
     row: *mut HeapTupleData,
 ) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: the pointers belong to the running executor, and this frame has no destructors.
     unsafe {
         raw::ExecBRDeleteTriggers(
             estate,
@@ -38,11 +37,11 @@ pub unsafe fn fire_before_delete(
     }
 }
 
-/// Triggers BEFORE UPDATE of a row that is at hand, which may change `new`; false if they leave
-/// it alone. For plain-old frames.
+/// Fires the BEFORE UPDATE triggers for `row`, which may change `new`; false if they skip it. For frames without
+/// destructors.
 ///
 /// # Safety
-/// The executor's pointers; the relation has such triggers.
+/// The pointers belong to the running executor, and the relation has such triggers.
 pub unsafe fn fire_before_update(
     estate: *mut EState,
     again: *mut EPQState,
@@ -50,7 +49,7 @@ pub unsafe fn fire_before_update(
     row: *mut HeapTupleData,
     new: *mut TupleTableSlot,
 ) -> bool {
-    // SAFETY: per the contract.
+    // SAFETY: the pointers belong to the running executor, and this frame has no destructors.
     unsafe {
         raw::ExecBRUpdateTriggers(
             estate,
@@ -68,13 +67,31 @@ pub unsafe fn fire_before_update(
     }
 }
 
-/// Has a copy of a relation's state make its own expressions of generated columns: PostgreSQL
-/// keeps more about them by the address of the state.
+/// A guarded [`fire_before_update`] for frames with destructors.
+///
+/// # Safety
+/// The pointers belong to the running executor, and the relation has such triggers.
+pub unsafe fn fire_before_update_guarded(
+    estate: *mut EState,
+    info: *mut ResultRelInfo,
+    row: *mut HeapTupleData,
+    new: *mut TupleTableSlot,
+) -> bool {
+    // SAFETY: the pointers belong to the executor; errors that PostgreSQL raises become panics here.
+    unsafe {
+        pg_sys::ffi::pg_guard_ffi_boundary(|| {
+            fire_before_update(estate, null_mut(), info, row, new)
+        })
+    }
+}
+
+/// Makes a copied ResultRelInfo prepare its own expressions for generated columns: PostgreSQL keeps further state about
+/// them by the ResultRelInfo's address.
 ///
 /// # Safety
 /// `info` is valid.
 pub unsafe fn forget_generated(info: *mut ResultRelInfo) {
-    // SAFETY: per the contract.
+    // SAFETY: `info` is a valid ResultRelInfo.
     unsafe {
         #[cfg(feature = "pg15")]
         {
@@ -99,15 +116,14 @@ pub unsafe fn returns_old(info: *const ResultRelInfo) -> bool {
         false
     }
     #[cfg(feature = "pg18")]
-    // SAFETY: per the contract: null or valid.
+    // SAFETY: `info` is valid, and its projection is null or valid.
     unsafe {
         let returning = (*info).ri_projectReturning.as_ref();
         returning.is_some_and(|it| u32::from(it.pi_state.flags) & pg_sys::EEO_FLAG_HAS_OLD != 0)
     }
 }
 
-/// How rows of the table become rows of a partition that was found for one; null if they are the
-/// same.
+/// The map from a table's rows to those of the partition that tuple routing has found; null if the layouts agree.
 ///
 /// # Safety
 /// `partition` is the executor's.
@@ -115,7 +131,7 @@ pub unsafe fn map_to_partition(
     estate: *mut EState,
     partition: *mut ResultRelInfo,
 ) -> *mut pg_sys::TupleConversionMap {
-    // SAFETY: per the contract.
+    // SAFETY: `partition` is a result relation of `estate`.
     unsafe {
         #[cfg(feature = "pg15")]
         {
@@ -129,8 +145,7 @@ pub unsafe fn map_to_partition(
     }
 }
 
-/// Gives a state of the executor the range table of one relation, which `updated` columns are
-/// changed of.
+/// Gives `estate` a range table of one relation, of which the columns in `updated` are changed.
 ///
 /// # Safety
 /// `estate` is new, `relation` open, and `updated` a set as in [`super::Permissions`].
@@ -139,7 +154,7 @@ pub unsafe fn begin_range_table(
     relation: pg_sys::Relation,
     updated: *mut pg_sys::Bitmapset,
 ) {
-    // SAFETY: per the contract; nodes made here; guarded.
+    // SAFETY: `estate` is new, `relation` is open, and the nodes are allocated here.
     unsafe {
         let entry =
             PgBox::<pg_sys::RangeTblEntry>::alloc_node(pg_sys::NodeTag::T_RangeTblEntry).into_pg();
@@ -168,23 +183,5 @@ pub unsafe fn begin_range_table(
                 pg_sys::bms_make_singleton(1),
             );
         }
-    }
-}
-
-/// [`fire_before_update`] for Rust frames.
-///
-/// # Safety
-/// As there.
-pub unsafe fn fire_before_update_guarded(
-    estate: *mut EState,
-    info: *mut ResultRelInfo,
-    row: *mut HeapTupleData,
-    new: *mut TupleTableSlot,
-) -> bool {
-    // SAFETY: per the contract; errors that PostgreSQL raises become panics here.
-    unsafe {
-        pg_sys::ffi::pg_guard_ffi_boundary(|| {
-            fire_before_update(estate, null_mut(), info, row, new)
-        })
     }
 }

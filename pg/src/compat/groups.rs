@@ -1,14 +1,14 @@
-//! What a query groups by. 18 has a range table entry for it, and columns of that entry wherever one of these
-//! expressions stands above the grouping: so its planner tells what is tested after rows are grouped from
-//! what may be tested before. Code that reads and composes queries wants the expressions themselves.
+//! What a query groups by. PostgreSQL 18 has a range table entry for it, and columns of that entry wherever one of
+//! these expressions stands above the grouping: so its planner tells what is tested after rows are grouped from what
+//! may be tested before. Code that reads and composes queries wants the expressions themselves.
 #![allow(unsafe_code)]
 
 use pgrx::pg_sys::Query;
 
-/// Whether queries come with such entries.
+/// Whether grouping expressions have a range table entry of their own.
 pub const GROUPS_ARE_ENTRIES: bool = cfg!(feature = "pg18");
 
-/// Has a query and those in it say in full what they group by. [`name_groups`] undoes it.
+/// Replaces references to the group entry by their expressions, at all levels. [`name_groups`] undoes it.
 ///
 /// # Safety
 /// `query` is valid, and may be changed.
@@ -16,13 +16,13 @@ pub unsafe fn spell_groups_out(query: *mut Query) {
     #[cfg(not(feature = "pg18"))]
     let _ = query;
     #[cfg(feature = "pg18")]
-    // SAFETY: per the contract; the walker needs no context.
+    // SAFETY: `query` is valid and may be changed; the walker needs no context.
     unsafe {
         entries::spell_out(query.cast(), std::ptr::null_mut());
     }
 }
 
-/// Makes a query and those in it fit for the planner, whether they were spelled out or composed.
+/// Adds the group entries that the planner needs to a spelled-out or composed query, at all levels.
 ///
 /// # Safety
 /// `query` is valid, and may be changed.
@@ -30,7 +30,7 @@ pub unsafe fn name_groups(query: *mut Query) {
     #[cfg(not(feature = "pg18"))]
     let _ = query;
     #[cfg(feature = "pg18")]
-    // SAFETY: per the contract; the walker needs no context.
+    // SAFETY: `query` is valid and may be changed; the walker needs no context.
     unsafe {
         entries::name(query.cast(), std::ptr::null_mut());
     }
@@ -50,7 +50,7 @@ mod entries {
         if node.is_null() {
             return false;
         }
-        // SAFETY: casts follow the tag; guarded.
+        // SAFETY: casts follow the tag.
         unsafe {
             if (*node).type_ != NodeTag::T_Query {
                 return pg_sys::expression_tree_walker(node, Some(spell_out), context);
@@ -68,7 +68,7 @@ mod entries {
                     if (*entry).rtekind != RTEKind::RTE_GROUP {
                         continue;
                     }
-                    // Nothing names it any more.
+                    // Nothing refers to the entry any more.
                     if at == (*entries).length {
                         (*query).rtable = pg_sys::list_truncate(entries, at - 1);
                     } else {
@@ -86,13 +86,13 @@ mod entries {
         if node.is_null() {
             return false;
         }
-        // SAFETY: casts follow the tag; guarded.
+        // SAFETY: casts follow the tag.
         unsafe {
             if (*node).type_ != NodeTag::T_Query {
                 return pg_sys::expression_tree_walker(node, Some(name), context);
             }
             let query: *mut Query = node.cast();
-            // Elsewhere the planner does without.
+            // Only HAVING and grouping sets make the planner need the entry.
             let matters = !(*query).havingQual.is_null() || !(*query).groupingSets.is_null();
             if matters && !(*query).groupClause.is_null() && !(*query).hasGroupRTE {
                 add_entry(query);
@@ -101,19 +101,19 @@ mod entries {
         }
     }
 
-    /// What takes the place of the expressions.
+    /// The columns of the group entry, which replace the grouping expressions.
     struct Columns {
         expressions: *mut List,
         entry: i32,
-        /// Other grouping sets may lack them.
+        /// Whether there are grouping sets, in which a column may be null.
         are_nullable: bool,
         /// How many queries are around the node at hand, up to the one that groups.
         depth: u32,
     }
 
-    /// SAFETY: a query without such an entry.
+    /// SAFETY: `query` is valid and has no group entry.
     unsafe fn add_entry(query: *mut Query) {
-        // SAFETY: the caller's; nodes made here; guarded.
+        // SAFETY: `query` is valid and may be changed; the new nodes are allocated here.
         unsafe {
             let (mut expressions, mut names) = (null_mut(), null_mut());
             for clause in elements::<pg_sys::SortGroupClause>((*query).groupClause) {
@@ -150,14 +150,14 @@ mod entries {
         if node.is_null() {
             return node;
         }
-        // SAFETY: casts follow the tag; `context` is the Columns of the caller, of which no reference
-        // lives across the calls that lead back here; guarded.
+        // SAFETY: casts follow the tag; `context` is the Columns of the caller, of which no reference lives across the
+        // calls that lead back here.
         unsafe {
             let columns: *mut Columns = context.cast();
             let depth = (*columns).depth;
             match (*node).type_ {
                 NodeTag::T_Aggref if (*node.cast::<Aggref>()).agglevelsup > depth => return node,
-                // What it is over are rows that are not grouped yet.
+                // An aggregate's ordinary arguments refer to rows that are not grouped yet.
                 NodeTag::T_Aggref if (*node.cast::<Aggref>()).agglevelsup == depth => {
                     let call: *mut Aggref = pg_sys::copyObjectImpl(node.cast()).cast();
                     (*call).aggdirectargs = put_in((*call).aggdirectargs.cast(), context).cast();
@@ -186,11 +186,11 @@ mod entries {
     impl Columns {
         /// SAFETY: a valid node.
         unsafe fn column_for(&self, node: *mut Node) -> Option<*mut Var> {
-            // SAFETY: the caller's; casts follow the tag; guarded.
+            // SAFETY: `node` is valid, and casts follow the tag.
             unsafe {
                 let is_it = |expression: *mut Node| match self.depth {
                     0 => pg_sys::equal(expression.cast(), node.cast()),
-                    // PostgreSQL knows no others in a query within.
+                    // In a subquery PostgreSQL matches only plain Vars.
                     _ => {
                         (*expression).type_ == NodeTag::T_Var
                             && (*node).type_ == NodeTag::T_Var
@@ -217,7 +217,7 @@ mod entries {
 
     /// SAFETY: both are valid.
     unsafe fn is_same(grouped: *const Var, inner: *const Var, depth: u32) -> bool {
-        // SAFETY: the caller's.
+        // SAFETY: both pointers are valid Vars.
         let (grouped, inner) = unsafe { (&*grouped, &*inner) };
         inner.varlevelsup == depth
             && (grouped.varno, grouped.varattno) == (inner.varno, inner.varattno)

@@ -54,14 +54,13 @@ pub const CASTS: pg_sys::Oid = pg_sys::Oid::from_u32(2605);
 
 /// SAFETY: a valid list of such nodes.
 unsafe fn elements<T>(list: *mut pg_sys::List) -> impl Iterator<Item = *mut T> {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `list` is valid, and each index is below its length.
     unsafe { (0..pg_sys::list_length(list)).map(move |at| pg_sys::list_nth(list, at).cast()) }
 }
 
 /// A wait event set that lives as long as the session.
 pub fn create_wait_event_set(events: i32) -> *mut pg_sys::WaitEventSet {
-    // SAFETY: guarded; TopMemoryContext outlives every connection, and a set without a
-    // resource owner does so too.
+    // SAFETY: TopMemoryContext outlives every connection, and a set without a resource owner does so too.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let owner = pg_sys::TopMemoryContext;
@@ -71,7 +70,7 @@ pub fn create_wait_event_set(events: i32) -> *mut pg_sys::WaitEventSet {
     }
 }
 
-/// The wait event that `pg_stat_activity` shows. 17 has named ones.
+/// The wait event that `pg_stat_activity` shows. PostgreSQL 17 has named ones.
 pub const WAIT_EVENT: u32 = pg_sys::PG_WAIT_EXTENSION;
 
 mod imported {
@@ -130,21 +129,21 @@ mod imported {
 /// The first timeout that an extension may have.
 const USER_TIMEOUT: u32 = if cfg!(any(feature = "pg15", feature = "pg16")) { 12 } else { 13 };
 
-/// A timeout of our own. `handler` runs in a signal handler.
+/// Registers a timeout and returns its id. `handler` runs in a signal handler.
 pub fn register_timeout(handler: unsafe extern "C-unwind" fn()) -> u32 {
-    // SAFETY: guarded; the function lives as long as the process.
+    // SAFETY: the function lives as long as the process.
     unsafe { imported::register_timeout(USER_TIMEOUT, handler) }
 }
 
-/// Starts a timeout, or starts it anew.
+/// Starts or restarts a timeout.
 pub fn enable_timeout_after(id: u32, milliseconds: i32) {
-    // SAFETY: guarded; the timeout was registered.
+    // SAFETY: the timeout was registered.
     unsafe { imported::enable_timeout_after(id, milliseconds) }
 }
 
-/// Has a timeout come again and again.
+/// Starts a periodic timeout.
 pub fn enable_timeout_every(id: u32, milliseconds: i32) {
-    // SAFETY: guarded; the timeout was registered.
+    // SAFETY: the timeout was registered.
     unsafe {
         let first = pg_sys::GetCurrentTimestamp() + i64::from(milliseconds) * 1000;
         imported::enable_timeout_every(id, first, milliseconds);
@@ -153,20 +152,20 @@ pub fn enable_timeout_every(id: u32, milliseconds: i32) {
 
 /// Stops a timeout.
 pub fn disable_timeout(id: u32) {
-    // SAFETY: guarded; the timeout was registered.
+    // SAFETY: the timeout was registered.
     unsafe { imported::disable_timeout(id, false) }
 }
 
 /// Whether a timeout is under way.
 pub fn is_timeout_enabled(id: u32) -> bool {
-    // SAFETY: guarded; reads a variable of the backend.
+    // SAFETY: only this process's main thread writes the state that is read.
     unsafe { imported::is_timeout_active(id) }
 }
 
 /// The type of the client's next message, if it has already come. Between two
 /// messages only: while a statement runs.
 pub fn next_message() -> Option<u8> {
-    // SAFETY: with data in the buffer the look at it neither waits nor reads.
+    // SAFETY: with data in the buffer, peeking neither waits nor reads from the socket.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let has_come = imported::pq_buffer_has_data();
@@ -185,9 +184,9 @@ pub fn next_message() -> Option<u8> {
 /// A copy of a value in the current memory context.
 ///
 /// # Safety
-/// A valid value of such a type.
+/// `value` is of a type that `is_by_value` and `length` describe.
 pub unsafe fn copy_datum(value: pg_sys::Datum, is_by_value: bool, length: i16) -> pg_sys::Datum {
-    // SAFETY: per the contract.
+    // SAFETY: `is_by_value` and `length` describe the type of `value`.
     unsafe { imported::datum_copy(value, is_by_value, i32::from(length)) }
 }
 
@@ -206,13 +205,13 @@ pub unsafe fn are_identical(values: [pg_sys::Datum; 2], is_by_value: bool, lengt
 /// # Safety
 /// `relation` is open.
 pub unsafe fn partition_constraint(relation: pg_sys::Relation) -> *mut pg_sys::List {
-    // SAFETY: per the contract.
+    // SAFETY: `relation` is open.
     unsafe { imported::get_partition_qual(relation) }
 }
 
 /// The table that a partition belongs to.
 pub fn partition_parent(relid: pg_sys::Oid) -> pg_sys::Oid {
-    // SAFETY: guarded catalogue look-up; raises for a table that is no partition.
+    // SAFETY: guarded catalogue lookup; raises for a table that is no partition.
     unsafe { imported::partition_parent(relid, true) }
 }
 
@@ -225,13 +224,13 @@ pub unsafe fn updated_columns(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
 ) -> *mut pg_sys::Bitmapset {
-    // SAFETY: per the contract.
+    // SAFETY: `root` and `rel` belong to the running planner.
     unsafe { imported::get_rel_all_updated_cols(root, rel) }
 }
 
-/// All settings that the server knows now. Until another is made; 16 makes a list for this.
+/// All configuration parameters. The slice is valid until another one is defined; from 16 on it is allocated.
 pub fn settings() -> &'static [*const pg_sys::config_generic] {
-    // SAFETY: guarded; a list of valid entries and its length.
+    // SAFETY: a list of valid entries and its length.
     unsafe {
         #[cfg(feature = "pg15")]
         let (first, length) = (pg_sys::get_guc_variables(), pg_sys::GetNumConfigOptions());
@@ -244,7 +243,7 @@ pub fn settings() -> &'static [*const pg_sys::config_generic] {
     }
 }
 
-/// How a MergeAppend leaves out partitions while it runs; null if it does not.
+/// The run-time partition pruning of a MergeAppend; null if it has none.
 ///
 /// # Safety
 /// `append` is in the plan `statement`.
@@ -252,7 +251,7 @@ pub unsafe fn pruning(
     statement: *const pg_sys::PlannedStmt,
     append: *const pg_sys::MergeAppend,
 ) -> *const pg_sys::PartitionPruneInfo {
-    // SAFETY: per the contract.
+    // SAFETY: `append` is a node of `statement`, so its index is within that plan's list.
     unsafe {
         #[cfg(not(feature = "pg18"))]
         {

@@ -5,15 +5,15 @@ use std::ptr::null_mut;
 
 use pgrx::pg_sys::{self, List, Path, PlannerInfo, RelOptInfo};
 
-/// What the planner is told of a foreign scan.
+/// The estimates and sort order of a foreign scan.
 pub struct ForeignPath {
-    /// Rows that it returns.
+    /// The number of rows that the scan returns.
     pub rows: f64,
-    /// Cost before the first of them.
+    /// The cost before the first row.
     pub startup: f64,
-    /// Cost of all.
+    /// The cost of all rows.
     pub total: f64,
-    /// Their order.
+    /// The order of the rows.
     pub pathkeys: *mut List,
 }
 
@@ -44,24 +44,23 @@ macro_rules! create {
 /// A path that scans a relation; `outer` are the relations that it takes parameters from.
 ///
 /// # Safety
-/// The planner's pointers.
+/// The pointers belong to the running planner.
 pub unsafe fn scan_path(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
     path: ForeignPath,
     outer: *mut pg_sys::Bitmapset,
 ) -> *mut Path {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `root` and `rel` belong to the running planner.
     unsafe {
         create!(create_foreignscan_path, path, root, rel, null_mut(), null_mut(), outer, null_mut())
     }
 }
 
-/// A path that joins relations on the other side by `conditions`; `local` joins them here, to
-/// look at a row again.
+/// A path that joins relations remotely by `conditions`; `local` joins them here, for EvalPlanQual rechecks.
 ///
 /// # Safety
-/// The planner's pointers.
+/// The pointers belong to the running planner.
 pub unsafe fn join_path(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
@@ -69,7 +68,7 @@ pub unsafe fn join_path(
     conditions: *mut List,
     local: *mut Path,
 ) -> *mut Path {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `root` and `rel` belong to the running planner.
     unsafe {
         create!(
             create_foreign_join_path,
@@ -84,30 +83,30 @@ pub unsafe fn join_path(
     }
 }
 
-/// A path that groups on the other side.
+/// A path that groups rows on the remote server.
 ///
 /// # Safety
-/// The planner's pointers.
+/// The pointers belong to the running planner.
 pub unsafe fn upper_path(
     root: *mut PlannerInfo,
     rel: *mut RelOptInfo,
     target: *mut pg_sys::PathTarget,
     path: ForeignPath,
 ) -> *mut Path {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `root` and `rel` belong to the running planner.
     unsafe { create!(create_foreign_upper_path, path, root, rel, target, null_mut(), null_mut()) }
 }
 
-/// What an equivalence class says to be equal, of these relations and maybe of others. 18 keeps that of
-/// partitions apart.
+/// The members of an equivalence class for `relations`, and possibly others. PostgreSQL 18 keeps those of partitions
+/// apart.
 ///
 /// # Safety
-/// The planner's pointers.
+/// The pointers belong to the running planner.
 pub unsafe fn members(
     class: *mut pg_sys::EquivalenceClass,
     relations: pg_sys::Relids,
 ) -> Vec<*mut pg_sys::EquivalenceMember> {
-    // SAFETY: per the contract; guarded. The iterator is set up before it is asked.
+    // SAFETY: `class` belongs to the planner, and the iterator is set up before it is used.
     unsafe {
         #[cfg(not(feature = "pg18"))]
         {
@@ -132,7 +131,7 @@ pub unsafe fn members(
 /// # Safety
 /// `key` is valid.
 pub unsafe fn strategy(key: *const pg_sys::PathKey) -> i32 {
-    // SAFETY: per the contract. 18 has the order by its meaning, in the numbers of btree.
+    // SAFETY: `key` is valid. The comparison types of PostgreSQL 18 have the numbers of btree's strategies.
     unsafe {
         #[cfg(feature = "pg18")]
         {

@@ -1,19 +1,18 @@
-//! What is checked before a statement uses the relations of its range table: 15 has it in the
-//! entries, later ones in a list beside them.
+//! The privilege checks of a range table. PostgreSQL 15 keeps them in the entries, later versions in a separate list.
 #![allow(unsafe_code)]
 
 #[cfg(not(feature = "pg15"))]
 use pgrx::pg_sys::List;
 use pgrx::pg_sys::{self, PlannedStmt, Query, RangeTblEntry};
 
-/// What is checked before a relation of a range table is used: 15 has it in the entry.
+/// The privilege check of a relation, which PostgreSQL 15 keeps in its range table entry.
 #[cfg(feature = "pg15")]
 pub type Permissions = RangeTblEntry;
-/// What is checked before a relation of a range table is used.
+/// The privilege check of a relation in a range table.
 #[cfg(not(feature = "pg15"))]
 pub type Permissions = pg_sys::RTEPermissionInfo;
 
-/// What is checked before an entry of a query's range table is used; null if nothing is.
+/// The privilege check of an entry of a query's range table; null if it has none.
 ///
 /// # Safety
 /// `entry` is in the range table of `query`.
@@ -24,13 +23,13 @@ pub unsafe fn permissions(query: *const Query, entry: *const RangeTblEntry) -> *
         entry.cast_mut()
     }
     #[cfg(not(feature = "pg15"))]
-    // SAFETY: per the contract.
+    // SAFETY: `entry` is in the range table of `query`.
     unsafe {
         listed_permissions((*query).rteperminfos, entry)
     }
 }
 
-/// The same for a statement that runs.
+/// The privilege check of an entry of a running statement's range table; null if it has none.
 ///
 /// # Safety
 /// `entry` is in the range table of `estate`.
@@ -44,7 +43,7 @@ pub unsafe fn permissions_of_running(
         entry
     }
     #[cfg(not(feature = "pg15"))]
-    // SAFETY: per the contract.
+    // SAFETY: `entry` is in the range table of `estate`.
     unsafe {
         listed_permissions((*estate).es_rteperminfos, entry)
     }
@@ -53,7 +52,7 @@ pub unsafe fn permissions_of_running(
 /// SAFETY: `list` belongs to the range table of `entry`.
 #[cfg(not(feature = "pg15"))]
 unsafe fn listed_permissions(list: *mut List, entry: *const RangeTblEntry) -> *mut Permissions {
-    // SAFETY: the caller's; the index counts from 1.
+    // SAFETY: the entry's index refers to `list`, and counts from 1.
     unsafe {
         match (*entry).perminfoindex {
             0 => std::ptr::null_mut(),
@@ -62,15 +61,14 @@ unsafe fn listed_permissions(list: *mut List, entry: *const RangeTblEntry) -> *m
     }
 }
 
-/// What is checked of the table that a running statement changes, of which `info` may be a
-/// partition.
+/// The privilege check of the table that a running statement changes, of which `info` may be a partition.
 ///
 /// SAFETY: `info` is a target of `estate`, or a partition of one.
 unsafe fn permissions_of_target<'a>(
     estate: *const pg_sys::EState,
     info: *const pg_sys::ResultRelInfo,
 ) -> Option<&'a Permissions> {
-    // SAFETY: the caller's; indexes count from 1, and 0 is a relation without an entry.
+    // SAFETY: indexes count from 1, and 0 is a relation without an entry.
     unsafe {
         let root = (*info).ri_RootResultRelInfo.cast_const();
         let target = if root.is_null() { info } else { root };
@@ -80,8 +78,7 @@ unsafe fn permissions_of_target<'a>(
     }
 }
 
-/// The user whose rights a running statement changes a relation with; `InvalidOid` for the
-/// current one.
+/// The user whose privileges a running statement changes a relation with; `InvalidOid` for the current one.
 ///
 /// # Safety
 /// `info` is a target of `estate`, or a partition of one.
@@ -89,12 +86,12 @@ pub unsafe fn user_of_target(
     estate: *const pg_sys::EState,
     info: *const pg_sys::ResultRelInfo,
 ) -> pg_sys::Oid {
-    // SAFETY: per the contract.
+    // SAFETY: `info` is a result relation of `estate`.
     let permissions = unsafe { permissions_of_target(estate, info) };
     permissions.map_or(pg_sys::InvalidOid, |permissions| permissions.checkAsUser)
 }
 
-/// Has `target` check of `entry`, which it has now, what `source` checked of it.
+/// Copies the privilege check of `entry` from `source` to `target`, which now has the entry.
 ///
 /// # Safety
 /// `entry` is a copy of one of `source`, and only `target` has it; both are valid.
@@ -106,7 +103,7 @@ pub unsafe fn take_permissions(
     #[cfg(feature = "pg15")]
     let _ = (target, source, entry);
     #[cfg(not(feature = "pg15"))]
-    // SAFETY: per the contract; guarded.
+    // SAFETY: both queries are valid, and the entry's index still refers to the list of `source`.
     unsafe {
         copy_permissions(&raw mut (*target).rteperminfos, (*source).rteperminfos, entry);
     }
@@ -117,7 +114,7 @@ pub unsafe fn take_permissions(
 /// # Safety
 /// Both are valid; `source` is not used any more.
 pub unsafe fn take_range_table(target: *mut Query, source: *const Query) {
-    // SAFETY: per the contract.
+    // SAFETY: both queries are valid, and `source` is not used again.
     unsafe {
         (*target).rtable = (*source).rtable;
         #[cfg(not(feature = "pg15"))]
@@ -127,7 +124,7 @@ pub unsafe fn take_range_table(target: *mut Query, source: *const Query) {
     }
 }
 
-/// Adds a copy of an entry of `query` to the range table of a plan, which checks the same of it.
+/// Adds a copy of an entry of `query` to the range table of a plan, with its privilege check.
 ///
 /// # Safety
 /// All are valid, and `entry` is in the range table of `query`.
@@ -136,7 +133,7 @@ pub unsafe fn add_to_plan(
     query: *const Query,
     entry: *const RangeTblEntry,
 ) -> *mut RangeTblEntry {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `plan` is valid, and `entry` is in the range table of `query`.
     unsafe {
         let copy: *mut RangeTblEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
         (*plan).rtable = pg_sys::lappend((*plan).rtable, copy.cast());
@@ -159,7 +156,7 @@ pub unsafe fn add_to_plan(
 /// # Safety
 /// Both are valid; `first` is not used any more.
 pub unsafe fn put_range_table_first(plan: *mut PlannedStmt, first: *const PlannedStmt) -> i32 {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: both plans are valid, and the lists of `first` are not used again.
     unsafe {
         let offset = (*first).rtable.as_ref().map_or(0, |list| list.length);
         #[cfg(not(feature = "pg15"))]
@@ -187,12 +184,12 @@ pub unsafe fn put_range_table_first(plan: *mut PlannedStmt, first: *const Planne
     }
 }
 
-/// Copies what `from` says of `entry`, and has the entry refer to the copy in `to`.
+/// Copies the privilege check of `entry` from one list to another, and points the entry at the copy.
 ///
 /// SAFETY: `from` belongs to the range table that the entry was in.
 #[cfg(not(feature = "pg15"))]
 unsafe fn copy_permissions(to: *mut *mut List, from: *mut List, entry: *mut RangeTblEntry) {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: the entry's index refers to `from`, and `to` points to a valid list.
     unsafe {
         let permissions = listed_permissions(from, entry);
         if !permissions.is_null() {
@@ -205,7 +202,7 @@ unsafe fn copy_permissions(to: *mut *mut List, from: *mut List, entry: *mut Rang
 /// Whether the current user may look up names in a schema.
 pub fn may_use_schema(schema: pg_sys::Oid) -> bool {
     let usage = pg_sys::ACL_USAGE as pg_sys::AclMode;
-    // SAFETY: guarded look-ups. From 16 on one function serves all catalogues.
+    // SAFETY: the lookups take no pointers. From 16 on one function serves all catalogues.
     let result = unsafe {
         let user = pg_sys::GetUserId();
         #[cfg(feature = "pg15")]

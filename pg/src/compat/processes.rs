@@ -3,10 +3,9 @@
 
 use pgrx::prelude::*;
 
-/// Whether the server could take so many connections more. From 16 on the function also tells
-/// how many there are.
+/// Whether the server has at least `wanted` free connection slots.
 pub fn has_connections_left(wanted: i32) -> bool {
-    // SAFETY: guarded; looks at the head of a list under its lock.
+    // SAFETY: looks at the head of a list under its lock.
     unsafe {
         pg_sys::HaveNFreeProcs(
             wanted,
@@ -39,10 +38,9 @@ pub fn do_commits_wait() -> bool {
     }
 }
 
-/// Whether the standbys that commits wait for have the WAL up to here on disk; also if
-/// commits wait for none.
+/// Whether the standbys that commits wait for have the WAL up to `lsn` on disk; also if commits wait for none.
 pub fn has_standby_flushed(lsn: pg_sys::XLogRecPtr) -> bool {
-    // SAFETY: as above; eight aligned bytes, which others may be writing.
+    // SAFETY: `WalSndCtl` exists from the server's start; the position is eight aligned bytes, read as volatile.
     let flushed = unsafe {
         let positions = (&raw const (*pg_sys::WalSndCtl).lsn).cast::<pg_sys::XLogRecPtr>();
         std::ptr::read_volatile(positions.add(pg_sys::SYNC_REP_WAIT_FLUSH as usize))
@@ -50,12 +48,12 @@ pub fn has_standby_flushed(lsn: pg_sys::XLogRecPtr) -> bool {
     flushed >= lsn || !do_commits_wait()
 }
 
-/// The place of a process in shared arrays.
+/// The index of a process in shared arrays.
 ///
 /// # Safety
 /// `process` is a valid PGPROC.
 pub unsafe fn process_number(process: *const pg_sys::PGPROC) -> usize {
-    // SAFETY: the caller's. From 17 on the number follows from the address.
+    // SAFETY: `process` is an element of `allProcs`. From 17 on the number follows from the address.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         {
@@ -73,7 +71,7 @@ pub unsafe fn process_number(process: *const pg_sys::PGPROC) -> usize {
 /// # Safety
 /// `process` is a valid PGPROC.
 pub unsafe fn transaction_of(process: *const pg_sys::PGPROC) -> pg_sys::LocalTransactionId {
-    // SAFETY: the caller's; four aligned bytes, which others may be writing.
+    // SAFETY: `process` is valid; the field is four aligned bytes, which others may be writing.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let place = &raw const (*process).lxid;
@@ -93,8 +91,8 @@ pub fn local_transaction_id() -> pg_sys::LocalTransactionId {
 /// Whether a BEGIN has been run that keeps the transaction open. From 18 on PostgreSQL also calls
 /// it a block if the client has sent several statements before one Sync, which ends them all.
 pub fn has_begun_block() -> bool {
-    // SAFETY: guarded; both do nothing but tell an implicit block from a single statement, in
-    // the backend's own state, and the second takes back what the first has done.
+    // SAFETY: both do nothing but tell an implicit block from a single statement, in the backend's own state, and the
+    // second takes back what the first has done.
     unsafe {
         let is_block = pg_sys::IsTransactionBlock();
         pg_sys::EndImplicitTransactionBlock();
@@ -106,8 +104,8 @@ pub fn has_begun_block() -> bool {
     }
 }
 
-/// Has those go on that wait for this backend's virtual transaction; it goes on under the same
-/// name, for which others may wait anew.
+/// Releases the processes that wait for this backend's virtual transaction. It continues under the same id, and can be
+/// waited for again.
 pub fn renew_virtual_transaction() {
     // SAFETY: guarded calls, in the order that the end of a transaction and the beginning of
     // the next have; the name is this backend's own.
@@ -128,7 +126,7 @@ pub fn renew_virtual_transaction() {
 /// do already go on. The caller sees to it that no table is read with it afterwards that
 /// the build could be about.
 pub fn let_index_builds_pass() {
-    /// Of ProcArrayLock, from PostgreSQL 9.6 on.
+    /// The index of ProcArrayLock, from PostgreSQL 9.6 on.
     const PROC_ARRAY_LOCK: usize = 4;
     // SAFETY: what a concurrent index build does for itself: both copies of the
     // process's flags, under the lock that guards them. The transaction's end
@@ -140,15 +138,15 @@ pub fn let_index_builds_pass() {
         (*me).statusFlags |= pg_sys::PROC_IN_SAFE_IC as u8;
         *(*pg_sys::ProcGlobal).statusFlags.add((*me).pgxactoff as usize) = (*me).statusFlags;
         pg_sys::LWLockRelease(lock);
-        // A build that looked before that waits for the end of this virtual transaction.
+        // An index build that read the flags earlier waits for the end of this virtual transaction.
         pg_sys::VirtualXactLockTableCleanup();
     }
 }
 
-/// What the locks on a relation of this database are known by.
+/// The lock tag of a relation of this database.
 pub fn relation_tag(rel: pg_sys::Oid) -> pg_sys::LOCKTAG {
     pg_sys::LOCKTAG {
-        // SAFETY: reads a variable of the backend.
+        // SAFETY: only this process's main thread writes the state that is read.
         locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
         locktag_field2: rel.to_u32(),
         locktag_field3: 0,
@@ -160,7 +158,7 @@ pub fn relation_tag(rel: pg_sys::Oid) -> pg_sys::LOCKTAG {
 
 /// Whether this session has a lock in exactly this mode.
 pub fn holds_lock(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> bool {
-    // SAFETY: guarded; reads the tag.
+    // SAFETY: `tag` is a live reference, and is only read.
     unsafe {
         pg_sys::LockHeldByMe(
             tag,
@@ -174,7 +172,7 @@ pub fn holds_lock(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> bool {
 /// Takes a lock that this process holds once more, for the current resource owner. Returns the process's record of it.
 pub fn lock_once_more(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> *mut pg_sys::LOCALLOCK {
     let mut lock = std::ptr::null_mut();
-    // SAFETY: guarded; reads the tag, and sets the pointer.
+    // SAFETY: reads the tag, and sets the pointer.
     unsafe {
         pg_sys::LockAcquireExtended(
             tag,
@@ -190,12 +188,12 @@ pub fn lock_once_more(tag: &pg_sys::LOCKTAG, mode: pg_sys::LOCKMODE) -> *mut pg_
     lock
 }
 
-/// Has a function handle a signal. 18 has another name for it.
+/// Installs a signal handler.
 ///
 /// # Safety
-/// `handler` does what a signal handler may.
+/// `handler` is async-signal-safe.
 pub unsafe fn handle_signal(signal: i32, handler: unsafe extern "C-unwind" fn(i32)) {
-    // SAFETY: the caller's.
+    // SAFETY: `handler` is async-signal-safe.
     unsafe {
         #[cfg(not(feature = "pg18"))]
         pg_sys::pqsignal(signal, Some(handler));
@@ -206,7 +204,7 @@ pub unsafe fn handle_signal(signal: i32, handler: unsafe extern "C-unwind" fn(i3
 
 /// Whether the running transaction may have written or emptied a table that it has locked.
 pub fn is_written_by_transaction(rel: pg_sys::Oid) -> bool {
-    // SAFETY: guarded; the table is read while it is open.
+    // SAFETY: the table is read while it is open.
     unsafe {
         let table = pg_sys::relation_open(rel, pg_sys::NoLock as i32);
         #[cfg(feature = "pg15")]

@@ -1,5 +1,5 @@
-//! PostgreSQL's functions as they are, for plain-old frames: their errors jump over the caller. All
-//! others use those of `pg_sys`, which are guarded.
+//! PostgreSQL's functions as they are, for frames without destructors: their errors jump over the caller. All others
+//! use those of `pg_sys`, which are guarded.
 //!
 //! A function whose arguments PostgreSQL changes would still link. So each is compared with pgrx's
 //! bindings, or, where they lack it, with PostgreSQL's headers, by `headers.c`.
@@ -19,10 +19,10 @@ macro_rules! as_in_the_bindings {
     };
 }
 
-/// What a function only reads, from 17 on.
+/// A pointer argument that is only read; PostgreSQL declares it `const` from 17 on.
 #[cfg(any(feature = "pg15", feature = "pg16"))]
 pub type Input<T> = *mut T;
-/// What a function only reads.
+/// A pointer argument that is only read.
 #[cfg(not(any(feature = "pg15", feature = "pg16")))]
 pub type Input<T> = *const T;
 
@@ -323,7 +323,7 @@ as_in_the_bindings! {
     fn ThrowErrorData(edata: *mut ErrorData);
 }
 
-// As in `headers.c`.
+// `headers.c` checks these declarations.
 unsafe extern "C-unwind" {
     pub fn errcode(sqlerrcode: c_int) -> c_int;
     pub fn errcontext_msg(fmt: *const c_char, ...) -> c_int;

@@ -30,7 +30,7 @@ pub unsafe fn mutate_expression(
     use pg_sys::expression_tree_mutator;
     #[cfg(not(feature = "pg15"))]
     use pg_sys::expression_tree_mutator_impl as expression_tree_mutator;
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `node` is valid, and `context` is what `mutator` expects.
     unsafe {
         #[cfg(not(feature = "pg15"))]
         if let Some(copy) = mutate_json(node, mutator, context) {
@@ -40,10 +40,10 @@ pub unsafe fn mutate_expression(
     }
 }
 
-/// PostgreSQL also calls mutators, and no walkers, for what a JSON expression says of its form, which is
-/// no expression. They are not to see it. `None` for all other nodes.
+/// Mutates a JSON expression while hiding its format nodes, which are no expressions: PostgreSQL passes them to
+/// mutators, though not to walkers. `None` for all other nodes.
 ///
-/// SAFETY: as for `mutate_expression`.
+/// SAFETY: `node` is valid, and `context` is what `mutator` expects.
 #[cfg(not(feature = "pg15"))]
 unsafe fn mutate_json(
     node: *mut Node,
@@ -61,8 +61,7 @@ unsafe fn mutate_json(
             Some(copy)
         }};
     }
-    // SAFETY: the caller's; casts follow the tag; guarded. Both copies are flat, and PostgreSQL makes
-    // its own of the one on the stack.
+    // SAFETY: casts follow the tag. Both copies are flat, and PostgreSQL makes its own of the one on the stack.
     unsafe {
         match node.as_ref()?.type_ {
             NodeTag::T_JsonConstructorExpr => without!(JsonConstructorExpr, returning),
@@ -73,7 +72,7 @@ unsafe fn mutate_json(
     }
 }
 
-/// The same for a query.
+/// A copy of a query whose parts `mutator` has made.
 ///
 /// # Safety
 /// `query` is valid, and `context` what `mutator` takes.
@@ -89,7 +88,7 @@ pub unsafe fn mutate_query(
     use pg_sys::query_tree_mutator;
     #[cfg(not(feature = "pg15"))]
     use pg_sys::query_tree_mutator_impl as query_tree_mutator;
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `query` is valid, and `context` is what `mutator` expects.
     unsafe { query_tree_mutator(query, Some(mutator), context, flags) }
 }
 
@@ -106,7 +105,7 @@ pub unsafe fn replace_columns(
     targets: *mut List,
     has_sub_links: *mut bool,
 ) -> *mut Node {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: the trees are valid, and `entry` is number `index` of the tree's range table.
     unsafe {
         pg_sys::ReplaceVarsFromTargetList(
             tree,
@@ -123,12 +122,12 @@ pub unsafe fn replace_columns(
     }
 }
 
-/// An expression over the tables of a query instead of its joins.
+/// Replaces references to the columns of joins by references to the underlying tables.
 ///
 /// # Safety
 /// Both are valid, and the expression is the query's.
 pub unsafe fn without_joins(query: *mut Query, expression: *mut Node) -> *mut Node {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `expression` belongs to the valid `query`.
     unsafe {
         pg_sys::flatten_join_alias_vars(
             #[cfg(not(feature = "pg15"))]
@@ -139,7 +138,7 @@ pub unsafe fn without_joins(query: *mut Query, expression: *mut Node) -> *mut No
     }
 }
 
-/// Notes that a column is NULL where the outer join with this range table entry finds nothing.
+/// Records that a column is NULL where the outer join with this range table entry finds nothing.
 ///
 /// # Safety
 /// A valid Var of the nullable side.
@@ -147,7 +146,7 @@ pub unsafe fn may_be_null(variable: *mut pg_sys::Var, join: i32) {
     #[cfg(feature = "pg15")]
     let _ = (variable, join);
     #[cfg(not(feature = "pg15"))]
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `variable` is a valid Var.
     unsafe {
         (*variable).varnullingrels = pg_sys::bms_add_member((*variable).varnullingrels, join);
     }
@@ -159,7 +158,7 @@ pub unsafe fn may_be_null(variable: *mut pg_sys::Var, join: i32) {
 /// `entry` is valid.
 pub unsafe fn columns_of(entry: *mut RangeTblEntry, with_dropped: bool) -> (*mut List, *mut List) {
     let (mut names, mut values) = (std::ptr::null_mut(), std::ptr::null_mut());
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `entry` is valid, and the results are written to locals.
     unsafe {
         pg_sys::expandRTE(
             entry,
@@ -176,7 +175,7 @@ pub unsafe fn columns_of(entry: *mut RangeTblEntry, with_dropped: bool) -> (*mut
     (names, values)
 }
 
-/// The user whose rights a planned relation is read with; `InvalidOid` for the current one.
+/// The user whose privileges a planned relation is read with; `InvalidOid` for the current one.
 ///
 /// # Safety
 /// `rel` is a base relation or partition of `root`.
@@ -184,7 +183,7 @@ pub unsafe fn user_of(
     root: *const pg_sys::PlannerInfo,
     rel: *const pg_sys::RelOptInfo,
 ) -> pg_sys::Oid {
-    // SAFETY: per the contract.
+    // SAFETY: `rel` is a base relation or partition of `root`, so it has a range table entry there.
     unsafe {
         #[cfg(feature = "pg15")]
         {
@@ -206,26 +205,25 @@ pub unsafe fn updated_by_statement(
     estate: *mut pg_sys::EState,
     info: *mut pg_sys::ResultRelInfo,
 ) -> *mut pg_sys::Bitmapset {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `info` is a result relation of `estate`.
     unsafe { pg_sys::ExecGetUpdatedCols(info, estate) }
 }
 
-/// What a MERGE compares its source and its target with. Null for other commands from 17 on, which
-/// keeps it apart from the join tree.
+/// The join condition of a MERGE. Null for other commands from 17 on, which keeps it apart from the join tree.
 ///
 /// # Safety
 /// `query` is a valid MERGE, or any query from 17 on.
 pub unsafe fn merge_condition(query: *const Query) -> *mut Node {
-    // SAFETY: per the contract; only read.
+    // SAFETY: `query` is valid, and before 17 it is a MERGE, which has a join tree.
     unsafe { *merge_condition_place(query.cast_mut()) }
 }
 
-/// Where that stands.
+/// The address of the field that holds the join condition of a MERGE.
 ///
 /// # Safety
-/// As [`merge_condition`].
+/// `query` is a valid MERGE, or any query from 17 on.
 pub unsafe fn merge_condition_place(query: *mut Query) -> *mut *mut Node {
-    // SAFETY: per the contract.
+    // SAFETY: `query` is valid, and before 17 it is a MERGE, which has a join tree.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         {
@@ -243,7 +241,7 @@ pub unsafe fn merge_condition_place(query: *mut Query) -> *mut *mut Node {
 /// # Safety
 /// `query` is valid.
 pub unsafe fn inserts_unmatched(query: *const Query) -> bool {
-    // SAFETY: per the contract; a list of MergeActions.
+    // SAFETY: `query` is valid, and its list of actions holds MergeActions.
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         {
@@ -267,7 +265,7 @@ pub unsafe fn acts_without_source(query: *const Query) -> bool {
         false
     }
     #[cfg(not(any(feature = "pg15", feature = "pg16")))]
-    // SAFETY: per the contract.
+    // SAFETY: `query` is valid, and its list of actions holds MergeActions.
     unsafe {
         has_action(query, pg_sys::MergeMatchKind::MERGE_WHEN_NOT_MATCHED_BY_SOURCE)
     }
@@ -284,7 +282,7 @@ pub unsafe fn is_merge_action(node: *const Node) -> bool {
         false
     }
     #[cfg(not(any(feature = "pg15", feature = "pg16")))]
-    // SAFETY: per the contract.
+    // SAFETY: `node` is valid, and every node begins with its tag.
     unsafe {
         (*node).type_ == pg_sys::NodeTag::T_MergeSupportFunc
     }
@@ -301,7 +299,7 @@ pub unsafe fn is_without_source(action: *const pg_sys::MergeAction) -> bool {
         false
     }
     #[cfg(not(any(feature = "pg15", feature = "pg16")))]
-    // SAFETY: per the contract.
+    // SAFETY: `action` is a valid MergeAction.
     unsafe {
         (*action).matchKind == pg_sys::MergeMatchKind::MERGE_WHEN_NOT_MATCHED_BY_SOURCE
     }
@@ -310,7 +308,7 @@ pub unsafe fn is_without_source(action: *const pg_sys::MergeAction) -> bool {
 /// SAFETY: `query` is valid.
 #[cfg(not(any(feature = "pg15", feature = "pg16")))]
 unsafe fn has_action(query: *const Query, kind: pg_sys::MergeMatchKind::Type) -> bool {
-    // SAFETY: the caller's; a list of MergeActions.
+    // SAFETY: `query` is valid, and its list of actions holds MergeActions.
     unsafe {
         super::elements::<pg_sys::MergeAction>((*query).mergeActionList)
             .any(|action| (*action).matchKind == kind)

@@ -10,7 +10,7 @@ use super::raw;
 /// # Safety
 /// `descriptor` is valid.
 unsafe fn first_attribute(descriptor: TupleDesc) -> *mut FormData_pg_attribute {
-    // SAFETY: per the contract. In 18 a short form of each comes before them.
+    // SAFETY: `descriptor` is valid. In PostgreSQL 18 the compact attributes come first.
     unsafe {
         #[cfg(feature = "pg18")]
         {
@@ -29,29 +29,29 @@ unsafe fn first_attribute(descriptor: TupleDesc) -> *mut FormData_pg_attribute {
 /// # Safety
 /// `descriptor` is valid as long as the result is used.
 pub unsafe fn attributes<'a>(descriptor: TupleDesc) -> &'a [FormData_pg_attribute] {
-    // SAFETY: per the contract.
+    // SAFETY: a valid descriptor has `natts` attributes, and outlives the slice.
     unsafe { std::slice::from_raw_parts(first_attribute(descriptor), (*descriptor).natts as usize) }
 }
 
-/// One of them, from 0 on, to be changed.
+/// A mutable pointer to the attribute at index `at`, counted from 0.
 ///
 /// # Safety
-/// `descriptor` is valid and has it.
+/// `descriptor` is valid and has more than `at` attributes.
 pub unsafe fn attribute(descriptor: TupleDesc, at: usize) -> *mut FormData_pg_attribute {
-    // SAFETY: per the contract.
+    // SAFETY: `descriptor` is valid and has more than `at` attributes.
     unsafe { first_attribute(descriptor).add(at) }
 }
 
-/// A row by itself. Unguarded: its errors pass over the caller's frame.
+/// Forms a minimal tuple. Unguarded: its errors pass over the caller's frame.
 ///
 /// # Safety
-/// A value for each attribute of a valid descriptor; the caller is a plain-old frame.
+/// A value for each attribute of a valid descriptor; the caller is a frame without destructors.
 pub unsafe fn form_minimal_tuple(
     descriptor: TupleDesc,
     values: *mut pg_sys::Datum,
     nulls: *mut bool,
 ) -> pg_sys::MinimalTuple {
-    // SAFETY: per the contract.
+    // SAFETY: both arrays have an entry for each attribute, and this frame has no destructors.
     unsafe {
         raw::heap_form_minimal_tuple(
             descriptor,
@@ -63,13 +63,12 @@ pub unsafe fn form_minimal_tuple(
     }
 }
 
-/// How rows of one descriptor become rows of another, by the names of columns; null if they are
-/// the same.
+/// The map between the columns of two descriptors, by name; null if the layouts agree.
 ///
 /// # Safety
 /// Both are valid.
 pub unsafe fn attribute_map(from: TupleDesc, to: TupleDesc) -> *mut pg_sys::AttrMap {
-    // SAFETY: per the contract; guarded.
+    // SAFETY: both descriptors are valid.
     unsafe {
         pg_sys::build_attrmap_by_name_if_req(
             from,

@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use pgrx::pg_sys;
 
-/// A connection.
+/// A replication connection.
 pub type Receiving = *mut pg_sys::WalReceiverConn;
 
 fn functions() -> pg_sys::WalReceiverFunctionsType {
@@ -19,14 +19,14 @@ fn functions() -> pg_sys::WalReceiverFunctionsType {
     }
 }
 
-/// Logs in; an error if that fails.
+/// Opens a logical replication connection, or returns the reason for the failure.
 pub fn connect(conninfo: &str, name: &str) -> Result<Receiving, String> {
     let functions = functions();
     let (conninfo, name) =
         (CString::new(conninfo).unwrap_or_default(), CString::new(name).unwrap_or_default());
     let mut problem: *mut c_char = null_mut();
-    // SAFETY: guarded; strings that outlive the call, and a place for an error's text. What the
-    // module allocates has to outlive the transaction.
+    // SAFETY: strings that outlive the call, and a place for an error's text. What the module allocates has to outlive
+    // the transaction.
     let connection = unsafe {
         let before = pg_sys::MemoryContextSwitchTo(pg_sys::TopMemoryContext);
         let connection = pg_sys::ffi::pg_guard_ffi_boundary(|| {
@@ -57,7 +57,7 @@ pub fn connect(conninfo: &str, name: &str) -> Result<Receiving, String> {
 /// # Safety
 /// The connection is open.
 pub unsafe fn major_version(connection: Receiving) -> u32 {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: the connection is open, and the module sets all its function pointers.
     let version = unsafe {
         let version = functions().walrcv_server_version.unwrap_unchecked();
         pg_sys::ffi::pg_guard_ffi_boundary(|| version(connection))
@@ -71,8 +71,8 @@ pub unsafe fn major_version(connection: Receiving) -> u32 {
 /// The connection is open and does not stream yet.
 pub unsafe fn execute(connection: Receiving, sql: &str) -> Result<(), String> {
     let sql = CString::new(sql).map_err(|error| error.to_string())?;
-    // SAFETY: the caller's; guarded. The result and its message, if it has one, are allocated in
-    // the current memory context.
+    // SAFETY: the connection is open. The result and its message, if it has one, are allocated in the current memory
+    // context.
     unsafe {
         let execute = functions().walrcv_exec.unwrap_unchecked();
         let result = &*pg_sys::ffi::pg_guard_ffi_boundary(|| {
@@ -86,13 +86,13 @@ pub unsafe fn execute(connection: Receiving, sql: &str) -> Result<(), String> {
     }
 }
 
-/// Has the server send what a slot has, from a position on, as a publication of the same name says.
+/// Starts streaming a slot's changes at position `from`, with the publication of the same name.
 ///
 /// # Safety
 /// The connection is open.
 pub unsafe fn start(connection: Receiving, slot: &str, from: u64) {
     let slot = CString::new(slot).unwrap_or_default();
-    // SAFETY: the caller's; the options and what they point to outlive the guarded call.
+    // SAFETY: the options and what they point to outlive the guarded call.
     unsafe {
         let publication = pg_sys::makeString(pg_sys::pstrdup(slot.as_ptr()));
         let mut options = pg_sys::WalRcvStreamOptions {
@@ -116,7 +116,7 @@ pub unsafe fn start(connection: Receiving, slot: &str, from: u64) {
 /// The connection is open and streams. The bytes are valid until the next call.
 pub unsafe fn receive<'a>(connection: Receiving) -> Result<Result<&'a [u8], i32>, String> {
     let (mut buffer, mut socket) = (null_mut(), pg_sys::PGINVALID_SOCKET);
-    // SAFETY: the caller's; guarded.
+    // SAFETY: the connection streams, and the module's buffer holds `length` bytes until the next call.
     unsafe {
         let receive = functions().walrcv_receive.unwrap_unchecked();
         let length = pg_sys::ffi::pg_guard_ffi_boundary(|| {
@@ -135,7 +135,7 @@ pub unsafe fn receive<'a>(connection: Receiving) -> Result<Result<&'a [u8], i32>
 /// # Safety
 /// The connection is open and streams.
 pub unsafe fn send(connection: Receiving, message: &[u8]) {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: the connection streams, and `message` outlives the call.
     unsafe {
         let send = functions().walrcv_send.unwrap_unchecked();
         pg_sys::ffi::pg_guard_ffi_boundary(|| {
@@ -144,12 +144,12 @@ pub unsafe fn send(connection: Receiving, message: &[u8]) {
     }
 }
 
-/// Closes it.
+/// Closes the connection.
 ///
 /// # Safety
 /// The connection is not used any more.
 pub unsafe fn disconnect(connection: Receiving) {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: the connection is open, and the module sets all its function pointers.
     unsafe {
         let disconnect = functions().walrcv_disconnect.unwrap_unchecked();
         pg_sys::ffi::pg_guard_ffi_boundary(|| disconnect(connection));

@@ -1,11 +1,9 @@
 //! The border between Rust and PostgreSQL's error handling.
 //!
-//! Every callback given to C is a *plain-old frame*: it runs its body through
-//! [`callback`], which turns a returned [`Error`], an error that a guarded call
-//! caught, or a panic into an `ErrorData`, drops everything that has a
-//! destructor, and only then raises with the server's own `ThrowErrorData`.
-//! Unlike pgrx's guard this keeps schema, table, column and constraint names
-//! and remote context.
+//! Every callback given to C is a *frame without destructors*: it runs its body through [`callback`], which turns a
+//! returned [`Error`], an error that a guarded call caught, or a panic into an `ErrorData`, drops everything that has a
+//! destructor, and only then raises with the server's own `ThrowErrorData`. Unlike pgrx's guard this keeps schema,
+//! table, column and constraint names and remote context.
 #![allow(unsafe_code)]
 
 use std::any::Any;
@@ -34,10 +32,10 @@ pub unsafe fn callback<R: Copy>(body: impl FnOnce() -> Result<R, Error>) -> R {
     }
 }
 
-/// Raises a report. For plain-old frames of the integrator.
+/// Raises `error` with all its fields.
 ///
 /// # Safety
-/// As [`callback`].
+/// The caller's frame has no live destructor, and an ERROR may be raised there.
 pub unsafe fn raise(error: Error) -> ! {
     let edata = allocate_or_null(&ErrorFields::from(error));
     // SAFETY: the report was dropped above; the caller's frame has no destructor.
@@ -65,8 +63,7 @@ pub fn quietly<R>(body: impl FnOnce() -> Result<R, Error>) -> Result<R, Box<Erro
     }
 }
 
-/// What was thrown, as PgTryBuilder reads it. To make one of those in each callback
-/// would cost more than most of them do.
+/// Converts a panic's payload with PgTryBuilder. Making one in each callback would cost more than most callbacks do.
 #[cold]
 fn caught<R>(payload: Box<dyn Any + Send>) -> Result<R, Box<ErrorFields>> {
     PgTryBuilder::new(AssertUnwindSafe(|| -> Result<R, Box<ErrorFields>> {
@@ -86,10 +83,10 @@ fn allocate_or_null(report: &ErrorFields) -> *mut pg_sys::ErrorData {
 }
 
 /// # Safety
-/// Must be called from a plain-old frame: this does not return.
+/// Must be called from a frame without destructors: this does not return.
 unsafe fn throw(edata: *mut pg_sys::ErrorData) -> ! {
-    // SAFETY: per the contract; a null pointer means memory ran out while the
-    // report was built, and a report without strings needs none.
+    // SAFETY: no frame that is jumped over has a destructor; a null pointer means memory ran out while the report was
+    // built, and a report without strings needs none.
     unsafe {
         if edata.is_null() {
             let mut bare: pg_sys::ErrorData = std::mem::zeroed();

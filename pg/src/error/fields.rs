@@ -42,12 +42,12 @@ impl ErrorFields {
         text(&self.message)
     }
 
-    /// Facts, if there are any.
+    /// The DETAIL field.
     pub fn detail(&self) -> Option<String> {
         self.detail.as_deref().map(text)
     }
 
-    /// Advice, if there is any.
+    /// The HINT field.
     pub fn hint(&self) -> Option<String> {
         self.hint.as_deref().map(text)
     }
@@ -67,20 +67,19 @@ impl ErrorFields {
         ErrorFields { level: pgrx::pg_sys::WARNING as i32, ..ErrorFields::error(sqlstate, message) }
     }
 
-    /// The same with a detail.
+    /// Sets the detail.
     pub fn with_detail(mut self, detail: impl Into<Vec<u8>>) -> ErrorFields {
         self.detail = Some(detail.into());
         self
     }
 
-    /// The same with a hint.
+    /// Sets the hint.
     pub fn with_hint(mut self, hint: impl Into<Vec<u8>>) -> ErrorFields {
         self.hint = Some(hint.into());
         self
     }
 
-    /// The same, shown as a WARNING: what remains of an error where nothing
-    /// may raise.
+    /// Lowers the level to WARNING, for an error in a place where nothing may raise.
     pub fn as_warning(mut self) -> ErrorFields {
         self.level = pgrx::pg_sys::WARNING as i32;
         self
@@ -126,9 +125,8 @@ impl ErrorFields {
 }
 
 impl From<Error> for ErrorReport {
-    /// For `#[pg_extern]` functions, which raise by panic: keeps SQLSTATE,
-    /// message, detail and hint. Plain-old frames with
-    /// [`callback`](super::callback) keep everything.
+    /// For `#[pg_extern]` functions, which raise by panic: keeps SQLSTATE, message, detail and hint. Frames without
+    /// destructors with [`callback`](super::callback) keep everything.
     fn from(error: Error) -> ErrorReport {
         let report = ErrorFields::from(error);
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
@@ -189,7 +187,7 @@ impl From<Error> for ErrorFields {
     }
 }
 
-/// Where an error of another node comes from. What nodes tell each other means nothing to a user.
+/// The context line of a remote error. Internal commands between nodes mean nothing to a user, and are not shown.
 fn context_of(node: &str, command: &str) -> String {
     match command.starts_with("SET shardman.") {
         true => format!("the same on node \"{node}\""),
@@ -220,13 +218,13 @@ thread_local! {
     static NOTED: RefCell<Option<ErrorFields>> = const { RefCell::new(None) };
 }
 
-/// Notes which schema, table, column, type and constraint an error names that is being raised:
-/// pgrx loses them where it catches one.
+/// Records which schema, table, column, type and constraint an error names that is being raised: pgrx loses them where
+/// it catches one.
 ///
 /// # Safety
 /// A valid report.
 pub unsafe fn note_names(report: &ErrorData) {
-    // SAFETY: per the contract: null or C strings.
+    // SAFETY: the fields of a valid report are null or C strings.
     let copy = |text: *const c_char| unsafe {
         (!text.is_null()).then(|| CStr::from_ptr(text).to_bytes().to_vec())
     };

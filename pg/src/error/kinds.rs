@@ -4,7 +4,7 @@ use super::remote::RemoteError;
 use super::report::Report;
 use super::sqlstate::SqlState;
 
-/// A failure on its way to the border.
+/// A failure that has not been raised yet.
 #[derive(Clone, Debug)]
 pub enum Error {
     /// Refused here, before anything was sent.
@@ -13,16 +13,16 @@ pub enum Error {
     Remote {
         /// Node or server name.
         node: String,
-        /// What was run there.
+        /// The command that failed.
         command: String,
-        /// What it answered.
+        /// The server's error.
         error: Box<RemoteError>,
     },
     /// No session could be opened.
     CouldNotConnect {
         /// Node or server name.
         node: String,
-        /// Why, without any secret.
+        /// The reason, without any secret.
         reason: String,
         /// What the server answered, if it got that far.
         error: Option<Box<RemoteError>>,
@@ -31,7 +31,7 @@ pub enum Error {
     ConnectionLost {
         /// Node or server name.
         node: String,
-        /// What ended it.
+        /// What ended the session.
         reason: String,
     },
     /// The one participant's COMMIT was sent and its answer never came.

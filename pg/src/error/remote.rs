@@ -5,11 +5,11 @@ use postgres_protocol::message::backend::ErrorFields;
 
 use super::sqlstate::SqlState;
 
-/// How leaves are named between nodes.
+/// The prefix of partitions' names in statements between nodes.
 const LEAF_PREFIX: &[u8] = b"shardman_data.";
 
-/// What the other server said. Text is in the local database's encoding, which
-/// is the connection's client_encoding.
+/// An error or notice of a remote server. Text is in the local database's encoding, which is the connection's
+/// client_encoding.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteError {
     /// Untranslated: ERROR, FATAL, PANIC, WARNING, NOTICE, …
@@ -70,9 +70,8 @@ impl RemoteError {
         Ok(error)
     }
 
-    /// What a node says of a leaf that it does not have, if `command` asked it for
-    /// one: the partition has moved, and the statement can be run again. A SET
-    /// carries what a user has written, who may have named any leaf by hand.
+    /// Turns the error about a missing leaf that `command` names into a serialization failure: the partition has moved,
+    /// and the statement can be run again. A SET carries what a user has written, who may have named any leaf by hand.
     pub fn of_moved_partition(self, command: &str) -> RemoteError {
         let names_leaf = self.message.windows(LEAF_PREFIX.len()).any(|part| part == LEAF_PREFIX);
         let asks = command.contains("shardman_data.") && !command.starts_with("SET ");
@@ -88,8 +87,8 @@ impl RemoteError {
         }
     }
 
-    /// True if the session over there is gone with this message: FATAL and
-    /// PANIC, and what a server says while it shuts down or recovers.
+    /// Whether the remote session ends with this message: FATAL and PANIC, and what a server says while it shuts down
+    /// or recovers.
     pub fn ends_the_session(&self) -> bool {
         matches!(self.severity.as_str(), "FATAL" | "PANIC")
     }

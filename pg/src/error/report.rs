@@ -48,17 +48,17 @@ impl Report {
         Report { code, ..self }
     }
 
-    /// Adds facts.
+    /// Sets the detail.
     pub fn detail(self, detail: impl Into<String>) -> Self {
         Report { detail: Some(detail.into()), ..self }
     }
 
-    /// Adds advice.
+    /// Sets the hint.
     pub fn hint(self, hint: impl Into<String>) -> Self {
         Report { hint: Some(hint.into()), ..self }
     }
 
-    /// Replaces the advice, also where another node's answer is passed on.
+    /// Replaces the hint, also in a remote error that is forwarded.
     pub fn replace_hint(mut self, hint: &str) -> Self {
         if let Some(Error::Remote { error, .. }) = self.remote.as_deref_mut() {
             error.hint = Some(hint.as_bytes().to_vec());
@@ -76,7 +76,7 @@ impl Report {
         code.as_str().to_owned()
     }
 
-    /// The node that answered so.
+    /// The name of the node that raised the error, if it is a remote one.
     pub fn remote_node(&self) -> Option<&str> {
         match self.remote.as_deref()? {
             Error::Remote { node, .. } => Some(node),
@@ -100,7 +100,7 @@ impl Report {
     }
 }
 
-/// The border itself.
+/// Raises the [`Report`] of a failed result.
 pub trait OrRaise<T> {
     /// The value, or an ERROR.
     fn or_raise(self) -> T;
@@ -134,7 +134,7 @@ impl From<Error> for Report {
 }
 
 impl From<CaughtError> for Report {
-    /// What was raised in a background process, which goes on.
+    /// Converts an error that was raised and caught.
     fn from(caught: CaughtError) -> Self {
         match caught {
             CaughtError::PostgresError(error)

@@ -1,4 +1,4 @@
-//! The five characters that clients retry by.
+//! SQLSTATE codes.
 
 use std::fmt;
 
