@@ -1,7 +1,6 @@
 //! What the wrapper asks of the cluster, answered from this node's catalogues.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::ffi::CString;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
@@ -12,8 +11,7 @@ use cluster::sharding::{LEAF_SCHEMA, LeafName, REMOTE_SCHEMA};
 use cluster::txn::{Gid, SECOND_PHASE_TIMEOUT, TransactionName, WAIT_BESIDE_REPLICAS};
 use cluster::{Credential, NodeId, PartitionNumber, TableId};
 use fdw::{ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey};
-use pg::strings::text_of;
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, loaded_registry, ranges, registry, table_readers};
@@ -52,11 +50,7 @@ impl ClusterMap for Catalogs {
         if let Some(node) = loaded_registry().and_then(|registry| registry.foreign_leaf(relid)) {
             return Ok(Some(node));
         }
-        // SAFETY: syscache look-ups in a transaction; palloc'd names or null.
-        let (schema, name) = unsafe {
-            let namespace = pg_sys::get_rel_namespace(relid);
-            (text_of(pg_sys::get_namespace_name(namespace)), text_of(pg_sys::get_rel_name(relid)))
-        };
+        let (schema, name) = (syscache::schema_name_of(relid), syscache::relation_name(relid));
         if schema != REMOTE_SCHEMA {
             return Ok(None);
         }
@@ -74,8 +68,7 @@ impl ClusterMap for Catalogs {
 
     fn family_of_leaf(&self, relid: pg_sys::Oid) -> Option<Family> {
         self.node_of_leaf(relid).ok()??;
-        // SAFETY: syscache look-ups in a transaction; a palloc'd name or null.
-        let name = unsafe { text_of(pg_sys::get_rel_name(relid)) };
+        let name = syscache::relation_name(relid);
         let leaf = LeafName::parse(&name)?;
         let registry = registry().ok()?;
         let table = registry.table(leaf.table)?;
@@ -87,7 +80,7 @@ impl ClusterMap for Catalogs {
             let sibling = LeafName::new(leaf.table, &table_name, number);
             let name = CString::new(sibling.as_str()).ok()?;
             let schema = CString::new(LEAF_SCHEMA).ok()?;
-            // SAFETY: guarded look-ups; both strings live during the calls.
+            // SAFETY: guarded lookups; both strings live during the calls.
             let oid = unsafe {
                 let schema = pg_sys::get_namespace_oid(schema.as_ptr(), true);
                 pg_sys::get_relname_relid(name.as_ptr(), schema)
@@ -111,7 +104,7 @@ impl ClusterMap for Catalogs {
         node: NodeId,
         tables: &[(pg_sys::Oid, pg_sys::LOCKMODE)],
     ) -> Result<Option<String>, Report> {
-        Ok(table_locks::ask_to_wait(node, tables)?)
+        table_locks::ask_to_wait(node, tables)
     }
 
     fn unique_keys(&self, parent: pg_sys::Oid) -> Result<Vec<UniqueKey>, Report> {
@@ -142,7 +135,7 @@ impl ClusterMap for Catalogs {
 
     fn is_replicated(&self, relid: pg_sys::Oid) -> Result<bool, Report> {
         let registry = registry()?;
-        // A statement that reads one with a log is to roll it forward first, here.
+        // A table with a log must be read on this node, which applies the log first.
         Ok(registry.triggered_of(relid).is_some() && replicated::may_read_elsewhere(relid))
     }
 
@@ -200,7 +193,7 @@ impl ClusterMap for Catalogs {
         let identity = identity::my_identity()?;
         let registry = registry()?;
         let Some(member) = registry.member(node) else {
-            return Err(peers::no_such_node(node).into());
+            return Err(peers::no_such_node(node));
         };
         let address = Address::parse(&member.connstr)?;
         let mut generation = DefaultHasher::new();
@@ -219,8 +212,7 @@ impl ClusterMap for Catalogs {
     }
 
     fn latest_credentials(&self) -> Result<Vec<Credential>, Report> {
-        // SAFETY: guarded; takes in what others have committed.
-        unsafe { pg_sys::AcceptInvalidationMessages() };
+        syscache::accept_invalidations();
         credential::credentials()
     }
 

@@ -22,7 +22,7 @@ pub extern "C-unwind" fn pg_finfo_scatter_wrapper() -> &'static pg_sys::Pg_finfo
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn scatter_wrapper(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
-    // SAFETY: PostgreSQL calls it as that function.
+    // SAFETY: PostgreSQL passes the arguments of the aggregate's transition function.
     unsafe { node_statement::scatter(call) }
 }
 
@@ -32,11 +32,11 @@ pub extern "C-unwind" fn pg_finfo_scattered_wrapper() -> &'static pg_sys::Pg_fin
     &V1
 }
 
-/// Its final function.
+/// The final function of `shardman.scatter`.
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn scattered_wrapper(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
-    // SAFETY: PostgreSQL calls it as that function.
+    // SAFETY: PostgreSQL passes the arguments of the aggregate's final function.
     unsafe { node_statement::finish_scattering(call) }
 }
 
@@ -65,7 +65,7 @@ pub unsafe extern "C-unwind" fn exchanged_wrapper(
 #[pg_extern(sql = false)]
 fn begin_exchange(colocation_group: i64) -> String {
     let mut id = [0u8; 8];
-    // SAFETY: fills so many bytes.
+    // SAFETY: `id` has room for the requested number of bytes.
     if !unsafe { pg_sys::pg_strong_random(id.as_mut_ptr().cast(), id.len()) } {
         Report::internal("could not draw a random number").raise()
     }
@@ -82,7 +82,7 @@ fn id_of(exchange: &str) -> u64 {
     u64::from_str_radix(exchange, 16).map_err(|_| wrong()).or_raise()
 }
 
-/// What this server keeps for a node, in blocks.
+/// The rows of an exchange that this server keeps for a node, in blocks.
 #[pg_extern(sql = false)]
 fn kept_rows(
     exchange: &str,
@@ -99,7 +99,7 @@ fn kept_rows(
     }
     let tablespaces: Vec<u32> = tablespaces.into_iter().map(|oid| oid as u32).collect();
     let (id, node) = (id_of(exchange), NodeId(node as u32));
-    // SAFETY: the transaction is this statement.
+    // SAFETY: the transaction's memory context outlives this statement.
     let part =
         unsafe { KeptPart::open(id, relation, &tablespaces, node, pg_sys::TopTransactionContext) };
     let mut part = Some(part);

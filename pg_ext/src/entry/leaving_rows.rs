@@ -20,7 +20,7 @@ fn before_update(
     proposed: AnyElement,
     assigned: Vec<String>,
 ) -> Option<AnyElement> {
-    // SAFETY: a guarded syscache look-up; it gives an invalid OID for a type that is no row.
+    // SAFETY: a guarded syscache lookup; it gives an invalid OID for a type that is no row.
     let relid = unsafe { pg_sys::typeidTypeRelid(existing.oid()) };
     if !is_node_session() || !statement_locks_rows_of(relid) {
         Report::new(
@@ -77,7 +77,7 @@ fn statement_locks_rows_of(relid: pg_sys::Oid) -> bool {
 
 /// SAFETY: a row value.
 unsafe fn tuple_of(row: pg_sys::Datum, relid: pg_sys::Oid) -> pg_sys::HeapTupleData {
-    // SAFETY: the caller's; its header says how long it is; guarded.
+    // SAFETY: `row` is a composite datum, whose header gives its length once it is detoasted.
     unsafe {
         let row = pg_sys::pg_detoast_datum(row.cast_mut_ptr());
         let mut tuple: pg_sys::HeapTupleData = std::mem::zeroed();

@@ -1,4 +1,4 @@
-//! What happens when transactions end, and when parts of them do: here it stands in order.
+//! The steps at the end of transactions and subtransactions, in their order.
 //!
 //! PostgreSQL calls one function of ours for each, at PRE_COMMIT, COMMIT, ABORT and so on. At PRE_COMMIT
 //! an error ends the transaction, and what comes later is not called; afterwards nothing may fail.
@@ -21,7 +21,7 @@ use crate::txn::sync_commit::{catalog_locks, wait};
 use crate::txn::{advisory, gate, postmaster_death, snapshot, statement_snapshot};
 
 type Step = unsafe extern "C-unwind" fn(XactEvent::Type, *mut c_void);
-type PartStep = unsafe extern "C-unwind" fn(
+type SubtransactionStep = unsafe extern "C-unwind" fn(
     SubXactEvent::Type,
     SubTransactionId,
     SubTransactionId,
@@ -29,9 +29,9 @@ type PartStep = unsafe extern "C-unwind" fn(
 );
 
 const AT_TRANSACTION: [Step; 23] = [
-    // Writes what deferred triggers have left to be written, before anything else looks.
+    // Flushes what deferred triggers have recorded for unique keys, before any other step reads it.
     unique::at_transaction,
-    // Likewise; then it looks at other nodes for what deferred foreign keys need.
+    // Flushes what was recorded for foreign keys, then checks the deferred ones on other nodes.
     references::at_transaction,
     participant::at_transaction,
     // May add steps to a schema change; all rows are written by now.
@@ -45,12 +45,12 @@ const AT_TRANSACTION: [Step; 23] = [
     replicas::check_prepare,
     // Refuses a commit whose advisory lock is lost. All writes are done, and nothing is prepared.
     advisory::at_transaction,
-    // After the commit: what others are told next must outlive this server.
+    // After the commit, waits for the followers: what is sent to others next must survive a failover.
     wait::at_transaction,
     // Prepares the parts on other nodes; after the commit, the second phase.
     fdw::at_transaction,
     node_statement::at_transaction,
-    // Is passed when all is prepared, and left when the second phase is over.
+    // Enters the gate when all parts are prepared, and leaves it after the second phase.
     gate::at_transaction,
     // It is known by now whether other nodes depend on this commit.
     catalog_locks::at_transaction,
@@ -59,7 +59,7 @@ const AT_TRANSACTION: [Step; 23] = [
     row_log::at_transaction,
     triggers::at_transaction,
     error_context::at_transaction,
-    // The user whose work it was goes last.
+    // The effective user is reset after all work for that user.
     node_session::at_transaction,
     effective_user::at_transaction,
     postmaster_death::at_transaction,
@@ -67,7 +67,7 @@ const AT_TRANSACTION: [Step; 23] = [
     wait::before_record,
 ];
 
-const AT_PART: [PartStep; 14] = [
+const AT_SUBTRANSACTION: [SubtransactionStep; 14] = [
     snapshot::at_subtransaction,
     advisory::at_subtransaction,
     hooks::at_subtransaction,
@@ -84,7 +84,7 @@ const AT_PART: [PartStep; 14] = [
     error_context::at_subtransaction,
 ];
 
-/// Registers the two. Called once, while the library is preloaded.
+/// Registers both callbacks. Called once, while the library is preloaded.
 pub fn init() {
     // SAFETY: plain functions that live as long as the process.
     unsafe {
@@ -93,23 +93,23 @@ pub fn init() {
     }
 }
 
-/// A plain-old frame.
+/// Runs [`AT_TRANSACTION`]. A frame without destructors.
 unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, argument: *mut c_void) {
     for step in &AT_TRANSACTION {
-        // SAFETY: each is such a function; an error may jump over this frame.
+        // SAFETY: each step is a callback for these arguments, and an error may jump over this frame.
         unsafe { step(event, argument) }
     }
 }
 
-/// A plain-old frame.
+/// Runs [`AT_SUBTRANSACTION`]. A frame without destructors.
 unsafe extern "C-unwind" fn at_subtransaction(
     event: SubXactEvent::Type,
     mine: SubTransactionId,
     parent: SubTransactionId,
     argument: *mut c_void,
 ) {
-    for step in &AT_PART {
-        // SAFETY: as above.
+    for step in &AT_SUBTRANSACTION {
+        // SAFETY: each step is a callback for these arguments, and an error may jump over this frame.
         unsafe { step(event, mine, parent, argument) }
     }
 }

@@ -1,7 +1,6 @@
-//! Which utility statements concern us.
+//! Dispatches utility statements to the modules that handle them.
 #![allow(unsafe_code)]
 
-use pg::transaction;
 use std::ffi::CStr;
 
 use cluster::ddl::NodeCommand;
@@ -10,7 +9,7 @@ use cluster::txn::GateRequest;
 use pg::guc::with_settings;
 use pg::lists::cells;
 use pg::strings::text_of;
-use pg::{Report, session};
+use pg::{Report, session, transaction};
 use pgrx::prelude::*;
 
 use super::coming_from::polarx_server;
@@ -53,7 +52,7 @@ pub unsafe fn before_utility(
     query: *const std::ffi::c_char,
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's; reads backend state.
+    // SAFETY: `pstmt` is a valid utility statement, and `query` is its NUL-terminated text.
     unsafe {
         let step = decide(pstmt, query, context)?;
         let needs_no_catalogue = pg_sys::IsAbortedTransactionBlockState()
@@ -63,7 +62,7 @@ pub unsafe fn before_utility(
     }
 }
 
-/// SAFETY: as for `before_utility`.
+/// SAFETY: `pstmt` is a valid utility statement of the NUL-terminated `query`.
 unsafe fn decide(
     pstmt: *mut pg_sys::PlannedStmt,
     query: *const std::ffi::c_char,
@@ -73,7 +72,7 @@ unsafe fn decide(
         if OwnWork::is_going_on() {
             return Ok(Step::Pass);
         }
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` holds a valid utility statement.
         return unsafe { keyless::around_restored(pstmt, || pg_upgrade::before(pstmt)) };
     }
     let aborted = transaction::has_failed();
@@ -81,22 +80,22 @@ unsafe fn decide(
     // cannot be read.
     if !aborted
         && OwnWork::is_going_on()
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` holds a valid utility statement.
         && let Some(step) = unsafe { carry::as_on_coordinator(pstmt) }?
     {
         return Ok(step);
     }
     if !aborted
         && OwnWork::is_going_on()
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` holds a valid utility statement.
         && let Some(step) = unsafe { named_together::shorten(pstmt) }?
     {
         return Ok(step);
     }
     if aborted || OwnWork::is_going_on() {
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` holds a valid utility statement.
         let ordinary = if aborted { None } else { unsafe { create_table::without_options(pstmt) } };
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` holds a valid utility statement.
         let finish = unsafe { CreatedLeaf::of((*pstmt).utilityStmt) }
             .map(|leaf| Finish::local(move || leaf.finish()));
         return Ok(match (ordinary, finish) {
@@ -105,8 +104,8 @@ unsafe fn decide(
             (None, finish) => Step::Run { statement: std::ptr::null_mut(), finish },
         });
     }
-    // In every database: roles are the server's.
-    // SAFETY: the caller's.
+    // Checked in every database, because roles belong to the whole server.
+    // SAFETY: `pstmt` holds a valid utility statement.
     if unsafe { node_role::is_left_alone((*pstmt).utilityStmt) }? {
         return Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_ALTER_ROLE));
     }
@@ -114,28 +113,28 @@ unsafe fn decide(
         return Ok(Step::Pass);
     }
     cascade::forget_reached();
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds a valid utility statement.
     unsafe { guards::check((*pstmt).utilityStmt) }?;
     let was_serving = serving::is_serving();
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds a valid utility statement.
     unsafe {
         serving::check_utility((*pstmt).utilityStmt)?;
         if !was_serving {
             replicated::check_copy((*pstmt).utilityStmt)?;
         }
     }
-    // SAFETY: the caller's.
-    unsafe { put_user_in_force((*pstmt).utilityStmt) }?;
+    // SAFETY: `pstmt` holds a valid utility statement.
+    unsafe { resume_effective_user((*pstmt).utilityStmt) }?;
     // SAFETY: `pstmt` holds a valid utility statement.
     let recheck = unsafe { Recheck::begin((*pstmt).utilityStmt) }?;
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds a valid utility statement.
     let restored = if settings::restoring() { unsafe { pg_dump::before(pstmt) }? } else { None };
     let step = match restored {
         Some(step) => {
             schema_change::note_other_work();
             step
         }
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` is a valid utility statement, and `query` is its NUL-terminated text.
         None => unsafe {
             let statement = (*pstmt).utilityStmt;
             let reaches_all = schemas::reaches_every_node(statement, context)?;
@@ -143,13 +142,13 @@ unsafe fn decide(
             schemas::after(statement, step)?
         },
     };
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` holds a valid utility statement.
     let kind = unsafe { (*(*pstmt).utilityStmt).type_ };
     // The metadata log cannot repeat a change of rows, whatever else the extension does for it.
     let changes_rows =
         matches!(kind, pg_sys::NodeTag::T_TruncateStmt | pg_sys::NodeTag::T_CopyStmt);
     if changes_rows || matches!(step, Step::Pass | Step::Receive(_)) {
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` holds a valid utility statement.
         unsafe { schema_change::note_utility((*pstmt).utilityStmt, context) };
     }
     match recheck {
@@ -166,14 +165,14 @@ fn broadcasting<R>(is_on: bool, decide: impl FnOnce() -> Result<R, Report>) -> R
     }
 }
 
-/// SAFETY: as for `before_utility`.
+/// SAFETY: `pstmt` is a valid utility statement of the NUL-terminated `query`.
 unsafe fn step_for(
     pstmt: *mut pg_sys::PlannedStmt,
     query: *const std::ffi::c_char,
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
     use pg_sys::NodeTag;
-    // SAFETY: the caller's; each arm casts to the struct that the tag names.
+    // SAFETY: each arm casts to the struct that the tag names.
     unsafe {
         if let Some(whole) = WholeTable::of(pstmt, query)? {
             return Ok(whole.run_in(step_for(whole.statement, whole.query, context)?));
@@ -287,10 +286,10 @@ unsafe fn step_for(
                 or_carry(distribute::before_table_as(pstmt)?, pstmt, query, context)
             }
             NodeTag::T_CreateSeqStmt => {
-                sequences::before_create(statement.cast(), is_part(context))
+                sequences::before_create(statement.cast(), is_subcommand(context))
             }
-            // A part of ALTER TABLE, which has the lock and carries the whole.
-            NodeTag::T_AlterSeqStmt if is_part(context) => {
+            // A part of ALTER TABLE, which has the lock and propagates the whole statement.
+            NodeTag::T_AlterSeqStmt if is_subcommand(context) => {
                 let change = sequences::before_alter(statement.cast(), true)?;
                 Ok(change.map_or(Step::Pass, |change| {
                     Step::run_then(Finish::everywhere(move || change.finish()))
@@ -320,17 +319,17 @@ unsafe fn step_for(
     }
 }
 
-/// The user that stays runs all but what is the node role's.
+/// Resumes the session-level effective user, unless the statement has to run as the node role.
 ///
 /// SAFETY: `statement` is a valid utility statement.
-unsafe fn put_user_in_force(statement: *mut pg_sys::Node) -> Result<(), Report> {
+unsafe fn resume_effective_user(statement: *mut pg_sys::Node) -> Result<(), Report> {
     use pg_sys::TransactionStmtKind::{
         TRANS_STMT_BEGIN, TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_ROLLBACK_PREPARED,
     };
     if !effective_user::is_to_be_resumed() {
         return Ok(());
     }
-    // SAFETY: the caller's; the cast follows the tag.
+    // SAFETY: `statement` is valid, and the casts follow its tag.
     unsafe {
         match (*statement).type_ {
             pg_sys::NodeTag::T_TransactionStmt => {
@@ -340,7 +339,7 @@ unsafe fn put_user_in_force(statement: *mut pg_sys::Node) -> Result<(), Report> 
                     node_session::leave_user();
                     return Ok(());
                 }
-                // Another user may be named next, and this one be no more.
+                // Another user may be named next, and this one may have been dropped.
                 let needs_none = kind == TRANS_STMT_BEGIN || effective_user::is_lost();
                 if needs_none { Ok(()) } else { effective_user::resume() }
             }
@@ -357,13 +356,13 @@ unsafe fn put_user_in_force(statement: *mut pg_sys::Node) -> Result<(), Report> 
     }
 }
 
-fn is_part(context: pg_sys::ProcessUtilityContext::Type) -> bool {
+fn is_subcommand(context: pg_sys::ProcessUtilityContext::Type) -> bool {
     context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND
 }
 
-/// What another part has not taken may have to reach every node as it stands.
+/// Propagates a statement unchanged, if it has to reach every node and `step` has not handled it.
 ///
-/// SAFETY: as for `before_utility`.
+/// SAFETY: `pstmt` is a valid utility statement of the NUL-terminated `query`.
 unsafe fn or_carry(
     step: Step,
     pstmt: *mut pg_sys::PlannedStmt,
@@ -371,7 +370,7 @@ unsafe fn or_carry(
     context: pg_sys::ProcessUtilityContext::Type,
 ) -> Result<Step, Report> {
     match step {
-        // SAFETY: the caller's.
+        // SAFETY: `pstmt` is a valid utility statement, and `query` is its NUL-terminated text.
         Step::Pass => unsafe { carry::before(pstmt, query, context) },
         taken => Ok(taken),
     }
@@ -435,12 +434,12 @@ unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<S
             }
             node_session::SERVE => {
                 let texts = strings.map(|number| text_of(number));
-                deadlock::serve_another(&value, &texts.collect::<Vec<_>>())?;
+                deadlock::set_coordinator(&value, &texts.collect::<Vec<_>>())?;
             }
             node_session::MAINTAIN => return maintenance::receive(&value),
             node_session::GATE => match GateRequest::parse(&value) {
                 Some(GateRequest::Close(closing)) => {
-                    snapshot::joins_the_cluster();
+                    snapshot::join_cluster_snapshot();
                     gate::close(closing)?;
                 }
                 Some(GateRequest::Open) => gate::open(),
@@ -460,7 +459,7 @@ unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<S
 /// REPEATABLE READ may be in force when BEGIN has run.
 unsafe fn begin_of_transaction(statement: *mut pg_sys::TransactionStmt, at_top: bool) -> Step {
     use pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_START};
-    // SAFETY: the caller's; the level is a variable of the backend.
+    // SAFETY: `statement` is valid, and the level is a variable of the backend.
     let concerns_us = unsafe {
         matches!((*statement).kind, TRANS_STMT_BEGIN | TRANS_STMT_START)
             && (!(*statement).options.is_null()
@@ -478,7 +477,7 @@ fn after_isolation(is_import: bool, is_top: bool) -> Step {
 
 /// Whether another node sends rows for a leaf of this one.
 unsafe fn is_rows_for_leaf(statement: *mut pg_sys::CopyStmt) -> bool {
-    // SAFETY: the caller's valid statement.
+    // SAFETY: `statement` is a valid CopyStmt, whose relation is null or valid.
     unsafe {
         (*statement).is_from
             && (*statement).filename.is_null()
@@ -490,23 +489,23 @@ unsafe fn is_rows_for_leaf(statement: *mut pg_sys::CopyStmt) -> bool {
 
 /// Whether another node empties leaves of this one.
 unsafe fn is_for_leaves(statement: *mut pg_sys::TruncateStmt) -> bool {
-    // SAFETY: the caller's valid statement: a list of RangeVar.
+    // SAFETY: `statement` is valid, and its relations are RangeVars.
     unsafe {
         cells::<pg_sys::RangeVar>((*statement).relations).all(|range| names_leaf(range))
             && is_node_session()
     }
 }
 
-/// Whether a name is of a real leaf: nothing else is found under its schema.
+/// Whether a name is of a local partition: nothing else is found under its schema.
 unsafe fn names_leaf(range: *mut pg_sys::RangeVar) -> bool {
-    // SAFETY: the caller's: null or valid.
+    // SAFETY: `range` is null or a valid RangeVar.
     unsafe { !range.is_null() && text_of((*range).schemaname) == LEAF_SCHEMA }
 }
 
 /// PREPARE in a node session: not under a name that the other node could take
 /// for a statement of its own, such as the one that names the effective user.
 unsafe fn prepare(statement: *mut pg_sys::PrepareStmt) -> Result<(), Report> {
-    // SAFETY: the caller's; the grammar sets the name.
+    // SAFETY: `statement` is valid, and the grammar sets its name.
     let name = unsafe { text_of((*statement).name) };
     if !name.starts_with(fdw::RESERVED_NAMES) || !is_node_session() {
         return Ok(());
@@ -522,7 +521,7 @@ unsafe fn end_of_transaction(statement: *mut pg_sys::TransactionStmt) -> Result<
     use pg_sys::TransactionStmtKind::{
         TRANS_STMT_COMMIT, TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_PREPARE,
     };
-    // SAFETY: the caller's; IsTransactionBlock reads backend state.
+    // SAFETY: `statement` is valid, and PREPARE TRANSACTION has a gid.
     unsafe {
         let ends = matches!((*statement).kind, TRANS_STMT_COMMIT | TRANS_STMT_PREPARE);
         if ends && pg_sys::IsTransactionBlock() {

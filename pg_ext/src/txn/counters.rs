@@ -7,13 +7,23 @@ use fdw::Ended;
 use pg::shared_memory::Shared;
 use pgrx::prelude::*;
 
-/// In shared memory; all zeroes at first.
+/// The numbers of transactions by outcome, in shared memory.
 pub struct Counters {
     one_phase: AtomicU64,
     two_phase: AtomicU64,
     aborted: AtomicU64,
     recovered: AtomicU64,
     deadlocks: AtomicU64,
+}
+
+#[allow(unsafe_code)]
+pub static COUNTERS: Shared<Counters> =
+    // SAFETY: the fields are atomic integers, for which zero is valid.
+    unsafe { Shared::zeroed(c"shardman counters", || 1) };
+
+/// This node's counters; `None` before the server has started up.
+pub fn counters() -> Option<&'static Counters> {
+    COUNTERS.get()
 }
 
 /// Counts a transaction that this node coordinated.
@@ -35,8 +45,7 @@ pub fn note_recovered() {
     }
 }
 
-/// Counts a transaction that failed here to end a deadlock between nodes.
-/// Raises nothing.
+/// Counts a transaction that failed here to end a deadlock between nodes. Raises no error.
 pub fn note_deadlock() {
     if let Some(counters) = counters() {
         counters.deadlocks.fetch_add(1, Ordering::Relaxed);
@@ -56,14 +65,4 @@ fn local_transaction_counters() -> pgrx::JsonB {
         "recovered": read(|c| &c.recovered),
         "deadlocks": read(|c| &c.deadlocks),
     }))
-}
-
-#[allow(unsafe_code)]
-pub static COUNTERS: Shared<Counters> =
-    // SAFETY: atomics.
-    unsafe { Shared::zeroed(c"shardman counters", || 1) };
-
-/// This node's counters; `None` before the server has started up.
-pub fn counters() -> Option<&'static Counters> {
-    COUNTERS.get()
 }

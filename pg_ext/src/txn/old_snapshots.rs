@@ -1,37 +1,35 @@
 //! A snapshot that was taken before a partition moved.
 //!
-//! Of the partition it sees nothing: on the source the table is gone, on the
-//! destination the rows were written after it was taken. Under READ COMMITTED, too,
-//! a snapshot may be older than the locks that its statement has waited for
-//! (EXECUTE, statements of stable functions). So a statement that uses a table of
-//! the group with a snapshot that does not see the move gets a new one, if it may,
-//! or is told to run the transaction again. The same holds for tables that were filled
-//! with the rows of others, and for copies of replicated tables that have caught up (`ddl::note_switch`).
+//! Such a snapshot sees no row of the partition: on the source the table is gone, on the destination the rows were
+//! written after it was taken. Under READ COMMITTED, too, a snapshot may be older than the locks that its statement has
+//! waited for (EXECUTE, statements of stable functions). So a statement that uses a table of the group with a snapshot
+//! that does not see the move gets a new one, if it may, or is told to run the transaction again. The same holds for
+//! tables that were filled with the rows of others, and for copies of replicated tables that have caught up
+//! (`schema_change::switched`).
 #![allow(unsafe_code)]
 
 use cluster::TableId;
 use cluster::sharding::LeafName;
 use pg::lists::cells;
 use pg::relation::relation_of;
-use pg::strings::text_of;
-use pg::{Report, transaction};
+use pg::{Report, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::statement_snapshot::renew_snapshot;
 use crate::catalog::relation::{changed_concurrently, is_leaf_schema};
 use crate::catalog::{Registry, database, last_move_if_known, registry};
 
-/// Whether a move may have come after the statement's snapshot: one comparison
-/// where the registry has been read. Raises nothing.
+/// Whether a move may have come after the statement's snapshot: one comparison where the registry has been read. Raises
+/// no error.
 ///
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn may_be_old(statement: *mut pg_sys::QueryDesc) -> bool {
     let Some(last_move) = last_move_if_known() else { return true };
     let Some(last_move) = last_move else { return false };
-    // SAFETY: the caller's; null or a valid snapshot.
+    // SAFETY: `statement` is valid, and its snapshot is null or valid.
     let Some(snapshot) = (unsafe { (*statement).snapshot.as_ref() }) else { return false };
-    // As ids precede each other: one that is too long ago to tell is looked at.
+    // Ids are compared modulo 2^32. One that is too old to compare leads to the full check.
     let distance = (last_move as u32).wrapping_sub(snapshot.xmin.into_inner());
     distance.cast_signed() >= 0
 }
@@ -45,12 +43,12 @@ pub unsafe fn check_snapshot(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
     if !database::in_cluster_database() {
         return Ok(());
     }
-    // SAFETY: the caller's; a valid plan's range table holds RangeTblEntry nodes.
+    // SAFETY: a valid plan's range table holds RangeTblEntry nodes.
     unsafe {
         let snapshot = (*statement).snapshot;
         let plan = (*statement).plannedstmt;
         let entries = cells::<pg_sys::RangeTblEntry>((*plan).rtable);
-        // Nothing else may be looked at here: the shard map is read by statements, too.
+        // Catalogues must not lead to the registry, which is itself loaded by statements.
         let tables: Vec<_> = entries.filter(|entry| may_move(*entry)).collect();
         if snapshot.is_null() || tables.is_empty() {
             return Ok(());
@@ -69,7 +67,7 @@ pub unsafe fn check_snapshot(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
     Ok(())
 }
 
-/// The same for COPY of a table to somewhere, which reads it without the executor. Its snapshot is its portal's.
+/// Checks as [`check_snapshot`] does for COPY … TO, which reads without the executor, with its portal's snapshot.
 ///
 /// # Safety
 /// `copy` is a valid statement that is about to run.
@@ -79,7 +77,7 @@ pub unsafe fn check_snapshot_of_copy(copy: *mut pg_sys::CopyStmt) -> Result<(), 
         let is_read = !(*copy).is_from && pg_sys::ActiveSnapshotSet();
         let Some(rel) = relation_of((*copy).relation).filter(|_| is_read) else { return Ok(()) };
         let was_managed = registry()?.managed_id(rel).is_some();
-        // COPY takes the same lock, and hears of the table's last changes with it.
+        // COPY takes the same lock, which also brings in the table's latest invalidations.
         pg_sys::LockRelationOid(rel, pg_sys::AccessShareLock as i32);
         let registry = registry()?;
         // A conversion puts another table in its place, whose rows the snapshot does not see.
@@ -110,11 +108,11 @@ unsafe fn is_too_old(snapshot: pg_sys::Snapshot, registry: &Registry, rel: pg_sy
         .any(|by| unsafe { !sees(snapshot, by) })
 }
 
-/// Whether it is a table and no catalogue.
+/// Whether an entry is a user's relation, not a catalogue.
 ///
 /// SAFETY: `entry` is valid.
 unsafe fn may_move(entry: *mut pg_sys::RangeTblEntry) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `entry` is valid, and the lookups take any OID.
     unsafe {
         (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
             && (*entry).relid.to_u32() >= pg_sys::FirstNormalObjectId
@@ -128,8 +126,7 @@ fn group_of(registry: &Registry, rel: pg_sys::Oid) -> Option<TableId> {
     if let Some(table) = registry.table_of(rel) {
         return Some(table.group_id);
     }
-    // SAFETY: a syscache look-up; a palloc'd name or null.
-    let name = is_leaf_schema(rel).then(|| unsafe { text_of(pg_sys::get_rel_name(rel)) })?;
+    let name = is_leaf_schema(rel).then(|| syscache::relation_name(rel))?;
     registry.table(LeafName::parse(&name)?.table).map(|table| table.group_id)
 }
 
@@ -137,7 +134,7 @@ fn group_of(registry: &Registry, rel: pg_sys::Oid) -> Option<TableId> {
 ///
 /// SAFETY: `snapshot` is valid.
 unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
-    // SAFETY: the caller's; the next id is read under its lock.
+    // SAFETY: `snapshot` is valid, and the next id is read under its lock.
     unsafe {
         let next = pg_sys::ReadNextFullTransactionId().value;
         // Ids that the snapshot could not tell from later ones are long over.
@@ -151,8 +148,7 @@ unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
 }
 
 fn too_old(registry: &Registry, rel: pg_sys::Oid) -> Report {
-    // SAFETY: a syscache look-up; a palloc'd name or null.
-    let name = unsafe { text_of(pg_sys::get_rel_name(rel)) };
+    let name = syscache::relation_name(rel);
     if registry.replicated_of(rel).is_some() {
         return Report::new(
             PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,

@@ -10,12 +10,12 @@ use crate::jobs::{driver, task};
 use crate::node::worker;
 use crate::operations::job_kinds;
 
-/// As `pg_stat_activity.backend_type` shows it.
+/// The worker's `backend_type` in `pg_stat_activity`.
 pub const TYPE: &str = "shardman job worker";
-/// Sets our locks apart from those that SQL can take, which have 1 and 2 there.
+/// The last field of the lock tag. The advisory locks that SQL can take have 1 or 2 there.
 const LOCK_CLASS: u16 = 7;
 
-/// Starts one; `None` if the server has no worker to spare.
+/// Starts a job worker; `None` if the server has no worker to spare.
 pub fn start(worker: Running) -> Option<DynamicBackgroundWorker> {
     let part = match worker.role {
         Role::Driver { attempt } => format!("driver {} {attempt}", worker.job),
@@ -42,8 +42,8 @@ fn read_part(part: &str) -> Option<Running> {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_job_main(_argument: pg_sys::Datum) {
     worker::begin_as_backend();
-    // A step that the log has as done is not repeated, so a standby that takes over must have its commits.
-    // SAFETY: reads a variable of the backend.
+    // A step that the log has as done is not repeated, so a standby that is promoted must have its commits.
+    // SAFETY: only this process's main thread writes the state that is read.
     if unsafe { pg_sys::synchronous_commit }
         != pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_APPLY as i32
     {
@@ -62,8 +62,7 @@ pub extern "C-unwind" fn shardman_job_main(_argument: pg_sys::Datum) {
     }
 }
 
-/// Waits until no other worker of this server has the same part: one whose
-/// launcher was lost.
+/// Waits until no other worker of this server has the same role in the job, as one whose launcher was lost may.
 fn lock(job: JobId, role: Role) {
     let part = match role {
         Role::Driver { .. } => 1,

@@ -32,18 +32,18 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
 use crate::{catalog, settings};
 
-/// For one look at the log: so often something is done without news.
-const LOOK: Duration = Duration::from_secs(1);
-/// Before asking a worker of the log again that did not answer.
-const AGAIN: Duration = Duration::from_secs(1);
-/// Between two looks at nodes that drive jobs.
-const VISITED_AFTER: Duration = Duration::from_secs(2);
-/// A node that has not answered for this time is taken for gone.
-const GONE_AFTER: Duration = Duration::from_secs(8);
-/// Before trying again to start workers where none was free, unless one ends.
-const FULL_FOR: Duration = Duration::from_secs(5);
-/// For logging in and for an answer.
-const BOUND: Duration = Duration::from_secs(2);
+/// The longest that the job launcher waits for a change of the metadata log before it makes a pass.
+const JOB_LAUNCHER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The job launcher's pause after a failed pass, and while the server is in no cluster.
+const JOB_LAUNCHER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the job launcher probes the other nodes while they drive jobs.
+const JOB_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The job launcher considers a node unreachable when it has not answered for this long.
+const JOB_NODE_SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The job launcher's delay after it found no free worker slot, unless one of its workers ends.
+const JOB_WORKER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The job launcher's timeout for connecting to a node that it probes, and for the answer.
+const JOB_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Registers the launcher. Called while the library is preloaded.
 pub fn register() {
@@ -63,9 +63,9 @@ fn launch_jobs() {
     worker::end_orphans(job::TYPE);
     while !worker::is_shutdown_requested() {
         worker::reread_settings();
-        let is_member = last_error.note("could not look at jobs", launcher.look());
+        let is_member = last_error.note("could not look at jobs", launcher.pass());
         if is_member != Some(true) {
-            wait::pause(AGAIN);
+            wait::pause(JOB_LAUNCHER_RETRY_INTERVAL);
         }
     }
 }
@@ -76,9 +76,9 @@ struct Launcher {
     workers: Vec<(Running, DynamicBackgroundWorker)>,
     /// When the server had no worker to spare.
     full_since: Option<Instant>,
-    /// The last job that this was told of.
-    told_full: Option<JobId>,
-    visits: Visits,
+    /// The last job for which the lack of workers was logged.
+    logged_full: Option<JobId>,
+    probes: Probes,
     statistics: Refresher,
     replicas: replicas::Reconciler,
     retention: ranges::Reconciler,
@@ -86,20 +86,20 @@ struct Launcher {
 }
 
 impl Launcher {
-    /// Waits for news, or a little, and does what is to be done. False if this
-    /// node has nothing to do with jobs.
-    fn look(&mut self) -> Result<bool, Report> {
+    /// Waits briefly for a change of the log, then starts and stops workers. False if this server is in no cluster.
+    fn pass(&mut self) -> Result<bool, Report> {
         let is_ready = transaction::in_transaction(|| Ok(catalog::is_installed()))?;
         let identity = if is_ready { my_identity_if_any()? } else { None };
         let Some(identity) = identity else {
             if is_ready {
-                self.sweeper.look(&Jobs::default(), false);
+                self.sweeper.sweep_if_due(&Jobs::default(), false);
             }
             return Ok(false);
         };
         let me = identity.node_id;
-        self.statistics.look()?;
-        let (index, metadata) = transaction::catching_errors(|| ask_log(self.seen, LOOK))?;
+        self.statistics.refresh_if_due()?;
+        let (index, metadata) =
+            transaction::catching_errors(|| ask_log(self.seen, JOB_LAUNCHER_POLL_INTERVAL))?;
         self.seen = index;
         if metadata.node(me).is_some_and(|it| it.state == NodeState::Active) {
             submit_restore_point(&metadata, me)?;
@@ -111,23 +111,23 @@ impl Launcher {
         if self.workers.len() < before {
             self.full_since = None;
         }
-        // Changes of the schema that it has yet to apply may need what is there.
+        // Schema changes that this node has yet to apply may need what a sweep would remove.
         if serving::is_serving() {
             let has_tasks = self.workers.iter().any(|(it, _)| matches!(it.role, Role::Task { .. }));
-            self.sweeper.look(metadata.jobs(), has_tasks);
+            self.sweeper.sweep_if_due(metadata.jobs(), has_tasks);
         }
         let is_witness = metadata.node(me).is_some_and(|it| it.state == NodeState::Witness);
         let is_done = metadata.jobs().all().all(|job| job.status.is_over());
         if is_witness || (is_done && self.workers.is_empty()) {
-            self.visits = Visits::default();
+            self.probes = Probes::default();
             return Ok(true);
         }
-        self.visits.visit(&metadata, me);
+        self.probes.probe_all(&metadata, me);
         let reachable: Vec<_> = metadata
             .nodes()
             .filter(|node| node.state == NodeState::Active)
             .map(|node| node.id)
-            .filter(|node| *node == me || !self.visits.is_gone(*node))
+            .filter(|node| *node == me || !self.probes.is_unreachable(*node))
             .collect();
         let running: Vec<_> = self.workers.iter().map(|(running, _)| *running).collect();
         let waiting = waiting(metadata.jobs())?;
@@ -146,9 +146,10 @@ impl Launcher {
     }
 
     fn act(&mut self, action: Action, outlook: &Outlook<'_>) -> Result<(), Report> {
-        let is_full = self.full_since.is_some_and(|since| since.elapsed() < FULL_FOR);
+        let is_full =
+            self.full_since.is_some_and(|since| since.elapsed() < JOB_WORKER_RETRY_INTERVAL);
         match action {
-            // A claim is an entry of the log, which brings the next look.
+            // A claim is an entry of the log, which triggers the next pass.
             Action::Claim { .. } | Action::Start(_) if is_full => {}
             Action::Claim { job, after } => {
                 let (node, at) = (outlook.me, jobs::now());
@@ -173,8 +174,7 @@ impl Launcher {
         }
     }
 
-    /// Without a free worker the job waits until one ends: one that only waits itself
-    /// is ended for it.
+    /// Starts a worker. If none is free, the job waits; a worker that is only waiting itself is ended to make room.
     fn start(&mut self, running: Running, outlook: &Outlook<'_>) {
         if let Some(worker) = job::start(running) {
             return self.workers.push((running, worker));
@@ -182,7 +182,7 @@ impl Launcher {
         self.full_since = Some(Instant::now());
         match makes_room(outlook, running) {
             Some(waiting) => self.end(waiting),
-            None if self.told_full.replace(running.job) != Some(running.job) => {
+            None if self.logged_full.replace(running.job) != Some(running.job) => {
                 warning!(
                     "shardman: job {} waits for a free background worker; more max_worker_processes let more be done at a time",
                     running.job
@@ -194,15 +194,15 @@ impl Launcher {
     }
 }
 
-/// Has the job itself say what it waits for, until it goes on.
+/// Records in the job's status that it waits for a worker.
 fn report_lack_of_workers(running: Running, outlook: &Outlook<'_>) {
     let Some(job) = outlook.jobs.get(running.job) else { return };
     let (id, node) = (job.id, outlook.me);
     let message = format!(
         "waits for a free background worker on node {node}; raise max_worker_processes there"
     );
-    let told = match running.role {
-        // Why it failed stays to be seen.
+    let command = match running.role {
+        // The message keeps the reason for the job's failure.
         Role::Driver { .. } if job.ending.is_some() => return,
         Role::Driver { attempt } => {
             JobCommand::Save { job: id, attempt, state: job.state.clone(), message }
@@ -212,12 +212,12 @@ fn report_lack_of_workers(running: Running, outlook: &Outlook<'_>) {
             JobCommand::Report { job: id, round, node, status, detail: message }
         }
     };
-    if let Err(report) = log::change(told) {
+    if let Err(report) = log::change(command) {
         log!("shardman: job {id} cannot say what it waits for: {}", report.message);
     }
 }
 
-/// If one is due by this node's setting.
+/// Submits a job for a restore point, if one is due by this node's setting.
 fn submit_restore_point(metadata: &Metadata, me: NodeId) -> Result<(), Report> {
     let interval = settings::restore_point_interval().as_micros();
     let interval = i64::try_from(interval).unwrap_or(i64::MAX);
@@ -241,30 +241,30 @@ fn waiting(jobs: &Jobs) -> Result<Vec<JobId>, Report> {
     })
 }
 
-/// Whether the nodes that jobs depend on are there.
+/// Tracks whether the nodes that jobs depend on are reachable.
 #[derive(Default)]
-struct Visits {
+struct Probes {
     sessions: AutonomousPool,
     /// Since when a node has not answered.
     silent: HashMap<NodeId, Instant>,
     last: Option<Instant>,
 }
 
-impl Visits {
-    /// Visits all other nodes, if a job is some other node's to drive.
-    fn visit(&mut self, metadata: &Metadata, me: NodeId) {
+impl Probes {
+    /// Probes all other nodes, if another node is to drive a job.
+    fn probe_all(&mut self, metadata: &Metadata, me: NodeId) {
         let depends = metadata
             .jobs()
             .all()
             .any(|job| !job.status.is_over() && job.driver.unwrap_or(job.home) != me);
-        if !depends || self.last.is_some_and(|at| at.elapsed() < VISITED_AFTER) {
+        if !depends || self.last.is_some_and(|at| at.elapsed() < JOB_PROBE_INTERVAL) {
             return;
         }
-        let visited = BackgroundWorker::transaction(AssertUnwindSafe(|| {
+        let probed = BackgroundWorker::transaction(AssertUnwindSafe(|| {
             let registry = catalog::registry()?;
             self.sessions.keep_only(registry.members());
             for member in registry.members().iter().filter(|it| it.is_active && it.id != me) {
-                match self.call(member) {
+                match self.probe(member) {
                     Ok(()) => drop(self.silent.remove(&member.id)),
                     Err(_) => {
                         self.sessions.close(member.id);
@@ -274,19 +274,21 @@ impl Visits {
             }
             Ok::<_, Report>(())
         }));
-        if let Err(report) = visited {
+        if let Err(report) = probed {
             log!("shardman: could not look at the other nodes: {}", report.message);
         }
         self.last = Some(Instant::now());
     }
 
-    fn call(&mut self, member: &catalog::Member) -> Result<(), Report> {
-        let open = |member: &_| AutonomousConnection::open_member_session_within(member, BOUND);
+    fn probe(&mut self, member: &catalog::Member) -> Result<(), Report> {
+        let open = |member: &_| {
+            AutonomousConnection::open_member_session_within(member, JOB_PROBE_TIMEOUT)
+        };
         let session = self.sessions.get(member, open)?;
         session.rows("SELECT 1").map(drop)
     }
 
-    fn is_gone(&self, node: NodeId) -> bool {
-        self.silent.get(&node).is_some_and(|since| since.elapsed() >= GONE_AFTER)
+    fn is_unreachable(&self, node: NodeId) -> bool {
+        self.silent.get(&node).is_some_and(|since| since.elapsed() >= JOB_NODE_SILENCE_TIMEOUT)
     }
 }

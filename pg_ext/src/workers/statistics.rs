@@ -1,8 +1,7 @@
 //! Statistics of whole sharded tables, for this node's planner.
 //!
-//! PostgreSQL's autovacuum analyses the partitions that are here, and neither the table above them nor
-//! the partitions of other nodes. So when it has been at some of a table, a worker of ours does the
-//! rest: an ANALYZE of the table, by samples of all nodes.
+//! PostgreSQL's autovacuum analyses local partitions, but neither their parent nor remote partitions. So after it has
+//! analysed a partition, a worker runs ANALYZE on the table, with samples from all nodes.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -18,26 +17,26 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::registry;
 use crate::node::worker;
 
-/// As `pg_stat_activity.backend_type` shows it.
+/// The worker's `backend_type` in `pg_stat_activity`.
 const TYPE: &str = "shardman statistics worker";
 
-/// Looks for tables now and then, and has them analysed.
+/// Starts a worker when the statistics of sharded tables are outdated.
 #[derive(Default)]
 pub struct Refresher {
-    looked: Option<Instant>,
+    checked: Option<Instant>,
     worker: Option<DynamicBackgroundWorker>,
 }
 
 impl Refresher {
-    /// Looks as often as autovacuum does. Called outside of transactions.
-    pub fn look(&mut self) -> Result<(), Report> {
+    /// Checks for outdated statistics as often as autovacuum does. Called outside of transactions.
+    pub fn refresh_if_due(&mut self) -> Result<(), Report> {
         let period = Duration::from_secs(setting(c"autovacuum_naptime").parse().unwrap_or(60));
         let is_on = [c"autovacuum", c"track_counts"].iter().all(|name| setting(name) == "on");
-        let is_due = self.looked.is_none_or(|looked| looked.elapsed() >= period);
+        let is_due = self.checked.is_none_or(|checked| checked.elapsed() >= period);
         if !is_on || !is_due || self.worker.as_ref().is_some_and(|worker| worker.pid().is_ok()) {
             return Ok(());
         }
-        self.looked = Some(Instant::now());
+        self.checked = Some(Instant::now());
         if !transaction::in_transaction(outdated)?.is_empty() {
             // Without a free worker it is tried again next time.
             self.worker = worker::start(TYPE, TYPE, "shardman_statistics_main", "");
@@ -46,9 +45,9 @@ impl Refresher {
     }
 }
 
-/// A setting of PostgreSQL's.
+/// The value of one of PostgreSQL's settings.
 fn setting(name: &CStr) -> String {
-    // SAFETY: guarded; copied at once.
+    // SAFETY: `name` is a C string, and the result is copied at once.
     unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
 }
 
@@ -72,8 +71,7 @@ pub extern "C-unwind" fn shardman_statistics_main(_argument: pg_sys::Datum) {
     }
 }
 
-/// Sharded tables of which a partition here was analysed a while after the whole, or whose foreign leaves
-/// were made anew since.
+/// Sharded tables with a local partition that was analysed well after the table, or with rebuilt remote partitions.
 fn outdated() -> Result<Vec<pg_sys::Oid>, Report> {
     let tables: Vec<pg_sys::Oid> = registry()?.tables().iter().map(|table| table.rel).collect();
     if tables.is_empty() {

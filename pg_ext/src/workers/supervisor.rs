@@ -1,8 +1,8 @@
-//! The worker that keeps what a node always has: followers in sync, workers for each log and for
-//! replicas, and no more sessions with other nodes than its clients want.
+//! The supervisor of a node. It keeps followers in sync, runs the workers for row logs and replicas, and closes the
+//! sessions with other nodes that no client needs.
 //!
-//! Two duties in one process: PostgreSQL's default has few background workers to spare. On a
-//! standby it waits for the place of its node.
+//! One process does all this, because PostgreSQL has few background workers by default. On a standby it waits for
+//! promotion.
 #![allow(unsafe_code)]
 
 use fdw::session;
@@ -24,10 +24,10 @@ pub fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_keeper_main(_argument: pg_sys::Datum) {
-    worker::run(keep);
+    worker::run(run_supervisor);
 }
 
-fn keep() {
+fn run_supervisor() {
     // A standby that is promoted goes on as the node's server.
     if !standby::until_promoted() {
         return;

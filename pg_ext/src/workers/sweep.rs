@@ -1,4 +1,4 @@
-//! A job cleans up on the nodes that are active. One that was down then clears its part away itself.
+//! Removes what jobs have left on this node. A job cleans up only on the nodes that are active at the time.
 //!
 //! The launcher does it, so no task begins on this node meanwhile. It also starts failovers, so it
 //! waits for no lock for long, and tries again the next time.
@@ -20,10 +20,10 @@ use crate::node::worker::LastError;
 use crate::operations::job_kinds;
 use crate::operations::moves::leftovers;
 
-/// Between two sweeps.
-const EVERY: Duration = Duration::from_secs(5);
+/// The interval between two sweeps for what jobs have left behind.
+const JOB_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What one sweep leaves to the next.
+/// Removes the leftovers of jobs at intervals.
 #[derive(Default)]
 pub struct Sweeper {
     swept: Option<Instant>,
@@ -34,8 +34,8 @@ pub struct Sweeper {
 
 impl Sweeper {
     /// Sweeps if it is time. `jobs` may be out of date; a server outside of a cluster has none.
-    pub fn look(&mut self, jobs: &Jobs, has_tasks: bool) {
-        if self.swept.is_some_and(|swept| swept.elapsed() < EVERY) {
+    pub fn sweep_if_due(&mut self, jobs: &Jobs, has_tasks: bool) {
+        if self.swept.is_some_and(|swept| swept.elapsed() < JOB_SWEEP_INTERVAL) {
             return;
         }
         self.swept = Some(Instant::now());
@@ -61,23 +61,23 @@ impl Sweeper {
 }
 
 fn sweep_copies(jobs: &Jobs) -> Result<(), Report> {
-    let mut done = briefly(leftovers::drop_orphaned_copies);
+    let mut done = with_lock_timeout(leftovers::drop_orphaned_copies);
     for place in in_transaction(|| leftovers::left_over(jobs))? {
-        done = done.and(briefly(|| leftovers::clear(place, current_jobs)));
+        done = done.and(with_lock_timeout(|| leftovers::clear(place, current_jobs)));
     }
     done
 }
 
 fn drop_indexes(job: &Job) -> Result<(), Report> {
     let indexes = job_kinds::of(&job.kind).indexes_left(job.id)?;
-    // It may have been resumed.
+    // The job may have been resumed.
     if indexes.is_empty()
         || catching_errors(current_jobs)?.get(job.id).is_some_and(|now| now != job)
     {
         return Ok(());
     }
     indexes.iter().map(LooseIndex::qualified).try_for_each(|index| {
-        briefly(|| {
+        with_lock_timeout(|| {
             let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
             Ok(Spi::run(&format!("DROP INDEX IF EXISTS {index}"))?)
         })?;
@@ -86,7 +86,7 @@ fn drop_indexes(job: &Job) -> Result<(), Report> {
     })
 }
 
-/// As a majority has them now.
+/// The jobs as a majority confirms them now.
 fn current_jobs() -> Result<Jobs, Report> {
     match my_identity_if_any()? {
         Some(_) => Ok(confirmed_metadata()?.jobs().clone()),
@@ -94,8 +94,8 @@ fn current_jobs() -> Result<Jobs, Report> {
     }
 }
 
-/// In a transaction behind whose locks nobody waits for long.
-fn briefly(work: impl FnOnce() -> Result<(), Report>) -> Result<(), Report> {
+/// Runs `work` in a transaction with a short lock timeout, so that nobody queues behind it for long.
+fn with_lock_timeout(work: impl FnOnce() -> Result<(), Report>) -> Result<(), Report> {
     in_transaction(|| {
         Spi::run("SET LOCAL lock_timeout = '100ms'")?;
         work()

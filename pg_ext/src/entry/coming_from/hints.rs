@@ -1,4 +1,4 @@
-//! From PostgreSQL's error for a word that it does not know to what does it here.
+//! Adds hints to PostgreSQL's errors about the statements and names of other systems.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
@@ -7,17 +7,17 @@ use cluster::coming_from::hints;
 use pg::compat::raw;
 use pgrx::prelude::*;
 
-/// Adds a hint to an error that has one coming. A plain-old frame.
+/// Adds a hint to the open report, if there is one for its statement. A frame without destructors.
 ///
 /// # Safety
 /// Called by errfinish with a report open.
-pub unsafe fn lead_on() {
+pub unsafe fn add_hint() {
     const SYNTAX: c_int = PgSqlErrorCode::ERRCODE_SYNTAX_ERROR as c_int;
     const NO_FUNCTION: c_int = PgSqlErrorCode::ERRCODE_UNDEFINED_FUNCTION as c_int;
     const NO_TABLE: c_int = PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE as c_int;
     const NOT_AVAILABLE: c_int = PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED as c_int;
-    // SAFETY: per the contract; the text of the client's message ends with a NUL and outlives the
-    // report, and the setter copies its argument.
+    // SAFETY: a report is open; the text of the client's message ends with a NUL and outlives the report, and the
+    // setter copies its argument.
     unsafe {
         let find = match raw::geterrcode() {
             SYNTAX => hints::after_syntax_error,

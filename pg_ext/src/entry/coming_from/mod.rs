@@ -1,4 +1,4 @@
-//! Words of other systems. `cluster::coming_from` reads them; here they are done with what there is.
+//! Statements and settings of other systems. `cluster::coming_from` parses them, and this module executes them.
 
 mod hints;
 mod pg_shardman;
@@ -7,4 +7,4 @@ pub mod polarx_server;
 mod servers;
 pub mod settings;
 
-pub use hints::lead_on;
+pub use hints::add_hint;

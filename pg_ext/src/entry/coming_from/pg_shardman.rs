@@ -28,7 +28,7 @@ fn distribute_on(
     stays: bool,
     waits: bool,
 ) -> Option<i64> {
-    // There an expression needs no parentheses.
+    // In pg_shardman an expression needs no parentheses.
     let key =
         parse_identifiers(columns).map_or_else(|_| format!("({columns})"), |_| columns.to_owned());
     let columns = key.as_str();
@@ -42,7 +42,7 @@ fn distribute_on(
             )?;
             return Ok(None);
         }
-        // What is wrong with them is said now rather than by the job.
+        // Invalid options are reported now rather than by the job.
         let option = |name: &str, value: String| StorageParameter {
             namespace: None,
             name: name.into(),
@@ -91,8 +91,8 @@ fn check_owner_on(node: NodeId, relation: &str) -> Result<(), Report> {
     Err(Report::new(code, format!("must be owner of table {relation}")))
 }
 
-/// For `wipe_state()`: drops a table that a move has filled half-way, or has a partition send again
-/// what it did before. `name` is qualified and quoted.
+/// For `wipe_state()`: drops a table that a move has filled half-way, or resets a partition's replica identity. `name`
+/// is qualified and quoted.
 #[pg_extern(sql = false)]
 fn clear_leftover(kind: &str, name: &str) {
     let statement = match kind {

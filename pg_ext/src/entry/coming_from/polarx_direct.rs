@@ -9,34 +9,34 @@ use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 
 use cluster::identifier::quote_identifier;
-use pg::Report;
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::{Report, rows};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use crate::catalog::database;
 
 const NAME: &CStr = c"polarx_direct";
-/// A driver may run them again.
-const KEPT: usize = 100;
+/// The number of prepared statements that are kept, because a driver may run them again.
+const MAX_PREPARED: usize = 100;
 
 #[derive(Default)]
-struct Made {
+struct Prepared {
     count: u64,
     names: VecDeque<CString>,
 }
 
 thread_local! {
-    static MADE: RefCell<Made> = RefCell::default();
+    static PREPARED: RefCell<Prepared> = RefCell::default();
 }
 
-/// Looks at an EXECUTE that has been analysed, and has it run what it means.
+/// Redirects an analysed `EXECUTE polarx_direct` to a statement that is prepared for it.
 ///
 /// # Safety
 /// `statement` is valid.
 pub unsafe fn resolve(statement: *mut pg_sys::ExecuteStmt) -> Result<(), Report> {
-    // SAFETY: the caller's; the grammar sets the name. The new one lives as long as the tree.
+    // SAFETY: the grammar sets the name. The new one lives as long as the tree.
     unsafe {
         if CStr::from_ptr((*statement).name) != NAME
             || !database::in_cluster_database()
@@ -53,9 +53,9 @@ pub unsafe fn resolve(statement: *mut pg_sys::ExecuteStmt) -> Result<(), Report>
             )
             .hint("Write for example EXECUTE polarx_direct('node2', 'SELECT 1')."));
         };
-        // Nothing has been run yet. An error leaves it to the transaction's end.
+        // No snapshot is active yet. After an error the transaction's abort pops this one.
         pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
-        let name = make(node, query)?;
+        let name = prepare(node, query)?;
         pg_sys::PopActiveSnapshot();
         (*statement).name = pg_sys::pstrdup(name.as_ptr());
         (*statement).params = std::ptr::null_mut();
@@ -65,7 +65,7 @@ pub unsafe fn resolve(statement: *mut pg_sys::ExecuteStmt) -> Result<(), Report>
 
 /// SAFETY: an expression as parsed.
 unsafe fn literal(node: *mut pg_sys::Node) -> Option<String> {
-    // SAFETY: the caller's; casts follow the tags.
+    // SAFETY: `node` is a valid parse node, and casts follow the tags.
     unsafe {
         if (*node).type_ != pg_sys::NodeTag::T_A_Const {
             return None;
@@ -78,18 +78,11 @@ unsafe fn literal(node: *mut pg_sys::Node) -> Option<String> {
 }
 
 /// Prepares the query and returns its name.
-fn make(node: &str, query: &str) -> Result<CString, Report> {
-    let columns = Spi::connect(|client| {
-        let sql = "SELECT name, type FROM shardman.query_columns($1, $2)";
-        let rows = client.select(sql, None, &[node.into(), query.into()])?;
-        let read = |row: pgrx::spi::SpiHeapTupleData| {
-            let value = |at| Ok::<_, Report>(row.get::<String>(at)?.unwrap_or_default());
-            Ok::<_, Report>((value(1)?, value(2)?))
-        };
-        rows.map(read).collect::<Result<Vec<_>, _>>()
-    })?;
-    // Two may have the same name, but not in the list; which must not be empty, while a statement
-    // without columns has no rows either.
+fn prepare(node: &str, query: &str) -> Result<CString, Report> {
+    let sql = "SELECT name, type FROM shardman.query_columns($1, $2)";
+    let columns = rows::select::<(String, String)>(sql, &[node.into(), query.into()])?;
+    // Result columns may share a name, but those of a column definition list may not. The list must not be empty
+    // either; a statement without columns has no rows.
     let mut listed = Vec::new();
     let mut shown = Vec::new();
     for (at, (name, kind)) in (1..).zip(&columns) {
@@ -100,15 +93,15 @@ fn make(node: &str, query: &str) -> Result<CString, Report> {
         listed.push("nothing pg_catalog.text".to_owned());
     }
     let (listed, shown) = (listed.join(", "), shown.join(", "));
-    let (old, name) = MADE.with_borrow_mut(|made| {
-        made.count += 1;
-        let name = CString::new(format!("polarx_direct {}", made.count)).unwrap_or_default();
-        made.names.push_back(name.clone());
-        let old = if made.names.len() > KEPT { made.names.pop_front() } else { None };
+    let (old, name) = PREPARED.with_borrow_mut(|all| {
+        all.count += 1;
+        let name = CString::new(format!("polarx_direct {}", all.count)).unwrap_or_default();
+        all.names.push_back(name.clone());
+        let old = if all.names.len() > MAX_PREPARED { all.names.pop_front() } else { None };
         (old, name)
     });
     if let Some(old) = old {
-        // SAFETY: no error if it is gone.
+        // SAFETY: `old` is a C string, and a statement that is gone raises no error.
         unsafe { pg_sys::DropPreparedStatement(old.as_ptr(), false) };
     }
     let (node, query) = (quote_literal(node), quote_literal(query));

@@ -1,9 +1,10 @@
-//! polarx: `CREATE SERVER … FOREIGN DATA WRAPPER polarx`, which enters a member.
+//! polarx: `CREATE SERVER … FOREIGN DATA WRAPPER polarx`, which adds a member.
 #![allow(unsafe_code)]
 
 use cluster::coming_from::polarx_server::{Entry, Place, Problem, read};
 use pg::Report;
 use pg::lists::cells;
+use pg::rows::Required;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
@@ -12,12 +13,12 @@ use crate::ddl::Step;
 use crate::node::address::Address;
 use crate::node::identity::my_identity_if_any;
 
-/// Looks at a CREATE SERVER.
+/// Executes a CREATE SERVER for the wrapper `polarx`, and passes any other on.
 ///
 /// # Safety
 /// `statement` is valid.
 pub unsafe fn before(statement: *mut pg_sys::CreateForeignServerStmt) -> Result<Step, Report> {
-    // SAFETY: the caller's; a guarded look-up, and a list of DefElem with values.
+    // SAFETY: `statement` is valid, and its options are DefElems with values.
     let (kind, options) = unsafe {
         if text_of((*statement).fdwname) != "polarx"
             || !pg_sys::GetForeignDataWrapperByName((*statement).fdwname, true).is_null()
@@ -32,13 +33,13 @@ pub unsafe fn before(statement: *mut pg_sys::CreateForeignServerStmt) -> Result<
     };
     match read(kind.as_deref(), &options).map_err(invalid_server)? {
         Entry::List => notice!("the nodes keep the list of members by themselves"),
-        Entry::Own(place) => enter_own(&place)?,
-        Entry::Other(place) => enter(&place)?,
+        Entry::Own(place) => create_cluster(&place)?,
+        Entry::Other(place) => add_node(&place)?,
     }
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_CREATE_SERVER))
 }
 
-fn enter_own(place: &Place) -> Result<(), Report> {
+fn create_cluster(place: &Place) -> Result<(), Report> {
     if let Some(identity) = my_identity_if_any()? {
         notice!("this server is node {} already", identity.node_id);
         return Ok(());
@@ -47,8 +48,8 @@ fn enter_own(place: &Place) -> Result<(), Report> {
     Ok(Spi::run_with_args(sql, &[place.connstr().into()])?)
 }
 
-/// The same list may be entered on every member.
-fn enter(place: &Place) -> Result<(), Report> {
+/// Adds a node unless it is a member already, since the same statements may be run on every member.
+fn add_node(place: &Place) -> Result<(), Report> {
     let known = registry()?;
     let is_there = |connstr: &str| {
         Address::parse(connstr).is_ok_and(|it| it.host == place.host && it.port == place.port)
@@ -65,8 +66,9 @@ fn enter(place: &Place) -> Result<(), Report> {
         .hint("Enter this server first, with nodeis_local 'true'."));
     }
     let sql = "SELECT shardman.add_node($1)";
-    let node = Spi::get_one_with_args::<i32>(sql, &[place.connstr().into()])?;
-    notice!("the server at {} is node {} now", place.connstr(), node.unwrap_or_default());
+    let node =
+        Spi::get_one_with_args::<i32>(sql, &[place.connstr().into()])?.required("the node id")?;
+    notice!("the server at {} is node {node} now", place.connstr());
     Ok(())
 }
 

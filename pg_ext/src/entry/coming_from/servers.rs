@@ -4,8 +4,8 @@
 use cluster::coming_from::servers::{Problem, Statement, read};
 use cluster::conninfo::quoted;
 use cluster::jobs::{JobId, JobStatus};
-use pg::session;
-use pg::session::not_in_a_block;
+use pg::rows::parse_all;
+use pg::session::{is_superuser, not_in_a_block};
 use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
 
@@ -36,15 +36,15 @@ fn execute(
 fn run(text: &str) -> Result<Vec<Member>, Report> {
     let statement = read(text).map_err(syntax_error)?;
     if let Statement::Create { sql } = statement {
-        run_sql(&sql)?;
+        Spi::run(&sql)?;
         return Ok(Vec::new());
     }
     if let Statement::Drop { tables, sql } = statement {
         check_distributed(tables)?;
-        run_sql(&sql)?;
+        Spi::run(&sql)?;
         return Ok(Vec::new());
     }
-    if !session::is_superuser() {
+    if !is_superuser() {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "must be superuser to discover, join or leave a cluster",
@@ -65,10 +65,6 @@ fn run(text: &str) -> Result<Vec<Member>, Report> {
             leave().map(|()| Vec::new())
         }
     }
-}
-
-fn run_sql(sql: &str) -> Result<(), Report> {
-    Ok(Spi::run(sql)?)
 }
 
 /// Refuses to drop an ordinary table by a statement that says otherwise.
@@ -94,12 +90,7 @@ fn members_there(
     let rows = there
         .rows("SELECT id, name, connstr, state FROM shardman.node ORDER BY id")
         .map_err(|report| without_extension(report, address))?;
-    let member = |row: Vec<Option<String>>| {
-        let mut values = row.into_iter().map(Option::unwrap_or_default);
-        let id = values.next()?.parse::<u32>().ok()?;
-        Some((id.into(), values.next()?, values.next()?, values.next()?))
-    };
-    Ok(rows.into_iter().filter_map(member).collect())
+    parse_all(&rows)
 }
 
 fn without_extension(report: Report, address: &Address) -> Report {
@@ -128,7 +119,7 @@ fn join(server: &str) -> Result<Vec<Member>, Report> {
         )
         .hint("Name another server: one that is in a cluster, or is to begin one with this one."));
     }
-    // Before that one founds a cluster for nothing.
+    // Checked before the other server creates a cluster in vain.
     if let Some(identity) = my_identity_if_any()? {
         return Err(membership::already_member(&identity));
     }
@@ -155,7 +146,7 @@ fn join(server: &str) -> Result<Vec<Member>, Report> {
     };
     let own = Address {
         host: reached,
-        // SAFETY: a variable of the postmaster.
+        // SAFETY: the port is fixed when the postmaster starts.
         port: unsafe { pg_sys::PostPortNumber } as u16,
         tls: tls::Options::default(),
         dbname: settings::database(),
@@ -186,7 +177,7 @@ fn leave() -> Result<(), Report> {
     let me = identity.node_id;
     let registry = registry()?;
     let mut groups = registry.tables().iter().filter_map(|it| registry.placement(it.group_id));
-    // Moves wait for transactions that have written: so this one has not.
+    // Moves wait for transactions that have written, so this one must not have written yet.
     if groups.any(|nodes| nodes.contains(&me)) {
         let job = jobs::wait(JobId(moves::drain(me)? as u64))?;
         if job.status != JobStatus::Success {

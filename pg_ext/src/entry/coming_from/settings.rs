@@ -13,7 +13,7 @@ static PAXOS_MUTABLE: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ZLOG_MUTABLE: GucSetting<bool> = GucSetting::<bool>::new(true);
 static PAXOS_NODE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 
-/// Defines those that are read nowhere.
+/// Defines the settings that are accepted but never read.
 pub fn define() {
     define_enabled(c"pg_paxos.enabled", &PAXOS_ENABLED);
     define_enabled(c"pg_zlog.enabled", &ZLOG_ENABLED);

@@ -14,13 +14,13 @@ pub fn install() {
     set_observer(on_error);
 }
 
-/// A plain-old frame.
+/// Rewrites the open report. A frame without destructors.
 unsafe fn on_error() {
     // SAFETY: called by errfinish with a report open.
     unsafe {
-        deadlock::pass_verdict();
+        deadlock::rewrite_cancel_error();
         catalog_locks::explain_timeout();
         names::rewrite_constraint_names();
-        coming_from::lead_on();
+        coming_from::add_hint();
     }
 }

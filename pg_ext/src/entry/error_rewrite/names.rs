@@ -1,8 +1,8 @@
 //! A violation names the table, the key and the schema that the user knows, not the
 //! partition and its index, which stand in the context.
 //!
-//! All of it is plain-old frames: a look-up that fails is an error within an error, which
-//! PostgreSQL reports in its place, and jumps over what is here.
+//! All functions here are frames without destructors: a lookup that fails is an error within an error, which PostgreSQL
+//! reports in its place, and jumps over what is here.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_int};
@@ -19,8 +19,8 @@ use crate::tables::{references, unique};
 /// What the names of partitions and of their indexes begin with, in a message.
 const QUOTED_LEAF: &[u8] = b"\"shard_";
 
-/// Gives the open report the user's names, if it is about a constraint or a lock on rows. Whatever
-/// it is about, those who catch it will know its names when they raise it again.
+/// Gives the open report the user's names, if it is about a constraint or a lock on rows. Records the names of any
+/// error, so that they survive if it is caught and raised again.
 ///
 /// # Safety
 /// Called by errfinish.
@@ -75,10 +75,10 @@ unsafe fn rename(report: &ErrorData) {
         if let Some(detail) = with_users_names(report.detail) {
             raw::errdetail_internal(verbatim, detail);
         }
-        if let Some(key) = users_own(report.constraint_name) {
+        if let Some(key) = root_of(report.constraint_name) {
             raw::err_generic_string(CONSTRAINT_NAME, raw::get_rel_name(key));
         }
-        if let Some(table) = users_own(report.table_name) {
+        if let Some(table) = root_of(report.table_name) {
             let schema = raw::get_namespace_name(raw::get_rel_namespace(table));
             raw::err_generic_string(SCHEMA_NAME, schema);
             raw::err_generic_string(TABLE_NAME, raw::get_rel_name(table));
@@ -87,11 +87,11 @@ unsafe fn rename(report: &ErrorData) {
     }
 }
 
-/// The table or index that a partition's belongs to; `None` if the name is of neither.
+/// The topmost parent of the partition or partition's index with this name; `None` if the name is of neither.
 ///
 /// SAFETY: null or a C string.
-unsafe fn users_own(name: *const c_char) -> Option<Oid> {
-    // SAFETY: the caller's; look-ups by name find nothing or something that is there.
+unsafe fn root_of(name: *const c_char) -> Option<Oid> {
+    // SAFETY: `name` is null or a C string, and the lookups by name return existing objects or none.
     unsafe {
         if name.is_null() || !CStr::from_ptr(name).to_bytes().starts_with(&QUOTED_LEAF[1..]) {
             return None;
@@ -119,7 +119,7 @@ unsafe fn users_own(name: *const c_char) -> Option<Oid> {
 ///
 /// SAFETY: null or a C string.
 unsafe fn with_users_names(text: *const c_char) -> Option<*const c_char> {
-    // SAFETY: the caller's; what is built is allocated where the report's copy is.
+    // SAFETY: `text` is null or a C string, and the result is allocated in the context of the report's copy.
     unsafe {
         if text.is_null() {
             return None;
@@ -136,7 +136,7 @@ unsafe fn with_users_names(text: *const c_char) -> Option<*const c_char> {
             let mut name = [0u8; 64];
             let own = if end < name.len() {
                 name[..end].copy_from_slice(&rest[..end]);
-                users_own(name.as_ptr().cast())
+                root_of(name.as_ptr().cast())
             } else {
                 None
             };
@@ -157,7 +157,7 @@ unsafe fn with_users_names(text: *const c_char) -> Option<*const c_char> {
 
 /// SAFETY: an initialised text.
 unsafe fn append(text: &mut StringInfoData, bytes: &[u8]) {
-    // SAFETY: the caller's; as many bytes as there are.
+    // SAFETY: `text` is initialised, and the length is that of `bytes`.
     unsafe { raw::appendBinaryStringInfo(text, bytes.as_ptr().cast(), bytes.len() as c_int) }
 }
 

@@ -8,7 +8,7 @@ use pgrx::pg_sys::{CmdType, PlanState, QueryDesc, TupleTableSlot};
 
 use crate::tables::references;
 
-/// Has the statement's plan run one level deeper, if it is an action. Raises nothing.
+/// Has the statement's plan run one level deeper, if it is an action. Raises no error.
 ///
 /// # Safety
 /// `statement` has been started, and has not run yet.
@@ -24,7 +24,7 @@ pub unsafe fn run_within_trigger(statement: *mut QueryDesc) {
     }
 }
 
-/// A plain-old frame.
+/// Runs the plan node one trigger level deeper. A frame without destructors.
 #[allow(unsafe_code)]
 unsafe extern "C-unwind" fn next_row(node: *mut PlanState) -> *mut TupleTableSlot {
     let mut row = std::ptr::null_mut();

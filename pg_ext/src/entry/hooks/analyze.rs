@@ -1,9 +1,8 @@
 //! post_parse_analyze_hook: which sessions may name a leaf, and EXECUTE of what is not prepared.
 //!
-//! A user's statement never writes to a leaf directly. A node session's
-//! top-level statement does little else, and the coordinator has already
-//! checked the user's rights on the parent: no rights on leaves are granted to
-//! anyone, so the check on the leaf is left out there.
+//! A user's statement never writes to a leaf directly. A node session's top-level statement does little else, and the
+//! coordinator has already checked the user's privileges on the parent: no privileges on leaves are granted to anyone,
+//! so the check on the leaf is left out there.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_void};
@@ -28,7 +27,7 @@ use crate::tables::range_ctids;
 static mut PREVIOUS: pg_sys::post_parse_analyze_hook_type = None;
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::post_parse_analyze_hook;
         pg_sys::post_parse_analyze_hook = Some(post_parse_analyze);
@@ -40,7 +39,7 @@ unsafe extern "C-unwind" fn post_parse_analyze(
     query: *mut pg_sys::Query,
     jumble: *mut pg_sys::JumbleState,
 ) {
-    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if let Some(previous) = PREVIOUS {
             previous(pstate, query, jumble);
@@ -53,7 +52,7 @@ unsafe extern "C-unwind" fn post_parse_analyze(
         {
             pg::callback(|| Ok(polarx_direct::resolve((*query).utilityStmt.cast())?));
         }
-        look_at_leaves(pstate, query);
+        check_leaf_access(pstate, query);
     }
 }
 
@@ -67,8 +66,8 @@ unsafe fn is_rollback(statement: *mut pg_sys::Node) -> bool {
     }
 }
 
-/// A plain-old frame.
-unsafe fn look_at_leaves(pstate: *mut pg_sys::ParseState, query: *mut pg_sys::Query) {
+/// Adjusts another node's statement, or refuses a user's writes to leaves. A frame without destructors.
+unsafe fn check_leaf_access(pstate: *mut pg_sys::ParseState, query: *mut pg_sys::Query) {
     // SAFETY: analysis hands over a valid query and its parse state.
     unsafe {
         let is_utility = (*query).commandType == pg_sys::CmdType::CMD_UTILITY;
@@ -102,7 +101,7 @@ unsafe fn look_at_leaves(pstate: *mut pg_sys::ParseState, query: *mut pg_sys::Qu
 
 /// SAFETY: a C string.
 unsafe fn is_for_own_partitions(source: *const c_char) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `source` is the statement's NUL-terminated text.
     let text = unsafe { CStr::from_ptr(source) };
     text.to_str().is_ok_and(|text| Share::begins(text).is_some())
 }
@@ -139,8 +138,7 @@ unsafe extern "C-unwind" fn trust_the_coordinator(
 
 /// SAFETY: `query` is valid.
 unsafe fn refuse_writes(query: *mut pg_sys::Query) -> Result<(), Report> {
-    // SAFETY: the caller's; resultRelation is an index into the range table.
-    // Only the top level and its CTEs can write.
+    // SAFETY: resultRelation is an index into the range table. Only the top level and its CTEs can write.
     unsafe {
         let target = (*query).resultRelation;
         if target > 0 {
@@ -178,7 +176,7 @@ fn table_behind(entry: &pg_sys::RangeTblEntry) -> pg_sys::Oid {
     rel
 }
 
-/// Queries of foreign-key triggers name leaves, and rightly so.
+/// Whether a foreign key's trigger runs the query, which may name leaves.
 fn is_referential_action() -> bool {
     let (mut user, mut context) = (pg_sys::InvalidOid, 0);
     // SAFETY: reads two backend variables.

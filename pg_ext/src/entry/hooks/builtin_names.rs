@@ -22,7 +22,7 @@ use crate::node::serving::all_have;
 /// # Safety
 /// `query` has just been analysed with `first`, from the text that another node has sent.
 pub unsafe fn resolve_as_sent(first: *mut ParseState, query: *mut Query) {
-    // SAFETY: per the contract; the parser returns a list of RawStmts; guarded calls.
+    // SAFETY: `first` and `query` are from the analysis that has just ended; the parser returns a list of RawStmts.
     unsafe {
         // Release 0.2.0 leaves it to the user's path to find the operator of IS DISTINCT FROM and its like.
         if !may_name_users_object(query.cast(), null_mut()) || !all_have(LogVersion(3)) {

@@ -39,7 +39,7 @@ pub unsafe fn outdates_plans(statement: *const pg_sys::Node) -> bool {
     )
 }
 
-/// Has this backend make all plans and remote statements anew, and the others once the transaction commits.
+/// Makes this backend rebuild all plans and remote statements, and the others once the transaction commits.
 pub fn invalidate_plans() {
     // SAFETY: a guarded call within the transaction of a utility statement.
     unsafe { pg_sys::CacheInvalidateRelcacheAll() };

@@ -1,10 +1,9 @@
 //! COPY of rows into a leaf, from another node.
 //!
-//! Nobody has rights on leaves, and the coordinator has checked the user's on
-//! the parent (`hooks::analyze` says the same of other statements). PostgreSQL
-//! has no hook between COPY's check and its work; so the work is begun here,
-//! with the same three calls that PostgreSQL makes after its check. Everything
-//! that runs meanwhile runs as the effective user.
+//! Nobody has privileges on leaves, and the coordinator has checked the user's on the parent (`hooks::analyze` says the
+//! same of other statements). PostgreSQL has no hook between COPY's check and its work; so the work is begun here, with
+//! the same three calls that PostgreSQL makes after its check. Everything that runs meanwhile runs as the effective
+//! user.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_char, c_int};
@@ -12,7 +11,7 @@ use std::ffi::{c_char, c_int};
 use pg::compat::{self, raw};
 use pgrx::prelude::*;
 
-/// Runs the COPY. A plain-old frame.
+/// Runs the COPY. A frame without destructors.
 ///
 /// # Safety
 /// `statement` is a valid COPY of a table FROM STDIN without WHERE, sent by

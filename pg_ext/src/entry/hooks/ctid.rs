@@ -9,9 +9,9 @@ use std::iter::successors;
 use std::ptr::null_mut;
 
 use fdw::router::{ColumnRef, Levels, hash_key, same_for_all_rows, under_relabelling};
-use pg::Report;
 use pg::lists::{cells, list_of};
 use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
@@ -35,9 +35,9 @@ struct Operand {
     table: u32,
     column: i16,
     operator: Oid,
-    /// From the outermost.
+    /// The enclosing scopes, outermost first.
     scopes: Vec<Scope>,
-    /// How many sub-selects deep it stands.
+    /// How many sub-selects enclose the comparison.
     depth: u32,
     other: *mut Node,
 }
@@ -47,7 +47,7 @@ struct Operand {
 struct Comparisons {
     /// How many sub-selects deep the walk is.
     depth: u32,
-    /// What the walk is within.
+    /// The scopes that enclose the current node.
     scopes: Vec<Scope>,
     /// Comparisons of a ctid, other than with the bound of a range.
     of_ctid: Vec<Operand>,
@@ -77,7 +77,7 @@ pub unsafe fn check_comparisons(
                 found.of_ctid.iter().chain(&found.others).filter(|it| it.column == CTID);
             for table in of_any_ctid.map(table_of) {
                 if range_column(table)?.is_some() {
-                    return Err(has_ranges(&text_of(pg_sys::get_rel_name(table))).into());
+                    return Err(has_ranges(&syscache::relation_name(table)).into());
                 }
             }
             for ctid in &found.of_ctid {
@@ -89,7 +89,7 @@ pub unsafe fn check_comparisons(
                     && has_several_partitions(table)?
                     && !hash_key(table)?.iter().all(|key| is_equated(key.attribute))
                 {
-                    return Err(ambiguous(&text_of(pg_sys::get_rel_name(table))).into());
+                    return Err(ambiguous(&syscache::relation_name(table)).into());
                 }
             }
         }
@@ -109,7 +109,7 @@ fn ambiguous(table: &str) -> Report {
         .hint("Use the primary key, or compare (tableoid, ctid).")
 }
 
-/// Other nodes give the ctid of such a table in a form that only their session understands: see `subparts::places`.
+/// Other nodes give the ctid of such a table in a form that only their session understands: see `tables::range_ctids`.
 fn has_ranges(table: &str) -> Report {
     ambiguous(table)
         .detail("The table has ranges, and neither ctid nor tableoid identifies the range of a row on another node.")
@@ -118,7 +118,7 @@ fn has_ranges(table: &str) -> Report {
 
 #[allow(unsafe_code)]
 fn operator_name(operator: Oid) -> String {
-    // SAFETY: a guarded look-up of an operator that the query uses.
+    // SAFETY: a guarded lookup of an operator that the query uses.
     unsafe { text_of(pg_sys::get_opname(operator)) }
 }
 
@@ -155,7 +155,7 @@ impl Operand {
     /// The range table entries that the other operand reads, each with the depth of its query.
     fn sources(&self) -> BTreeSet<(u32, i32)> {
         let at_depth = |depth: u32| {
-            // SAFETY: guarded; the planner's state is needed only for placeholders, which no query has before planning.
+            // SAFETY: the planner's state is needed only for placeholders, which no query has before planning.
             let entries = unsafe {
                 pg_sys::pull_varnos_of_level(null_mut(), self.other, (self.depth - depth) as i32)
             };
@@ -174,7 +174,7 @@ impl Comparisons {
     ///
     /// SAFETY: `operands` are the arguments of the operator in an analysed query.
     #[allow(unsafe_code)]
-    unsafe fn note(&mut self, operator: Oid, operands: *mut pg_sys::List, is_list: bool) {
+    unsafe fn record(&mut self, operator: Oid, operands: *mut pg_sys::List, is_list: bool) {
         // SAFETY: the list holds expressions.
         unsafe {
             let is_bound_of_range = || {
@@ -237,19 +237,19 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
             Some(NodeTag::T_OpExpr | NodeTag::T_DistinctExpr) => {
                 let comparison = &*node.cast::<pg_sys::OpExpr>();
                 (*found).scopes.push(Scope::Comparison(node));
-                (*found).note(comparison.opno, comparison.args, false);
+                (*found).record(comparison.opno, comparison.args, false);
             }
             Some(NodeTag::T_ScalarArrayOpExpr) => {
                 let comparison = &*node.cast::<pg_sys::ScalarArrayOpExpr>();
                 (*found).scopes.push(Scope::Comparison(node));
-                (*found).note(comparison.opno, comparison.args, true);
+                (*found).record(comparison.opno, comparison.args, true);
             }
             Some(NodeTag::T_RowCompareExpr) => {
                 let comparison = &*node.cast::<pg_sys::RowCompareExpr>();
                 (*found).scopes.push(Scope::Comparison(node));
                 let fields = cells::<Node>(comparison.largs).zip(cells(comparison.rargs));
                 for (at, (left, right)) in (0..).zip(fields) {
-                    (*found).note(
+                    (*found).record(
                         pg_sys::list_nth_oid(comparison.opnos, at),
                         list_of([left, right]),
                         false,

@@ -21,7 +21,7 @@ const LARGE_OBJECTS: pg_sys::Oid = pg_sys::Oid::from_u32(2613);
 static mut PREVIOUS: pg_sys::object_access_hook_type = None;
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::object_access_hook;
         pg_sys::object_access_hook = Some(object_access);
@@ -35,7 +35,7 @@ unsafe extern "C-unwind" fn object_access(
     sub_object: c_int,
     argument: *mut c_void,
 ) {
-    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if let Some(previous) = PREVIOUS {
             previous(access, class, object, sub_object, argument);
@@ -83,7 +83,7 @@ unsafe extern "C-unwind" fn object_access(
     }
 }
 
-/// A schema is about to be searched: the first thing that a session's statement does.
+/// Waits until this node may resolve names. Searching a schema is the first thing that a session's statement does.
 unsafe fn before_names() {
     // SAFETY: no destructor is live here or in the caller.
     unsafe {
@@ -94,7 +94,7 @@ unsafe fn before_names() {
     }
 }
 
-/// A plain-old frame.
+/// Checks an object that is about to be dropped. A frame without destructors.
 unsafe fn on_drop(class: pg_sys::Oid, object: pg_sys::Oid, column: c_int, is_internal: bool) {
     // SAFETY: no destructor is live here or in the caller.
     unsafe {
@@ -107,9 +107,9 @@ unsafe fn on_drop(class: pg_sys::Oid, object: pg_sys::Oid, column: c_int, is_int
     }
 }
 
-/// A plain-old frame.
+/// Restores PostgreSQL's sequence functions when shardman is dropped. A frame without destructors.
 unsafe fn on_drop_of_extension(extension: pg_sys::Oid) {
-    // SAFETY: as above; a palloc'd name or null.
+    // SAFETY: no destructor is live here or in the caller, and the name is a C string or null.
     unsafe {
         pg::callback(|| {
             if strings::text_of(pg_sys::get_extension_name(extension)) == "shardman" {

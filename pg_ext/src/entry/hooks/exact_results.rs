@@ -23,7 +23,7 @@ use crate::node::serving::all_have;
 /// # Safety
 /// `query` is a freshly analysed statement that another node has sent.
 pub unsafe fn send_as_text(query: *mut pg_sys::Query) {
-    // SAFETY: the caller's query, whose lists hold target entries; guarded calls.
+    // SAFETY: `query` is freshly analysed, and its lists hold target entries.
     unsafe {
         let results = match (*query).commandType {
             pg_sys::CmdType::CMD_SELECT => &raw mut (*query).targetList,
@@ -52,7 +52,7 @@ pub unsafe fn send_as_text(query: *mut pg_sys::Query) {
 ///
 /// SAFETY: `value` is a valid expression.
 unsafe fn stored_xml(value: *mut Node) -> Option<*mut Node> {
-    // SAFETY: the caller's; guarded calls.
+    // SAFETY: `value` is a valid expression, and the new nodes are allocated in the current context.
     unsafe {
         let type_oid = pg_sys::exprType(value);
         let text = match fdw::base_type(type_oid, -1).0 {
@@ -72,7 +72,7 @@ unsafe fn stored_xml(value: *mut Node) -> Option<*mut Node> {
 ///
 /// SAFETY: `value` is a valid expression.
 unsafe fn with_schemas(value: *mut Node) -> Option<*mut Node> {
-    // SAFETY: the caller's; guarded calls.
+    // SAFETY: `value` is a valid expression, and the new nodes are allocated in the current context.
     unsafe {
         fdw::find_within(pg_sys::exprType(value), &fdw::names_an_object)?;
         let function = functions::own_function(c"qualified_text", &[pg_sys::ANYELEMENTOID])?;

@@ -1,5 +1,5 @@
-//! ExecutorFinish_hook: the triggers of a statement have fired, and what they have noted for
-//! unique keys is written down, and that for foreign keys settled.
+//! ExecutorFinish_hook: after a statement's triggers have fired, flushes the changes of unique keys that they have
+//! recorded, and checks those of foreign keys.
 #![allow(unsafe_code)]
 
 use pg::compat::raw;
@@ -12,7 +12,7 @@ use crate::tables::{references, unique};
 static mut PREVIOUS: pg_sys::ExecutorFinish_hook_type = None;
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::ExecutorFinish_hook;
         pg_sys::ExecutorFinish_hook = Some(finish);
@@ -20,7 +20,7 @@ pub fn install() {
 }
 
 unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
-    // SAFETY: plain-old frame; the argument is PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if actions::concerns(statement) {
             pg::callback(|| Ok(actions::check_statement(statement)?));

@@ -1,6 +1,5 @@
-//! ExecutorStart_hook: a statement sees what it is to see. It does not pass over what is in
-//! doubt, reads a node at one moment, and queues up at the home of a replicated table that
-//! it writes.
+//! ExecutorStart_hook: gives a statement the right snapshot. The statement waits for transactions in doubt, reads each
+//! node at one instant, and takes the writer lock of a replicated table that it writes.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -23,7 +22,7 @@ use crate::txn::{advisory, in_doubt, snapshot, statement_snapshot};
 static mut PREVIOUS: pg_sys::ExecutorStart_hook_type = None;
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::ExecutorStart_hook;
         pg_sys::ExecutorStart_hook = Some(start);
@@ -31,7 +30,7 @@ pub fn install() {
 }
 
 unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_int) {
-    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if effective_user::is_to_be_resumed() {
             pg::callback(|| Ok(effective_user::resume()?));
@@ -42,11 +41,11 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
                 Ok(())
             });
         }
-        if advisory::are_to_be_looked_after() {
-            pg::callback(|| Ok(advisory::look_after()?));
+        if advisory::is_check_due() {
+            pg::callback(|| Ok(advisory::check_locks()?));
         }
         let is_run = flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0;
-        // Before anything waits: the statement has its snapshot.
+        // Read before any wait, because the statement already has its snapshot.
         let was_serving = serving::serves_clients();
         let has_named_snapshot = statement_snapshot::concerns(statement);
         if has_named_snapshot {
@@ -96,7 +95,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if has_named_snapshot {
             pg::callback(|| Ok(statement_snapshot::after_checks(statement)?));
         }
-        // Plain code that raises nothing.
+        // These calls raise no error, and need no guard.
         schema_change::note_query(statement);
         if let Some(taken) = taken {
             taken.before_start(statement);
@@ -130,7 +129,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if is_run && late_actions::are_possible() {
             pg::callback(|| Ok(late_actions::after_start(statement)?));
         }
-        fired_elsewhere::leave_out(statement);
+        fired_elsewhere::disable_triggers(statement);
         participant::fire_if_asked(statement);
         leaving_delete::mark_as_moved(statement);
         action_depth::run_within_trigger(statement);
@@ -141,7 +140,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             pg::callback(|| Ok(coordinator::begin(statement)?));
         }
         if partition_check::concerns(statement) {
-            pg::callback(|| Ok(partition_check::leave_out(statement)?));
+            pg::callback(|| Ok(partition_check::disable(statement)?));
         }
     }
 }

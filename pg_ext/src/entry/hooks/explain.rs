@@ -18,34 +18,34 @@ static mut PREVIOUS: pg_sys::ExplainOneQuery_hook_type = None;
 thread_local! {
     /// The statement that is being explained; only compared.
     static EXPLAINED: Cell<*const pg_sys::Query> = const { Cell::new(null()) };
-    /// Why it is planned otherwise, with what that is called.
+    /// The label and the reason for each planner that has declined the statement.
     static REASONS: RefCell<Vec<(&'static CStr, String)>> = const { RefCell::new(Vec::new()) };
 }
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::ExplainOneQuery_hook;
         pg_sys::ExplainOneQuery_hook = Some(explain);
     }
 }
 
-/// The planner tells why the router did not take a statement.
-pub(super) fn note_not_routed(query: *const pg_sys::Query, reason: &str) {
-    note(query, c"Not Routed", reason);
+/// Records why the router did not take a statement.
+pub(super) fn record_not_routed(query: *const pg_sys::Query, reason: &str) {
+    record(query, c"Not Routed", reason);
 }
 
-/// The planner tells why nodes do not run a statement by themselves.
-pub(super) fn note_not_divided(query: *const pg_sys::Query, reason: &str) {
-    note(query, c"Not Divided", reason);
+/// Records why nodes do not run a statement by themselves.
+pub(super) fn record_not_divided(query: *const pg_sys::Query, reason: &str) {
+    record(query, c"Not Divided", reason);
 }
 
-fn note(query: *const pg_sys::Query, label: &'static CStr, reason: &str) {
+fn record(query: *const pg_sys::Query, label: &'static CStr, reason: &str) {
     if EXPLAINED.get() == query {
-        REASONS.with_borrow_mut(|noted| {
-            // One reason for both is said once.
-            if noted.iter().all(|(_, known)| known != reason) {
-                noted.push((label, reason.to_owned()));
+        REASONS.with_borrow_mut(|reasons| {
+            // A reason that both planners give is shown once.
+            if reasons.iter().all(|(_, known)| known != reason) {
+                reasons.push((label, reason.to_owned()));
             }
         });
     }
@@ -60,7 +60,7 @@ unsafe extern "C-unwind" fn explain(
     parameters: pg_sys::ParamListInfo,
     environment: *mut pg_sys::QueryEnvironment,
 ) {
-    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if let Some(previous) = PREVIOUS {
             previous(query, cursor_options, into, es, query_string, parameters, environment);
@@ -80,18 +80,17 @@ unsafe extern "C-unwind" fn explain(
         EXPLAINED.set(null());
         pg::callback(|| {
             for (label, reason) in REASONS.take() {
-                add(es, label, &reason);
+                add_property(es, label, &reason);
             }
             Ok(())
         });
     }
 }
 
-/// Adds a property to the statement that was shown last: its group is taken up again.
-unsafe fn add(es: *mut pg_sys::ExplainState, label: &CStr, value: &str) {
+/// Adds a property to the statement that was shown last, by reopening its group.
+unsafe fn add_property(es: *mut pg_sys::ExplainState, label: &CStr, value: &str) {
     let value = CString::new(value).unwrap_or_default();
-    // SAFETY: EXPLAIN's own state and text, with the group's end as its last line;
-    // guarded.
+    // SAFETY: EXPLAIN's own state and text, with the group's end as its last line.
     unsafe {
         let group = c"Query".as_ptr();
         let text = &mut *(*es).str_;

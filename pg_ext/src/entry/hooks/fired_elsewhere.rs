@@ -8,15 +8,15 @@ use pgrx::pg_sys;
 use crate::node::session_kind::is_node_session;
 use crate::tables::triggers::{ranges, reports};
 
-/// Leaves those triggers out, if the other node says that it fires them, which has the rows then;
-/// otherwise it is told of the rows. A plain-old frame.
+/// Disables the triggers that the sending node says it fires itself. If it says nothing, the rows are reported to it. A
+/// frame without destructors.
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
-pub unsafe fn leave_out(statement: *mut pg_sys::QueryDesc) {
+pub unsafe fn disable_triggers(statement: *mut pg_sys::QueryDesc) {
     const DISABLED: c_char = b'D' as c_char;
-    // SAFETY: the caller's; the tag names the struct, which has `mt_nrels` open result
-    // relations, each with a copy of its own of the triggers' description.
+    // SAFETY: the tag names the struct, which has `mt_nrels` open result relations, each with a copy of its own of the
+    // triggers' description.
     unsafe {
         let state = (*statement).planstate;
         if !is_node_session() {
@@ -55,8 +55,8 @@ pub unsafe fn leave_out(statement: *mut pg_sys::QueryDesc) {
         for trigger in all.iter_mut().filter(|trigger| fired.has(trigger)) {
             trigger.tgenabled = DISABLED;
         }
-        // Where there are some, PostgreSQL locks the row for them, as if its key changed: the
-        // other node writes all columns.
+        // If there are BEFORE triggers, PostgreSQL locks the row for them, as if its key changed: the other node writes
+        // all columns.
         let fires_before = |event: u32| {
             let kind = (pg_sys::TRIGGER_TYPE_ROW | pg_sys::TRIGGER_TYPE_BEFORE | event) as i16;
             all.iter().any(|it| it.tgenabled != DISABLED && it.tgtype & kind == kind)

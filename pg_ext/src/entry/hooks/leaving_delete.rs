@@ -16,7 +16,7 @@ use pgrx::prelude::*;
 
 use crate::node::session_kind::is_node_session;
 
-/// Has the statement mark the rows that it deletes, if it is such a DELETE. A plain-old frame.
+/// Has the statement mark the rows that it deletes, if it is such a DELETE. A frame without destructors.
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
@@ -51,7 +51,7 @@ pub unsafe fn mark_as_moved(statement: *mut pg_sys::QueryDesc) {
     }
 }
 
-/// Deletes the row that `plan_row` identifies; null if it is gone already. A plain-old frame.
+/// Deletes the row that `plan_row` identifies; null if it is gone already. A frame without destructors.
 unsafe extern "C-unwind" fn delete(
     estate: *mut EState,
     partition: *mut ResultRelInfo,

@@ -1,8 +1,7 @@
-//! What a user is told when MERGE meets partitions of other nodes.
+//! The error for a MERGE that reaches remote partitions.
 //!
-//! PostgreSQL merges into local tables only, and says so of a leaf. Its planner
-//! leaves out partitions that the conditions exclude, so only it knows; its
-//! report gets other words on the way out.
+//! PostgreSQL merges into local tables only, and says so of a leaf. Its planner leaves out partitions that the
+//! conditions exclude, so only it knows; its report is reworded while it is raised.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_void};
@@ -14,31 +13,29 @@ use pgrx::prelude::*;
 
 use crate::catalog::registry;
 
-/// The reason for which the hint is another.
+/// The reason for a MERGE in WITH, which gets a hint of its own.
 const IN_WITH: &CStr = c"it stands in WITH";
 
 /// 0A000 as PostgreSQL packs it.
 const NOT_SUPPORTED: i32 = PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED as i32;
 
-/// An entry of the stack of error contexts that rewords the refusal, to be put on
-/// it while a MERGE is planned.
-/// `reason` says why the router left it alone: a C string that outlives the planning,
-/// or null.
+/// An entry of the stack of error contexts that rewords the refusal, to be put on it while a MERGE is planned. `reason`
+/// says why the router declined it: a C string that outlives the planning, or null.
 pub fn context(reason: *const c_char) -> pg_sys::ErrorContextCallback {
     pg_sys::ErrorContextCallback {
-        // SAFETY: reads backend state.
+        // SAFETY: only this process's main thread writes the state that is read.
         previous: unsafe { pg_sys::error_context_stack },
         callback: Some(reword),
         arg: reason.cast_mut().cast(),
     }
 }
 
-/// Why a MERGE that is a part of a query is left alone; null if there is none into a sharded table.
+/// Why a MERGE that is a part of a query is declined; null if there is none into a sharded table.
 ///
 /// # Safety
 /// `query` is valid.
 pub unsafe fn reason_in_with(query: *mut pg_sys::Query) -> Result<*const c_char, Report> {
-    // SAFETY: the caller's; only CTEs of the whole statement can write.
+    // SAFETY: `query` is valid, and its `cteList` holds analysed CTEs. Only those of the top level can write.
     unsafe {
         for cte in cells::<pg_sys::CommonTableExpr>((*query).cteList) {
             if is_into_sharded((*cte).ctequery.cast())? {
@@ -54,7 +51,7 @@ pub unsafe fn reason_in_with(query: *mut pg_sys::Query) -> Result<*const c_char,
 /// # Safety
 /// `query` is valid.
 pub unsafe fn is_into_sharded(query: *mut pg_sys::Query) -> Result<bool, Report> {
-    // SAFETY: the caller's; resultRelation is an index into the range table.
+    // SAFETY: resultRelation is an index into the range table.
     unsafe {
         if (*query).commandType != pg_sys::CmdType::CMD_MERGE {
             return Ok(false);
@@ -65,7 +62,7 @@ pub unsafe fn is_into_sharded(query: *mut pg_sys::Query) -> Result<bool, Report>
     }
 }
 
-/// A plain-old frame, called while a report is made.
+/// Rewords PostgreSQL's refusal while its report is open. A frame without destructors.
 unsafe extern "C-unwind" fn reword(reason: *mut c_void) {
     // SAFETY: a report is being made; the texts have no format of their own.
     unsafe {

@@ -1,10 +1,8 @@
-//! Where PostgreSQL calls us.
+//! The hooks through which PostgreSQL calls the extension.
 //!
-//! Rule one: a hook is a *plain-old frame*. Our part runs first, guarded; the
-//! standard function is called raw, with nothing alive that has a destructor.
-//! A guard around the standard function would turn every error of the database
-//! into a Rust panic and back, and lose its constraint name, table name and
-//! PL/pgSQL context on the way.
+//! Rule one: a hook is a *frame without destructors*. Our part runs first, guarded; the standard function is called
+//! raw, with nothing alive that has a destructor. A guard around the standard function would turn every error of the
+//! database into a Rust panic and back, and lose its constraint name, table name and PL/pgSQL context on the way.
 //!
 //! Rule two: nothing raises where it must not: not in Drop, not in COMMIT
 //! callbacks, not across a live RefCell borrow.
@@ -52,7 +50,7 @@ pub fn install() {
     utility::install();
 }
 
-/// The one that `pg_upgrade` needs: nothing else of shardman runs meanwhile.
+/// Installs the only hook that `pg_upgrade` needs: nothing else of shardman runs meanwhile.
 pub fn install_for_major_upgrade() {
     utility::install();
 }

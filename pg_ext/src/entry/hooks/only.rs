@@ -16,7 +16,7 @@ use crate::catalog::{database, registry};
 static mut PREVIOUS: pg_sys::get_relation_info_hook_type = None;
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::get_relation_info_hook;
         pg_sys::get_relation_info_hook = Some(describe_relation);
@@ -45,8 +45,8 @@ pub unsafe fn include_partitions(query: *mut pg_sys::Query) -> Result<(), Report
     Ok(())
 }
 
-/// Does the same for a table that the planner has found only by inlining a function, and calls [`null_rows`],
-/// which needs the same moment. A plain-old frame.
+/// Takes ONLY off a table that the planner has found only by inlining a function, and calls [`null_rows`], which needs
+/// the same moment. A frame without destructors.
 unsafe extern "C-unwind" fn describe_relation(
     root: *mut pg_sys::PlannerInfo,
     relid: pg_sys::Oid,
@@ -63,7 +63,7 @@ unsafe extern "C-unwind" fn describe_relation(
             && pg::callback(|| Ok(database::in_cluster_database() && is_sharded(relid)?))
         {
             (*entry).inh = true;
-            // It calls this hook again.
+            // `get_relation_info` calls this hook again.
             return raw::get_relation_info(root, relid, true, rel);
         }
         if null_rows::has_composite_key(&*rel) {

@@ -21,7 +21,7 @@ const CANDIDATES: &str = "
           AND (prokind OPERATOR(pg_catalog.=) 'a' OR prolang OPERATOR(pg_catalog.<>) ALL (
               SELECT oid FROM pg_catalog.pg_language WHERE lanname OPERATOR(pg_catalog.=) ANY ('{c,internal}'))))";
 
-/// Whether [`keep_in_leader`] has to look at a plan. Raises nothing.
+/// Whether [`keep_in_leader`] has to check a plan. Raises no error.
 ///
 /// # Safety
 /// `planned` is a valid plan.
@@ -40,7 +40,7 @@ pub unsafe fn keep_in_leader(planned: *mut pg_sys::PlannedStmt) -> Result<(), Re
     }
     let candidates = queries::look_up::<Vec<pg_sys::Oid>>(CANDIDATES, &[])?.unwrap_or_default();
     let cache = pg_sys::SysCacheIdentifier::PROCOID as i32;
-    // SAFETY: guarded; the cache has one key, and `invalItems` is a list of PlanInvalItems.
+    // SAFETY: the cache has one key, and `invalItems` is a list of PlanInvalItems.
     unsafe {
         let dependencies = (*planned).invalItems;
         let is_called = |function: pg_sys::Oid| {

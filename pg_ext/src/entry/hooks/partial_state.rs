@@ -22,7 +22,7 @@ use pg::strings::text_of;
 use pg_sys::AggSplit::AGGSPLIT_SIMPLE;
 use pgrx::prelude::*;
 
-/// Column of pg_aggregate, the same in 15 to 18.
+/// The number of `pg_aggregate.aggtranstype` in PostgreSQL 15 to 18.
 const TRANSITION_TYPE: i16 = 17;
 
 /// Puts marked aggregates in place of the calls of `partial_state`.
@@ -30,7 +30,7 @@ const TRANSITION_TYPE: i16 = 17;
 /// # Safety
 /// `query` is valid, just analysed, and from another node.
 pub unsafe fn unwrap_calls(query: *mut pg_sys::Query) -> Result<(), Report> {
-    // SAFETY: the caller's; casts follow the tags.
+    // SAFETY: `query` is valid, its target list holds TargetEntries, and casts follow the tags.
     unsafe {
         if !(*query).hasAggs {
             return Ok(());
@@ -47,7 +47,7 @@ pub unsafe fn unwrap_calls(query: *mut pg_sys::Query) -> Result<(), Report> {
 
 /// The aggregate in a call of `shardman.partial_state`.
 unsafe fn wrapped(node: *mut pg_sys::Node) -> Option<*mut pg_sys::Aggref> {
-    // SAFETY: a valid expression; casts follow the tags; guarded look-ups.
+    // SAFETY: a valid expression; casts follow the tags; guarded lookups.
     unsafe {
         if (*node).type_ != pg_sys::NodeTag::T_FuncExpr {
             return None;
@@ -66,7 +66,7 @@ unsafe fn wrapped(node: *mut pg_sys::Node) -> Option<*mut pg_sys::Aggref> {
 }
 
 fn transition_type(aggregate: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
-    // SAFETY: a syscache look-up; the column is never null and of type oid.
+    // SAFETY: a syscache lookup; the column is never null and of type oid.
     unsafe {
         let cache = pg_sys::SysCacheIdentifier::AGGFNOID as i32;
         let tuple = pg_sys::SearchSysCache1(cache, pg_sys::Datum::from(aggregate));
@@ -86,7 +86,7 @@ fn transition_type(aggregate: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
 /// # Safety
 /// `query` is valid.
 pub unsafe fn is_wanted(query: *mut pg_sys::Query) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `query` is valid, its target list holds TargetEntries, and casts follow the tags.
     unsafe {
         (*query).hasAggs
             && cells::<pg_sys::TargetEntry>((*query).targetList).any(|entry| {
@@ -102,7 +102,7 @@ pub unsafe fn is_wanted(query: *mut pg_sys::Query) -> bool {
 /// # Safety
 /// `planned` is a fresh plan of a query for which [`is_wanted`] holds.
 pub unsafe fn stop_before_final_functions(planned: *mut pg_sys::PlannedStmt) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `planned` is a fresh plan, which may be changed.
     match unsafe { node_statement::stop_before_final_functions((*planned).planTree) } {
         true => Ok(()),
         false => Err(no_aggregate()),

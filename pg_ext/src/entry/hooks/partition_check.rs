@@ -1,4 +1,4 @@
-//! Rows from another node are not asked again whether they belong to their partition.
+//! Skips the partition constraint for rows that another node sends.
 //!
 //! The other node has found the partition by the same function of the key, and has its own parent
 //! locked. PostgreSQL's check of a hash partition opens the parent here, each time: that costs, and
@@ -9,8 +9,7 @@
 use std::ffi::CString;
 
 use cluster::sharding::LeafName;
-use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::pg_sys;
 
 use crate::catalog::registry;
@@ -18,12 +17,12 @@ use crate::node::session_kind::is_node_session;
 use crate::txn::statement_snapshot::is_the_portals;
 
 /// Whether a statement that has been started writes to one partition for another node, and is no user's within a
-/// function or a broadcast. Raises nothing.
+/// function or a broadcast. Raises no error.
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
 pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's; the tag names the struct, which has `mt_nrels` open result relations.
+    // SAFETY: the tag names the struct, which has `mt_nrels` open result relations.
     unsafe {
         let state = (*statement).planstate;
         if state.is_null()
@@ -39,13 +38,12 @@ pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
     }
 }
 
-/// Has the rows of the statement pass that PostgreSQL would check, if nothing here changes where they
-/// belong.
+/// Disables the statement's partition check, if nothing on this node can change a row's key.
 ///
 /// # Safety
-/// As for `concerns`, which has answered true.
-pub unsafe fn leave_out(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-    // SAFETY: the caller's; the expression lives as long as the query.
+/// `statement` has been started, and [`concerns`] is true of it.
+pub unsafe fn disable(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
+    // SAFETY: `concerns` has found a ModifyTableState, and the expression lives as long as the query.
     unsafe {
         let state: *mut pg_sys::ModifyTableState = (*statement).planstate.cast();
         let result = (*state).resultRelInfo;
@@ -64,12 +62,12 @@ pub unsafe fn leave_out(statement: *mut pg_sys::QueryDesc) -> Result<(), Report>
 /// Whether rows are written with the key that they came with: by an INSERT, or an UPDATE that leaves
 /// the distribution columns alone, and without triggers that may change them.
 ///
-/// SAFETY: as for `leave_out`.
+/// SAFETY: `state` is a started ModifyTableState, and `result` its result relation.
 unsafe fn keeps_key(
     state: *mut pg_sys::ModifyTableState,
     result: *mut pg_sys::ResultRelInfo,
 ) -> Result<bool, Report> {
-    // SAFETY: the caller's; the range table has the result relation at its index.
+    // SAFETY: `result` is an open result relation of `state`, with an entry in the range table.
     unsafe {
         let triggers = (*result).ri_TrigDesc.as_ref();
         let may_change = triggers.is_some_and(|triggers| {
@@ -77,14 +75,14 @@ unsafe fn keeps_key(
         });
         match (*state).operation {
             _ if may_change => return Ok(false),
-            // ON CONFLICT DO UPDATE may change it.
+            // ON CONFLICT DO UPDATE may change the key.
             pg_sys::CmdType::CMD_INSERT => return Ok((*result).ri_onConflict.is_null()),
             pg_sys::CmdType::CMD_UPDATE => {}
             _ => return Ok(false),
         }
         let leaf = (*(*result).ri_RelationDesc).rd_id;
         let registry = registry()?;
-        let name = LeafName::parse(&text_of(pg_sys::get_rel_name(leaf)));
+        let name = LeafName::parse(&syscache::relation_name(leaf));
         let Some(table) = name.and_then(|name| registry.table(name.table)) else {
             return Ok(false);
         };

@@ -12,6 +12,7 @@ use std::ffi::c_void;
 
 use fdw::router::under_relabelling;
 use pg::lists::cells;
+use pg::transaction;
 use pgrx::prelude::*;
 
 static mut PREVIOUS: pg_sys::set_rel_pathlist_hook_type = None;
@@ -19,7 +20,7 @@ static mut PREVIOUS: pg_sys::set_rel_pathlist_hook_type = None;
 /// What was in force before a planning began.
 #[derive(Clone, Copy)]
 struct Before {
-    /// Of transactions, when it began.
+    /// The transaction nesting level at which the planning began.
     nest_level: i32,
     aggregate: bool,
     join: bool,
@@ -31,15 +32,15 @@ thread_local! {
 }
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::set_rel_pathlist_hook;
         pg_sys::set_rel_pathlist_hook = Some(check_key);
     }
 }
 
-/// Keeps PostgreSQL from partitionwise plans that it gets wrong. This runs when subqueries and functions are inlined.
-/// A plain-old frame.
+/// Keeps PostgreSQL from partitionwise plans that it gets wrong. This runs when subqueries and functions are inlined. A
+/// frame without destructors.
 unsafe extern "C-unwind" fn check_key(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
@@ -67,7 +68,7 @@ unsafe extern "C-unwind" fn check_key(
 ///
 /// SAFETY: `rel` is a partitioned table that is being planned.
 unsafe fn has_nonstrict_key(rel: &pg_sys::RelOptInfo) -> bool {
-    // SAFETY: such a table has a list of expressions for each column of its key; guarded.
+    // SAFETY: a partitioned table has a list of expressions for each column of its key.
     unsafe {
         let keys = std::slice::from_raw_parts(rel.partexprs, (*rel.part_scheme).partnatts as usize);
         keys.iter().any(|key| pg_sys::contain_nonstrict_functions(key.cast()))
@@ -79,7 +80,7 @@ unsafe fn has_nonstrict_key(rel: &pg_sys::RelOptInfo) -> bool {
 ///
 /// SAFETY: `query` is being planned.
 unsafe fn groups_by_another_equality(query: &pg_sys::Query) -> bool {
-    // SAFETY: each clause refers to an entry of the target list; guarded.
+    // SAFETY: each clause refers to an entry of the target list.
     unsafe {
         cells::<pg_sys::SortGroupClause>(query.groupClause).any(|clause| {
             let key = pg_sys::get_sortgroupclause_expr(clause, query.targetList);
@@ -90,9 +91,9 @@ unsafe fn groups_by_another_equality(query: &pg_sys::Query) -> bool {
     }
 }
 
-/// Switches both on; to be followed by [`switch_back`].
+/// Switches both settings on; to be followed by [`switch_back`].
 pub fn switch_on() {
-    // SAFETY: the backend's own variables; guarded.
+    // SAFETY: only this backend's main thread uses the variables behind settings.
     unsafe {
         let before = Before {
             nest_level: pg_sys::GetCurrentTransactionNestLevel(),
@@ -105,14 +106,14 @@ pub fn switch_on() {
     }
 }
 
-/// Ends what the last [`switch_on`] began. Raises nothing.
+/// Ends what the last [`switch_on`] began. Raises no error.
 pub fn switch_back() {
     restore(UNDER_WAY.with_borrow_mut(Vec::pop));
 }
 
 fn restore(before: Option<Before>) {
     if let Some(before) = before {
-        // SAFETY: the backend's own variables.
+        // SAFETY: only this backend's main thread uses the variables behind settings.
         unsafe {
             pg_sys::enable_partitionwise_aggregate = before.aggregate;
             pg_sys::enable_partitionwise_join = before.join;
@@ -121,7 +122,7 @@ fn restore(before: Option<Before>) {
 }
 
 /// Ends all plannings that began at this nest level of transactions or deeper.
-fn give_up(nest_level: i32) {
+fn abort_plannings(nest_level: i32) {
     restore(UNDER_WAY.with_borrow_mut(|plannings| {
         let first = plannings.iter().position(|planning| planning.nest_level >= nest_level)?;
         plannings.drain(first..).next()
@@ -133,7 +134,7 @@ pub unsafe extern "C-unwind" fn at_transaction(
     _argument: *mut c_void,
 ) {
     if event == pg_sys::XactEvent::XACT_EVENT_ABORT {
-        give_up(0);
+        abort_plannings(0);
     }
 }
 
@@ -144,7 +145,6 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     _argument: *mut c_void,
 ) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
-        // SAFETY: reads the backend's transaction state; raises nothing.
-        give_up(unsafe { pg_sys::GetCurrentTransactionNestLevel() });
+        abort_plannings(transaction::nest_level());
     }
 }

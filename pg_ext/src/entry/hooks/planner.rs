@@ -37,9 +37,9 @@ struct Planning {
     is_partitionwise: bool,
     /// The aggregates' states are wanted, not their results.
     returns_states: bool,
-    /// It is a MERGE into a sharded table.
+    /// Whether the query is a MERGE into a sharded table.
     merges: bool,
-    /// Why the router left that one alone: a C string, or null.
+    /// Why the router has declined the MERGE: a C string, or null.
     reason: *const c_char,
     /// The plan, if it is complete: PostgreSQL's planner has nothing to do. Null otherwise.
     routed: *mut pg_sys::PlannedStmt,
@@ -47,17 +47,16 @@ struct Planning {
     query: *mut pg_sys::Query,
     /// The nodes return states of aggregates, which are combined here.
     combines: bool,
-    /// Each node writes its own partitions; null otherwise.
+    /// The write that each node performs on its own partitions, or null.
     write: *mut Option<Write>,
-    /// What a plan for any values costs, in times one for the values at hand: partitions that are
-    /// found when the statement runs.
+    /// The factor by which a generic plan's cost exceeds a custom plan's, for partitions that are pruned at run time.
     excess: f64,
     /// Values to plan for, or to estimate by.
     parameters: pg_sys::ParamListInfo,
 }
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         PREVIOUS = pg_sys::planner_hook;
         pg_sys::planner_hook = Some(plan);
@@ -70,7 +69,7 @@ unsafe extern "C-unwind" fn plan(
     cursor_options: c_int,
     parameters: pg_sys::ParamListInfo,
 ) -> *mut pg_sys::PlannedStmt {
-    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if effective_user::is_to_be_resumed() {
             pg::callback(|| Ok(effective_user::resume()?));
@@ -157,7 +156,7 @@ unsafe fn prepare(
     if !database::in_cluster_database() {
         return Ok(query);
     }
-    // SAFETY: the caller's; the planner may change what it is given.
+    // SAFETY: `query` belongs to the planner, which may change it.
     unsafe {
         only::include_partitions(query)?;
         if reads_sharded(query)? {
@@ -198,7 +197,7 @@ unsafe fn before(
     if !database::in_cluster_database() {
         return Ok(planning);
     }
-    // SAFETY: the caller's.
+    // SAFETY: `query`, `source` and `parameters` belong to the planner and outlive this call.
     unsafe {
         if is_node_session() {
             planning.returns_states = partial_state::is_wanted(query);
@@ -234,7 +233,7 @@ unsafe fn before(
                         planning.reason = PgMemoryContexts::CurrentMemoryContext.pstrdup(&reason);
                     }
                     if is_point {
-                        explain::note_not_routed(query, &reason);
+                        explain::record_not_routed(query, &reason);
                     }
                     pgrx::debug1!("not routed: {reason}");
                 }
@@ -243,7 +242,7 @@ unsafe fn before(
         }
         if reads_sharded(query)? {
             ctid::check_comparisons(query, false)?;
-            // Nodes of release 0.1.0 cannot take them.
+            // Nodes of release 0.1.0 cannot run node statements.
             let can_be_sent =
                 settings::enable_node_statements() && serving::all_have(LogVersion(2));
             if can_be_sent && (!planning.merges || !by_partition.is_null()) {
@@ -263,7 +262,7 @@ unsafe fn before(
                         return Ok(planning);
                     }
                     Rewritten::No(Some(refusal)) => {
-                        explain::note_not_divided(query, &refusal.message);
+                        explain::record_not_divided(query, &refusal.message);
                         pgrx::debug1!("not divided: {}", refusal.message);
                     }
                     Rewritten::No(None) => {}
@@ -291,7 +290,7 @@ unsafe fn before(
 ///
 /// SAFETY: null or a C string.
 unsafe fn own_share<'a>(source: *const c_char) -> Option<(Share, &'a str)> {
-    // SAFETY: the caller's.
+    // SAFETY: `source` is read only if it is the client's NUL-terminated query text.
     let text = unsafe {
         // What functions run is planned like any other statement.
         if source.is_null() || source != pg_sys::debug_query_string {
@@ -343,7 +342,7 @@ unsafe fn reads_sharded(query: *mut pg_sys::Query) -> Result<bool, Report> {
 
 /// Whether there is no other query in this one.
 unsafe fn is_flat(query: *mut pg_sys::Query) -> bool {
-    // SAFETY: a valid query.
+    // SAFETY: `query` is valid, and its range table holds RangeTblEntry nodes.
     unsafe {
         !(*query).hasSubLinks
             && (*query).cteList.is_null()
@@ -352,9 +351,9 @@ unsafe fn is_flat(query: *mut pg_sys::Query) -> bool {
     }
 }
 
-/// Those in the query's own range table.
+/// The partitioned tables in the query's own range table.
 unsafe fn partitioned_tables(query: *mut pg_sys::Query) -> impl Iterator<Item = pg_sys::Oid> {
-    // SAFETY: a valid query.
+    // SAFETY: `query` is valid, and its range table holds RangeTblEntry nodes.
     unsafe {
         cells::<pg_sys::RangeTblEntry>((*query).rtable)
             .filter(|entry| {

@@ -1,8 +1,7 @@
-//! Plans for any values of a statement of another node, made for values like those before.
+//! Estimates the generic plan of another node's statement with earlier parameter values.
 //!
-//! PostgreSQL plans a prepared statement for the values at hand a few times, and then for any. Of
-//! parameters that the sender calls steady ([`Steady`]) the latter plan is told what they were: it
-//! stays a plan for any values, and only its estimates are better.
+//! PostgreSQL makes a few custom plans for a prepared statement, and then a generic one. That one is given the last
+//! values of the parameters that the sender marks as [`Steady`]. It stays generic, and only its estimates are better.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -12,8 +11,8 @@ use std::hash::{DefaultHasher, Hasher};
 use cluster::sharding::Steady;
 use pgrx::{PgMemoryContexts, pg_sys};
 
-/// Statements whose values are remembered; beyond that all are forgotten.
-const MOST: usize = 100;
+/// The number of statements whose values are remembered; beyond that all are forgotten.
+const MAX_STATEMENTS: usize = 100;
 
 /// Values in a memory context of their own.
 #[derive(Clone, Copy)]
@@ -23,7 +22,7 @@ struct Seen {
 }
 
 thread_local! {
-    /// By the hash of the statement's text: the last ones that it was planned for.
+    /// The values that each statement was last planned for, by the hash of its text.
     static SEEN: RefCell<HashMap<u64, Seen>> = RefCell::default();
 }
 
@@ -39,26 +38,26 @@ pub unsafe fn estimate_by(text: &str, parameters: pg_sys::ParamListInfo) -> pg_s
     if parameters.is_null() {
         return SEEN.with(|all| all.borrow().get(&key).map_or(parameters, |seen| seen.values));
     }
-    // SAFETY: per the contract; guarded.
+    // SAFETY: `parameters` is the planner's list, and is not null.
     let seen = unsafe { copy_of(parameters, &steady) };
     let mut forgotten = Vec::new();
     SEEN.with(|all| {
         let mut all = all.borrow_mut();
-        if all.len() >= MOST {
+        if all.len() >= MAX_STATEMENTS {
             forgotten.extend(all.drain().map(|(_, seen)| seen));
         }
         forgotten.extend(all.insert(key, seen));
     });
     for seen in forgotten {
-        // SAFETY: guarded; nobody plans with them.
+        // SAFETY: the values have left the map, and no planning uses them.
         unsafe { pg_sys::MemoryContextDelete(seen.context) };
     }
     parameters
 }
 
-/// The steady ones among a statement's values.
+/// Copies a statement's parameters, leaving only the steady ones valid.
 unsafe fn copy_of(parameters: pg_sys::ParamListInfo, steady: &Steady) -> Seen {
-    // SAFETY: the caller's; as many entries as the header says; guarded.
+    // SAFETY: `parameters` is valid, and its copy has `numParams` entries.
     unsafe {
         let context = pg_sys::AllocSetContextCreateInternal(
             pg_sys::TopMemoryContext,

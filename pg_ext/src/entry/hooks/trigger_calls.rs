@@ -1,10 +1,10 @@
 //! Trigger functions see the user's table.
 //!
-//! A row trigger of a sharded table fires at a partition, whose name and OID mean nothing to
-//! who wrote the function. PostgreSQL's hook around function calls puts ours between the
-//! two: there the partition's parent takes its place in what the function is told.
+//! A row trigger of a sharded table fires at a partition, whose name and OID mean nothing to who wrote the function.
+//! PostgreSQL's hook around function calls puts ours between the two: there the partition's parent takes its place in
+//! the trigger data.
 //!
-//! All of it is plain-old frames: what the function raises jumps over them.
+//! All functions here are frames without destructors: what the function raises jumps over them.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -23,18 +23,18 @@ use crate::tables::triggers::{ranges, reports};
 
 type Function = unsafe extern "C-unwind" fn(FunctionCallInfo) -> Datum;
 
-/// What a trigger function returns that returns NULL.
+/// The result of a trigger function that returns NULL.
 const NO_ROW: Datum = Datum::null();
 
 static mut PREVIOUS_CHOICE: pg_sys::needs_fmgr_hook_type = None;
 static mut PREVIOUS: pg_sys::fmgr_hook_type = None;
 
 thread_local! {
-    /// What trigger functions are run by.
+    /// The original entry point of each trigger function.
     static HANDLERS: RefCell<HashMap<Oid, Function>> = RefCell::default();
 }
 
-/// Sets the hooks; once, at load.
+/// Sets the hooks. Called while the library is preloaded.
 pub fn init() {
     // SAFETY: set while the postmaster loads libraries, before any backend exists.
     unsafe {
@@ -47,7 +47,7 @@ pub fn init() {
 
 /// SAFETY: called by the function manager, in a transaction.
 unsafe extern "C-unwind" fn is_to_be_watched(function: Oid) -> bool {
-    // SAFETY: the caller's; a syscache look-up.
+    // SAFETY: the function manager calls this hook in a transaction, for a function that exists.
     unsafe {
         PREVIOUS_CHOICE.is_some_and(|previous| previous(function))
             || raw::get_func_rettype(function) == pg_sys::TRIGGEROID
@@ -60,7 +60,7 @@ unsafe extern "C-unwind" fn around(
     function: *mut FmgrInfo,
     argument: *mut Datum,
 ) {
-    // SAFETY: the caller's; the address is read by the call that follows.
+    // SAFETY: `function` is the function manager's FmgrInfo, whose address is read by the call that follows.
     unsafe {
         if let Some(previous) = PREVIOUS {
             previous(event, function, argument);
@@ -84,12 +84,12 @@ unsafe extern "C-unwind" fn around(
 ///
 /// SAFETY: called by the function manager.
 unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
-    // SAFETY: the caller's. The parent is kept open by its reference; its columns do not
+    // SAFETY: the function manager passes a valid call. The parent is kept open by its reference; its columns do not
     // change while the partition is locked.
     unsafe {
         let function = (*(*info).flinfo).fn_oid;
         let handler = HANDLERS.with_borrow(|handlers| handlers.get(&function).copied());
-        // Entered before the address was changed.
+        // `around` records the handler before it replaces the address.
         let Some(handler) = handler else { return Datum::from(0usize) };
         let context = (*info).context;
         if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
@@ -175,15 +175,15 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
     }
 }
 
-/// Runs a trigger that was put off, for the row that has waited for it.
+/// Runs a deferred trigger for the row that was saved for it.
 ///
-/// SAFETY: as for `call`, whose parts these are.
+/// SAFETY: `info` is a trigger call, `data` its context, and `handler` the function's entry point.
 unsafe fn call_deferred(
     info: FunctionCallInfo,
     data: *mut TriggerData,
     handler: Function,
 ) -> Datum {
-    // SAFETY: the caller's; no destructor in this frame.
+    // SAFETY: `info` and `data` belong to the running trigger call, and this frame has no destructors.
     unsafe {
         let (change, is_over) = pg::callback(|| {
             let missing = || Report::internal("a trigger was put off for a row that is not known");
@@ -200,7 +200,7 @@ unsafe fn call_deferred(
         if is_over {
             deferred::free(change);
         }
-        // Nobody looks at what a trigger AFTER the change returns.
+        // The result of an AFTER trigger is ignored.
         NO_ROW
     }
 }

@@ -1,6 +1,5 @@
-//! TRUNCATE of leaves, from another node, whose user may truncate the parent:
-//! nobody has rights on leaves (see `hooks::copy`). Leaves have no triggers, so
-//! no code of anybody runs.
+//! TRUNCATE of leaves, from another node, whose user may truncate the parent: nobody has privileges on leaves (see
+//! `hooks::copy`). Leaves have no triggers, so no code of anybody runs.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -8,7 +7,7 @@ use std::ffi::c_int;
 use pg::compat::{self, raw};
 use pgrx::prelude::*;
 
-/// Runs the TRUNCATE. A plain-old frame.
+/// Runs the TRUNCATE. A frame without destructors.
 ///
 /// # Safety
 /// `statement` is a valid TRUNCATE of leaves, each named once, sent by another

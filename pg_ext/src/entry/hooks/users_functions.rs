@@ -1,4 +1,4 @@
-//! fmgr_hook: the code of ordinary roles never runs with the rights of the extension.
+//! fmgr_hook: the code of ordinary roles never runs with the privileges of the extension.
 //!
 //! Jobs and schema changes handle users' tables as a superuser, and PostgreSQL calls users' functions in passing: it folds
 //! the constants of checks, index predicates and partition keys, and checks the domains within literals. Such a
@@ -27,7 +27,7 @@ thread_local! {
 }
 
 pub fn install() {
-    // SAFETY: as for every hook, set before any backend exists.
+    // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
         (PREVIOUS_NEEDS, PREVIOUS) = (pg_sys::needs_fmgr_hook, pg_sys::fmgr_hook);
         pg_sys::needs_fmgr_hook = Some(is_needed);
@@ -35,7 +35,7 @@ pub fn install() {
     }
 }
 
-/// The executor prepares a call while the rights of the extension are in force.
+/// Called when the executor prepares a call while the privileges of the extension are in force.
 pub fn before_lookup(function: Oid) -> Result<(), Report> {
     if ordinary_owner(function).is_some() {
         NEXT.set(Some(function));
@@ -45,7 +45,7 @@ pub fn before_lookup(function: Oid) -> Result<(), Report> {
     if !is_reading_literal() || !may_use_rights(function) {
         return Ok(());
     }
-    // SAFETY: a guarded syscache look-up; a palloc'd name or null.
+    // SAFETY: a guarded syscache lookup; a palloc'd name or null.
     let name = unsafe { text_of(pg_sys::get_func_name(function)) };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
@@ -62,14 +62,14 @@ fn ordinary_owner(function: Oid) -> Option<Oid> {
     if function.to_u32() < pg_sys::FirstNormalObjectId {
         return None;
     }
-    // SAFETY: a guarded syscache look-up.
+    // SAFETY: a guarded syscache lookup.
     Some(PgProc::new(function)?.proowner())
         .filter(|owner| unsafe { !pg_sys::superuser_arg(*owner) })
 }
 
 /// Whether a function may change something or read tables. PostgreSQL's stable ones that read tables are not parallel safe.
 fn may_use_rights(function: Oid) -> bool {
-    // SAFETY: guarded syscache look-ups of a function that exists.
+    // SAFETY: guarded syscache lookups of a function that exists.
     let (volatility, parallel) =
         unsafe { (pg_sys::func_volatile(function) as u8, pg_sys::func_parallel(function) as u8) };
     volatility == pg_sys::PROVOLATILE_VOLATILE
@@ -91,7 +91,7 @@ fn is_reading_literal() -> bool {
 }
 
 unsafe extern "C-unwind" fn is_needed(function: Oid) -> bool {
-    // SAFETY: plain-old frame; the argument is PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     NEXT.take() == Some(function) || unsafe { PREVIOUS_NEEDS.is_some_and(|needs| needs(function)) }
 }
 
@@ -104,7 +104,7 @@ unsafe extern "C-unwind" fn around_call(
     if event != FmgrHookEventType::FHET_START {
         drop(CALLS.with_borrow_mut(Vec::pop));
     }
-    // SAFETY: plain-old frame; the arguments are PostgreSQL's own.
+    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if let Some(previous) = PREVIOUS {
             previous(event, function, private);

@@ -1,4 +1,4 @@
-//! ProcessUtility_hook: managed DDL, and what nodes tell each other.
+//! ProcessUtility_hook: managed DDL, and the commands that nodes send each other.
 #![allow(unsafe_code)]
 
 use std::ffi::c_char;
@@ -22,26 +22,26 @@ use crate::txn::sync_commit::wait;
 /// The hook that was there before us.
 static mut PREVIOUS: pg_sys::ProcessUtility_hook_type = None;
 
-/// While alive, PostgreSQL compiles no queries. Ours read the catalogues, where the planner expects
-/// many rows of functions that return one: to compile them takes seconds, to run them none.
-struct Uncompiled {
+/// Disables JIT until it is dropped. The extension's queries read the catalogues, where the planner expects many rows
+/// from functions that return one: compiling them takes seconds, running them almost no time.
+struct JitDisabled {
     was_enabled: bool,
 }
 
-impl Uncompiled {
-    fn begin() -> Uncompiled {
-        // SAFETY: the backend's own variable on its main thread.
+impl JitDisabled {
+    fn begin() -> JitDisabled {
+        // SAFETY: only this backend's main thread uses the variables behind settings.
         unsafe {
             let was_enabled = pg_sys::jit_enabled;
             pg_sys::jit_enabled = false;
-            Uncompiled { was_enabled }
+            JitDisabled { was_enabled }
         }
     }
 }
 
-impl Drop for Uncompiled {
+impl Drop for JitDisabled {
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: only this backend's main thread uses the variables behind settings.
         unsafe { pg_sys::jit_enabled = self.was_enabled };
     }
 }
@@ -52,17 +52,17 @@ impl Drop for Uncompiled {
 struct Decision {
     /// The statement to run; null if there is nothing left to run.
     statement: *mut pg_sys::PlannedStmt,
-    /// Whether it is the caller's own tree.
+    /// Whether `statement` is the caller's own tree.
     is_original: bool,
-    /// How a statement of which nothing is left is announced.
+    /// The command tag to report if nothing is left to run.
     tag: pg_sys::CommandTag::Type,
-    /// It is another node's, on leaves.
+    /// The kind of statement on leaves, if another node has sent one.
     received: Option<Received>,
-    /// Where it takes effect.
+    /// The nodes on which the statement takes effect.
     reach: Reach,
     /// What to do afterwards; null for nothing. Freed with its memory context.
     finish: *mut Finish,
-    /// What to do for unique keys after that; null for nothing. Freed likewise.
+    /// What to do for unique keys after `finish`; null for nothing. Freed with its memory context.
     later: *mut Later,
 }
 
@@ -104,7 +104,7 @@ unsafe extern "C-unwind" fn process_utility(
             };
             // A ROLLBACK may free its own statement.
             let outdates_plans = changed_names::outdates_plans((*decision.statement).utilityStmt);
-            // An error leaves this as it is: the next statement sets it anew.
+            // An error leaves this as it is: the next statement sets it again.
             let outer = ddl::enter(decision.reach);
             let copied = fdw::begin_counting();
             let snapshot =
@@ -152,14 +152,14 @@ unsafe extern "C-unwind" fn process_utility(
         }
         if !decision.later.is_null() {
             pg::callback(|| {
-                let _uncompiled = Uncompiled::begin();
+                let _no_jit = JitDisabled::begin();
                 Ok((*decision.later).run()?)
             });
         }
     }
 }
 
-/// A plain-old frame: what fails inside keeps all its fields.
+/// Decides how the statement runs. A frame without destructors, so errors keep all their fields.
 unsafe fn before(
     pstmt: *mut pg_sys::PlannedStmt,
     query_string: *const c_char,
@@ -177,18 +177,18 @@ unsafe fn before(
     let decide = || {
         // SAFETY: pstmt is a valid utility statement for the duration of the call.
         unsafe { wait::before_utility((*pstmt).utilityStmt) };
-        // SAFETY: as below.
+        // SAFETY: `pstmt` holds a valid utility statement for the duration of the call.
         if unsafe { discards_all((*pstmt).utilityStmt) } {
             let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
             // SAFETY: a guarded call. It raises what the statement would, which must leave the locks held.
             unsafe { pg_sys::PreventInTransactionBlock(at_top, c"DISCARD ALL".as_ptr()) };
             advisory::release_all()?;
         }
-        // SAFETY: as below.
+        // SAFETY: `pstmt` holds a valid utility statement for the duration of the call.
         if unsafe { rolls_back((*pstmt).utilityStmt) } {
             node_statement::roll_back();
         }
-        // SAFETY: as below.
+        // SAFETY: `pstmt` holds a valid utility statement for the duration of the call.
         let later = unsafe { unique::before((*pstmt).utilityStmt) }?;
         let later = later.map_or(ptr::null_mut(), |later| {
             PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(later)
@@ -220,7 +220,7 @@ unsafe fn before(
     unsafe { pg::callback(decide) }
 }
 
-/// ROLLBACK, of a transaction or to a savepoint.
+/// Whether the statement is ROLLBACK or ROLLBACK TO SAVEPOINT.
 ///
 /// SAFETY: a valid statement.
 unsafe fn rolls_back(statement: *const pg_sys::Node) -> bool {
@@ -235,7 +235,7 @@ unsafe fn rolls_back(statement: *const pg_sys::Node) -> bool {
     }
 }
 
-/// DISCARD ALL.
+/// Whether the statement is DISCARD ALL.
 ///
 /// SAFETY: a valid statement.
 unsafe fn discards_all(statement: *const pg_sys::Node) -> bool {
@@ -246,12 +246,12 @@ unsafe fn discards_all(statement: *const pg_sys::Node) -> bool {
     }
 }
 
-/// A plain-old frame.
+/// Runs the work that follows the statement. A frame without destructors.
 unsafe fn after(finish: *mut Finish) {
     // SAFETY: `before` leaked it into a context that outlives the statement.
     unsafe {
         pg::callback(|| {
-            let _uncompiled = Uncompiled::begin();
+            let _no_jit = JitDisabled::begin();
             Ok((*finish).run()?)
         })
     }

@@ -35,20 +35,20 @@ pub(super) struct Place {
 pub(super) struct Held {
     lock: Lock,
     places: Vec<Place>,
-    /// The nesting level of the transaction that it ends with; `None` for a lock of the session.
+    /// The nesting level of the transaction that the lock ends with; `None` for a session-level lock.
     level: Option<i32>,
-    /// The nodes on which it has its guard until the transaction ends.
+    /// The nodes on which the lock's guard is held until the transaction ends.
     guarded: Vec<NodeId>,
-    /// `schema_change::lease_term` at the last check.
+    /// `serving::lease_term` at the last check.
     lease_term: Option<u64>,
 }
 
 thread_local! {
-    /// In the order in which they were taken.
+    /// This session's locks, in the order in which they were taken.
     static HELD: RefCell<Vec<Held>> = const { RefCell::new(Vec::new()) };
     /// The transaction of the last check, and the start of its statement.
     static CHECKED_IN: Cell<(pg_sys::LocalTransactionId, pg_sys::TimestampTz)> = const { Cell::new((0, 0)) };
-    /// A lock whose loss the running transaction was told of. It cannot commit, even if it caught the error.
+    /// A lock whose loss was reported to the running transaction, which cannot commit even if it caught the error.
     static LOST: Cell<Option<Lock>> = const { Cell::new(None) };
     /// When nodes that are marked down may be tried again.
     static NEXT_ATTEMPT: Cell<Option<Instant>> = const { Cell::new(None) };
@@ -77,7 +77,7 @@ impl Place {
 impl Held {
     pub(super) fn of_transaction(lock: Lock, places: Vec<Place>, nodes: &Nodes) -> Held {
         let (guarded, lease_term) = (nodes.active.clone(), nodes.lease_term);
-        Held { lock, places, level: Some(nesting_level()), guarded, lease_term }
+        Held { lock, places, level: Some(transaction::nest_level()), guarded, lease_term }
     }
 
     /// A lock of the session that no node holds yet.
@@ -90,7 +90,7 @@ impl Held {
     pub(super) fn extend_to(&mut self, node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
         let is_taken = match node == nodes.me {
             true => self.lock.acquire(true, false),
-            false => self.lock.ask(node, "hold_advisory_lock", Some(false))?,
+            false => self.lock.call_on(node, "hold_advisory_lock", Some(false))?,
         };
         if is_taken {
             self.places.push(Place::of(node, nodes)?);
@@ -114,7 +114,7 @@ impl Held {
         if !place.is_open() {
             return Ok(false);
         }
-        let was_held = self.lock.ask(place.node, "release_advisory_lock", None)?;
+        let was_held = self.lock.call_on(place.node, "release_advisory_lock", None)?;
         let needs_session = |held: &Held| held.level.is_none() && held.places.contains(&place);
         if !HELD.with_borrow(|all| all.iter().any(needs_session)) {
             session::for_node(place.node)?.keep(false)?;
@@ -153,15 +153,15 @@ pub fn release_all() -> Result<(), Report> {
     Ok(())
 }
 
-/// Whether locks are to be checked before the statement goes on. Raises nothing.
-pub fn are_to_be_looked_after() -> bool {
-    HELD.with_borrow(|all| !all.is_empty()) && CHECKED_IN.get() != present_statement()
+/// Whether locks are to be checked before the statement goes on. Raises no error.
+pub fn is_check_due() -> bool {
+    HELD.with_borrow(|all| !all.is_empty()) && CHECKED_IN.get() != current_statement()
 }
 
 /// Fails if a lock is lost. Once in a transaction it also takes locks of the session again on nodes that
 /// have come back.
-pub fn look_after() -> Result<(), Report> {
-    let (transaction, _) = CHECKED_IN.replace(present_statement());
+pub fn check_locks() -> Result<(), Report> {
+    let (transaction, _) = CHECKED_IN.replace(current_statement());
     let Some(nodes) = Nodes::now()? else { return Ok(()) };
     check(&nodes, false)?;
     if transaction != compat::local_transaction_id() {
@@ -197,7 +197,7 @@ fn check(nodes: &Nodes, commits_writes: bool) -> Result<(), Report> {
     });
     let Some(first) = lost.first().map(|held| held.lock) else { return Ok(()) };
     LOST.set(Some(first));
-    let mut report = loss_of(first);
+    let mut report = lock_lost(first);
     for held in lost.into_iter().filter(|held| held.level.is_none()) {
         if let Err(failure) = held.release() {
             report = report
@@ -207,7 +207,7 @@ fn check(nodes: &Nodes, commits_writes: bool) -> Result<(), Report> {
     Err(report)
 }
 
-fn loss_of(lock: Lock) -> Report {
+fn lock_lost(lock: Lock) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("this session has lost its advisory lock on {}", lock.name()),
@@ -259,24 +259,17 @@ fn is_reachable(node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
 
 /// Takes the guards first and checks the locks then: a session that gets a lock after the check waits
 /// at the guards for this commit.
-#[allow(unsafe_code)]
 fn before_commit() -> Result<(), Report> {
     if let Some(lock) = LOST.get() {
-        return Err(loss_of(lock));
+        return Err(lock_lost(lock));
     }
-    // SAFETY: both read the state of this backend's transaction.
-    let (has_written_here, is_block) = unsafe {
-        (
-            pg_sys::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId,
-            pg_sys::IsTransactionBlock(),
-        )
-    };
+    let has_written_here = transaction::xid_if_any() != pg_sys::InvalidTransactionId;
     let mut writers = session::node_writers();
-    if writers.is_empty() && !has_written_here && !is_block {
+    if writers.is_empty() && !has_written_here && !transaction::is_in_block() {
         // A lone statement that has only read was checked when it began.
         return Ok(());
     }
-    CHECKED_IN.set(present_statement());
+    CHECKED_IN.set(current_statement());
     let Some(nodes) = Nodes::now()? else { return Ok(()) };
     check(&nodes, false)?;
     writers.extend(has_written_here.then_some(nodes.me));
@@ -291,12 +284,12 @@ fn before_commit() -> Result<(), Report> {
     }
 }
 
-/// A plain-old frame.
+/// Checks the locks before a commit, and forgets the transaction's locks at its end. A frame without destructors.
 #[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::*;
-    // SAFETY: reads a variable of the backend. A backend that ends commits once more, to drop its
-    // temporary tables, and must not fail there.
+    // SAFETY: only this process's main thread writes the state that is read. A backend that ends commits once more, to
+    // drop its temporary tables, and must not fail there.
     if unsafe { pg_sys::proc_exit_inprogress } {
         return;
     }
@@ -315,7 +308,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
     }
 }
 
-/// Locks of a subtransaction pass to its parent, or end with it. A plain-old frame.
+/// Locks of a subtransaction pass to its parent, or end with it. A frame without destructors.
 #[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
@@ -328,7 +321,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     if !ends || HELD.with_borrow(Vec::is_empty) {
         return;
     }
-    let level = nesting_level();
+    let level = transaction::nest_level();
     HELD.with_borrow_mut(|all| {
         all.retain_mut(|held| {
             let is_its_own = held.level.is_some_and(|own| own >= level);
@@ -340,13 +333,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     });
 }
 
-#[allow(unsafe_code)]
-fn nesting_level() -> i32 {
-    transaction::nest_level()
-}
-
-/// A procedure has several transactions in one statement, and a transaction block several statements.
-#[allow(unsafe_code)]
-fn present_statement() -> (pg_sys::LocalTransactionId, pg_sys::TimestampTz) {
+/// Identifies the current statement. A procedure has several transactions in one statement, and a block the reverse.
+fn current_statement() -> (pg_sys::LocalTransactionId, pg_sys::TimestampTz) {
     (compat::local_transaction_id(), transaction::statement_start())
 }

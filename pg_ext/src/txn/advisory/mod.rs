@@ -1,8 +1,7 @@
 //! Advisory locks over all nodes: `shardman.advisory_lock` and its like.
 //!
-//! They are PostgreSQL's own advisory locks, with classes apart from those, taken by the client's
-//! session here or by the ones that it has on other nodes. So the deadlock detectors see them, and they
-//! end with the transaction or the savepoint, or, those of the session, with it.
+//! They are PostgreSQL's own advisory locks in separate classes, taken by the client's session here or by its sessions
+//! on other nodes. So the deadlock detectors see them, and they end with their transaction, savepoint or session.
 //!
 //! `cluster::advisory` says on which nodes a lock is taken, and `held` checks that it is still there.
 //! Those nodes may free it before its holder's commit has reached all nodes. So each lock has a
@@ -22,7 +21,7 @@ use cluster::NodeId;
 use cluster::advisory::{arbiters, keeps_others_out};
 use fdw::session;
 use pg::lists::{cells, list_of};
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, rows};
 use pgrx::prelude::*;
 
 use crate::catalog::{database, registry};
@@ -31,18 +30,16 @@ use crate::rpc::node_session::is_called_by_node;
 use crate::settings;
 use held::{Held, Place};
 
-pub use held::{
-    are_to_be_looked_after, at_subtransaction, at_transaction, look_after, release_all,
-};
+pub use held::{at_subtransaction, at_transaction, check_locks, is_check_due, release_all};
 
-/// In the place of an advisory lock that tells a pair of numbers from one.
+/// Values of the lock tag's field in which PostgreSQL distinguishes a single key from a pair of keys.
 const ONE_NUMBER: u16 = 0x5331;
 const TWO_NUMBERS: u16 = 0x5332;
 /// A guard's key differs from its lock's by these arbitrary bits. So guards need no call that nodes of
 /// release 0.2.0 lack, and a user's key that happens to be a guard's only waits longer.
 const GUARD: i64 = 0x5ad3_9c17_e86b_42f1;
 
-/// What is locked, and how.
+/// The key and mode of an advisory lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Lock {
     key: i64,
@@ -54,13 +51,13 @@ struct Lock {
 struct Nodes {
     me: NodeId,
     arbiters: Vec<NodeId>,
-    /// In the order of their ids.
+    /// The active nodes, in the order of their ids.
     active: Vec<NodeId>,
-    /// `schema_change::lease_term` from before any node was asked.
+    /// `serving::lease_term` from before any node was asked.
     lease_term: Option<u64>,
 }
 
-/// Until the transaction ends.
+/// Takes a lock until the transaction ends.
 #[pg_extern(sql = false)]
 fn take_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
@@ -70,7 +67,7 @@ fn take_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> 
     }
 }
 
-/// Until it is released, or the session ends.
+/// Takes a lock until it is released or the session ends.
 #[pg_extern(sql = false)]
 fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
@@ -80,7 +77,7 @@ fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> 
     }
 }
 
-/// Whether it was held; a WARNING says if not.
+/// Releases a session-level lock. Returns false, with a WARNING, if it was not held.
 #[pg_extern(sql = false)]
 fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
@@ -90,7 +87,7 @@ fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
 #[pg_extern(sql = false)]
 fn release_advisory_locks() {
     release_all().or_raise();
-    // SAFETY: guarded.
+    // SAFETY: the function takes no pointer, and `USER_LOCKMETHOD` is a valid lock method.
     unsafe { pg_sys::LockReleaseSession(pg_sys::USER_LOCKMETHOD as u16) }
 }
 
@@ -156,7 +153,7 @@ fn nodes_for(function: &str) -> Result<Option<Nodes>, Report> {
 }
 
 impl Nodes {
-    /// `None` outside of a cluster.
+    /// The current nodes; `None` outside of a cluster.
     fn now() -> Result<Option<Nodes>, Report> {
         let Some(identity) = identity::my_identity_if_any()? else { return Ok(None) };
         let registry = registry()?;
@@ -187,7 +184,7 @@ impl Nodes {
 }
 
 impl Lock {
-    /// As its functions are told.
+    /// The key as it is passed to the SQL functions.
     fn name(self) -> String {
         match self.is_pair {
             true => format!("({}, {})", self.key >> 32, self.key as i32),
@@ -211,21 +208,21 @@ impl Lock {
         Ok(true)
     }
 
-    /// On one node, until the transaction ends.
+    /// Takes the lock on one node, until the transaction ends.
     fn take(self, node: NodeId, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
         match node == nodes.me {
             true => Ok(self.acquire(false, waits)),
-            false => self.ask(node, "take_advisory_lock", Some(waits)),
+            false => self.call_on(node, "take_advisory_lock", Some(waits)),
         }
     }
 
     fn release_here(self) -> bool {
-        // SAFETY: a complete tag; guarded.
+        // SAFETY: the tag is complete and outlives the call.
         unsafe { pg_sys::LockRelease(&self.tag(), self.mode(), true) }
     }
 
-    /// Has another node do it for this session.
-    fn ask(self, node: NodeId, function: &str, waits: Option<bool>) -> Result<bool, Report> {
+    /// Calls a lock function on another node for this session, and returns its result.
+    fn call_on(self, node: NodeId, function: &str, waits: Option<bool>) -> Result<bool, Report> {
         let word = |value: bool| if value { "t" } else { "f" };
         let key = self.key.to_string();
         let mut parameters =
@@ -234,13 +231,14 @@ impl Lock {
         let places = ["$1", "$2", "$3", "$4"][..parameters.len()].join(", ");
         let question = format!("SELECT shardman.{function}({places})");
         let answer = session::for_node(node)?.query(&question, &parameters)?;
-        Ok(answer.first().and_then(|row| row.first()) == Some(&Some("t".to_owned())))
+        rows::parse_first(&answer)
     }
 
-    /// Takes it here. Without waiting it may not be taken.
-    fn acquire(self, is_sessions: bool, waits: bool) -> bool {
-        // SAFETY: a complete tag; the guarded call waits, answering to cancel, or does not.
-        let outcome = unsafe { pg_sys::LockAcquire(&self.tag(), self.mode(), is_sessions, !waits) };
+    /// Takes the lock on this node. Returns false if it is not free and `waits` is false.
+    fn acquire(self, is_session_level: bool, waits: bool) -> bool {
+        // SAFETY: the tag is complete and outlives the call.
+        let outcome =
+            unsafe { pg_sys::LockAcquire(&self.tag(), self.mode(), is_session_level, !waits) };
         outcome != pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL
     }
 
@@ -251,7 +249,7 @@ impl Lock {
 
     fn tag(self) -> pg_sys::LOCKTAG {
         pg_sys::LOCKTAG {
-            // SAFETY: a variable of the backend.
+            // SAFETY: `MyDatabaseId` does not change after the backend has started.
             locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
             locktag_field2: (self.key >> 32) as u32,
             locktag_field3: self.key as u32,
@@ -284,11 +282,11 @@ pub unsafe extern "C-unwind" fn advisory_support_wrapper(
     }
 }
 
-/// The call of ours that takes the place of one of PostgreSQL's; null where that stays.
+/// The call of shardman's function that replaces a call of PostgreSQL's; null to keep that call.
 unsafe fn replace(request: *mut pg_sys::Node) -> *mut pg_sys::Node {
     const PREFIX: &[u8] = b"pg_";
     let nothing = std::ptr::null_mut();
-    // SAFETY: casts follow the tags; guarded look-ups by names that end.
+    // SAFETY: `request` is a valid node, casts follow the tags, and the names are NUL-terminated.
     unsafe {
         if (*request).type_ != pg_sys::NodeTag::T_SupportRequestSimplify
             || !settings::global_advisory_locks()

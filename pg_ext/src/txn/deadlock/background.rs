@@ -1,4 +1,4 @@
-//! The deadlock detector of a node: it looks when something here waits.
+//! The deadlock detector of a node. It searches the cluster when a transaction waits here.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -18,34 +18,34 @@ use crate::node::backend_slot::{self, Place, places};
 use crate::node::identity::my_identity_if_any;
 use crate::node::worker;
 
-/// Between two looks at this node's own waits, which are a look at an array.
-const INTERVAL: Duration = Duration::from_millis(100);
-/// A wait that was looked into and goes on is looked into again after this,
-/// and after twice as long each time: a node may not have answered.
-const AGAIN: Duration = Duration::from_secs(1);
-const LATEST: Duration = Duration::from_secs(16);
-/// The same while a transaction changes the schema: half as long as its tries for a table's lock.
-const BESIDE_A_CHANGE: Duration = Duration::from_millis(200);
-/// No wait for a lock of such a try lasts so long, in microseconds.
-const LONGER_THAN_A_TRY: i64 = 1_000_000;
-/// Sessions with other nodes are closed when nothing has waited for so long.
-const KEPT: Duration = Duration::from_secs(10);
+/// How often the deadlock detector scans this node's own lock waits, which only reads an array.
+const DEADLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The first interval between two deadlock searches for one wait. It doubles each time: a node may not have answered.
+const DEADLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest interval between two deadlock searches for one wait.
+const DEADLOCK_MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(16);
+/// The interval between deadlock searches during a schema change: half the length of its attempts to lock a table.
+const DEADLOCK_DDL_RECHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Longer than any attempt of a schema change to lock a table, in microseconds.
+const DDL_ATTEMPT_LIMIT_MICROS: i64 = 1_000_000;
+/// The deadlock detector closes its connections when nothing has waited for this long.
+const DEADLOCK_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A wait for a lock: process id, and since when.
 type Wait = (i32, i64);
 
-/// When a wait is looked into again.
-struct Known {
+/// When the next search for a wait is due.
+struct Recheck {
     due: Instant,
     pause: Duration,
 }
 
-/// What came of looking for deadlocks.
+/// The result of a search for deadlocks.
 #[derive(Default)]
-struct Look {
-    /// What an operator should know.
+struct Search {
+    /// The errors to log.
     errors: Vec<String>,
-    is_beside_a_change: bool,
+    is_during_ddl: bool,
 }
 
 /// Registers the worker. Called while the library is preloaded.
@@ -63,19 +63,19 @@ pub extern "C-unwind" fn shardman_deadlock_main(_argument: pg_sys::Datum) {
 fn detect_deadlocks() {
     let mut observers = Observers::default();
     let mut known = HashMap::new();
-    let mut told = Vec::new();
+    let mut logged = Vec::new();
     let mut last_wait = Instant::now();
-    while worker::wait(INTERVAL) {
+    while worker::wait(DEADLOCK_POLL_INTERVAL) {
         worker::reread_settings();
-        // Sessions are opened while there is still time.
+        // Connections are opened at half the timeout, to be ready for the search.
         let timeout = deadlock_timeout();
         let waits = long_waits(timeout / 2);
         if waits.iter().any(|(wait, _)| !known.contains_key(wait)) {
-            prepare(&mut observers);
+            open_connections(&mut observers);
         }
         if !waits.is_empty() {
             last_wait = Instant::now();
-        } else if last_wait.elapsed() >= KEPT {
+        } else if last_wait.elapsed() >= DEADLOCK_CONNECTION_IDLE_TIMEOUT {
             observers = Observers::default();
         }
         let waits: Vec<_> = waits
@@ -86,34 +86,34 @@ fn detect_deadlocks() {
         if !is_any_due(&mut known, &waits) {
             continue;
         }
-        let Look { errors, is_beside_a_change } = look(&mut observers).unwrap_or_else(|report| {
+        let Search { errors, is_during_ddl } = search(&mut observers).unwrap_or_else(|report| {
             let errors = vec![format!("could not look for deadlocks: {}", report.message)];
-            Look { errors, ..Look::default() }
+            Search { errors, ..Search::default() }
         });
-        if is_beside_a_change {
-            let due = Instant::now() + BESIDE_A_CHANGE;
-            known.values_mut().for_each(|known| *known = Known { due, pause: AGAIN });
+        if is_during_ddl {
+            let due = Instant::now() + DEADLOCK_DDL_RECHECK_INTERVAL;
+            known
+                .values_mut()
+                .for_each(|known| *known = Recheck { due, pause: DEADLOCK_RECHECK_INTERVAL });
         }
-        // The same trouble is told once, not with every look.
-        if errors != told {
-            errors.iter().for_each(|last_error| warning!("shardman: {last_error}"));
-            told = errors;
+        // A repeated error is logged once.
+        if errors != logged {
+            errors.iter().for_each(|error| warning!("shardman: {error}"));
+            logged = errors;
         }
     }
 }
 
 fn deadlock_timeout() -> Duration {
-    // SAFETY: reads the setting.
+    // SAFETY: only this process's main thread writes the setting.
     Duration::from_millis(u64::try_from(unsafe { pg_sys::DeadlockTimeout }).unwrap_or(0))
 }
 
-/// The waits of this node's distributed transactions that have gone on for
-/// some time, and for how long. Raises nothing and takes no lock.
+/// The waits of this node's distributed transactions that have gone on for some time, and for how long. Raises no error
+/// and takes no lock.
 fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
     let mut found = Vec::new();
-    // SAFETY: the first PGPROCs are the backends', as many as there are places;
-    // they are never freed, and what is read of them may change any time: it
-    // is only a reason to look closer.
+    // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
     unsafe {
         let now = pg_sys::GetCurrentTimestamp() + EPOCH;
         let processes = (*pg_sys::ProcGlobal).allProcs;
@@ -123,7 +123,7 @@ fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
                 continue;
             }
             let place = places().get(compat::process_number(process));
-            // What it holds and what it waits for are seldom on one server.
+            // What such a transaction holds and what it waits for are seldom on one server.
             if let Some(since) = place.and_then(Place::schema_since).filter(|since| *since != 0) {
                 let waited = Duration::from_micros(u64::try_from(now - since).unwrap_or(0));
                 if waited >= timeout {
@@ -135,7 +135,7 @@ fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
                 continue;
             }
             let since = waiting_since(process);
-            // Not noted yet, for zero of PostgreSQL's epoch.
+            // `waitStart` is still zero.
             if since == EPOCH {
                 continue;
             }
@@ -157,36 +157,37 @@ fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
     found
 }
 
-/// Whether a wait is new or was looked into long ago; then all of them are
-/// taken as looked into now.
-fn is_any_due(known: &mut HashMap<Wait, Known>, waits: &[Wait]) -> bool {
+/// Whether a wait is new or due for another search. If so, schedules the next search for each such wait.
+fn is_any_due(known: &mut HashMap<Wait, Recheck>, waits: &[Wait]) -> bool {
     known.retain(|wait, _| waits.contains(wait));
     let now = Instant::now();
     let is_due = waits.iter().any(|wait| known.get(wait).is_none_or(|known| known.due <= now));
     if is_due {
         for wait in waits {
-            let entry = known.entry(*wait).or_insert(Known { due: now, pause: AGAIN });
+            let entry = known
+                .entry(*wait)
+                .or_insert(Recheck { due: now, pause: DEADLOCK_RECHECK_INTERVAL });
             if entry.due <= now {
                 entry.due = now + entry.pause;
-                entry.pause = (entry.pause * 2).min(LATEST);
+                entry.pause = (entry.pause * 2).min(DEADLOCK_MAX_RECHECK_INTERVAL);
             }
         }
     }
     is_due
 }
 
-/// Looks twice at all nodes and ends what stands both times.
-fn look(observers: &mut Observers) -> Result<Look, Report> {
-    let before_any_try = backend_slot::now() - LONGER_THAN_A_TRY;
+/// Collects the waits of all nodes twice, and ends the deadlocks that are found both times.
+fn search(observers: &mut Observers) -> Result<Search, Report> {
+    let before_any_try = backend_slot::now() - DDL_ATTEMPT_LIMIT_MICROS;
     let first = round(observers)?;
     let graph = WaitGraph::join(&first.reports);
-    let is_beside_a_change = graph.schema_holder().is_some();
+    let is_during_ddl = graph.schema_holder().is_some();
     if graph.deadlocks().is_empty() {
-        return Ok(Look { errors: first.errors, is_beside_a_change });
+        return Ok(Search { errors: first.errors, is_during_ddl });
     }
     let second = round(observers)?;
     let graph = graph.standing(&WaitGraph::join(&second.reports));
-    let Some(identity) = my_identity_if_any()? else { return Ok(Look::default()) };
+    let Some(identity) = my_identity_if_any()? else { return Ok(Search::default()) };
     let mut deadlocks = graph.deadlocks();
     deadlocks.retain(|deadlock| graph.may_end(deadlock, identity.node_id, before_any_try));
     for deadlock in &deadlocks {
@@ -200,11 +201,11 @@ fn look(observers: &mut Observers) -> Result<Look, Report> {
             );
         }
     }
-    Ok(Look { errors: second.errors, is_beside_a_change })
+    Ok(Search { errors: second.errors, is_during_ddl })
 }
 
-/// Opens the sessions that a look will need.
-fn prepare(observers: &mut Observers) {
+/// Opens the connections that a search will need.
+fn open_connections(observers: &mut Observers) {
     BackgroundWorker::transaction(AssertUnwindSafe(|| {
         if catalog::is_installed() {
             observers.open();
@@ -212,11 +213,10 @@ fn prepare(observers: &mut Observers) {
     }));
 }
 
-/// In a transaction of its own: what PostgreSQL tells of activity stays the
-/// same within one.
+/// Collects all waits in a transaction of its own, because PostgreSQL's activity data stays fixed within one.
 fn round(observers: &mut Observers) -> Result<Round, Report> {
-    // SAFETY of unwinding: an error ends the process, which starts anew.
+    // Unwinding is harmless: an error ends the process, which is restarted.
     BackgroundWorker::transaction(AssertUnwindSafe(|| {
-        if catalog::is_installed() { observers.look() } else { Ok(Round::default()) }
+        if catalog::is_installed() { observers.collect_waits() } else { Ok(Round::default()) }
     }))
 }

@@ -7,6 +7,7 @@ use cluster::NodeId;
 use cluster::deadlock::{Deadlock, NodeReport};
 use pg::Report;
 use pg::json::read_answer;
+use pg::rows::parse_first;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -16,60 +17,58 @@ use crate::node::identity::my_identity_if_any;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
 
-/// For one answer.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// For opening a session, which takes longer than an answer on a busy node.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node that did not answer is left out for this time: its transactions wait
-/// for it anyway, and the others' deadlocks are not to.
-const ABSENCE: Duration = Duration::from_secs(5);
-/// What the detector asks.
+/// How long a node may take to answer a status query, such as the deadlock detector's.
+const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for opening a connection for status queries, which on a busy node takes longer than an answer.
+const STATUS_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long status queries skip a node that did not answer, so that deadlocks among the others are not delayed.
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The query for a node's locks.
 const LOCKS: &str = "SELECT shardman.local_locks()::pg_catalog.text";
 
 /// Sessions with the other nodes, kept from round to round.
 #[derive(Default)]
 pub struct Observers {
     sessions: AutonomousPool,
-    absent: HashMap<NodeId, Instant>,
+    unreachable: HashMap<NodeId, Instant>,
 }
 
-/// What came of a question.
+/// The answers of all nodes to one query.
 #[derive(Default)]
 pub struct Answers {
-    /// Of each node that answered, ours too.
+    /// The value from each node that answered, including this one.
     pub answers: Vec<(NodeId, String)>,
-    /// Nodes that did not, and why.
+    /// A message for each node that did not answer.
     pub errors: Vec<String>,
 }
 
-/// What came of a look at all locks.
+/// The lock waits of all nodes.
 #[derive(Default)]
 pub struct Round {
-    /// One report of each node that answered, ours too.
+    /// The report of each node that answered, including this one.
     pub reports: Vec<NodeReport>,
-    /// Nodes that did not, and why.
+    /// A message for each node that did not answer.
     pub errors: Vec<String>,
 }
 
 impl Observers {
-    /// Opens sessions with all other nodes that there are none with. One that
-    /// cannot be reached shows when it is asked.
+    /// Opens the missing connections with other nodes. An unreachable node is skipped.
     pub fn open(&mut self) {
         let Ok(Some(identity)) = my_identity_if_any() else { return };
         let Ok(registry) = registry() else { return };
         for member in registry.members().iter().filter(|member| member.id != identity.node_id) {
             if !self.sessions.has(member)
-                && !self.is_absent(member.id)
+                && !self.is_unreachable(member.id)
                 && let Err(report) = self.session(member).map(drop)
             {
-                self.note_absence(member, report);
+                self.mark_unreachable(member, report);
             }
         }
     }
 
     /// All nodes' lock waits. Must run in a transaction with a snapshot, a new
     /// one for each round.
-    pub fn look(&mut self) -> Result<Round, Report> {
+    pub fn collect_waits(&mut self) -> Result<Round, Report> {
         let Answers { answers, errors } = self.ask_all(LOCKS)?;
         let reports =
             answers.iter().map(|(_, text)| read_answer(text)).collect::<Result<_, _>>()?;
@@ -79,10 +78,10 @@ impl Observers {
     /// Asks all nodes at the same time for the one value of a query. Must run
     /// in a transaction with a snapshot.
     pub fn ask_all(&mut self, question: &str) -> Result<Answers, Report> {
-        self.ask_all_within(question, TIMEOUT)
+        self.ask_all_within(question, STATUS_QUERY_TIMEOUT)
     }
 
-    /// The same where an answer may take longer.
+    /// Like [`ask_all`](Self::ask_all), with a timeout of the caller's choice.
     pub fn ask_all_within(&mut self, question: &str, timeout: Duration) -> Result<Answers, Report> {
         let mut all = Answers::default();
         let Some(identity) = my_identity_if_any()? else { return Ok(all) };
@@ -90,12 +89,12 @@ impl Observers {
         self.sessions.keep_only(registry.members());
         let mut asked = Vec::new();
         for member in registry.members().iter().filter(|member| member.id != identity.node_id) {
-            if self.is_absent(member.id) {
+            if self.is_unreachable(member.id) {
                 continue;
             }
             match self.session(member).and_then(|session| session.send(question)) {
                 Ok(ticket) => asked.push((member, ticket)),
-                Err(report) => all.errors.push(self.note_absence(member, report)),
+                Err(report) => all.errors.push(self.mark_unreachable(member, report)),
             }
         }
         let deadline = Instant::now() + timeout;
@@ -104,7 +103,7 @@ impl Observers {
         for (member, ticket) in asked {
             match self.answer(member, ticket, question, deadline) {
                 Ok(text) => all.answers.push((member.id, text)),
-                Err(report) => all.errors.push(self.note_absence(member, report)),
+                Err(report) => all.errors.push(self.mark_unreachable(member, report)),
             }
         }
         Ok(all)
@@ -122,17 +121,17 @@ impl Observers {
         let detail = quote_literal(&detail);
         let sql = format!("SELECT shardman.end_wait({pid}, {since}, {detail})");
         let ticket = session.send(&sql)?;
-        let rows = session.receive(ticket, &sql, Some(Instant::now() + TIMEOUT))?;
-        Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
+        let rows = session.receive(ticket, &sql, Some(Instant::now() + STATUS_QUERY_TIMEOUT))?;
+        parse_first(&rows)
     }
 
-    fn is_absent(&self, node: NodeId) -> bool {
-        self.absent.get(&node).is_some_and(|since| since.elapsed() < ABSENCE)
+    fn is_unreachable(&self, node: NodeId) -> bool {
+        self.unreachable.get(&node).is_some_and(|since| since.elapsed() < STATUS_RETRY_INTERVAL)
     }
 
     fn session(&mut self, member: &Member) -> Result<&mut AutonomousConnection, Report> {
         self.sessions.get(member, |member| {
-            AutonomousConnection::open_member_session_within(member, LOGIN_TIMEOUT)
+            AutonomousConnection::open_member_session_within(member, STATUS_CONNECT_TIMEOUT)
         })
     }
 
@@ -144,12 +143,12 @@ impl Observers {
         deadline: Instant,
     ) -> Result<String, Report> {
         let rows = self.session(member)?.receive(ticket, question, Some(deadline))?;
-        Ok(rows.into_iter().flatten().flatten().next().unwrap_or_default())
+        Ok(parse_first::<Option<String>>(&rows)?.unwrap_or_default())
     }
 
-    fn note_absence(&mut self, member: &Member, report: Report) -> String {
+    fn mark_unreachable(&mut self, member: &Member, report: Report) -> String {
         self.sessions.close(member.id);
-        self.absent.insert(member.id, Instant::now());
+        self.unreachable.insert(member.id, Instant::now());
         format!("could not look at node {}: {}", member.id, report.message)
     }
 }

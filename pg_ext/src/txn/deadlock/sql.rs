@@ -16,8 +16,13 @@ use crate::catalog::registry;
 use crate::node::backend_slot::{self, places};
 use crate::rpc::node_session::wait_in_recv;
 
-/// Notes for whom this session works. Only the other end of a node session may
-/// say so.
+/// The timeout for a node's report of its counters, transactions, moves or replicas.
+const ACTIVITY_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The timeout for a node's health and statistics, which take seconds with thousands of tables on a busy server.
+const HEALTH_REPORT_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Records the coordinator for which this session works. Only the other end of a node session may call it.
 #[pg_extern(sql = false)]
 fn serve(node_id: i32, pid: i32, started: i64) {
     check_is_member(NodeId(node_id.unsigned_abs())).or_raise();
@@ -25,8 +30,8 @@ fn serve(node_id: i32, pid: i32, started: i64) {
     wait_in_recv();
 }
 
-/// The same when the other end has become another backend of that node.
-pub fn serve_another(node: &str, backend: &[String]) -> Result<(), Report> {
+/// Records the new coordinator when another backend of `node` has taken over this session.
+pub fn set_coordinator(node: &str, backend: &[String]) -> Result<(), Report> {
     let read = |[pid, started]: &[String; 2]| {
         Some(Coordinator {
             node: NodeId(node.parse().ok()?),
@@ -59,8 +64,7 @@ fn check_is_member(node: NodeId) -> Result<(), Report> {
     .hint("The rows of its partitions are still in schema shardman_data of that server."))
 }
 
-/// What backends tell of themselves: the nodes that each one's transaction has
-/// turned to, and for whom it works.
+/// For each backend in a transaction, the nodes that it has used and the coordinator for which it works.
 #[pg_extern(sql = false)]
 #[allow(clippy::type_complexity)]
 fn backend_places() -> TableIterator<
@@ -74,8 +78,7 @@ fn backend_places() -> TableIterator<
     ),
 > {
     let mut rows = Vec::new();
-    // SAFETY: the first PGPROCs are the backends', as many as there are places;
-    // what is read of them may change any time.
+    // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
     unsafe {
         let processes = (*pg_sys::ProcGlobal).allProcs;
         for at in 0..places().len() {
@@ -99,12 +102,10 @@ fn backend_places() -> TableIterator<
     TableIterator::new(rows)
 }
 
-/// Backends that wait for the right to change the schema, and since when; 0 for the one
-/// that has it.
+/// Backends that wait for the DDL lock, and since when; 0 for the one that has it.
 #[pg_extern(sql = false)]
 fn schema_waits() -> TableIterator<'static, (name!(pid, i32), name!(since, i64))> {
-    // SAFETY: the first PGPROCs are the backends', as many as there are places; what is read of
-    // them may change any time.
+    // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
     let waits = (0..places().len()).filter_map(|at| unsafe {
         let process = (*pg_sys::ProcGlobal).allProcs.add(at);
         let since = places().get(compat::process_number(process))?.schema_since()?;
@@ -130,8 +131,8 @@ fn on_all_nodes(
         let code = PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE;
         Report::new(code, format!("unrecognized question \"{question}\"")).raise()
     };
-    // The function runs with its owner's rights: the outer user is who asks.
-    // SAFETY: reads this process's state; a guarded look-up.
+    // The function runs with its owner's privileges: the outer user is who asks.
+    // SAFETY: the functions take no pointers, and a transaction is running.
     let is_monitor = unsafe {
         pg_sys::has_privs_of_role(pg_sys::GetOuterUserId(), pg_sys::ROLE_PG_MONITOR.into())
     };
@@ -142,7 +143,7 @@ fn on_all_nodes(
             .raise()
     }
     let all = Observers::default().ask_all_within(&query, timeout).or_raise();
-    all.errors.iter().for_each(|last_error| warning!("{last_error}"));
+    all.errors.iter().for_each(|error| warning!("{error}"));
     let answers = all.answers.into_iter().map(|(node, text)| {
         // An answer that is NULL comes as an empty text.
         let answer = if text.is_empty() { Value::Null } else { read_answer(&text).or_raise() };
@@ -181,22 +182,19 @@ struct Question {
 
 impl Question {
     fn named(name: &str) -> Option<Question> {
-        const SHORT: Duration = Duration::from_secs(2);
-        /// With thousands of tables and a busy server it takes seconds to look at all of them.
-        const LONG: Duration = Duration::from_secs(8);
         let view = format!("local_rows('{name}')");
         let (call, is_public, timeout) = match name {
-            "counters" => ("local_transaction_counters()", true, SHORT),
-            "transactions" => ("local_transactions()", true, SHORT),
-            "moves" => ("local_moves()", true, SHORT),
-            "replicas" => ("local_replicas()", true, SHORT),
-            "leftovers" => ("local_leftovers()", true, LONG),
-            "health" => ("local_health()", false, LONG),
-            "links" => ("local_links()", false, LONG),
-            "schema" => ("local_schema()", false, LONG),
-            "server" => ("local_server()", false, LONG),
-            "parts" => ("local_parts()", false, LONG),
-            _ if VIEWS.contains(&name) => (view.as_str(), false, LONG),
+            "counters" => ("local_transaction_counters()", true, ACTIVITY_REPORT_TIMEOUT),
+            "transactions" => ("local_transactions()", true, ACTIVITY_REPORT_TIMEOUT),
+            "moves" => ("local_moves()", true, ACTIVITY_REPORT_TIMEOUT),
+            "replicas" => ("local_replicas()", true, ACTIVITY_REPORT_TIMEOUT),
+            "leftovers" => ("local_leftovers()", true, HEALTH_REPORT_TIMEOUT),
+            "health" => ("local_health()", false, HEALTH_REPORT_TIMEOUT),
+            "links" => ("local_links()", false, HEALTH_REPORT_TIMEOUT),
+            "schema" => ("local_schema()", false, HEALTH_REPORT_TIMEOUT),
+            "server" => ("local_server()", false, HEALTH_REPORT_TIMEOUT),
+            "parts" => ("local_parts()", false, HEALTH_REPORT_TIMEOUT),
+            _ if VIEWS.contains(&name) => (view.as_str(), false, HEALTH_REPORT_TIMEOUT),
             _ => return None,
         };
         let query = format!("SELECT shardman.{call}::pg_catalog.text");
@@ -241,8 +239,8 @@ fn all_lock_waits() -> TableIterator<
         name!(since, Option<TimestampWithTimeZone>),
     ),
 > {
-    let round = Observers::default().look().or_raise();
-    round.errors.iter().for_each(|last_error| warning!("{last_error}"));
+    let round = Observers::default().collect_waits().or_raise();
+    round.errors.iter().for_each(|error| warning!("{error}"));
     let graph = WaitGraph::join(&round.reports);
     let rows: Vec<Edge> = graph
         .edges()

@@ -1,10 +1,7 @@
-//! Making a waiting transaction give way, as PostgreSQL's own detector would:
-//! with 40P01 at the place where it waits.
+//! Fails a waiting transaction, as PostgreSQL's own detector would: with 40P01 at the place where it waits.
 //!
-//! A server has no way to raise an error in another backend but to cancel its
-//! statement. So the verdict is laid down in the backend's place, the statement
-//! is cancelled, and that one "canceling statement" is turned into what it is when it
-//! passes by (`passing_errors`).
+//! A backend can raise an error in another one only by cancelling its statement. So a verdict is stored in the victim's
+//! slot, its statement is cancelled, and [`rewrite_cancel_error`] rewrites the resulting "canceling statement" error.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_int};
@@ -20,17 +17,16 @@ use crate::txn::counters::note_deadlock;
 
 /// No verdict.
 const NONE: u32 = 0;
-/// One is being laid down.
+/// A verdict is being written.
 const WRITING: u32 = 1;
-/// One is there.
+/// A verdict is ready to be read.
 const GIVEN: u32 = 2;
 
-/// Ends a wait for a lock, or for the right to change the schema, with 40P01, if the process still waits as it did
-/// `since` (microseconds of the Unix epoch). False if it does not, or if
-/// somebody is ending it already.
+/// Ends a wait for a lock, or for the DDL lock, with 40P01, if the process still waits as it did `since` (microseconds
+/// of the Unix epoch). False if it does not, or if somebody is ending it already.
 pub fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
-    // SAFETY: finds the PGPROC or null; PGPROCs are never freed, and what is
-    // read may change any time, which is why the backend looks again.
+    // SAFETY: finds the PGPROC or null; PGPROCs are never freed, and what is read may change any time, which is why the
+    // backend checks again.
     unsafe {
         let process = pg_sys::BackendPidGetProc(pid);
         if process.is_null() {
@@ -49,23 +45,22 @@ pub fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
                     && !(*other).waitLock.is_null()
                     && waiting_since(other) == since
             });
-        transaction != 0 && still_waits && condemn(process, since, detail)
+        transaction != 0 && still_waits && cancel_with_verdict(process, since, detail)
     }
 }
 
-/// Cancels what a process is at, with 40001: a log has decided about rows that it
-/// holds. False if somebody is ending it already.
+/// Cancels the statement of a process with 40001, to free its locks. False if another process is doing so already.
 pub fn give_way(pid: i32, detail: &str) -> bool {
     // SAFETY: finds the PGPROC or null; PGPROCs are never freed.
     unsafe {
         let process = pg_sys::BackendPidGetProc(pid);
-        !process.is_null() && condemn(process, 0, detail)
+        !process.is_null() && cancel_with_verdict(process, 0, detail)
     }
 }
 
 /// Whether a process has appended changes to a log.
 pub fn has_asked_log(pid: i32) -> bool {
-    // SAFETY: as above.
+    // SAFETY: the lookup returns null or a PGPROC, which is never freed.
     unsafe {
         let process = pg_sys::BackendPidGetProc(pid);
         let place =
@@ -74,12 +69,11 @@ pub fn has_asked_log(pid: i32) -> bool {
     }
 }
 
-/// Lays down a verdict and cancels the statement.
+/// Stores a verdict and cancels the statement.
 ///
 /// SAFETY: a valid PGPROC.
-unsafe fn condemn(process: *mut pg_sys::PGPROC, since: i64, detail: &str) -> bool {
-    // SAFETY: the caller's; what is read may change any time, which is why the
-    // backend looks again.
+unsafe fn cancel_with_verdict(process: *mut pg_sys::PGPROC, since: i64, detail: &str) -> bool {
+    // SAFETY: `process` is a valid PGPROC. Its fields may change at any time, so the victim checks the verdict again.
     unsafe {
         let transaction = compat::transaction_of(process);
         if transaction == 0 {
@@ -115,16 +109,16 @@ unsafe fn condemn(process: *mut pg_sys::PGPROC, since: i64, detail: &str) -> boo
 /// # Safety
 /// `process` is a valid PGPROC.
 pub unsafe fn waiting_since(process: *const pg_sys::PGPROC) -> i64 {
-    // SAFETY: the caller's; eight aligned bytes, which others may be writing.
+    // SAFETY: `process` is valid; the field is eight aligned bytes, which others may be writing.
     let since = unsafe { std::ptr::read_volatile(&raw const (*process).waitStart.value) };
     since as i64 + EPOCH
 }
 
-/// Turns the cancellation that carries out a verdict into what it is. A plain-old frame.
+/// Rewrites the cancel error that a verdict has caused into the verdict's error. A frame without destructors.
 ///
 /// # Safety
 /// Called by errfinish with a report open.
-pub unsafe fn pass_verdict() {
+pub unsafe fn rewrite_cancel_error() {
     const CANCELED: c_int = PgSqlErrorCode::ERRCODE_QUERY_CANCELED as c_int;
     const SERIALIZATION: c_int = PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE as c_int;
     const DEADLOCK: c_int = PgSqlErrorCode::ERRCODE_T_R_DEADLOCK_DETECTED as c_int;
@@ -135,7 +129,7 @@ pub unsafe fn pass_verdict() {
         PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT as c_int,
         PgSqlErrorCode::ERRCODE_INVALID_SCHEMA_NAME as c_int,
     ];
-    // SAFETY: per the contract; the setters copy their arguments.
+    // SAFETY: a report is open, and the setters copy their arguments.
     unsafe {
         let code = raw::geterrcode();
         if NOT_FOUND.contains(&code) && serving::may_lack_names() {
@@ -168,8 +162,7 @@ pub unsafe fn pass_verdict() {
     }
 }
 
-/// Whether the verdict on this backend's running transaction is about a deadlock;
-/// once.
+/// Consumes the verdict on this backend's running transaction, if any. Returns whether it is about a deadlock.
 fn take_verdict(detail: &mut [u8; LONGEST_DETAIL + 1]) -> Option<bool> {
     let place = my_place()?;
     let verdict = &place.verdict;

@@ -14,8 +14,8 @@ thread_local! {
     static HOLD: Cell<Option<Hold>> = const { Cell::new(None) };
 }
 
-/// How often a wait looks for leases that have run out.
-const PERIOD: Duration = Duration::from_millis(20);
+/// How often a backend that closes the commit gate checks for expired leases.
+const GATE_CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Closes this node's gate and waits until nobody is inside and no decision of
 /// this node is half carried out. If that takes too long it is open again and
@@ -24,7 +24,9 @@ pub fn close(closing: Closing) -> Result<(), Report> {
     let Some(gate) = gate() else { return Ok(()) };
     open();
     let deadline = Instant::now() + closing.drain;
-    if closing.is_turnstile && !gate.wait_until(deadline, PERIOD, || gate.turnstile().lets_in()) {
+    if closing.is_turnstile
+        && !gate.wait_until(deadline, GATE_CLOSE_POLL_INTERVAL, || gate.turnstile().lets_in())
+    {
         return Err(busy("Snapshots and commits before it take too long."));
     }
     let Some(hold) = gate.close(closing.lease) else {
@@ -32,7 +34,9 @@ pub fn close(closing: Closing) -> Result<(), Report> {
     };
     // From here on an error or the end of the session opens it (ABORT callback).
     HOLD.set(Some(hold));
-    if gate.wait_until(deadline, PERIOD, || gate.inside() == 0 && gate.is_settled()) {
+    if gate
+        .wait_until(deadline, GATE_CLOSE_POLL_INTERVAL, || gate.inside() == 0 && gate.is_settled())
+    {
         return Ok(());
     }
     let detail = match gate.inside() {
@@ -43,7 +47,7 @@ pub fn close(closing: Closing) -> Result<(), Report> {
     Err(busy(&detail))
 }
 
-/// Opens it, if this session closed it. Raises nothing.
+/// Opens the gate, if this session closed it. Raises no error.
 pub fn open() {
     if let Some(hold) = HOLD.take()
         && let Some(gate) = gate()

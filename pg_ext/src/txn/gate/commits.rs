@@ -13,19 +13,22 @@ use super::memory::gate;
 use super::state::Gate;
 use crate::catalog::database;
 
+/// How often a commit that waits at the closed commit gate checks for expired leases.
+const GATE_OPEN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 thread_local! {
     static IS_INSIDE: Cell<bool> = const { Cell::new(false) };
-    static IS_IN_LINE: Cell<bool> = const { Cell::new(false) };
+    static IS_QUEUED: Cell<bool> = const { Cell::new(false) };
     static PASSES_FREELY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The transactions of this process write nothing that a snapshot of the cluster
-/// is about: those of our own workers, which the closing of a gate may wait for.
+/// Exempts this process from the gate. It is for workers that write nothing that a snapshot of the cluster covers, and
+/// that the closing of a gate may wait for.
 pub fn pass_freely() {
     PASSES_FREELY.set(true);
 }
 
-/// A plain-old frame.
+/// Enters the gate before a commit, and leaves it when the transaction ends. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,
@@ -44,7 +47,7 @@ pub unsafe extern "C-unwind" fn at_transaction(
             }
         }
         XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE => {
-            leave_line();
+            leave_queue();
             leave();
             close::open();
         }
@@ -54,10 +57,10 @@ pub unsafe extern "C-unwind" fn at_transaction(
 
 fn enter() -> Result<(), Report> {
     let Some(gate) = gate() else { return Ok(()) };
-    if PASSES_FREELY.get() || !may_concern_us() {
+    if PASSES_FREELY.get() || !is_subject_to_gate() {
         return Ok(());
     }
-    // Its own snapshot is not of interest any more.
+    // The committing transaction no longer needs the gate closed for its own snapshot.
     close::open();
     loop {
         if gate.enter() {
@@ -68,27 +71,27 @@ fn enter() -> Result<(), Report> {
     }
 }
 
-/// Bounded: leases run out. The wait may end with the session, which drops
-/// nothing in this frame; but it aborts the transaction.
+/// Waits for the gate to open, at most until its leases expire. If the session ends meanwhile, nothing in this frame is
+/// dropped, but the transaction is aborted.
 fn wait_for_opening(gate: &Gate) {
-    IS_IN_LINE.set(true);
-    gate.join_line();
+    IS_QUEUED.set(true);
+    gate.join_queue();
     let until = gate.closed_until().map_or(0, |until| until.saturating_sub(clock::now()));
     let deadline = Instant::now() + Duration::from_millis(until);
-    gate.wait_until(deadline, Duration::from_millis(100), || !gate.is_closed());
-    leave_line();
+    gate.wait_until(deadline, GATE_OPEN_POLL_INTERVAL, || !gate.is_closed());
+    leave_queue();
 }
 
-/// Raises nothing.
-fn leave_line() {
-    if IS_IN_LINE.replace(false)
+/// Stops counting this backend as waiting. Raises no error.
+fn leave_queue() {
+    if IS_QUEUED.replace(false)
         && let Some(gate) = gate()
     {
-        gate.leave_line();
+        gate.leave_queue();
     }
 }
 
-/// Raises nothing.
+/// Leaves the gate if this backend is inside. Raises no error.
 fn leave() {
     if IS_INSIDE.replace(false)
         && let Some(gate) = gate()
@@ -97,10 +100,9 @@ fn leave() {
     }
 }
 
-/// Sessions of users and nodes, and workers that others wrote, in the cluster's
-/// database.
-fn may_concern_us() -> bool {
-    // SAFETY: reads a variable of the backend.
+/// Whether this process is a backend or a background worker in the cluster's database.
+fn is_subject_to_gate() -> bool {
+    // SAFETY: only this process's main thread writes the state that is read.
     let kind = unsafe { pg_sys::MyBackendType };
     let writes = matches!(kind, pg_sys::BackendType::B_BACKEND | pg_sys::BackendType::B_BG_WORKER);
     writes && database::in_cluster_database()

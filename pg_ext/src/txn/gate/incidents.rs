@@ -6,18 +6,21 @@ use std::time::{Duration, Instant};
 
 use super::memory::gate;
 
-/// A participant of a committed transaction of this node did not acknowledge.
-/// Called before the gate is left. Raises nothing.
+/// How often a commit checks whether recovery has finished its second phase, if nothing wakes it.
+const SETTLEMENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Records that a participant has not acknowledged a commit of this node, and returns the incident's number. Called
+/// before the gate is left. Raises no error.
 pub fn note_incident() -> u64 {
     gate().map_or(0, |gate| gate.incident.fetch_add(1, SeqCst) + 1)
 }
 
-/// The number of the last one.
+/// The number of the latest incident.
 pub fn last_incident() -> u64 {
     gate().map_or(0, |gate| gate.incident.load(SeqCst))
 }
 
-/// Recovery has finished everything up to this incident.
+/// Records that recovery has finished everything up to this incident.
 pub fn settle(incident: u64) {
     if let Some(gate) = gate()
         && gate.settled.fetch_max(incident, SeqCst) < incident
@@ -31,5 +34,5 @@ pub fn settle(incident: u64) {
 /// off.
 pub fn await_settlement(incident: u64, deadline: Instant) -> bool {
     let Some(gate) = gate() else { return true };
-    gate.wait_until(deadline, Duration::from_secs(1), || gate.settled.load(SeqCst) >= incident)
+    gate.wait_until(deadline, SETTLEMENT_POLL_INTERVAL, || gate.settled.load(SeqCst) >= incident)
 }

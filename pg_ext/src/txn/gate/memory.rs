@@ -4,16 +4,16 @@
 use pg::shared_memory::Shared;
 use pgrx::prelude::*;
 
-use super::in_doubt_checks::Looks;
+use super::in_doubt_checks::InDoubtChecks;
 use super::state::Gate;
 
 /// This node's gate.
-// SAFETY: `make` makes it.
+// SAFETY: `make` writes a valid Gate.
 pub static GATE: Shared<Gate> = unsafe { Shared::made(c"shardman gate", make) };
 
 /// SAFETY: `place` is fresh memory of the right size.
 unsafe fn make(place: *mut Gate) {
-    // SAFETY: the caller's.
+    // SAFETY: `place` is fresh shared memory of the size of a Gate.
     unsafe {
         place.write(Gate::new());
         pg_sys::ConditionVariableInit((*place).moved.get());
@@ -25,8 +25,7 @@ pub fn gate() -> Option<&'static Gate> {
     GATE.get()
 }
 
-/// The looks for this node's participants in doubt; `None` before shared memory
-/// was set up.
-pub fn looks() -> Option<&'static Looks> {
-    gate().map(|gate| &gate.looks)
+/// The schedule of checks for participants in doubt; `None` before shared memory was set up.
+pub fn in_doubt_checks() -> Option<&'static InDoubtChecks> {
+    gate().map(|gate| &gate.in_doubt_checks)
 }

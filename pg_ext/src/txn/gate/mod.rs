@@ -11,4 +11,4 @@ mod state;
 pub use close::{close, open};
 pub use commits::{at_transaction, pass_freely};
 pub use incidents::{await_settlement, last_incident, note_incident, settle};
-pub use memory::{GATE, looks};
+pub use memory::{GATE, in_doubt_checks};

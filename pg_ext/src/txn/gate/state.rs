@@ -1,4 +1,4 @@
-//! The shared state. Commits touch two of its words unless it is closed.
+//! The gate's shared state. While the gate is open, a commit touches only two of its words.
 #![allow(unsafe_code)]
 
 use std::cell::UnsafeCell;
@@ -10,9 +10,9 @@ use cluster::txn::Turnstile;
 use pg::clock::now;
 use pgrx::prelude::*;
 
-use super::in_doubt_checks::Looks;
+use super::in_doubt_checks::InDoubtChecks;
 
-/// So many snapshots may be in the making at once; more wait.
+/// The number of snapshots that can hold the gate closed at once.
 const CLOSERS: usize = 64;
 
 /// One node's gate.
@@ -21,11 +21,11 @@ pub struct Gate {
     /// Transactions inside: from before their commit record until the second
     /// phase is over.
     inside: AtomicU32,
-    /// Transactions that wait for it to open.
+    /// The number of transactions that wait for the gate to open.
     waiting: AtomicU32,
     /// Non-zero entries of `leases`.
     closers: AtomicU32,
-    /// When it was closed last.
+    /// When the gate was last closed.
     closed_at: AtomicU64,
     /// Until when each closer keeps it closed; 0 for a free entry.
     leases: [AtomicU64; CLOSERS],
@@ -34,9 +34,9 @@ pub struct Gate {
     pub incident: AtomicU64,
     /// The last incident of which nothing is left.
     pub settled: AtomicU64,
-    /// The looks for participants in doubt.
-    pub looks: Looks,
-    /// Broadcast when it opens, becomes empty while closed, or is settled.
+    /// The schedule of checks for participants in doubt.
+    pub in_doubt_checks: InDoubtChecks,
+    /// Broadcast when the gate opens, becomes empty while closed, or is settled.
     pub moved: UnsafeCell<pg_sys::ConditionVariable>,
 }
 
@@ -52,7 +52,7 @@ pub struct Hold {
 }
 
 impl Gate {
-    /// Open and empty.
+    /// An open and empty gate.
     pub fn new() -> Gate {
         Gate {
             inside: AtomicU32::new(0),
@@ -62,13 +62,13 @@ impl Gate {
             leases: [const { AtomicU64::new(0) }; CLOSERS],
             incident: AtomicU64::new(1),
             settled: AtomicU64::new(0),
-            looks: Looks::new(),
+            in_doubt_checks: InDoubtChecks::new(),
             moved: UnsafeCell::new(pg_sys::ConditionVariable::default()),
         }
     }
 
-    /// Goes in, unless it is closed. Each side announces itself before it looks
-    /// at the other (sequentially consistent), so that one of them sees it.
+    /// Enters the gate, unless it is closed. Each side announces itself before it looks at the other (sequentially
+    /// consistent), so that one of them sees it.
     pub fn enter(&self) -> bool {
         self.inside.fetch_add(1, SeqCst);
         if self.is_closed() {
@@ -78,7 +78,7 @@ impl Gate {
         true
     }
 
-    /// Goes out. Raises nothing.
+    /// Leaves the gate. Raises no error.
     pub fn leave(&self) {
         let before = self.inside.fetch_sub(1, SeqCst);
         if before == 1 && self.closers.load(SeqCst) != 0 {
@@ -86,12 +86,12 @@ impl Gate {
         }
     }
 
-    /// Whether anyone keeps it closed; frees what has run out.
+    /// Whether any lease keeps the gate closed. Frees the leases that have expired.
     pub fn is_closed(&self) -> bool {
         self.closers.load(SeqCst) != 0 && self.closed_until().is_some()
     }
 
-    /// Until when it is closed at most.
+    /// When the last lease expires; `None` if the gate is open.
     pub fn closed_until(&self) -> Option<u64> {
         let now = now();
         let mut latest = None;
@@ -105,7 +105,7 @@ impl Gate {
         latest
     }
 
-    /// Closes it for a time; `None` if too many do.
+    /// Closes the gate for at most `lease`; `None` if no entry is free.
     pub fn close(&self, lease: Duration) -> Option<Hold> {
         let until = now() + lease.as_millis() as u64;
         let free = |lease: &AtomicU64| lease.compare_exchange(0, until, SeqCst, SeqCst).is_ok();
@@ -116,7 +116,7 @@ impl Gate {
         Some(Hold { entry, until })
     }
 
-    /// Ends a closing, if that has not been done. Raises nothing.
+    /// Ends a closing, if that has not been done. Raises no error.
     pub fn open(&self, hold: Hold) {
         let lease = &self.leases[hold.entry];
         if lease.compare_exchange(hold.until, 0, SeqCst, SeqCst).is_ok()
@@ -126,7 +126,7 @@ impl Gate {
         }
     }
 
-    /// What the turnstile rule looks at.
+    /// The state that the turnstile rule decides on.
     pub fn turnstile(&self) -> Turnstile {
         let is_closed = self.is_closed();
         let age = now().saturating_sub(self.closed_at.load(SeqCst));
@@ -137,7 +137,7 @@ impl Gate {
         }
     }
 
-    /// How many are inside.
+    /// The number of transactions inside the gate.
     pub fn inside(&self) -> u32 {
         self.inside.load(SeqCst)
     }
@@ -147,19 +147,19 @@ impl Gate {
         self.settled.load(SeqCst) >= self.incident.load(SeqCst)
     }
 
-    /// Counts as waiting, until [`leave_line`](Self::leave_line).
-    pub fn join_line(&self) {
+    /// Counts the caller as waiting, until [`leave_queue`](Self::leave_line).
+    pub fn join_queue(&self) {
         self.waiting.fetch_add(1, SeqCst);
     }
 
-    /// Waits no more. Raises nothing.
-    pub fn leave_line(&self) {
+    /// Stops counting the caller as waiting. Raises no error.
+    pub fn leave_queue(&self) {
         if self.waiting.fetch_sub(1, SeqCst) == 1 {
             self.broadcast();
         }
     }
 
-    /// Wakes whoever waits. Raises nothing.
+    /// Wakes whoever waits. Raises no error.
     pub fn broadcast(&self) {
         // SAFETY: an initialised condition variable in shared memory; the call
         // takes a spinlock and sets latches.
@@ -184,8 +184,7 @@ impl Gate {
                 break false;
             }
             let millis = left.min(period).as_millis() as std::ffi::c_long + 1;
-            // SAFETY: guarded; an error unwinds, and the transaction's abort
-            // cancels the sleep.
+            // SAFETY: an error unwinds, and the transaction's abort cancels the sleep.
             unsafe {
                 pg_sys::ConditionVariableTimedSleep(
                     self.moved.get(),

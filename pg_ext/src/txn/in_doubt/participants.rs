@@ -1,12 +1,11 @@
 //! The participants in doubt on this node.
-#![allow(unsafe_code)]
 
-use pg::transaction;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::txn::{IN_DOUBT_AFTER, next_look};
-use pg::{Report, clock};
+use pg::rows::{parse_all, parse_first};
+use pg::{Report, clock, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::{queries, read_latest};
@@ -14,35 +13,33 @@ use crate::txn::gate;
 
 /// A prepared transaction that may have been decided long ago.
 pub struct InDoubt {
-    /// Its name.
+    /// The name under which the transaction was prepared.
     pub gid: String,
-    /// On this node.
+    /// The transaction's id on this node.
     pub xid: pg_sys::TransactionId,
 }
 
-/// Whether there may be one in doubt, or may have been one when the client's
-/// statement began. Two words of shared memory; a look finds nothing to be due
-/// for a few seconds while there is none.
+/// Whether a participant may be in doubt, or may have been when the client's statement began. Reads only two words of
+/// shared memory: after a check has found none, the next one is not due for a few seconds.
 pub fn may_be_any() -> bool {
-    is_look_due() || began_before_last_look()
+    is_check_due() || began_before_last_check()
 }
 
-/// Whether those in doubt have to be looked for.
-pub fn is_look_due() -> bool {
-    gate::looks().is_some_and(|looks| looks.next.load(Ordering::Acquire) <= clock::now())
+/// Whether a check for participants in doubt is due.
+pub fn is_check_due() -> bool {
+    gate::in_doubt_checks()
+        .is_some_and(|checks| checks.next.load(Ordering::Acquire) <= clock::now())
 }
 
-/// Whether a snapshot of the client's statement may be older than the look that
-/// found nothing more in doubt: what ended just before that look is not in it.
-fn began_before_last_look() -> bool {
+/// Whether a snapshot of the client's statement may be older than the check that found nothing more in doubt: what
+/// ended just before that check is not in it.
+fn began_before_last_check() -> bool {
     let began = transaction::statement_start();
-    gate::looks().is_some_and(|looks| began <= looks.last.load(Ordering::Relaxed))
+    gate::in_doubt_checks().is_some_and(|checks| began <= checks.last.load(Ordering::Relaxed))
 }
 
-/// Those in doubt that hold a lock for writing on one of the relations or their
-/// partitions.
-/// `snapshot_is_fixed`: what was prepared after this transaction began is of no
-/// concern to it.
+/// The participants in doubt that hold a lock for writing on one of the relations or their partitions.
+/// `snapshot_is_fixed`: what was prepared after this transaction began is of no concern to it.
 pub fn in_doubt_on(
     relations: &[pg_sys::Oid],
     snapshot_is_fixed: bool,
@@ -52,8 +49,8 @@ pub fn in_doubt_on(
     prepared_on(relations, snapshot_is_fixed, IN_DOUBT_AFTER)
 }
 
-/// Participants that have been prepared for so long and hold a lock for writing on one of the relations or
-/// their partitions; with `before_us` those that were so when this transaction began.
+/// Participants that have been prepared for at least `age` and hold a lock for writing on one of the relations or their
+/// partitions; with `before_us` those that were so when this transaction began.
 pub fn prepared_on(
     relations: &[pg_sys::Oid],
     before_us: bool,
@@ -79,13 +76,8 @@ pub fn prepared_on(
                SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) ANY ($1))",
         &[relations.to_vec().into(), before_us.into(), age.as_secs_f64().into()],
     )?;
-    let read = |row: Vec<Option<String>>| {
-        let mut values = row.into_iter().flatten();
-        let gid = values.next()?;
-        let xid: u32 = values.next()?.parse().ok()?;
-        Some(InDoubt { gid, xid: pg_sys::TransactionId::from(xid) })
-    };
-    Ok(rows.into_iter().filter_map(read).collect())
+    let rows = parse_all::<(String, u32)>(&rows)?;
+    Ok(rows.into_iter().map(|(gid, xid)| InDoubt { gid, xid: xid.into() }).collect())
 }
 
 /// Whether any participant is prepared.
@@ -98,8 +90,7 @@ pub fn is_any_prepared() -> Result<bool, Report> {
     Ok(!rows.is_empty())
 }
 
-/// The age of the oldest if it is in doubt; otherwise takes note of when the
-/// next look is due.
+/// The age of the oldest participant if it is in doubt. Otherwise schedules the next check.
 fn oldest() -> Result<Option<Duration>, Report> {
     let began_at = clock::now();
     let rows = read_latest(
@@ -110,16 +101,16 @@ fn oldest() -> Result<Option<Duration>, Report> {
          WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
            AND gid OPERATOR(pg_catalog.~) '^s[cd]_'",
     )?;
-    let seconds = rows.into_iter().flatten().flatten().next().and_then(|s| s.parse::<f64>().ok());
+    let seconds = parse_first::<Option<f64>>(&rows)?;
     let age = seconds.map(|s| Duration::try_from_secs_f64(s).unwrap_or_default());
     match next_look(age) {
         None => Ok(age),
         Some(pause) => {
-            if let Some(looks) = gate::looks() {
+            if let Some(checks) = gate::in_doubt_checks() {
                 let ended_at = clock::timestamp();
-                looks.last.fetch_max(ended_at, Ordering::Relaxed);
-                // Who sees this one sees the other.
-                looks.next.store(began_at + pause.as_millis() as u64, Ordering::Release);
+                checks.last.fetch_max(ended_at, Ordering::Relaxed);
+                // A reader that sees the new `next` also sees the new `last`.
+                checks.next.store(began_at + pause.as_millis() as u64, Ordering::Release);
             }
             Ok(None)
         }

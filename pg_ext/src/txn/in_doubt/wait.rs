@@ -1,24 +1,23 @@
-//! Before a statement reads.
+//! Waits for participants in doubt before a statement reads.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::time::{Duration, Instant};
 
 use cluster::txn::IN_DOUBT_WAIT;
 use pg::lists::cells;
-use pg::{Report, plans, transaction};
+use pg::{Report, plans, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::participants::{
-    InDoubt, in_doubt_on, is_any_prepared, is_look_due, may_be_any, prepared_on,
+    InDoubt, in_doubt_on, is_any_prepared, is_check_due, may_be_any, prepared_on,
 };
 use crate::catalog::database;
 use crate::node::serving;
 use crate::txn::snapshot;
 use crate::txn::statement_snapshot::{self, renew_snapshot};
 
-/// Waits, bounded, for participants in doubt that have locked relations of the
-/// statement, and gives it a snapshot that sees them.
+/// Waits, with a timeout, for participants in doubt that have locked relations of the statement, and gives it a
+/// snapshot that sees them.
 ///
 /// # Safety
 /// `statement` is about to be started.
@@ -33,9 +32,9 @@ pub unsafe fn before_reading(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
     }
 }
 
-/// The same for COPY … TO, which reads a table without the executor.
+/// Waits as [`before_reading`] does for COPY … TO, which reads a table without the executor.
 pub fn before_copy_to(rel: pg_sys::Oid) -> Result<(), Report> {
-    if !may_be_any() || !is_of_users(rel) {
+    if !may_be_any() || !is_user_table(rel) {
         return Ok(());
     }
     wait_and_renew(&[rel], || false, statement_snapshot::renew_active_snapshot)
@@ -52,10 +51,10 @@ fn wait_and_renew(
     }
     let is_fixed = transaction::isolation() >= pg_sys::XACT_REPEATABLE_READ;
     if is_fixed && snapshot::is_of_the_cluster() {
-        // Taken while nothing was half carried out.
+        // The snapshot was taken while no commit was half finished.
         return Ok(());
     }
-    let found = match is_look_due() {
+    let found = match is_check_due() {
         true => in_doubt_on(relations, is_fixed)?,
         false => Vec::new(),
     };
@@ -63,14 +62,14 @@ fn wait_and_renew(
         return Ok(());
     }
     let deadline = Instant::now() + IN_DOUBT_WAIT;
-    for one in &found {
-        wait_for(one, deadline)?;
+    for participant in &found {
+        wait_for(participant, deadline)?;
     }
-    // Also if none was found: it may have ended between the snapshot and the look.
+    // Renew even if none was found: a participant may have ended between the snapshot and the check.
     let sees_them = !is_fixed && renew();
     match found.first() {
         Some(first) if !sees_them => {
-            Err(failed(first, "It was finished after the statement had begun."))
+            Err(in_doubt_error(first, "It was finished after the statement had begun."))
         }
         _ => Ok(()),
     }
@@ -85,7 +84,7 @@ pub fn wait_for_prepared(relations: &[pg_sys::Oid]) -> Result<(), Report> {
     }
     let deadline = Instant::now() + IN_DOUBT_WAIT;
     let prepared = prepared_on(relations, false, Duration::ZERO)?;
-    prepared.iter().try_for_each(|one| wait_for(one, deadline))
+    prepared.iter().try_for_each(|participant| wait_for(participant, deadline))
 }
 
 /// What a statement may read here of users' rows: tables with rows, and, if it
@@ -107,31 +106,30 @@ unsafe fn tables_of(plan: *mut pg_sys::PlannedStmt) -> Vec<pg_sys::Oid> {
                         || (is_routed && kind == pg_sys::RELKIND_PARTITIONED_TABLE))
             })
             .map(|entry| (*entry).relid)
-            .filter(|rel| is_of_users(*rel))
+            .filter(|rel| is_user_table(*rel))
             .collect()
     }
 }
 
 /// The extension's own tables do not count: recovery reads them to end what is in doubt, which has locked them too.
-fn is_of_users(rel: pg_sys::Oid) -> bool {
+fn is_user_table(rel: pg_sys::Oid) -> bool {
     rel.to_u32() >= pg_sys::FirstNormalObjectId && syscache::schema_name_of(rel) != "shardman"
 }
 
-/// Waits for its end as for any transaction's, so that the deadlock detector
-/// sees the wait.
-fn wait_for(one: &InDoubt, deadline: Instant) -> Result<(), Report> {
+/// Waits on the participant's transaction id, so that the deadlock detector sees the wait.
+fn wait_for(participant: &InDoubt, deadline: Instant) -> Result<(), Report> {
     if !serving::is_serving() {
-        // A server that has lost its place waits in vain.
+        // A server that has been replaced or removed would wait in vain.
         serving::check_membership()?;
     }
     let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
     let waited = {
-        let _bound = LockTimeout::at_most(left);
+        let _timeout = LockTimeout::at_most(left);
         PgTryBuilder::new(|| {
-            // SAFETY: guarded; an id of this node's.
+            // SAFETY: the id is of this node, and `XLTW_None` needs no relation or tuple.
             unsafe {
                 pg_sys::XactLockTableWait(
-                    one.xid,
+                    participant.xid,
                     std::ptr::null_mut(),
                     std::ptr::null_mut(),
                     pg_sys::XLTW_Oper::XLTW_None,
@@ -144,20 +142,23 @@ fn wait_for(one: &InDoubt, deadline: Instant) -> Result<(), Report> {
     };
     match waited {
         true => Ok(()),
-        false => Err(failed(one, "The node that decides about it did not come back in time.")),
+        false => Err(in_doubt_error(
+            participant,
+            "The node that decides about it did not come back in time.",
+        )),
     }
 }
 
-/// While alive, waits for locks are bounded.
+/// Caps `lock_timeout` until it is dropped.
 struct LockTimeout(i32);
 
 impl LockTimeout {
-    fn at_most(bound: Duration) -> LockTimeout {
-        let bound = i32::try_from(bound.as_millis()).unwrap_or(i32::MAX);
+    fn at_most(timeout: Duration) -> LockTimeout {
+        let timeout = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
         // SAFETY: the backend's own variable, read when a wait begins.
         unsafe {
             let before = pg_sys::LockTimeout;
-            pg_sys::LockTimeout = if before == 0 { bound } else { before.min(bound) };
+            pg_sys::LockTimeout = if before == 0 { timeout } else { before.min(timeout) };
             LockTimeout(before)
         }
     }
@@ -165,16 +166,16 @@ impl LockTimeout {
 
 impl Drop for LockTimeout {
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: only this backend's main thread uses the variable.
         unsafe { pg_sys::LockTimeout = self.0 };
     }
 }
 
-fn failed(one: &InDoubt, why: &str) -> Report {
+fn in_doubt_error(participant: &InDoubt, why: &str) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         "could not read rows that a transaction in doubt may have written",
     )
-    .detail(format!("Transaction \"{}\" is prepared on this node. {why}", one.gid))
+    .detail(format!("Transaction \"{}\" is prepared on this node. {why}", participant.gid))
     .hint("Run the statement again. Look at shardman.in_doubt if this persists.")
 }

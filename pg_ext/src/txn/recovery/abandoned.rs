@@ -3,38 +3,38 @@
 //! A frozen server's machine goes on acknowledging packets, so its connections never break by
 //! themselves. To the node it is as if they had: what was prepared stays, and the rest is rolled back.
 
-use pg::clock;
 use std::collections::HashMap;
 
 use cluster::NodeId;
-use pg::Report;
 use pg::transaction::in_transaction;
+use pg::{Report, clock};
 use pgrx::prelude::*;
 
 use crate::catalog::queries;
 use crate::node::backend_slot::served_node;
 use crate::node::outages;
 
-/// The keeper's memory of when it learnt of each outage that goes on, by node and number.
+/// When the supervisor learnt of each current outage, by node and number.
 #[derive(Default)]
 pub struct Abandoned {
     since: HashMap<(NodeId, u32), i64>,
 }
 
 impl Abandoned {
-    /// Takes one look. Call it outside a transaction.
-    #[allow(unsafe_code)]
-    pub fn look(&mut self) -> Result<(), Report> {
+    /// Ends the blocking sessions of all nodes that are down. Must be called outside a transaction.
+    pub fn end_sessions(&mut self) -> Result<(), Report> {
         let now = clock::timestamp();
         let since = |outage| (outage, self.since.get(&outage).copied().unwrap_or(now));
         self.since = outages::going_on().map(since).collect();
-        self.since.iter().try_for_each(|((node, _), since)| in_transaction(|| end(*node, *since)))
+        self.since
+            .iter()
+            .try_for_each(|((node, _), since)| in_transaction(|| end_sessions_of(*node, *since)))
     }
 }
 
 /// A node that catches up is down, too, and takes locks for that. So sessions that have had a request
 /// during the outage are left alone.
-fn end(node: NodeId, since: i64) -> Result<(), Report> {
+fn end_sessions_of(node: NodeId, since: i64) -> Result<(), Report> {
     let silent = queries::look_up::<Vec<i32>>(
         "SELECT ARRAY(
              SELECT pid FROM pg_catalog.pg_stat_activity

@@ -8,13 +8,14 @@ use cluster::txn::settled_up_to;
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 
-use super::nodes::{GRACE, Sessions};
+use super::nodes::{RECOVERY_GRACE_PERIOD, Sessions};
 use super::pass;
 use crate::catalog;
 use crate::node::worker;
 use crate::txn::gate;
 
-const INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between two passes of the recovery worker.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// When earlier passes began, and the last incident of this node then.
 #[derive(Default)]
@@ -24,12 +25,12 @@ struct Passes {
 }
 
 impl Passes {
-    /// The last incident when the latest pass began of those before which nothing was
-    /// prepared that a pass that begins `now` takes for young. Whatever wakes the worker, a
-    /// pass may follow soon after another.
+    /// The last incident at the start of the latest pass that began at least [`RECOVERY_GRACE_PERIOD`] before `now`.
+    /// Nothing that was prepared before that pass counts as young. The previous pass may be too recent, if the worker
+    /// was woken early.
     fn incident_long_before(&mut self, now: Instant) -> u64 {
         while let Some((begun, incident)) = self.since.front().copied()
-            && now.duration_since(begun) >= GRACE
+            && now.duration_since(begun) >= RECOVERY_GRACE_PERIOD
         {
             self.long_ago = incident;
             self.since.pop_front();
@@ -37,7 +38,7 @@ impl Passes {
         self.long_ago
     }
 
-    fn note(&mut self, begun: Instant, incident: u64) {
+    fn record(&mut self, begun: Instant, incident: u64) {
         self.since.push_back((begun, incident));
     }
 }
@@ -56,14 +57,14 @@ pub extern "C-unwind" fn shardman_recovery_main(_argument: pg_sys::Datum) {
 
 fn recover() {
     let mut sessions = Sessions::default();
-    let mut told = Vec::new();
+    let mut logged = Vec::new();
     let mut passes = Passes::default();
     // The closing of a gate may wait for what is finished here.
     gate::pass_freely();
-    while worker::wait(INTERVAL) {
+    while worker::wait(RECOVERY_INTERVAL) {
         worker::reread_settings();
         let (begun, at_this_pass) = (Instant::now(), gate::last_incident());
-        // SAFETY of unwinding: an error ends the process, which starts anew.
+        // Unwinding is harmless: an error ends the process, which is restarted.
         let done = BackgroundWorker::transaction(AssertUnwindSafe(|| {
             if !catalog::is_installed() {
                 return Ok(pass::Tally::default());
@@ -79,15 +80,15 @@ fn recover() {
                 if let Some(incident) = settled_up_to(tally.leftovers, long_ago, at_this_pass) {
                     gate::settle(incident);
                 }
-                passes.note(begun, at_this_pass);
+                passes.record(begun, at_this_pass);
                 tally.errors
             }
             Err(report) => vec![format!("recovery did not look everywhere: {}", report.message)],
         };
-        // The same trouble is told once, not every two seconds.
-        if errors != told {
-            errors.iter().for_each(|last_error| warning!("shardman: {last_error}"));
-            told = errors;
+        // A repeated error is logged once, not every two seconds.
+        if errors != logged {
+            errors.iter().for_each(|error| warning!("shardman: {error}"));
+            logged = errors;
         }
     }
 }

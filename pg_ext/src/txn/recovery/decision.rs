@@ -1,5 +1,4 @@
-//! Decision rows: that a transaction is committed, written into it before it
-//! is; and the promise that a part never will be.
+//! Decision rows. Each records a commit, within the transaction that commits, or promises that a part never commits.
 #![allow(unsafe_code)]
 
 use std::panic::AssertUnwindSafe;
@@ -8,6 +7,8 @@ use cluster::NodeId;
 use cluster::sharding::REPLICA_SCHEMA;
 use cluster::txn::{Gid, Incarnation, TransactionName};
 use pg::Report;
+use pg::json::read_answer;
+use pg::rows::parse_all;
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, catalog, read_latest};
@@ -15,18 +16,17 @@ use crate::txn::sync_commit::wait;
 
 /// A row of `shardman.commit_decision`.
 pub struct Decision {
-    /// Which transaction.
+    /// The transaction that was decided.
     pub transaction: TransactionName,
-    /// Who prepared parts of it.
+    /// The nodes that have prepared parts of the transaction.
     pub participants: Vec<NodeId>,
-    /// False for a promise.
+    /// False for a promise to abort.
     pub is_commit: bool,
 }
 
-/// Writes that the running transaction's commit is that of a distributed one.
-/// The coordinator does so at PRE_COMMIT, before the first PREPARE is sent.
-/// Straight into the heap and its index, for no snapshot and no user's right is
-/// involved.
+/// Records that the commit of the running transaction decides a distributed one. The coordinator does so at PRE_COMMIT,
+/// before the first PREPARE is sent. The row goes directly into the heap and its index, which needs no snapshot and no
+/// privilege.
 pub fn record_commit(transaction: TransactionName, participants: &[NodeId]) -> Result<(), Report> {
     let table = catalog(c"commit_decision")?;
     // SAFETY: the table exists with the extension and has exactly these six
@@ -60,8 +60,8 @@ pub fn record_commit(transaction: TransactionName, participants: &[NodeId]) -> R
     Ok(())
 }
 
-/// The same for a part that is about to be prepared here under this gid. Refused
-/// if this node has promised that it never will be.
+/// Writes the decision row of a part that is about to be prepared here under this gid. Refused if this node has
+/// promised that it never will be.
 pub fn record_part(gid: &str) -> Result<(), Report> {
     let Some(gid) = Gid::parse(gid).filter(is_decided_by_row) else {
         return Ok(());
@@ -79,12 +79,12 @@ pub fn record_part(gid: &str) -> Result<(), Report> {
         .execute()
 }
 
-/// Of a change of the schema the metadata log decides.
+/// Whether a decision row decides the transaction. For a schema change the metadata log does.
 fn is_decided_by_row(gid: &Gid) -> bool {
     gid.token.is_none() && !gid.participants.is_empty()
 }
 
-/// The rows that are committed now.
+/// All decision rows that are committed now.
 pub fn decisions() -> Result<Vec<Decision>, Report> {
     read_decisions("")
 }
@@ -103,7 +103,7 @@ pub fn decision_of(transaction: TransactionName) -> Result<Option<Decision>, Rep
 /// The commit decisions of another node that have come with the changes of its partitions, including
 /// those that the current transaction has applied.
 pub fn replicated_decisions(coordinator: NodeId) -> Result<Vec<Decision>, Report> {
-    // SAFETY: a guarded call in a transaction; the next snapshot sees what the applier has written.
+    // SAFETY: the calls take no pointers. After them the next snapshot sees what the applier has written.
     unsafe {
         pg_sys::CommandCounterIncrement();
         pg_sys::InvalidateCatalogSnapshot();
@@ -125,24 +125,20 @@ fn read_decisions_in(schema: &str, condition: &str) -> Result<Vec<Decision>, Rep
              FROM {schema}.commit_decision {condition}"
         ),
     )?;
-    let read = |row: Vec<Option<String>>| {
-        let field = |at: usize| row.get(at)?.as_deref();
-        let nodes: Vec<u32> = serde_json::from_str(field(3)?).ok()?;
-        Some(Decision {
-            transaction: TransactionName {
-                coordinator: NodeId(field(0)?.parse().ok()?),
-                incarnation: Incarnation(field(1)?.parse().ok()?),
-                xid: field(2)?.parse().ok()?,
-            },
-            participants: nodes.into_iter().map(NodeId).collect(),
-            is_commit: field(4)? == "t",
+    let read = |(node, incarnation, xid, nodes, is_commit): (i32, i64, i64, String, bool)| {
+        let (coordinator, incarnation) = (NodeId(node as u32), Incarnation(incarnation as u64));
+        let nodes = read_answer::<Vec<i32>>(&nodes)?;
+        Ok(Decision {
+            transaction: TransactionName { coordinator, incarnation, xid: xid as u64 },
+            participants: nodes.into_iter().map(|node| NodeId(node as u32)).collect(),
+            is_commit,
         })
     };
-    Ok(rows.into_iter().filter_map(read).collect())
+    parse_all(&rows)?.into_iter().map(read).collect()
 }
 
-/// Promises that no part of a transaction will be committed here, unless one is:
-/// look at [`decision_of`] afterwards. Waits for a PREPARE that is under way.
+/// Promises that no part of a transaction will be committed here, unless one is: check [`decision_of`] afterwards.
+/// Waits for a PREPARE that is under way.
 pub fn promise_abort(gid: &Gid) -> Result<(), Report> {
     wait::wait_for_standby();
     let TransactionName { coordinator, incarnation, xid } = gid.transaction;
@@ -161,9 +157,9 @@ pub fn promise_abort(gid: &Gid) -> Result<(), Report> {
     )?)
 }
 
-/// Deletes rows. A promise stays while a transaction runs that was there when it
-/// was made: its PREPARE may still come.
-pub fn forget(settled: &[TransactionName]) -> Result<(), Report> {
+/// Deletes decision rows. A promise stays while a transaction runs that was there when it was made: its PREPARE may
+/// still come.
+pub fn delete_decisions(settled: &[TransactionName]) -> Result<(), Report> {
     if settled.is_empty() {
         return Ok(());
     }

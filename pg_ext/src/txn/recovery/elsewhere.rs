@@ -1,4 +1,4 @@
-//! The fate of a transaction of which this node holds a part that it has not prepared itself.
+//! The outcome of a transaction of which this node holds a part that it has not prepared itself.
 
 use cluster::NodeId;
 use cluster::ddl_log::Fate;
@@ -48,7 +48,7 @@ pub fn decided_elsewhere(gid: &Gid, failed: NodeId) -> Result<Option<bool>, Repo
         match answer {
             Answer::Committed => return Ok(Some(true)),
             Answer::Aborted => return Ok(Some(false)),
-            // It is at it.
+            // The coordinator's transaction is still running.
             Answer::Prepared if node == coordinator => return Ok(None),
             answer => answers.push(answer),
         }

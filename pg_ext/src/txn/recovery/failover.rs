@@ -1,7 +1,7 @@
 //! Transactions whose coordinator has failed over to its replicas.
 //!
-//! The promotion target's copy of the decision rows settles them. It is put into the metadata log, so
-//! that every node follows it, whenever that node looks: the failed node too, when it returns.
+//! The promotion target's copy of the decision rows settles them. It is put into the metadata log, so that every node
+//! follows it, whenever that node checks: the failed node too, when it returns.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use cluster::txn::{Gid, Incarnation, Listing};
 use pg::Report;
 use pgrx::prelude::*;
 
-use super::decision::{decisions, forget, replicated_decisions};
+use super::decision::{decisions, delete_decisions, replicated_decisions};
 use super::nodes::Sessions;
 use crate::catalog::{ActingAs, catalog, queries, registry, replica_levels};
 use crate::node::identity::my_identity;
@@ -94,12 +94,12 @@ pub fn forget_overruled_decisions() -> Result<(), Report> {
         .hint("This is tried again."));
     }
     let own = decisions()?.into_iter().map(|it| it.transaction).filter(|it| it.coordinator == me);
-    forget(&own.filter(|transaction| !outcome.commits(*transaction)).collect::<Vec<_>>())
+    delete_decisions(&own.filter(|transaction| !outcome.commits(*transaction)).collect::<Vec<_>>())
 }
 
-/// What a node that was lost has decided about a transaction that it coordinated in that life or
-/// before, if this node knows. Only for clusters with nodes of release 0.2.0, whose metadata log cannot
-/// record the outcome of a failover.
+/// What a failed node has decided about a transaction that it coordinated up to the incarnation in which it failed, if
+/// this node knows. Only for clusters with nodes of release 0.2.0, whose metadata log cannot record the outcome of a
+/// failover.
 pub fn decision_of_lost(gid: &Gid) -> Result<Option<bool>, Report> {
     if !replica_levels::are_possible() {
         return Ok(None);

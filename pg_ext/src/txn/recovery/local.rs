@@ -1,4 +1,4 @@
-//! What this node knows by itself.
+//! The outcome of a transaction, as far as its coordinator can tell from local state.
 #![allow(unsafe_code)]
 
 use cluster::txn::{CoordinatorState, LocalOutcome, TransactionName, local_outcome};
@@ -32,8 +32,8 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
     Ok(local_outcome(transaction, state))
 }
 
-/// What to say while the cluster has not recognised this data directory: an old
-/// copy does not know how its transactions ended.
+/// The outcome to report while the cluster has not recognised this data directory: an old copy does not know how its
+/// transactions ended.
 fn outcome_of_unrecognised() -> Result<Option<LocalOutcome>, Report> {
     if serving::is_confirmed() {
         return Ok(None);

@@ -4,9 +4,8 @@
 //! takes part in and whose coordinator cannot be asked, it asks the other
 //! participants. The rules are in `cluster::txn`.
 //!
-//! After a failover to replicas the metadata log answers for the failed node (`failover`).
-//! Transactions that block a failover are ended (`unblocking`), and so are sessions that hold locks
-//! for a node that is down (`abandoned`).
+//! After a failover to replicas the metadata log answers for the failed node (`failover`). Transactions that block a
+//! failover are ended (`unblocker`), and so are sessions that hold locks for a node that is down (`abandoned`).
 
 mod abandoned;
 mod background;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use cluster::NodeId;
 use cluster::txn::{Answer, Gid, Listing};
 use pg::Report;
+use pg::rows::{TextRow, parse_all, parse_first};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -13,38 +14,37 @@ use crate::node::unconfirmed_commits::UNCONFIRMED_SETTING;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
 
-/// A participant younger than this is left to the backend that prepared it.
-pub const GRACE: Duration = Duration::from_secs(2);
-/// For logging in to a node and for each of its answers: one that is silent must
-/// not keep the others waiting.
-const BOUND: Duration = Duration::from_secs(3);
+/// Recovery leaves a prepared transaction that is younger than this to the backend that prepared it.
+pub const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Recovery's timeout for connecting to a node and for each answer, so that a silent node does not delay the others.
+const RECOVERY_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A part as its node listed it.
+/// A prepared part of a transaction, as its node has listed it.
 pub struct Prepared {
     pub node: NodeId,
     pub gid: Gid,
-    /// No live backend can be expected to finish it at once.
+    /// Whether the part is older than [`RECOVERY_GRACE_PERIOD`], so that no backend is expected to finish it soon.
     pub is_old: bool,
 }
 
-/// The sessions.
+/// The connections of recovery with the members.
 #[derive(Default)]
 pub struct Sessions(AutonomousPool);
 
 impl Sessions {
-    /// Closes those with nodes that have left or have another address.
+    /// Closes the connections with nodes that have left or have another address.
     pub fn keep_only(&mut self, members: &[Member]) {
         self.0.keep_only(members);
     }
 
-    /// Lists a member's parts, and notes in the listing what decisions they still need.
+    /// Lists a member's parts, and records in the listing what decisions they still need.
     pub fn survey(
         &mut self,
         member: &Member,
         listing: &mut Listing,
     ) -> Result<Vec<Prepared>, Report> {
         let found = self.list(member)?;
-        // Asked second: a node notes an unconfirmed commit before the part leaves its list.
+        // Asked second: a node records an unconfirmed commit before the part leaves its list.
         let question = format!(
             "SELECT pg_catalog.current_setting('{}', true)",
             UNCONFIRMED_SETTING.to_string_lossy()
@@ -66,18 +66,17 @@ impl Sessions {
                  FROM pg_catalog.pg_prepared_xacts
                  WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
                    AND gid OPERATOR(pg_catalog.~) '^s[cd]_'",
-                GRACE.as_secs()
+                RECOVERY_GRACE_PERIOD.as_secs()
             ),
         )?;
-        let read = |row: Vec<Option<String>>| {
-            let gid = Gid::parse(row.first()?.as_deref()?)?;
-            let is_old = row.get(1)?.as_deref() == Some("t");
-            Some(Prepared { node: member.id, gid, is_old })
+        // A user's own prepared transaction may have the prefix, too.
+        let read = |(gid, is_old): (String, bool)| {
+            Some(Prepared { node: member.id, gid: Gid::parse(&gid)?, is_old })
         };
-        Ok(rows.into_iter().filter_map(read).collect())
+        Ok(parse_all(&rows)?.into_iter().filter_map(read).collect())
     }
 
-    /// COMMIT PREPARED or ROLLBACK PREPARED. Fine if it is finished already.
+    /// Runs COMMIT PREPARED or ROLLBACK PREPARED on a member. Succeeds if the part is finished already.
     pub fn finish(&mut self, member: &Member, gid: &Gid, verb: &str) -> Result<(), Report> {
         let gid = quote_literal(gid.to_string());
         match self.rows(member, &format!("{verb} PREPARED {gid}")) {
@@ -91,16 +90,16 @@ impl Sessions {
     pub fn ask(&mut self, member: &Member, gid: &Gid) -> Result<Answer, Report> {
         let gid = quote_literal(gid.to_string());
         let rows = self.rows(member, &format!("SELECT shardman.transaction_outcome({gid})"))?;
-        let word = rows.into_iter().next().and_then(|row| row.into_iter().next().flatten());
-        Ok(Answer::parse(&word.unwrap_or_default()))
+        Ok(Answer::parse(&parse_first::<String>(&rows)?))
     }
 
-    fn rows(&mut self, member: &Member, sql: &str) -> Result<Vec<Vec<Option<String>>>, Report> {
-        let open =
-            |member: &Member| AutonomousConnection::open_member_session_within(member, BOUND);
+    fn rows(&mut self, member: &Member, sql: &str) -> Result<Vec<TextRow>, Report> {
+        let open = |member: &Member| {
+            AutonomousConnection::open_member_session_within(member, RECOVERY_NODE_TIMEOUT)
+        };
         let session = self.0.get(member, open)?;
         let answer = session.rows(sql);
-        // Whatever it was, the next request finds a session in good order.
+        // After any error the next request gets a new connection.
         if answer.is_err() {
             self.0.close(member.id);
         }
@@ -108,8 +107,8 @@ impl Sessions {
     }
 }
 
-/// Whether a node is not there, rather than something being wrong with it.
-pub fn is_absence(report: &Report) -> bool {
+/// Whether an error means that a node is unreachable, rather than that it has failed a request.
+pub fn is_unreachable(report: &Report) -> bool {
     matches!(
         report.code,
         PgSqlErrorCode::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION

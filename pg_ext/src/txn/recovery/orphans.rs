@@ -12,8 +12,8 @@ use crate::catalog::ActingAs;
 use crate::node::incarnation::is_forgotten;
 use crate::node::serving;
 
-/// Finishes those whose fate another participant knows, and notes for
-/// `shardman.in_doubt` what is known of the rest.
+/// Finishes the local parts whose outcome another participant knows, and records for `shardman.in_doubt` what is known
+/// of the rest.
 pub fn finish(pass: &mut Pass<'_>) -> Result<(), Report> {
     let here = pass.me;
     let (mine, others) =
@@ -51,11 +51,10 @@ pub fn finish(pass: &mut Pass<'_>) -> Result<(), Report> {
     write_notes(&notes)
 }
 
-/// For the coordinator, if it has no row and does not remember the transaction: its data
-/// directory is a copy that has taken the node's place. Nobody has committed what no
-/// participant has, as far as anyone can tell from now on.
+/// Decides a transaction of this coordinator of which it has no row and no memory, because its data directory is a copy
+/// that has replaced the node. What no participant has committed counts as committed nowhere.
 pub fn decide_with_others(pass: &mut Pass<'_>, gid: &Gid) -> Verdict {
-    // An unreadable file leaves it to an operator, as does a life that nobody has had.
+    // An unreadable file leaves the decision to an operator, as does an incarnation that never existed.
     if !is_forgotten(gid.transaction.incarnation).unwrap_or(false) {
         return Verdict::Undecided;
     }
@@ -71,8 +70,9 @@ pub fn decide_with_others(pass: &mut Pass<'_>, gid: &Gid) -> Verdict {
 fn ask_others(pass: &mut Pass<'_>, gid: &Gid) -> Vec<(NodeId, Answer)> {
     let members = pass.members;
     let is_participant = |node: &NodeId| gid.participants.contains(node);
-    let holders = members.iter().map(|member| member.id).filter(|node| !is_participant(node));
-    let others = gid.participants.iter().copied().chain(holders).filter(|node| *node != pass.me);
+    let replica_nodes = members.iter().map(|member| member.id).filter(|node| !is_participant(node));
+    let others =
+        gid.participants.iter().copied().chain(replica_nodes).filter(|node| *node != pass.me);
     let others: Vec<_> = others.collect();
     others
         .iter()
@@ -82,7 +82,7 @@ fn ask_others(pass: &mut Pass<'_>, gid: &Gid) -> Vec<(NodeId, Answer)> {
             let answer = member.and_then(|member| pass.sessions.ask(member, gid).ok());
             (*node, answer.unwrap_or(Answer::Unknown))
         })
-        // That others know nothing means nothing.
+        // A node that is no participant is not expected to know the transaction.
         .filter(|(node, answer)| is_participant(node) || *answer != Answer::Unknown)
         .collect()
 }

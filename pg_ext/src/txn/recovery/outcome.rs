@@ -15,12 +15,11 @@ use crate::node::serving;
 use crate::txn::sync_commit::wait;
 
 /// How long a promise waits for a PREPARE that is under way.
-const PROMISE_BOUND: &str = "1s";
+const PROMISE_LOCK_TIMEOUT: &str = "1s";
 /// How long a coordinator waits for its standby and replica nodes before it reports a commit.
-const FOLLOWERS_BOUND: Duration = Duration::from_secs(1);
+const OUTCOME_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The answer. If it is that the transaction is aborted, that has been made
-/// sure of in the running transaction.
+/// This node's answer about a transaction. Before it answers "aborted", the running transaction makes sure of that.
 pub fn answer(gid: &Gid) -> Result<Answer, Report> {
     let me = my_identity()?.node_id;
     if gid.transaction.coordinator == me {
@@ -38,18 +37,17 @@ pub fn answer(gid: &Gid) -> Result<Answer, Report> {
     if !gid.participants.contains(&me) {
         return Ok(Answer::Unknown);
     }
-    Spi::run(&format!("SET LOCAL lock_timeout = '{PROMISE_BOUND}'"))?;
+    Spi::run(&format!("SET LOCAL lock_timeout = '{PROMISE_LOCK_TIMEOUT}'"))?;
     promise_abort(gid)?;
     Ok(decided(gid)?.unwrap_or(Answer::Unknown))
 }
 
-/// First whether it is over, then the row: the other way round a commit in
-/// between would look like an abort.
+/// The transaction's end is checked before its row: otherwise a commit in between would look like an abort.
 fn as_coordinator(gid: &Gid) -> Result<Answer, Report> {
     let outcome = outcome_here(gid.transaction)?;
     let is_committed = decision_of(gid.transaction)?.is_some();
     // A failover would undo a commit that the followers lack.
-    if is_committed && !wait::has_standby_all(FOLLOWERS_BOUND) {
+    if is_committed && !wait::wait_for_followers(OUTCOME_FLUSH_TIMEOUT) {
         return Ok(Answer::Prepared);
     }
     // Asked last: this node stops waiting for its followers when it learns of its failover.

@@ -1,4 +1,4 @@
-//! One look at all nodes.
+//! One pass of recovery over all nodes.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use cluster::NodeId;
 use cluster::txn::{CoordinatorRecord, Leftovers, Listing, Verdict, decide};
 use pg::Report;
 
-use super::decision::{decisions, forget};
+use super::decision::{decisions, delete_decisions};
 use super::failover::decided_by_failover;
 use super::local::outcome_here;
-use super::nodes::{Prepared, Sessions, is_absence};
+use super::nodes::{Prepared, Sessions, is_unreachable};
 use super::orphans;
 use crate::catalog::{Member, ShardedTable, registry};
 use crate::node::identity::my_identity_if_any;
@@ -18,14 +18,14 @@ use crate::node::serving;
 use crate::txn::counters::note_recovered;
 use crate::txn::sync_commit::wait;
 
-/// Until the next pass.
-const STANDBY_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+/// How long a recovery pass waits for this node's followers before it leaves its work to the next pass.
+const RECOVERY_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a pass did.
 pub struct Tally {
     /// Parts committed or rolled back.
     pub finished: i64,
-    /// What an operator should know, one line each.
+    /// The errors to log, one line each.
     pub errors: Vec<String>,
     /// What is left of this node's transactions.
     pub leftovers: Leftovers,
@@ -42,27 +42,26 @@ pub struct Pass<'a> {
     pub me: NodeId,
     pub members: &'a [Member],
     pub sessions: &'a mut Sessions,
-    /// What is prepared where.
+    /// The prepared parts on all nodes.
     pub prepared: Vec<Prepared>,
     pub listing: Listing,
     pub tally: Tally,
 }
 
-/// Looks at every node, finishes what this one coordinated, and what is
-/// prepared here if nobody else can. Must run in a transaction; what is done on
-/// other nodes is done at once.
+/// Checks every node, finishes what this one coordinated, and what is prepared here if nobody else can. Must run in a
+/// transaction; what is done on other nodes is done at once.
 pub fn run(sessions: &mut Sessions) -> Result<Tally, Report> {
     let Some(identity) = my_identity_if_any()? else { return Ok(Tally::default()) };
     let registry = registry()?;
-    // Others coordinate nothing, and nothing is prepared there.
+    // Witnesses coordinate nothing, and nothing is prepared there.
     let members = registry.members().iter().filter(|member| !member.is_witness);
     let members: Vec<_> = members.cloned().collect();
     sessions.keep_only(&members);
     if members.len() < 2 || members.iter().all(|member| member.id != identity.node_id) {
         return Ok(Tally::default());
     }
-    if !wait::has_standby_all(STANDBY_ANSWERS_WITHIN) {
-        // Promoted, it would not know of what is finished now.
+    if !wait::wait_for_followers(RECOVERY_FLUSH_TIMEOUT) {
+        // If the standby were promoted, it would not know of what this pass finishes.
         return Ok(Tally { leftovers: Leftovers::Some, ..Tally::default() });
     }
     // Read before the listing: only these may be settled by it.
@@ -83,7 +82,7 @@ pub fn run(sessions: &mut Sessions) -> Result<Tally, Report> {
     let settled = decided_before.iter().filter(|decision| {
         pass.listing.settles(decision.transaction, &decision.participants, is_member)
     });
-    forget(&settled.map(|decision| decision.transaction).collect::<Vec<_>>())?;
+    delete_decisions(&settled.map(|decision| decision.transaction).collect::<Vec<_>>())?;
     Ok(pass.tally)
 }
 
@@ -93,7 +92,7 @@ impl Pass<'_> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// COMMIT or ROLLBACK PREPARED, where it was listed.
+    /// Runs COMMIT PREPARED or ROLLBACK PREPARED on the node that has listed the part.
     pub fn finish(&mut self, found: &Prepared, verb: &str) {
         let members = self.members;
         let Some(member) = members.iter().find(|member| member.id == found.node) else { return };
@@ -126,42 +125,43 @@ impl Pass<'_> {
             match self.sessions.survey(member, &mut self.listing) {
                 Ok(found) => self.prepared.extend(found),
                 Err(report) => {
-                    // What is prepared on a node whose partitions have gone on elsewhere is in no snapshot.
+                    // What is prepared on a node whose partitions have failed over is in no snapshot.
                     if !member.is_down || has_partitions(member.id) {
                         self.tally.leftovers = Leftovers::Some;
                     }
-                    // A node that is down is looked at again in the next pass.
-                    if !is_absence(&report) {
+                    // An unreachable node is checked again in the next pass.
+                    if !is_unreachable(&report) {
                         let Report { message, .. } = report;
-                        let last_error = format!("could not look at node {}: {message}", member.id);
-                        self.tally.errors.push(last_error);
+                        let error = format!("could not look at node {}: {message}", member.id);
+                        self.tally.errors.push(error);
                     }
                 }
             }
         }
     }
 
-    /// What this node coordinated: it knows.
+    /// Finishes the transactions that this node has coordinated.
     fn finish_own(&mut self) -> Result<(), Report> {
         let is_mine = |found: &Prepared| found.gid.transaction.coordinator == self.me;
         let (mine, others) = std::mem::take(&mut self.prepared).into_iter().partition(is_mine);
         self.prepared = others;
         let mine: Vec<Prepared> = mine;
-        // First whether it is over, then the row: the other way round a commit in
-        // between would look like an abort.
+        // The transaction's end is checked before its row: otherwise a commit in between would look like an abort.
         let mut outcomes = HashMap::new();
         for found in &mine {
             outcomes.insert(found.gid.transaction, outcome_here(found.gid.transaction)?);
         }
         let decided = if mine.is_empty() { Vec::new() } else { decisions()? };
         // A commit may have become visible since the pass began, without the followers having it.
-        if mine.iter().any(|found| found.is_old) && !wait::has_standby_all(STANDBY_ANSWERS_WITHIN) {
+        if mine.iter().any(|found| found.is_old)
+            && !wait::wait_for_followers(RECOVERY_FLUSH_TIMEOUT)
+        {
             self.tally.leftovers = Leftovers::Some;
             return Ok(());
         }
         for found in &mine {
             if found.gid.token.is_some() {
-                // That node's queue does it, as the metadata log says.
+                // The DDL queue of the part's node finishes it, as the metadata log decides.
                 self.tally.leftovers = match (found.is_old, self.tally.leftovers) {
                     (false, Leftovers::None) => Leftovers::OnlyYoung,
                     (false, other) => other,
@@ -187,7 +187,7 @@ impl Pass<'_> {
                 }
                 Verdict::Commit => self.finish(found, "COMMIT"),
                 Verdict::Rollback => self.finish(found, "ROLLBACK"),
-                // Of a time that this data directory does not remember.
+                // The transaction is from a time that this data directory does not remember.
                 Verdict::Undecided => match orphans::decide_with_others(self, &found.gid) {
                     Verdict::Commit => self.finish(found, "COMMIT"),
                     Verdict::Rollback => self.finish(found, "ROLLBACK"),

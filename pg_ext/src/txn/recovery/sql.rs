@@ -9,11 +9,11 @@ use super::{outcome, pass};
 use crate::catalog::registry;
 use crate::node::identity::my_identity;
 
-/// One pass, now. Returns how many participants were finished.
+/// Runs one pass of recovery. Returns how many participants were finished.
 #[pg_extern(sql = false)]
 fn recover_xacts() -> i64 {
     let tally = pass::run(&mut Sessions::default()).or_raise();
-    tally.errors.iter().for_each(|last_error| warning!("{last_error}"));
+    tally.errors.iter().for_each(|error| warning!("{error}"));
     tally.finished
 }
 
@@ -61,7 +61,7 @@ fn resolve(text: &str, decision: &str) -> Result<(), Report> {
     if !sessions.list(own)?.iter().any(|found| found.gid == gid) {
         return Err(absent());
     }
-    // Whoever can be asked is asked, the coordinator above all.
+    // Ask every node that is reachable, the coordinator first.
     let askable = std::iter::once(gid.transaction.coordinator).chain(gid.participants.clone());
     for node in askable.filter(|node| *node != me) {
         let Some(member) = registry.member(node) else { continue };

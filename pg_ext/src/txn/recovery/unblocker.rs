@@ -1,8 +1,7 @@
 //! Ends the transactions on this node that keep a failover waiting.
 //!
-//! A process that works for a failover marks itself with a lock that SQL cannot take. While the metadata
-//! log says that a node is failing over, the keeper of every node looks for what blocks the marked
-//! processes.
+//! A process that works for a failover marks itself with a lock that SQL cannot take. While the metadata log says that
+//! a node is failing over, the supervisor of every node looks for what blocks the marked processes.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,6 +9,8 @@ use std::time::{Duration, Instant};
 use cluster::NodeId;
 use cluster::sharding::{AwaitedLock, Eviction, eviction};
 use pg::Report;
+use pg::locks::lock_object;
+use pg::rows::parse_all;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -19,8 +20,8 @@ use crate::catalog::{catalog, queries};
 use crate::node::log_client::{self, local_metadata};
 use crate::txn::deadlock::give_way;
 
-/// The interval between two looks during a failover.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// How often a node checks for transactions that block a running failover.
+const FAILOVER_UNBLOCK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Marks the current transaction as part of a promotion: during a failover, transactions that block it
 /// are ended.
@@ -34,11 +35,8 @@ pub fn mark_finishing(source: NodeId) -> Result<(), Report> {
     take_marker(source.0, pg_sys::ExclusiveLock)
 }
 
-#[allow(unsafe_code)]
 fn take_marker(object: u32, mode: u32) -> Result<(), Report> {
-    let class = catalog(c"held_replica")?;
-    // SAFETY: a guarded call in a transaction; the OIDs only form the lock's tag.
-    unsafe { pg_sys::LockDatabaseObject(class, object.into(), 0, mode as i32) };
+    lock_object(catalog(c"held_replica")?, object.into(), mode);
     Ok(())
 }
 
@@ -51,7 +49,7 @@ struct Blocker {
     is_cancelable: bool,
 }
 
-/// The keeper's memory of what blocks failovers.
+/// Ends the transactions that block a failover, and remembers since when each has done so.
 #[derive(Default)]
 pub struct Unblocker {
     first_seen: HashMap<(i32, String), Instant>,
@@ -59,10 +57,10 @@ pub struct Unblocker {
 }
 
 impl Unblocker {
-    /// Takes one look. During a failover it returns when the next one is due. Call it outside a
+    /// Checks once for blockers. During a failover, returns the time until the next check. Must be called outside a
     /// transaction.
     pub fn look(&mut self) -> Result<Option<Duration>, Report> {
-        self.abandoned.look()?;
+        self.abandoned.end_sessions()?;
         if !is_any_failing_over()? {
             self.first_seen.clear();
             return Ok(None);
@@ -71,7 +69,7 @@ impl Unblocker {
             let awaits_ddl_lock = local_metadata()?.failover_awaits_ddl_lock();
             blockers(awaits_ddl_lock)?.into_iter().try_for_each(|blocker| self.evict(blocker))
         })?;
-        Ok(Some(INTERVAL))
+        Ok(Some(FAILOVER_UNBLOCK_INTERVAL))
     }
 
     fn evict(&mut self, blocker: Blocker) -> Result<(), Report> {
@@ -96,7 +94,7 @@ impl Unblocker {
     }
 }
 
-/// False on a server that takes no part in the metadata log.
+/// Whether any node is failing over; false on a server that takes no part in the metadata log.
 fn is_any_failing_over() -> Result<bool, Report> {
     let Ok(Response::ReplicaNodes(all)) = log_client::try_ask(&Request::ReplicaNodes)? else {
         return Ok(false);
@@ -104,7 +102,7 @@ fn is_any_failing_over() -> Result<bool, Report> {
     Ok(all.iter().any(|(.., it)| it.are_taking_over))
 }
 
-/// Clients, and workers that are started again after being ended. Prepared transactions have no process.
+/// The blocking clients, and blocking workers of the kinds that are restarted. Prepared transactions have no process.
 fn blockers(awaits_ddl_lock: bool) -> Result<Vec<Blocker>, Report> {
     let class = catalog(c"held_replica")?;
     let rows = queries::read_latest(
@@ -124,15 +122,13 @@ fn blockers(awaits_ddl_lock: bool) -> Result<Vec<Blocker>, Report> {
                'shardman job worker', 'shardman statistics worker', 'shardman retention worker'])",
         &[class.into(), awaits_ddl_lock.into()],
     )?;
-    let blocker = |row: &Vec<Option<String>>| {
-        let is_true = |column: usize| row[column].as_deref() == Some("t");
-        Some(Blocker {
-            pid: row[0].as_ref()?.parse().ok()?,
-            // The start is not shown if `track_activities` is off.
-            transaction: row[1].clone().unwrap_or_else(|| "unknown".to_owned()),
-            lock: if is_true(2) { AwaitedLock::Ddl } else { AwaitedLock::Local },
-            is_cancelable: is_true(3),
-        })
-    };
-    Ok(rows.iter().filter_map(blocker).collect())
+    let rows = parse_all::<(i32, Option<String>, bool, Option<bool>)>(&rows)?;
+    let blockers = rows.into_iter().map(|(pid, start, is_ddl_lock, is_cancelable)| Blocker {
+        pid,
+        // The start is not shown if `track_activities` is off.
+        transaction: start.unwrap_or_else(|| "unknown".to_owned()),
+        lock: if is_ddl_lock { AwaitedLock::Ddl } else { AwaitedLock::Local },
+        is_cancelable: is_cancelable == Some(true),
+    });
+    Ok(blockers.collect())
 }

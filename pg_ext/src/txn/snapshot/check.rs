@@ -1,12 +1,11 @@
-//! Where an isolation level cannot be kept: refused, with what to do instead.
+//! Refuses what an isolation level cannot guarantee over several nodes.
 #![allow(unsafe_code)]
 
-use pg::transaction;
 use std::ffi::c_void;
 
 use cluster::NodeId;
 use pg::Report;
-use pg::transaction::isolation;
+use pg::transaction::{is_in_block, isolation};
 use pgrx::prelude::*;
 
 use super::current::{Current, current, remember};
@@ -22,7 +21,7 @@ pub fn check_access(node: NodeId, others: &dyn Fn() -> usize) -> Result<(), Repo
     if level < pg_sys::XACT_REPEATABLE_READ {
         return Ok(());
     }
-    if is_sending_ddl() && !transaction::is_in_block() {
+    if is_sending_ddl() && !is_in_block() {
         return Ok(());
     }
     let current = current();
@@ -32,8 +31,8 @@ pub fn check_access(node: NodeId, others: &dyn Fn() -> usize) -> Result<(), Repo
     if level == pg_sys::XACT_REPEATABLE_READ {
         match current {
             Current::Cluster(nodes) if nodes.contains(&node) => return Ok(()),
-            // In a session of another node the cluster is the other's affair.
-            Current::Cluster(_) if !is_node_session() => return Err(is_new(node)),
+            // In a node session the coordinator is responsible for the snapshot's nodes.
+            Current::Cluster(_) if !is_node_session() => return Err(not_in_snapshot(node)),
             _ if !settings::global_snapshot() => return Ok(()),
             _ => {}
         }
@@ -57,7 +56,7 @@ pub fn check_import() -> Result<(), Report> {
     .hint("SET shardman.global_snapshot = off before the transaction begins."))
 }
 
-/// A plain-old frame.
+/// Checks the isolation level before a commit. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,
@@ -102,7 +101,7 @@ fn imported() -> Report {
         .hint("Use BEGIN ISOLATION LEVEL REPEATABLE READ, which takes a snapshot of the cluster.")
 }
 
-fn is_new(node: NodeId) -> Report {
+fn not_in_snapshot(node: NodeId) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("node {node} is not part of the transaction's snapshot"),

@@ -1,48 +1,40 @@
 //! What is known of the running transaction's snapshot.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 
 use cluster::NodeId;
-use pg::compat::local_transaction_id;
-use pgrx::prelude::*;
+use pg::txn_local::{InTransaction, TxnLocal};
 
 /// How the running transaction came to its snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Current {
-    /// As PostgreSQL takes it: of this node.
+    /// PostgreSQL's own snapshot of this node.
+    #[default]
     Local,
-    /// Of these other nodes too.
+    /// A snapshot of this node and of these others.
     Cluster(Rc<[NodeId]>),
-    /// From another session, of this node.
+    /// A snapshot that was imported from another session of this node.
     Imported,
-    /// Of this node, and a node that it used alone.
+    /// A local snapshot of a transaction that has used only one other node.
     OneNode,
 }
 
 thread_local! {
-    static CURRENT: RefCell<(pg_sys::LocalTransactionId, Current)> =
-        const { RefCell::new((0, Current::Local)) };
+    static CURRENT: TxnLocal<Current> = const { TxnLocal::unset() };
 }
 
-/// Of the running transaction.
+/// The kind of the running transaction's snapshot.
 pub fn current() -> Current {
-    let now = local_transaction_id();
-    CURRENT.with(|current| match &*current.borrow() {
-        (transaction, known) if *transaction == now => known.clone(),
-        _ => Current::Local,
-    })
+    CURRENT.with_current(|current| current.clone())
 }
 
-/// Takes note.
+/// Records the kind of the running transaction's snapshot.
 pub fn remember(known: Current) {
-    let now = local_transaction_id();
-    CURRENT.with(|current| *current.borrow_mut() = (now, known));
+    CURRENT.with_current(|current| *current = known);
 }
 
-/// The running transaction's snapshot is being taken together with those of other
-/// nodes, at another's request.
-pub fn joins_the_cluster() {
+/// Records that the running transaction's snapshot is part of one that another node takes of the cluster.
+pub fn join_cluster_snapshot() {
     remember(Current::Cluster(Rc::default()));
 }
 

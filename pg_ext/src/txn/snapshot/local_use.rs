@@ -1,36 +1,34 @@
 //! Whether the running transaction has used a user's table on this node.
 #![allow(unsafe_code)]
 
-use std::cell::RefCell;
 use std::collections::HashSet;
 use std::ffi::{c_char, c_void};
 
-use pg::compat::local_transaction_id;
-use pg::strings::text_of;
+use pg::syscache;
 use pg::transaction::isolation;
+use pg::txn_local::{InTransaction, TxnLocal};
 use pgrx::prelude::*;
 
 use super::current::is_of_the_cluster;
 use crate::catalog::database;
 use crate::node::session_kind::is_node_session;
 
-const INSTALLED_WITH_POSTGRES: u32 = pg_sys::FirstNormalObjectId;
-
 thread_local! {
     /// The relations that a transaction had locked when subtransactions of it were rolled back.
-    static RELEASED: RefCell<(pg_sys::LocalTransactionId, HashSet<pg_sys::Oid>)> = RefCell::default();
+    static RELEASED: TxnLocal<HashSet<pg_sys::Oid>> = const { TxnLocal::unset() };
 }
 
-/// Its locks show that: those on tables with rows here that other sessions may see, and that are not the
-/// extension's own. Looks through the locks of all sessions, so it is for levels that few use over several nodes.
+/// Whether the transaction has locked a table that has rows here, is visible to other sessions and is not the
+/// extension's own. This scans the locks of all sessions, so it is for isolation levels that are rare over several
+/// nodes.
 pub fn has_used_this_node() -> bool {
     let mut relations = locked_relations();
-    with_released(|released| relations.extend(released.iter()));
-    // SAFETY: a transaction is running.
-    relations.into_iter().any(|rel| unsafe { is_a_users_table(rel) })
+    RELEASED.with_current(|released| relations.extend(released.iter()));
+    relations.into_iter().any(is_user_table)
 }
 
-/// What a subtransaction has read still counts after its rollback, which releases its locks. A plain-old frame.
+/// What a subtransaction has read still counts after its rollback, which releases its locks. A frame without
+/// destructors.
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
     _ended: pg_sys::SubTransactionId,
@@ -47,25 +45,15 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
         unsafe {
             pg::callback(|| {
                 let locked = locked_relations();
-                with_released(|released| released.extend(locked));
+                RELEASED.with_current(|released| released.extend(locked));
                 Ok(())
             })
         }
     }
 }
 
-fn with_released(work: impl FnOnce(&mut HashSet<pg_sys::Oid>)) {
-    RELEASED.with_borrow_mut(|(transaction, released)| {
-        if *transaction != local_transaction_id() {
-            *transaction = local_transaction_id();
-            released.clear();
-        }
-        work(released);
-    });
-}
-
 fn locked_relations() -> Vec<pg_sys::Oid> {
-    // SAFETY: guarded; returns a palloc'd copy of the lock table, which is freed after it was read.
+    // SAFETY: returns a palloc'd copy of the lock table, which is freed after it was read.
     unsafe {
         let data = pg_sys::GetLockStatusData();
         let locks = std::slice::from_raw_parts((*data).locks, (*data).nelements as usize);
@@ -82,19 +70,10 @@ fn locked_relations() -> Vec<pg_sys::Oid> {
     }
 }
 
-/// SAFETY: in a transaction.
-unsafe fn is_a_users_table(rel: pg_sys::Oid) -> bool {
-    if rel.to_u32() < INSTALLED_WITH_POSTGRES {
-        return false;
-    }
-    // SAFETY: the caller's; syscache look-ups.
-    unsafe {
-        let kind = pg_sys::get_rel_relkind(rel);
-        let has_rows = [pg_sys::RELKIND_RELATION, pg_sys::RELKIND_MATVIEW]
-            .iter()
-            .any(|k| kind == *k as c_char);
-        has_rows
-            && pg_sys::get_rel_persistence(rel) != pg_sys::RELPERSISTENCE_TEMP as c_char
-            && text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) != "shardman"
-    }
+fn is_user_table(rel: pg_sys::Oid) -> bool {
+    rel.to_u32() >= pg_sys::FirstNormalObjectId
+        && matches!(syscache::relation_kind(rel), pg_sys::RELKIND_RELATION | pg_sys::RELKIND_MATVIEW)
+        // SAFETY: the lookup takes no pointer, and the relation has just been found.
+        && unsafe { pg_sys::get_rel_persistence(rel) } != pg_sys::RELPERSISTENCE_TEMP as c_char
+        && syscache::schema_name_of(rel) != "shardman"
 }

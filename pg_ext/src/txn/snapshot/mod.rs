@@ -8,7 +8,7 @@ mod statement;
 pub mod take;
 
 pub use check::{at_transaction, check_access, check_import};
-pub use current::{is_of_the_cluster, joins_the_cluster};
+pub use current::{is_of_the_cluster, join_cluster_snapshot};
 pub use local_use::at_subtransaction;
 pub use statement::{before_statement, before_waiting, may_concern};
 pub use take::{after_setting, is_wanted};

@@ -21,8 +21,8 @@ use crate::node::identity;
 use crate::settings;
 use crate::txn::statement_snapshot::renew_snapshot;
 
-/// What other nodes have taken for a statement that is being started. It has no destructor: until the statement has
-/// a memory context, the caller's keeps it, and drops it after an error.
+/// The snapshots that other nodes have taken for a statement that is being started. It has no destructor: until the
+/// statement has a memory context, the caller's keeps it, and drops it after an error.
 #[derive(Clone, Copy)]
 pub struct Taken(*mut Option<Rc<StatementSnapshot>>);
 
@@ -31,43 +31,43 @@ impl Taken {
         Taken(PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(Some(snapshot)))
     }
 
-    /// Has the statement read other nodes with it. Raises nothing.
+    /// Makes the statement read other nodes with these snapshots. Raises no error.
     ///
     /// # Safety
-    /// It was taken for `statement`, which is about to be started and has its final snapshot.
+    /// The snapshots were taken for `statement`, which is about to be started and has its final snapshot.
     pub unsafe fn before_start(self, statement: *mut pg_sys::QueryDesc) {
-        // SAFETY: per the contract; the caller's memory context is still there.
+        // SAFETY: `statement` is valid, and the memory context that owns the snapshots still exists.
         unsafe { (*self.0).iter().for_each(|it| it.belongs_to((*statement).snapshot)) }
     }
 
-    /// Keeps it as long as the statement runs.
+    /// Keeps the snapshots as long as the statement runs.
     ///
     /// # Safety
     /// `estate` is that of the statement, which has just been started.
     pub unsafe fn after_start(self, estate: *mut pg_sys::EState) {
-        // SAFETY: per the contract. Dropping it raises nothing.
+        // SAFETY: a started statement has its query context, and dropping the snapshots raises no error.
         unsafe {
             PgMemoryContexts::For((*estate).es_query_cxt).leak_and_drop_on_delete((*self.0).take());
         }
     }
 }
 
-/// Whether a statement may have to see all nodes at one instant. Raises nothing.
+/// Whether a statement may have to see all nodes at one instant. Raises no error.
 ///
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn may_concern(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: a statement that is about to be started has its plan.
     settings::global_statement_snapshot()
         && isolation() < pg_sys::XACT_REPEATABLE_READ
         && unsafe { (*(*statement).plannedstmt).commandType } == pg_sys::CmdType::CMD_SELECT
 }
 
-/// Takes that instant, if the statement reads sharded tables of several nodes. Logs are applied after their
-/// transactions have committed, so it takes another until `sees_logs`.
+/// Takes a snapshot of all nodes at one instant, if the statement reads sharded tables of several nodes. Logs are
+/// applied after their transactions have committed, so it takes another until `sees_logs`.
 ///
 /// # Safety
-/// As for [`may_concern`].
+/// `statement` is about to be started.
 pub unsafe fn before_statement(
     statement: *mut pg_sys::QueryDesc,
     sees_logs: &dyn Fn() -> Result<bool, Report>,
@@ -92,7 +92,7 @@ pub unsafe fn before_statement(
 unsafe fn take_instant(
     statement: *mut pg_sys::QueryDesc,
 ) -> Result<Option<Rc<StatementSnapshot>>, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: a statement that is about to be started has its plan.
     let tables = unsafe { partitioned_tables(statement) };
     if tables.is_empty() || !is_wanted() {
         return Ok(None);
@@ -111,7 +111,7 @@ unsafe fn take_instant(
         &others,
         &Operation {
             there: &|all| Ok(all.take(&snapshot)?),
-            // SAFETY: the caller's.
+            // SAFETY: `statement` has its snapshot and has not been started yet.
             here: &|| is_renewed.set(unsafe { renew_snapshot(statement) }),
             late: PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
             may_restart: node_participants() == 0,
@@ -127,7 +127,7 @@ unsafe fn take_instant(
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn before_waiting(statement: *mut pg_sys::QueryDesc) -> Result<Option<Taken>, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: a statement that is about to be started has its plan.
     let tables = unsafe { partitioned_tables(statement) };
     if tables.is_empty() || isolation() >= pg_sys::XACT_REPEATABLE_READ {
         return Ok(None);
@@ -148,11 +148,11 @@ pub unsafe fn before_waiting(statement: *mut pg_sys::QueryDesc) -> Result<Option
     Ok(Some(Taken::new(snapshot)))
 }
 
-/// Needs no registry, which is itself read by statements, of plain tables.
+/// The partitioned tables of a plan. Does not use the registry, which is itself loaded by statements on plain tables.
 ///
 /// SAFETY: `statement` is valid.
 unsafe fn partitioned_tables(statement: *mut pg_sys::QueryDesc) -> Vec<pg_sys::Oid> {
-    // SAFETY: the caller's; syscache look-ups.
+    // SAFETY: `statement` has its plan, whose `relationOids` is a list of OIDs.
     unsafe {
         let all = oids((*(*statement).plannedstmt).relationOids);
         let is_partitioned = |table: &pg_sys::Oid| {

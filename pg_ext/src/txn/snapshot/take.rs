@@ -5,13 +5,13 @@
 //! BEGIN, or after SET TRANSACTION.
 #![allow(unsafe_code)]
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::txn::{Attempt, Closing, GateRequest, SnapshotAttempts, is_still_closed};
 use fdw::session::Everywhere;
-use pg::Report;
 use pg::transaction::isolation;
+use pg::{Report, wait};
 use pgrx::prelude::*;
 
 use super::current::{Current, current, remember};
@@ -22,17 +22,17 @@ use crate::rpc::node_session::GATE;
 use crate::settings;
 use crate::txn::gate;
 
-/// Whether BEGIN or SET TRANSACTION may have to take one.
+/// Whether BEGIN or SET TRANSACTION may have to take a snapshot of the cluster.
 pub fn is_wanted() -> bool {
-    // SAFETY: reads backend state.
+    // SAFETY: only this process's main thread writes the state that is read.
     let is_backend = unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND };
     is_backend && settings::global_snapshot() && !is_node_session()
 }
 
-/// After BEGIN or SET TRANSACTION has run. `is_top` as ProcessUtility has it: in
-/// a procedure a transaction may begin without a block.
+/// Takes the snapshot, if one is needed, after BEGIN or SET TRANSACTION. `is_top` as ProcessUtility has it: in a
+/// procedure a transaction may begin without a block.
 pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
-    // SAFETY: reads backend state.
+    // SAFETY: only this process's main thread writes the state that is read.
     let (is_block, has_snapshot, is_standby) = unsafe {
         (pg_sys::IsTransactionBlock(), pg_sys::FirstSnapshotSet, pg_sys::RecoveryInProgress())
     };
@@ -54,8 +54,7 @@ pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
     let registry = registry()?;
     let active = registry.members().iter().filter(|member| member.is_active && member.id != me);
     let others: Vec<NodeId> = active.map(|member| member.id).collect();
-    // Noted first: the remote transactions begin while it is taken, and if that
-    // fails, the local one is over.
+    // Recorded first: the remote transactions begin while it is taken, and if that fails, the local one is over.
     remember(Current::Cluster(others.as_slice().into()));
     if others.is_empty() {
         return Ok(());
@@ -66,7 +65,7 @@ pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
         &Operation {
             // The first statement that needs a snapshot fixes it.
             there: &|all| Ok(all.send("SELECT 1")?.collect()?),
-            // SAFETY: guarded; the first call in a transaction at this level fixes its snapshot.
+            // SAFETY: the first call in a transaction at this level fixes its snapshot.
             here: &|| unsafe {
                 pg_sys::GetTransactionSnapshot();
             },
@@ -78,26 +77,25 @@ pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
 
 /// What is done on all nodes while nothing is committed on any.
 pub struct Operation<'a> {
-    /// On the other nodes.
+    /// Performs the operation on the other nodes.
     pub there: &'a dyn Fn(&Everywhere) -> Result<(), Report>,
-    /// The same here.
+    /// Performs the operation on this node.
     pub here: &'a dyn Fn(),
-    /// The code of the error if it has taken too long: with `lock_not_available` it is tried
-    /// again.
+    /// The SQLSTATE if the operation outlasts the gates' lease. With `lock_not_available` it is retried.
     pub late: PgSqlErrorCode,
-    /// The transactions on the other nodes begin with it, so that they can be rolled back.
+    /// Whether the remote transactions begin with the operation, so that they can be rolled back for another attempt.
     pub may_restart: bool,
 }
 
 /// The nodes in the order in which their gates are closed.
 struct Nodes {
-    /// The lowest id; `None` if that is this node.
+    /// The node with the lowest id; `None` if that is this node.
     turnstile: Option<Everywhere>,
     rest: Everywhere,
     all: Everywhere,
 }
 
-/// Closes the gates of all nodes, has it done, and opens them.
+/// Closes the gates of all nodes, performs the operation, and opens them.
 pub fn at_one_instant(
     me: NodeId,
     others: &[NodeId],
@@ -119,7 +117,8 @@ pub fn at_one_instant(
     };
     let mut last = None;
     while let Some(attempt) = attempts.next_attempt() {
-        pause(attempt.pause);
+        // The pause lets commits through between two attempts.
+        wait::sleep(attempt.pause);
         match nodes.try_once(attempt, operation) {
             Ok(()) => return Ok(()),
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => {
@@ -145,8 +144,8 @@ pub fn at_one_instant(
 }
 
 impl Nodes {
-    /// One attempt: closes all gates, does it on each node, opens them.
-    /// `lock_not_available` if it may be tried again.
+    /// One attempt: closes all gates, performs the operation on each node, opens them. `lock_not_available` if it may
+    /// be tried again.
     fn try_once(&self, attempt: Attempt, operation: &Operation<'_>) -> Result<(), Report> {
         let closing =
             |is_turnstile| Closing { is_turnstile, drain: attempt.drain, lease: attempt.lease };
@@ -158,7 +157,7 @@ impl Nodes {
         }
         let close = ask(GateRequest::Close(closing(false)));
         let sent = self.rest.send(&close)?;
-        // While the others close theirs.
+        // This node's gate is closed while the others close theirs.
         let closed_here = match self.turnstile {
             None => Ok(()),
             Some(_) => gate::close(closing(false)),
@@ -174,24 +173,5 @@ impl Nodes {
         self.all.tell(&ask(GateRequest::Open))?;
         gate::open();
         Ok(())
-    }
-}
-
-/// Lets commits through between two attempts.
-fn pause(time: Duration) {
-    let until = Instant::now() + time;
-    loop {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return;
-        }
-        // SAFETY: guarded waits on this process's own latch.
-        unsafe {
-            let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
-            let millis = left.as_millis() as std::ffi::c_long + 1;
-            pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, millis, pg_sys::PG_WAIT_EXTENSION);
-            pg_sys::ResetLatch(pg_sys::MyLatch);
-        }
-        pg_sys::check_for_interrupts!();
     }
 }

@@ -7,7 +7,7 @@ use fdw::session;
 use pgrx::pg_sys::{Node, NodeTag};
 use pgrx::prelude::*;
 
-/// Plain data, which an error may jump over: the abort releases both parts.
+/// The snapshot of a COPY. It has no destructor, so an error may jump over it: the abort releases both parts.
 #[derive(Clone, Copy)]
 pub struct CopySnapshot {
     here: pg_sys::Snapshot,

@@ -1,4 +1,4 @@
-//! Another snapshot for a statement that is about to be started.
+//! Replaces the snapshot of a statement that is about to be started.
 #![allow(unsafe_code)]
 
 use pg::lists::cells;
@@ -10,13 +10,13 @@ use pgrx::prelude::*;
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn renew_snapshot(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `statement` has its snapshot and has not been started yet.
     unsafe { exchange(statement, || pg_sys::GetTransactionSnapshot()) }
 }
 
-/// The same for a utility statement, which reads by the active snapshot; false if there is none.
+/// Renews the active snapshot, with which a utility statement reads; false if there is none.
 pub fn renew_active_snapshot() -> bool {
-    // SAFETY: guarded; the stack of snapshots keeps its height.
+    // SAFETY: the stack of snapshots keeps its height.
     unsafe {
         if !pg_sys::ActiveSnapshotSet() {
             return false;
@@ -32,19 +32,19 @@ pub fn renew_active_snapshot() -> bool {
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn take_latest(statement: *mut pg_sys::QueryDesc) {
-    // SAFETY: the caller's; guarded.
+    // SAFETY: `statement` has its snapshot and has not been started yet.
     unsafe { exchange(statement, || pg_sys::GetLatestSnapshot()) };
 }
 
-/// Gives a statement a snapshot that was taken before; false as above.
+/// Gives a statement a snapshot that was taken earlier; false if its own is in use elsewhere, too.
 ///
 /// # Safety
-/// As above; `snapshot` is registered.
+/// `statement` is about to be started, and `snapshot` is registered.
 pub unsafe fn exchange_snapshot(
     statement: *mut pg_sys::QueryDesc,
     snapshot: pg_sys::Snapshot,
 ) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is about to be started, and `snapshot` is registered.
     unsafe { exchange(statement, || snapshot) }
 }
 
@@ -71,7 +71,7 @@ unsafe fn exchange(
 ///
 /// SAFETY: `statement` is valid.
 unsafe fn has_own_snapshot(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's; a portal's statements are valid while it is active.
+    // SAFETY: a portal's statements are valid while it is active.
     unsafe {
         let snapshot = (*statement).snapshot;
         if !pg_sys::ActiveSnapshotSet() || pg_sys::GetActiveSnapshot() != snapshot {
@@ -85,7 +85,7 @@ unsafe fn has_own_snapshot(statement: *mut pg_sys::QueryDesc) -> bool {
     }
 }
 
-/// Whether the active portal runs this statement itself, rather than through a function. Raises nothing.
+/// Whether the active portal runs this statement itself, rather than through a function. Raises no error.
 pub fn is_the_portals(statement: &pg_sys::QueryDesc) -> bool {
     // SAFETY: a portal and its list of plans are valid while it is active.
     unsafe {

@@ -25,23 +25,23 @@ struct Kept {
 }
 
 thread_local! {
-    /// By place.
+    /// The kept snapshots, indexed by the `place` of their names.
     static KEPT: RefCell<Vec<Option<Kept>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Whether it may be what another node reads with a snapshot that has a name. Raises nothing.
+/// Whether another node has sent the statement with a named snapshot. Raises no error.
 ///
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid QueryDesc, which has its plan and its snapshot.
     unsafe { name_for(statement).is_some() }
 }
 
 /// The name of the snapshot that the portal's own statement is to read with; what its
 /// functions run is no concern of ours.
 unsafe fn name_for(statement: *mut pg_sys::QueryDesc) -> Option<SnapshotName> {
-    // SAFETY: the caller's; the active portal and its name are valid.
+    // SAFETY: the active portal and its name are valid.
     unsafe {
         let portal = pg_sys::ActivePortal.as_ref()?;
         let name = SnapshotName::of_portal(CStr::from_ptr(portal.name).to_str().ok()?)?;
@@ -52,9 +52,9 @@ unsafe fn name_for(statement: *mut pg_sys::QueryDesc) -> Option<SnapshotName> {
 /// Gives a statement the snapshot that belongs to it, if there is one.
 ///
 /// # Safety
-/// As for [`concerns`].
+/// `statement` is about to be started.
 pub unsafe fn before_checks(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid QueryDesc, which has its plan and its snapshot.
     unsafe {
         if let Some(snapshot) = kept_for(statement)
             && takes_kept(statement)
@@ -69,10 +69,9 @@ pub unsafe fn before_checks(statement: *mut pg_sys::QueryDesc) -> Result<(), Rep
 /// the kept one still does not show what the statement has done.
 ///
 /// # Safety
-/// As for [`concerns`].
+/// `statement` is about to be started.
 pub unsafe fn after_checks(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-    // SAFETY: the caller's; both snapshots are registered, that of the statement as a copy
-    // of its own.
+    // SAFETY: both snapshots are registered, that of the statement as a copy of its own.
     unsafe {
         let own = (*statement).snapshot;
         match kept_for(statement) {
@@ -89,14 +88,14 @@ pub unsafe fn after_checks(statement: *mut pg_sys::QueryDesc) -> Result<(), Repo
 /// Whether a statement reads with a snapshot that others have read with before it.
 ///
 /// # Safety
-/// As for [`concerns`].
+/// `statement` is about to be started.
 pub unsafe fn is_in_use(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid QueryDesc, which has its plan and its snapshot.
     unsafe { kept_for(statement) == Some((*statement).snapshot) }
 }
 
 unsafe fn kept_for(statement: *mut pg_sys::QueryDesc) -> Option<pg_sys::Snapshot> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid QueryDesc, which has its plan and its snapshot.
     let name = unsafe { name_for(statement) }?;
     KEPT.with_borrow(|all| {
         let kept = all.get(name.place)?.as_ref()?;
@@ -105,7 +104,7 @@ unsafe fn kept_for(statement: *mut pg_sys::QueryDesc) -> Option<pg_sys::Snapshot
 }
 
 unsafe fn keep(statement: *mut pg_sys::QueryDesc) {
-    // SAFETY: the caller's; guarded. The owner lives as long as the transaction.
+    // SAFETY: the statement's snapshot is valid, and the resource owner lives as long as the transaction.
     unsafe {
         let Some(name) = name_for(statement).filter(|_| is_node_session()) else { return };
         let owner = pg_sys::TopTransactionResourceOwner;
@@ -143,7 +142,7 @@ unsafe fn active_portal<'a>() -> &'a str {
 }
 
 unsafe fn only_reads(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid QueryDesc, which has its plan and its snapshot.
     unsafe {
         let planned = (*statement).plannedstmt;
         (*planned).commandType == pg_sys::CmdType::CMD_SELECT && !(*planned).hasModifyingCTE
@@ -155,9 +154,9 @@ unsafe fn only_reads(statement: *mut pg_sys::QueryDesc) -> bool {
 /// is by now.
 ///
 /// # Safety
-/// As for [`concerns`], of a started statement.
+/// `statement` has just been started.
 pub unsafe fn after_start(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
-    // SAFETY: the caller's; casts follow the tags.
+    // SAFETY: a started statement has its executor state and plan state; casts follow the tags.
     unsafe {
         let state = (*statement).planstate;
         let is_plain_read = only_reads(statement) && (*(*statement).plannedstmt).rowMarks.is_null();
@@ -202,7 +201,7 @@ unsafe fn drop_conditions(plan: *mut pg_sys::Plan) {
     }
 }
 
-/// A plain-old frame.
+/// Releases the kept snapshots when the transaction ends. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,
@@ -217,17 +216,17 @@ pub unsafe extern "C-unwind" fn at_transaction(
         // SAFETY: these events may raise, and this frame has nothing to drop by then.
         unsafe {
             pg::callback(move || {
-                let_go(all);
+                unregister(all);
                 Ok(())
             })
         }
     }
-    // An abort lets go of all that is registered.
+    // An abort releases all registered snapshots by itself.
 }
 
-fn let_go(all: Vec<Option<Kept>>) {
+fn unregister(all: Vec<Option<Kept>>) {
     for kept in all.into_iter().flatten() {
-        // SAFETY: guarded; registered by `keep` in this transaction.
+        // SAFETY: `keep` has registered the snapshot with this owner in this transaction.
         unsafe {
             let owner = pg_sys::TopTransactionResourceOwner;
             pg_sys::UnregisterSnapshotFromOwner(kept.snapshot, owner);

@@ -27,7 +27,7 @@ thread_local! {
     static IS_IN_FORCE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Defines the setting; once, at load.
+/// Defines the setting. Called while the library is preloaded.
 pub fn init() {
     GucRegistry::define_bool_guc(
         c"shardman.latest_snapshots",
@@ -109,7 +109,7 @@ pub fn with_latest_rows_on<R>(
         // Node statements may exchange rows through further sessions, which have the transaction's snapshot.
         set_setting("shardman.enable_node_statements", "off")?;
         let done = work()?;
-        // SAFETY: the level from above.
+        // SAFETY: `level` is the nest level that this block has opened.
         unsafe { pg_sys::AtEOXact_GUC(true, level) };
         done
     };

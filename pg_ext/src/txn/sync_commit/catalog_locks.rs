@@ -1,8 +1,8 @@
 //! Exclusive locks on catalogues, on a node whose commits wait for followers.
 //!
-//! A commit keeps its locks while it waits. The walsenders that would end the wait read PostgreSQL's
-//! catalogues, and the keeper that would go on without a follower reads shardman's, too. That closes
-//! two cycles which no deadlock detector sees:
+//! A commit keeps its locks while it waits. The walsenders that would end the wait read PostgreSQL's catalogues, and
+//! the supervisor that would go on without a follower reads shardman's, too. That closes two cycles which no deadlock
+//! detector sees:
 //!
 //! - The waiting commit holds the exclusive lock itself, as that of `VACUUM FULL pg_class` does. Such a
 //!   commit does not wait if it has written no rows, and is refused if it has.
@@ -13,17 +13,16 @@ use std::cell::Cell;
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use pg::Report;
 use pg::compat::{self, raw};
-use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use super::wait;
 use crate::catalog::database;
 
 const CHECK_EVERY_MS: i32 = 250;
-/// After so many checks a wait for a catalogue ends: sooner than a silent follower is given up.
-const MOST_CHECKS: u32 = 8;
+/// The number of checks after which a wait for a catalogue ends, which is before a silent follower is given up.
+const MAX_CHECKS: u32 = 8;
 
 /// The catalogue that the last check found this backend waiting for, and for how many checks it has.
 static AWAITED: AtomicU32 = AtomicU32::new(0);
@@ -69,14 +68,14 @@ unsafe extern "C-unwind" fn check_wait() {
     let awaited = awaited.map_or(0, pg_sys::Oid::to_u32);
     if AWAITED.swap(awaited, Ordering::Relaxed) != awaited || awaited == 0 {
         CHECKS.store(1, Ordering::Relaxed);
-    } else if CHECKS.fetch_add(1, Ordering::Relaxed) == MOST_CHECKS {
+    } else if CHECKS.fetch_add(1, Ordering::Relaxed) == MAX_CHECKS {
         HAS_TIMED_OUT.store(true, Ordering::Relaxed);
         // SAFETY: `raise` is async-signal-safe.
         unsafe { libc::raise(libc::SIGINT) };
     }
 }
 
-/// Turns the cancel that has ended a wait for a catalogue into its reason. A plain-old frame.
+/// Turns the cancel that has ended a wait for a catalogue into its reason. A frame without destructors.
 ///
 /// # Safety
 /// Called by `errfinish` with a report open.
@@ -97,7 +96,7 @@ pub unsafe fn explain_timeout() {
     }
 }
 
-/// The last step that may refuse a commit before the metadata log decides. A plain-old frame.
+/// The last step that may refuse a commit before the metadata log decides. A frame without destructors.
 #[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::*;
@@ -125,7 +124,6 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
     }
 }
 
-#[allow(unsafe_code)]
 fn before_commit(is_prepare: bool) -> Result<(), Report> {
     if !wait::may_wait_for_followers() {
         return Ok(());
@@ -134,8 +132,7 @@ fn before_commit(is_prepare: bool) -> Result<(), Report> {
     let needs_followers = is_prepare || has_written || wait::is_wait_required();
     match catalog {
         Some(catalog) if needs_followers => {
-            // SAFETY: a syscache look-up in a transaction; the name is copied.
-            let name = unsafe { text_of(pg_sys::get_rel_name(catalog)) };
+            let name = syscache::relation_name(catalog);
             Err(Report::not_supported(format!("cannot commit changes while system catalog \"{name}\" is locked exclusively"),
             )
             .detail("The commit has to wait for this node's replicas or standby, and replication needs the catalog.")
@@ -170,9 +167,7 @@ fn locks() -> Locks {
             }
             continue;
         }
-        // SAFETY: syscache look-ups in a transaction; a relation that is dropped has no schema.
-        let schema =
-            unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(relation))) };
+        let schema = syscache::schema_name_of(relation);
         match schema.as_str() {
             // A rewrite leaves locks on its dropped copy and on TOAST tables.
             "" | "pg_toast" => {}

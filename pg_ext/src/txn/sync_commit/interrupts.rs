@@ -1,12 +1,12 @@
 //! Cancel and termination wait while a commit waits for this node's followers.
 //!
-//! PostgreSQL ends its wait for synchronous replication at either signal and makes the transaction
-//! visible, though a failover would lose it. No hook lies in between. So both signals are blocked
-//! from the last moment before the commit record until the wait is over. The wait itself ends when
-//! the followers confirm, or when the keeper goes on without them.
+//! PostgreSQL ends its wait for synchronous replication at either signal and makes the transaction visible, though a
+//! failover would lose it. No hook lies in between. So both signals are blocked from the last moment before the commit
+//! record until the wait is over. The wait itself ends when the followers confirm, or when the supervisor goes on
+//! without them.
 //!
-//! Without a majority neither may happen, so a termination is let through after a timeout. The node
-//! then stops serving until the followers have the commit: see `unconfirmed`.
+//! Without a majority neither may happen, so a termination is let through after a timeout. The node then stops serving
+//! until the followers have the commit: see `node::unconfirmed_commits`.
 
 use std::cell::Cell;
 use std::ffi::c_int;
@@ -18,12 +18,12 @@ use pgrx::prelude::*;
 
 use crate::node::{serving, unconfirmed_commits};
 
-/// Longer than a node waits for a silent follower before it goes on without it.
+/// How long a termination is deferred: longer than a node waits for a silent follower before it continues without it.
 const TERMINATION_WAITS_MS: u64 = 5000;
-/// Between two checks for a pending termination.
+/// The interval between two checks for a pending termination.
 const CHECK_EVERY_MS: i32 = 250;
 
-/// When a pending termination was first noticed, in milliseconds of `gate::now`; 0 if none was.
+/// When a pending termination was first noticed, in milliseconds of `clock::now`; 0 if none was.
 static TERMINATION_NOTICED: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
@@ -60,7 +60,7 @@ pub fn defer() {
     }
 }
 
-/// Delivers what was deferred. Raises nothing.
+/// Delivers what was deferred. Raises no error.
 ///
 /// A cancel is dropped if the client's statement is over: its error would deny the commit. A procedure
 /// or a worker that goes on after the commit gets it.

@@ -1,8 +1,8 @@
-//! Commits that the standby has to have before other nodes go by them.
+//! Commits that must reach the standby before other nodes act on them.
 //!
-//! Of a distributed transaction that is prepared or decided here the others must not hear
-//! before the standby knows: promoted, it would give up what they have committed. A client's
-//! `synchronous_commit` may leave it out for what concerns this node alone.
+//! Other nodes must not learn that a distributed transaction is prepared or decided here before the standby has that
+//! record: if promoted, it would abort what they have committed. A client's `synchronous_commit` can skip the wait only
+//! for what concerns this node alone.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -17,6 +17,12 @@ use super::{catalog_locks, interrupts};
 use crate::node::serving;
 use crate::node::unconfirmed_commits::standby_names;
 
+/// How long a node waits for its followers before it reports an earlier commit to other nodes.
+const FOLLOWER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a process that is not committing checks how far this node's followers have flushed.
+const FOLLOWER_FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 thread_local! {
     static WAITS: Cell<bool> = const { Cell::new(false) };
     static IS_UNSURE: Cell<bool> = const { Cell::new(false) };
@@ -28,7 +34,7 @@ const REMOTE_FLUSH: i32 = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_FLU
 /// Has the running transaction, or the prepared one that it ends, wait for the standby.
 pub fn wait_for_standby() {
     WAITS.set(true);
-    // SAFETY: reads a variable of the backend.
+    // SAFETY: only this process's main thread writes the state that is read.
     if unsafe { pg_sys::synchronous_commit } < REMOTE_FLUSH {
         set_level(c"on");
     }
@@ -46,7 +52,7 @@ pub fn commit_locally() {
 
 /// Sets `synchronous_commit` until the transaction ends.
 fn set_level(level: &CStr) {
-    // SAFETY: guarded; a valid value, which the transaction's end takes back.
+    // SAFETY: a valid value, which the transaction's end takes back.
     unsafe {
         pg_sys::set_config_option(
             c"synchronous_commit".as_ptr(),
@@ -61,7 +67,7 @@ fn set_level(level: &CStr) {
     }
 }
 
-/// Whether commits may wait for followers that the keeper manages. Where another tool manages standbys,
+/// Whether commits may wait for followers that the supervisor manages. Where another tool manages standbys,
 /// PostgreSQL's own rules hold. A backend learns of new names only with its client's next message.
 pub(super) fn may_wait_for_followers() -> bool {
     match standby_names() {
@@ -70,7 +76,7 @@ pub(super) fn may_wait_for_followers() -> bool {
     }
 }
 
-/// Called before each utility statement.
+/// Defers interrupts for COMMIT PREPARED, and limits waits for catalogue locks. Called before each utility statement.
 ///
 /// # Safety
 /// `statement` is a valid node.
@@ -100,7 +106,8 @@ pub unsafe fn before_utility(statement: *const pg_sys::Node) {
     }
 }
 
-/// The last step before the commit record: the waits of all others answer to cancel. A plain-old frame.
+/// Defers interrupts as the last step before the commit record, so that earlier steps can be cancelled. A frame without
+/// destructors.
 pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     // SAFETY: reads variables of the backend. PRE_COMMIT may raise, and this frame has nothing to drop.
     unsafe {
@@ -117,8 +124,8 @@ pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _:
     }
 }
 
-/// Before anything is told to the client or to other nodes. PostgreSQL gives up its own wait at a
-/// cancel that is not deferred, and answers as if nothing were the matter.
+/// Waits for the followers before the client or other nodes learn of a commit. PostgreSQL gives up its own wait at a
+/// cancel that is not deferred, and reports success.
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     match event {
@@ -126,8 +133,8 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
             interrupts::resume();
             // SAFETY: reads of backend variables and of shared memory.
             let (wants, written) = unsafe {
-                // Where another tool looks after the standbys, PostgreSQL's own rule holds. A
-                // transaction without an id has at most tidied up pages.
+                // Where another tool manages the standbys, PostgreSQL's own rule holds. A transaction without an id has
+                // at most tidied up pages.
                 let wants = serving::has_standby()
                     && pg_sys::synchronous_commit >= REMOTE_FLUSH
                     && pg_sys::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId;
@@ -138,10 +145,10 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
                 (wants, written)
             };
             let is_forwarded_to_others = WAITS.replace(false);
-            let is_there = !(wants || is_forwarded_to_others) || wait_for(written);
-            IS_UNSURE.set(!is_there);
-            if !is_there {
-                // The session ends. What is prepared on other nodes is recovery's.
+            let is_flushed = !(wants || is_forwarded_to_others) || wait_for_lsn(written);
+            IS_UNSURE.set(!is_flushed);
+            if !is_flushed {
+                // The session ends. Recovery finishes what is prepared on other nodes.
                 fdw::leave_prepared();
             }
         }
@@ -160,7 +167,7 @@ pub fn is_unsure() -> bool {
     IS_UNSURE.get()
 }
 
-/// Whether no follower that could be promoted lacks the WAL up to here. If somebody has emptied
+/// Whether no follower that could be promoted lacks the WAL up to `written`. If somebody has emptied
 /// `synchronous_standby_names`, that is known only once the log calls none in sync.
 fn is_safe(written: pg_sys::XLogRecPtr) -> bool {
     match compat::do_commits_wait() {
@@ -169,8 +176,8 @@ fn is_safe(written: pg_sys::XLogRecPtr) -> bool {
     }
 }
 
-/// Until the standby has it, or the node goes on without one; false if the session is ended.
-fn wait_for(written: pg_sys::XLogRecPtr) -> bool {
+/// Waits until the followers have the WAL up to `written`, or the node continues without them; false on termination.
+fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
     const PAUSE_MICROS: i64 = 1000;
     // PostgreSQL leaves the commit of a transaction that has logged nothing to the WAL writer's next
     // round, and followers are sent only what is flushed.
@@ -190,9 +197,8 @@ fn wait_for(written: pg_sys::XLogRecPtr) -> bool {
     true
 }
 
-/// Whether the standby has, within this time, what this server had written when it was asked.
-pub fn has_standby_all(within: Duration) -> bool {
-    const PAUSE: Duration = Duration::from_millis(10);
+/// Waits at most `within` for the followers to have all WAL that is flushed now. Returns whether they do.
+pub fn wait_for_followers(within: Duration) -> bool {
     // SAFETY: reads shared memory.
     let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
     let begun = Instant::now();
@@ -200,16 +206,15 @@ pub fn has_standby_all(within: Duration) -> bool {
         if begun.elapsed() > within {
             return false;
         }
-        // The answer of a standby rings no bell for those who do not commit.
-        std::thread::sleep(PAUSE);
+        // Poll: a standby's acknowledgement wakes only backends that wait in COMMIT.
+        std::thread::sleep(FOLLOWER_FLUSH_POLL_INTERVAL);
     }
     true
 }
 
-/// Refused while the standby lacks something: what others hear of a commit here must be there.
+/// Fails while the followers lack flushed WAL: a commit must reach them before other nodes learn of it.
 pub fn check_has_all() -> Result<(), Report> {
-    const BOUND: Duration = Duration::from_secs(1);
-    if has_standby_all(BOUND) {
+    if wait_for_followers(FOLLOWER_FLUSH_TIMEOUT) {
         return Ok(());
     }
     Err(Report::new(

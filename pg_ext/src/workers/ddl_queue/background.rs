@@ -1,4 +1,4 @@
-//! The worker's main loop.
+//! The main loop of the DDL queue's worker.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use super::pass::Queue;
 use crate::node::worker;
 use crate::txn::gate;
 
-/// When there is no log to wait for, or an entry has failed again and again.
-const PAUSE: Duration = Duration::from_millis(1000);
-/// At first: after the server's start the log is there soon, and clients wait for this worker.
-const SHORT_PAUSE: Duration = Duration::from_millis(100);
+/// The DDL queue's pause while there is no metadata log, or an entry keeps failing.
+const DDL_QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(1000);
+/// The DDL queue's pause for its first retries: after a start the log is available soon, and clients are waiting.
+const DDL_QUEUE_FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const SHORT_PAUSES: u32 = 20;
 
 /// Registers the worker. Called while the library is preloaded.
@@ -30,7 +30,7 @@ fn apply_changes() {
     // A snapshot of the cluster is not about schema changes.
     gate::pass_freely();
     let mut queue = Queue::default();
-    let (mut told, mut pauses) = (None, 0);
+    let (mut logged, mut pauses) = (None, 0);
     while !worker::is_shutdown_requested() {
         worker::reread_settings();
         let last_error = match queue.pass() {
@@ -40,7 +40,11 @@ fn apply_changes() {
             }
             done => {
                 let lasts = pauses >= SHORT_PAUSES;
-                worker::wait(if lasts { PAUSE } else { SHORT_PAUSE });
+                worker::wait(if lasts {
+                    DDL_QUEUE_RETRY_INTERVAL
+                } else {
+                    DDL_QUEUE_FIRST_RETRY_INTERVAL
+                });
                 pauses += 1;
                 done.err().filter(|_| lasts).map(|report| match report.detail {
                     Some(detail) => format!("{}: {detail}", report.message),
@@ -48,15 +52,15 @@ fn apply_changes() {
                 })
             }
         };
-        // The same trouble is told once, not every second.
+        // A repeated error is logged once, not every second.
         if let Some(last_error) = &last_error
-            && told.as_ref() != Some(last_error)
+            && logged.as_ref() != Some(last_error)
             && !worker::is_shutdown_requested()
         {
             warning!("shardman: schema changes are not being applied: {last_error}");
         }
         if last_error.is_some() {
-            told = last_error;
+            logged = last_error;
         }
     }
 }

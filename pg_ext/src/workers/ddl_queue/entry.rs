@@ -1,4 +1,4 @@
-//! Bringing one entry about.
+//! Applies one schema change of the metadata log.
 
 use cluster::ddl::{CarriedStatement, NodeCommand};
 use cluster::ddl_log::{DDL_FORMAT, DdlCommand, DdlEntry, DdlPosition};
@@ -19,8 +19,7 @@ use crate::rpc::node_session::{APPLY, EFFECTIVE_USER};
 use crate::schema_change::applied;
 use crate::txn::sync_commit::wait;
 
-/// Does what an entry says, if it is not done, and notes the position in the
-/// same transaction.
+/// Applies an entry unless that was done already, and records its position in the same transaction.
 pub fn run(
     session: &mut Option<AutonomousConnection>,
     own: &Member,
@@ -44,7 +43,7 @@ pub fn run(
     let session = prepared::open(session, own).inspect_err(|_| serving::set(Serving::Behind))?;
     let pin = apply(&NodeCommand::PinTime { now: entry.now })?;
     let claim = format!("SELECT shardman.claim_schema_change({token}, {position})");
-    // Waits for the coordinator, if that is this node and it is at it.
+    // The claim waits for the coordinator's transaction, if that is still running on this node.
     if session.rows(&format!("BEGIN; {pin}; {claim}"))? == [[Some("t".to_owned())]] {
         serving::set(Serving::Behind);
         for step in &entry.steps {
@@ -52,7 +51,7 @@ pub fn run(
             session.rows(&format!("SET {EFFECTIVE_USER} TO {user}, {path}"))?;
             match serde_json::from_str(&step.command) {
                 Ok(NodeCommand::Carry(carried)) if carried.table.is_none() => {
-                    run_or_leave_out(session, &apply_text(&step.command), &carried)?;
+                    run_or_skip(session, &apply_text(&step.command), &carried)?;
                 }
                 Ok(NodeCommand::Provide { objects, .. }) => {
                     let decided = NodeCommand::Provide { objects, is_decided: true };
@@ -65,8 +64,8 @@ pub fn run(
     session.rows("COMMIT").map(drop)
 }
 
-/// Runs a change of what is not managed, unless this node has not what it is about.
-fn run_or_leave_out(
+/// Runs a change of an unmanaged object, or skips it if this node lacks the object.
+fn run_or_skip(
     session: &mut AutonomousConnection,
     sql: &str,
     carried: &CarriedStatement,
@@ -111,8 +110,7 @@ fn check(entry: &DdlEntry) -> Result<(), Report> {
     Ok(())
 }
 
-/// Says how this node's own transaction ended that left an intent behind. Waits
-/// for it if it is still at work.
+/// Reports to the log the outcome of this node's transaction that has left an intent. Waits if it is still running.
 pub fn settle(token: TokenId, me: NodeId) -> Result<(), Report> {
     let is_committed = in_transaction(|| applied::was_committed(token))?;
     if is_committed {
@@ -121,8 +119,8 @@ pub fn settle(token: TokenId, me: NodeId) -> Result<(), Report> {
     propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: me, is_committed }))
 }
 
-/// Shows why the queue does not go on.
-pub fn note_failure(position: DdlPosition, report: &Report) -> Result<(), Report> {
+/// Records in `shardman.ddl_failure` why the queue is stuck.
+pub fn record_failure(position: DdlPosition, report: &Report) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let message = match &report.detail {
         Some(detail) => format!("{}: {detail}", report.message),
@@ -136,8 +134,8 @@ pub fn note_failure(position: DdlPosition, report: &Report) -> Result<(), Report
     )?)
 }
 
-/// It goes on.
-pub fn forget_failure() -> Result<(), Report> {
+/// Clears the recorded failure.
+pub fn clear_failure() -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run("DELETE FROM shardman.ddl_failure")?)
 }

@@ -1,9 +1,9 @@
-//! One look at the log.
+//! One pass of the DDL queue over the metadata log.
 
 use std::time::{Duration, Instant};
 
 use cluster::ddl_log::{DdlCommand, DdlPosition, Settlement};
-use cluster::metadata::{MetadataCommand, NodeState};
+use cluster::metadata::{MetadataCommand, NodeState, Outcome};
 use cluster::{LogIndex, NodeId};
 use pg::Report;
 use pg::transaction::in_transaction;
@@ -20,29 +20,29 @@ use crate::schema_change::token::unexpected;
 use crate::tables::{references, replicated, sequence};
 use crate::txn::recovery;
 
-/// How long to wait for something new in the log, in milliseconds: what is
-/// prepared here is looked at as often.
-const WATCH_MS: u64 = 1000;
-/// The log is told how far this node is at the latest when so many entries wait
-/// for that, or after this time.
-const REPORT_ENTRIES: u64 = 100;
-const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// How often the DDL queue checks for prepared parts that will never be committed.
+const DDL_PART_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the worker remembers from look to look.
+/// How long to wait for a new entry, in milliseconds.
+const WATCH_MS: u64 = 1000;
+/// The number of applied entries at which this node reports its position to the log without delay.
+const REPORT_ENTRIES: u64 = 100;
+/// The interval between a node's reports of the schema changes that it has applied.
+const DDL_POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The state that the worker keeps between passes.
 #[derive(Default)]
 pub struct Queue {
     seen: LogIndex,
     reported_at: Option<Instant>,
     swept_at: Option<Instant>,
     has_failed: bool,
-    /// What is to be applied before this node serves; known once a majority has
-    /// said so.
+    /// The position to reach before this node serves; known once a majority has confirmed it.
     needed: Option<DdlPosition>,
 }
 
 impl Queue {
-    /// Waits for something new and does what there is to do. False if there is
-    /// no log.
+    /// Waits for new entries and applies them. Returns false if there is no log.
     pub fn pass(&mut self) -> Result<bool, Report> {
         let identity = my_identity_if_any()?;
         serving::note_outside(identity.is_none());
@@ -59,7 +59,7 @@ impl Queue {
         self.seen = view.index;
         serving::note_joining(state == NodeState::Joining);
         if !state.holds_schema() {
-            // It will come from a member, as of a certain position, if at all.
+            // If this node gets the schema at all, a member sends it as of a certain position.
             serving::set(Serving::Yes);
             return Ok(true);
         }
@@ -69,14 +69,14 @@ impl Queue {
         }
         let done = self.catch_up(&own, &view);
         if done.is_err() {
-            // The next look comes at once.
+            // The next pass must not wait for a new entry.
             self.seen = LogIndex(0);
         }
         let position = done?;
         self.serve(state, position)?;
         self.report(me, position, &view)?;
-        // A node that was only cut off takes its place back, unless its standby is about to get it.
-        // On a fenced node prepared rows stay locked until the failover is over; copying would keep the writer locks so long.
+        // A node that was only cut off becomes active again, unless its standby is about to be promoted. On a fenced
+        // node prepared rows stay locked until the failover is over; copying would keep the writer locks so long.
         if state == NodeState::Down
             && position >= view.tail.position
             && !serving::has_stepped_down()
@@ -119,17 +119,18 @@ impl Queue {
         }
         serving::set(if position >= needed { Serving::Yes } else { Serving::Behind });
         if position < needed {
-            // At once, not when the log goes on.
+            // The next pass must not wait for a new entry.
             self.seen = LogIndex(0);
         }
         Ok(())
     }
 
     fn catch_up(&mut self, own: &Member, view: &DdlView) -> Result<DdlPosition, Report> {
-        // Seldom needed, and not kept: it would outlast a change of this node's address or sslmode.
+        // The connection is seldom needed, and is not kept: it would outlast a change of this node's address or
+        // sslmode.
         let mut session = None;
-        // Not each time that others go on.
-        if self.swept_at.is_none_or(|at| at.elapsed() >= Duration::from_millis(WATCH_MS)) {
+        // Sweep at intervals, not at each new entry of the log.
+        if self.swept_at.is_none_or(|at| at.elapsed() >= DDL_PART_SWEEP_INTERVAL) {
             prepared::sweep(&mut session, own)?;
             self.swept_at = Some(Instant::now());
         }
@@ -147,7 +148,7 @@ impl Queue {
             let Some((at, accepted)) = next.filter(|(at, _)| *at == due) else {
                 let report = too_old(position);
                 self.has_failed = true;
-                in_transaction(|| entry::note_failure(due, &report))?;
+                in_transaction(|| entry::record_failure(due, &report))?;
                 return Err(report);
             };
             match accepted.settlement {
@@ -162,7 +163,7 @@ impl Queue {
                     let run = entry::run(&mut session, own, at, &accepted.entry);
                     if let Err(report) = run {
                         self.has_failed = true;
-                        in_transaction(|| entry::note_failure(at, &report))?;
+                        in_transaction(|| entry::record_failure(at, &report))?;
                         return Err(report);
                     }
                 }
@@ -170,16 +171,16 @@ impl Queue {
             position = at;
         }
         if self.has_failed && position >= view.tail.position {
-            in_transaction(entry::forget_failure)?;
+            in_transaction(entry::clear_failure)?;
             self.has_failed = false;
         }
         Ok(position)
     }
 
-    /// Tells the log how far this node is, now and then.
+    /// Reports this node's position to the log, if that is due.
     fn report(&mut self, me: NodeId, position: DdlPosition, view: &DdlView) -> Result<(), Report> {
         let unreported = position.0.saturating_sub(view.applied(me).0);
-        let is_due = self.reported_at.is_none_or(|at| at.elapsed() > REPORT_AFTER);
+        let is_due = self.reported_at.is_none_or(|at| at.elapsed() > DDL_POSITION_REPORT_INTERVAL);
         if unreported == 0 || (unreported < REPORT_ENTRIES && !is_due) {
             return Ok(());
         }
@@ -188,7 +189,7 @@ impl Queue {
     }
 }
 
-/// Changes are kept until every member has applied them: this one had.
+/// The error for a missing entry. Entries are kept until all members have applied them, so this one has lost data.
 fn too_old(position: DdlPosition) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -199,11 +200,8 @@ fn too_old(position: DdlPosition) -> Report {
 
 /// Appends a command; a refusal is an error.
 pub fn propose(command: MetadataCommand) -> Result<(), Report> {
-    use cluster::metadata::Outcome;
-    match log_client::ask(&Request::Propose(command))? {
-        Response::Proposed { outcome: Outcome::Refused(refusal), .. } => {
-            Err(unexpected(refusal.to_string()))
-        }
+    match log_client::propose_any(command)? {
+        Outcome::Refused(refusal) => Err(unexpected(refusal.to_string())),
         _ => Ok(()),
     }
 }

@@ -16,17 +16,17 @@ use crate::node::{log_client, worker};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::token::unexpected;
 
-/// What a coordinator has for finishing a part by itself before this node does.
-const COORDINATORS_TIME: Duration = Duration::from_millis(200);
-/// For one that is at it.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// It may have let go of the part: each attempt is a line in the server's log.
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Between two looks.
-const PAUSE: Duration = Duration::from_millis(20);
+/// How long the DDL queue leaves a prepared part to its coordinator before it finishes the part itself.
+const DDL_PART_GRACE_PERIOD: Duration = Duration::from_millis(200);
+/// How long the DDL queue waits for another session that is finishing a prepared part.
+const DDL_PART_BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval between the DDL queue's attempts to finish a busy prepared part. Each writes a line to the server log.
+const DDL_PART_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the DDL queue checks whether a part is still prepared.
+const DDL_PART_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Rolls back what will never be committed: the log has taken the token away
-/// and nothing was accepted under it. What is committed waits for its turn.
+/// Rolls back what will never be committed: the log has revoked the DDL lock and nothing was accepted under it. What is
+/// committed waits for its turn.
 pub fn sweep(session: &mut Option<AutonomousConnection>, own: &Member) -> Result<(), Report> {
     let found = in_transaction(|| list("sd_"))?;
     let tokens: Vec<TokenId> = found.iter().filter_map(|(_, gid)| gid.token).collect();
@@ -45,7 +45,7 @@ pub fn sweep(session: &mut Option<AutonomousConnection>, own: &Member) -> Result
     Ok(())
 }
 
-/// Commits what is prepared here under a token.
+/// Commits what is prepared here under a fencing token.
 pub fn commit(
     session: &mut Option<AutonomousConnection>,
     own: &Member,
@@ -69,9 +69,8 @@ fn list(prefix: &str) -> Result<Vec<(String, Gid)>, Report> {
     Ok(texts.filter_map(|text| Gid::parse(&text).map(|gid| (text, gid))).collect())
 }
 
-/// COMMIT or ROLLBACK PREPARED. Most often the coordinator is about to do it: it
-/// has the first word, and if it is at it this waits. No event tells when a part
-/// is let go of.
+/// Runs COMMIT PREPARED or ROLLBACK PREPARED. Usually the coordinator is about to do so, and is given time first. This
+/// polls, because no event signals that a part has been released.
 fn finish(
     session: &mut Option<AutonomousConnection>,
     own: &Member,
@@ -79,11 +78,11 @@ fn finish(
     gid: &str,
 ) -> Result<(), Report> {
     let (begun, command) = (Instant::now(), format!("{verb} PREPARED {}", quote_literal(gid)));
-    while begun.elapsed() < COORDINATORS_TIME {
+    while begun.elapsed() < DDL_PART_GRACE_PERIOD {
         if !is_prepared(gid)? {
             return Ok(());
         }
-        if !worker::wait(PAUSE) {
+        if !worker::wait(DDL_PART_POLL_INTERVAL) {
             break;
         }
     }
@@ -92,16 +91,18 @@ fn finish(
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT => {
                 return Ok(());
             }
-            // The one error of this code: another session is at it.
+            // This code only means that another session is finishing the part.
             Err(report)
                 if report.code == PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE =>
             {
-                let again = Instant::now() + TRY_AGAIN_AFTER;
+                let again = Instant::now() + DDL_PART_RETRY_INTERVAL;
                 while Instant::now() < again {
                     if !is_prepared(gid)? {
                         return Ok(());
                     }
-                    if begun.elapsed() > TIMEOUT || !worker::wait(PAUSE) {
+                    if begun.elapsed() > DDL_PART_BUSY_TIMEOUT
+                        || !worker::wait(DDL_PART_POLL_INTERVAL)
+                    {
                         return Err(report);
                     }
                 }
@@ -115,7 +116,7 @@ fn is_prepared(gid: &str) -> Result<bool, Report> {
     Ok(in_transaction(|| list(gid))?.iter().any(|(text, _)| text == gid))
 }
 
-/// The session with this server itself, as another node would have it.
+/// Opens or reuses a node session with this server itself.
 pub fn open<'a>(
     session: &'a mut Option<AutonomousConnection>,
     own: &Member,

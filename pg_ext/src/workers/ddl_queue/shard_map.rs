@@ -6,18 +6,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pg::Report;
+use pg::rows::parse_all;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 
 use crate::catalog::{Member, catalog, read_latest, registry};
 use crate::rpc::autonomous::AutonomousConnection;
 
-/// For logging in to another node, and for its answer.
-const BOUND: Duration = Duration::from_secs(10);
+/// A returning node's timeout for connecting to another node and for reading its shard map.
+const SHARD_MAP_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const PLACEMENTS: &str = "SELECT pg_catalog.concat_ws(' ', p.group_id, p.pnum, p.node_id)
     FROM shardman.placement AS p";
 
-/// Refuses to go on if they differ.
+/// Fails if this node's shard map differs from that of an active node.
 pub fn compare(own: &Member) -> Result<(), Report> {
     let (other, here) = in_transaction(|| {
         let registry = registry()?;
@@ -26,13 +27,11 @@ pub fn compare(own: &Member) -> Result<(), Report> {
         Ok((others.next().cloned(), here))
     })?;
     let Some(other) = other else { return Ok(()) };
-    let there = AutonomousConnection::open_member_session_within(&other, BOUND)?
+    let there = AutonomousConnection::open_member_session_within(&other, SHARD_MAP_CHECK_TIMEOUT)?
         .if_recognised(&other)?
         .rows(PLACEMENTS)?;
-    let set = |rows: Vec<Vec<Option<String>>>| -> BTreeSet<String> {
-        rows.into_iter().flatten().flatten().collect()
-    };
-    let (here, there) = (set(here), set(there));
+    let set = |rows| parse_all::<String>(rows).map(BTreeSet::from_iter);
+    let (here, there) = (set(&here)?, set(&there)?);
     let differing = here.symmetric_difference(&there).count();
     if differing == 0 {
         return Ok(());

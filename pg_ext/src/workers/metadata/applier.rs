@@ -1,11 +1,10 @@
-//! Bringing the member list of the metadata log into `shardman.node`.
-#![allow(unsafe_code)]
+//! Writes the member list of the metadata log into `shardman.node`.
 
 use std::sync::Arc;
 
 use cluster::metadata::Metadata;
 use cluster::{ClusterId, LogIndex};
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, syscache};
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
@@ -17,13 +16,13 @@ use crate::catalog::{find_catalog, queries};
 #[derive(Default)]
 pub struct Applier {
     pending: Option<(LogIndex, Arc<Metadata>)>,
-    /// The cluster that the last one was of: a restored one has the same members under another id.
+    /// The cluster of the last applied state. A restored cluster has the same members under another id.
     cluster: Option<ClusterId>,
-    /// What `shardman.node` has since this process wrote it there.
+    /// What this process last wrote to `shardman.node`.
     written: Option<Written>,
 }
 
-/// The catalogue is part of it: one that was dropped and made anew is empty.
+/// The contents of `shardman.node`, with its OID: a catalogue that was dropped and created again is empty.
 #[derive(PartialEq)]
 struct Written {
     catalog: pg_sys::Oid,
@@ -33,7 +32,7 @@ struct Written {
 
 impl Applier {
     /// Takes a state to apply.
-    pub fn note(&mut self, index: LogIndex, metadata: Arc<Metadata>) {
+    pub fn enqueue(&mut self, index: LogIndex, metadata: Arc<Metadata>) {
         self.pending = Some((index, metadata));
     }
 
@@ -68,15 +67,14 @@ impl Applier {
         let written = BackgroundWorker::transaction(|| {
             let catalog = find_catalog(c"node")?;
             let wanted = Written { catalog, nodes, epoch };
-            // Most entries of the log leave the members as they are, and every backend reads the
-            // registry anew that hears of this.
+            // Most entries of the log leave the members unchanged, and an invalidation makes every backend reload the
+            // registry.
             let is_known = !is_new_cluster && self.written.as_ref() == Some(&wanted);
             let has_changed = !is_known && write_members(&wanted).or_raise();
             if has_changed || is_new_cluster {
-                // SAFETY: the catalogue exists; we are in a transaction.
-                unsafe { pg_sys::CacheInvalidateRelcacheByRelid(catalog) };
+                syscache::invalidate_relation(catalog);
             }
-            note_position(index).or_raise();
+            record_position(index).or_raise();
             Some(wanted)
         });
         let is_done = written.is_some();
@@ -90,10 +88,9 @@ impl Applier {
     }
 }
 
-/// Returns whether any member, or the epoch, is another one now.
+/// Writes the members and the epoch. Returns whether any of them has changed.
 ///
-/// Every operator is PostgreSQL's own: who may create one in a schema that is searched
-/// could have it run here, with all rights.
+/// All operators are qualified. Otherwise a user who can create one in a searched schema could run it as a superuser.
 fn write_members(Written { nodes, epoch, .. }: &Written) -> Result<bool, Report> {
     let wanted = "SELECT id, name, connstr, system_identifier, state
          FROM pg_catalog.jsonb_to_recordset($1::pg_catalog.jsonb)
@@ -125,7 +122,7 @@ fn write_members(Written { nodes, epoch, .. }: &Written) -> Result<bool, Report>
     Ok(deleted + written + counted > 0)
 }
 
-fn note_position(index: LogIndex) -> Result<(), Report> {
+fn record_position(index: LogIndex) -> Result<(), Report> {
     queries::write(
         "UPDATE shardman.log_position SET applied_index = $1
          WHERE queue OPERATOR(pg_catalog.=) 'nodes'",
@@ -133,7 +130,7 @@ fn note_position(index: LogIndex) -> Result<(), Report> {
     )
 }
 
-/// How many rows a statement has changed.
+/// Runs a statement and returns the number of rows that it has changed.
 fn write(statement: &str, arguments: &[DatumWithOid<'_>]) -> Result<usize, Report> {
     Spi::connect_mut(|client| Ok(client.update(statement, None, arguments)?.len()))
 }

@@ -1,4 +1,4 @@
-//! The worker's main thread.
+//! The metadata worker's main thread.
 #![allow(unsafe_code)]
 
 use cluster::restored_server;
@@ -41,7 +41,7 @@ fn serve_log() {
         Box::new(ring),
     );
     config.major = pg_sys::PG_VERSION_NUM / 10000;
-    (config.is_copy, config.left) = match look_at_data_directory() {
+    (config.is_copy, config.left) = match inspect_data_directory() {
         Ok(found) => found,
         Err(error) => error!("could not read or write files about this data directory: {error}"),
     };
@@ -62,7 +62,7 @@ fn serve_log() {
         Err(error) => error!("could not start the metadata log: {error}"),
     };
     let mut applier = Applier::default();
-    let mut is_origin_noted = false;
+    let mut is_origin_recorded = false;
     while !worker::is_shutdown_requested() && !thread.is_finished() {
         wake_up.clear();
         if worker::reread_settings() {
@@ -73,9 +73,9 @@ fn serve_log() {
             stop(thread);
             error!("the metadata log failed: {reason}");
         }
-        if applier.is_pending() && !is_origin_noted {
+        if applier.is_pending() && !is_origin_recorded {
             // The log has reached this data directory.
-            is_origin_noted = true;
+            is_origin_recorded = true;
             if let Err(error) = origin::note_origin() {
                 warning!("shardman: could not note how this data directory was made: {error}");
             }
@@ -84,14 +84,14 @@ fn serve_log() {
         wait(&wake_up, timeout);
     }
     if worker::is_shutdown_requested() {
-        server_state::say();
+        server_state::report_shutdown();
     }
     stop(thread);
 }
 
-/// Whether it was made from a copy, and the timelines that it has left. The present life is
-/// entered then, and is later than any that the log can know.
-fn look_at_data_directory() -> std::io::Result<(bool, Vec<restored_server::WalPosition>)> {
+/// Returns whether the data directory was made from a copy, and the timelines that it has left. Also records the
+/// current incarnation, which is later than any that the log can know.
+fn inspect_data_directory() -> std::io::Result<(bool, Vec<restored_server::WalPosition>)> {
     let is_copy = origin::is_copy()?;
     if is_copy {
         incarnation::begin_after_promotion()?;
@@ -114,7 +114,7 @@ fn take_events(events: &Receiver<Event>, applier: &mut Applier) -> Result<(), St
             Event::Applied { index, metadata } => {
                 serving::note_version(metadata.version());
                 outages::note(&metadata);
-                applier.note(index, metadata);
+                applier.enqueue(index, metadata);
             }
             Event::Adopted(identity) => {
                 log!("shardman: node {} of cluster {}", identity.node_id, identity.cluster_id);

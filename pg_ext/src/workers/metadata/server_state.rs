@@ -1,4 +1,4 @@
-//! What the worker knows of its server at the beginning and says of it at the end.
+//! What the metadata worker reads about its server at startup, and reports at shutdown.
 #![allow(unsafe_code)]
 
 use std::time::{Duration, Instant};
@@ -14,11 +14,12 @@ use crate::catalog::{is_installed, registry};
 use crate::node::identity::{folder, my_identity_if_any};
 use crate::node::{incarnation, origin, serving};
 
-/// For the clients' backends to end, which have been told to.
-const CLIENTS_END_WITHIN: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(5);
-/// For the log's answer: the server's end does not wait for more.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
+/// How long the metadata worker waits at shutdown for clients' backends to exit.
+const SHUTDOWN_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the metadata worker checks at shutdown whether clients' backends have exited.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a shutdown waits for the metadata log to record it.
+const SHUTDOWN_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The members that this database lists, and where they are reached.
 pub fn known_members() -> Result<Vec<(NodeId, String)>, Report> {
@@ -31,27 +32,27 @@ pub fn known_members() -> Result<Vec<(NodeId, String)>, Report> {
     })
 }
 
-/// Tells the log how far this server's WAL has come, once no client can commit any more:
-/// a copy that has as much lacks nothing. If it cannot be said, nothing is known then.
-pub fn say() {
+/// Reports this server's final WAL position to the log, once no client can commit any more: a copy that has reached it
+/// lacks nothing. If the report fails, the position stays unknown.
+pub fn report_shutdown() {
     let Ok(Some(identity)) = my_identity_if_any() else { return };
     if !serving::is_confirmed() {
         return;
     }
     let begun = Instant::now();
-    // SAFETY: both read shared memory.
+    // SAFETY: the function takes no pointer, and only reads shared memory.
     while unsafe { pg_sys::CountDBConnections(pg_sys::MyDatabaseId) } > 0 {
-        if begun.elapsed() > CLIENTS_END_WITHIN {
+        if begun.elapsed() > SHUTDOWN_CLIENT_TIMEOUT {
             return;
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
     }
     serving::end_to_serve();
     let (node, incarnation) = (identity.node_id, incarnation::current_incarnation());
     let command = MetadataCommand::NoteStop { node, incarnation, written: origin::written() };
-    let told = Client::connect(&folder(), ANSWER_WITHIN)
+    let answer = Client::connect(&folder(), SHUTDOWN_REPORT_TIMEOUT)
         .and_then(|mut client| client.call(&Request::Propose(command)));
-    if !matches!(told, Ok(Ok(_))) {
+    if !matches!(answer, Ok(Ok(_))) {
         log!("shardman: the metadata log was not told that this server stops in order");
     }
 }

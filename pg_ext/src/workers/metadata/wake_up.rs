@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 pub struct WakeUp(UnixStream);
 
 impl WakeUp {
-    /// A pair: our end, and what rings it from any thread.
+    /// Returns the main thread's end, and a function with which any thread can wake it.
     pub fn new() -> io::Result<(Self, impl Fn() + Send + Sync + 'static)> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -19,12 +19,12 @@ impl WakeUp {
         Ok((WakeUp(ours), ring))
     }
 
-    /// For a WaitEventSet.
+    /// The socket to wait on.
     pub fn socket(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 
-    /// Forgets all rings so far. Call it before looking at the queue.
+    /// Discards pending wake-ups. Call it before reading the queue.
     pub fn clear(&mut self) {
         let mut rings = [0; 64];
         while matches!(self.0.read(&mut rings), Ok(n) if n == rings.len()) {}
